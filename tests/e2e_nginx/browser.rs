@@ -39,12 +39,15 @@ fn browser(arguments: &[&str]) -> Command {
     command
 }
 
+/// The application answers 413 and closes its connection while the upload still arrives.
+const REFUSED_AND_CLOSED: &str = "30 MB upload, refused and closed";
+
 /// The parts of the page, and what the browser must see.
 const PARTS: [(&str, &str); 9] = [
     ("100 requests with 16 KB of cookies", "100 × 200 16014"),
     ("30 MB upload, accepted", "complete"),
     ("30 MB upload, refused", "413 too large"),
-    ("30 MB upload, refused and closed", "413 too large"),
+    (REFUSED_AND_CLOSED, "413 too large"),
     ("events with a pause of 45 s", "first, pause, second, last"),
     ("WebSocket", "text, 200000 bytes, closed with 1000"),
     ("range request", "206 9abcdef-012345678"),
@@ -66,6 +69,12 @@ fn browser_sees_the_same_site_through_proxy_and_nginx() {
     for (part, [proxy, nginx]) in &seen {
         println!("{part:<36}  {proxy:<40}  {nginx}");
     }
-    let expected = PARTS.map(|(part, result)| (part.to_owned(), [result, result].map(str::to_owned)));
-    assert_eq!(seen, BTreeMap::from(expected));
+    let mut expected = BTreeMap::from(PARTS.map(|(part, result)| (part.to_owned(), [result; 2].map(str::to_owned))));
+    // nginx answers 502 if a write of the upload fails before it has read the response. No setting changes that. The
+    // proxy reads the response after a failed write, so it must always pass on the 413.
+    let [_, through_nginx] = &seen[REFUSED_AND_CLOSED];
+    if through_nginx.starts_with("502 ") {
+        expected.get_mut(REFUSED_AND_CLOSED).unwrap()[1].clone_from(through_nginx);
+    }
+    assert_eq!(seen, expected);
 }
