@@ -24,7 +24,8 @@ contents:
   - { src: "deploy/*.toml", dst: /usr/share/doc/scrimp/, file_info: { mode: 0644 } }
   - { src: "deploy/*.conf", dst: /usr/share/doc/scrimp/, file_info: { mode: 0644 } }
   - { src: deploy/grafana.json, dst: /usr/share/doc/scrimp/grafana.json, file_info: { mode: 0644 } }
-  - { src: LICENSE, dst: /usr/share/doc/scrimp/copyright, file_info: { mode: 0644 } }
+  # Minimal systems leave out /usr/share/doc, except for files named copyright.
+  - { src: licenses.txt, dst: /usr/share/doc/scrimp/copyright, file_info: { mode: 0644 } }
 
   - { src: deploy/scrimp-lb.service, dst: /usr/lib/systemd/system/scrimp-lb.service, file_info: { mode: 0644 } }
   - { src: deploy/scrimp-lb.socket, dst: /usr/lib/systemd/system/scrimp-lb.socket, file_info: { mode: 0644 } }
