@@ -1,0 +1,9 @@
+//! Stops a build for a system other than Linux with one clear error, before the compiler reports many unclear ones.
+
+fn main() {
+    println!("cargo::rerun-if-changed=build.rs");
+    // `cfg!(target_os)` would name the system that compiles, and refuse a cross build from macOS for Linux.
+    if std::env::var("CARGO_CFG_TARGET_OS").is_ok_and(|system| system != "linux") {
+        println!("cargo::error=scrimp runs only on Linux: build it in a Linux container or virtual machine.");
+    }
+}
