@@ -29,11 +29,9 @@ mod record;
 mod replay;
 mod seal;
 #[cfg(any(test, feature = "testing"))]
-#[path = "../tests/gossip_simulation/mod.rs"]
 pub mod simulation;
 mod stream;
 #[cfg(feature = "testing")]
-#[path = "../tests/fuzz/gossip.rs"]
 pub mod testing;
 
 use std::collections::HashMap;

@@ -12,9 +12,6 @@
 
 mod programs;
 mod rivals;
-#[path = "../support/traffic.rs"]
-#[allow(dead_code, reason = "tests use the rest")]
-mod traffic;
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -23,9 +20,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use rustix::process::Signal;
-use traffic::application::{self, Application};
-use traffic::node::{Cluster, Node, http_get};
-use traffic::{Account, Load, Traffic};
+use support::application::{self, Application};
+use support::node::{Cluster, Node, http_get};
+use support::traffic::{Account, Load, Traffic};
 
 const PROXIES: [&str; 6] = ["scrimp", "nginx", "haproxy", "caddy", "traefik", "envoy"];
 

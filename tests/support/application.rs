@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! #[test]
-//! #[ignore = "other tests run it in a process of its own"]
+//! #[ignore = "helper: other tests run it as their application"]
 //! fn application() {
 //!     application::serve();
 //! }
@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, getppid, kill_process};
 
-use super::node::{Wire, eventually, ok, own_port};
+use crate::{Wire, eventually, ok, own_port};
 
 /// The port. A backend with `--app NAME:auto` sets the same variable for its command.
 const PORT: &str = "PORT";

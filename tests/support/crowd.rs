@@ -1,5 +1,4 @@
 //! Thousands of simulated UDP clients on one socket.
-#![allow(dead_code, missing_docs, unreachable_pub)]
 
 use std::collections::HashMap;
 use std::io::{IoSlice, IoSliceMut};

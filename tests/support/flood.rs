@@ -1,6 +1,5 @@
 //! Gossip datagrams that an attacker without the cluster key can send: recorded ones (unchanged, changed or cut),
 //! random bytes, and datagrams of other clusters.
-#![allow(dead_code, unreachable_pub)]
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex};

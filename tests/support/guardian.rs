@@ -61,7 +61,7 @@ fn source() -> PathBuf {
     let ask = |more: &[&str]| {
         Command::new(env!("CARGO"))
             .args(["metadata", "--format-version", "1", "--locked", "--manifest-path"])
-            .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml"))
+            .arg(crate::repository("Cargo.toml"))
             .args(more)
             .output()
             .unwrap()

@@ -2,23 +2,24 @@
 
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 use scrimp::generate::{BackendTls, Config, TemplateSource};
 use tempfile::TempDir;
 
-use super::support::until_ok;
+use crate::{require, until_ok};
 
 /// A HAProxy with its own folder, which has its main file and the generated one. Stopped on drop.
-pub(crate) struct Haproxy {
-    pub(crate) folder: TempDir,
+pub struct Haproxy {
+    pub folder: TempDir,
     child: Option<Child>,
 }
 
 impl Haproxy {
     /// Creates folder and files without starting HAProxy. The generated file has only a comment.
-    pub(crate) fn prepare() -> Self {
+    pub fn prepare() -> Self {
+        require::program("haproxy");
         let haproxy = Self { folder: tempfile::tempdir().unwrap(), child: None };
         let socket = haproxy.path("stats.sock");
         let main =
@@ -28,14 +29,14 @@ impl Haproxy {
         haproxy
     }
 
-    pub(crate) fn start() -> Self {
+    pub fn start() -> Self {
         let mut haproxy = Self::prepare();
         haproxy.launch();
         haproxy
     }
 
-    pub(crate) fn launch(&mut self) {
-        let child = Command::new("haproxy")
+    pub fn launch(&mut self) {
+        let child = require::command("haproxy")
             .args(["-W", "-f"])
             .arg(self.path("haproxy.cfg"))
             .arg("-f")
@@ -43,7 +44,7 @@ impl Haproxy {
             .stdout(Stdio::null())
             .stderr(File::create(self.path("log")).unwrap())
             .spawn()
-            .expect("these tests need HAProxy: apt-get install haproxy");
+            .unwrap();
         self.child = Some(child);
         until_ok("HAProxy runs", || match self.path("stats.sock").exists() {
             true => Ok(()),
@@ -51,22 +52,22 @@ impl Haproxy {
         });
     }
 
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)
     }
 
-    pub(crate) fn log(&self) -> String {
+    pub fn log(&self) -> String {
         fs::read_to_string(self.path("log")).unwrap_or_default()
     }
 
     /// Returns the command that checks the generated file together with the main one.
-    pub(crate) fn check(&self) -> Vec<String> {
+    pub fn check(&self) -> Vec<String> {
         let main = self.path("haproxy.cfg").display().to_string();
         ["haproxy", "-c", "-f", &main, "-f", "{candidate}"].map(str::to_owned).to_vec()
     }
 
     /// Returns settings of generate mode for this HAProxy.
-    pub(crate) fn config(&self) -> Config {
+    pub fn config(&self) -> Config {
         Config {
             template: TemplateSource::Haproxy,
             target: self.path("scrimp.cfg"),

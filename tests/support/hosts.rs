@@ -1,8 +1,6 @@
-//! Simulated hosts: network namespaces that are connected by a switch. No packet leaves them. They need root: without,
-//! the tests print a note and pass.
+//! Simulated hosts: network namespaces that are connected by a switch. No packet leaves them.
 //!
-//! The name of a namespace contains the process id of its test program. So programs that run at the same time do not
-//! disturb each other, and the next run removes the namespaces of a killed one.
+//! They exist only inside the test's sandbox (`tests/sandbox`), and end with it.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,13 +9,14 @@ use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd as _;
 use std::process::{Command, Stdio};
-use std::sync::Once;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::{self, JoinHandle};
 
+use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::node::{Cluster, Node};
+use crate::require;
 
 /// Gossip port of the node on each host.
 pub const GOSSIP_PORT: u16 = 7377;
@@ -38,7 +37,7 @@ pub struct Lab {
 
 /// Runs commands of `ip`, one per line, in the namespace `space` if there is one.
 fn ip(space: Option<&str>, commands: &str) {
-    let mut command = Command::new("ip");
+    let mut command = require::command("ip");
     command.args(space.iter().flat_map(|space| ["-n", space])).args(["-batch", "-"]);
     feed(command, commands);
 }
@@ -55,39 +54,24 @@ fn feed(mut command: Command, text: &str) -> String {
 /// Kills all processes in a namespace and removes it.
 fn remove(space: &str) {
     if let Ok(output) = Command::new("ip").args(["netns", "pids", space]).output() {
-        for pid in String::from_utf8_lossy(&output.stdout).split_whitespace() {
-            let _ = Command::new("kill").args(["-9", pid]).stderr(Stdio::null()).status();
+        let pids = String::from_utf8_lossy(&output.stdout);
+        for pid in pids.split_whitespace().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)) {
+            let _ = kill_process(pid, Signal::KILL);
         }
     }
     let _ = Command::new("ip").args(["netns", "del", space]).status();
 }
 
-/// Removes the namespaces of test programs that were killed.
-fn sweep() {
-    for entry in fs::read_dir("/run/netns").into_iter().flatten().flatten() {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let pid = name.strip_prefix("scrimp").and_then(|rest| rest.split('-').next()?.parse::<u32>().ok());
-        if pid.is_some_and(|pid| !fs::exists(format!("/proc/{pid}")).unwrap_or(true)) {
-            remove(&name);
-        }
-    }
-}
-
 impl Lab {
-    /// Makes hosts with these names. Returns `None` if this process is not root.
-    pub fn new(hosts: &[&str], is_ipv6: bool) -> Option<Self> {
+    /// Makes hosts with these names.
+    pub fn new(hosts: &[&str], is_ipv6: bool) -> Self {
         static LAST: AtomicU32 = AtomicU32::new(0);
-        static SWEPT: Once = Once::new();
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: network namespaces need root");
-            return None;
-        }
-        SWEPT.call_once(sweep);
-        let prefix = format!("scrimp{}-{}", std::process::id(), LAST.fetch_add(1, Ordering::Relaxed));
+        require::sandbox();
+        let prefix = format!("lab{}", LAST.fetch_add(1, Ordering::Relaxed));
         let hosts = ["switch"].iter().chain(hosts).map(|host| (*host).to_owned()).collect();
         let lab = Self { cluster: Cluster::new(), nodes: BTreeMap::new(), prefix, hosts, is_ipv6 };
         lab.build();
-        Some(lab)
+        lab
     }
 
     fn build(&self) {
@@ -153,7 +137,7 @@ impl Lab {
         self.inside(host, || {
             fs::write("/proc/sys/net/ipv4/ip_forward", "1").unwrap();
             fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1").unwrap();
-            let mut nft = Command::new("nft");
+            let mut nft = require::command("nft");
             nft.args(["-f", "-"]);
             feed(nft, &rules)
         });
@@ -225,7 +209,7 @@ impl Lab {
             writeln!(text, "iifname \"lo\" accept\n{}\n}}\n}}", rules.join("\n")).unwrap();
         }
         self.inside(host, || {
-            let mut nft = Command::new("nft");
+            let mut nft = require::command("nft");
             nft.args(["-f", "-"]);
             feed(nft, &text)
         });
@@ -233,7 +217,7 @@ impl Lab {
 
     /// Returns how many packets have matched the host's rules that have a `counter`.
     pub fn filtered(&self, host: &str) -> u64 {
-        let output = self.inside(host, || Command::new("nft").args(["list", "ruleset"]).output().unwrap());
+        let output = self.inside(host, || require::command("nft").args(["list", "ruleset"]).output().unwrap());
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         text.split("counter packets ").skip(1).filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok()).sum()
     }

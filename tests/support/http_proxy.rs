@@ -9,8 +9,8 @@ use std::time::Duration;
 use scrimp::name::Port;
 use scrimp::proxy::{Config, TemporaryFiles};
 
-use super::reader::{DefaultBody, ReadResult, Reader, Stop};
-use super::{Message, Node, SOON, TestProxy, Wire, frames, http_app};
+use crate::reader::{DefaultBody, ReadResult, Reader, Stop};
+use crate::{Message, Node, SOON, TestProxy, Wire, frames, http_app};
 
 pub const GET: &str = "GET / HTTP/1.1\r\nHost: a.example\r\n\r\n";
 pub const POST: &str = "POST / HTTP/1.1\r\nHost: a.example\r\nContent-Length: 5\r\n\r\nhello";

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
@@ -21,28 +21,28 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::support::until_ok;
+use crate::{require, until_ok};
 
 // ---- rosters --------------------------------------------------------------------------------------------------------
 
 /// Creates an application for any host.
-pub(crate) fn app(name: &str, protocol: Protocol, port: u16, listen: u16) -> App {
+pub fn app(name: &str, protocol: Protocol, port: u16, listen: u16) -> App {
     App::new(name.parse().unwrap(), protocol, Port::new(port).unwrap(), Port::new(listen).unwrap())
 }
 
 /// Creates an HTTP application with domains.
-pub(crate) fn web(name: &str, port: u16, listen: u16, domains: &[&str]) -> App {
+pub fn web(name: &str, port: u16, listen: u16, domains: &[&str]) -> App {
     let domains = domains.iter().map(|domain| domain.parse().unwrap()).collect();
     App { domains, ..app(name, Protocol::Http, port, listen) }
 }
 
 /// Changes the path of an application.
-pub(crate) fn at_path(app: App, path: &str) -> App {
+pub fn at_path(app: App, path: &str) -> App {
     App { path: path.parse().unwrap(), ..app }
 }
 
 /// Creates a backend whose applications are ready.
-pub(crate) fn member(number: u64, ip: &str, apps: Vec<App>) -> Member {
+pub fn member(number: u64, ip: &str, apps: Vec<App>) -> Member {
     let mut apps: Vec<(App, AppState)> = apps.into_iter().map(|app| (app, AppState::Ready)).collect();
     apps.sort();
     Member {
@@ -58,29 +58,29 @@ pub(crate) fn member(number: u64, ip: &str, apps: Vec<App>) -> Member {
 }
 
 /// Lets all applications of a backend drain.
-pub(crate) fn draining(mut member: Member) -> Member {
+pub fn draining(mut member: Member) -> Member {
     let apps = member.offer.iter().flat_map(|offer| &offer.apps).map(|(app, _)| (app.clone(), AppState::Draining));
     member.offer = Some(Arc::new(Offer { apps: apps.collect() }));
     member
 }
 
 /// Creates the balancer that computes the pools. It is on loopback like most backends of these tests.
-pub(crate) fn balancer() -> Member {
+pub fn balancer() -> Member {
     Member { role: Some(Role::Balancer), ..member(0, "127.255.255.254", Vec::new()) }
 }
 
 /// Computes the pools for some members, without earlier pools.
-pub(crate) fn pools(members: Vec<Member>) -> Pools {
+pub fn pools(members: Vec<Member>) -> Pools {
     pools_with(members, PolicyName::RoundRobin)
 }
 
 /// Computes pools as [`pools`] does, with another default policy.
-pub(crate) fn pools_with(members: Vec<Member>, policy: PolicyName) -> Pools {
+pub fn pools_with(members: Vec<Member>, policy: PolicyName) -> Pools {
     pools_by(members, &Rules { policy, ..Rules::default() })
 }
 
 /// Computes pools as [`pools`] does, with other rules.
-pub(crate) fn pools_by(members: Vec<Member>, rules: &Rules) -> Pools {
+pub fn pools_by(members: Vec<Member>, rules: &Rules) -> Pools {
     let members = std::iter::once(balancer()).chain(members).collect();
     let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members };
     Pools::default().next(&roster, rules, Instant::now())
@@ -89,17 +89,17 @@ pub(crate) fn pools_by(members: Vec<Member>, rules: &Rules) -> Pools {
 // ---- the generator --------------------------------------------------------------------------------------------------
 
 /// A generator that runs on its own thread. Stopped on drop.
-pub(crate) struct Running {
+pub struct Running {
     pools: watch::Sender<Arc<Pools>>,
-    pub(crate) managed: watch::Sender<Arc<Managed>>,
+    pub managed: watch::Sender<Arc<Managed>>,
     report: watch::Receiver<Arc<GenerateReport>>,
-    pub(crate) counters: Arc<GenerateCounters>,
+    pub counters: Arc<GenerateCounters>,
     shutdown: CancellationToken,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Running {
-    pub(crate) fn start(config: Config, first: Pools) -> Self {
+    pub fn start(config: Config, first: Pools) -> Self {
         let counters = Arc::new(GenerateCounters::default());
         let generator = Generator::new(config, Arc::clone(&counters)).unwrap();
         let (pools, pools_out) = watch::channel(Arc::new(first));
@@ -111,16 +111,16 @@ impl Running {
         Self { pools, managed, report, counters, shutdown, thread: Some(std::thread::spawn(work)) }
     }
 
-    pub(crate) fn publish(&self, pools: Pools) {
+    pub fn publish(&self, pools: Pools) {
         self.pools.send_replace(Arc::new(pools));
     }
 
-    pub(crate) fn report(&self) -> GenerateReport {
+    pub fn report(&self) -> GenerateReport {
         GenerateReport::clone(&self.report.get())
     }
 
     /// Waits until the total number of reloads is at least `count`.
-    pub(crate) fn await_reloads(&self, count: u64) {
+    pub fn await_reloads(&self, count: u64) {
         until_ok("reloads", || match self.counters.reloads.get() {
             reloads if reloads >= count => Ok(()),
             reloads => Err((reloads, self.report())),
@@ -128,7 +128,7 @@ impl Running {
     }
 
     /// Waits for an error that contains `part`, and returns it.
-    pub(crate) fn await_error(&self, part: &str) -> String {
+    pub fn await_error(&self, part: &str) -> String {
         until_ok(part, || match self.report().error {
             Some(error) if error.contains(part) => Ok(error),
             other => Err(other),
@@ -146,23 +146,23 @@ impl Drop for Running {
 }
 
 /// Runs a future on a new runtime.
-pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
+pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
 /// Converts a command into the type of the settings.
-pub(crate) fn words(words: &[&str]) -> Option<Vec<String>> {
+pub fn words(words: &[&str]) -> Option<Vec<String>> {
     Some(words.iter().map(|word| (*word).to_owned()).collect())
 }
 
 /// A program that records its calls. It exits with 0 unless [`Script::answer`] sets another status.
-pub(crate) struct Script {
-    pub(crate) path: PathBuf,
+pub struct Script {
+    pub path: PathBuf,
     folder: PathBuf,
 }
 
 impl Script {
-    pub(crate) fn new(folder: &Path, name: &str) -> Self {
+    pub fn new(folder: &Path, name: &str) -> Self {
         use std::os::unix::fs::PermissionsExt;
         let path = folder.join(name);
         let text = format!(
@@ -175,15 +175,15 @@ impl Script {
         Self { path, folder: folder.to_owned() }
     }
 
-    pub(crate) fn command(&self) -> Option<Vec<String>> {
+    pub fn command(&self) -> Option<Vec<String>> {
         Some(vec![self.path.display().to_string()])
     }
 
-    pub(crate) fn calls(&self) -> usize {
+    pub fn calls(&self) -> usize {
         std::fs::read_to_string(self.path.with_extension("calls")).map_or(0, |text| text.lines().count())
     }
 
-    pub(crate) fn answer(&self, status: u8, says: &str) {
+    pub fn answer(&self, status: u8, says: &str) {
         let name = self.path.file_name().unwrap().to_str().unwrap();
         std::fs::write(self.folder.join(format!("{name}.says")), says).unwrap();
         std::fs::write(self.folder.join(format!("{name}.status")), status.to_string()).unwrap();
@@ -193,14 +193,14 @@ impl Script {
 // ---- nginx ----------------------------------------------------------------------------------------------------------
 
 /// A real nginx with its own folder. It neither reads nor writes files of the system's nginx.
-pub(crate) struct Nginx {
-    pub(crate) folder: TempDir,
+pub struct Nginx {
+    pub folder: TempDir,
     child: Option<Child>,
 }
 
 impl Nginx {
     /// Creates folder and configuration without starting nginx.
-    pub(crate) fn prepare() -> Self {
+    pub fn prepare() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let at = folder.path();
         for sub in ["conf.d", "stream.d"] {
@@ -224,14 +224,14 @@ impl Nginx {
         Self { folder, child: None }
     }
 
-    pub(crate) fn start() -> Self {
+    pub fn start() -> Self {
         let mut nginx = Self::prepare();
         nginx.launch();
         nginx
     }
 
-    pub(crate) fn launch(&mut self) {
-        let child = Command::new("nginx")
+    pub fn launch(&mut self) {
+        let child = require::command("nginx")
             .args(self.options())
             .args(["-g", "daemon off;"])
             .stderr(Stdio::null())
@@ -250,7 +250,7 @@ impl Nginx {
         vec!["-c".to_owned(), format!("{at}/nginx.conf"), "-p".to_owned(), at.to_string()]
     }
 
-    pub(crate) fn error_log(&self) -> String {
+    pub fn error_log(&self) -> String {
         std::fs::read_to_string(self.folder.path().join("error.log")).unwrap_or_default()
     }
 
@@ -260,7 +260,7 @@ impl Nginx {
     }
 
     /// Returns settings of generate mode for this nginx.
-    pub(crate) fn config(&self, template: TemplateSource) -> Config {
+    pub fn config(&self, template: TemplateSource) -> Config {
         let folder = if template == TemplateSource::NginxStream { "stream.d" } else { "conf.d" };
         Config {
             template,
@@ -273,7 +273,7 @@ impl Nginx {
     }
 
     /// Returns the built-in template with other ports instead of 80 and 443, which tests must not use.
-    pub(crate) fn template_with_ports(&self, port_80: u16, port_443: u16) -> TemplateSource {
+    pub fn template_with_ports(&self, port_80: u16, port_443: u16) -> TemplateSource {
         let text = std::fs::read_to_string("templates/nginx.conf.tera").unwrap();
         let other = format!(
             "{{% if port.listen == 80 %}}{port_80}{{% elif port.listen == 443 %}}{port_443}\
@@ -292,7 +292,7 @@ impl Drop for Nginx {
 }
 
 impl Nginx {
-    pub(crate) fn stop(&mut self) {
+    pub fn stop(&mut self) {
         if let Some(mut child) = self.child.take() {
             let master = rustix::process::Pid::from_raw(i32::try_from(child.id()).unwrap()).unwrap();
             // With SIGTERM, the master also ends its workers.
@@ -306,50 +306,50 @@ impl Nginx {
 
 /// An HTTP response.
 #[derive(Debug, Clone)]
-pub(crate) struct Response {
-    pub(crate) status: u16,
-    pub(crate) headers: BTreeMap<String, String>,
-    pub(crate) body: String,
+pub struct Response {
+    pub status: u16,
+    pub headers: BTreeMap<String, String>,
+    pub body: String,
 }
 
 impl Response {
     /// Returns the name of the origin that answered.
-    pub(crate) fn origin(&self) -> &str {
+    pub fn origin(&self) -> &str {
         self.body.lines().next().unwrap_or("")
     }
 }
 
 /// A client that keeps its connection open.
-pub(crate) struct Client(BufReader<TcpStream>);
+pub struct Client(BufReader<TcpStream>);
 
 impl Client {
-    pub(crate) fn connect(port: u16) -> std::io::Result<Self> {
+    pub fn connect(port: u16) -> std::io::Result<Self> {
         Self::at(([127, 0, 0, 1], port).into())
     }
 
-    pub(crate) fn at(address: SocketAddr) -> std::io::Result<Self> {
+    pub fn at(address: SocketAddr) -> std::io::Result<Self> {
         Self::with_timeout(address, Duration::from_secs(10))
     }
 
     /// Connects to an address. The client waits at most `limit` for each part of a response.
-    pub(crate) fn with_timeout(address: SocketAddr, limit: Duration) -> std::io::Result<Self> {
+    pub fn with_timeout(address: SocketAddr, limit: Duration) -> std::io::Result<Self> {
         let stream = TcpStream::connect(address)?;
         stream.set_read_timeout(Some(limit))?;
         Ok(Self(BufReader::new(stream)))
     }
 
-    pub(crate) fn get(&mut self, host: &str, path: &str) -> std::io::Result<Response> {
+    pub fn get(&mut self, host: &str, path: &str) -> std::io::Result<Response> {
         self.send(&format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n"))
     }
 
-    pub(crate) fn send(&mut self, request: &str) -> std::io::Result<Response> {
+    pub fn send(&mut self, request: &str) -> std::io::Result<Response> {
         self.0.get_mut().write_all(request.as_bytes())?;
         read_response(&mut self.0)
     }
 }
 
 /// Reads a response that has a `Content-Length`.
-pub(crate) fn read_response(reader: &mut impl BufRead) -> std::io::Result<Response> {
+pub fn read_response(reader: &mut impl BufRead) -> std::io::Result<Response> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         if reader.read_line(&mut head)? == 0 {
@@ -370,12 +370,12 @@ pub(crate) fn read_response(reader: &mut impl BufRead) -> std::io::Result<Respon
 }
 
 /// Sends one request on a new connection.
-pub(crate) fn get(port: u16, host: &str, path: &str) -> std::io::Result<Response> {
+pub fn get(port: u16, host: &str, path: &str) -> std::io::Result<Response> {
     Client::connect(port)?.get(host, path)
 }
 
 /// Waits until exactly these origins answer requests for a host.
-pub(crate) fn await_origins(port: u16, host: &str, path: &str, expected: &[&str]) {
+pub fn await_origins(port: u16, host: &str, path: &str, expected: &[&str]) {
     until_ok(&format!("{host}{path} is answered by {expected:?}"), || {
         let mut seen: Vec<String> = (0..12)
             .map(|_| get(port, host, path).map_or_else(|error| error.to_string(), |r| r.origin().to_owned()))
@@ -387,7 +387,7 @@ pub(crate) fn await_origins(port: u16, host: &str, path: &str, expected: &[&str]
 }
 
 /// Waits until requests for a host get this status.
-pub(crate) fn await_status(port: u16, host: &str, path: &str, expected: u16) -> Response {
+pub fn await_status(port: u16, host: &str, path: &str, expected: u16) -> Response {
     until_ok(&format!("{host}{path} is answered with {expected}"), || match get(port, host, path) {
         Ok(response) if response.status == expected => Ok(response),
         other => Err(other),

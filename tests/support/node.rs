@@ -1,16 +1,5 @@
 //! Clusters of real `scrimp` processes on this machine, and clients for their admin API and their applications.
 
-#[path = "oracle.rs"]
-mod oracle;
-#[path = "origin.rs"]
-mod origin;
-#[path = "running.rs"]
-mod running;
-#[path = "wait.rs"]
-mod wait;
-#[path = "wire.rs"]
-mod wire;
-
 use std::ffi::OsStr;
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -25,25 +14,10 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-#[allow(unused_imports, reason = "each test program uses a part of them")]
-pub use origin::{Origin, free_port, own_port};
-#[allow(unused_imports, reason = "each test program uses a part of them")]
-pub use running::Running;
-#[allow(unused_imports, reason = "each test program uses a part of them")]
-pub use wait::{PATIENCE, eventually, eventually_within, one_of_three, until_ok};
-#[allow(unused_imports, reason = "each test program uses a part of them")]
-pub use wire::{Wire, ok};
-
-/// Returns `short`, or `full` if `SCRIMP_TEST_FULL` is set.
-pub fn short_or_full<T>(short: T, full: T) -> T {
-    if std::env::var_os("SCRIMP_TEST_FULL").is_some() { full } else { short }
-}
+use crate::{PATIENCE, Running, eventually_within, program};
 
 /// Time in which the status of a node names a mistake.
 const NAMED_WITHIN: Duration = Duration::from_secs(10);
-
-/// The program under test.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_scrimp");
 
 /// The folder, the key and the seed store that the nodes of one test share.
 pub struct Cluster {
@@ -69,7 +43,7 @@ impl Cluster {
         let seed = format!("file://{}", seeds.display());
         let key = write_key(folder.path(), "cluster.key");
         let ip = Ipv4Addr::new(127, fastrand::u8(1..255), fastrand::u8(..), fastrand::u8(1..255));
-        Self { folder, seed, key, env: Vec::new(), under: Vec::new(), program: PROGRAM.into(), ip }
+        Self { folder, seed, key, env: Vec::new(), under: Vec::new(), program: program().into(), ip }
     }
 
     /// Returns a free listen port at this cluster's address. It is lower than the ports that the kernel chooses for
@@ -140,7 +114,7 @@ impl Cluster {
 
 /// Prepares a command of the program under test, without settings from this machine's environment.
 pub fn scrimp() -> Command {
-    scrimp_under(&[], PROGRAM.as_ref())
+    scrimp_under(&[], program().as_ref())
 }
 
 fn scrimp_under(words: &[String], program: &Path) -> Command {

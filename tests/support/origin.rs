@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::oracle::RequestFlaws;
-use super::wait::until;
-use super::wire::{Message, Wire, ok};
+use crate::oracle::RequestFlaws;
+use crate::wait::until;
+use crate::wire::{Message, Wire, ok};
 
 /// A server on a port of its own. Its drop closes the port, and fails the test if the server received an ambiguous
 /// request.

@@ -8,8 +8,8 @@ use std::process::{Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::node::{PATIENCE, Running, eventually_within, free_port};
 use crate::tls::{Authority, TestCertificate};
+use crate::{PATIENCE, Running, eventually_within, free_port, require};
 
 /// A running authority. It finds all names at one address, and checks them at the ports 80 and 443 there. Its DNS server
 /// is at port 53 of that address.
@@ -30,13 +30,12 @@ impl Pebble {
 
     /// Starts it with more settings.
     pub fn start_with(names_at: Ipv4Addr, faults: &[(&str, &str)], settings: &serde_json::Value) -> Self {
-        Self::start_program("pebble".as_ref(), names_at, faults, settings)
+        Self::start_program(&require::program("pebble"), names_at, faults, settings)
     }
 
     /// Starts a newer version, which can check wildcards by `dns-persist-01`.
     pub fn start_newer(names_at: Ipv4Addr) -> Self {
-        let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools/pebble/usr/bin/pebble");
-        assert!(program.exists(), "tests/install installs {}", program.display());
+        let program = require::tool("pebble/usr/bin/pebble");
         Self::start_program(&program, names_at, &[], &serde_json::json!({}))
     }
 
@@ -65,7 +64,7 @@ impl Pebble {
             command.spawn().expect("tests/install installs pebble")
         };
         let resolver = start(
-            Command::new("pebble-challtestsrv")
+            require::command("pebble-challtestsrv")
                 .args(["-defaultIPv4", &names_at.to_string(), "-defaultIPv6", "", "-dns01", &dns])
                 .args(["-http01", "", "-https01", "", "-tlsalpn01", "", "-management", &management]),
         );

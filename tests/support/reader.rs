@@ -4,7 +4,7 @@
 use std::io::{self, Read};
 use std::net::TcpStream;
 
-use super::Message;
+use crate::Message;
 
 /// Maximum length of a line. No test sends a longer one.
 const LINE_MAX: usize = 2 * 1024 * 1024;

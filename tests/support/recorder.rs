@@ -5,11 +5,11 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
-use super::oracle;
-use super::origin::Origin;
-use super::reader::{DefaultBody, Reader, Stop};
-use super::wait::SOON;
-use super::wire::{Message, ok};
+use crate::oracle;
+use crate::origin::Origin;
+use crate::reader::{DefaultBody, Reader, Stop};
+use crate::wait::SOON;
+use crate::wire::{Message, ok};
 
 /// A request as it reached the origin.
 #[derive(Debug, Clone)]

@@ -1,20 +1,19 @@
 //! A real S3 server for tests: SeaweedFS on loopback. Each server has its own data folder, address and ports.
-//!
-//! `SCRIMP_TEST_WEED` names its program, `weed`. Without that variable it is expected where `tests/run` installs it,
-//! in `target/tools/seaweedfs/bin`.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::require;
+
 /// The bucket that exists when the server has started.
-pub(crate) const BUCKET: &str = "seed";
+pub const BUCKET: &str = "seed";
 
 /// An S3 server. Dropping it ends the server and deletes its data.
-pub(crate) struct S3 {
+pub struct S3 {
     folder: tempfile::TempDir,
     /// Other servers have other loopback addresses, so that no test can take a port while this server is stopped.
     ip: Ipv4Addr,
@@ -28,7 +27,7 @@ struct Ports([u16; 10]);
 
 impl S3 {
     /// Starts a server with an empty bucket, and waits until it is ready.
-    pub(crate) fn start() -> Self {
+    pub fn start() -> Self {
         let folder = tempfile::tempdir().expect("a folder for the S3 server");
         fs::create_dir(folder.path().join("data")).expect("data folder");
         fs::write(folder.path().join("s3.json"), IDENTITIES).expect("identities");
@@ -50,34 +49,34 @@ impl S3 {
     }
 
     /// `http://ADDRESS:PORT`.
-    pub(crate) fn endpoint(&self) -> String {
+    pub fn endpoint(&self) -> String {
         format!("http://{}:{}", self.ip, self.ports.0[0])
     }
 
     /// Returns the seed URL of a prefix in the bucket, with credentials that may read and write.
-    pub(crate) fn url(&self, prefix: &str) -> String {
+    pub fn url(&self, prefix: &str) -> String {
         self.url_as(BUCKET, prefix, "admin")
     }
 
     /// Returns the seed URL of a prefix in a bucket. `user` is `admin`, `reader` (may not write) or `wrong` (has a
     /// wrong secret).
-    pub(crate) fn url_as(&self, bucket: &str, prefix: &str, user: &str) -> String {
+    pub fn url_as(&self, bucket: &str, prefix: &str, user: &str) -> String {
         let credentials = self.credentials(user);
         format!("s3://{bucket}/{prefix}?endpoint={}&credentials={}", self.endpoint(), credentials.display())
     }
 
     /// Returns the path of a user's credentials file. It has the format of `~/.aws/credentials`.
-    pub(crate) fn credentials(&self, user: &str) -> PathBuf {
+    pub fn credentials(&self, user: &str) -> PathBuf {
         self.folder.path().join(user)
     }
 
     /// Returns the access key and the secret of the `admin` user, which has all permissions.
-    pub(crate) fn keys(&self) -> (&'static str, &'static str) {
+    pub fn keys(&self) -> (&'static str, &'static str) {
         ADMIN
     }
 
     /// Kills the server. Its data stays.
-    pub(crate) fn stop(&mut self) {
+    pub fn stop(&mut self) {
         if let Some(mut server) = self.server.take() {
             let _ = server.kill();
             let _ = server.wait();
@@ -85,14 +84,14 @@ impl S3 {
     }
 
     /// Starts the server again with the same data and ports, and waits until it is ready.
-    pub(crate) fn restart(&mut self) {
+    pub fn restart(&mut self) {
         self.stop();
         self.try_start().expect("the S3 server starts again");
     }
 
     fn try_start(&mut self) -> Result<(), String> {
         let log = File::create(self.folder.path().join("log")).map_err(|error| error.to_string())?;
-        let mut command = Command::new(weed());
+        let mut command = Command::new(require::tool("seaweedfs/bin/weed"));
         command.args(self.arguments()).current_dir(self.folder.path()).env("AWS_EC2_METADATA_DISABLED", "true");
         command.stdin(Stdio::null()).stderr(log.try_clone().map_err(|error| error.to_string())?).stdout(log);
         self.server = Some(command.spawn().map_err(|error| error.to_string())?);
@@ -177,15 +176,6 @@ const IDENTITIES: &str = r#"{"identities": [
   {"name": "reader", "credentials": [{"accessKey": "scrimpreader", "secretKey": "reader-secret"}],
    "actions": ["Read:seed", "List:seed"]}
 ]}"#;
-
-fn weed() -> PathBuf {
-    if let Some(path) = std::env::var_os("SCRIMP_TEST_WEED") {
-        return path.into();
-    }
-    let installed = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools/seaweedfs/bin/weed");
-    assert!(installed.is_file(), "SeaweedFS is not installed: run tests/install, or set SCRIMP_TEST_WEED");
-    installed
-}
 
 /// Sends a request and returns the status of the response, or `None` if none arrives within 500 ms.
 fn status(address: SocketAddr, method: &str, path: &str, body: &str) -> Option<u16> {

@@ -4,7 +4,7 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use super::wait::until;
+use crate::wait::until;
 
 /// Returns an address at which nothing listens.
 pub fn closed_address() -> SocketAddr {

@@ -17,28 +17,28 @@ use hyper_util::rt::TokioIo;
 
 /// A running server. Changes to `state` apply from the next request on.
 #[derive(Clone)]
-pub(crate) struct Stub {
-    pub(crate) address: SocketAddr,
-    pub(crate) state: Arc<Mutex<State>>,
+pub struct Stub {
+    pub address: SocketAddr,
+    pub state: Arc<Mutex<State>>,
 }
 
 #[derive(Default)]
-pub(crate) struct State {
-    pub(crate) reads: Behavior,
-    pub(crate) writes: Behavior,
+pub struct State {
+    pub reads: Behavior,
+    pub writes: Behavior,
     /// How far the server's clock is ahead of this machine's.
-    pub(crate) clock_ahead: Duration,
+    pub clock_ahead: Duration,
     /// The objects by key: content, tag, and the time when each was stored.
-    pub(crate) objects: BTreeMap<String, (Vec<u8>, String, SystemTime)>,
+    pub objects: BTreeMap<String, (Vec<u8>, String, SystemTime)>,
     /// The methods of all requests so far. The method of a listing is LIST.
-    pub(crate) requests: Vec<String>,
+    pub requests: Vec<String>,
     /// How many tags were given out.
     tags: u64,
 }
 
 /// How the server handles reads or writes.
 #[derive(Default, Clone, Copy)]
-pub(crate) enum Behavior {
+pub enum Behavior {
     #[default]
     Normal,
     /// Waits before it responds.
@@ -50,7 +50,7 @@ pub(crate) enum Behavior {
 }
 
 impl Stub {
-    pub(crate) async fn start() -> Self {
+    pub async fn start() -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stub = Self { address: listener.local_addr().unwrap(), state: Arc::default() };
         let server = stub.clone();
@@ -68,14 +68,14 @@ impl Stub {
     }
 
     /// Stores an object as if it had been written `age` ago.
-    pub(crate) fn put(&self, key: &str, bytes: Vec<u8>, age: Duration) {
+    pub fn put(&self, key: &str, bytes: Vec<u8>, age: Duration) {
         let mut state = self.state.lock().unwrap();
         let tag = state.next_tag();
         let stored_at = SystemTime::now() + state.clock_ahead - age;
         state.objects.insert(key.to_owned(), (bytes, tag, stored_at));
     }
 
-    pub(crate) fn keys(&self) -> Vec<String> {
+    pub fn keys(&self) -> Vec<String> {
         self.state.lock().unwrap().objects.keys().cloned().collect()
     }
 

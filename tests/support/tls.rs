@@ -1,5 +1,4 @@
 //! Support for TLS tests: generated certificates, and rustls clients on plain sockets.
-#![allow(dead_code, missing_docs, unreachable_pub)]
 
 use std::fs;
 use std::io::{Read, Write};

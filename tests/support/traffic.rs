@@ -4,14 +4,6 @@
 //! and how often the request was executed. A request that a balancer calls unprocessed (REFUSED_STREAM, GOAWAY) is sent
 //! again, as browsers do, but with a new id: no application may have executed the old one.
 
-#[path = "application.rs"]
-pub mod application;
-#[path = "frames.rs"]
-#[allow(unreachable_pub, reason = "other modules use it too")]
-mod frames;
-#[path = "node.rs"]
-pub mod node;
-
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::net::{SocketAddr, TcpStream};
@@ -20,8 +12,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use application::Application;
-use node::{PATIENCE as SOON, Wire};
+use crate::application::Application;
+use crate::{PATIENCE as SOON, Wire, frames};
 
 /// The clients and their requests.
 #[derive(Debug, Clone)]

@@ -4,7 +4,7 @@
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 
-use super::oracle;
+use crate::oracle;
 
 /// A request or a response.
 #[derive(Debug, Clone, Default)]

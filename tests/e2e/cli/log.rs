@@ -1,0 +1,319 @@
+//! Checks the logs of real nodes: they are silent while all is well, and name each failure within a limit of lines.
+
+mod dashboard;
+mod requests;
+
+use std::collections::BTreeMap;
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use support::node::{Cluster, Node, http_get};
+use support::tls;
+use support::{Origin, PATIENCE, eventually, eventually_within};
+
+/// Waits until the log of `node` has a line that contains all `words`, and returns it.
+#[track_caller]
+fn wait_line(node: &Node, words: &[&str]) -> String {
+    let context = || node.log();
+    eventually_within(PATIENCE, &format!("a line with {words:?}"), context, || {
+        node.log().lines().find(|line| words.iter().all(|word| line.contains(word))).map(str::to_owned)
+    })
+}
+
+/// Starts a UDP server that sends each datagram back.
+fn udp_echo() -> u16 {
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let port = socket.local_addr().unwrap().port();
+    thread::spawn(move || {
+        let mut datagram = [0; 2048];
+        while let Ok((length, from)) = socket.recv_from(&mut datagram) {
+            let _ = socket.send_to(&datagram[..length], from);
+        }
+    });
+    port
+}
+
+/// Sends a datagram and returns whether it comes back.
+fn is_echoed(address: SocketAddr) -> bool {
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    socket.connect(address).unwrap();
+    let mut answer = [0; 8];
+    socket.send(b"hello").is_ok() && socket.recv(&mut answer).is_ok_and(|length| answer[..length] == *b"hello")
+}
+
+/// `SCRIMP_TEST_QUIET_SECONDS` sets for how long there is traffic; 4 s without it.
+#[test]
+fn healthy_cluster_logs_nothing() {
+    let cluster = Cluster::new();
+    let authority = tls::Authority::new();
+    let site = authority.site("site", &["web.example"]);
+    let (web, db, dns) = (Origin::http_line("web"), Origin::echo(), udp_echo());
+    let [at_web, at_db, at_dns] = [(); 3].map(|()| cluster.listen());
+    let apps = [
+        format!("web:{},listen={},domain=web.example", web.port(), at_web.port()),
+        format!("db:{}/tcp,listen={}", db.port(), at_db.port()),
+        format!("dns:{dns}/udp,listen={}", at_dns.port()),
+    ];
+    let lb = cluster.balancer("lb", "");
+    // The second balancer serves the same ports at another address, with TLS.
+    let tls_ip = std::net::Ipv4Addr::from_bits(cluster.ip.to_bits() ^ 1 << 8);
+    let certificate = format!("[[lb.certificate]]\nchain = {:?}\nkey = {:?}\n", site.files.chain, site.files.key);
+    let tls_lb = cluster.start("lb", "tls-lb", &format!("[lb]\nbind = [\"{tls_ip}\"]\n{certificate}"), &[]);
+    let backends = ["a", "b"].map(|name| cluster.backend(name, &apps.each_ref().map(String::as_str)));
+    let at_tls = SocketAddr::from((tls_ip, at_web.port()));
+    let nodes = [&lb, &tls_lb, &backends[0], &backends[1]];
+    for node in nodes {
+        node.wait_alive(&["a", "b", "lb", "tls-lb"]);
+    }
+    for balancer in [&lb, &tls_lb] {
+        ["web", "db", "dns"].iter().for_each(|app| balancer.wait_ready_backends(app, 2));
+    }
+    let logs = || nodes.map(Node::log);
+    let (mut settled, mut since) = (logs(), Instant::now());
+    eventually("no node logs anything for 2 s", || {
+        let now = logs();
+        if now != settled {
+            (settled, since) = (now, Instant::now());
+        }
+        since.elapsed() > Duration::from_secs(2)
+    });
+
+    let seconds = std::env::var("SCRIMP_TEST_QUIET_SECONDS").map_or(4, |seconds| seconds.parse().unwrap());
+    let end = Instant::now() + Duration::from_secs(seconds);
+    let repeat = |name: &str, works: &dyn Fn() -> bool| {
+        let mut rounds = 0;
+        while Instant::now() < end {
+            assert!(works(), "{name} fails in round {rounds}");
+            rounds += 1;
+            thread::sleep(Duration::from_millis(5));
+        }
+        assert!(rounds > 3, "{name}: {rounds} rounds");
+    };
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            repeat("HTTP/1.1", &|| http_get(at_web, "web.example", "/").is_ok_and(|answer| answer.0 == 200));
+        });
+        scope.spawn(|| {
+            repeat("HTTP/2", &|| {
+                let url = format!("http://{at_web}/");
+                let arguments = ["-sf", "--http2-prior-knowledge", "-H", "host: web.example", "-o", "/dev/null", &url];
+                Command::new("curl").args(arguments).stdin(Stdio::null()).status().unwrap().success()
+            });
+        });
+        scope.spawn(|| {
+            repeat("HTTPS", &|| {
+                let mut stream = tls::connect(at_tls, &tls::any_client(), Some("web.example")).unwrap();
+                tls::get(&mut stream, "web.example", "/").unwrap().0.starts_with("http/1.1 200")
+            });
+        });
+        scope.spawn(|| {
+            repeat("TCP", &|| {
+                let mut stream = TcpStream::connect(at_db).unwrap();
+                let mut answer = [0; 5];
+                stream.write_all(b"hello").is_ok() && stream.read_exact(&mut answer).is_ok() && answer == *b"hello"
+            });
+        });
+        scope.spawn(|| repeat("UDP", &|| is_echoed(at_dns)));
+        // The mistakes of clients are not worth a line either.
+        scope.spawn(|| {
+            repeat("a client with mistakes", &|| {
+                let send = |text: &str| {
+                    let mut stream = TcpStream::connect(at_web).unwrap();
+                    stream.write_all(text.as_bytes()).unwrap();
+                };
+                send("GET /early HTTP/1.1\r\nhost: web.example\r\n\r\n");
+                send("POST /half HTTP/1.1\r\nhost: web.example\r\ncontent-length: 9\r\n\r\nhalf");
+                let status = |host, path| http_get(at_web, host, path).unwrap().0;
+                (status("other.example", "/"), status("web.example", "no-path")) == (404, 400)
+            });
+        });
+    });
+    assert_eq!(logs(), settled);
+    for node in nodes {
+        assert_eq!(node.json("/v1/status")["problems"].to_string(), "[]", "{}", node.name);
+    }
+}
+
+#[test]
+fn failures_are_logged_with_reason_backend_and_client() {
+    let cluster = Cluster::new();
+    let closing = Origin::http(|_| None);
+    let silent = Origin::start(|mut stream| while stream.read(&mut [0; 1024]).is_ok_and(|count| count > 0) {});
+    let half = Origin::http(|_| Some(b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nhalf".to_vec()));
+    let broken = Origin::start(|mut stream| {
+        let _ = stream.read(&mut [0; 1024]);
+        let _ = stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nhalf");
+    });
+    let [at, at_db, at_dns, at_named] = [(); 4].map(|()| cluster.listen());
+    let (closed, gone) = (support::free_port(), support::free_port());
+    let app = |name: &str, port: u16| format!("{name}:{port},listen={},domain={name}.example", at.port());
+    let apps = [
+        app("closing", closing.port()),
+        app("silent", silent.port()),
+        app("stalled", half.port()),
+        app("broken", broken.port()),
+        app("unready", closed),
+        format!("tls:{}/https,listen={},domain=tls.example", closing.port(), at.port()),
+        format!("db:{closed}/tcp,listen={}", at_db.port()),
+        format!("dns:{gone}/udp,listen={},health=none", at_dns.port()),
+        format!("named:{}/tcp,listen={},domain=named.example", silent.port(), at_named.port()),
+    ];
+    let timeouts = "response = \"300ms\"\nresponse-pause = \"300ms\"\nfirst-byte = \"500ms\"\n";
+    let lb = cluster.balancer("lb", &format!("hold = \"0s\"\n[lb.timeouts]\n{timeouts}"));
+    let _backend = cluster.backend("a", &apps.each_ref().map(String::as_str));
+    for app in ["closing", "silent", "stalled", "broken", "tls", "dns", "named"] {
+        lb.wait_ready_backends(app, 1);
+    }
+    let long = format!("/{}", "x".repeat(3000));
+    for (host, path, logged, reason) in [
+        ("closing", "/a?token=secret", "/a", "502: closing of a at 127.0.0.1:"),
+        ("closing", long.as_str(), "/xxx", "closed the connection too early"),
+        ("silent", "/b", "/b", "504: silent of a at 127.0.0.1:"),
+        ("stalled", "/c", "/c", "the response is incomplete: stalled of a at 127.0.0.1:"),
+        ("broken", "/d", "/d", "the response is incomplete: broken of a at 127.0.0.1:"),
+        ("unready", "/e", "/e", "503: unready has no backend that is ready"),
+        ("tls", "/f", "/f", "failed the TLS handshake: "),
+    ] {
+        let answer = http_get(at, &format!("{host}.example"), path);
+        let line = wait_line(&lb, &[&format!("GET {host}.example{logged}"), " for 127.0.0.1: ", reason]);
+        assert!(line.contains("Z  WARN GET ") && line.len() < 500, "{line}");
+        if let Ok((500.., page)) = answer {
+            let id = page.split_once("(request ").unwrap().1.trim_end();
+            assert!(line.contains(&format!("(request {id}")), "the log has the id of the page {page}: {line}");
+        }
+    }
+    for _ in 0..3 {
+        let _ = http_get(at, "tls.example", "/");
+    }
+    let status = lb.json("/v1/status")["problems"].to_string();
+    assert!(status.contains("tls of a at 127.0.0.1:") && status.contains("has failed all requests"), "{status}");
+    let _ = TcpStream::connect(at_db).unwrap().read(&mut [0]);
+    wait_line(&lb, &[&format!("TCP port {} for 127.0.0.1: db has no backend that is ready", at_db.port())]);
+    // The first client sends another protocol, the second one waits for the server's first message.
+    let reason =
+        format!("TCP port {} for 127.0.0.1: the client does not begin with TLS and a host name", at_named.port());
+    for (at, sent) in ["hello", ""].iter().enumerate() {
+        let mut stream = TcpStream::connect(at_named).unwrap();
+        stream.write_all(sent.as_bytes()).unwrap();
+        let _ = stream.read(&mut [0]);
+        eventually("the reason is logged", || lb.log().matches(&reason).count() == at + 1);
+    }
+    let client = UdpSocket::bind("127.0.0.1:0").unwrap();
+    client.connect(at_dns).unwrap();
+    eventually("a datagram finds no backend", || {
+        client.send(b"hello").is_ok() && lb.log().contains("dns has no backend that can be reached")
+    });
+    assert!(!lb.log().contains("secret"), "{}", lb.log());
+}
+
+/// Sends requests on one connection until `is_over`, and counts the responses, which must all be errors.
+fn fail(address: SocketAddr, host: &str, is_over: &AtomicBool, pause: Duration) -> usize {
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    let request = format!("GET / HTTP/1.1\r\nhost: {host}.example\r\n\r\n");
+    let (mut count, mut response) = (0, [0; 4096]);
+    while !is_over.load(Ordering::Relaxed) {
+        stream.write_all(request.as_bytes()).unwrap();
+        let length = stream.read(&mut response).unwrap();
+        assert!(response[..length].starts_with(b"HTTP/1.1 503 ") && response[..length].ends_with(b"\n"));
+        count += 1;
+        thread::sleep(pause);
+    }
+    count
+}
+
+/// Returns the numbers in front of `of APP` in the lines that count failures, by application.
+fn left_out(log: &str) -> BTreeMap<String, usize> {
+    let mut counts = BTreeMap::new();
+    for line in log.lines().filter(|line| line.contains(" more failures in the last second: ")) {
+        let (_, list) = line.rsplit_once(": ").unwrap();
+        for (count, app) in list.split(", ").map(|entry| entry.split_once(" of ").unwrap()) {
+            *counts.entry(app.to_owned()).or_default() += count.parse::<usize>().unwrap();
+        }
+    }
+    counts
+}
+
+#[test]
+fn burst_of_failures_costs_ten_lines_a_second() {
+    let cluster = Cluster::new();
+    let at = cluster.listen();
+    let apps = ["web", "api"].map(|name| format!("{name}:1,listen={},domain={name}.example", at.port()));
+    let lb = cluster.balancer("lb", "hold = \"0s\"");
+    let _backend = cluster.backend("a", &apps.each_ref().map(String::as_str));
+    eventually("the routes are there", || {
+        ["web.example", "api.example"].iter().all(|host| http_get(at, host, "/").is_ok_and(|answer| answer.0 == 503))
+    });
+    let described = |app: &str| lb.log().matches(&format!(" for 127.0.0.1: 503: {app} has no backend")).count();
+    let total = |app: &str| described(app) + left_out(&lb.log()).get(app).copied().unwrap_or_default();
+    eventually("the first failures are logged", || total("web") > 0 && total("api") > 0);
+    let before = [total("web"), total("api"), described("api")];
+
+    let (is_over, web) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let api = thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| web.fetch_add(fail(at, "web", &is_over, Duration::ZERO), Ordering::Relaxed));
+        }
+        let api = scope.spawn(|| fail(at, "api", &is_over, Duration::from_millis(50)));
+        thread::sleep(Duration::from_secs(3));
+        is_over.store(true, Ordering::Relaxed);
+        api.join().unwrap()
+    });
+    let web = web.into_inner();
+    println!("{} failed requests per second", web / 3);
+    assert!(web > 1000 && api > 10, "{web} and {api} failures");
+    let context = || format!("{web} of web, {api} of api after {before:?}\n{}", lb.log());
+    eventually_within(PATIENCE, "every failure is counted", context, || {
+        (total("web") - before[0] == web && total("api") - before[1] == api).then_some(())
+    });
+    assert!(described("api") - before[2] >= 9, "the few failures of api have lines too\n{}", lb.log());
+    let mut seconds: BTreeMap<String, usize> = BTreeMap::new();
+    for line in lb.log().lines() {
+        *seconds.entry(line.chars().take("2026-12-17T13:00:00".len()).collect()).or_default() += 1;
+    }
+    assert!(seconds.values().skip(1).all(|lines| *lines <= 10), "{seconds:?}\n{}", lb.log());
+}
+
+#[test]
+fn applications_and_routes_that_come_and_go_are_logged() {
+    let cluster = Cluster::new();
+    let at = cluster.listen();
+    let program = TcpListener::bind("127.0.0.1:0").unwrap();
+    let own = program.local_addr().unwrap();
+    let lb = cluster.balancer("lb", "");
+    let app = format!("web:{},listen={},domain=web.example", own.port(), at.port());
+    let backend = cluster.backend("a", &[&app]);
+    wait_line(&backend, &[&format!(" INFO web on port {} is ready", own.port())]);
+    wait_line(&lb, &[&format!(" INFO web.example is served on port {} by a", at.port())]);
+    drop(program);
+    wait_line(&backend, &[" WARN web is not ready any more: ", &own.to_string(), "refused"]);
+    wait_line(&lb, &[&format!(" WARN web.example on port {} has no ", at.port())]);
+    let _program = TcpListener::bind(own).unwrap();
+    wait_line(&backend, &[&format!(" INFO web answers on port {} after ", own.port())]);
+    eventually("the route is served again", || lb.log().matches("web.example is served on port").count() == 2);
+}
+
+#[test]
+fn port_of_another_program_is_logged() {
+    let cluster = Cluster::new();
+    let at = cluster.listen();
+    let program = TcpListener::bind(at).unwrap();
+    let origin = Origin::http_line("web");
+    let lb = cluster.balancer("lb", "");
+    let backend = cluster.backend("a", &[&format!("web:{},listen={}", origin.port(), at.port())]);
+    let taken = format!(" WARN port {} is taken at {}: stop ", at.port(), at.ip());
+    wait_line(&lb, &[&taken, &format!("(process {}), which has it", std::process::id())]);
+    let refused = format!("balancer lb refuses application web: its port {} is not open there", at.port());
+    eventually("the backend knows it", || backend.problems().contains(&refused));
+    drop(program);
+    lb.signal(Signal::HUP);
+    wait_line(&lb, &[&format!(" INFO port {} is open now", at.port())]);
+    eventually("the backend has no problem", || !backend.problems().contains(&refused));
+    wait_line(&lb, &[&format!(" INFO port {} is served by a", at.port())]);
+}

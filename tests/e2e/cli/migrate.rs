@@ -1,0 +1,247 @@
+//! `scrimp migrate`: a balancer with the translated configuration gives the same answers as the real nginx or Caddy
+//! before it. Both use ports 80 and 443, so they are on a host of their own.
+
+use std::fs;
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use support::hosts::Lab;
+use support::node::{run, scrimp};
+use support::{Origin, eventually, ok};
+
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/migrate");
+const CADDY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/tools/caddy/bin/caddy");
+/// The host of the balancer.
+const LB: &str = "lb";
+
+/// A server that runs until the drop of this value.
+struct Server(Child);
+
+impl Server {
+    fn start(mut command: Command) -> Self {
+        Self(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        // On TERM, the master of nginx also ends its workers.
+        let pid = rustix::process::Pid::from_child(&self.0);
+        let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
+        let _ = self.0.wait();
+    }
+}
+
+/// Copies a fixture into the lab's folder, with these words replaced. Returns its path.
+fn copy(lab: &Lab, name: &str, replacements: &[(&str, String)]) -> PathBuf {
+    let folder = lab.cluster.folder.path().display().to_string();
+    let mut text = fs::read_to_string(format!("{FIXTURES}/{name}")).unwrap().replace("FOLDER", &folder);
+    for (word, value) in replacements {
+        text = text.replace(word, value);
+    }
+    let path = lab.cluster.path(name);
+    fs::write(&path, text).unwrap();
+    path
+}
+
+fn write_certificate(lab: &Lab) {
+    let names = ["shop.test", "www.shop.test", "blog.test", "*.blog.test"].map(str::to_owned);
+    let certificate = rcgen::generate_simple_self_signed(names).unwrap();
+    fs::write(lab.cluster.path("cert.pem"), certificate.cert.pem()).unwrap();
+    fs::write(lab.cluster.path("key.pem"), certificate.signing_key.serialize_pem()).unwrap();
+}
+
+/// Starts an application on this thread's host. It answers with its name and the parts of the request that must be the
+/// same behind all balancers.
+fn application(name: &'static str) -> Origin {
+    Origin::http(move |request| {
+        let field = |name| request.field(name).unwrap_or("-").to_owned();
+        let seen = ["host", "x-forwarded-proto"].map(field).join(" ");
+        Some(ok(&format!("{name}: {} {seen}\n", request.line)))
+    })
+}
+
+/// Returns the answers to these URLs: status, redirect and body. Several backends may answer, so the answers to 8
+/// requests are sorted and without repetitions.
+fn answers(lab: &Lab, urls: &[&str]) -> Vec<String> {
+    let resolve = ["--connect-to", "::127.0.0.1:"];
+    let ask = |url: &&str| {
+        let mut curl = Command::new("curl");
+        curl.args(["-sk", "--http1.1", "--path-as-is", "-w", "\nSTATUS %{http_code} %{redirect_url}\n"])
+            .args(resolve)
+            .args([*url; 8]);
+        let output = lab.inside(LB, || curl.output().expect("these tests need curl"));
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        // Error pages differ. Caddy redirects with status 308, scrimp with 301.
+        let is_known = |line: &&str| ["HTTP/1.", "answered by", "STATUS"].iter().any(|word| line.contains(word));
+        let mut lines: Vec<String> =
+            text.lines().filter(is_known).map(|line| line.replace("STATUS 308", "STATUS 301")).collect();
+        lines.sort_unstable();
+        lines.dedup();
+        format!("{url}: {}", lines.join(" | "))
+    };
+    urls.iter().map(ask).collect()
+}
+
+/// Runs `scrimp migrate`. Returns the configuration and the notes.
+fn migrate(files: &[&Path]) -> (String, String) {
+    let output = scrimp().arg("migrate").args(files).output().unwrap();
+    let [config, notes] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    println!("{config}\n{notes}");
+    assert!(output.status.success());
+    (config, notes)
+}
+
+/// Fails unless `scrimp check` accepts a configuration.
+fn check(lab: &Lab, config: &str) {
+    let path = lab.cluster.path("checked.toml");
+    fs::write(&path, config).unwrap();
+    let words = ["check", "--config", path.to_str().unwrap(), "--key", lab.cluster.key.to_str().unwrap()];
+    let (status, text) = run(&words);
+    assert!(status.success(), "{text}\n{config}");
+}
+
+/// Starts a balancer with this configuration and waits until it serves all of `ports`.
+fn start_balancer(lab: &mut Lab, config: &str, ports: &[u16]) {
+    lab.start_with(LB, "lb", config, &[]);
+    wait_open(lab, ports);
+}
+
+fn wait_open(lab: &Lab, ports: &[u16]) {
+    eventually(&format!("ports {ports:?} are open"), || {
+        lab.inside(LB, || ports.iter().all(|port| TcpStream::connect(("127.0.0.1", *port)).is_ok()))
+    });
+}
+
+fn ports(origins: &[Origin]) -> Vec<(&'static str, String)> {
+    ["PORT1", "PORT2", "PORT3"]
+        .into_iter()
+        .zip(origins.iter().map(|origin| origin.address.port().to_string()))
+        .collect()
+}
+
+fn nginx(lab: &Lab, config: &Path) -> Command {
+    let mut command = Command::new("nginx");
+    command.arg("-c").arg(config).arg("-p").arg(lab.cluster.folder.path());
+    command.args(["-g", "daemon off; load_module /usr/lib/nginx/modules/ngx_stream_module.so;"]);
+    command
+}
+
+#[test]
+fn balancer_answers_like_the_nginx_that_it_replaces() {
+    let mut lab = Lab::new(&[LB], false);
+    write_certificate(&lab);
+    let origins = lab.inside(LB, || ["a", "b", "c"].map(application));
+    let words = ports(&origins);
+    fs::create_dir(lab.cluster.path("sites")).unwrap();
+    copy(&lab, "headers", &[]);
+    fs::rename(copy(&lab, "shop.conf", &words), lab.cluster.path("sites/shop.conf")).unwrap();
+    let config = copy(&lab, "nginx.conf", &words);
+    let urls = [
+        "http://shop.test/a?b=c",
+        "http://www.shop.test/",
+        "https://shop.test/",
+        "https://www.shop.test/x%20y?z",
+        "https://shop.test/api/v1",
+        "https://shop.test/socket/a",
+        "http://blog.test/",
+        "https://a.blog.test/x",
+        "http://other.test/",
+    ];
+    let server = lab.inside(LB, || Server::start(nginx(&lab, &config)));
+    wait_open(&lab, &[80, 443, 5432]);
+    let before = answers(&lab, &urls);
+    let dump = nginx(&lab, &config).arg("-T").output().unwrap();
+    drop(server);
+    assert!(dump.status.success(), "{}", String::from_utf8_lossy(&dump.stderr));
+    let file = lab.cluster.path("dump.txt");
+    fs::write(&file, dump.stdout).unwrap();
+
+    let (config, notes) = migrate(&[&file]);
+    check(&lab, &config);
+    let findings: Vec<&str> = notes.lines().filter(|line| line.starts_with("    ")).collect();
+    assert!(findings.len() == 1 && findings[0].contains("unknown hosts"), "{notes}");
+    assert!(config.contains("weight=300") && config.contains("response = \"5m\""), "{config}");
+    start_balancer(&mut lab, &config, &[80, 443, 5432]);
+    eventually("the same answers", || answers(&lab, &urls) == before);
+    assert!(before[2].contains("a: GET / HTTP/1.1 shop.test https") && before[0].contains("301"), "{before:#?}");
+}
+
+#[test]
+fn balancer_answers_like_the_caddy_that_it_replaces() {
+    let mut lab = Lab::new(&[LB], false);
+    write_certificate(&lab);
+    let origins = lab.inside(LB, || ["a", "b", "c"].map(application));
+    let config = copy(&lab, "Caddyfile", &ports(&origins));
+    let caddy = |command: &str| {
+        let mut caddy = Command::new(CADDY);
+        caddy.args([command, "--adapter", "caddyfile", "--config"]).arg(&config).env("HOME", lab.cluster.folder.path());
+        caddy
+    };
+    let urls = [
+        "http://shop.test/a?b=c",
+        "https://shop.test/",
+        "https://www.shop.test/x%20y?z",
+        "https://shop.test/api/v1",
+        "https://a.blog.test/x",
+        "https://news.blog.test/x",
+        "http://plain.test/",
+    ];
+    let server = lab.inside(LB, || Server::start(caddy("run")));
+    wait_open(&lab, &[80, 443]);
+    let before = answers(&lab, &urls);
+    drop(server);
+    let adapted = caddy("adapt").output().expect("this test needs Caddy: run tests/install");
+    let file = lab.cluster.path("caddy.json");
+    fs::write(&file, adapted.stdout).unwrap();
+
+    let (config, _) = migrate(&[&file]);
+    check(&lab, &config);
+    start_balancer(&mut lab, &config, &[80, 443]);
+    eventually("the same answers", || answers(&lab, &urls) == before);
+    assert!(before[1].contains("a: GET / HTTP/1.1 shop.test https") && before[0].contains("301"), "{before:#?}");
+}
+
+#[test]
+fn cluster_answers_like_the_scrimplb_that_it_replaces() {
+    let mut lab = Lab::new(&[LB, "web"], false);
+    write_certificate(&lab);
+    let words = [("BACKEND", lab.address("web").to_string())];
+    let file = |name: &str| copy(&lab, name, &words);
+    let [oracle, lb, backend, blog] =
+        ["scrimplb-nginx.conf", "scrimplb-lb.json", "scrimplb-backend.json", "blog.scrimp.json"].map(file);
+    for other in ["scrimplb-lb-s3.json", "scrimplb-backend-s3.json"].map(file) {
+        check(&lab, &migrate(&[&other]).0);
+    }
+    let apps: Vec<Server> = [("shop", "8000"), ("blog", "8001")]
+        .map(|(name, port)| {
+            let mut app = scrimp();
+            app.args(["demo-app", "--name", name, "--listen", &format!("0.0.0.0:{port}")]);
+            lab.inside("web", || Server::start(app))
+        })
+        .into();
+    let urls = [
+        "http://shop.test/a?b=c",
+        "https://shop.test/",
+        "https://www.shop.test/x",
+        "https://blog.test:5101/",
+        "https://a.blog.test:5101/",
+    ];
+    let server = lab.inside(LB, || Server::start(nginx(&lab, &oracle)));
+    wait_open(&lab, &[80, 443, 5101]);
+    let before = answers(&lab, &urls);
+    drop(server);
+
+    let (lb, backend) = (migrate(&[&lb]).0, migrate(&[&backend, &blog]).0);
+    check(&lab, &lb);
+    check(&lab, &backend);
+    assert!(backend.contains("seeds = [\"10.77.0.1:7377\"]"), "{backend}");
+    lab.cluster.seed = lab.at(LB, support::hosts::GOSSIP_PORT).to_string();
+    lab.start_with(LB, "lb", &lb, &[]);
+    lab.start_with("web", "backend", &backend, &[]);
+    wait_open(&lab, &[80, 443, 5101]);
+    eventually("the same answers", || answers(&lab, &urls) == before);
+    assert!(before[1].contains("200") && before[0].contains("301"), "{before:#?}");
+    drop(apps);
+}

@@ -1,0 +1,174 @@
+//! Runs the commands of the README as they stand there: each `sh` block, on the machine that the comment above it names. The
+//! machines are network namespaces with an `/etc`, a `/run` and a host name of their own.
+//! Needs root; without, it says so and proves nothing. Blocks that use cargo run only where `tests/run` has made the release
+//! build.
+
+mod join;
+mod remote_page;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+
+use support::hosts::Lab;
+use support::{PATIENCE, Running, eventually, eventually_within};
+
+const README: &str = include_str!("../../../README.md");
+
+/// A command and the machine on which a reader types it, none for the machine with the checkout.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Step {
+    machine: Option<String>,
+    line: String,
+}
+
+fn steps() -> Vec<Step> {
+    let (mut steps, mut machine, mut is_shell) = (Vec::new(), None, false);
+    for line in README.lines() {
+        if let Some(on) = line.strip_prefix("<!-- on ").and_then(|rest| rest.strip_suffix(" -->")) {
+            machine = Some(on.to_owned());
+        } else if line.starts_with("```") {
+            is_shell = line == "```sh";
+            if line == "```" {
+                machine = None;
+            }
+        } else if is_shell {
+            steps.push(Step { machine: machine.clone(), line: line.to_owned() });
+        }
+    }
+    steps
+}
+
+#[test]
+fn readme_is_short_and_has_commands() {
+    assert!(README.lines().count() <= 250);
+    let steps = steps();
+    assert!(steps.iter().any(|step| step.machine.is_none()) && steps.len() >= 8, "{steps:#?}");
+}
+
+#[test]
+fn commands_for_a_checkout_work() {
+    if std::env::var_os("SCRIMP_TEST_RELEASE").is_none() || !rustix::process::geteuid().is_root() {
+        eprintln!("no release build, or not root: nothing is proved");
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().display();
+    fs::create_dir_all(folder.path().join("upper")).unwrap();
+    fs::create_dir_all(folder.path().join("work")).unwrap();
+    for step in steps().into_iter().filter(|step| step.machine.is_none()) {
+        // What is installed goes into a layer above /usr/bin, which only these commands see.
+        let script = format!(
+            "mount -t overlay overlay -o lowerdir=/usr/bin,upperdir={path}/upper,workdir={path}/work /usr/bin && {}",
+            step.line
+        );
+        let output = Command::new("unshare").args(["--mount", "sh", "-c", &script]).output().unwrap();
+        assert!(output.status.success(), "{}: {}", step.line, String::from_utf8_lossy(&output.stderr));
+    }
+    assert!(folder.path().join("upper/scrimp").exists());
+}
+
+/// The machines of the README's first cluster.
+struct Machines {
+    // Ended before the folders and namespaces go.
+    running: Vec<Running>,
+    lab: Lab,
+    folder: PathBuf,
+}
+
+/// The host that stands for a machine.
+fn host(machine: &str) -> &'static str {
+    match machine {
+        "10.0.0.1" => "lb",
+        "10.0.0.2" => "lb-2",
+        _ => "web",
+    }
+}
+
+impl Machines {
+    fn new(machines: &[&str]) -> Option<Self> {
+        let hosts: Vec<&str> = machines.iter().map(|machine| host(machine)).collect();
+        let lab = Lab::new(&hosts, false);
+        let folder = lab.cluster.path("machines");
+        for machine in machines {
+            lab.ip(host(machine), &format!("address flush dev eth0\naddress add {machine}/24 dev eth0\n"));
+            fs::create_dir_all(folder.join(machine).join("run")).unwrap();
+            let copied = Command::new("cp").arg("-a").arg("/etc").arg(folder.join(machine)).status().unwrap();
+            assert!(copied.success());
+            let _ = fs::remove_dir_all(folder.join(machine).join("etc/scrimp"));
+        }
+        let bin = folder.join("bin");
+        fs::create_dir_all(&bin).unwrap();
+        std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_scrimp"), bin.join("scrimp")).unwrap();
+        Some(Self { running: Vec::new(), lab, folder })
+    }
+
+    fn command(&self, machine: &str, line: &str) -> Command {
+        let (own, bin, name) = (self.folder.join(machine), self.folder.join("bin"), host(machine));
+        let script = format!(
+            "mount --bind {own}/etc /etc && mount --bind {own}/run /run && echo {name} > /proc/sys/kernel/hostname && \
+             PATH={bin}:$PATH && {line}",
+            own = own.display(),
+            bin = bin.display()
+        );
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "--uts", "sh", "-c", &script]).stdin(Stdio::null());
+        for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("SCRIMP_") || name.starts_with("AWS_")) {
+            command.env_remove(name);
+        }
+        command.env("AWS_EC2_METADATA_DISABLED", "true");
+        command
+    }
+
+    /// Runs a command to its end and returns its output, none if it failed.
+    fn run(&self, machine: &str, line: &str) -> Option<String> {
+        let output = self.output(machine, line);
+        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    fn output(&self, machine: &str, line: &str) -> Output {
+        self.lab.inside(host(machine), || self.command(machine, line).output().unwrap())
+    }
+
+    /// Starts a command that runs until it is stopped.
+    fn start(&mut self, machine: &str, line: &str) {
+        let log = fs::File::options().create(true).append(true).open(self.log(machine)).unwrap();
+        let mut command = self.command(machine, &format!("exec {line}"));
+        command.stdout(log.try_clone().unwrap()).stderr(log);
+        let child = self.lab.inside(host(machine), move || command.spawn().unwrap());
+        self.running.push(Running(child));
+    }
+
+    fn log(&self, machine: &str) -> PathBuf {
+        Path::new(&self.folder).join(format!("{machine}.log"))
+    }
+}
+
+#[test]
+fn commands_of_the_first_cluster_work() {
+    let Some(mut machines) = Machines::new(&["10.0.0.1", "10.0.0.11"]) else { return };
+    machines.start("10.0.0.11", "scrimp demo-app --listen 0.0.0.0:8080 --name the-app");
+    let mut invitation = String::new();
+    for Step { machine, line } in steps() {
+        let Some(machine) = machine else { continue };
+        let line = line.replace("scrimp join scrimp1-...", &invitation);
+        if ["scrimp lb", "scrimp backend", "scrimp join"].iter().any(|command| line.starts_with(command)) {
+            machines.start(&machine, &line);
+            eventually(&format!("{line} is ready"), || machines.run(&machine, "scrimp healthcheck").is_some());
+            continue;
+        }
+        let expected = match &line {
+            curl if curl.starts_with("curl") => "the-app",
+            apps if apps == "scrimp apps" => "web: http on port 80 for example.com",
+            invite if invite == "scrimp invite" => "scrimp join scrimp1-",
+            _ => "",
+        };
+        let context = || fs::read_to_string(machines.log(&machine)).unwrap_or_default();
+        let output = eventually_within(PATIENCE, &format!("{line} prints {expected:?}"), context, || {
+            machines.run(&machine, &line).filter(|output| output.contains(expected))
+        });
+        if line == "scrimp invite" {
+            output.trim().clone_into(&mut invitation);
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Machines that join a cluster with `scrimp join`.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use super::{Machines, host};
+use support::hosts::GOSSIP_PORT;
+use support::node::clock_one_hour_back;
+use support::{PATIENCE, eventually, eventually_within};
+
+/// Goal: time from the start of `scrimp join` to the first request that the new machine serves.
+const SERVING_WITHIN: Duration = Duration::from_secs(15);
+
+const LB: &str = "10.0.0.1";
+const LB_2: &str = "10.0.0.2";
+const WEB: &str = "10.0.0.11";
+
+/// Starts a balancer on the first machine.
+fn cluster() -> Option<Machines> {
+    let mut machines = Machines::new(&[LB, LB_2, WEB])?;
+    machines.run(LB, "scrimp keygen /etc/scrimp/cluster.key").unwrap();
+    start_balancer(&mut machines);
+    Some(machines)
+}
+
+fn start_balancer(machines: &mut Machines) {
+    machines.start(LB, "scrimp lb");
+    eventually("the balancer is ready", || machines.run(LB, "scrimp healthcheck").is_some());
+}
+
+fn invite(machines: &Machines, arguments: &str) -> String {
+    let line = machines.run(LB, &format!("scrimp invite {arguments}")).unwrap();
+    assert!(line.starts_with("scrimp join scrimp1-") && line.lines().count() == 1, "{line}");
+    line.trim().to_owned()
+}
+
+/// Runs a command that must fail with this message.
+fn refuse(machines: &Machines, machine: &str, line: &str, expected: &str) {
+    let output = machines.output(machine, line);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && error.contains(expected), "{line}: {error}");
+}
+
+/// Makes a machine drop all packets to its gossip port.
+fn close(machines: &Machines, machine: &str, protocol: &str) {
+    machines.lab.filter(host(machine), &[format!("{protocol} dport {GOSSIP_PORT} drop")]);
+}
+
+fn wait_answer(machines: &Machines, balancer: &str) {
+    let context = || fs::read_to_string(machines.log(WEB)).unwrap_or_default();
+    let request = format!("curl -sf -m 2 -H 'Host: example.com' http://{balancer}/");
+    eventually_within(PATIENCE, &format!("{balancer} passes requests to the new machine"), context, || {
+        machines.run(WEB, &request).filter(|answer| answer.contains("the-app"))
+    });
+}
+
+#[test]
+fn invited_machines_serve_within_15_s() {
+    let Some(mut machines) = cluster() else { return };
+    machines.start(WEB, "scrimp demo-app --listen 0.0.0.0:8080 --name the-app");
+    let line = invite(&machines, "");
+    let began = Instant::now();
+    machines.start(WEB, &format!("{line} --app web:8080,domain=example.com,health=/up"));
+    wait_answer(&machines, LB);
+    let passed = began.elapsed();
+    println!("from `scrimp join` to the first request: {passed:?}");
+    assert!(passed < SERVING_WITHIN, "{passed:?}");
+    let folder = |machine: &str| machines.folder.join(machine).join("etc/scrimp");
+    let mode = |file: &str| folder(WEB).join(file).metadata().unwrap().permissions().mode() & 0o777;
+    assert!([0o600, 0o640].contains(&mode("cluster.key")));
+    assert_eq!(mode("scrimp.toml"), 0o644);
+
+    // A used line gives nothing away, and a new one makes another balancer.
+    let used = "refuses this invitation: it was used before, or the balancer was restarted";
+    refuse(&machines, LB_2, &format!("{line} --lb"), used);
+    assert!(!folder(LB_2).exists());
+    let line = invite(&machines, "--for 10m");
+    machines.start(LB_2, &format!("{line} --lb"));
+    wait_answer(&machines, LB_2);
+}
+
+#[test]
+fn join_names_what_is_in_the_way() {
+    let Some(mut machines) = cluster() else { return };
+    let expired = invite(&machines, "--for 1s");
+    let (line, second) = (invite(&machines, ""), invite(&machines, ""));
+    let app = "--app web:8080,domain=example.com";
+    let changed = format!("{}{}", &line[..line.len() - 1], if line.ends_with('A') { 'B' } else { 'A' });
+    refuse(&machines, WEB, &format!("{changed} {app}"), "copy the whole line");
+    refuse(&machines, WEB, &line, "--app <SPEC>");
+    refuse(&machines, WEB, &format!("{line} --app web:8080,domian=example.com"), "domian");
+    close(&machines, LB, "tcp");
+    let closed = "10.0.0.1:7377 does not answer: if the balancer there is up, allow TCP and UDP port 7377";
+    refuse(&machines, WEB, &format!("{line} {app}"), closed);
+    close(&machines, LB, "udp");
+    sleep(Duration::from_secs(1));
+    refuse(&machines, WEB, &format!("{expired} {app}"), "it has expired 1 min ago");
+
+    // None of these mistakes has used up the line.
+    let clock = clock_one_hour_back().unwrap_or_default();
+    let clock: Vec<String> = clock.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    machines.start(WEB, &format!("env {} {line} {app}", clock.join(" ")));
+    let log = || fs::read_to_string(machines.log(WEB)).unwrap_or_default();
+    eventually_within(PATIENCE, "the closed port is named", log, || {
+        log().contains("it answers over TCP but not over UDP: allow UDP port 7377").then_some(())
+    });
+    assert!(clock.is_empty() || log().contains("the clock of this machine is 60 min behind that of the balancer"));
+    let configured = "/etc/scrimp/scrimp.toml exists, so this machine is configured already";
+    refuse(&machines, WEB, &format!("{second} {app}"), configured);
+
+    // A restart of the balancer ends its invitations.
+    machines.running[0].0.kill().unwrap();
+    machines.running[0].0.wait().unwrap();
+    refuse(&machines, LB_2, &format!("{second} --lb"), "10.0.0.1:7377 refuses connections");
+    machines.lab.filter(host(LB), &[]);
+    start_balancer(&mut machines);
+    refuse(&machines, LB_2, &format!("{second} --lb"), "or the balancer was restarted");
+}

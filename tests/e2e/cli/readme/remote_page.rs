@@ -1,0 +1,67 @@
+//! `scrimp ui USER@HOST`, through a real SSH server.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use super::Machines;
+use support::{PATIENCE, eventually, eventually_within};
+
+const LB: &str = "10.0.0.1";
+const LAPTOP: &str = "10.0.0.11";
+
+const SERVER: &str = "\
+HostKey /etc/ssh/machine
+AuthorizedKeysFile /etc/ssh/user.pub
+StrictModes no
+UsePAM no
+PidFile none
+";
+
+const CLIENT: &str = "\
+Host *
+    IdentityFile /etc/ssh/user
+    UserKnownHostsFile /etc/ssh/known
+    BatchMode yes
+";
+
+#[test]
+fn page_of_another_machine_is_shown_through_ssh() {
+    let server = Path::new("/usr/sbin/sshd");
+    if !server.exists() {
+        eprintln!("skipped: {} is missing", server.display());
+        return;
+    }
+    let Some(mut machines) = Machines::new(&[LB, LAPTOP]) else { return };
+    let [there, here] = [LB, LAPTOP].map(|machine| machines.folder.join(machine).join("etc/ssh"));
+    for (folder, name) in [(&there, "machine"), (&here, "user")] {
+        fs::create_dir_all(folder).unwrap();
+        let mut command = Command::new("ssh-keygen");
+        command.args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(folder.join(name));
+        assert!(command.status().unwrap().success());
+    }
+    fs::copy(here.join("user.pub"), there.join("user.pub")).unwrap();
+    let key = fs::read_to_string(there.join("machine.pub")).unwrap();
+    fs::write(here.join("known"), format!("{LB} {key}")).unwrap();
+    fs::write(there.join("sshd_config"), SERVER).unwrap();
+    fs::write(here.join("ssh_config"), CLIENT).unwrap();
+
+    machines.run(LB, "scrimp keygen /etc/scrimp/cluster.key").unwrap();
+    machines.start(LB, "scrimp lb");
+    eventually("the balancer is ready", || machines.run(LB, "scrimp healthcheck").is_some());
+    machines.run(LB, "mkdir /run/sshd").unwrap();
+    machines.start(LB, "/usr/sbin/sshd -D -e");
+    eventually("the SSH server answers", || machines.run(LAPTOP, &format!("ssh root@{LB} true")).is_some());
+
+    machines.start(LAPTOP, &format!("env -u DISPLAY -u WAYLAND_DISPLAY -u BROWSER scrimp ui root@{LB}"));
+    let log = || fs::read_to_string(machines.log(LAPTOP)).unwrap_or_default();
+    let url = eventually_within(PATIENCE, "the command prints a URL", log, || {
+        log().lines().find(|line| line.starts_with("http://127.0.0.1:")).map(str::to_owned)
+    });
+    let curl = "curl -sfL -c /run/cookies -b /run/cookies";
+    let page = machines.run(LAPTOP, &format!("{curl} '{url}'")).unwrap();
+    assert!(page.contains("<h1"), "{page}");
+    let (address, _) = url.split_once("/?").unwrap();
+    let overview = machines.run(LAPTOP, &format!("{curl} {address}/v1/overview")).unwrap();
+    assert!(overview.contains("\"role\":\"balancer\""), "{overview}");
+}

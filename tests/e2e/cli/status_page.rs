@@ -1,0 +1,288 @@
+//! Views of a running cluster: the status page in a real browser, and the commands `ui`, `top`, `explain` and
+//! `events`.
+
+use std::fs::{self, Permissions};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use support::node::{Cluster, Node, http_get, run, scrimp};
+use support::{Origin, PATIENCE, eventually_within};
+
+/// Goal: a change is on the page this soon after the balancer knows it.
+const ON_PAGE_WITHIN: Duration = Duration::from_secs(2);
+
+fn browser(arguments: &[&str]) -> Command {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let [tools, axe] = ["target/tools/browser", "target/tools/axe"].map(|folder| root.join(folder));
+    assert!(tools.is_dir() && axe.is_dir(), "{} is missing: run tests/install", axe.display());
+    let mut command = Command::new("node");
+    command.arg(root.join("tests/tools/status-page.mjs")).args(arguments).env("TOOLS", tools).env("AXE", axe);
+    command
+}
+
+/// A balancer with an admin address for browsers, and a backend for each of `names`.
+struct Site {
+    lb: Node,
+    backends: Vec<Node>,
+    listen: SocketAddr,
+    url: String,
+    cluster: Cluster,
+    _origins: Vec<Origin>,
+}
+
+impl Site {
+    fn new(names: &[&str]) -> Self {
+        Self::with(Cluster::new(), names)
+    }
+
+    fn with_program(program: PathBuf, names: &[&str]) -> Self {
+        Self::with(Cluster { program, ..Cluster::new() }, names)
+    }
+
+    fn with(cluster: Cluster, names: &[&str]) -> Self {
+        let listen = cluster.listen();
+        let unix = format!("unix:{}", cluster.path("lb.sock").display());
+        let config = format!("[lb]\nbind = [\"{}\"]", cluster.ip);
+        let lb = cluster.start("lb", "lb", &config, &["--admin", &unix, "--admin", "127.0.0.1:0"]);
+        lb.wait_ready();
+        let log = lb.log();
+        let admin = log.lines().find_map(|line| line.split_once("admin API listens at 127.0.0.1:"));
+        let port: String = admin.unwrap().1.chars().take_while(char::is_ascii_digit).collect();
+        let origins: Vec<Origin> = names.iter().map(|name| Origin::http_line(name)).collect();
+        let start = |(name, origin): (&&str, &Origin)| {
+            let app = format!("web:{},listen={},domain=shop.example", origin.port(), listen.port());
+            cluster.backend(name, &[&app])
+        };
+        let backends = names.iter().zip(&origins).map(start).collect();
+        lb.wait_ready_backends("web", names.len());
+        let url = format!("http://127.0.0.1:{port}/");
+        Self { lb, backends, listen, url, cluster, _origins: origins }
+    }
+
+    fn ask(&self, count: usize) {
+        for _ in 0..count {
+            assert_eq!(http_get(self.listen, "shop.example", "/").unwrap().0, 200);
+        }
+    }
+
+    /// Runs a command that asks the balancer.
+    fn command(&self, arguments: &[&str]) -> String {
+        let admin = format!("unix:{}", self.lb.socket.display());
+        let (status, text) = run(&[arguments, &["--admin", &admin]].concat());
+        assert!(status.success(), "{text}");
+        text
+    }
+
+    /// Returns the traffic of an application, or of one of its backends.
+    fn traffic(&self, is_backend: bool) -> Value {
+        let overview = self.lb.json("/v1/overview");
+        let all = overview["traffic"].as_array().cloned().unwrap_or_default();
+        all.into_iter().find(|one| one["address"].is_string() == is_backend).unwrap_or_default()
+    }
+}
+
+fn sum(history: &Value) -> u64 {
+    history.as_array().into_iter().flatten().filter_map(Value::as_u64).sum()
+}
+
+#[test]
+fn page_has_no_findings_in_any_size() {
+    let mut site = Site::new(&["web-1", "web-2", "ip-10-0-12-1.eu-central-1.compute.internal"]);
+    site.ask(30);
+    let mut gone = site.backends.pop().unwrap();
+    gone.kill();
+    // The page shows a machine that is down, with a reason.
+    site.lb.wait_json("/v1/members", "a member is down", |members| members.to_string().contains("\"down\""));
+    site.lb.wait_json("/v1/overview", "30 requests", |view| sum(&view["traffic"][0]["requests"]) == 30);
+    let folder =
+        std::env::var("SCRIMP_SCREENSHOTS").unwrap_or_else(|_| site.cluster.folder.path().display().to_string());
+    let output = browser(&["check", &site.url, &folder]).output().unwrap();
+    let (text, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert_eq!(text.trim(), "[]", "{errors}");
+}
+
+#[test]
+fn killed_backend_is_on_the_page_within_2_s() {
+    let mut site = Site::new(&["web-1", "web-2"]);
+    // The machine is gone, and so is its application.
+    let mut page = browser(&["follow", &site.url, "down"]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(page.stdout.take().unwrap()).lines();
+    assert_eq!(lines.next().unwrap().unwrap(), "open");
+    site.backends[0].kill();
+    site.lb.wait_json("/v1/members", "a member is down", |members| members.to_string().contains("\"down\""));
+    let known = Instant::now();
+    assert_eq!(lines.next().unwrap().unwrap(), "seen");
+    let took = known.elapsed();
+    println!("on the page {} ms after the balancer knew it", took.as_millis());
+    // Twice the goal, since the browser shares this machine with other tests.
+    assert!(took <= ON_PAGE_WITHIN * 2, "{took:?}");
+    page.wait().unwrap();
+}
+
+/// Measures the release build in `SCRIMP_TEST_RELEASE` for a minute, if `SCRIMP_TEST_FULL` is set too.
+#[test]
+fn open_page_costs_little() {
+    const WINDOW: Duration = Duration::from_secs(30);
+    let release = std::env::var_os("SCRIMP_TEST_RELEASE").filter(|_| std::env::var_os("SCRIMP_TEST_FULL").is_some());
+    let Some(release) = release else { return };
+    let site = Site::with_program(release.into(), &["web-1", "web-2"]);
+    site.ask(100);
+    // Let the start of the cluster pass: it costs more than the page.
+    thread::sleep(Duration::from_secs(15));
+    let measure = || {
+        let before = cpu_time(&site.lb);
+        thread::sleep(WINDOW);
+        (cpu_time(&site.lb) - before, site.lb.resident_kib())
+    };
+    let (idle, idle_kib) = measure();
+    let mut page = browser(&["follow", &site.url, "nothing"]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(page.stdout.take().unwrap()).lines();
+    assert_eq!(lines.next().unwrap().unwrap(), "open");
+    let (open, open_kib) = measure();
+    page.kill().unwrap();
+    page.wait().unwrap();
+    let share = open.saturating_sub(idle).as_secs_f64() / WINDOW.as_secs_f64();
+    let kib = open_kib.saturating_sub(idle_kib);
+    println!("with the page open: {:.3} % of a core and {kib} KiB more", share * 100.0);
+    assert!(share <= 0.001 && kib <= 300, "{share} {kib}");
+}
+
+/// Returns the processor time that a node's threads have used.
+fn cpu_time(node: &Node) -> Duration {
+    let threads = fs::read_dir(format!("/proc/{}/task", node.child.id())).unwrap();
+    let used = threads.map(|thread| -> u64 {
+        let text = fs::read_to_string(thread.unwrap().path().join("schedstat")).unwrap_or_default();
+        text.split(' ').next().and_then(|nanos| nanos.parse().ok()).unwrap_or(0)
+    });
+    Duration::from_nanos(used.sum())
+}
+
+#[test]
+fn other_sites_cannot_read_the_node() {
+    let site = Site::new(&[]);
+    let address: SocketAddr = site.url.trim_start_matches("http://").trim_end_matches('/').parse().unwrap();
+    for path in ["/", "/v1/overview", "/v1/events", "/v1/explain?url=x"] {
+        assert_eq!(http_get(address, "localhost:9377", path).unwrap().0, 200, "{path}");
+        assert_eq!(http_get(address, "evil.example", path).unwrap().0, 403, "{path}");
+    }
+    // A tunnel of ssh leads a browser to the socket.
+    let mut socket = std::os::unix::net::UnixStream::connect(&site.lb.socket).unwrap();
+    socket.write_all(b"GET / HTTP/1.1\r\nhost: evil.example:9377\r\nconnection: close\r\n\r\n").unwrap();
+    let mut answer = String::new();
+    socket.read_to_string(&mut answer).unwrap();
+    assert!(answer.starts_with("HTTP/1.1 403 "), "{answer}");
+}
+
+#[test]
+fn history_counts_requests_and_response_times() {
+    let site = Site::new(&["web-1"]);
+    site.ask(20);
+    let counted = || Some(site.traffic(true)).filter(|traffic| sum(&traffic["requests"]) == 20);
+    let traffic = eventually_within(PATIENCE, "20 requests", || site.lb.log(), counted);
+    assert!(traffic["p99_ms"].as_f64().is_some_and(|time| time > 0.0), "{traffic}");
+    assert_eq!(sum(&site.traffic(false)["requests"]), 20);
+    let top = site.command(&["top"]);
+    assert!(top.contains("web  web-1  ready "), "{top}");
+}
+
+#[test]
+fn explain_names_application_backend_and_nearest_name() {
+    let site = Site::new(&["web-1", "web-2"]);
+    let port = site.listen.port();
+    let text = site.command(&["explain", &format!("http://shop.example:{port}/a")]);
+    let expected = format!("shop.example:{port}/a is served by web: host shop.example, path /\n");
+    assert!(text.starts_with(&expected), "{text}");
+    assert!(text.contains("a request now goes to one of web-1, web-2"), "{text}");
+    assert!(text.contains("shop.example cannot be resolved"), "{text}");
+    let text = site.command(&["explain", &format!("www.shop.example:{port}")]);
+    assert!(text.contains("a request gets 404") && text.contains("the nearest name is shop.example (web)"), "{text}");
+    let (status, text) = run(&["explain", "ftp://x", "--admin", &format!("unix:{}", site.lb.socket.display())]);
+    assert!(!status.success() && text.contains("only http and https"), "{text}");
+}
+
+#[test]
+fn events_follow_the_cluster() {
+    let mut site = Site::new(&["web-1", "web-2"]);
+    let admin = format!("unix:{}", site.lb.socket.display());
+    let mut follower = scrimp().args(["events", "--follow", "--admin", &admin]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(follower.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.next().unwrap().starts_with("events since 2"));
+    assert!(lines.any(|line| line.contains("backend web-2") && line.ends_with(") joined")));
+    let (status, text) = run(&["drain", "--admin", &format!("unix:{}", site.backends[1].socket.display())]);
+    assert!(status.success(), "{text}");
+    assert!(lines.any(|line| line.ends_with("web-2 drains web: it gets no new requests")));
+    site.backends[0].end();
+    assert!(lines.any(|line| line.contains("backend web-1") && line.ends_with(") left")));
+    follower.kill().unwrap();
+    follower.wait().unwrap();
+    let all: Value = serde_json::from_str(&site.command(&["events", "--json"])).unwrap();
+    let left =
+        all["events"].as_array().unwrap().iter().find(|event| event["text"].as_str().unwrap().ends_with(" left"));
+    assert_eq!(left.unwrap()["node"], "web-1");
+}
+
+#[test]
+fn ui_opens_only_for_its_own_url() {
+    let site = Site::new(&["web-1"]);
+    let admin = format!("unix:{}", site.lb.socket.display());
+    let mut ui =
+        scrimp().args(["ui", "--listen", "127.0.0.1:0", "--admin", &admin]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut url = String::new();
+    BufReader::new(ui.stdout.as_mut().unwrap()).read_line(&mut url).unwrap();
+    let (address, secret) = url.trim().trim_start_matches("http://").split_once("/?").unwrap();
+    let ask = |path: &str, fields: &str| {
+        let mut stream = TcpStream::connect(address).unwrap();
+        write!(stream, "GET {path} HTTP/1.1\r\n{fields}connection: close\r\n\r\n").unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).unwrap();
+        answer
+    };
+    let host = format!("host: {address}\r\n");
+    for (path, fields) in [("/", host.as_str()), ("/?0", &host), (&format!("/?{secret}"), "host: evil.example\r\n")] {
+        assert!(ask(path, fields).starts_with("HTTP/1.1 403 "), "{path} {fields}");
+    }
+    let entered = ask(&format!("/?{secret}"), &host);
+    let cookie = entered.lines().find_map(|line| line.strip_prefix("set-cookie: ")?.split(';').next()).unwrap();
+    let page = ask("/", &format!("{host}cookie: {cookie}\r\n"));
+    assert!(page.starts_with("HTTP/1.1 200 ") && page.contains("content-security-policy: ") && page.contains("<h1"));
+    assert!(ask("/v1/overview", &format!("{host}cookie: a=b; {cookie}\r\n")).contains("\"web-1\""));
+    // In a real browser, from the URL on.
+    let output = browser(&["follow", url.trim(), "ready"]).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "open\nseen\n", "{}", String::from_utf8_lossy(&output.stderr));
+    ui.kill().unwrap();
+    ui.wait().unwrap();
+}
+
+/// Other users of the machine see the arguments of the browser.
+#[test]
+fn browser_gets_a_private_file_without_the_secret_in_its_arguments() {
+    let site = Site::new(&["web-1"]);
+    let home = site.cluster.path("home");
+    let arguments = site.cluster.path("arguments");
+    let program = site.cluster.path("browser");
+    fs::create_dir(&home).unwrap();
+    fs::write(&program, format!("#!/bin/sh\necho \"$@\" > {0}.new; mv {0}.new {0}\n", arguments.display())).unwrap();
+    fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
+    let admin = format!("unix:{}", site.lb.socket.display());
+    let mut command = scrimp();
+    command.args(["ui", "--admin", &admin]).env("HOME", &home).env("BROWSER", &program).stdout(Stdio::piped());
+    let mut ui = command.spawn().unwrap();
+    let given =
+        eventually_within(PATIENCE, "the browser is started", String::new, || fs::read_to_string(&arguments).ok());
+    let file = Path::new(given.trim());
+    let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
+    assert_eq!((mode(file), mode(file.parent().unwrap())), (0o600, 0o700));
+    let output = browser(&["follow", &format!("file://{}", file.display()), "ready"]).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "open\nseen\n", "{}", String::from_utf8_lossy(&output.stderr));
+    // A closed terminal ends the command, and nothing stays behind.
+    let pid = rustix::process::Pid::from_child(&ui);
+    rustix::process::kill_process(pid, rustix::process::Signal::HUP).unwrap();
+    ui.wait().unwrap();
+    assert_eq!(fs::read_dir(&home).unwrap().count(), 0);
+}

@@ -1,0 +1,112 @@
+//! The address that a node advertises: on machines without IPv4, in containers, without a network at first, and after a
+//! change of addresses. The machines are network namespaces. Without root the tests are skipped.
+
+use std::fs;
+use std::thread;
+use std::time::Duration;
+
+use support::eventually_within;
+use support::hosts::{GOSSIP_PORT, Lab};
+
+/// Time in which all nodes must know each other, after the last one can reach the others.
+const JOIN_MAX: Duration = Duration::from_secs(20);
+
+/// Starts a balancer that finds out its own address.
+fn start(lab: &mut Lab, host: &str) {
+    lab.start(host, "lb", &["--bind", &format!("[::]:{GOSSIP_PORT}")]);
+}
+
+/// Waits until the nodes on all `expected` hosts see each other alive, at the expected addresses.
+fn wait_joined(lab: &Lab, expected: &[(&str, &str)]) {
+    let sees_all = |host: &str| {
+        let members = lab.members(host);
+        let is_there = |(name, address): &(&str, &str)| {
+            let address = format!("{address}:{GOSSIP_PORT}");
+            members.iter().any(|seen| seen.name == *name && seen.state == "alive" && seen.address == address)
+        };
+        members.iter().filter(|seen| seen.is_active()).count() == expected.len() && expected.iter().all(is_there)
+    };
+    let context = || {
+        let views = expected.iter().map(|(host, _)| {
+            format!(
+                "{host} sees {:?}\n{}\n{}",
+                lab.members(host),
+                lab.node(host).json("/v1/status")["problems"],
+                lab.node(host).log()
+            )
+        });
+        views.collect::<Vec<_>>().join("\n")
+    };
+    eventually_within(JOIN_MAX, &format!("one cluster of {expected:?}"), context, || {
+        expected.iter().all(|(host, _)| sees_all(host)).then_some(())
+    });
+}
+
+/// Restarts one node after the other. After each restart the cluster must be whole again.
+fn restart_each(lab: &mut Lab, expected: &[(&str, &str)]) {
+    for (host, _) in expected {
+        lab.nodes.remove(*host);
+        start(lab, host);
+        wait_joined(lab, expected);
+    }
+}
+
+/// Three machines: one has only IPv6, one node runs in a container, and one machine gets its addresses 20 s late.
+#[test]
+fn machines_with_different_networks_form_one_cluster() {
+    let mut lab = Lab::new(&["six", "docker", "late"], false);
+    lab.add_container("docker", "box");
+    lab.ip("six", "address flush dev eth0\naddress add fd77::1/64 dev eth0 nodad\n");
+    lab.ip("docker", "address add fd77::2/64 dev eth0 nodad\n");
+    lab.ip("late", "address flush dev eth0\n");
+    for host in ["six", "box", "late"] {
+        start(&mut lab, host);
+    }
+    wait_joined(&lab, &[("six", "[fd77::1]"), ("box", "[fd77::2]")]);
+    let status = lab.node("late").wait_json("/v1/status", "a problem with its address", |status| {
+        status["problems"].to_string().contains("no network address yet")
+    });
+    assert_eq!(status["alone"]["alone"], true);
+    let seeds = fs::read_dir(lab.cluster.path("seeds/clusters/default/seeds")).unwrap();
+    let mut seeds: Vec<_> = seeds.map(|seed| seed.unwrap().file_name().into_string().unwrap()).collect();
+    // A file with another ending is just being written.
+    seeds.retain(|name| name.ends_with(".json"));
+    assert_eq!(seeds.len(), 2, "a node without an address leaves no seed: {seeds:?}");
+    // Wait until the node has run for 20 s, then give the machine its addresses.
+    thread::sleep(Duration::from_secs(20).saturating_sub(lab.node("late").started.elapsed()));
+    lab.ip("late", "address add 10.77.0.3/24 dev eth0\naddress add fd77::3/64 dev eth0 nodad\n");
+    let expected = [("six", "[fd77::1]"), ("box", "[fd77::2]"), ("late", "[fd77::3]")];
+    wait_joined(&lab, &expected);
+    restart_each(&mut lab, &expected);
+}
+
+/// The seed store has wrong entries, for example of a node that advertised a loopback address.
+#[test]
+fn wrong_seeds_change_no_address() {
+    let mut lab = Lab::new(&["lb1", "lb2"], false);
+    let folder = lab.cluster.path("seeds/clusters/default/seeds");
+    fs::create_dir_all(&folder).unwrap();
+    for (number, address) in ["127.0.0.1:7377", "172.17.0.2:7377", "[::1]:7377"].iter().enumerate() {
+        let object = format!(
+            r#"{{"version":1,"node":"wrong{number}","addresses":["{address}"],"epoch":1,"written_at":"2038-01-01T00:00:00Z"}}"#
+        );
+        fs::write(folder.join(format!("wrong{number}.json")), object).unwrap();
+    }
+    let expected = [("lb1", "10.77.0.1"), ("lb2", "10.77.0.2")];
+    for (host, _) in expected {
+        start(&mut lab, host);
+    }
+    wait_joined(&lab, &expected);
+    restart_each(&mut lab, &expected);
+}
+
+/// The only balancer gets another address while it runs.
+#[test]
+fn backend_finds_the_new_address_of_the_only_balancer() {
+    let mut lab = Lab::new(&["lb", "web"], false);
+    start(&mut lab, "lb");
+    lab.start_backend("web", &["web"], &["--bind", &format!("[::]:{GOSSIP_PORT}")]);
+    wait_joined(&lab, &[("lb", "10.77.0.1"), ("web", "10.77.0.2")]);
+    lab.ip("lb", "address flush dev eth0\naddress add 10.77.0.99/24 dev eth0\n");
+    wait_joined(&lab, &[("lb", "10.77.0.99"), ("web", "10.77.0.2")]);
+}

@@ -1,0 +1,244 @@
+//! Clusters on several hosts, which are network namespaces connected by a switch. Without root the tests are skipped.
+
+mod unreachable;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use support::hosts::{APP_PORT, GOSSIP_PORT, Lab, MemberView};
+use support::node;
+use support::node::{http_get, run};
+use support::{eventually, eventually_within};
+
+fn wait_members(lab: &Lab, host: &str, what: &str, condition: impl Fn(&[MemberView]) -> bool) {
+    let context = || format!("{host} sees {:?}", lab.members(host));
+    eventually_within(Duration::from_secs(30), what, context, || condition(&lab.members(host)).then_some(()));
+}
+
+/// Sends a request from the client's host. Returns the name of the host that answered, or `None` without an answer.
+fn ask(lab: &Lab) -> Option<String> {
+    let lb = lab.at("lb", 80);
+    let (status, text) = lab.inside("client", || http_get(lb, "localhost", "/")).ok()?;
+    (status == 200).then(|| text.rsplit(' ').next().unwrap_or_default().trim().to_owned())
+}
+
+fn wait_answers(lab: &Lab, hosts: &[&str]) {
+    let mut seen = BTreeSet::new();
+    eventually(&format!("answers from {hosts:?}"), || {
+        seen.extend(ask(lab));
+        hosts.iter().all(|host| seen.contains(*host))
+    });
+}
+
+fn unplugged_host_fails_no_request(is_ipv6: bool) {
+    let mut lab = Lab::new(&["lb", "web1", "web2", "client"], is_ipv6);
+    // The seed shows each node which of its addresses reaches the others.
+    lab.cluster.seed = lab.at("lb", GOSSIP_PORT).to_string();
+    lab.start("lb", "lb", &[]);
+    lab.start_backend("web1", &["web"], &[]);
+    lab.start_backend("web2", &["web"], &[]);
+    for host in ["lb", "web1", "web2"] {
+        wait_members(&lab, host, "all three nodes, at addresses that the others can reach", |members| {
+            let is_there = |name: &str| {
+                let address = lab.at(name, GOSSIP_PORT).to_string();
+                members.iter().any(|seen| seen.name == name && seen.address == address && seen.state == "alive")
+            };
+            ["lb", "web1", "web2"].into_iter().all(is_there)
+        });
+    }
+    wait_answers(&lab, &["web1", "web2"]);
+    // Unplug one host. Connects to it get no answer, but no request fails.
+    lab.plug("web1", "down");
+    let pulled = Instant::now();
+    while pulled.elapsed() < Duration::from_secs(4) {
+        assert_eq!(ask(&lab).as_deref(), Some("web2"));
+    }
+    wait_members(&lab, "lb", "web1 is down", |members| {
+        members.iter().any(|seen| seen.name == "web1" && seen.state == "down")
+    });
+    let began = Instant::now();
+    for _ in 0..10 {
+        assert_eq!(ask(&lab).as_deref(), Some("web2"));
+    }
+    assert!(
+        began.elapsed() < Duration::from_secs(2),
+        "requests still wait for the unplugged host: {:?}",
+        began.elapsed()
+    );
+    // Plug it in again. It returns without help.
+    lab.plug("web1", "up");
+    wait_answers(&lab, &["web1", "web2"]);
+}
+
+#[test]
+fn unplugged_ipv4_host_fails_no_request() {
+    unplugged_host_fails_no_request(false);
+}
+
+#[test]
+fn unplugged_ipv6_host_fails_no_request() {
+    unplugged_host_fails_no_request(true);
+}
+
+/// Returns the spec of an application with so many domains that its offer does not fit a datagram. Balancers fetch it
+/// over TCP.
+fn large_offer() -> String {
+    let domains: String = (0..100).map(|number| format!(",domain=site-{number}.example.com")).collect();
+    format!("web,domain=localhost{domains}")
+}
+
+#[test]
+fn closed_gossip_port_for_tcp_is_reported() {
+    let mut lab = Lab::new(&["lb", "web"], false);
+    lab.filter("web", &[format!("tcp dport {GOSSIP_PORT} drop")]);
+    lab.start("lb", "lb", &[]);
+    lab.start_backend("web", &[&large_offer()], &[]);
+    let remedy = "allow TCP port 7377 from the balancers to the backends";
+    lab.node("lb").wait_problem(&["cannot fetch the offer of web at", &lab.at("web", GOSSIP_PORT).to_string(), remedy]);
+    lab.node("web").wait_problem(&["balancer lb cannot fetch the applications of this node", remedy]);
+    lab.filter("web", &[]);
+    lab.node("lb").wait_no_problem();
+    lab.node("web").wait_no_problem();
+}
+
+#[test]
+fn silent_connections_do_not_hide_a_large_offer() {
+    let mut lab = Lab::new(&["lb", "web", "client"], false);
+    lab.start_backend("web", &[&large_offer()], &[]);
+    let (target, stop, opened) =
+        (lab.at("web", GOSSIP_PORT), Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let crowd = lab.spawn("client", {
+        let (stop, opened) = (Arc::clone(&stop), Arc::clone(&opened));
+        move || {
+            let (mut silent, began) = (VecDeque::new(), Instant::now());
+            while !stop.load(Ordering::Relaxed) && began.elapsed() < Duration::from_secs(30) {
+                silent.extend(TcpStream::connect_timeout(&target, Duration::from_millis(200)));
+                opened.store(silent.len(), Ordering::Relaxed);
+                if silent.len() > 300 {
+                    silent.pop_front();
+                }
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        }
+    });
+    eventually("a crowd of silent connections", || opened.load(Ordering::Relaxed) >= 70);
+    lab.start("lb", "lb", &[]);
+    wait_answers(&lab, &["web"]);
+    stop.store(true, Ordering::Relaxed);
+    crowd.join().unwrap();
+}
+
+/// Sends `POST /v1/reload` to the node on `host` and returns the answer.
+fn reload(lab: &Lab, host: &str) -> String {
+    let admin = format!("unix:{}", lab.node(host).socket.display());
+    let (status, answer) = run(&["reload", "--admin", &admin]);
+    assert!(status.success(), "{answer}");
+    answer
+}
+
+#[test]
+fn refused_offer_is_named_at_the_backend() {
+    let mut lab = Lab::new(&["lb", "web"], false);
+    let config = |domain: &str| format!("[[app]]\nname = \"shop\"\nport = {APP_PORT}\ndomains = [\"{domain}\"]\n");
+    let (program, listen) = (lab.cluster.program.display().to_string(), lab.any(APP_PORT).to_string());
+    let application = ["--", &program, "demo-app", "--listen", &listen, "--name", "web"];
+    lab.start_with("lb", "lb", "[lb]\nallow = [{ domains = [\"*.example.com\"] }]\n", &[]);
+    lab.start_with("web", "backend", &config("www.example.com"), &application);
+    lab.node("lb").wait_ready_backends("shop", 1);
+    lab.node("web").wait_no_problem();
+    assert!(!reload(&lab, "web").contains("refuse"));
+    // The owner of the backend claims a domain that the balancer does not allow.
+    std::fs::write(&lab.node("web").config, config("example.org")).unwrap();
+    let refusal = "balancer lb refuses application shop: lb.allow does not let backends claim example.org on port 80: \
+                   allow it in lb.allow of the balancer";
+    let answer = reload(&lab, "web");
+    assert!(answer.contains(refusal), "{answer}");
+    lab.node("web").wait_problem(&[refusal]);
+    let apps = lab.node("web").json("/v1/apps").to_string();
+    assert!(apps.contains(refusal), "{apps}");
+    assert!(lab.node("web").log().contains(refusal));
+    // Allow it on the balancer.
+    std::fs::write(&lab.node("lb").config, "[lb]\n").unwrap();
+    reload(&lab, "lb");
+    lab.node("web").wait_no_problem();
+    eventually("the log says that the problem has ended", || lab.node("web").log().contains("no longer: balancer lb"));
+}
+
+/// The problem of a node that others cannot reach over UDP, and of those others.
+const ALLOW_UDP: &str = "allow UDP port 7377 in both directions between the";
+
+#[test]
+fn closed_gossip_port_for_udp_is_named_on_both_sides() {
+    let mut lab = Lab::new(&["lb", "web"], false);
+    lab.start("lb", "lb", &[]);
+    lab.node("lb").wait_ready();
+    // The firewall is on the machine of the newcomer, then on that of the balancer.
+    for host in ["web", "lb"] {
+        lab.filter(host, &[format!("udp dport {GOSSIP_PORT} drop")]);
+        lab.start_backend("web", &["web"], &[]);
+        lab.node("web").wait_problem(&[&lab.at("lb", GOSSIP_PORT).to_string(), "over TCP but not over UDP", ALLOW_UDP]);
+        lab.node("lb").wait_problem(&[&lab.address("web").to_string(), "over TCP but not over UDP", ALLOW_UDP]);
+        lab.filter(host, &[]);
+        lab.node("web").wait_no_problem();
+        lab.node("lb").wait_no_problem();
+        lab.nodes.get_mut("web").unwrap().end();
+    }
+}
+
+#[test]
+fn firewall_between_two_of_three_members_is_named() {
+    let mut lab = Lab::new(&["lb", "lb2", "web"], false);
+    lab.start("lb", "lb", &[]);
+    lab.node("lb").wait_ready();
+    lab.filter("lb2", &[format!("ip saddr {} udp dport {GOSSIP_PORT} drop", lab.address("web"))]);
+    lab.start("lb2", "lb", &[]);
+    lab.start_backend("web", &["web"], &[]);
+    wait_members(&lab, "lb2", "all three nodes", |members| members.iter().filter(|seen| seen.is_active()).count() == 3);
+    lab.node("lb2").wait_problem(&[&lab.at("web", GOSSIP_PORT).to_string(), "does not answer this node", ALLOW_UDP]);
+    lab.node("web").wait_problem(&[&lab.at("lb2", GOSSIP_PORT).to_string(), "does not answer this node", ALLOW_UDP]);
+    lab.filter("lb2", &[]);
+    lab.node("lb2").wait_no_problem();
+    lab.node("web").wait_no_problem();
+}
+
+#[test]
+fn key_of_another_cluster_is_named() {
+    let mut lab = Lab::new(&["lb", "web"], false);
+    lab.start("lb", "lb", &[]);
+    lab.node("lb").wait_ready();
+    let other = node::write_key(lab.cluster.folder.path(), "other.key").display().to_string();
+    lab.start_backend("web", &["web"], &["--key", &other]);
+    lab.node("web").wait_problem(&["another cluster key or cluster name", "give both nodes the same cluster.key file"]);
+}
+
+#[test]
+fn clock_that_is_off_by_an_hour_is_named() {
+    let mut lab = Lab::new(&["lb", "lb2", "web"], false);
+    let Some(clock) = node::clock_one_hour_back() else {
+        eprintln!("skipped: faketime is missing");
+        return;
+    };
+    lab.start("lb", "lb", &[]);
+    lab.start("lb2", "lb", &[]);
+    lab.cluster.env = clock;
+    lab.start_backend("web", &["web"], &[]);
+    lab.node("web")
+        .wait_problem(&["the clock of this machine is 60 min behind that of lb", "timedatectl set-ntp true"]);
+    // The node works all the same.
+    lab.node("lb").wait_ready_backends("web", 1);
+    lab.node("lb2").wait_ready_backends("web", 1);
+}
+
+#[test]
+fn two_nodes_with_one_name_are_named_on_all_nodes() {
+    let mut lab = Lab::new(&["lb", "web1", "web2"], false);
+    lab.start("lb", "lb", &[]);
+    lab.start_backend("web1", &["web"], &["--name", "web"]);
+    lab.start_backend("web2", &["web"], &["--name", "web"]);
+    for host in ["lb", "web1", "web2"] {
+        lab.node(host).wait_problem(&["2 nodes are named web", "give each a name of its own (node.name or --name)"]);
+    }
+}

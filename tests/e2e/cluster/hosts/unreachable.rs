@@ -1,0 +1,115 @@
+//! Applications to which balancers cannot connect. Each is named within 10 s, with the remedy, and no request waits for it.
+
+use std::net::{SocketAddr, TcpListener};
+use std::time::{Duration, Instant};
+
+use super::{ask, wait_answers};
+use support::eventually;
+use support::hosts::{APP_PORT, Lab};
+use support::node::run;
+
+/// Starts a balancer with this configuration, and two backends. Returns when nothing is wrong.
+fn cluster(config: &str) -> Option<Lab> {
+    let mut lab = Lab::new(&["lb", "web1", "web2", "client"], false);
+    lab.start_with("lb", "lb", config, &[]);
+    lab.start_backend("web1", &["web"], &[]);
+    lab.start_backend("web2", &["web"], &[]);
+    lab.node("lb").wait_ready_backends("web", 2);
+    lab.node("lb").wait_no_problem();
+    Some(lab)
+}
+
+#[test]
+fn firewalled_application_delays_no_request() {
+    let Some(lab) = cluster("") else { return };
+    wait_answers(&lab, &["web1", "web2"]);
+    lab.filter("web1", &[format!("tcp dport {APP_PORT} drop")]);
+    // Even the first requests are answered, also those on connections to web1 that were open.
+    let began = Instant::now();
+    for _ in 0..4 {
+        assert_eq!(ask(&lab).as_deref(), Some("web2"));
+    }
+    assert!(began.elapsed() < Duration::from_secs(10), "four requests took {:?}", began.elapsed());
+    let (address, lb) = (lab.at("web1", APP_PORT), lab.address("lb"));
+    let cause = format!("no answer within 2 s: a firewall drops the port: allow TCP {APP_PORT} from {lb}");
+    lab.node("lb").wait_problem(&[&format!("cannot connect to web of web1 at {address}: {cause}")]);
+    lab.node("web1").wait_problem(&[&format!("balancer lb cannot connect to application web at {address}: {cause}")]);
+    let apps = lab.node("lb").json("/v1/apps").to_string();
+    assert!(apps.contains(&format!("this balancer cannot connect to it: {cause}")), "{apps}");
+    for _ in 0..30 {
+        let began = Instant::now();
+        assert_eq!(ask(&lab).as_deref(), Some("web2"));
+        assert!(began.elapsed() < Duration::from_secs(1), "a request took {:?}", began.elapsed());
+    }
+    lab.filter("web1", &[]);
+    lab.node("lb").wait_no_problem();
+    wait_answers(&lab, &["web1", "web2"]);
+    // The beginning and the end are logged once.
+    let log = || lab.node("lb").log();
+    let ended = format!("can connect to web at {address} again, after ");
+    eventually("the log says that the problem has ended", || log().contains(&ended));
+    assert_eq!((log().matches(&cause).count(), log().matches(&ended).count()), (1, 1), "{}", log());
+}
+
+#[test]
+fn nginx_gets_no_application_that_cannot_be_reached() {
+    let target = tempfile::tempdir().unwrap();
+    let target = target.path().join("nginx.conf");
+    let config = format!(
+        "[lb]\nmode = \"generate\"\n[lb.generate]\ntarget = \"{}\"\ncheck = [\"true\"]\nreload = [\"true\"]\n",
+        target.display()
+    );
+    let Some(lab) = cluster(&config) else { return };
+    let address = lab.at("web1", APP_PORT).to_string();
+    let is_in_file = || std::fs::read_to_string(&target).unwrap_or_default().contains(&address);
+    eventually("nginx uses web1", is_in_file);
+    lab.filter("web1", &[format!("tcp dport {APP_PORT} reject with tcp reset")]);
+    lab.node("lb").wait_problem(&[&format!("cannot connect to web of web1 at {address}: connection refused")]);
+    eventually("nginx does not use web1", || !is_in_file());
+    lab.filter("web1", &[]);
+    lab.node("lb").wait_no_problem();
+    eventually("nginx uses web1 again", is_in_file);
+}
+
+#[test]
+fn application_on_another_address_or_port_is_named() {
+    let mut lab = Lab::new(&["lb", "web"], false);
+    lab.start("lb", "lb", &[]);
+    let local = SocketAddr::from(([127, 0, 0, 1], APP_PORT));
+    let application = lab.inside("web", || TcpListener::bind(local).unwrap());
+    lab.start("web", "backend", &["--app", &format!("web:{APP_PORT}")]);
+    let address = lab.at("web", APP_PORT);
+    let answers = format!("answers at {local} but not at {address}, where balancers connect");
+    lab.node("web").wait_problem(&[&format!("application web is not ready: {answers}: make it listen on 0.0.0.0")]);
+    lab.node("lb").wait_problem(&["application web on port 80 has no ready backend"]);
+    drop(application);
+    lab.node("web")
+        .wait_problem(&[&format!("connection refused at {address}: does it run, and is its port {APP_PORT}?")]);
+    let _application = lab.inside("web", || TcpListener::bind(lab.any(APP_PORT)).unwrap());
+    lab.node("web").wait_no_problem();
+    lab.node("lb").wait_no_problem();
+}
+
+/// A firewall may let only the port pass that the program had when the site was set up.
+#[test]
+fn old_program_takes_over_again_if_a_firewall_blocks_the_new_port() {
+    let mut lab = Lab::new(&["lb", "web", "client"], false);
+    lab.start("lb", "lb", &[]);
+    let script = format!("exec {} demo-app --listen 0.0.0.0:$PORT --name web", lab.cluster.program.display());
+    lab.start("web", "backend", &["--app", "web:auto", "--", "sh", "-c", &script]);
+    lab.node("lb").wait_ready_backends("web", 1);
+    let port = || lab.node("web").json("/v1/status")["local_apps"][0]["port"].clone();
+    let old = port();
+    lab.filter("web", &[format!("tcp dport 20000-32767 tcp dport != {old} drop")]);
+    let admin = format!("unix:{}", lab.node("web").socket.display());
+    std::thread::scope(|scope| {
+        let restart = scope.spawn(|| run(&["restart", "--admin", &admin]));
+        while !restart.is_finished() {
+            assert_eq!(ask(&lab).as_deref(), Some("web"));
+        }
+        let (status, text) = restart.join().unwrap();
+        let reason = "serves again: balancer lb cannot connect to application web";
+        assert!(status.code() == Some(1) && text.contains(reason), "{text}");
+    });
+    eventually("the old port is offered again", || port() == old);
+}

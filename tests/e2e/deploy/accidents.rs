@@ -1,0 +1,716 @@
+//! Tests of the real program with common accidents: a log that cannot be written, a panic in one part, a secret in
+//! place of its file, two services on one machine.
+
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::UdpSocket;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+
+use rustix::fs::OFlags;
+use rustix::process::{Pid, Signal, kill_process};
+use support::node;
+use support::node::{Cluster, Node, run, scrimp};
+use support::{PATIENCE, Running, eventually, eventually_within, free_port};
+
+// === the log ===
+
+/// Creates a named pipe as the log. Returns its path and a reader, which does not read yet.
+fn pipe(cluster: &Cluster) -> (PathBuf, File) {
+    let path = cluster.pipe("log.pipe");
+    let flags = i32::try_from(OFlags::NONBLOCK.bits()).unwrap();
+    let reader = File::options().read(true).write(true).custom_flags(flags).open(&path).unwrap();
+    (path, reader)
+}
+
+/// Redirects the standard error of all following nodes to `path`.
+fn log_to(cluster: &mut Cluster, path: &Path) {
+    let script = format!("exec \"$@\" 2>{}", path.display());
+    cluster.under = ["sh", "-c", &script, "sh"].map(str::to_owned).into();
+}
+
+/// Checks that a node works although it cannot write its log. To make it log a warning, this sends an invalid datagram.
+#[track_caller]
+fn check_node_without_log(cluster: &mut Cluster, lb: &Node, reason: &str) {
+    lb.wait_ready();
+    let status = lb.wait_json("/v1/status", "the address of the node", |status| status["node"]["address"].is_string());
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let mut datagram = [7; 100];
+    datagram[0] = 0x51;
+    socket.send_to(&datagram, status["node"]["address"].as_str().unwrap()).unwrap();
+    eventually("the datagram is dropped", || {
+        lb.metric("scrimp_gossip_dropped_total{reason=\"unknown-key\"}") == Some(1.0)
+    });
+    cluster.under.clear();
+    let _backend = cluster.backend("a", &["web:1"]);
+    lb.wait_alive(&["a", "lb"]);
+    assert!(lb.metric("scrimp_log_lines_lost_total").unwrap() > 0.0);
+    assert!(lb.problems().contains(&format!("the log cannot be written: {reason}")), "{}", lb.problems());
+}
+
+#[test]
+fn full_disk_under_the_log_is_only_reported() {
+    let mut cluster = Cluster::new();
+    log_to(&mut cluster, Path::new("/dev/full"));
+    let mut lb = cluster.balancer("lb", "");
+    check_node_without_log(&mut cluster, &lb, "No space left on device");
+    assert!(lb.end().success());
+}
+
+#[test]
+fn closed_log_pipe_is_only_reported() {
+    let mut cluster = Cluster::new();
+    let (path, reader) = pipe(&cluster);
+    log_to(&mut cluster, &path);
+    let mut lb = cluster.balancer("lb", "");
+    lb.wait_ready();
+    drop(reader);
+    check_node_without_log(&mut cluster, &lb, "Broken pipe");
+    assert!(lb.end().success());
+}
+
+#[test]
+fn hanging_log_reader_blocks_nothing() {
+    let mut cluster = Cluster::new();
+    let (path, mut reader) = pipe(&cluster);
+    while reader.write(&[b'x'; 4096]).is_ok() {}
+    log_to(&mut cluster, &path);
+    let mut lb = cluster.balancer("lb", "");
+    check_node_without_log(&mut cluster, &lb, "its reader does not read");
+    // After the reader continues, the problem disappears.
+    std::thread::spawn(move || {
+        loop {
+            let _ = reader.read(&mut [0; 65536]);
+            std::thread::sleep(std::time::Duration::from_millis(1));
+        }
+    });
+    lb.signal(Signal::HUP);
+    eventually("the problem is gone", || !lb.problems().contains("the log"));
+    assert!(lb.end().success());
+}
+
+/// This happens in `scrimp status 2>&1 | head -1`.
+#[test]
+fn closed_output_causes_no_panic() {
+    let closed = || {
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        writer
+    };
+    for (words, status) in
+        [("keygen", 0), ("status --admin unix:/nonexistent/s", 1), ("lb --bind nowhere", 78), ("render --roster no", 1)]
+    {
+        let ended = scrimp().args(words.split(' ')).stdout(closed()).stderr(closed()).status().unwrap();
+        assert_eq!(ended.code(), Some(status), "scrimp {words}");
+    }
+    let mut demo = scrimp().args(["demo", "--backends", "1"]).stdout(Stdio::piped()).spawn().unwrap();
+    BufReader::new(demo.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
+    let ended = || demo.try_wait().unwrap();
+    assert_eq!(eventually_within(PATIENCE, "the demo ends", String::new, ended).code(), Some(0));
+}
+
+// === panics ===
+
+/// Starts a node in which the part that logs `started: PART` panics.
+fn start_failing(role: &str, config: &str, part: &str) -> (Cluster, Node) {
+    let mut cluster = Cluster::new();
+    cluster.env.push(("SCRIMP_TEST_PANIC".to_owned(), format!("started: {part}")));
+    let config = config.replace("OUT", &cluster.path("out.conf").display().to_string());
+    let arguments: &[&str] = if role == "backend" { &["--app", "web:1"] } else { &[] };
+    let node = cluster.start(role, "n", &config, &[arguments, &["--log", "info,scrimp=trace"]].concat());
+    (cluster, node)
+}
+
+#[test]
+fn panic_in_a_part_ends_the_node() {
+    let proxy = "[lb]\nbind = [\"127.0.0.1\"]\n";
+    let generate =
+        "[lb]\nmode = \"generate\"\n[lb.generate]\ntarget = \"OUT\"\ncheck = [\"true\"]\nreload = [\"true\"]\n";
+    for (role, config, part) in [
+        ("lb", proxy, "gossip"),
+        ("lb", proxy, "answers over TCP"),
+        ("lb", proxy, "reader of seeds"),
+        ("lb", proxy, "admin listener"),
+        ("lb", proxy, "node::events::log_changes"),
+        ("lb", proxy, "node::balancer::start_pools"),
+        ("lb", proxy, "proxy manager"),
+        ("lb", proxy, "proxy worker 0"),
+        ("lb", proxy, "sweep of UDP flows"),
+        ("lb", generate, "generate"),
+        ("backend", "", "health::run"),
+        ("backend", "", "node::drain::Offering::follow"),
+    ] {
+        let (_cluster, mut node) = start_failing(role, config, part);
+        let status = node.wait_end();
+        let log = node.log();
+        assert_eq!(status.code(), Some(1), "{part}\n{log}");
+        assert!(log.contains("panicked at") && log.contains("a part of this node has stopped"), "{part}\n{log}");
+    }
+}
+
+#[test]
+fn program_of_a_failed_backend_gets_sigterm() {
+    let mut cluster = Cluster::new();
+    cluster.env.push(("SCRIMP_TEST_PANIC".to_owned(), "started: node::drain::Offering::follow".to_owned()));
+    let note = cluster.path("note");
+    let script = format!("trap 'echo ended > {}; exit 0' TERM; while :; do sleep 0.01; done", note.display());
+    let arguments = ["--log", "info,scrimp=trace", "--app", "web:1", "--", "sh", "-c", &script];
+    let mut backend = cluster.start("backend", "a", "", &arguments);
+    assert_eq!(backend.wait_end().code(), Some(1));
+    assert_eq!(fs::read_to_string(note).unwrap(), "ended\n");
+}
+
+#[test]
+fn panic_in_a_request_or_probe_ends_only_that() {
+    let (_cluster, lb) = start_failing("lb", "[lb]\nbind = [\"127.0.0.1\"]\n", "admin request /v1/members");
+    lb.wait_ready();
+    assert_eq!(lb.get("/v1/members"), None);
+    assert_eq!(lb.get("/v1/members").unwrap().0, 200);
+
+    let mut cluster = Cluster::new();
+    cluster.env.push(("SCRIMP_TEST_PANIC".to_owned(), "started: health check of web".to_owned()));
+    let origin = support::Origin::http_line("web");
+    let app = format!("web:{}", origin.port());
+    let backend = cluster.start("backend", "a", "", &["--log", "info,scrimp=trace", "--app", &app]);
+    backend.wait_json("/v1/status", "the application is ready", |status| status["local_apps"][0]["state"] == "ready");
+    assert!(backend.log().contains("panicked at"), "{}", backend.log());
+}
+
+// === secrets ===
+
+#[test]
+fn key_in_place_of_its_path_is_not_shown() {
+    let key = scrimp::config::keygen();
+    for (words, status) in [("lb", 78), ("backend --app web:1", 78), ("check --role lb", 78), ("seeds", 78)] {
+        let output = scrimp().args(words.split(' ')).env("SCRIMP_KEY", &key).output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(text.contains("SCRIMP_KEY: expected the path of a file, found a key"), "{words}\n{text}");
+        assert!(!text.contains(&key[..8]), "{words}\n{text}");
+        assert_eq!(output.status.code(), Some(status), "{words}\n{text}");
+    }
+}
+
+#[test]
+fn token_in_place_of_its_path_is_not_shown() {
+    let cluster = Cluster::new();
+    let config = "[node]\nbind = \"127.0.0.1:0\"\n[admin]\ntoken = \"hunter2\"\n";
+    let mut lb = cluster.start("lb", "lb", config, &[]);
+    assert_eq!(lb.wait_end().code(), Some(78));
+    assert!(
+        lb.log().contains("admin.token: expected the path of a file") && !lb.log().contains("hunter2"),
+        "{}",
+        lb.log()
+    );
+}
+
+// === settings ===
+
+#[test]
+fn seed_in_two_spellings_counts_once() {
+    let cluster = Cluster::new();
+    let seed = cluster.seed.as_str();
+    let twice = ["--seed", seed, "--seed", seed, "--seed", "S3://bucket/x?endpoint=http://127.0.0.1:9/"];
+    let again = ["--seed", "s3://bucket/x/?endpoint=http%3A%2F%2F127.0.0.1:9"];
+    let lb = cluster.start("lb", "lb", "", &[&twice[..], &again].concat());
+    lb.wait_ready();
+    lb.wait_json("/v1/status", "two stores", |status| status["seeds"].as_array().is_some_and(|all| all.len() == 2));
+    let text = lb.get("/metrics").unwrap().1;
+    let mut known = HashSet::new();
+    for line in text.lines().filter(|line| !line.starts_with('#')) {
+        let series = line.rsplit_once(' ').unwrap().0;
+        assert!(known.insert(series), "{series} is listed twice in\n{text}");
+    }
+}
+
+#[test]
+fn keygen_creates_a_private_file_and_overwrites_none() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("etc/scrimp/cluster.key");
+    let words = ["keygen", file.to_str().unwrap()];
+    let (status, text) = run(&words);
+    assert!(status.success() && text.contains("copy this file to every node"), "{text}");
+    let key = fs::read_to_string(&file).unwrap();
+    assert!(key.len() == 65 && !text.contains(key.trim()), "{text}");
+    // The group scrimp exists where a package is installed.
+    let mode = scrimp::account::group("scrimp").map_or(0o600, |_| 0o640);
+    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, mode);
+    let (status, text) = run(&words);
+    assert!(status.code() == Some(1) && text.contains("exists, and was left as it is"), "{text}");
+    assert_eq!(fs::read_to_string(&file).unwrap(), key);
+    let check = format!("check --role lb --key {}", file.display());
+    assert!(run(&check.split(' ').collect::<Vec<_>>()).0.success());
+}
+
+#[test]
+fn restarted_node_joins_while_the_seed_store_is_down() {
+    let cluster = Cluster::new();
+    let lb = cluster.balancer("lb", "");
+    let mut backend = cluster.backend("a", &["web:1"]);
+    backend.wait_alive(&["a", "lb"]);
+    eventually("the members are remembered", || cluster.path("a.members").exists());
+    fs::rename(cluster.path("seeds"), cluster.path("unmounted")).unwrap();
+    backend.kill();
+    let backend = cluster.backend("a", &["web:1"]);
+    backend.wait_alive(&["a", "lb"]);
+    let status = backend.json("/v1/status");
+    assert_eq!(status["seeds"][0]["ok"], false, "{status:#}");
+    drop(lb);
+}
+
+// === services ===
+
+/// Reads a file from the folder `deploy`.
+fn deployed(name: &str) -> String {
+    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy").join(name)).unwrap()
+}
+
+/// Returns the value of a directive in a unit, or an empty text if it is missing.
+fn directive<'a>(unit: &'a str, name: &str) -> &'a str {
+    unit.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
+}
+
+/// Returns the commands in the head of a unit, one per line.
+fn steps(unit: &str) -> String {
+    let text = deployed(unit);
+    let steps = text.lines().skip_while(|line| !line.ends_with("with these commands:")).skip(1);
+    let steps = steps.map_while(|line| line.strip_prefix("#   "));
+    // A remark in parentheses may follow the command.
+    let steps: Vec<&str> = steps.map(|step| step.split("   (").next().unwrap()).collect();
+    assert!(steps.len() >= 3, "{steps:?}");
+    steps.join("\n")
+}
+
+fn can_boot_systemd() -> bool {
+    let can = rustix::process::geteuid().is_root() && Path::new("/lib/systemd/systemd").exists();
+    if !can {
+        eprintln!("skipped: this test needs root and systemd");
+    }
+    can
+}
+
+/// Boots systemd on a copy of this machine and runs a shell script there. Returns its output.
+#[track_caller]
+fn run_under_systemd(script: &str, files: Option<&Path>) -> String {
+    let mut command = Command::new("tests/tools/systemd");
+    command.arg(env!("CARGO_BIN_EXE_scrimp")).args(files);
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
+    let Output { status, stdout, stderr } = child.wait_with_output().unwrap();
+    let text = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
+    assert!(status.success(), "{text}");
+    text
+}
+
+#[test]
+fn units_work_with_systemd() {
+    if !can_boot_systemd() {
+        return;
+    }
+    let script = format!(
+        r#"
+cd /mnt/deploy
+cp scrimp-lb.service scrimp-backend.service /etc/systemd/system/
+# Devices cannot be made in a container.
+mkdir -p /etc/systemd/system/scrimp-lb.service.d /etc/default
+printf '[Service]\nPrivateDevices=no\n' > /etc/systemd/system/scrimp-lb.service.d/container.conf
+echo SCRIMP_SEED=file:///var/lib/scrimp/seeds > /etc/default/scrimp
+systemctl daemon-reload
+{steps}
+install -d -o scrimp /var/lib/scrimp/seeds
+sed -n '/^\[\[app/,$p' backend.toml >> /etc/scrimp/scrimp.toml
+systemctl reload scrimp-lb
+systemctl start scrimp-backend
+systemctl reload scrimp-backend
+useradd alice
+usermod --append --groups scrimp alice
+runuser -u alice -- scrimp status
+cp /etc/scrimp/scrimp.toml /tmp/right
+echo 'colour = "red"' >> /etc/scrimp/scrimp.toml
+systemctl reload scrimp-lb && exit 1
+systemctl reload scrimp-backend && exit 1
+scrimp status
+cp /tmp/right /etc/scrimp/scrimp.toml
+systemctl reload scrimp-lb scrimp-backend
+systemctl restart scrimp-lb
+# An application notes whether scrimp still runs when a shutdown stops it.
+cat > /etc/systemd/system/web.service << END
+[Service]
+ExecStart=/bin/sleep infinity
+ExecStop=/bin/sh -c 'systemctl is-active scrimp-backend > /tmp/scrimp-state; true'
+[Install]
+WantedBy=multi-user.target
+END
+printf '[Unit]\nConflicts=%s\n' 'web.service scrimp-backend.service multi-user.target' > /etc/systemd/system/down.target
+systemctl enable scrimp-backend web
+systemctl start web
+systemctl start --job-mode=ignore-dependencies multi-user.target
+systemctl start down.target
+systemctl stop web
+grep -x inactive /tmp/scrimp-state
+# With the .socket unit, a restart refuses no client.
+cp scrimp-lb.socket /etc/systemd/system/
+systemctl daemon-reload
+{socket_steps}
+bash -c 'until [ -e /tmp/over ]; do exec 3<>/dev/tcp/127.0.0.1/80; sleep 0.01; done' > /tmp/refused 2>&1 &
+systemctl restart scrimp-lb
+touch /tmp/over
+wait
+cat /tmp/refused
+[ ! -s /tmp/refused ]
+# A reload starts a new program, which systemd then supervises.
+old=$(systemctl show --property MainPID --value scrimp-lb)
+cp /usr/bin/scrimp /usr/bin/scrimp.new
+mv /usr/bin/scrimp.new /usr/bin/scrimp
+systemctl reload scrimp-lb
+new=$(systemctl show --property MainPID --value scrimp-lb)
+[ "$old" != "$new" ]
+scrimp status --role lb
+kill -9 "$new"
+until [ "$(systemctl show --property NRestarts --value scrimp-lb)" = 1 ]; do sleep 0.1; done
+until scrimp healthcheck --role lb; do sleep 0.1; done
+systemctl stop scrimp-lb.socket scrimp-lb scrimp-backend
+# A new machine joins with an invitation, and its service starts. Here the balancer is on the same machine.
+systemctl disable scrimp-backend
+mv /etc/scrimp /root/balancer
+rm /etc/default/scrimp
+scrimp demo-app --listen 0.0.0.0:8080 --name web &
+scrimp lb --config /root/balancer/scrimp.toml --key /root/balancer/cluster.key --admin unix:/run/lb.sock \
+    --seed file:///var/lib/scrimp/seeds &
+until scrimp healthcheck --admin unix:/run/lb.sock; do sleep 0.1; done
+$(scrimp invite --admin unix:/run/lb.sock) --app web:8080,domain=example.com
+systemctl is-enabled scrimp-backend
+stat --format '%a %U %G' /etc/scrimp/cluster.key
+"#,
+        steps = steps("scrimp-lb.service"),
+        socket_steps = steps("scrimp-lb.socket")
+    );
+    let text = run_under_systemd(&script, None);
+    assert_eq!(text.matches("the configuration files were refused at").count(), 2, "{text}");
+    assert!(text.contains("scrimp-backend runs and has joined the cluster default\n"), "{text}");
+    assert!(text.contains("640 root scrimp\n"), "{text}");
+}
+
+/// Builds the packages of a release from a small program that starts `/srv/scrimp`. To pack the real one takes minutes.
+fn build_packages(folder: &Path, mask: &str) -> PathBuf {
+    let (program, out) = (folder.join("program"), folder.join(mask));
+    fs::write(&program, "#!/bin/sh\n[ ! -x /srv/scrimp ] || exec /srv/scrimp \"$@\"\n").unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    let script = format!("umask {mask} && exec deploy/packages/build $(uname -m)={}", program.display());
+    let mut command = Command::new("sh");
+    command.args(["-c", &script]).env("SCRIMP_OUT", &out).env("SCRIMP_URL", "http://127.0.0.1:8000");
+    let output = command.env("SOURCE_DATE_EPOCH", "1766000000").output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    out
+}
+
+#[test]
+fn packages_install_and_upgrade_without_a_lost_request() {
+    if !can_boot_systemd() || !Path::new("/usr/bin/dpkg").exists() {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let [files, again] = ["022", "077"].map(|mask| build_packages(folder.path(), mask));
+    let sums = |folder: &Path| fs::read_to_string(folder.join("SHA256SUMS")).unwrap();
+    assert_eq!(sums(&files), sums(&again));
+    let script = r#"
+mv /usr/bin/scrimp /srv/scrimp
+cd /mnt/files
+python3 -m http.server 8000 > /dev/null 2>&1 &
+until curl -fsS http://127.0.0.1:8000/install.sh > /srv/install.sh; do sleep 0.1; done
+# A changed package is refused.
+mkdir changed
+for package in *.deb; do (cat $package; echo changed) > changed/$package; done
+SCRIMP_URL=http://127.0.0.1:8000/changed sh /srv/install.sh && exit 1
+dpkg --status scrimp && exit 1
+curl -fsS http://127.0.0.1:8000/install.sh | sh
+# Nothing was started, and no key was made.
+systemctl is-active scrimp-lb scrimp-backend && exit 1
+[ -z "$(ls -A /etc/scrimp)" ]
+# Devices cannot be made in a container.
+mkdir -p /etc/systemd/system/scrimp-lb.service.d
+printf '[Service]\nPrivateDevices=no\n' > /etc/systemd/system/scrimp-lb.service.d/container.conf
+systemctl daemon-reload
+scrimp keygen /etc/scrimp/cluster.key
+printf '[cluster]\nseeds = ["10.0.0.1:7377"]\n[[app]]\nname = "web"\nport = 8000\n' > /etc/scrimp/scrimp.toml
+systemctl enable --now scrimp-lb scrimp-backend
+until curl -fsS http://10.0.0.1/SHA256SUMS > /dev/null; do sleep 0.1; done
+# An upgrade starts the new program without losing a request.
+old=$(systemctl show --property MainPID --value scrimp-lb)
+sh -c 'until [ -e /srv/over ]; do curl -fsS http://10.0.0.1/SHA256SUMS || echo lost; done' > /srv/answers 2>&1 &
+load=$!
+cp /srv/scrimp /srv/scrimp.new
+mv /srv/scrimp.new /srv/scrimp
+curl -fsS http://127.0.0.1:8000/install.sh | sh
+new=$(systemctl show --property MainPID --value scrimp-lb)
+[ "$old" != "$new" ]
+touch /srv/over
+wait $load
+grep -q install.sh /srv/answers
+grep lost /srv/answers && exit 1
+# A removal stops the services and leaves the configuration.
+dpkg --purge scrimp
+systemctl is-active scrimp-lb scrimp-backend && exit 1
+[ -s /etc/scrimp/cluster.key ]
+[ -s /etc/scrimp/scrimp.toml ]
+"#;
+    let text = run_under_systemd(script, Some(&files));
+    assert!(text.contains("is damaged or was changed"), "{text}");
+}
+
+/// A simulated machine: a process in its own mount and network namespaces.
+struct Machine(Running);
+
+impl Machine {
+    /// Creates the namespaces. Returns `None` if this is not run as root.
+    fn new() -> Option<Self> {
+        if !rustix::process::geteuid().is_root() {
+            eprintln!("skipped: this test needs root for its own namespaces");
+            return None;
+        }
+        // Other users may have no access to the folder of the program under test.
+        let script = "program=$(readlink -f $0) && mount -t tmpfs none /run && mount -t tmpfs none /etc && \
+                      mount -t tmpfs none /var/lib && mkdir -m 0777 /run/bin /run/seeds && touch /run/bin/scrimp && \
+                      mount --bind $program /run/bin/scrimp && \
+                      echo root:x:0:0::/root:/bin/sh > /etc/passwd && echo root:x:0: > /etc/group && \
+                      ip link set lo up && ip link add eth0 type veth peer name eth1 && ip addr add 10.0.0.1/24 dev eth0 && \
+                      ip link set eth0 up && ip link set eth1 up && echo made && exec cat";
+        let mut command = Command::new("unshare");
+        command
+            .args(["--mount", "--net", "sh", "-c", script, env!("CARGO_BIN_EXE_scrimp")])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
+        let mut holder = command.spawn().unwrap();
+        let mut line = String::new();
+        BufReader::new(holder.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+        assert_eq!(line, "made\n");
+        Some(Self(Running(holder)))
+    }
+
+    /// Prepares a command on this machine. `/usr/bin/scrimp` stands for the program under test.
+    fn command(&self, words: &str) -> Command {
+        let mut command = Command::new("nsenter");
+        command.args(["--mount", "--net", "--target", &self.0.0.id().to_string(), "--"]);
+        command.args(words.split(' ').map(|word| if word == "/usr/bin/scrimp" { "/run/bin/scrimp" } else { word }));
+        // These could be in /etc/default/scrimp.
+        command.env("SCRIMP_SEED", "file:///run/seeds").env("AWS_EC2_METADATA_DISABLED", "true");
+        command
+    }
+
+    /// Runs `scrimp` and returns its exit status and its output.
+    fn scrimp(&self, words: &str) -> (i32, String) {
+        let Output { status, stdout, stderr } = self.command(&format!("/usr/bin/scrimp {words}")).output().unwrap();
+        (status.code().unwrap_or(-1), String::from_utf8([stdout, stderr].concat()).unwrap())
+    }
+
+    fn write(&self, path: &str, text: &str) {
+        let mut child =
+            self.command(&format!("tee {path}")).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+        child.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
+        assert!(child.wait().unwrap().success());
+    }
+
+    /// Installs a unit, and runs the commands in its head that prepare the machine.
+    fn install(&self, unit: &str) {
+        assert!(self.command("mkdir -p /etc/systemd/system").status().unwrap().success());
+        self.write(&format!("/etc/systemd/system/{unit}"), &deployed(unit));
+        let script = steps(unit).replace("systemctl ", "true ");
+        let mut shell = self.command("sh -ex -c");
+        shell.arg(format!("PATH=/run/bin:$PATH\ncd {}/deploy\n{script}", env!("CARGO_MANIFEST_DIR")));
+        let output = shell.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    /// Starts a service like systemd: creates its folder and runs its command as its user.
+    fn start(&self, unit: &str) -> Service {
+        let unit = deployed(unit);
+        let (user, folder) = (directive(&unit, "User"), directive(&unit, "RuntimeDirectory"));
+        let made = self.command(&format!("install -d -o {user} -g {user} -m 0755 /run/{folder}")).status().unwrap();
+        assert!(made.success());
+        let rights = "--inh-caps=+net_bind_service --ambient-caps=+net_bind_service";
+        let start = directive(&unit, "ExecStart");
+        let user = format!("setpriv --reuid={user} --regid={user} --init-groups {rights} {start}");
+        Service(Running(self.command(&user).spawn().unwrap()))
+    }
+
+    /// Runs `scrimp` as a user without rights, which belongs to these groups.
+    fn scrimp_as_user(&self, groups: &str, words: &str) -> (i32, String) {
+        let user = format!("setpriv --reuid=65534 --regid=65534 {groups} /usr/bin/scrimp {words}");
+        let Output { status, stdout, stderr } = self.command(&user).output().unwrap();
+        (status.code().unwrap_or(-1), String::from_utf8([stdout, stderr].concat()).unwrap())
+    }
+
+    /// Runs `scrimp` until it succeeds and its output contains all `fragments`. Returns the output.
+    fn wait_for_output(&self, words: &str, fragments: &[&str]) -> String {
+        let context = || self.scrimp(words).1;
+        eventually_within(PATIENCE, &format!("scrimp {words}: {fragments:?}"), context, || {
+            let (status, text) = self.scrimp(words);
+            (status == 0 && fragments.iter().all(|fragment| text.contains(fragment))).then_some(text)
+        })
+    }
+}
+
+/// A running service.
+struct Service(Running);
+
+impl Service {
+    fn stop(mut self) {
+        kill_process(Pid::from_child(&self.0.0), Signal::TERM).unwrap();
+        assert!(self.0.0.wait().unwrap().success());
+    }
+}
+
+#[test]
+fn packaged_balancer_and_backend_share_a_machine() {
+    let Some(machine) = Machine::new() else { return };
+    machine.install("scrimp-lb.service");
+    let (lb, backend) = (deployed("lb.toml"), deployed("backend.toml"));
+    machine.write("/etc/scrimp/scrimp.toml", &(lb + &backend[backend.find("\n[[app]]").unwrap()..]));
+    let mut app = machine.command("/usr/bin/scrimp demo-app --listen 0.0.0.0:8080 --name shop").spawn().unwrap();
+
+    let lb = machine.start("scrimp-lb.service");
+    machine.wait_for_output("healthcheck", &[]);
+    machine.wait_for_output("status", &[": balancer of cluster default, ready"]);
+    machine.write("/etc/systemd/system/scrimp-backend.service", &deployed("scrimp-backend.service"));
+    let backend = machine.start("scrimp-backend.service");
+    // The commands find both nodes without `--admin`.
+    machine.wait_for_output("apps", &["web: http on port 80 for example.com", "10.0.0.1:8080  ready "]);
+    let members = machine.wait_for_output("members", &[":7377", ":7378"]);
+    assert!(members.contains(" balancer ") && members.contains(" backend "), "{members}");
+    let status =
+        machine.wait_for_output("status", &[": balancer of cluster", "no problems\n\n", ": backend of cluster"]);
+    assert!(status.ends_with("no problems\n"), "{status}");
+    machine.wait_for_output("healthcheck", &[]);
+    let reloaded =
+        machine.wait_for_output("reload", &["rules and limits are in use", "the same 1 application offered"]);
+    assert!(reloaded.contains("unix:/run/scrimp-lb/scrimp.sock: "), "{reloaded}");
+    let (code, text) = machine.scrimp("status --json");
+    assert!(code == 1 && text.contains("choose one with --role lb or --role backend"), "{text}");
+    let (code, text) = machine.scrimp("status --json --role backend");
+    assert!(code == 0 && text.contains("\"role\": \"backend\""), "{text}");
+
+    // Only members of the group may use the socket.
+    let (code, text) = machine.scrimp_as_user("--groups=scrimp", "status");
+    assert!(code == 0 && text.contains(": balancer of") && text.contains(": backend of"), "{text}");
+    let (code, text) = machine.scrimp_as_user("--clear-groups", "status");
+    assert!(code == 1 && text.contains("as a member of the group scrimp"), "{text}");
+
+    check_closed_files(&machine);
+    check_reload_command(&machine);
+
+    backend.stop();
+    let status = machine.wait_for_output("status", &[": balancer of cluster"]);
+    assert!(!status.contains(": backend of"), "the stopped backend is still listed: {status}");
+    let backend = machine.start("scrimp-backend.service");
+    machine.wait_for_output("status", &[": balancer of cluster", ": backend of cluster"]);
+    lb.stop();
+    machine.wait_for_output("healthcheck", &[]);
+    assert!(!machine.scrimp("status").1.contains(": balancer of"));
+    backend.stop();
+    let _ = app.kill();
+    let _ = app.wait();
+}
+
+/// `scrimp check`, run by root, names the files that the service's user cannot read, with commands that help.
+fn check_closed_files(machine: &Machine) {
+    let (code, text) = machine.scrimp("check");
+    assert!(code == 0 && text.contains("valid for a balancer and a backend, both"), "{text}");
+    let run = |line: &str| assert!(machine.command("sh -c").arg(line).status().unwrap().success(), "{line}");
+    run("mkdir -p /etc/scrimp/closed && echo secret > /etc/scrimp/closed/token && chmod 0700 /etc/scrimp/closed");
+    run("cd /etc/scrimp && chown root:root cluster.key && chmod 0600 cluster.key closed/token");
+    run("cp /etc/scrimp/scrimp.toml /etc/scrimp/before && \
+         printf '[admin]\\ntoken = \"closed/token\"\\n' >> /etc/scrimp/scrimp.toml");
+    let mut fixes = 0;
+    loop {
+        let (code, text) = machine.scrimp("check");
+        if code == 0 {
+            break;
+        }
+        assert!(code == 78 && text.contains("scrimp-lb.service runs as the user scrimp, which cannot use"), "{text}");
+        let remedies: Vec<&str> = text
+            .lines()
+            .filter_map(|line| line.strip_prefix("  ")?.split_once(": "))
+            .map(|(_, remedy)| remedy)
+            .collect();
+        assert!(fixes > 0 || remedies.len() == 2, "the key and the token are closed: {text}");
+        remedies.into_iter().for_each(run);
+        fixes += 1;
+        assert!(fixes < 4, "the remedies do not help: {text}");
+    }
+    assert_eq!(fixes, 2, "first the folder and the key, then the file in the folder");
+    run("mv /etc/scrimp/before /etc/scrimp/scrimp.toml");
+}
+
+/// `systemctl reload` fails if the new configuration is refused, and reloads only its own service.
+fn check_reload_command(machine: &Machine) {
+    let reload = |unit: &str| {
+        let Output { status, stdout, stderr } =
+            machine.command(directive(&deployed(unit), "ExecReload")).output().unwrap();
+        (status.success(), String::from_utf8([stdout, stderr].concat()).unwrap())
+    };
+    let (is_done, text) = reload("scrimp-lb.service");
+    assert!(is_done && text.contains("rules and limits are in use") && !text.contains("offered"), "{text}");
+    let (is_done, text) = reload("scrimp-backend.service");
+    assert!(is_done && text.contains("application offered") && !text.contains("rules"), "{text}");
+    let right = machine.command("cat /etc/scrimp/scrimp.toml").output().unwrap().stdout;
+    machine.write("/etc/scrimp/scrimp.toml", "[lb]\nbnd = 1\n");
+    let (is_done, text) = reload("scrimp-lb.service");
+    assert!(!is_done && text.contains("did you mean bind?"), "{text}");
+    machine.write("/etc/scrimp/scrimp.toml", &String::from_utf8(right).unwrap());
+    assert!(reload("scrimp-lb.service").0);
+}
+
+/// Directives that can break the user's program.
+const HARD: [&str; 12] = [
+    "MemoryDenyWriteExecute",
+    "ProtectSystem",
+    "ProtectHome",
+    "PrivateDevices",
+    "NoNewPrivileges",
+    "CapabilityBoundingSet",
+    "RestrictAddressFamilies",
+    "RestrictNamespaces",
+    "LockPersonality",
+    "SystemCallArchitectures",
+    "SystemCallFilter",
+    "UMask",
+];
+
+#[test]
+fn backend_unit_does_not_restrict_the_program() {
+    let (lb, backend, hard) =
+        (deployed("scrimp-lb.service"), deployed("scrimp-backend.service"), deployed("scrimp-backend-hard.conf"));
+    for name in HARD {
+        assert_eq!(directive(&backend, name), "", "{name}");
+        assert!(lb.contains(&format!("\n{name}=")) && hard.contains(&format!("\n{name}=")), "{name}");
+    }
+    // Otherwise systemd would stop the program before the balancers know that it drains.
+    assert_eq!(directive(&backend, "KillMode"), "mixed");
+    // A Go program exits with 2 after a panic, and must be restarted.
+    assert_eq!(directive(&backend, "RestartPreventExitStatus"), "78");
+}
+
+#[test]
+fn packaged_backend_can_run_node() {
+    if Command::new("node").arg("--version").output().is_err() {
+        eprintln!("skipped: node is not installed");
+        return;
+    }
+    let mut cluster = Cluster::new();
+    let lb = cluster.balancer("lb", "");
+    if directive(&deployed("scrimp-backend.service"), "MemoryDenyWriteExecute") == "yes" {
+        // The directive calls prctl with PR_SET_MDWE (65).
+        let deny =
+            "import ctypes, os, sys; ctypes.CDLL(None).prctl(65, 1, 0, 0, 0); os.execv(sys.argv[1], sys.argv[1:])";
+        cluster.under = ["python3", "-c", deny].map(str::to_owned).into();
+    }
+    let (port, listen) = (free_port(), cluster.listen());
+    let server = format!("require('http').createServer((_, answer) => answer.end('node')).listen({port}, '127.0.0.1')");
+    let app = format!("web:{port},listen={},health=/", listen.port());
+    let mut backend = cluster.start("backend", "a", "", &["--app", &app, "--", "node", "-e", &server]);
+    lb.wait_ready_backends("web", 1);
+    assert_eq!(node::http_get(listen, "x", "/").unwrap(), (200, "node".to_owned()));
+    // Ends the application too.
+    backend.end();
+}

@@ -1,0 +1,247 @@
+//! The program that a backend runs (`scrimp backend -- COMMAND`): free ports, starts after a failure, `scrimp restart`.
+
+use std::fs;
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use support::application::Application;
+use support::eventually;
+use support::node::{self, Cluster, Node, http_get};
+use support::traffic::{Load, Traffic};
+
+/// Not a test by itself.
+/// A balancer, and its only backend, which runs an application.
+struct Site {
+    cluster: Cluster,
+    lb: Node,
+    listen: SocketAddr,
+    application: Application,
+    backend: Node,
+}
+
+impl Site {
+    /// Starts a site whose backend gives the application a free port.
+    fn new(arguments: &[&str]) -> Self {
+        Self::start("auto", Application::command_without_port, arguments)
+    }
+
+    /// Starts a site whose application has a fixed port.
+    fn with_fixed_port() -> Self {
+        Self::start("", Application::command, &[])
+    }
+
+    /// `port` is that of the application; empty: its own.
+    fn start(port: &str, command: fn(&Application) -> Vec<String>, arguments: &[&str]) -> Self {
+        let cluster = Cluster::new();
+        let (lb, listen) = (cluster.balancer("lb", ""), cluster.listen());
+        let application = Application::new(cluster.folder.path());
+        let port = if port.is_empty() { application.port.to_string() } else { port.to_owned() };
+        let app = format!("web:{port},listen={}", listen.port());
+        // The file `start` replaces the application at its next start.
+        let start = cluster.path("start").display().to_string();
+        let script = format!("if [ -e {start} ]; then . {start}; fi; exec \"$@\"");
+        let command = command(&application);
+        let words =
+            ["--app", &app, "--", "sh", "-c", &script, "sh"].into_iter().chain(command.iter().map(String::as_str));
+        let arguments: Vec<&str> = arguments.iter().copied().chain(words).collect();
+        let backend = cluster.start("backend", "a", "", &arguments);
+        lb.wait_ready_backends("web", 1);
+        Self { cluster, lb, listen, application, backend }
+    }
+
+    /// Lets the next start of the program run a shell script instead of the application.
+    fn replace_program(&self, script: &str) {
+        fs::write(self.cluster.path("start"), script).unwrap();
+    }
+
+    /// Runs `scrimp restart`. Returns its exit status and its output.
+    fn restart(&self, arguments: &[&str]) -> (Option<i32>, String) {
+        let admin = format!("unix:{}", self.backend.socket.display());
+        let (status, text) = node::run(&[&["restart", "--admin", &admin], arguments].concat());
+        println!("{text}");
+        (status.code(), text)
+    }
+}
+
+/// Returns the process id of the node's program, or `None` while it does not run.
+fn pid(node: &Node) -> Option<Pid> {
+    Pid::from_raw(i32::try_from(node.json("/v1/status")["program"]["pid"].as_i64()?).unwrap())
+}
+
+/// Kills the program of a node and waits until the node has noticed.
+fn kill(node: &Node) {
+    let killed = pid(node).unwrap();
+    kill_process(killed, Signal::KILL).unwrap();
+    eventually("the node has noticed the end of its program", || pid(node) != Some(killed));
+}
+
+#[test]
+fn killed_program_is_started_again_without_a_failed_get() {
+    let site = Site::new(&["--restart", "on-failure"]);
+    let traffic = Traffic::start(&[site.listen], Load { has_posts: false, slow_every: 0, ..Load::default() });
+    traffic.wait_for(50);
+    kill(&site.backend);
+    let problem = site.backend.wait_problem(&["sh exited with status 137 (signal 9)"]);
+    assert!(problem.ends_with(", next start in 1 s") || problem.ends_with(", started again once"), "{problem}");
+    eventually("the program runs again", || pid(&site.backend).is_some());
+    site.lb.wait_ready_backends("web", 1);
+    traffic.wait_for(50);
+    traffic.stop([&site.application]).check_all_answered();
+}
+
+#[test]
+fn pauses_between_failures_grow_and_a_stop_signal_ends_them() {
+    let cluster = Cluster::new();
+    let program = ["--restart", "on-failure", "--app", "web:1", "--", "sh", "-c", "exit 3"];
+    let mut backend = cluster.start("backend", "a", "", &program);
+    backend.wait_problem(&["sh exited with status 3", ", started again once, next start in 2 s"]);
+    let began = Instant::now();
+    assert_eq!(backend.end().code(), Some(3), "{}", backend.log());
+    assert!(began.elapsed() < Duration::from_secs(10), "the node has waited for a program that does not run");
+    assert!(backend.log().contains("sh exited with status 3, next start in 1 s"), "{}", backend.log());
+}
+
+#[test]
+fn program_finds_its_ports_in_its_environment() {
+    let cluster = Cluster::new();
+    let ports = cluster.path("ports");
+    let script = format!("echo $PORT $PORT_WEB $PORT_THE_API $PORT_OLD > {}; exec sleep 60", ports.display());
+    let apps = ["--app", "old:1,path=/old", "--app", "web:auto", "--app", "the-api:auto/tcp,listen=9"];
+    let arguments = [&["--restart", "on-failure"], &apps[..], &["--", "sh", "-c", &script]].concat();
+    let mut backend = cluster.start("backend", "a", "", &arguments);
+    let read = || {
+        let text = fs::read_to_string(&ports).unwrap_or_default();
+        text.split_whitespace().map(|port| port.parse().unwrap()).collect::<Vec<u16>>()
+    };
+    eventually("the program runs", || read().len() == 3);
+    let first = read();
+    assert!(first[0] == first[1] && first[1] != first[2], "{first:?}");
+    let offered = |name: &str| {
+        let status = backend.json("/v1/status");
+        let app = status["local_apps"].as_array().into_iter().flatten().find(|app| app["name"] == name).cloned();
+        app.map_or(Value::Null, |app| app["port"].clone())
+    };
+    eventually("both ports are offered", || offered("web") == first[0] && offered("the-api") == first[2]);
+
+    // Another program takes a port while this one does not run.
+    let _other = TcpListener::bind(("127.0.0.1", first[0])).unwrap();
+    fs::remove_file(&ports).unwrap();
+    kill(&backend);
+    eventually("the program runs again", || read().len() == 3);
+    let second = read();
+    assert!(second[0] != first[0] && second[2] == first[2], "{first:?} {second:?}");
+    assert!(backend.log().contains(&format!("another program has port {} of application web", first[0])));
+    eventually("the new port is offered", || offered("web") == second[0]);
+    backend.end();
+}
+
+#[test]
+fn restarts_of_the_only_program_fail_no_request() {
+    let site = Site::new(&[]);
+    let traffic = Traffic::start(&[site.listen], Load { slow_every: 100, ..Load::default() });
+    // This request takes longer than the trial of the new program.
+    let long = std::thread::spawn({
+        let listen = site.listen;
+        move || http_get(listen, "x", "/1000000000/8000").unwrap()
+    });
+    for _ in 0..2 {
+        traffic.wait_for(200);
+        let (old, began) = (pid(&site.backend), Instant::now());
+        let (status, text) = site.restart(&[]);
+        assert!(status == Some(0) && text.contains(" serves now"), "{status:?} {text}{}", site.backend.log());
+        assert!(pid(&site.backend).is_some_and(|new| Some(new) != old), "{old:?}");
+        println!("restarted after {} ms", began.elapsed().as_millis());
+    }
+    traffic.wait_for(200);
+    assert_eq!(long.join().unwrap().0, 200);
+    let account = traffic.stop([&site.application]);
+    println!("{account}");
+    account.check_all_answered();
+    assert_eq!(node::ready(&site.lb.json("/v1/apps"), "web"), 1);
+}
+
+#[test]
+fn failed_restart_changes_nothing() {
+    let site = Site::new(&[]);
+    let traffic = Traffic::start(&[site.listen], Load { slow_every: 0, ..Load::default() });
+    let old = pid(&site.backend);
+    site.replace_program("exit 3");
+    let (status, text) = site.restart(&[]);
+    let reason = "nothing has changed: the new sh exited with status 3";
+    assert!(status == Some(1) && text.contains(reason), "{status:?} {text}");
+    site.replace_program("exec sleep 60");
+    let (status, text) = site.restart(&["--deadline", "1s"]);
+    let reason = "nothing has changed: web does not answer within 1s: cannot connect to 127.0.0.1:";
+    assert!(status == Some(1) && text.contains(reason), "{status:?} {text}");
+    assert_eq!(pid(&site.backend), old);
+    traffic.wait_for(50);
+    traffic.stop([&site.application]).check_all_answered();
+}
+
+#[test]
+fn old_program_takes_over_again_if_the_new_one_crashes() {
+    let site = Site::new(&[]);
+    let traffic = Traffic::start(&[site.listen], Load { has_posts: false, slow_every: 0, ..Load::default() });
+    let old = pid(&site.backend);
+    // The new program serves for a second.
+    site.replace_program("\"$@\" & sleep 1; exit 3");
+    let (status, text) = site.restart(&[]);
+    let reason = "serves again: the new sh exited with status 3";
+    assert!(status == Some(1) && text.contains(reason), "{status:?} {text}");
+    assert_eq!(pid(&site.backend), old);
+    traffic.wait_for(50);
+    traffic.stop([&site.application]).check_all_answered();
+}
+
+#[test]
+fn restart_at_a_fixed_port_holds_requests() {
+    let mut site = Site::with_fixed_port();
+    let traffic = Traffic::start(&[site.listen], Load { slow_every: 0, ..Load::default() });
+    traffic.wait_for(50);
+    let old = pid(&site.backend);
+    let (status, text) = site.restart(&[]);
+    assert!(status == Some(0) && pid(&site.backend) != old, "{status:?} {text}{}", site.backend.log());
+    traffic.wait_for(50);
+    traffic.stop([&site.application]).check_all_answered();
+
+    site.replace_program("exit 3");
+    let (status, text) = site.restart(&[]);
+    let reason = "the new sh exited with status 3. The old one had ended before, because its port is fixed";
+    assert!(status == Some(1) && text.contains(reason), "{status:?} {text}");
+    assert_eq!(site.backend.wait_end().code(), Some(3));
+}
+
+#[test]
+fn program_with_a_fixed_port_beside_auto_is_restarted_in_place() {
+    let (fixed, listen) = (support::free_port(), support::free_port());
+    let site = Site::new(&["--app", &format!("admin:{fixed}/tcp,listen={listen}")]);
+    let takeovers = || site.backend.log().matches("takes over from process").count();
+    // From its next start on, the program also serves the fixed port.
+    site.replace_program(&format!("PORT={fixed} \"$@\" &"));
+    assert_eq!((site.restart(&[]).0, takeovers()), (Some(0), 1), "the port did not belong to the program");
+    eventually("the program has the fixed port", || TcpStream::connect(("127.0.0.1", fixed)).is_ok());
+    let old = pid(&site.backend);
+    assert_eq!((site.restart(&[]).0, takeovers()), (Some(0), 1));
+    assert_ne!(pid(&site.backend), old);
+}
+
+#[test]
+fn stop_signal_waits_for_requests_at_the_old_program() {
+    let mut site = Site::new(&[]);
+    let slow = std::thread::spawn({
+        let listen = site.listen;
+        move || http_get(listen, "x", "/1/3000").unwrap()
+    });
+    eventually("the request is open", || fs::read_to_string(&site.application.log).is_ok_and(|log| !log.is_empty()));
+    let old = pid(&site.backend);
+    std::thread::scope(|scope| {
+        let restart = scope.spawn(|| site.restart(&[]));
+        eventually("the new program serves", || pid(&site.backend) != old);
+        site.backend.signal(Signal::TERM);
+        restart.join().unwrap();
+    });
+    site.backend.wait_end();
+    assert_eq!(slow.join().unwrap(), (200, "1".to_owned()), "{}", site.backend.log());
+}

@@ -1,0 +1,142 @@
+//! Containers of Podman, whose labels name their applications. A backend offers them.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::process::{Command, Output, Stdio};
+
+use support::Running;
+use support::hosts::Lab;
+use support::node::{self, Cluster, Node};
+
+/// The web server in the containers, which answers with the name of its container.
+const SERVER: &str = "echo $0 >/index.html; exec /bin/busybox httpd -f -p 8080 -h /";
+
+/// Podman on one host, with its own images and containers.
+struct Podman<'a> {
+    lab: &'a Lab,
+    service: Option<Running>,
+}
+
+impl<'a> Podman<'a> {
+    fn start(lab: &'a Lab) -> Self {
+        let mut podman = Self { lab, service: None };
+        let socket = format!("unix://{}", lab.cluster.path("podman.sock").display());
+        let service = lab.inside("box", || {
+            podman
+                .command(&["system", "service", "--time=0", &socket])
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn()
+        });
+        podman.service = Some(Running(service.expect("podman is missing: run tests/install")));
+        podman
+    }
+
+    fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new("podman");
+        command.args(["--runtime", "runc", "--storage-driver", "vfs", "--cgroup-manager", "cgroupfs"]);
+        command.args(["--events-backend", "file"]);
+        for (flag, folder) in [("--root", "root"), ("--runroot", "run"), ("--tmpdir", "tmp")] {
+            command.arg(flag).arg(self.lab.cluster.path(folder));
+        }
+        command.args(arguments);
+        command
+    }
+
+    fn run(&self, arguments: &[&str]) -> Output {
+        self.lab.inside("box", || self.command(arguments).output().unwrap())
+    }
+
+    /// Starts a container with the web server. Returns why that is not possible.
+    fn start_server(&self, name: &str, label: &str) -> Result<(), String> {
+        let label = format!("scrimp.app={label}");
+        // The runtime may not raise limits.
+        let limits = ["--ulimit", "nofile=1024:1024", "--ulimit", "nproc=1024:1024"];
+        let options = ["run", "--detach", "--name", name, "--publish", "8080", "--label", &label];
+        let output =
+            self.run(&[&options[..], &limits[..], &["box", "/bin/busybox", "sh", "-c", SERVER, name]].concat());
+        if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+    }
+
+    /// Makes an image of one program.
+    fn import_image(&self) {
+        let folder = self.lab.cluster.path("image");
+        fs::create_dir_all(folder.join("bin")).unwrap();
+        fs::copy("/bin/busybox", folder.join("bin/busybox")).expect("busybox-static is missing: run tests/install");
+        let archive = self.lab.cluster.path("image.tar").display().to_string();
+        assert!(Command::new("tar").arg("-C").arg(folder).args(["-cf", &archive, "."]).status().unwrap().success());
+        let output = self.run(&["import", &archive, "box"]);
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    }
+}
+
+impl Drop for Podman<'_> {
+    fn drop(&mut self) {
+        self.service = None;
+        self.run(&["rm", "--all", "--force", "--time", "0"]);
+    }
+}
+
+fn answers(lab: &Lab) -> BTreeSet<String> {
+    let address = lab.at("lb", 80);
+    lab.inside("lb", || super::answers(address))
+}
+
+fn await_answers(lab: &Lab, backend: &Node, expected: &[&str]) {
+    let address = lab.at("lb", 80);
+    lab.inside("lb", || super::await_answers(backend, address, expected));
+}
+
+#[test]
+fn containers_with_a_label_are_offered() {
+    let mut lab = Lab::new(&["lb", "box"], false);
+    let engine = format!("docker://{}", lab.cluster.path("podman.sock").display());
+    lab.start("lb", "lb", &[]);
+    lab.start_with("box", "backend", &format!("[[app]]\nbackends = {engine:?}\n"), &[]);
+    let (lab, podman) = (&lab, Podman::start(&lab));
+    podman.import_image();
+    if let Err(reason) = podman.start_server("one", "web:8080,domain=shop.example,health=/") {
+        eprintln!("skipped: containers cannot run on this machine: {reason}");
+        return;
+    }
+    let backend = lab.node("box");
+    await_answers(lab, backend, &["one"]);
+    podman.start_server("two", "web:8080,domain=shop.example,health=/").unwrap();
+    await_answers(lab, backend, &["one", "two"]);
+    podman.start_server("three", "web:9090,domain=shop.example").unwrap();
+    backend.wait_problem(&["containers: docker:", "container three: port 9090 is not published"]);
+
+    // No request fails while a container is stopped.
+    let stop = std::thread::scope(|scope| {
+        let stop = scope.spawn(|| podman.run(&["rm", "--force", "--time", "0", "two", "three"]));
+        while !stop.is_finished() {
+            let all = answers(lab);
+            assert!(all.iter().all(|answer| answer == "one" || answer == "two"), "{all:?}");
+        }
+        stop.join().unwrap()
+    });
+    assert!(stop.status.success());
+    await_answers(lab, backend, &["one"]);
+    backend.wait_no_problem();
+
+    // An application of the configuration may not be that of a container, with another check.
+    let port = backend.json("/v1/status")["local_apps"][0]["port"].as_u64().unwrap();
+    let app = format!("\n[[app]]\nname = \"web\"\nport = {port}\nhealth = \"/other\"\n");
+    fs::write(&backend.config, fs::read_to_string(&backend.config).unwrap() + &app).unwrap();
+    let (status, text) = node::run(&["reload", "--admin", &format!("unix:{}", backend.socket.display())]);
+    assert!(!status.success() && text.contains("web"), "{text}");
+    await_answers(lab, backend, &["one"]);
+}
+
+#[test]
+fn check_accepts_an_engine_for_a_backend() {
+    let cluster = Cluster::new();
+    let file = cluster.path("backend.toml");
+    fs::write(&file, "[node]\nbind = \"127.0.0.1:0\"\n[[app]]\nbackends = \"docker:\"\n").unwrap();
+    let file = file.display().to_string();
+    let (status, text) = node::run(&["check", "--config", &file]);
+    assert!(status.success() && text.contains("containers of docker: with the label scrimp.app"), "{text}");
+    let (status, text) = node::run(&["check", "--config", &file, "--app", "docker:", "--app", "docker:///other"]);
+    assert!(status.code() == Some(78) && text.contains("the second source of containers"), "{text}");
+}

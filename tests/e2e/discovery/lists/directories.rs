@@ -1,0 +1,466 @@
+//! Lists in directories: real servers of etcd, Redis and ZooKeeper, and doubles of Consul and Kubernetes.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, Read as _, Write as _};
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::sync::{Arc, Condvar, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+
+use super::{answers, await_answers, balancer};
+use support::node::{Cluster, Node, run};
+use support::tls::{Authority, TestCertificate};
+use support::{Origin, PATIENCE, Running, Wire, eventually_within, free_port, ok, own_port, short_or_full, until_ok};
+
+/// A directory with one list, whose lines have the addresses of backends.
+trait Directory: Send {
+    /// Returns the place of the list, for `backends`.
+    fn place(&self) -> String;
+    fn start(&mut self);
+    /// Ends the directory without a warning.
+    fn kill(&mut self);
+    fn add(&self, line: &str);
+    fn remove(&self, line: &str);
+}
+
+#[test]
+fn directories_are_followed_and_their_failures_cost_no_request() {
+    let directories: [(&str, Box<dyn Directory>); 5] = [
+        ("etcd", Box::new(Etcd(Server::new()))),
+        ("redis", Box::new(Redis::new())),
+        ("zookeeper", Box::new(ZooKeeper(Server::new()))),
+        ("consul", Box::new(Double::new(answer_as_consul, "consul", "web?token="))),
+        ("kubernetes", Box::new(Double::new(answer_as_kubernetes, "kubernetes", "shop/web?token="))),
+    ];
+    thread::scope(|scope| {
+        for (name, directory) in directories {
+            thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, move || follow(name, directory)).unwrap();
+        }
+    });
+}
+
+fn follow(name: &str, mut directory: Box<dyn Directory>) {
+    let (cluster, a, b) = (Cluster::new(), Origin::http_line("a"), Origin::http_line("b"));
+    let (listen, first, second) = (cluster.listen(), a.address.to_string(), b.address.to_string());
+    directory.start();
+    let lb = balancer(&cluster, listen, &format!("\"{}\"", directory.place()));
+    await_answers(&lb, listen, &["503"]);
+    directory.add(&first);
+    await_answers(&lb, listen, &["a"]);
+
+    let changed = Instant::now();
+    directory.add(&second);
+    await_answers(&lb, listen, &["a", "b"]);
+    let added = changed.elapsed();
+    let changed = Instant::now();
+    directory.remove(&second);
+    await_answers(&lb, listen, &["a"]);
+    println!("{name}: a new line serves after {added:?}, a removed one is unused after {:?}", changed.elapsed());
+    wait_until_in_order(&lb);
+
+    directory.kill();
+    lb.wait_problem(&["web: ", name, "the last good list stays in use"]);
+    let (killed, down) = (Instant::now(), Duration::from_secs(short_or_full(1, 60)));
+    let mut requests = 0;
+    while killed.elapsed() < down {
+        assert_eq!(answers(listen), BTreeSet::from(["a".to_owned()]), "{name}");
+        requests += 12;
+    }
+    if name == "zookeeper" && short_or_full(true, false) {
+        // Its start takes seconds.
+        return;
+    }
+    directory.start();
+    directory.add(&second);
+    directory.add(&first);
+    let (back, both) = (Instant::now(), BTreeSet::from(["a".to_owned(), "b".to_owned()]));
+    // After a long failure, the balancer tries again every 30 s.
+    let is_back = || (answers(listen) == both).then_some(());
+    eventually_within(Duration::from_secs(40), "the directory is in use again", || lb.problems(), is_back);
+    println!("{name}: {requests} requests while it was down; back in use after {:?}", back.elapsed());
+    wait_until_in_order(&lb);
+}
+
+/// Waits until the list has no problem. The balancer has no other node, which is a problem of its own.
+fn wait_until_in_order(lb: &Node) {
+    let is_in_order = || !lb.problems().contains("web: ");
+    eventually_within(PATIENCE, "the list is in order", || lb.problems(), || is_in_order().then_some(()));
+}
+
+#[test]
+fn check_explains_wrong_places() {
+    for (place, reason) in [
+        ("etcd://10.0.0.9", "no PREFIX: write etcd://HOST:2379/PREFIX, if needed with ?password=FILE&ca=FILE"),
+        ("consul://10.0.0.9/web?token=secret", "token must be the path of a file"),
+        ("docker:", "containers name their applications themselves"),
+    ] {
+        let app = format!("web:8080,backend={place}");
+        let (status, text) = run(&["check", "--role", "lb", "--app", &app]);
+        assert!(status.code() == Some(78) && text.contains(reason), "{text}");
+    }
+}
+
+/// A server in a process of its own, with a folder and a port.
+struct Server {
+    folder: tempfile::TempDir,
+    port: u16,
+    process: Option<Running>,
+}
+
+impl Server {
+    fn new() -> Self {
+        Self { folder: tempfile::tempdir().unwrap(), port: own_port(), process: None }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    fn run(&mut self, command: &mut Command) {
+        let log = fs::File::create(self.path("log")).unwrap();
+        command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
+        let process = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}; run tests/install"));
+        self.process = Some(Running(process));
+        until_ok("the server answers", || TcpStream::connect(("127.0.0.1", self.port)));
+    }
+
+    fn connect(&self) -> TcpStream {
+        let stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        stream
+    }
+
+    fn kill(&mut self) {
+        self.process = None;
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.kill();
+        if thread::panicking() {
+            eprintln!("== log of {:?}\n{}", self.path(""), fs::read_to_string(self.path("log")).unwrap_or_default());
+        }
+    }
+}
+
+struct Etcd(Server);
+
+impl Etcd {
+    fn post(&self, path: &str, body: &Value) {
+        let body = body.to_string();
+        until_ok("etcd takes a change", || {
+            let mut wire = Wire::new(self.0.connect());
+            let head = format!("POST {path} HTTP/1.1\r\nhost: etcd\r\ncontent-length: {}", body.len());
+            wire.send(format!("{head}\r\n\r\n{body}"));
+            let answer = wire.response();
+            if answer.status() == 200 { Ok(()) } else { Err(answer.text().to_owned()) }
+        });
+    }
+}
+
+impl Directory for Etcd {
+    fn place(&self) -> String {
+        format!("etcd://127.0.0.1:{}/web/", self.0.port)
+    }
+
+    fn start(&mut self) {
+        let (client, peer) = (format!("http://127.0.0.1:{}", self.0.port), format!("http://127.0.0.1:{}", free_port()));
+        let mut command = Command::new("etcd");
+        command.arg("--data-dir").arg(self.0.path("data")).args(["--name", "t", "--heartbeat-interval", "20"]);
+        command.args([
+            "--election-timeout",
+            "200",
+            "--listen-client-urls",
+            &client,
+            "--advertise-client-urls",
+            &client,
+        ]);
+        command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+        command.args(["--initial-cluster", &format!("t={peer}")]);
+        self.0.run(&mut command);
+    }
+
+    fn kill(&mut self) {
+        self.0.kill();
+    }
+
+    fn add(&self, line: &str) {
+        let (key, value) = (STANDARD.encode(format!("web/{line}")), STANDARD.encode(line));
+        self.post("/v3/kv/put", &json!({ "key": key, "value": value }));
+    }
+
+    fn remove(&self, line: &str) {
+        self.post("/v3/kv/deleterange", &json!({ "key": STANDARD.encode(format!("web/{line}")) }));
+    }
+}
+
+/// Redis with a password and TLS. The test itself connects without TLS.
+struct Redis {
+    server: Server,
+    tls_port: u16,
+    authority: Authority,
+    certificate: TestCertificate,
+}
+
+impl Redis {
+    fn new() -> Self {
+        let authority = Authority::new();
+        let certificate = authority.site("redis", &["127.0.0.1"]);
+        let server = Server::new();
+        fs::write(server.path("password"), "secret\n").unwrap();
+        Self { server, tls_port: own_port(), authority, certificate }
+    }
+
+    /// Sends commands. Redis closes the connection after the last one.
+    fn send(&self, commands: &str) {
+        let mut stream = self.server.connect();
+        write!(stream, "AUTH secret\r\n{commands}QUIT\r\n").unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).unwrap();
+        assert!(!answer.contains('-'), "{answer}");
+    }
+}
+
+impl Directory for Redis {
+    fn place(&self) -> String {
+        let (password, ca) = (self.server.path("password"), self.authority.file());
+        format!("redis://127.0.0.1:{}/web?password={}&ca={}", self.tls_port, password.display(), ca.display())
+    }
+
+    fn start(&mut self) {
+        let (port, tls_port) = (self.server.port.to_string(), self.tls_port.to_string());
+        let mut command = Command::new("redis-server");
+        command.args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--requirepass", "secret"]);
+        command.args(["--port", &port, "--tls-port", &tls_port, "--tls-auth-clients", "no"]);
+        command.arg("--tls-cert-file").arg(&self.certificate.files.chain);
+        command.arg("--tls-key-file").arg(&self.certificate.files.key);
+        command.arg("--tls-ca-cert-file").arg(self.authority.file());
+        self.server.run(&mut command);
+    }
+
+    fn kill(&mut self) {
+        self.server.kill();
+    }
+
+    fn add(&self, line: &str) {
+        self.send(&format!("SADD web {line}\r\nPUBLISH web news\r\n"));
+    }
+
+    fn remove(&self, line: &str) {
+        // Nothing reports this change, so the balancer finds it after 2 s.
+        self.send(&format!("SREM web {line}\r\n"));
+    }
+}
+
+struct ZooKeeper(Server);
+
+impl ZooKeeper {
+    /// Sends a request on a session of its own, and returns the error in the answer.
+    fn ask(&self, kind: i32, request: &[u8]) -> io::Result<i32> {
+        let mut stream = self.0.connect();
+        // A server that is just starting does not answer.
+        stream.set_read_timeout(Some(Duration::from_secs(1)))?;
+        let mut exchange = |frame: &[u8]| -> io::Result<Vec<u8>> {
+            stream.write_all(&[&(frame.len() as i32).to_be_bytes(), frame].concat())?;
+            let mut length = [0; 4];
+            stream.read_exact(&mut length)?;
+            let mut answer = vec![0; u32::from_be_bytes(length) as usize];
+            stream.read_exact(&mut answer)?;
+            Ok(answer)
+        };
+        // Version, last change, timeout, session, and an empty password.
+        exchange(&[&[0; 12][..], &5000_i32.to_be_bytes(), &[0; 8], &[0; 4]].concat())?;
+        let answer = exchange(&[&1_i32.to_be_bytes(), &kind.to_be_bytes(), request].concat())?;
+        Ok(i32::from_be_bytes(answer[12..16].try_into().unwrap()))
+    }
+
+    fn create(&self, path: &str, data: &str) {
+        // All clients have all rights, and the node stays after the session.
+        let rights = [&[0, 0, 0, 1, 0, 0, 0, 31][..], &text("world"), &text("anyone"), &[0; 4]].concat();
+        let request = [text(path), text(data), rights].concat();
+        // It refuses sessions until it is ready. The node may exist already.
+        until_ok("ZooKeeper takes a change", || match self.ask(1, &request) {
+            Ok(0 | -110) => Ok(()),
+            other => Err(other),
+        });
+    }
+}
+
+/// Returns a text after its length.
+fn text(text: &str) -> Vec<u8> {
+    [&(text.len() as i32).to_be_bytes(), text.as_bytes()].concat()
+}
+
+impl Directory for ZooKeeper {
+    fn place(&self) -> String {
+        format!("zookeeper://127.0.0.1:{}/web", self.0.port)
+    }
+
+    fn start(&mut self) {
+        let (data, config) = (self.0.path("data"), self.0.path("zoo.cfg"));
+        let port = self.0.port;
+        let settings = format!(
+            "tickTime=2000\ndataDir={}\nclientPort={port}\nclientPortAddress=127.0.0.1\nadmin.enableServer=false\n",
+            data.display()
+        );
+        fs::write(&config, settings).unwrap();
+        let mut command = Command::new("java");
+        // Options for a fast start.
+        command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx64m", "-Dzookeeper.jmx.log4j.disable=true"]);
+        command.args(["-cp", "/usr/share/java/zookeeper.jar", "org.apache.zookeeper.server.quorum.QuorumPeerMain"]);
+        self.0.run(command.arg(config));
+    }
+
+    fn kill(&mut self) {
+        self.0.kill();
+    }
+
+    fn add(&self, line: &str) {
+        self.create("/web", "");
+        // One backend is in the data, the other is the name.
+        let (name, data) =
+            if line.ends_with(['0', '2', '4', '6', '8']) { (line, "") } else { (&*line.replace(':', "-"), line) };
+        self.create(&format!("/web/{name}"), data);
+    }
+
+    fn remove(&self, line: &str) {
+        for name in [line, &line.replace(':', "-")] {
+            let request = [text(&format!("/web/{name}")), (-1_i32).to_be_bytes().to_vec()].concat();
+            until_ok("ZooKeeper takes a change", || self.ask(2, &request));
+        }
+    }
+}
+
+/// The content of a double.
+#[derive(Default)]
+struct Content {
+    /// Grows with each change, and begins again when the double is started.
+    version: u64,
+    lines: BTreeSet<String>,
+    is_down: bool,
+}
+
+/// An HTTP server that answers like a directory.
+struct Double {
+    content: Arc<(Mutex<Content>, Condvar)>,
+    _origin: Origin,
+    /// The place without the token's file at its end.
+    place: String,
+    folder: tempfile::TempDir,
+}
+
+/// Answers a request. The request may first wait for a change.
+type Answer = fn(&str, &(Mutex<Content>, Condvar), &mut Wire);
+
+impl Double {
+    fn new(answer: Answer, kind: &str, path: &str) -> Self {
+        let content: Arc<(Mutex<Content>, Condvar)> = Arc::default();
+        content.0.lock().unwrap().is_down = true;
+        let (folder, shared) = (tempfile::tempdir().unwrap(), Arc::clone(&content));
+        fs::write(folder.path().join("token"), "secret").unwrap();
+        let origin = Origin::start(move |stream| {
+            let mut wire = Wire::new(stream);
+            let Some(request) = wire.request() else { return };
+            if shared.0.lock().unwrap().is_down {
+                return;
+            }
+            let token =
+                request.field("x-consul-token").or_else(|| request.field("authorization")?.strip_prefix("Bearer "));
+            assert_eq!(token, Some("secret"));
+            answer(&request.line, &shared, &mut wire);
+        });
+        let place = format!("{kind}://{}/{path}", origin.address);
+        Self { content, _origin: origin, place, folder }
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Content)) {
+        let mut content = self.content.0.lock().unwrap();
+        change(&mut content);
+        content.version += 1;
+        self.content.1.notify_all();
+    }
+}
+
+impl Directory for Double {
+    fn place(&self) -> String {
+        format!("{}{}", self.place, self.folder.path().join("token").display())
+    }
+
+    fn start(&mut self) {
+        self.change(|content| (content.is_down, content.version) = (false, 0));
+    }
+
+    fn kill(&mut self) {
+        self.change(|content| content.is_down = true);
+    }
+
+    fn add(&self, line: &str) {
+        self.change(|content| _ = content.lines.insert(line.to_owned()));
+    }
+
+    fn remove(&self, line: &str) {
+        self.change(|content| _ = content.lines.remove(line));
+    }
+}
+
+/// Waits until the content has another version. Returns `false` if the double is down then.
+fn wait_for_change((content, changed): &(Mutex<Content>, Condvar), version: u64) -> bool {
+    let content = content.lock().unwrap();
+    let limit = Duration::from_secs(55);
+    let (content, _) =
+        changed.wait_timeout_while(content, limit, |now| now.version == version && !now.is_down).unwrap();
+    !content.is_down
+}
+
+/// Returns the value of a parameter of a request.
+fn parameter(line: &str, name: &str) -> Option<u64> {
+    let rest = line.split_once(name)?.1;
+    rest.split(|char: char| !char.is_ascii_digit()).next()?.parse().ok()
+}
+
+fn answer_as_consul(line: &str, shared: &(Mutex<Content>, Condvar), wire: &mut Wire) {
+    assert!(line.contains("/v1/health/service/web?passing"), "{line}");
+    if parameter(line, "&index=").is_some_and(|index| !wait_for_change(shared, index)) {
+        return;
+    }
+    let content = shared.0.lock().unwrap();
+    let instance = |line: &String| {
+        let (address, port) = line.split_once(':').unwrap();
+        let service = json!({ "Address": address, "Port": port.parse::<u16>().unwrap(), "Weights": { "Passing": 1 } });
+        json!({ "Node": { "Address": "127.0.0.9" }, "Service": service })
+    };
+    let body = Value::from_iter(content.lines.iter().map(instance)).to_string();
+    let head = format!("HTTP/1.1 200 OK\r\nX-Consul-Index: {}\r\nContent-Length: {}", content.version, body.len());
+    let _ = wire.stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes());
+}
+
+fn answer_as_kubernetes(line: &str, shared: &(Mutex<Content>, Condvar), wire: &mut Wire) {
+    let path =
+        "/apis/discovery.k8s.io/v1/namespaces/shop/endpointslices?labelSelector=kubernetes.io%2Fservice-name%3Dweb";
+    assert!(line.contains(path), "{line}");
+    if let Some(version) = parameter(line, "&watch=true&resourceVersion=") {
+        // The head is sent at once, and an event after a change.
+        let _ = wire.stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n");
+        if wait_for_change(shared, version) {
+            let _ = wire.stream.write_all(b"2\r\n{}\r\n");
+        }
+        return;
+    }
+    let content = shared.0.lock().unwrap();
+    let slice = |line: &String| {
+        let (address, port) = line.split_once(':').unwrap();
+        let endpoint = json!({ "addresses": [address], "conditions": { "ready": true } });
+        json!({ "endpoints": [endpoint], "ports": [{ "port": port.parse::<u16>().unwrap() }] })
+    };
+    let items = Value::from_iter(content.lines.iter().map(slice));
+    let list = json!({ "metadata": { "resourceVersion": content.version.to_string() }, "items": items });
+    let _ = wire.stream.write_all(&ok(&list.to_string()));
+}

@@ -1,0 +1,80 @@
+//! A real browser uses a site through the proxy and through nginx, and sees the same.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead as _, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use super::both_modes::BothModes;
+use support::tls::Authority;
+
+/// The site in `tests/tools/browser.mjs`. Its process ends with this.
+struct Site {
+    port: u16,
+    process: Child,
+}
+
+impl Site {
+    fn start() -> Self {
+        let mut process = browser(&["serve"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut port = String::new();
+        BufReader::new(process.stdout.as_mut().unwrap()).read_line(&mut port).unwrap();
+        Self { port: port.trim().parse().expect("the site prints its port"), process }
+    }
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+fn browser(arguments: &[&str]) -> Command {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let tools: PathBuf = root.join("target/tools/browser");
+    assert!(tools.is_dir(), "{} is missing: run tests/install", tools.display());
+    let mut command = Command::new("node");
+    command.arg(root.join("tests/tools/browser.mjs")).args(arguments).env("TOOLS", tools);
+    command
+}
+
+/// The application answers 413 and closes its connection while the upload still arrives.
+const REFUSED_AND_CLOSED: &str = "30 MB upload, refused and closed";
+
+/// The parts of the page, and what the browser must see.
+const PARTS: [(&str, &str); 9] = [
+    ("100 requests with 16 KB of cookies", "100 × 200 16014"),
+    ("30 MB upload, accepted", "complete"),
+    ("30 MB upload, refused", "413 too large"),
+    (REFUSED_AND_CLOSED, "413 too large"),
+    ("events with a pause of 45 s", "first, pause, second, last"),
+    ("WebSocket", "text, 200000 bytes, closed with 1000"),
+    ("range request", "206 9abcdef-012345678"),
+    ("100 MB download", "complete"),
+    ("protocols", "h2"),
+];
+
+#[test]
+fn browser_sees_the_same_site_through_proxy_and_nginx() {
+    let (site, authority) = (Site::start(), Authority::new());
+    let certificate = authority.site("site", &["site.example"]);
+    let both = BothModes::new(site.port, Some(&certificate.files), "");
+    let urls = [both.proxy, both.nginx].map(|address| format!("https://{address}/"));
+    let output = browser(&["visit", &urls[0], &urls[1]]).output().unwrap();
+    let (text, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{text}\n{errors}");
+    let seen: BTreeMap<String, [String; 2]> = serde_json::from_str(&text).unwrap();
+    println!("{:<36}  {:<40}  nginx", "", "proxy");
+    for (part, [proxy, nginx]) in &seen {
+        println!("{part:<36}  {proxy:<40}  {nginx}");
+    }
+    let mut expected = BTreeMap::from(PARTS.map(|(part, result)| (part.to_owned(), [result; 2].map(str::to_owned))));
+    // nginx answers 502 if a write of the upload fails before it has read the response. No setting changes that. The
+    // proxy reads the response after a failed write, so it must always pass on the 413.
+    let [_, through_nginx] = &seen[REFUSED_AND_CLOSED];
+    if through_nginx.starts_with("502 ") {
+        expected.get_mut(REFUSED_AND_CLOSED).unwrap()[1].clone_from(through_nginx);
+    }
+    assert_eq!(seen, expected);
+}

@@ -1,0 +1,627 @@
+//! Balancers that get certificates by themselves, from an authority on this machine. The tests need root, for the ports
+//! 80 and 443 and for names of their own.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
+use std::sync::atomic::Ordering;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use support::faulty_authority::Faulty;
+use support::hosts::Lab;
+use support::nginx::Nginx;
+use support::node;
+// `nginx` takes the fixtures that it needs from `support`.
+use scrimp::certificate::{dns_names, is_for_address};
+use scrimp::generate::TemplateSource;
+use serde_json::Value;
+use support::node::{Cluster, Node, http_get, run};
+use support::pebble::{Pebble, resolving, resolving_like_pebble, write_hosts};
+use support::tls::{any_client, connect, get, leaf, read_head};
+use support::{Origin, eventually, eventually_within, one_of_three, short_or_full};
+
+/// Makes a cluster whose nodes find `names` at the balancer, and trust the authority.
+fn cluster(names: &[String], faults: &[(&str, &str)]) -> (Cluster, Pebble) {
+    let mut cluster = Cluster::new();
+    let pebble = Pebble::start(cluster.ip, faults);
+    cluster.under = resolving(cluster.folder.path(), names, &[cluster.ip]);
+    cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
+    (cluster, pebble)
+}
+
+fn settings(pebble: &Pebble) -> String {
+    format!("[lb.https]\nmode = \"on\"\nauthority = {:?}\n", pebble.directory())
+}
+
+/// Returns how many names have a certificate.
+fn held(status: &Value) -> usize {
+    names_held(status).len()
+}
+
+/// Returns a time in which that many certificates arrive on a busy machine.
+fn limit(count: usize) -> Duration {
+    Duration::from_secs(60 + count as u64)
+}
+
+fn names_held(status: &Value) -> Vec<String> {
+    let certificates = status["certificates"].as_array().into_iter().flatten();
+    let held = certificates.filter(|certificate| certificate["expires"].is_string());
+    held.map(|certificate| certificate["names"][0].as_str().unwrap().to_owned()).collect()
+}
+
+fn wait_held(lb: &Node, count: usize) {
+    let context = || format!("{} has {}\nits log:\n{}", lb.name, lb.json("/v1/status")["certificates"], lb.log());
+    let has_all = || (held(&lb.json("/v1/status")) == count).then_some(());
+    eventually_within(limit(count), &format!("{count} certificates"), context, has_all);
+}
+
+#[test]
+fn first_backend_with_a_domain_brings_a_certificate() {
+    let mut times: Vec<Duration> = (0..short_or_full(1, 9)).map(|_| time_to_first_answer()).collect();
+    times.sort_unstable();
+    println!("first answer over HTTPS after {times:.2?}, median {:.2?}", times[times.len() / 2]);
+}
+
+/// Returns the time from the start of a backend to the first answer over HTTPS with a certificate from the authority.
+fn time_to_first_answer() -> Duration {
+    let (cluster, pebble) = cluster(&["shop.test".to_owned()], &[]);
+    let lb = cluster.balancer("lb", &settings(&pebble));
+    lb.wait_ready();
+    let origin = Origin::http_line("origin");
+    let start = Instant::now();
+    let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
+    let https = SocketAddr::from((cluster.ip, 443));
+    let trusted = || {
+        let mut stream = connect(https, &any_client(), Some("shop.test")).ok()?;
+        let is_issued = dns_names(&leaf(&stream)) == ["shop.test"] && stream.conn.peer_certificates()?.len() > 1;
+        let answer = get(&mut stream, "shop.test", "/").ok()?;
+        (is_issued && answer.0.starts_with("http/1.1 200")).then_some(())
+    };
+    eventually("an answer over HTTPS", || trusted().is_some());
+    let time = start.elapsed();
+    wait_held(&lb, 1);
+    lb.wait_no_problem();
+    time
+}
+
+/// Three balancers at their own addresses. The DNS of each name lists all of them, and begins with another one.
+struct Trio {
+    cluster: Cluster,
+    pebble: Pebble,
+    balancers: Vec<Node>,
+    addresses: Vec<Ipv4Addr>,
+    names: Vec<String>,
+}
+
+impl Trio {
+    fn start(count: usize, faults: &[(&str, &str)]) -> Self {
+        let names: Vec<String> = (0..count).map(|number| format!("site{number}.test")).collect();
+        let (mut cluster, pebble) = cluster(&[], faults);
+        let [a, b, c, d] = cluster.ip.octets();
+        let addresses: Vec<Ipv4Addr> = (0..3).map(|more| Ipv4Addr::new(a, b, c, d.wrapping_add(more).max(1))).collect();
+        cluster.under = resolving(cluster.folder.path(), &names, &addresses);
+        for (at, name) in names.iter().enumerate() {
+            let mut rotated = addresses.clone();
+            rotated.rotate_left(at % 3);
+            pebble.resolve(name, &rotated);
+        }
+        let balancer = |(at, ip): (usize, &Ipv4Addr)| {
+            cluster.start("lb", &format!("lb-{at}"), &format!("[lb]\nbind = [\"{ip}\"]\n{}", settings(&pebble)), &[])
+        };
+        let balancers: Vec<Node> = addresses.iter().enumerate().map(balancer).collect();
+        balancers.iter().for_each(|lb| lb.wait_alive(&["lb-0", "lb-1", "lb-2"]));
+        Self { cluster, pebble, balancers, addresses, names }
+    }
+
+    /// Starts a backend with an application for all names.
+    fn offer(&self, origin: &Origin) -> Node {
+        let domains = self.names.iter().map(|name| format!(",domain={name}")).collect::<String>();
+        self.cluster.backend("one", &[&format!("web:{}{domains}", origin.port())])
+    }
+}
+
+#[test]
+fn balancers_share_orders_and_certificates() {
+    let limit = Duration::from_secs(1);
+    one_of_three(|| within(limit, "from the first balancer with a certificate to the last", time_to_all_balancers()));
+}
+
+/// Returns an error if a measurement took too long.
+fn within(limit: Duration, what: &str, time: Duration) -> Result<(), String> {
+    println!("{what}: {time:.2?}");
+    if time < limit { Ok(()) } else { Err(format!("{what}: {time:.2?}, more than {limit:?}")) }
+}
+
+/// Returns the longest time from the moment at which one balancer has a new certificate until all have it.
+fn time_to_all_balancers() -> Duration {
+    let count = short_or_full(12, 100);
+    let trio = Trio::start(count, &[]);
+    let origin = Origin::http_line("origin");
+    let start = Instant::now();
+    let _backend = trio.offer(&origin);
+    let log = || trio.balancers.iter().map(Node::log).collect::<String>() + &trio.pebble.log();
+    // When each balancer has first had the certificate of each name.
+    let seen = RefCell::new(BTreeMap::<String, Vec<(usize, Duration)>>::new());
+    let has_all = || {
+        for (at, lb) in trio.balancers.iter().enumerate() {
+            for name in names_held(&lb.json("/v1/status")) {
+                let mut seen = seen.borrow_mut();
+                let times = seen.entry(name).or_default();
+                if times.iter().all(|(known, _)| *known != at) {
+                    times.push((at, start.elapsed()));
+                }
+            }
+        }
+        let seen = seen.borrow();
+        (seen.len() == count && seen.values().all(|times| times.len() == 3)).then_some(())
+    };
+    eventually_within(limit(count), "all certificates everywhere", log, has_all);
+    let spread = |times: &Vec<(usize, Duration)>| times[2].1 - times[0].1;
+    let time = seen.borrow().values().map(spread).max().unwrap();
+    println!("{count} names at 3 balancers after {:.2} s", start.elapsed().as_secs_f64());
+    let https = |ip: &Ipv4Addr, name: &str| leaf(&connect((*ip, 443).into(), &any_client(), Some(name)).unwrap());
+    for name in &trio.names {
+        let shown = https(&trio.addresses[0], name);
+        assert_eq!(dns_names(&shown), [name.as_str()]);
+        eventually("the same certificate everywhere", || trio.addresses.iter().all(|ip| https(ip, name) == shown));
+    }
+    let orders = trio.pebble.log().matches("Added order").count();
+    assert_eq!(orders, count, "each name is ordered once");
+    let redirect = || {
+        http_get((trio.addresses[1], 80).into(), &trio.names[0], "/")
+            .is_ok_and(|(status, _)| (300..400).contains(&status))
+    };
+    eventually("port 80 redirects, because every balancer has the certificate", redirect);
+    time
+}
+
+#[test]
+fn another_balancer_finishes_after_the_owner_was_killed() {
+    let limit = Duration::from_secs(5);
+    one_of_three(|| within(limit, "from the death of a balancer to the last certificate", time_to_replace_balancer()));
+}
+
+/// Returns the time from the death of a balancer that orders certificates until the others have all of them.
+fn time_to_replace_balancer() -> Duration {
+    let count = short_or_full(1, 100);
+    let mut trio = Trio::start(count, &[]);
+    let origin = Origin::http_line("origin");
+    trio.pebble.pause();
+    let _backend = trio.offer(&origin);
+    let mut owner = None;
+    eventually("a balancer orders", || {
+        owner = trio.balancers.iter().position(|lb| lb.log().contains("ordering certificates"));
+        owner.is_some()
+    });
+    trio.balancers.remove(owner.unwrap()).kill();
+    let start = Instant::now();
+    // The authority asks one of the others. A dead address in the DNS delays the certificate, see the limits of the core.
+    trio.addresses.remove(owner.unwrap());
+    for name in &trio.names {
+        trio.pebble.resolve(name, &trio.addresses);
+    }
+    trio.pebble.go_on();
+    let has_all = || trio.balancers.iter().all(|lb| held(&lb.json("/v1/status")) == count);
+    let log = || trio.balancers.iter().map(Node::log).collect::<String>();
+    eventually_within(limit(count), "the others have the certificates", log, || has_all().then_some(()));
+    start.elapsed()
+}
+
+#[test]
+fn certificates_survive_a_wrong_clock_and_restarts_without_the_authority() {
+    let mut cluster = Cluster::new();
+    let pebble = Pebble::start_with(cluster.ip, &[], &serde_json::json!({ "certificateValidityPeriod": 45 * 86_400 }));
+    cluster.under = resolving(cluster.folder.path(), &["shop.test".to_owned()], &[cluster.ip]);
+    // By this clock, each new certificate is due for renewal.
+    cluster.env = node::wrong_clock(32 * 86_400).unwrap_or_default();
+    cluster.env.push(("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string()));
+    let settings = settings(&pebble);
+    let mut lb = cluster.balancer("lb", &settings);
+    let origin = Origin::http_line("origin");
+    let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
+    wait_held(&lb, 1);
+    let shown = || Some(leaf(&connect((cluster.ip, 443).into(), &any_client(), Some("shop.test")).ok()?));
+    let first = shown().unwrap();
+    let stored = cluster.path("clusters/default/certificates/lb.json");
+    eventually("the certificate is stored", || stored.exists());
+    assert!(!std::fs::read_to_string(stored).unwrap().contains("PRIVATE"));
+    lb.end();
+    assert_eq!(pebble.log().matches("Issued certificate serial").count(), 1, "{}", pebble.log());
+    drop(pebble);
+    let mut lb = cluster.balancer("lb", &settings);
+    lb.wait_ready();
+    eventually("the same certificate", || shown().as_ref() == Some(&first));
+    lb.wait_no_problem();
+    lb.end();
+    let Some(clock) = node::wrong_clock(46 * 86_400) else { return };
+    cluster.env.extend(clock);
+    let lb = cluster.balancer("lb", &settings);
+    let problem = lb.wait_problem(&["the certificate of shop.test expired on", "and could not be renewed"]);
+    assert!(lb.log().contains(&problem), "{}", lb.log());
+    assert_eq!(shown(), Some(first), "an expired certificate is better than none");
+}
+
+#[test]
+fn status_says_why_a_name_has_no_certificate() {
+    let names = ["shop.test".to_owned()];
+    let (cluster, pebble) = cluster(&names, &[]);
+    let hosts = cluster.path("hosts");
+    let [a, b, c, _] = cluster.ip.octets();
+    let (other, dead) = (Ipv4Addr::new(a, b, c, 255), "fd00::dead");
+    web_server(other, 80, |_| "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n".to_owned());
+    write_hosts(&hosts, &names, &[other]);
+    let lb = cluster.balancer("lb", &settings(&pebble));
+    let origin = Origin::http_line("origin");
+    let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
+    let sentence = format!("shop.test leads to {other}, which is no balancer of this cluster");
+    wait_reason(&lb, &sentence);
+    assert!(!pebble.log().contains("POST"), "the authority was not contacted: {}", pebble.log());
+    std::fs::write(&hosts, format!("127.0.0.1 localhost\n{} shop.test\n{dead} shop.test\n", cluster.ip)).unwrap();
+    wait_held(&lb, 1);
+    lb.wait_problem(&[&format!("{dead} is in the DNS of shop.test but does not answer on port 80")]);
+    let below = "scrimp-check.below.test".to_owned();
+    write_hosts(&hosts, &[names[0].clone(), below], &[cluster.ip]);
+    let _other = cluster.backend("two", &[&format!("any:{},domain=*.below.test", origin.port())]);
+    lb.wait_json("/v1/status", "the authority cannot check wildcards", |status| {
+        let reason = status["certificates"][1]["waits"].as_str();
+        reason.is_some_and(|reason| reason.contains("the authority does not offer dns-persist-01"))
+    });
+    lb.wait_no_problem();
+    let odd = "my_shop.test".to_owned();
+    write_hosts(&hosts, &[names[0].clone(), odd], &[cluster.ip]);
+    let _odd = cluster.backend("three", &[&format!("odd:{},domain=my_shop.test", origin.port())]);
+    lb.wait_problem(&["my_shop.test has no certificate: authorities issue none for a name with an underscore"]);
+}
+
+#[test]
+fn record_in_the_dns_brings_a_certificate_for_a_wildcard() {
+    let mut cluster = Cluster::new();
+    let pebble = Pebble::start_newer(cluster.ip);
+    cluster.under = resolving_like_pebble(cluster.folder.path(), cluster.ip);
+    cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
+    let lb = cluster.balancer("lb", &settings(&pebble));
+    let origin = Origin::http_line("origin");
+    let _backend = cluster.backend("one", &[&format!("web:{},domain=*.shop.test", origin.port())]);
+    wait_reason(&lb, "set the TXT record _validation-persist.shop.test to pebble.letsencrypt.org;accounturi=https://");
+    lb.wait_no_problem();
+    assert_eq!(http_get((cluster.ip, 80).into(), "a.shop.test", "/").unwrap().0, 200);
+    assert!(!pebble.log().contains("Pulled a task"), "the authority has looked for the record: {}", pebble.log());
+    let status = lb.json("/v1/status");
+    let record = status["certificates"][0]["waits"].as_str().unwrap().strip_prefix("set the TXT record ").unwrap();
+    let (name, value) = record.split_once(" to ").unwrap();
+    pebble.add_text(name, value);
+    wait_held(&lb, 1);
+    let shown = || leaf(&connect((cluster.ip, 443).into(), &any_client(), Some("a.shop.test")).unwrap());
+    eventually("the certificate is used", || dns_names(&shown()) == ["*.shop.test"]);
+    let status = |host| http_get((cluster.ip, 80).into(), host, "/").map_or(0, |answer| answer.0);
+    eventually("port 80 redirects", || status("a.shop.test") == 301);
+    assert_eq!(status("b.a.shop.test"), 200, "the certificate does not cover it");
+    lb.wait_no_problem();
+}
+
+/// Starts a server that answers each request. It runs until the test program ends.
+fn web_server(ip: Ipv4Addr, port: u16, answer: impl Fn(&str) -> String + Send + 'static) {
+    let listener = TcpListener::bind((ip, port)).unwrap();
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            if let Ok(head) = read_head(&mut stream) {
+                let _ = stream.write_all(answer(&String::from_utf8_lossy(&head)).as_bytes());
+            }
+        }
+    });
+}
+
+#[test]
+fn proxy_in_front_may_send_the_challenge_to_https() {
+    let names = ["shop.test".to_owned()];
+    let (cluster, pebble) = cluster(&names, &[]);
+    let [a, b, c, _] = cluster.ip.octets();
+    let front = Ipv4Addr::new(a, b, c, 255);
+    web_server(front, 80, |head| {
+        let path = head.split(' ').nth(1).unwrap_or("/");
+        format!("HTTP/1.1 301 Moved\r\nlocation: https://shop.test{path}\r\ncontent-length: 0\r\n\r\n")
+    });
+    write_hosts(&cluster.path("hosts"), &names, &[front]);
+    pebble.resolve("shop.test", &[front]);
+    let lb = cluster.balancer("lb", &settings(&pebble));
+    let origin = Origin::http_line("origin");
+    let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
+    wait_reason(&lb, "redirects the check of the name (status 301) to a place where no balancer answers");
+    forward((front, 443).into(), (cluster.ip, 443).into());
+    wait_held(&lb, 1);
+}
+
+/// Waits until the status says why the first name has no certificate.
+fn wait_reason(lb: &Node, sentence: &str) {
+    lb.wait_json("/v1/status", sentence, |status| {
+        status["certificates"][0]["waits"].as_str().is_some_and(|reason| reason.contains(sentence))
+    });
+}
+
+/// Passes on connections until the test program ends.
+fn forward(from: SocketAddr, to: SocketAddr) {
+    let listener = TcpListener::bind(from).unwrap();
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let Ok(server) = TcpStream::connect(to) else { continue };
+            for (mut from, mut to) in [(client.try_clone().unwrap(), server.try_clone().unwrap()), (server, client)] {
+                thread::spawn(move || {
+                    let _ = std::io::copy(&mut from, &mut to);
+                    let _ = to.shutdown(Shutdown::Write);
+                });
+            }
+        }
+    });
+}
+
+#[test]
+fn name_is_checked_over_tls_if_port_80_is_closed() {
+    let names = ["shop.test".to_owned()];
+    let (cluster, pebble) = cluster(&names, &[]);
+    let [a, b, c, _] = cluster.ip.octets();
+    // The router in front passes on nothing at first, and later only port 443.
+    let front = Ipv4Addr::new(a, b, c, 255);
+    write_hosts(&cluster.path("hosts"), &names, &[front]);
+    pebble.resolve("shop.test", &[front]);
+    let lb = cluster.balancer("lb", &settings(&pebble));
+    let origin = Origin::http_line("origin");
+    let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
+    wait_reason(&lb, "which answers neither on port 80");
+    forward((front, 443).into(), (cluster.ip, 443).into());
+    wait_held(&lb, 1);
+}
+
+#[test]
+fn port_80_redirects_only_while_port_443_is_open() {
+    let names = ["shop.test".to_owned()];
+    let (cluster, pebble) = cluster(&names, &[]);
+    let [a, b, c, _] = cluster.ip.octets();
+    // The router in front passes on port 80 only.
+    let front = Ipv4Addr::new(a, b, c, 255);
+    forward((front, 80).into(), (cluster.ip, 80).into());
+    write_hosts(&cluster.path("hosts"), &names, &[front]);
+    pebble.resolve("shop.test", &[front]);
+    let lb = cluster.balancer("lb", &settings(&pebble));
+    let origin = Origin::http_line("origin");
+    let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
+    wait_held(&lb, 1);
+    lb.wait_problem(&[&format!("{front} does not answer on port 443"), "open the port"]);
+    let status = || http_get((front, 80).into(), "shop.test", "/").map_or(0, |(status, _)| status);
+    assert_eq!(status(), 200);
+    let explain = || lb.json("/v1/explain?url=http://shop.test/")["answer"].to_string();
+    assert!(explain().contains("is served by web"), "{}", explain());
+    forward((front, 443).into(), (cluster.ip, 443).into());
+    eventually("port 80 redirects", || status() == 301);
+    assert!(explain().contains("clients are sent to https://shop.test/"), "{}", explain());
+    lb.wait_no_problem();
+}
+
+#[test]
+fn clients_from_outside_open_redirects_and_bring_a_certificate_for_the_address() {
+    let mut lab = Lab::new(&["outside", "lb", "web"], false);
+    let IpAddr::V4(ip) = lab.address("lb") else { panic!("IPv4 is expected") };
+    let pebble = lab.inside("lb", || Pebble::start(ip, &[]));
+    lab.cluster.under = resolving(lab.cluster.folder.path(), &["shop.test".to_owned()], &[ip]);
+    lab.cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
+    lab.filter("lb", &["tcp dport 443 drop".to_owned()]);
+    let settings = format!("[lb.https]\nauthority = {:?}\n", pebble.directory());
+    lab.start_with("lb", "lb", &settings, &[]);
+    lab.start_backend("web", &["web,domain=shop.test", "any"], &[]);
+    // The balancer reaches its own port 443 in spite of the firewall.
+    lab.node("lb").wait_json("/v1/status", "a certificate without a redirect", |status| {
+        let reason = status["certificates"][0]["no_redirect"].as_str();
+        reason.is_some_and(|reason| reason.contains("no client from outside has used port 443"))
+    });
+    lab.node("lb").wait_no_problem();
+    let get = |lab: &Lab, host: &str| {
+        lab.inside("outside", || http_get((ip, 80).into(), host, "/").map_or(0, |answer| answer.0))
+    };
+    assert_eq!(get(&lab, "shop.test"), 200);
+    lab.filter("lb", &[]);
+    let shown_at =
+        |ip: IpAddr, name| lab.inside("outside", || leaf(&connect((ip, 443).into(), &any_client(), name).unwrap()));
+    let shown = |name| shown_at(ip.into(), name);
+    assert_eq!(dns_names(&shown(Some("shop.test"))), ["shop.test"]);
+    eventually("port 80 redirects", || get(&lab, "shop.test") == 301);
+    eventually("a certificate for the address", || is_for_address(&shown(None), ip.into()));
+    wait_held(lab.node("lb"), 2);
+    assert_eq!(get(&lab, &ip.to_string()), 200, "its clients are not redirected");
+    for (host, address) in [("outside", "fd77::1"), ("lb", "fd77::2")] {
+        lab.ip(host, &format!("address add {address}/64 dev eth0 nodad\n"));
+    }
+    let ipv6: IpAddr = "fd77::2".parse().unwrap();
+    assert_eq!(lab.inside("outside", || http_get((ipv6, 80).into(), "[fd77::2]", "/").unwrap().0), 200);
+    eventually("a certificate for the IPv6 address", || is_for_address(&shown_at(ipv6, None), ipv6));
+    assert!(is_for_address(&shown(None), ip.into()), "clients of the IPv4 address still get its certificate");
+    lab.start_with("lb", "lb", &settings, &[]);
+    eventually("port 80 redirects after a restart", || get(&lab, "shop.test") == 301);
+}
+
+#[test]
+fn port_443_is_left_to_another_program() {
+    let names: Vec<String> = (0..4).map(|number| format!("site{number}.test")).collect();
+    let (cluster, pebble) = cluster(&names, &[]);
+    let other = TcpListener::bind((cluster.ip, 443)).unwrap();
+    let lb = cluster.balancer("lb", &settings(&pebble));
+    let origin = Origin::http_line("origin");
+    let domains = names.iter().map(|name| format!(",domain={name}")).collect::<String>();
+    let _backend = cluster.backend("one", &[&format!("web:{}{domains}", origin.port())]);
+    wait_reason(&lb, "or let it serve HTTPS and pass requests on to port 80");
+    assert!(!pebble.log().contains("POST"), "nobody could use a certificate: {}", pebble.log());
+    lb.wait_no_problem();
+
+    // A second balancer can serve HTTPS, so it orders all certificates.
+    let [a, b, c, d] = cluster.ip.octets();
+    let second_ip = Ipv4Addr::new(a, b, c, d.wrapping_add(1).max(1));
+    write_hosts(&cluster.path("hosts"), &names, &[cluster.ip, second_ip]);
+    let second = cluster.start("lb", "second", &format!("[lb]\nbind = [\"{second_ip}\"]\n{}", settings(&pebble)), &[]);
+    wait_held(&second, names.len());
+    lb.wait_problem(&["this balancer serves no HTTPS, but others do: port 443 is taken"]);
+    second.wait_problem(&["balancer lb serves no HTTPS, but others do: port 443 is taken"]);
+    drop(other);
+    lb.wait_problem(&["is left to the program that had it: run `scrimp reload` to open it"]);
+    let (status, _) = run(&["reload", "--admin", &format!("unix:{}", lb.socket.display())]);
+    assert!(status.success());
+    lb.wait_no_problem();
+    second.wait_no_problem();
+}
+
+#[test]
+fn certificates_are_issued_and_renewed_in_spite_of_faults() {
+    let names: Vec<String> = (0..short_or_full(2, 20)).map(|number| format!("site{number}.test")).collect();
+    // Half of all nonces are refused, and validations are late.
+    let delay = short_or_full(2, 5).to_string();
+    let faults =
+        [("PEBBLE_WFE_NONCEREJECT", "50"), ("PEBBLE_VA_NOSLEEP", "0"), ("PEBBLE_VA_SLEEPTIME", delay.as_str())];
+    let (cluster, pebble) = cluster(&names, &faults);
+    let faulty = Faulty::start(&pebble);
+    let settings = format!("[lb.https]\nmode = \"on\"\nauthority = \"https://{}/dir\"\n", faulty.address);
+    let lb = cluster.balancer("lb", &settings);
+    let origin = Origin::http_line("origin");
+    let domains = names.iter().map(|name| format!(",domain={name}")).collect::<String>();
+    let _backend = cluster.backend("one", &[&format!("web:{}{domains}", origin.port())]);
+    let issued = || lb.metric("scrimp_certificate_orders_total{result=\"issued\"}");
+    let log = || format!("{}\n{:#?}", lb.log(), faulty.requests.lock().unwrap());
+    let all = 2 * names.len();
+    eventually_within(Duration::from_secs(120), "the renewals", log, || {
+        issued().filter(|issued| *issued == all as f64)
+    });
+    assert_eq!(lb.metric("scrimp_certificate_orders_total{result=\"failed\"}"), Some(0.0));
+    assert!(faulty.renewals.load(Ordering::Relaxed) >= names.len(), "the next try is not called a renewal");
+    // Let's Encrypt allows 300 orders in 3 hours, 10 accounts, and 5 certificates a week for each name.
+    let (orders, requests) = (pebble.log().matches("Added order").count(), faulty.requests.lock().unwrap().len());
+    println!("{requests} requests and {orders} orders for {all} certificates");
+    assert!(orders <= 2 * all, "{orders} orders");
+    assert_eq!(pebble.log().matches("Issued certificate serial").count(), all, "{}", pebble.log());
+    assert!(pebble.log().contains("There are now 1 accounts") && !pebble.log().contains("There are now 2 accounts"));
+}
+
+#[test]
+fn certificates_take_little_memory() {
+    let count = short_or_full(20, 200);
+    let names: Vec<String> = (0..count).map(|number| format!("site{number}.test")).collect();
+    let (cluster, pebble) = cluster(&names, &[]);
+    let settings = settings(&pebble);
+    let mut lb = cluster.balancer("lb", &settings);
+    let origin = Origin::http_line("origin");
+    let domains = names.iter().map(|name| format!(",domain={name}")).collect::<String>();
+    let start = Instant::now();
+    let _backend = cluster.backend("one", &[&format!("web:{}{domains}", origin.port())]);
+    wait_held(&lb, count);
+    println!("{count} names at one balancer after {:.2?}", start.elapsed());
+    eventually("the certificates are stored", || cluster.path("clusters/default/certificates/lb.json").exists());
+    // Compare balancers that have just started: one reads all certificates, and the other one gets none by itself.
+    let mut resident = ["off", "on"].map(|mode| {
+        lb.end();
+        lb = cluster.balancer("lb", &settings.replace("\"on\"", &format!("{mode:?}")));
+        lb.wait_ready();
+        lb.wait_ready_backends("web", 1);
+        if mode == "on" {
+            wait_held(&lb, count);
+        }
+        // Threads that have looked up names end after 10 s.
+        thread::sleep(Duration::from_secs(short_or_full(0, 15)));
+        lb.resident_kib()
+    });
+    println!("{count} certificates take {} KiB", resident[1].saturating_sub(resident[0]));
+    resident.sort_unstable();
+    assert!(resident[1] - resident[0] < 8 * 1024, "{resident:?} KiB");
+}
+
+#[test]
+fn private_cluster_contacts_nobody() {
+    let mut lab = Lab::new(&["outside", "lb", "web"], false);
+    // All packets to other networks arrive at `outside`, which takes them as its own.
+    let [outside, lb] = ["outside", "lb"].map(|host| lab.address(host));
+    lab.ip("lb", &format!("route add default via {outside}\n"));
+    lab.ip("outside", "route add local 0.0.0.0/0 dev lo\n");
+    lab.filter("outside", &[format!("ip saddr {lb} counter")]);
+    let IpAddr::V4(private) = lb else { panic!("{lb}") };
+    lab.cluster.under = resolving(lab.cluster.folder.path(), &["shop.de".to_owned()], &[private]);
+    lab.start_with("lb", "lb", "[lb.https]\nmode = \"auto\"\n", &[]);
+    lab.start_backend("web", &["web,domain=shop.de,domain=wiki.internal,domain=example.com"], &[]);
+    let status = lab.node("lb").wait_json("/v1/status", "the name leads to a private address", |status| {
+        let reason = status["certificates"][0]["waits"].as_str();
+        reason.is_some_and(|reason| reason.contains("which is not reachable from the internet"))
+    });
+    assert_eq!(status["certificates"].as_array().unwrap().len(), 1, "the other names are not public: {status:#}");
+    lab.node("lb").wait_no_problem();
+    assert_eq!(lab.filtered("outside"), 0, "the balancer has contacted somebody");
+    lab.inside("lb", || drop(TcpStream::connect("203.0.114.7:80")));
+    assert!(lab.filtered("outside") > 0, "the counter does not see the packets of this machine");
+}
+
+#[test]
+fn new_cluster_key_moves_the_account_and_replaces_the_certificates() {
+    // The authority serves only its customers.
+    let (mut cluster, key) = (Cluster::new(), "c2NyaW1wIHNjcmltcCBzY3JpbXAgc2NyaW1w");
+    let binding = serde_json::json!({
+        "externalAccountBindingRequired": true, "externalAccountMACKeys": { "customer-1": key },
+    });
+    let pebble = Pebble::start_with(cluster.ip, &[], &binding);
+    cluster.under = resolving(cluster.folder.path(), &["shop.test".to_owned()], &[cluster.ip]);
+    cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
+    let file = cluster.path("eab");
+    std::fs::write(&file, format!("customer-1\n{key}\n")).unwrap();
+    std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
+    let lb = cluster.balancer("lb", &format!("{}eab = {file:?}\n", settings(&pebble)));
+    let origin = Origin::http_line("origin");
+    let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
+    wait_held(&lb, 1);
+    let shown = || leaf(&connect((cluster.ip, 443).into(), &any_client(), Some("shop.test")).unwrap());
+    let (first, old) = (shown(), std::fs::read_to_string(&cluster.key).unwrap());
+    std::fs::write(&cluster.key, format!("{}\n{old}", scrimp::config::keygen())).unwrap();
+    let (status, _) = run(&["reload", "--admin", &format!("unix:{}", lb.socket.display())]);
+    assert!(status.success());
+    eventually("a certificate with the new key", || shown() != first);
+    lb.wait_no_problem();
+    assert!(lb.log().contains("the account at the authority has the new key"), "{}", lb.log());
+    let log = pebble.log();
+    assert!(log.contains("There are now 1 accounts") && !log.contains("There are now 2 accounts"), "{log}");
+}
+
+#[test]
+fn nginx_answers_the_authority_and_serves_the_certificate() {
+    let mut lab = Lab::new(&["outside", "lb", "web"], false);
+    let IpAddr::V4(ip) = lab.address("lb") else { panic!("IPv4 is expected") };
+    let pebble = lab.inside("lb", || Pebble::start(ip, &[]));
+    lab.cluster.under = resolving(lab.cluster.folder.path(), &["shop.test".to_owned()], &[ip]);
+    lab.cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
+    let nginx = lab.inside("lb", Nginx::start);
+    let commands = nginx.config(TemplateSource::Nginx);
+    let blog = commands.target.with_file_name("blog.conf");
+    std::fs::write(&blog, "server { listen 443; }\n").unwrap();
+    let generate = format!(
+        "[lb]\nmode = \"generate\"\n[lb.generate]\ntemplate = \"nginx\"\ntarget = {:?}\ncheck = {:?}\nreload = {:?}\n",
+        commands.target,
+        commands.check.unwrap(),
+        commands.reload.clone().unwrap()
+    );
+    let config = generate + &format!("[lb.https]\nauthority = {:?}\n", pebble.directory());
+    lab.start_with("lb", "lb", &config, &[]);
+    lab.start_backend("web", &["web,domain=shop.test"], &[]);
+    wait_reason(lab.node("lb"), "blog.conf has a server on port 443 too");
+    assert!(!pebble.log().contains("POST"), "no certificate could be used: {}", pebble.log());
+    lab.node("lb").wait_no_problem();
+    std::fs::remove_file(blog).unwrap();
+    let reload = commands.reload.unwrap();
+    let is_free = || TcpStream::connect((ip, 443)).is_err();
+    lab.inside("lb", || {
+        assert!(std::process::Command::new(&reload[0]).args(&reload[1..]).status().unwrap().success());
+        eventually("nginx closes port 443", is_free);
+    });
+    let (status, _) = run(&["reload", "--admin", &format!("unix:{}", lab.node("lb").socket.display())]);
+    assert!(status.success());
+    wait_held(lab.node("lb"), 1);
+    let shown =
+        || lab.inside("outside", || Some(leaf(&connect((ip, 443).into(), &any_client(), Some("shop.test")).ok()?)));
+    eventually("nginx has the certificate", || shown().is_some_and(|leaf| dns_names(&leaf) == ["shop.test"]));
+    // The balancer sees connections that stay open for some seconds, as those of browsers do.
+    let _client = lab.inside("outside", || connect((ip, 443).into(), &any_client(), Some("shop.test")).unwrap());
+    let status = || lab.inside("outside", || http_get((ip, 80).into(), "shop.test", "/").map_or(0, |answer| answer.0));
+    eventually("port 80 redirects", || status() == 301);
+    lab.node("lb").wait_no_problem();
+}

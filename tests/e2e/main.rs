@@ -1,0 +1,60 @@
+//! Processes of the program, as users run them.
+
+/// Commands, their messages, and what people see of a cluster.
+mod cli {
+    mod bad_input;
+    mod commands;
+    mod demo;
+    mod log;
+    mod migrate;
+    mod readme;
+    mod status_page;
+}
+
+/// Membership, on one host and on several.
+mod cluster {
+    mod addresses;
+    mod destinations;
+    mod faults;
+    mod hosts;
+    mod keys;
+}
+
+/// Applications and nodes that start, stop and are replaced.
+mod deploy {
+    mod accidents;
+    mod departures;
+    mod drain;
+    mod notices;
+    mod program;
+    mod upgrade;
+}
+
+/// Seed stores, and backends that run no scrimp.
+mod discovery {
+    mod lists;
+    mod s3;
+}
+
+mod generate;
+
+/// Certificates from files and from a certificate authority.
+mod https {
+    mod acme;
+    mod tls;
+}
+
+/// Each protocol through a balancer, and the balancer's limits.
+mod traffic {
+    mod http;
+    mod limits;
+    mod tcp;
+    mod udp;
+}
+
+#[test]
+#[ignore = "helper: other tests run it as their application"]
+fn application() {
+    support::application::serve();
+    panic!("only other tests can start this helper");
+}

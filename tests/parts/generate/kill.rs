@@ -1,0 +1,86 @@
+//! A balancer that is killed while it replaces the generated file.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+
+use scrimp::generate::apply::Apply;
+use scrimp::generate::{BackendTls, Config, TemplateSource};
+
+use support::nginx::block_on;
+
+/// The system calls that change or sync the files.
+const CALLS: [&str; 7] = ["openat", "fchmod", "write", "fsync", "linkat", "rename", "unlink"];
+/// Names the file to replace, for the process that is killed.
+const TARGET: &str = "SCRIMP_TEST_TARGET";
+
+fn prepare(target: PathBuf) -> Apply {
+    let (template, nothing) = (TemplateSource::File("unused".into()), Some(Vec::new()));
+    let (certificates, backend_tls) = (Vec::new(), BackendTls::default());
+    let config = Config { template, target, check: nothing.clone(), reload: nothing, certificates, backend_tls };
+    Apply::new(&config, Arc::default()).unwrap()
+}
+
+/// Not a test by itself.
+#[test]
+#[ignore = "helper: another test runs it in a process of its own"]
+fn replace_file() {
+    let mut apply = prepare(std::env::var_os(TARGET).unwrap().into());
+    // With one thread for files, strace counts all its system calls together.
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().max_blocking_threads(1).build().unwrap();
+    runtime.block_on(apply.apply("new")).unwrap();
+}
+
+/// Replaces the file `scrimp.conf` in a process that is killed just before its system call `call` number `number` for the
+/// file, its folder or the files beside it. Returns whether the process has come so far.
+fn replace_until(folder: &Path, call: &str, number: usize) -> bool {
+    let mut strace = Command::new("strace");
+    strace.args(["--follow-forks", "--quiet=all", "--output=/dev/null", "-P"]).arg(folder);
+    for name in ["scrimp.conf", ".scrimp.conf.candidate", ".scrimp.conf.previous", ".scrimp.conf.rejected"] {
+        strace.arg("-P").arg(folder.join(name));
+    }
+    strace.arg(format!("--inject={call}:signal=KILL:when={number}")).arg(std::env::current_exe().unwrap());
+    strace.args(["--ignored", "--exact", "kill::replace_file"]).env(TARGET, folder.join("scrimp.conf"));
+    let status = strace.stdout(Stdio::null()).status().expect("this test needs strace: apt-get install strace");
+    !status.success()
+}
+
+fn content(folder: &Path, name: &str) -> Option<String> {
+    fs::read_to_string(folder.join(name)).ok()
+}
+
+#[test]
+fn kill_at_any_step_leaves_the_last_good_file() {
+    for old in [Some("old"), None] {
+        let mut steps = 0;
+        for call in CALLS {
+            for number in 1.. {
+                let folder = tempfile::tempdir().unwrap();
+                if let Some(old) = old {
+                    fs::write(folder.path().join("scrimp.conf"), old).unwrap();
+                }
+                if !replace_until(folder.path(), call, number) {
+                    break;
+                }
+                steps += 1;
+                let left = content(folder.path(), "scrimp.conf");
+                assert!(left.as_deref() == old || left.as_deref() == Some("new"), "{call} {number}: {left:?}");
+                // Without the file `previous`, the replacement was complete, or had not begun.
+                let is_unfinished = content(folder.path(), ".scrimp.conf.previous").is_some();
+                let expected = if is_unfinished { old.map(str::to_owned) } else { left };
+                // The next run finds the last good file and removes the temporary files.
+                block_on(prepare(folder.path().join("scrimp.conf")).recover()).unwrap();
+                assert_eq!(content(folder.path(), "scrimp.conf"), expected, "{call} {number}");
+                assert_eq!(
+                    fs::read_dir(folder.path()).unwrap().count(),
+                    usize::from(expected.is_some()),
+                    "{call} {number}"
+                );
+            }
+        }
+        println!("killed at {steps} steps, with the old file {old:?}");
+        assert!(steps > 10, "{steps}");
+    }
+}

@@ -1,0 +1,307 @@
+//! Timeouts for slow clients and backends, limits on connections, and draining.
+
+use std::io::{Read, Write};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use scrimp::name::Port;
+
+use super::GET;
+use support::http_proxy::HttpProxy;
+use support::{Node, Origin, SOON, TestProxy, Wire, http_app, is_ended, is_reset, ok, reset, until};
+
+#[test]
+fn silent_and_slow_clients_are_closed() {
+    let origin = Origin::named("a");
+    let proxy = TestProxy::with(|config| {
+        config.timeouts.first_byte = Duration::from_millis(250);
+        config.timeouts.header = Duration::from_millis(1000);
+        config.timeouts.idle = Duration::from_millis(2500);
+    });
+    let proxy = HttpProxy::on(proxy, &[origin.address]);
+    let ends_after = |begin: &str, drip: bool| {
+        let start = Instant::now();
+        let mut wire = proxy.wire();
+        wire.send(begin);
+        if begin == GET {
+            wire.response();
+        }
+        until("the connection is closed", || {
+            if drip && start.elapsed().subsec_millis().is_multiple_of(50) {
+                let _ = wire.stream.write_all(b"x");
+            }
+            is_ended(&wire.stream)
+        });
+        start.elapsed().as_millis()
+    };
+    let silent = ends_after("", false);
+    assert!((240..990).contains(&silent), "{silent} ms");
+    let half = ends_after("GET / HTTP/1.1\r\nHost: a", false);
+    assert!((990..2400).contains(&half), "{half} ms");
+    let dripping = ends_after("GET / HTTP/1.1\r\nX: ", true);
+    assert!((990..2400).contains(&dripping), "the timeout is for the whole header: {dripping} ms");
+    let idle = ends_after(GET, false);
+    assert!((2490..5000).contains(&idle), "{idle} ms");
+}
+
+#[test]
+fn stalled_bodies_are_aborted() {
+    let origin = Origin::start(move |stream| {
+        let mut wire = Wire::new(stream);
+        wire.request();
+        wire.send("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf");
+        let _ = wire.stream.read(&mut [0]);
+    });
+    let proxy = HttpProxy::on(
+        TestProxy::with(|config| {
+            config.timeouts.body_progress = Duration::from_millis(300);
+            config.timeouts.response_pause = Duration::from_millis(300);
+        }),
+        &[origin.address],
+    );
+    let slow_client = proxy.ask("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\nhalf");
+    assert_eq!(slow_client.status(), 408);
+    assert_eq!(origin.accepted(), 0, "the backend got no request");
+    let slow_backend = proxy.get("/");
+    assert!(slow_backend.is_cut);
+    assert_eq!(proxy.counters.broken.get(), 1);
+}
+
+#[test]
+fn client_that_reads_nothing_is_reset() {
+    let (sender, receiver) = mpsc::channel();
+    let origin = Origin::start(move |stream| {
+        let mut wire = Wire::new(stream);
+        wire.request();
+        wire.send("HTTP/1.1 200 OK\r\nContent-Length: 1000000000\r\n\r\n");
+        while wire.stream.write_all(&[0; 65536]).is_ok() {}
+        let _ = sender.send(());
+    });
+    let proxy = HttpProxy::on(
+        TestProxy::with(|config| config.timeouts.body_progress = Duration::from_millis(300)),
+        &[origin.address],
+    );
+    let mut wire = proxy.wire();
+    wire.send(GET);
+    receiver.recv_timeout(SOON).expect("the connection to the backend is closed");
+    until("the aborted response is counted", || proxy.counters.broken.get() == 1);
+    let mut buffer = vec![0; 1 << 20];
+    let end = std::iter::repeat_with(|| wire.stream.read(&mut buffer)).find(|read| !matches!(read, Ok(1..)));
+    assert!(end.unwrap().is_err(), "the response does not look complete");
+}
+
+#[test]
+fn closed_client_ends_its_request_at_the_backend() {
+    let (sender, receiver) = mpsc::channel();
+    let origin = Origin::start(move |stream| {
+        let mut wire = Wire::new(stream);
+        wire.request();
+        let _ = sender.send(());
+        let _ = wire.rest();
+        let _ = sender.send(());
+    });
+    let proxy = HttpProxy::on(TestProxy::new(), &[origin.address]);
+    let mut wire = proxy.wire();
+    wire.send(GET);
+    receiver.recv_timeout(SOON).unwrap();
+    drop(wire);
+    receiver.recv_timeout(Duration::from_secs(1)).expect("the backend's connection ends within a second");
+}
+
+#[test]
+fn closed_client_ends_its_response_at_the_backend() {
+    let (sender, receiver) = mpsc::channel();
+    let origin = Origin::start(move |stream| {
+        let mut wire = Wire::new(stream);
+        wire.request();
+        wire.send("HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n");
+        let _ = wire.rest();
+        let _ = sender.send(());
+    });
+    let proxy = HttpProxy::on(TestProxy::new(), &[origin.address]);
+    for leave in [drop, |wire: Wire| reset(wire.stream)] {
+        let mut wire = proxy.wire();
+        wire.send(GET);
+        assert_eq!(wire.head().unwrap().status(), 200);
+        leave(wire);
+        receiver.recv_timeout(Duration::from_secs(1)).expect("the backend's connection ends within a second");
+    }
+}
+
+#[test]
+fn draining_finishes_requests_and_closes_idle_connections() {
+    let (release, released) = mpsc::channel::<()>();
+    let released = std::sync::Mutex::new(released);
+    let (begun, has_begun) = mpsc::channel();
+    let origin = Origin::http(move |request| {
+        if request.line.contains("wait") {
+            begun.send(()).unwrap();
+            released.lock().unwrap().recv().unwrap();
+        }
+        Some(ok("done"))
+    });
+    let mut proxy = HttpProxy::on(TestProxy::new(), &[origin.address]);
+    let (mut idle, mut busy, fresh) = (proxy.wire(), proxy.wire(), proxy.wire());
+    idle.send(GET);
+    assert_eq!(idle.response().text(), "done");
+    busy.send("GET /wait HTTP/1.1\r\nHost: a\r\n\r\n");
+    has_begun.recv_timeout(SOON).unwrap();
+    until("all connections are accepted", || proxy.counters.connections.get() == 3);
+    let drained = proxy.drain(SOON);
+    until("idle connections are closed", || is_ended(&idle.stream) && is_ended(&fresh.stream));
+    release.send(()).unwrap();
+    let response = busy.response();
+    assert_eq!((response.text(), response.field("connection")), ("done", Some("close")));
+    assert_eq!(busy.rest().unwrap(), b"");
+    assert_eq!(drained.recv_timeout(Duration::from_secs(2)).unwrap(), 0);
+}
+
+#[test]
+fn fabio_908_draining_proxy_answers_idle_and_new_connections() {
+    let origin = Origin::named("a");
+    let mut proxy = HttpProxy::on(TestProxy::new(), &[origin.address]);
+    let mut idle = proxy.wire();
+    idle.send(GET);
+    assert_eq!(idle.response().field("connection"), None);
+    let drained = proxy.drain(SOON);
+    std::thread::sleep(Duration::from_millis(500));
+    for mut wire in [idle, proxy.wire()] {
+        wire.send(GET);
+        let response = wire.response();
+        assert_eq!((response.text(), response.field("connection")), ("a", Some("close")));
+    }
+    let mut http2 = proxy.http2_client();
+    assert_eq!(http2.ask(1, "/").text(), "a");
+    http2.until("GOAWAY", |client| !client.goaways.is_empty());
+    assert_eq!(drained.recv_timeout(SOON).unwrap(), 0);
+}
+
+#[test]
+fn full_application_gives_503() {
+    let (release, released) = mpsc::channel::<()>();
+    let released = std::sync::Mutex::new(released);
+    let origin = Origin::http(move |_| {
+        released.lock().unwrap().recv().unwrap();
+        Some(ok("done"))
+    });
+    let proxy = HttpProxy::on(TestProxy::with(|config| config.limits.app_connections = Some(2)), &[origin.address]);
+    let mut held = [proxy.wire(), proxy.wire()];
+    held.iter_mut().for_each(|wire| wire.send(GET));
+    until("both requests are at the origin", || origin.accepted() == 2);
+    let response = proxy.get("/");
+    assert_eq!((response.status(), response.field("retry-after")), (503, Some("1")));
+    (0..3).for_each(|_| release.send(()).unwrap());
+    assert!(held.iter_mut().all(|wire| wire.response().text() == "done"));
+    assert_eq!(proxy.get("/").text(), "done");
+}
+
+#[test]
+fn free_place_goes_to_a_waiting_client_of_any_port() {
+    let origin = Origin::named("a");
+    let proxy = TestProxy::with(|config| {
+        config.workers = 1;
+        config.limits.connections = Some(1);
+    });
+    let ports = [proxy.free_port(), proxy.free_port()];
+    let apps = ports.map(|port| http_app(&format!("web-{port}"), port, origin.address, &[], "/"));
+    proxy.publish(&[Node::new(1, apps.to_vec())]);
+    let is_open = |port: &Port| proxy.report(*port).is_some_and(|report| !report.addresses.is_empty());
+    until("the listen ports open", || ports.iter().all(is_open));
+    for port in [ports[0], ports[0], ports[1], ports[1], ports[0], ports[1]] {
+        let (mut first, mut second) = (Wire::new(proxy.connect(port)), Wire::new(proxy.connect(port)));
+        first.send(GET);
+        assert_eq!(first.response().text(), "a");
+        second.send(GET);
+        drop(first);
+        assert_eq!(second.response().text(), "a");
+    }
+}
+
+/// Starts an origin that answers `/begun` with a response that never ends, and other paths with `a`.
+fn endless_origin() -> Origin {
+    let begun = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n";
+    Origin::http(|request| Some(if request.line.contains("begun") { begun.to_vec() } else { ok("a") }))
+}
+
+/// Connects a client and waits for the head of a response that never ends.
+fn busy_client(proxy: &HttpProxy, version: &str) -> Wire {
+    let mut wire = proxy.wire();
+    wire.send(format!("GET /begun HTTP/{version}\r\nHost: a\r\n\r\n"));
+    assert_eq!(wire.head().unwrap().status(), 200);
+    wire
+}
+
+#[test]
+fn closed_busy_client_of_http_1_0_sees_a_reset() {
+    let origin = endless_origin();
+    let proxy = HttpProxy::on(TestProxy::with(|config| config.limits.connections = Some(3)), &[origin.address]);
+    let crowd = [(); 3].map(|()| {
+        let mut wire = busy_client(&proxy, "1.0");
+        assert_eq!(wire.read_exactly(5), b"hello");
+        wire
+    });
+    let mut other = Wire::new(proxy.connect_from(9, proxy.port));
+    other.send(GET);
+    assert_eq!(other.response().text(), "a");
+    until("one connection is reset", || crowd.iter().any(|wire| is_reset(&wire.stream)));
+}
+
+#[test]
+fn busy_clients_of_one_address_stay_while_idle_ones_can_go() {
+    let origin = endless_origin();
+    let proxy = TestProxy::with(|config| {
+        config.workers = 1;
+        config.limits.connections = Some(6);
+    });
+    let proxy = HttpProxy::on(proxy, &[origin.address]);
+    let crowd = [(); 4].map(|()| busy_client(&proxy, "1.1"));
+    let ask_from = |client| {
+        let mut wire = Wire::new(proxy.connect_from(client, proxy.port));
+        wire.send(GET);
+        assert_eq!(wire.response().text(), "a");
+        wire
+    };
+    // Clients are not closed in their first idle second, so the new ones wait that long.
+    let idle = [2, 3].map(ask_from);
+    let _new = [4, 5].map(ask_from);
+    assert!(idle.iter().all(|wire| is_ended(&wire.stream)));
+    assert!(!crowd.iter().any(|wire| is_ended(&wire.stream)));
+}
+
+#[test]
+fn longest_idle_client_is_closed_at_the_limit() {
+    const LIMIT: usize = 20;
+    let (release, released) = mpsc::channel::<()>();
+    let released = std::sync::Mutex::new(released);
+    let origin = Origin::http(move |request| {
+        if request.line.contains("wait") {
+            released.lock().unwrap().recv().unwrap();
+        }
+        Some(ok("a"))
+    });
+    let proxy = TestProxy::with(|config| config.limits.connections = Some(u32::try_from(LIMIT).unwrap()));
+    let proxy = HttpProxy::on(proxy, &[origin.address]);
+    let mut busy = proxy.wire();
+    busy.send("GET /wait HTTP/1.1\r\nHost: a\r\n\r\n");
+    let mut half = proxy.wire();
+    half.send("GET / HTTP/1.1\r\n");
+    let ask = || {
+        let mut wire = proxy.wire();
+        wire.send(GET);
+        assert_eq!(wire.response().text(), "a");
+        wire
+    };
+    let first: Vec<Wire> = (2..LIMIT).map(|_| ask()).collect();
+    assert!(!first.iter().any(|wire| is_ended(&wire.stream)), "no client is closed below the limit");
+    // As many new clients replace all idle ones, and only those.
+    let start = Instant::now();
+    let second: Vec<Wire> = (2..LIMIT).map(|_| ask()).collect();
+    println!("{} new clients were let in within {:?}", second.len(), start.elapsed());
+    assert!(start.elapsed() < Duration::from_secs(4), "{:?}", start.elapsed());
+    assert!(first.iter().all(|wire| is_ended(&wire.stream)));
+    assert!(!second.iter().any(|wire| is_ended(&wire.stream)), "the newest clients stay");
+    half.send("Host: a\r\n\r\n");
+    assert_eq!(half.response().text(), "a");
+    release.send(()).unwrap();
+    assert_eq!(busy.response().text(), "a");
+}

@@ -1,0 +1,152 @@
+//! Which requests the proxy sends to another backend after a failure.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use support::http_proxy::{GET, HttpProxy, POST};
+use support::recorder::Recorder;
+use support::{BlackHole, Origin, TestProxy, Wire, closed_address, ok, until};
+
+#[test]
+fn traefik_9618_refused_connect_is_retried_for_any_method() {
+    let (a, b) = (closed_address(), closed_address());
+    let good = Origin::mirror();
+    let proxy = HttpProxy::on(TestProxy::new(), &[a, b, good.address]);
+    for _ in 0..9 {
+        let response = proxy.ask("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello");
+        assert_eq!(response.status(), 200);
+        assert!(response.text().ends_with("\nhello"));
+    }
+    assert!(proxy.counters.retries.get() >= 9);
+}
+
+#[test]
+fn caddy_4245_hanging_connect_delays_no_other_request() {
+    let hole = BlackHole::new();
+    let good = Origin::named("g");
+    let proxy = TestProxy::with(|config| {
+        config.workers = 1;
+        config.timeouts.connect = Duration::from_secs(2);
+    });
+    let proxy = Arc::new(HttpProxy::on(proxy, &[hole.address, good.address]));
+    let start = Instant::now();
+    let waits: Vec<thread::JoinHandle<Duration>> = (0..10)
+        .map(|_| {
+            let proxy = Arc::clone(&proxy);
+            thread::spawn(move || {
+                assert_eq!(proxy.get("/").text(), "g");
+                start.elapsed()
+            })
+        })
+        .collect();
+    let waits: Vec<Duration> = waits.into_iter().map(|wait| wait.join().unwrap()).collect();
+    assert_eq!(waits.iter().filter(|wait| **wait < Duration::from_secs(1)).count(), 5, "{waits:?}");
+}
+
+#[test]
+fn fabio_704_only_idempotent_requests_are_retried() {
+    let good = Origin::named("good");
+    let bad = Recorder::closing();
+    let proxy = HttpProxy::on(TestProxy::new(), &[bad.address, good.address]);
+    let served = |request: &str| (0..4).map(|_| proxy.ask(request).status()).filter(|status| *status == 200).count();
+    for method in ["GET", "DELETE", "OPTIONS"] {
+        assert_eq!(
+            served(&format!("{method} / HTTP/1.1\r\nHost: a\r\n\r\n")),
+            4,
+            "{method} is retried on the other backend"
+        );
+    }
+    let search = "GET / HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello";
+    assert_eq!(served(search), 4, "a GET with a short body is retried too");
+    let put = |bytes| format!("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: {bytes}\r\n\r\n{}", "x".repeat(bytes));
+    for bytes in [5, 1 << 20] {
+        assert_eq!(served(&put(bytes)), 4, "a PUT with {bytes} bytes is retried");
+    }
+    let before = bad.requests().len();
+    assert!(before > 0, "the closing backend got requests");
+    for request in [
+        "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n",
+        "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello",
+        &put(9 << 20),
+        "PATCH / HTTP/1.1\r\nHost: a\r\n\r\n",
+    ] {
+        assert_eq!(served(request), 2, "{:?} is not sent twice", request.split("\r\n\r\n").next());
+    }
+    assert_eq!(bad.requests().len(), before + 8);
+}
+
+#[test]
+fn request_is_tried_on_at_most_3_backends() {
+    let origins = [(); 5].map(|()| Recorder::closing());
+    let addresses: Vec<SocketAddr> = origins.iter().map(|origin| origin.address).collect();
+    assert_eq!(HttpProxy::on(TestProxy::new(), &addresses).get("/").status(), 502);
+    assert_eq!(origins.iter().map(|origin| origin.requests().len()).sum::<usize>(), 3);
+}
+
+#[test]
+fn sozu_1442_closed_idle_connection_fails_no_request() {
+    // The origin answers one request on each connection, then closes it without announcing that.
+    let closed = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&closed);
+    let origin = Origin::start(move |stream| {
+        let mut wire = Wire::new(stream);
+        if wire.request().is_some() {
+            wire.send(ok("a"));
+            drop(wire);
+            count.fetch_add(1, Ordering::SeqCst);
+        }
+    });
+    let proxy = HttpProxy::new(&[origin.address]);
+    let mut wire = proxy.wire();
+    for round in 1..=20 {
+        wire.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi");
+        assert_eq!(wire.response().text(), "a");
+        until("the origin has closed", || closed.load(Ordering::SeqCst) == round);
+    }
+}
+
+#[test]
+fn haproxy_1423_post_never_meets_a_closing_idle_connection() {
+    let origin = Origin::impatient();
+    let proxy = Arc::new(HttpProxy::new(&[origin.address]));
+    let mut failed = 0;
+    for _ in 0..4 {
+        let ask = || (0..5).filter(|_| proxy.ask(POST).status() != 200).count();
+        failed += thread::scope(|scope| {
+            let clients: Vec<_> = (0..50).map(|_| scope.spawn(ask)).collect();
+            clients.into_iter().map(|client| client.join().unwrap()).sum::<usize>()
+        });
+        thread::sleep(Duration::from_millis(1020));
+    }
+    assert_eq!(failed, 0, "of 1,000");
+}
+
+#[test]
+fn failing_application_gets_at_most_a_fifth_twice() {
+    const REQUESTS: usize = 4000;
+    let sends = Arc::new(AtomicUsize::new(0));
+    let origins = [(); 4].map(|()| {
+        let sends = Arc::clone(&sends);
+        Origin::http(move |_| {
+            sends.fetch_add(1, Ordering::SeqCst);
+            None
+        })
+    });
+    let proxy = HttpProxy::new(&origins.each_ref().map(|origin| origin.address));
+    thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| {
+                let mut client = proxy.client();
+                for _ in 0..REQUESTS / 8 {
+                    client.send(GET);
+                    assert_eq!(client.response("GET").status(), 502);
+                }
+            });
+        }
+    });
+    let sends = sends.load(Ordering::SeqCst);
+    assert!((REQUESTS..=REQUESTS * 12 / 10 + 20).contains(&sends), "{sends} sends of {REQUESTS} requests");
+}

@@ -1,0 +1,313 @@
+//! Clients that flood the proxy with useless frames. The proxy must close their connections within 1 s or 1 MiB, and
+//! other clients must not notice them.
+
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::{counting_origin, origin};
+use support::frames::*;
+use support::http_proxy::HttpProxy;
+use support::{one_of_three, until};
+
+/// A flood.
+struct Flood {
+    what: &'static str,
+    /// Sends frames once at the beginning.
+    first: fn(&mut Client),
+    /// Makes the frames that are repeated; gets the number of the repetition.
+    again: fn(u32) -> Vec<u8>,
+}
+
+fn get(stream: u32, path: &str) -> Vec<u8> {
+    Frame::new(HEADERS, END_HEADERS | END_STREAM, stream, request("GET", path, &[])).bytes()
+}
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: impl AsRef<[u8]>) -> Vec<u8> {
+    Frame::new(kind, flags, stream, payload).bytes()
+}
+
+const FLOODS: &[Flood] = &[
+    Flood {
+        what: "requests that are reset at once",
+        first: |_| {},
+        again: |number| {
+            let stream = 1 + 2 * number;
+            [get(stream, "/wait"), frame(RST_STREAM, 0, stream, CANCEL.to_be_bytes())].concat()
+        },
+    },
+    Flood {
+        what: "requests that are reset after a backend got them",
+        first: |_| {},
+        // Each request is reset 50 requests later, when the proxy has forwarded it.
+        again: |number| {
+            let reset = |number: u32| frame(RST_STREAM, 0, 1 + 2 * number, CANCEL.to_be_bytes());
+            [get(1 + 2 * number, "/wait"), number.checked_sub(50).map_or(Vec::new(), reset)].concat()
+        },
+    },
+    Flood {
+        what: "requests that make the proxy reset them: WINDOW_UPDATE of 0",
+        first: |_| {},
+        again: |number| {
+            let stream = 1 + 2 * number;
+            [get(stream, "/wait"), frame(WINDOW_UPDATE, 0, stream, [0; 4])].concat()
+        },
+    },
+    Flood {
+        what: "requests that make the proxy reset them: DATA after the end",
+        first: |_| {},
+        again: |number| {
+            let stream = 1 + 2 * number;
+            [get(stream, "/wait"), frame(DATA, 0, stream, "x")].concat()
+        },
+    },
+    Flood {
+        what: "requests that are malformed",
+        first: |_| {},
+        again: |number| {
+            frame(HEADERS, END_HEADERS | END_STREAM, 1 + 2 * number, request("GET", "/", &[("host", "b.example")]))
+        },
+    },
+    Flood { what: "requests beyond the limit of streams", first: |_| {}, again: |number| get(1 + 2 * number, "/wait") },
+    Flood { what: "PING", first: |_| {}, again: |_| frame(PING, 0, 0, [0; 8]) },
+    Flood { what: "SETTINGS", first: |_| {}, again: |_| frame(SETTINGS, 0, 0, []) },
+    Flood {
+        what: "SETTINGS that change windows",
+        first: |_| {},
+        again: |number| frame(SETTINGS, 0, 0, setting(4, number)),
+    },
+    Flood { what: "empty DATA", first: |client| client.post(1, "/", &[]), again: |_| frame(DATA, 0, 1, []) },
+    Flood {
+        what: "DATA with only padding",
+        first: |client| client.post(1, "/stall", &[]),
+        again: |_| frame(DATA, PADDED, 1, [&[255][..], &[0; 255]].concat()),
+    },
+    Flood { what: "PRIORITY", first: |_| {}, again: |number| frame(PRIORITY, 0, 1 + 2 * number, [0, 0, 0, 0, 16]) },
+    Flood {
+        what: "WINDOW_UPDATE for a stream without data",
+        first: |client| client.get(1, "/wait"),
+        again: |_| frame(WINDOW_UPDATE, 0, 1, 1_u32.to_be_bytes()),
+    },
+    Flood {
+        what: "WINDOW_UPDATE of one byte",
+        first: |client| {
+            client.sends_window_updates = false;
+            client.send(SETTINGS, 0, 0, setting(4, 0));
+            client.get(1, "/big");
+        },
+        again: |_| frame(WINDOW_UPDATE, 0, 1, 1_u32.to_be_bytes()),
+    },
+    Flood {
+        what: "CONTINUATION",
+        first: |client| client.send(HEADERS, 0, 1, request("GET", "/", &[])),
+        again: |number| frame(CONTINUATION, 0, 1, block(&[(format!("x-{number}"), "y")])),
+    },
+    Flood {
+        what: "empty CONTINUATION",
+        first: |client| client.send(HEADERS, 0, 1, request("GET", "/", &[])),
+        again: |_| frame(CONTINUATION, 0, 1, []),
+    },
+    Flood {
+        what: "headers that decode to a thousand times their size",
+        first: |client| {
+            let mut block = request("GET", "/", &[]);
+            block.extend([0x40, 1, b'x']);
+            put_text(&mut block, &[b'y'; 4000]);
+            client.send(HEADERS, END_HEADERS | END_STREAM, 1, block);
+        },
+        again: |number| {
+            let block = [&request("GET", "/", &[])[..], &[0xbe; 7]].concat();
+            frame(HEADERS, END_HEADERS | END_STREAM, 3 + 2 * number, [&block[..], &[0xbe; 16000][..]].concat())
+        },
+    },
+    Flood { what: "unknown frames", first: |_| {}, again: |_| frame(0xbb, 0, 0, [0; 16]) },
+    Flood { what: "large unknown frames", first: |_| {}, again: |_| frame(0xbb, 0, 0, [0; 16384]) },
+];
+
+/// Sends requests as an ordinary client and returns their durations.
+fn request_times(proxy: &HttpProxy, count: usize) -> Vec<Duration> {
+    let mut client = proxy.http2_client();
+    let mut times = Vec::new();
+    while times.len() < count {
+        let start = Instant::now();
+        assert_eq!(client.ask(1 + 2 * times.len() as u32, "/page").status, 200);
+        times.push(start.elapsed());
+    }
+    times
+}
+
+fn p99(mut times: Vec<Duration>) -> Duration {
+    times.sort_unstable();
+    times[times.len() * 99 / 100]
+}
+
+/// Time limit from GOAWAY to the close. The proxy reads the client's last bytes for 1 s, and the machine may be busy.
+const CLOSE_MAX: Duration = Duration::from_secs(2);
+/// Maximum tries until a client gets GOAWAY. It can be lost when the connection is closed while the client is sending.
+const TRIES: usize = 10;
+
+/// Sends a flood until the proxy closes the connection. Returns the sent bytes, the time, and the codes of GOAWAY
+/// frames.
+fn run(flood: &Flood, stream: TcpStream) -> (usize, Duration, Vec<u32>) {
+    const BYTES_MAX: usize = 8 << 20;
+    let mut client = Client::new(stream);
+    (flood.first)(&mut client);
+    let start = Instant::now();
+    let (mut sent, mut number) = (0, 0);
+    while !client.is_closed
+        && client.goaways.is_empty()
+        && sent < BYTES_MAX
+        && start.elapsed() < Duration::from_secs(10)
+    {
+        for _ in 0..20 {
+            let bytes = (flood.again)(number);
+            sent += bytes.len();
+            number += 1;
+            client.send_bytes(bytes);
+        }
+        // Process frames that have arrived; hardly wait for more.
+        client.read(Duration::from_millis(1));
+    }
+    let has_goaway = !client.goaways.is_empty();
+    client.until_within(CLOSE_MAX, |client| client.is_closed);
+    assert!(client.is_closed, "{}: still open after {sent} bytes; GOAWAY received: {has_goaway}", flood.what);
+    (sent, start.elapsed(), client.goaways.iter().map(|goaway| goaway.1).collect())
+}
+
+#[test]
+fn floods_of_cancelled_requests_are_closed() {
+    expect_closed(|flood| flood.what.starts_with("requests") && !provokes_resets(flood));
+}
+
+#[test]
+fn floods_that_provoke_resets_are_closed() {
+    expect_closed(provokes_resets);
+}
+
+/// Returns whether the proxy, not the client, resets the streams of this flood.
+fn provokes_resets(flood: &Flood) -> bool {
+    flood.what.contains("make the proxy reset") || flood.what.contains("malformed")
+}
+
+#[test]
+fn floods_of_headers_are_closed() {
+    expect_closed(|flood| flood.what.contains("CONTINUATION") || flood.what.starts_with("headers"));
+}
+
+#[test]
+fn floods_of_other_frames_are_closed() {
+    expect_closed(|flood| !["requests", "headers"].iter().any(|word| flood.what.starts_with(word)));
+}
+
+/// Runs the floods for which `is_chosen` returns `true`. Checks that each is closed in time, and with a reason.
+fn expect_closed(is_chosen: fn(&Flood) -> bool) {
+    let (origin, _) = origin();
+    let proxy = HttpProxy::with(&[origin.address], |_| {});
+    let mut wrong = Vec::new();
+    for flood in FLOODS.iter().filter(|flood| is_chosen(flood)) {
+        let mut has_goaway = false;
+        for _ in 0..TRIES {
+            let (sent, took, codes) = run(flood, proxy.connect(proxy.port));
+            let is_expected = |code: &u32| matches!(*code, ENHANCE_YOUR_CALM | PROTOCOL_ERROR | COMPRESSION_ERROR);
+            if !codes.iter().all(is_expected) || (sent > 1 << 20 && took > Duration::from_secs(1)) {
+                wrong.push(format!("{}: {sent} bytes, {took:?}, codes {codes:?}", flood.what));
+            }
+            has_goaway = !codes.is_empty();
+            if has_goaway {
+                break;
+            }
+        }
+        if !has_goaway {
+            wrong.push(format!("{}: no GOAWAY in {TRIES} tries", flood.what));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    proxy.until_all_closed();
+}
+
+/// Two attackers flood the proxy and reconnect whenever they are closed, while an ordinary client requests pages from
+/// the same worker. The p99 of its requests may at most double.
+///
+/// Most of the added time comes from the scheduler: it gives out turns of 3 ms, and two cores have to run the
+/// attackers, the proxy, the origin and the client.
+#[test]
+fn floods_do_not_delay_other_clients() {
+    one_of_three(|| {
+        let (origin, _) = origin();
+        let proxy = Arc::new(HttpProxy::with(&[origin.address], |_| {}));
+        let measure = || p99(request_times(&proxy, 500));
+        // Other programs take the processor now and then. So measure in turns, and compare the best times.
+        let times = [(); 3].map(|()| (measure(), under_attack(&proxy, measure)));
+        let alone = times.iter().map(|(alone, _)| *alone).min().unwrap();
+        let flooded = times.iter().map(|(_, flooded)| *flooded).min().unwrap();
+        let result = format!("p99 without floods {alone:?}, with floods {flooded:?}");
+        println!("{result}");
+        if flooded < alone * 2 { Ok(()) } else { Err(result) }
+    });
+}
+
+/// Runs `measure` while two attackers flood the proxy. It begins after they were closed twice.
+fn under_attack(proxy: &Arc<HttpProxy>, measure: impl Fn() -> Duration) -> Duration {
+    let (is_over, floods) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let attackers = [0, 1].map(|half| {
+        let (proxy, is_over, floods) = (Arc::clone(proxy), Arc::clone(&is_over), Arc::clone(&floods));
+        thread::spawn(move || {
+            // Real attackers use other machines, so theirs must not take processor time from the proxy.
+            rustix::process::setpriority_process(None, 19).unwrap();
+            for flood in FLOODS.iter().skip(half).step_by(2).cycle().take_while(|_| !is_over.load(Ordering::SeqCst)) {
+                run(flood, proxy.connect(proxy.port));
+                floods.fetch_add(1, Ordering::SeqCst);
+            }
+        })
+    });
+    until("the attackers reconnect", || floods.load(Ordering::SeqCst) > 1);
+    let time = measure();
+    is_over.store(true, Ordering::SeqCst);
+    attackers.into_iter().for_each(|attacker| attacker.join().unwrap());
+    time
+}
+
+#[test]
+fn busy_client_is_not_closed_as_a_flood() {
+    let (origin, _) = origin();
+    let proxy = HttpProxy::with(&[origin.address], |_| {});
+    let mut client = proxy.http2_client();
+    let mut stream = 1;
+    for _ in 0..300 {
+        // A request, a cancelled request, a PING, and a download with WINDOW_UPDATE frames for every DATA frame.
+        client.get(stream, "/");
+        client.get(stream + 2, "/wait");
+        client.send(PING, 0, 0, [1; 8]);
+        assert_eq!(client.answer(stream).status, 200);
+        client.reset(stream + 2, CANCEL);
+        assert_eq!(client.ask(stream + 4, "/big").body.len(), 100_000);
+        stream += 6;
+    }
+    // An upload of 5,001 small DATA frames.
+    client.post(stream, "/", &[]);
+    for _ in 0..5000 {
+        client.data(stream, 0, "abcde");
+        client.read(Duration::ZERO);
+    }
+    client.data(stream, END_STREAM, "abcde");
+    assert_eq!(client.answer(stream).body.len(), 5001 * 5);
+    assert!(client.is_alive());
+}
+
+/// A flood is ended after 2 MB of useless headers, but these are of valid requests.
+#[test]
+fn large_headers_of_valid_requests_are_no_flood() {
+    let (origin, seen) = counting_origin();
+    let proxy = HttpProxy::with(&[origin.address], |_| {});
+    let mut client = proxy.http2_client();
+    let value = "x".repeat(15_000);
+    for number in 0..100 {
+        let fields = request("GET", "/wait", &[("x", &value), ("y", &value)]);
+        client.send(HEADERS, END_STREAM, 1 + 2 * number, &fields[..16_000]);
+        client.send(CONTINUATION, END_HEADERS, 1 + 2 * number, &fields[16_000..]);
+    }
+    until("the origin has all requests", || seen.heads.load(Ordering::SeqCst) == 100);
+    assert!(client.is_alive() && client.answers.is_empty());
+}

@@ -1,0 +1,595 @@
+//! Requests of HTTP/2 clients to HTTP/1.1 backends.
+
+use std::io::{Read, Write};
+use std::net::Shutdown;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use scrimp::app::AppState;
+
+use super::origin;
+use support::frames::*;
+use support::http_proxy::{HttpProxy, without_files};
+use support::{Message, Node, Origin, SOON, TestProxy, Wire, closed_address, http_app, is_ended, until};
+
+/// Starts an origin that reads one request head from each connection and passes both to `serve`.
+fn once(serve: impl Fn(Wire, Message) + Send + Sync + 'static) -> Origin {
+    Origin::start(move |stream| {
+        let mut wire = Wire::new(stream);
+        if let Some(request) = wire.head() {
+            serve(wire, request);
+        }
+    })
+}
+
+#[test]
+fn concurrent_requests_get_their_own_responses() {
+    let (origin, seen) = origin();
+    let proxy = HttpProxy::on(TestProxy::new(), &[origin.address]);
+    let mut client = proxy.http2_client();
+    for number in 0..90 {
+        client.post(1 + 2 * number, "/", &[]);
+    }
+    for number in (0..90).rev() {
+        client.data(1 + 2 * number, END_STREAM, format!("number {number}"));
+    }
+    for number in 0..90 {
+        let answer = client.answer(1 + 2 * number);
+        assert_eq!((answer.status, answer.text()), (200, &*format!("number {number}")));
+    }
+    assert_eq!(seen.load(Ordering::SeqCst), 90);
+    let counters = &proxy.counters;
+    assert_eq!((counters.requests.get(), counters.responses[2].get()), (90, 90));
+}
+
+#[test]
+fn backend_receives_an_http1_request() {
+    let (origin, _) = origin();
+    let proxy = HttpProxy::new(&[origin.address]);
+    let mut client = proxy.http2_client();
+    let more = [
+        ("x-forwarded-for", "6.6.6.6"),
+        ("x-real-ip", "6.6.6.6"),
+        ("te", "trailers"),
+        ("proxy-authorization", "secret"),
+        ("x-test", "a, b"),
+    ];
+    client.send(HEADERS, END_HEADERS | END_STREAM, 1, request("GET", "/head", &more));
+    let answer = client.answer(1);
+    let mut lines: Vec<&str> = answer.text().lines().collect();
+    assert_eq!(lines.remove(0), "GET /head HTTP/1.1");
+    lines.sort_unstable();
+    let id = lines.iter().position(|line| line.starts_with("x-request-id: ")).map(|at| lines.remove(at)).unwrap();
+    assert_eq!(id.strip_prefix("x-request-id: "), answer.field("x-request-id"));
+    assert_eq!(
+        lines,
+        [
+            "cdn-loop: scrimp",
+            "host: a.example",
+            "te: trailers",
+            "x-forwarded-for: 127.0.0.1",
+            "x-forwarded-host: a.example",
+            "x-forwarded-proto: http",
+            "x-real-ip: 127.0.0.1",
+            "x-test: a, b",
+        ]
+    );
+    assert!(answer.field("date").is_some_and(|date| date.ends_with(" GMT")));
+    assert!(answer.field("connection").is_none() && answer.field("transfer-encoding").is_none());
+}
+
+#[test]
+fn bodies_pass_both_ways() {
+    let (origin, _) = origin();
+    let proxy = HttpProxy::new(&[origin.address]);
+    let mut client = proxy.http2_client();
+    let body: Vec<u8> = (0..1_000_000_u32).flat_map(u32::to_le_bytes).take(1_500_000).collect();
+    let length = body.len().to_string();
+    let mut whole = 65535;
+    for (stream, fields) in [(1, &[("content-length", &*length)][..]), (3, &[])] {
+        client.post(stream, "/", fields);
+        // Send only as much as the windows allow.
+        let (mut sent, mut window) = (0, client.settings[&4] as usize);
+        while sent < body.len() {
+            let count = (body.len() - sent).min(16000).min(window).min(whole);
+            if count == 0 {
+                // One for the stream before may come late.
+                client.until("a window", |client| [0, stream].iter().any(|id| client.window_updates.contains_key(id)));
+                whole += client.window_updates.remove(&0).unwrap_or_default();
+                window += client.window_updates.remove(&stream).unwrap_or_default();
+                continue;
+            }
+            client.data(stream, 0, &body[sent..sent + count]);
+            (sent, window, whole) = (sent + count, window - count, whole - count);
+        }
+        client.data(stream, END_STREAM, []);
+        let answer = client.answer(stream);
+        assert!(answer.status == 200 && answer.body == body, "{} bytes came back", answer.body.len());
+        assert_eq!(answer.field("content-length"), Some(&*length));
+    }
+}
+
+#[test]
+fn trailers_pass_both_ways() {
+    let (told, asked) = mpsc::channel();
+    let origin = once(move |mut wire, mut request| {
+        wire.body(&mut request);
+        told.send(request).unwrap();
+        wire.send(
+            "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: grpc-status\r\n\r\n3;x=y\r\nabc\r\n0\r\n\
+             grpc-status: 5\r\nContent-Length: 7\r\nHost: b\r\nAuthorization: c\r\nX-Sum: d\r\n\r\n",
+        );
+    });
+    let proxy = HttpProxy::new(&[origin.address]);
+    let mut client = proxy.http2_client();
+    client.post(1, "/", &[("te", "trailers")]);
+    client.data(1, 0, "body");
+    let trailers = [("x-sum", "1"), ("authorization", "2"), ("host", "b"), ("content-length", "4"), ("grpc-x", "3")];
+    client.send(HEADERS, END_HEADERS | END_STREAM, 1, block(&trailers));
+    let answer = client.answer(1);
+    assert_eq!((answer.status, answer.text()), (200, "abc"));
+    assert_eq!((answer.trailer("grpc-status"), answer.trailer("x-sum")), (Some("5"), Some("d")));
+    assert_eq!(answer.trailers.len(), 2, "{:?}", answer.trailers);
+    let request = asked.recv_timeout(SOON).unwrap();
+    assert_eq!((request.text(), request.is_cut), ("body", false));
+    assert_eq!(request.trailers, [("x-sum".to_owned(), "1".to_owned()), ("grpc-x".to_owned(), "3".to_owned())]);
+}
+
+#[test]
+fn interim_responses_are_forwarded() {
+    let origin = once(|mut wire, mut request| {
+        assert_eq!(request.field("expect"), Some("100-continue"));
+        wire.send("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n");
+        wire.body(&mut request);
+        wire.send("HTTP/1.1 204 No Content\r\n\r\n");
+    });
+    let proxy = HttpProxy::new(&[origin.address]);
+    let mut client = proxy.http2_client();
+    client.post(1, "/", &[("expect", "100-continue"), ("content-length", "2")]);
+    client
+        .until("two interim responses", |client| client.answers.get(&1).is_some_and(|it| it.informational.len() == 2));
+    client.data(1, END_STREAM, "ab");
+    let answer = client.answer(1);
+    assert_eq!((answer.informational, answer.status), (vec![100, 103], 204));
+    assert!(answer.body.is_empty());
+}
+
+#[test]
+fn backend_lost_after_100_continue_gives_502() {
+    let (told, asked) = mpsc::channel();
+    let origin = once(move |mut wire, mut request| {
+        wire.send("HTTP/1.1 100 Continue\r\n\r\n");
+        wire.body(&mut request);
+        let _ = told.send(request.text().to_owned());
+    });
+    let proxy = HttpProxy::new(&[origin.address]);
+    let mut client = proxy.http2_client();
+    client.post(1, "/", &[("expect", "100-continue"), ("content-length", "2")]);
+    client.until("100", |client| client.answers.get(&1).is_some_and(|it| it.informational == [100]));
+    client.data(1, END_STREAM, "ab");
+    assert_eq!(asked.recv_timeout(SOON).unwrap(), "ab");
+    assert_eq!(client.answer(1).status, 502);
+    // The backend closes its connection before the client has sent the body.
+    let dying = once(|mut wire, _| wire.send("HTTP/1.1 100 Continue\r\n\r\n"));
+    let proxy = HttpProxy::new(&[dying.address]);
+    let mut client = proxy.http2_client();
+    client.post(1, "/", &[("expect", "100-continue"), ("content-length", "2")]);
+    let answer = client.answer(1);
+    assert_eq!((answer.informational, answer.status), (vec![100], 502));
+    assert!(client.is_alive());
+}
+
+#[test]
+fn unknown_expectations_get_417() {
+    let (origin, seen) = origin();
+    let proxy = HttpProxy::new(&[origin.address]);
+    let mut client = proxy.http2_client();
+    for (stream, expect) in [(1, "200-ok"), (3, "100-continue, more"), (5, "")] {
+        client.post(stream, "/", &[("expect", expect), ("content-length", "2")]);
+        client.until("417", |client| client.answers.get(&stream).is_some_and(|it| it.status == 417));
+    }
+    assert_eq!(seen.load(Ordering::SeqCst), 0);
+    client.post(7, "/", &[("expect", "100-Continue")]);
+    client.data(7, END_STREAM, "ok");
+    assert_eq!(client.answer(7).text(), "ok");
+}
+
+/// While many heads wait for a backend, nothing is read from a client. Uploads need more from it.
+#[test]
+fn many_uploads_with_long_heads_arrive() {
+    let (origin, _) = origin();
+    let proxy = HttpProxy::new(&[origin.address]);
+    let mut client = proxy.http2_client();
+    let long = "x".repeat(4000);
+    let streams = || (0..100).map(|number| 1 + 2 * number);
+    streams().for_each(|stream| client.post(stream, "/", &[("content-length", "5"), ("x", &long)]));
+    streams().for_each(|stream| client.data(stream, END_STREAM, "hello"));
+    for stream in streams() {
+        assert_eq!(client.answer(stream).status, 200, "stream {stream}");
+    }
+}
+
+#[test]
+fn cancelled_requests_end_at_the_backend() {
+    let (told, ended) = mpsc::channel();
+    let origin = once(move |mut wire, request| {
+        if request.line.split(' ').nth(1) == Some("/stream") {
+            wire.send("HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\nabc");
+        }
+        let _ = wire.rest();
+        told.send(Instant::now()).unwrap();
+    });
+    let proxy = HttpProxy::with(&[origin.address], without_files);
+    let mut client = proxy.http2_client();
+    let begun = |proxy: &HttpProxy, count: usize| proxy.counters.requests.get() as usize >= count;
+    client.get(1, "/wait");
+    client.get(3, "/stream");
+    client.post(5, "/upload", &[("content-length", "9000000")]);
+    client.data(5, 0, "abc");
+    client.until("a piece of the response", |client| client.answers.get(&3).is_some_and(|it| it.body.len() == 3));
+    until("the requests have begun", || begun(&proxy, 3) && origin.accepted.load(Ordering::SeqCst) == 3);
+    for stream in [1, 3, 5] {
+        let start = Instant::now();
+        client.reset(stream, CANCEL);
+        let took = ended.recv_timeout(SOON).expect("the request does not end at the origin") - start;
+        assert!(took < Duration::from_secs(1), "stream {stream}: {took:?}");
+    }
+    // Closing the connection cancels all its requests.
+    for (stream, path) in [(7, "/wait"), (9, "/stream")] {
+        client.get(stream, path);
+    }
+    until("two more have begun", || origin.accepted.load(Ordering::SeqCst) == 5);
+    drop(client);
+    for _ in 0..2 {
+        ended.recv_timeout(SOON).expect("the request does not end at the origin");
+    }
+}
+
+#[test]
+fn truncated_responses_are_reset() {
+    for (head, body) in [
+        ("Content-Length: 10", "abc"),
+        ("Transfer-Encoding: chunked", "3\r\nabc\r\n"),
+        ("Transfer-Encoding: chunked", "3\r\nabc\r\n5\r\nab"),
+        ("Transfer-Encoding: chunked", "3\r\nabc\r\nnonsense\r\n"),
+    ] {
+        let origin = once(move |mut wire, _| {
+            wire.send(format!("HTTP/1.1 200 OK\r\n{head}\r\n\r\n{body}"));
+            wire.stream.shutdown(Shutdown::Both).unwrap();
+        });
+        let proxy = HttpProxy::new(&[origin.address]);
+        let mut client = proxy.http2_client();
+        let answer = client.ask(1, "/");
+        assert!(!answer.is_complete && answer.reset == Some(INTERNAL_ERROR), "{head} {body}: {answer:?}");
+        assert!(client.is_alive(), "the connection stays");
+        assert_eq!(proxy.counters.broken.get(), 1);
+    }
+}
+
+#[test]
+fn missing_backends_get_fitting_error_pages() {
+    let proxy = TestProxy::with(|config| config.timeouts.response = Duration::from_millis(200));
+    let port = proxy.free_port();
+    let silent = Origin::start(|mut stream| while stream.read(&mut [0; 1000]).is_ok_and(|count| count > 0) {});
+    let apps = |name: &str, at| http_app(name, port, at, &[&format!("{name}.example")], "/");
+    let nodes = [
+        Node::new(1, vec![apps("empty", closed_address())]).with_state(AppState::Starting),
+        Node::new(2, vec![apps("refused", closed_address()), apps("silent", silent.address)]),
+    ];
+    proxy.publish_and_open(&nodes, port);
+    let proxy = HttpProxy { proxy, port };
+    let mut client = proxy.http2_client();
+    let cases = [("unknown", 404), ("empty", 503), ("refused", 502), ("silent", 504)];
+    for (stream, (name, status)) in (1..).step_by(2).zip(cases) {
+        let authority = format!("{name}.example");
+        let fields = [(":method", "GET"), (":scheme", "http"), (":authority", &*authority), (":path", "/")];
+        client.send(HEADERS, END_HEADERS | END_STREAM, stream, block(&fields));
+        let answer = client.answer(stream);
+        assert_eq!((answer.status, answer.is_complete), (status, true), "{name}");
+        assert_eq!(answer.field("content-type"), Some("text/plain; charset=utf-8"));
+        assert_eq!(answer.field("retry-after"), (status == 503).then_some("1"));
+        assert!(answer.text().starts_with(&status.to_string()) && answer.field("date").is_some());
+    }
+    client.send(HEADERS, END_HEADERS | END_STREAM, 9, request("HEAD", "/", &[]));
+    let answer = client.answer(9);
+    assert!(answer.status == 404 && answer.body.is_empty() && answer.is_complete);
+}
+
+#[test]
+fn early_response_stops_the_upload() {
+    let origin = once(|mut wire, _| {
+        wire.send("HTTP/1.1 413 Content Too Large\r\nContent-Length: 2\r\n\r\nno");
+        let _ = wire.rest();
+    });
+    let proxy = HttpProxy::new(&[origin.address]);
+    let mut client = proxy.http2_client();
+    client.post(1, "/", &[]);
+    client.data(1, 0, "abc");
+    client.until("the answer, then NO_ERROR", |client| {
+        client.answers.get(&1).is_some_and(|answer| answer.is_complete && answer.reset == Some(NO_ERROR))
+    });
+    assert_eq!((client.answers[&1].status, client.answers[&1].text()), (413, "no"));
+    assert!(client.is_alive());
+}
+
+#[test]
+fn slow_receivers_slow_down_the_sender() {
+    const LENGTH: usize = 64 << 20;
+    let written = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&written);
+    let origin = once(move |mut wire, mut request| {
+        if request.line.starts_with("POST") {
+            // Read nothing for a while. Until then, the client can fill only the windows and buffers.
+            thread::sleep(Duration::from_millis(500));
+            wire.body(&mut request);
+            wire.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
+            return;
+        }
+        wire.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {LENGTH}\r\n\r\n"));
+        let piece = [b'x'; 1 << 16];
+        while wire.stream.write_all(&piece).is_ok() {
+            count.fetch_add(piece.len(), Ordering::SeqCst);
+        }
+    });
+    let proxy = HttpProxy::new(&[origin.address]);
+    let mut client = proxy.http2_client();
+    client.sends_window_updates = false;
+    client.get(1, "/");
+    client.until("a window of it", |client| client.answers.get(&1).is_some_and(|answer| answer.body.len() == 65535));
+    let before = written.load(Ordering::SeqCst);
+    assert!(client.is_alive() && client.answers[&1].body.len() == 65535);
+    // The buffers of the sockets hold the rest of what the origin has written.
+    assert!(before < LENGTH / 2, "{before} bytes were taken from the origin");
+    client.reset(1, CANCEL);
+    // An upload within the window is accepted, even if the origin does not read it yet.
+    client.post(3, "/", &[]);
+    for _ in 0..3 {
+        client.data(3, 0, [b'x'; 1 << 14]);
+    }
+    assert!(client.is_alive());
+    client.data(3, END_STREAM, "x");
+    assert_eq!(client.answer(3).status, 200);
+}
+
+#[test]
+fn failed_requests_are_retried_on_another_backend() {
+    let (good, _) = origin();
+    let dying = once(|wire, _| drop(wire));
+    let proxy = HttpProxy::new(&[closed_address(), good.address, dying.address]);
+    let mut client = proxy.http2_client();
+    for number in 0..20 {
+        assert_eq!(client.ask(1 + 2 * number, "/").status, 200, "request {number}");
+    }
+    assert!(proxy.counters.retries.get() > 0);
+}
+
+#[test]
+fn requests_of_a_page_can_be_cancelled_at_once() {
+    let (origin, _) = origin();
+    let proxy = HttpProxy::new(&[origin.address]);
+    let mut client = proxy.http2_client();
+    let cancelled = (0..60).map(|number| 1 + 2 * number).flat_map(|stream| {
+        let get = Frame::new(HEADERS, END_HEADERS | END_STREAM, stream, request("GET", "/", &[]));
+        [get.bytes(), Frame::new(RST_STREAM, 0, stream, CANCEL.to_be_bytes()).bytes()].concat()
+    });
+    client.send_bytes(cancelled.collect::<Vec<u8>>());
+    assert_eq!(client.ask(201, "/").status, 200);
+}
+
+#[test]
+fn cookies_count_as_one_field() {
+    let (origin, _) = origin();
+    let proxy = HttpProxy::new(&[origin.address]);
+    let mut client = proxy.http2_client();
+    // Browsers send each cookie on its own.
+    let block = request("GET", "/", &[("cookie", "name=value"); 150]);
+    client.send(HEADERS, END_HEADERS | END_STREAM, 1, block);
+    assert_eq!(client.answer(1).status, 200);
+}
+
+/// Reads for a moment and confirms the settings that have arrived. Returns the present window of a stream.
+fn read_window(client: &mut Client) -> u32 {
+    client.read(Duration::from_millis(20));
+    let before = client.frames.len();
+    client.frames.retain(|frame| frame.kind != SETTINGS);
+    (client.frames.len()..before).for_each(|_| client.send(SETTINGS, ACK, 0, []));
+    client.settings[&4]
+}
+
+#[test]
+fn idle_clients_make_way_when_the_memory_for_uploads_is_short() {
+    const SMALL: u32 = 65_536;
+    let (origin, _) = origin();
+    let proxy = HttpProxy::new(&[origin.address]);
+    let upload = || {
+        let mut client = proxy.http2_client();
+        client.post(1, "/", &[]);
+        // A window that is used up in some milliseconds is too small for the distance.
+        let (start, mut sent, mut window) = (Instant::now(), 0, SMALL);
+        while start.elapsed() < Duration::from_secs(2) && window < 8 << 20 {
+            window = read_window(&mut client);
+            let more = |stream| client.window_updates.get(&stream).copied().unwrap_or_default();
+            let allowed = (window as usize + more(1)).min(65_535 + more(0));
+            let frames = allowed.saturating_sub(sent) / 16_000;
+            (0..frames).for_each(|_| client.data(1, 0, [b'x'; 16_000]));
+            sent += frames * 16_000;
+        }
+        client.data(1, END_STREAM, []);
+        let answer = client.answer(1);
+        assert_eq!((answer.status, answer.reset), (200, None));
+        (client, window)
+    };
+    let (mut first, window) = upload();
+    assert!(window > SMALL, "the window does not grow");
+    assert!(first.is_alive());
+    let _others: Vec<_> = (0..8).map(|_| upload()).collect();
+    first.until("GOAWAY", |client| client.goaways.iter().any(|goaway| goaway.1 == NO_ERROR));
+}
+
+#[test]
+fn idle_client_makes_way_at_the_limit() {
+    let (origin, _) = origin();
+    let proxy = HttpProxy::with(&[origin.address], |config| config.limits.connections = Some(1));
+    let mut idle = proxy.http2_client();
+    assert_eq!(idle.ask(1, "/").status, 200);
+    assert_eq!(proxy.http2_client().ask(1, "/").status, 200);
+    idle.until("GOAWAY", |client| client.goaways == [(1, NO_ERROR)]);
+}
+
+#[test]
+fn drain_waits_for_open_streams() {
+    let go = Arc::new(AtomicBool::new(false));
+    let may_go = Arc::clone(&go);
+    let origin = once(move |mut wire, _| {
+        until("the response may be sent", || may_go.load(Ordering::SeqCst));
+        wire.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok");
+        let _ = wire.rest();
+    });
+    let mut proxy = HttpProxy::on(TestProxy::new(), &[origin.address]);
+    let mut client = proxy.http2_client();
+    let mut idle = proxy.http2_client();
+    client.get(1, "/");
+    until("the request has reached the origin", || origin.accepted.load(Ordering::SeqCst) == 1);
+    let cut = proxy.drain(SOON);
+    client.until("GOAWAY", |client| client.goaways.first() == Some(&((1 << 31) - 1, NO_ERROR)));
+    idle.until_within(SOON, |client| client.is_closed);
+    assert!(idle.is_closed && idle.goaways.iter().all(|goaway| goaway.1 == NO_ERROR));
+    go.store(true, Ordering::SeqCst);
+    assert_eq!(client.answer(1).text(), "ok");
+    client.until_within(SOON, |client| client.is_closed);
+    assert!(client.is_closed && client.goaways.last() == Some(&(1, NO_ERROR)), "{:?}", client.goaways);
+    assert_eq!(cut.recv_timeout(SOON).unwrap(), 0);
+}
+
+/// The proxy must not close a connection while it still holds bytes of responses, however slowly the client reads.
+#[test]
+fn slow_reader_gets_complete_responses() {
+    const LENGTH: usize = 128 << 10;
+    let (told, taken) = mpsc::channel();
+    let origin = once(move |mut wire, _| {
+        wire.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {LENGTH}\r\nConnection: close\r\n\r\n"));
+        wire.send(vec![b'x'; LENGTH]);
+        // Returns when the proxy has read the whole response.
+        let _ = wire.rest();
+        let _ = told.send(());
+    });
+    for has_drain in [true, false] {
+        let idle = if has_drain { Duration::from_secs(75) } else { Duration::from_millis(300) };
+        let mut proxy = HttpProxy::with(&[origin.address], |config| {
+            config.timeouts.idle = idle;
+            without_files(config);
+        });
+        let stream = proxy.connect(proxy.port);
+        socket2::SockRef::from(&stream).set_recv_buffer_size(64 << 10).unwrap();
+        let mut client = Client::with(stream, &[(4, (1 << 31) - 1)]);
+        client.sends_window_updates = false;
+        client.window(0, (1 << 31) - 1 - 65535);
+        // Read nothing until the proxy stops reading from the origin. Then its buffers and those of the kernel are
+        // full.
+        let mut stream = 1;
+        client.get(stream, "/");
+        while taken.recv_timeout(Duration::from_millis(500)).is_ok() {
+            stream += 2;
+            client.get(stream, "/");
+        }
+        client.reset(stream, CANCEL);
+        taken.recv_timeout(SOON).expect("the last request does not end at the origin");
+        let cut = has_drain.then(|| proxy.drain(SOON));
+        // Longer than the proxy waits for a client that has received everything.
+        thread::sleep(Duration::from_millis(2500));
+        let is_whole = |client: &Client, id| client.answers.get(&id).is_some_and(|it: &Response| it.is_complete);
+        client.until("all responses", |client| (1..stream).step_by(2).all(|id| is_whole(client, id)));
+        assert!((1..stream).step_by(2).all(|id| client.answers[&id].body.len() == LENGTH));
+        client.until_within(SOON, |client| client.is_closed);
+        assert!(client.goaways.iter().all(|goaway| goaway.1 == NO_ERROR), "{:?}", client.goaways);
+        if let Some(cut) = cut {
+            assert_eq!(cut.recv_timeout(SOON).unwrap(), 0);
+        }
+    }
+}
+
+#[test]
+fn stalled_clients_time_out() {
+    let (origin, _) = origin();
+    let short = Duration::from_millis(300);
+    let proxy = HttpProxy::with(&[origin.address], |config| {
+        config.timeouts.first_byte = short;
+        config.timeouts.header = short;
+        config.timeouts.body_progress = short;
+        config.timeouts.idle = short;
+    });
+    type Act = fn(&mut Client);
+    let cases: [(&str, bool, Act); 7] = [
+        ("nothing", false, |_| {}),
+        ("half of the preface", false, |client| client.send_bytes(&PREFACE[..20])),
+        ("no settings", false, |client| client.send_bytes(PREFACE)),
+        ("half of the settings", false, |client| client.send_bytes([PREFACE, &head(6, SETTINGS, 0, 0)].concat())),
+        ("no request", true, |_| {}),
+        ("an incomplete header", true, |client| client.send(HEADERS, 0, 1, request("GET", "/", &[]))),
+        ("a slow header", true, |client| {
+            client.send(HEADERS, 0, 1, request("GET", "/", &[]));
+            thread::sleep(Duration::from_millis(200));
+            client.send(CONTINUATION, 0, 1, block(&[("x", "y")]));
+        }),
+    ];
+    for (what, is_greeted, act) in cases {
+        let stream = proxy.connect(proxy.port);
+        let mut client = if is_greeted { Client::new(stream) } else { Client::without_preface(stream) };
+        let start = Instant::now();
+        act(&mut client);
+        client.until_within(SOON, |client| client.is_closed);
+        let took = start.elapsed();
+        assert!(client.is_closed && took >= short - Duration::from_millis(50), "{what}: {took:?}");
+        assert!(took < short + Duration::from_millis(1500), "{what}: {took:?}");
+    }
+    // An incomplete header times out even if another request is in progress and all other timeouts are long.
+    let patient = HttpProxy::with(&[origin.address], |config| config.timeouts.header = short);
+    let mut client = patient.http2_client();
+    client.get(1, "/wait");
+    client.send(HEADERS, 0, 3, request("GET", "/", &[]));
+    client.until("the connection is closed", |client| client.is_closed);
+    // A body that stops, and an empty one without an end: only the stream ends, not the connection.
+    let mut client = proxy.http2_client();
+    client.post(1, "/", &[]);
+    client.data(1, 0, "abc");
+    let answer = client.answer(1);
+    assert_eq!(answer.status, 408, "{answer:?}");
+    client.post(3, "/", &[("content-length", "0")]);
+    assert_eq!(client.answer(3).reset, Some(CANCEL));
+    // A client that reads nothing of a response.
+    let mut client = proxy.http2_client();
+    client.sends_window_updates = false;
+    client.get(1, "/big");
+    client.until_within(SOON, |client| client.is_closed || client.answers.get(&1).is_some_and(Response::is_over));
+    assert!(client.is_closed || client.answers[&1].reset.is_some());
+}
+
+#[test]
+fn pings_do_not_keep_idle_connections_open() {
+    let (origin, _) = origin();
+    let proxy = HttpProxy::with(&[origin.address], |config| config.timeouts.idle = Duration::from_millis(300));
+    let mut client = proxy.http2_client();
+    let start = Instant::now();
+    while client.is_alive() {
+        assert!(start.elapsed() < Duration::from_secs(5), "the connection is still open");
+        thread::sleep(Duration::from_millis(20));
+    }
+    assert_eq!(client.goaways, [(0, NO_ERROR)]);
+}
+
+#[test]
+fn http1_client_is_not_taken_for_http2() {
+    let (origin, _) = origin();
+    let proxy = HttpProxy::new(&[origin.address]);
+    let mut wire = proxy.wire();
+    wire.send("P");
+    thread::sleep(Duration::from_millis(20));
+    wire.send("OST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nok");
+    assert_eq!(wire.response().text(), "ok");
+    // The preface of HTTP/2 is an invalid request unless the connection begins with it.
+    wire.send(PREFACE);
+    assert_eq!(wire.response().status(), 505);
+    until("the connection ends", || is_ended(&wire.stream));
+}

@@ -1,0 +1,12 @@
+//! The proxy, in the test's process. Clients are plain sockets or real programs, and origins are real servers.
+
+mod explain;
+mod grpc;
+mod http1;
+mod http2;
+mod https;
+mod proxy_protocol;
+mod tcp;
+mod tls;
+mod tools;
+mod udp;

@@ -1,0 +1,339 @@
+//! The PROXY protocol: a header before the data of a connection tells the client's address. The proxy reads it from
+//! proxies in front of it, and sends it to backends. Tested with HAProxy and nginx on both sides.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::num::NonZeroU64;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use scrimp::app::{PolicyName, ProxyProtocol};
+use scrimp::name::Port;
+use support::{
+    Node, Origin, SOON, TestProxy, Wire, http_app, is_ended, read_all, read_exactly, tcp_app, until, until_within,
+    with_policy,
+};
+
+const V1: &str = "PROXY TCP4 192.0.2.1 192.0.2.2 4660 80\r\n";
+const SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
+
+/// A header of version 2 for the client 192.0.2.1:4660, with an additional field (TLV) after the addresses.
+fn v2(command: u8) -> Vec<u8> {
+    let addresses = [192, 0, 2, 1, 192, 0, 2, 2, 0x12, 0x34, 0, 80];
+    [SIGNATURE, &[command, 0x11, 0, 19], &addresses, &[0x05, 0, 4, 1, 2, 3, 4]].concat()
+}
+
+/// Starts a proxy that expects headers from 127.0.0.1 at one port, which is stored in `port`.
+fn proxy_that_expects_headers(port: &mut Option<Port>) -> TestProxy {
+    let proxy = TestProxy::with(|config| {
+        config.trusted_proxies = vec!["127.0.0.1/32".parse().unwrap()];
+        config.timeouts.first_byte = Duration::from_millis(500);
+        let chosen = TcpListener::bind((config.bind[0], 0)).unwrap().local_addr().unwrap().port();
+        config.proxy_protocol = vec![Port::new(chosen).unwrap()];
+        *port = config.proxy_protocol.first().copied();
+    });
+    // The kernel would choose 127.0.0.1 as source of connections to 127.0.0.1, so the proxy must have another address.
+    assert_ne!(proxy.ip, IpAddr::from([127, 0, 0, 1]));
+    proxy
+}
+
+fn connect_from(from: [u8; 4], to: SocketAddr) -> TcpStream {
+    let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+    socket.bind(&SocketAddr::from((from, 0)).into()).unwrap();
+    socket.connect(&to.into()).unwrap();
+    let stream: TcpStream = socket.into();
+    stream.set_read_timeout(Some(SOON)).unwrap();
+    stream
+}
+
+/// Address of the trusted proxy.
+const TRUSTED: [u8; 4] = [127, 0, 0, 1];
+/// Address of a client that the proxy does not trust.
+const UNTRUSTED: [u8; 4] = [127, 0, 0, 9];
+
+fn open(proxy: &TestProxy, nodes: &[Node], port: Port) {
+    proxy.publish(nodes);
+    proxy.until_bound(port);
+}
+
+/// Sends `header` and a request, and returns the `X-Forwarded-For` that the origin got (the origin answers with its
+/// request).
+fn forwarded_for(stream: TcpStream, header: &[u8]) -> String {
+    let mut wire = Wire::new(stream);
+    wire.send(header);
+    wire.send("GET / HTTP/1.1\r\nHost: example.com\r\nX-Forwarded-For: 203.0.113.5\r\n\r\n");
+    let response = wire.response();
+    assert_eq!(response.status(), 200, "{response:?}");
+    let line = response.text().lines().find_map(|line| line.strip_prefix("x-forwarded-for: ").map(str::to_owned));
+    line.unwrap()
+}
+
+#[test]
+fn only_trusted_proxies_set_the_client_address() {
+    let mut port = None;
+    let proxy = proxy_that_expects_headers(&mut port);
+    let (port, origin) = (port.unwrap(), Origin::mirror());
+    open(&proxy, &[Node::new(1, vec![http_app("web", port, origin.address, &[], "/")])], port);
+    let ask = |from, header: &[u8]| forwarded_for(connect_from(from, proxy.address(port)), header);
+    assert_eq!(ask(TRUSTED, V1.as_bytes()), "192.0.2.1");
+    assert_eq!(ask(TRUSTED, &v2(0x21)), "192.0.2.1");
+    assert_eq!(ask(TRUSTED, b"PROXY TCP6 2001:db8::1 ::1 1 2\r\n"), "2001:db8::1");
+    // Headers without an address (LOCAL, UNKNOWN): the trusted proxy itself is the client, and its X-Forwarded-For
+    // counts.
+    for header in [&v2(0x20)[..], b"PROXY UNKNOWN\r\n", &[SIGNATURE, &[0x20, 0, 0, 0]].concat()] {
+        assert_eq!(ask(TRUSTED, header), "203.0.113.5, 127.0.0.1");
+    }
+    assert_eq!(ask(UNTRUSTED, b""), "127.0.0.9");
+    let mut wire = Wire::new(connect_from(UNTRUSTED, proxy.address(port)));
+    wire.send(V1);
+    assert_eq!(wire.response().status(), 400, "an untrusted header is an invalid request");
+    assert_eq!(proxy.counters.proxy_header_failures.get(), 0);
+}
+
+#[test]
+fn clients_behind_a_trusted_proxy_share_the_bandwidth() {
+    const TIME: Duration = Duration::from_secs(2);
+    let mut port = None;
+    let proxy = proxy_that_expects_headers(&mut port);
+    let port = port.unwrap();
+    let origin = Origin::start(|mut stream| while stream.write_all(&[b'x'; 16 * 1024]).is_ok() {});
+    let mut limited = tcp_app(port, origin.address);
+    limited.limits.bandwidth = NonZeroU64::new(1_000_000);
+    open(&proxy, &[Node::new(1, vec![limited])], port);
+    let begin = Instant::now() + Duration::from_secs(1);
+    let receive = |client: u8| {
+        let mut stream = connect_from(TRUSTED, proxy.address(port));
+        write!(stream, "PROXY TCP4 192.0.2.{client} 192.0.2.9 4660 80\r\n").unwrap();
+        let (mut received, mut buffer) = (0, vec![0; 64 * 1024]);
+        while begin.elapsed() < TIME {
+            let count = stream.read(&mut buffer).unwrap();
+            received += if Instant::now() >= begin { count } else { 0 };
+        }
+        received
+    };
+    // The second client has three connections.
+    let [first, others @ ..] = std::thread::scope(|scope| {
+        [1, 2, 2, 2].map(|client| scope.spawn(move || receive(client))).map(|client| client.join().unwrap())
+    });
+    let second: usize = others.iter().sum();
+    assert!(first * 3 > second * 2, "the first client got {first} bytes, the second one {second}");
+}
+
+#[test]
+fn header_may_arrive_in_pieces() {
+    let mut port = None;
+    let proxy = proxy_that_expects_headers(&mut port);
+    let (port, origin) = (port.unwrap(), Origin::echo());
+    open(&proxy, &[Node::new(1, vec![tcp_app(port, origin.address)])], port);
+    for header in [V1.as_bytes(), &v2(0x21)] {
+        for pieces in [1, 3, header.len()] {
+            let mut client = connect_from(TRUSTED, proxy.address(port));
+            client.set_nodelay(true).unwrap();
+            let bytes = [header, b"and more"].concat();
+            for piece in bytes.chunks(bytes.len().div_ceil(pieces)) {
+                client.write_all(piece).unwrap();
+                std::thread::yield_now();
+            }
+            assert_eq!(read_exactly(&client, 8), b"and more");
+            client.shutdown(Shutdown::Write).unwrap();
+            assert_eq!(read_all(&client).unwrap(), b"");
+        }
+    }
+    let mut untrusted = connect_from(UNTRUSTED, proxy.address(port));
+    untrusted.write_all(V1.as_bytes()).unwrap();
+    assert_eq!(read_exactly(&untrusted, V1.len()), V1.as_bytes(), "an untrusted header is passed on as data");
+}
+
+#[test]
+fn hash_policy_uses_the_address_from_the_header() {
+    let mut port = None;
+    let proxy = proxy_that_expects_headers(&mut port);
+    let (port, origins) = (port.unwrap(), ["a", "b", "c"].map(Origin::greeting));
+    let node = |id, origin: &Origin| Node::new(id, vec![with_policy(tcp_app(port, origin.address), PolicyName::Hash)]);
+    open(&proxy, &(1..).zip(&origins).map(|(id, origin)| node(id, origin)).collect::<Vec<_>>(), port);
+    let origin_of = |client: u8| {
+        let mut stream = connect_from(TRUSTED, proxy.address(port));
+        stream.write_all(format!("PROXY TCP4 192.0.2.{client} 192.0.2.2 1 2\r\n").as_bytes()).unwrap();
+        read_exactly(&stream, 1)[0]
+    };
+    let first: Vec<u8> = (0..30).map(origin_of).collect();
+    assert!((b'a'..=b'c').all(|name| first.contains(&name)), "{first:?}");
+    assert_eq!((0..30).map(origin_of).collect::<Vec<u8>>(), first);
+}
+
+#[test]
+fn connection_without_valid_header_is_closed() {
+    let mut port = None;
+    let proxy = proxy_that_expects_headers(&mut port);
+    let (port, origin) = (port.unwrap(), Origin::echo());
+    open(&proxy, &[Node::new(1, vec![tcp_app(port, origin.address)])], port);
+    let long = [SIGNATURE, &[0x20, 0, 0xff, 0xff]].concat();
+    let invalid: [&[u8]; 5] = [b"GET / HTTP/1.1\r\n\r\n", b"PROXY TCP4 1.2.3.4\r\n", &long, &[b'P'; 200], &v2(0x31)];
+    for (count, bytes) in (1..).zip(invalid) {
+        let mut client = connect_from(TRUSTED, proxy.address(port));
+        client.write_all(bytes).unwrap();
+        // Earlier than the timeout for a header, which is 500 ms here.
+        until_within("the connection is closed at once", Duration::from_millis(400), &mut || is_ended(&client));
+        until("the failure is counted", || proxy.counters.proxy_header_failures.get() == count);
+    }
+    for beginning in [&b""[..], b"PROXY ", &v2(0x21)[..20]] {
+        let mut client = connect_from(TRUSTED, proxy.address(port));
+        client.write_all(beginning).unwrap();
+        let start = Instant::now();
+        until_within("the connection is closed after the timeout", Duration::from_secs(3), &mut || is_ended(&client));
+        assert!(start.elapsed() > Duration::from_millis(300));
+    }
+    drop(connect_from(TRUSTED, proxy.address(port)));
+    until("all failures are counted", || proxy.counters.proxy_header_failures.get() == 9);
+    assert_eq!(origin.accepted(), 0);
+    proxy.until_all_closed();
+}
+
+#[test]
+fn header_at_another_port_is_passed_on_as_data() {
+    let mut header_port = None;
+    let proxy = proxy_that_expects_headers(&mut header_port);
+    let (port, origin) = (proxy.free_port(), Origin::echo());
+    open(&proxy, &[Node::new(1, vec![tcp_app(port, origin.address)])], port);
+    let mut client = connect_from(TRUSTED, proxy.address(port));
+    client.write_all(V1.as_bytes()).unwrap();
+    assert_eq!(read_exactly(&client, V1.len()), V1.as_bytes());
+}
+
+/// An HAProxy or nginx process. It is killed on drop.
+struct Peer {
+    child: Child,
+    _folder: tempfile::TempDir,
+}
+
+impl Drop for Peer {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+fn free_address() -> SocketAddr {
+    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+}
+
+/// Starts a program. `arguments` gets the paths of its folder and of its configuration file.
+fn start(program: &str, config: &str, arguments: impl FnOnce(&str, &str) -> Vec<String>) -> Peer {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("config");
+    fs::write(&path, config).unwrap();
+    let arguments = arguments(folder.path().to_str().unwrap(), path.to_str().unwrap());
+    let child = Command::new(program).args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+    Peer { child: child.unwrap_or_else(|error| panic!("{program}: {error}: see tests/install")), _folder: folder }
+}
+
+/// Starts HAProxy with a listener for each tuple of address, server and options of the server.
+fn haproxy(listeners: &[(SocketAddr, SocketAddr, &str)]) -> Peer {
+    let mut config = "defaults\n mode tcp\n timeout connect 5s\n timeout client 30s\n timeout server 30s\n".to_owned();
+    for (at, (listen, to, options)) in listeners.iter().enumerate() {
+        config += &format!("listen l{at}\n bind {listen}\n server s {to} {options}\n");
+    }
+    start("haproxy", &config, |_, path| ["-db", "-f", path].map(str::to_owned).to_vec())
+}
+
+/// Starts an nginx that forwards connections with a PROXY header.
+fn nginx(listen: SocketAddr, to: SocketAddr) -> Peer {
+    let config = format!(
+        "load_module /usr/lib/nginx/modules/ngx_stream_module.so;\ndaemon off;\nmaster_process off;\npid pid;\n\
+         error_log error.log;\nevents {{}}\nstream {{ server {{ listen {listen}; proxy_pass {to}; proxy_protocol on; \
+         }} }}\n"
+    );
+    start("nginx", &config, |folder, path| {
+        let log = format!("{folder}/error.log");
+        ["-p", folder, "-c", path, "-e", &log].map(str::to_owned).to_vec()
+    })
+}
+
+#[test]
+fn headers_of_haproxy_and_nginx_are_understood() {
+    let mut port = None;
+    let proxy = proxy_that_expects_headers(&mut port);
+    let (port, origin) = (port.unwrap(), Origin::mirror());
+    open(&proxy, &[Node::new(1, vec![http_app("web", port, origin.address, &[], "/")])], port);
+    let to = proxy.address(port);
+    let fronts = [(); 4].map(|()| free_address());
+    let _peers = (
+        haproxy(&[
+            (fronts[0], to, "send-proxy source 127.0.0.1"),
+            (fronts[1], to, "send-proxy-v2 source 127.0.0.1"),
+            (fronts[2], to, "send-proxy-v2-ssl-cn proxy-v2-options unique-id,crc32c source 127.0.0.1"),
+        ]),
+        nginx(fronts[3], to),
+    );
+    for front in fronts {
+        until("the proxy in front accepts connections", || TcpStream::connect(front).is_ok());
+        assert_eq!(forwarded_for(connect_from([127, 0, 0, 77], front), b""), "127.0.0.77", "{front}");
+    }
+}
+
+/// Connects as a client and sends "and more". Returns the client's address, and all bytes that the backend got.
+fn received_by_backend(proxy: &TestProxy, version: ProxyProtocol) -> (SocketAddr, Vec<u8>) {
+    let (port, origin) = (proxy.free_port(), Origin::echo());
+    let mut app = tcp_app(port, origin.address);
+    app.proxy_protocol = Some(version);
+    open(proxy, &[Node::new(1, vec![app])], port);
+    let mut client = connect_from([127, 0, 0, 88], proxy.address(port));
+    client.write_all(b"and more").unwrap();
+    client.shutdown(Shutdown::Write).unwrap();
+    let echoed = read_all(&client).unwrap();
+    (client.local_addr().unwrap(), echoed)
+}
+
+#[test]
+fn backend_gets_a_header_with_the_client_address() {
+    let proxy = TestProxy::new();
+    let (client, received) = received_by_backend(&proxy, ProxyProtocol::V1);
+    let received = String::from_utf8(received).unwrap();
+    let words: Vec<&str> = received.split(' ').collect();
+    let (from, to) = (client.port().to_string(), proxy.ip.to_string());
+    assert_eq!(words[..5], ["PROXY", "TCP4", "127.0.0.88", &to, &from], "{received}");
+    assert!(words[5].ends_with("\r\nand") && words[6] == "more", "{received}");
+    let (client, received) = received_by_backend(&proxy, ProxyProtocol::V2);
+    assert_eq!(
+        (&received[..12], &received[12..16], &received[16..20]),
+        (SIGNATURE, &[0x21, 0x11, 0, 12][..], &[127, 0, 0, 88][..])
+    );
+    assert_eq!((&received[24..26], &received[28..]), (&client.port().to_be_bytes()[..], &b"and more"[..]));
+}
+
+#[test]
+fn nginx_and_haproxy_understand_our_header() {
+    let proxy = TestProxy::new();
+    let (nginx_at, haproxy_at) = (free_address(), free_address());
+    let config = format!(
+        "load_module /usr/lib/nginx/modules/ngx_stream_module.so;\ndaemon off;\nmaster_process off;\npid pid;\n\
+         error_log error.log;\nevents {{}}\nstream {{ server {{ listen {nginx_at} proxy_protocol; \
+         return \"$proxy_protocol_addr\"; }} }}\n"
+    );
+    let _nginx = start("nginx", &config, |folder, path| {
+        let log = format!("{folder}/error.log");
+        ["-p", folder, "-c", path, "-e", &log].map(str::to_owned).to_vec()
+    });
+    let config = format!(
+        "defaults\n mode http\n timeout client 30s\nfrontend f\n bind {haproxy_at} accept-proxy\n http-request return \
+         status 200 content-type text/plain lf-string %ci\n"
+    );
+    let _haproxy = start("haproxy", &config, |_, path| ["-db", "-f", path].map(str::to_owned).to_vec());
+    for at in [nginx_at, haproxy_at] {
+        until("the server accepts connections", || TcpStream::connect(at).is_ok());
+        for version in [ProxyProtocol::V1, ProxyProtocol::V2] {
+            let port = proxy.free_port();
+            let mut app = tcp_app(port, at);
+            app.proxy_protocol = Some(version);
+            open(&proxy, &[Node::new(1, vec![app])], port);
+            let mut client = connect_from([127, 0, 0, 88], proxy.address(port));
+            // This nginx answers without a request, and would reset the connection if it had not read one.
+            if at == haproxy_at {
+                client.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
+            }
+            let response = String::from_utf8(read_all(&client).unwrap_or_default()).unwrap();
+            assert!(response.ends_with("127.0.0.88"), "{at} {version:?}: {response:?}");
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Fixtures that all test programs and benchmarks share. `.github/CONTRIBUTING.md` explains the tiers of tests.
+//!
+//! | program | tests |
+//! |---|---|
+//! | `tests/proxy` | the proxy, in the test's process: [`TestProxy`] in front of an [`Origin`] |
+//! | `tests/parts` | the other parts, in the test's process |
+//! | `tests/e2e` | processes of the program: a [`node::Cluster`] on loopback, or a [`hosts::Lab`] of several hosts |
+//! | `tests/memory.rs`, `tests/descriptors.rs` | one test each, because it changes its whole process |
+//!
+//! Names such as `caddy_7222_...` begin with a public thread: scrimp does not have the fault that was reported there.
+#![allow(missing_docs, clippy::new_without_default, reason = "only tests use this crate")]
+
+pub mod application;
+pub mod crowd;
+pub mod distance;
+pub mod faulty_authority;
+pub mod flood;
+pub mod frames;
+pub mod guardian;
+pub mod haproxy;
+pub mod hosts;
+pub mod http_proxy;
+pub mod metadata;
+pub mod nginx;
+pub mod node;
+pub mod oracle;
+mod origin;
+pub mod pebble;
+pub mod promise;
+mod proxy;
+pub mod reader;
+pub mod recorder;
+pub mod require;
+mod running;
+pub mod s3;
+mod sockets;
+pub mod stub_s3;
+pub mod tls;
+pub mod traffic;
+mod wait;
+mod wire;
+
+use std::path::{Path, PathBuf};
+
+pub use origin::{Origin, echo, free_port, own_port};
+pub use proxy::{Node, TestProxy, app, http_app, tcp_app, with_policy};
+pub use running::Running;
+pub use sockets::{BlackHole, closed_address, fill, is_ended, is_reset, read_all, read_exactly, reset};
+pub use wait::{
+    PATIENCE, SOON, eventually, eventually_async, eventually_within, one_of_three, until, until_ok, until_within,
+};
+pub use wire::{Message, Wire, ok};
+
+/// Returns the absolute path of a file in the repository, such as `tests/tools/systemd`.
+pub fn repository(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().join(path)
+}
+
+/// Returns the path of the program under test: `SCRIMP_TEST_PROGRAM` if it is set, else the build of these tests.
+pub fn program() -> String {
+    let path = std::env::var("SCRIMP_TEST_PROGRAM").or_else(|_| std::env::var("CARGO_BIN_EXE_scrimp"));
+    path.expect("the path of scrimp is unknown: start the tests with Cargo, or set SCRIMP_TEST_PROGRAM")
+}
+
+/// Returns `short`, or `full` if `SCRIMP_TEST_FULL` is set. `tests/run long` sets it.
+pub fn short_or_full<T>(short: T, full: T) -> T {
+    if std::env::var_os("SCRIMP_TEST_FULL").is_some() { full } else { short }
+}

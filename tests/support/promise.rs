@@ -1,0 +1,53 @@
+//! Promises about time, memory and processor use. A test measures them, and `cargo bench --bench promises` judges them.
+//!
+//! Tests share a busy machine and run a debug build, so a figure above its limit does not fail a test. The benchmark
+//! runs the tests in `tests/bench/promises.txt` with the release build, collects their figures, and fails if one is
+//! above its limit.
+
+use std::io::Write as _;
+use std::time::Duration;
+use std::{env, fs};
+
+use crate::{PATIENCE, repository};
+
+/// The variable that names the file in which the benchmark collects figures.
+pub const FIGURES_VARIABLE: &str = "SCRIMP_TEST_FIGURES";
+
+/// Promises that `what` takes at most `limit`. The test itself fails only if it took [`PATIENCE`] longer than that.
+#[track_caller]
+pub fn time(what: &str, took: Duration, limit: Duration) {
+    at_most(what, took.as_secs_f64() * 1000.0, limit.as_secs_f64() * 1000.0, "ms");
+    assert!(took <= limit + PATIENCE, "{what}: {took:?}, far above the limit of {limit:?}");
+}
+
+/// Promises that a figure is at most `limit`. `unit` is the unit of both, such as `KiB`.
+#[track_caller]
+pub fn at_most(what: &str, value: f64, limit: f64, unit: &str) {
+    assert!(value.is_finite(), "{what}: {value} is not a measurement");
+    println!("{what}: {value:.2} {unit}; the promise is at most {limit:.2}");
+    // Only nextest tells a test its name.
+    let Ok(test) = env::var("NEXTEST_TEST_NAME") else { return };
+    assert!(tests().contains(&test), "the benchmark must judge this promise. Add {test} to tests/bench/promises.txt.");
+    if let Some(path) = env::var_os(FIGURES_VARIABLE) {
+        let figure = Figure { test, what: what.to_owned(), value, limit, unit: unit.to_owned() };
+        let line = serde_json::to_string(&figure).unwrap() + "\n";
+        // One write, so that the lines of several tests do not mix.
+        fs::File::options().append(true).open(path).unwrap().write_all(line.as_bytes()).unwrap();
+    }
+}
+
+/// Returns the names of the tests that make promises.
+pub fn tests() -> Vec<String> {
+    let list = fs::read_to_string(repository("tests/bench/promises.txt")).unwrap();
+    list.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned).collect()
+}
+
+/// One measurement. The file of figures has one per line, as JSON.
+#[derive(serde::Serialize, serde::Deserialize)]
+pub struct Figure {
+    pub test: String,
+    pub what: String,
+    pub value: f64,
+    pub limit: f64,
+    pub unit: String,
+}

@@ -1,0 +1,238 @@
+//! A proxy in the test's process, and the backends that it knows.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::thread;
+use std::time::{Duration, Instant, SystemTime};
+
+use scrimp::app::{App, AppState, Offer, PolicyName, Protocol};
+use scrimp::certificate::Managed;
+use scrimp::member::{Member, MemberState, NodeId, Reach, Role, Roster};
+use scrimp::name::Port;
+use scrimp::pool::{Pools, Rules};
+use scrimp::proxy::tls::TlsError;
+use scrimp::proxy::{Config, Proxy};
+use scrimp::report::{ListenReport, ProxyCounters};
+use scrimp::watched::Watched as _;
+use tokio::sync::{oneshot, watch};
+
+use crate::{SOON, until};
+
+/// A backend as the proxy knows it from gossip.
+#[derive(Clone)]
+pub struct Node {
+    pub id: u64,
+    pub ip: IpAddr,
+    pub state: MemberState,
+    pub reach: Reach,
+    pub apps: Vec<(App, AppState)>,
+}
+
+impl Node {
+    pub fn new(id: u64, apps: Vec<App>) -> Self {
+        let apps = apps.into_iter().map(|app| (app, AppState::Ready)).collect();
+        Self { id, ip: IpAddr::V4(Ipv4Addr::LOCALHOST), state: MemberState::Alive, reach: Reach::Unknown, apps }
+    }
+
+    pub fn with_state(mut self, state: AppState) -> Self {
+        self.apps.iter_mut().for_each(|(_, old)| *old = state);
+        self
+    }
+
+    /// Sets the state that gossip reports, and the result of the balancer's own probes.
+    pub fn seen(mut self, state: MemberState, reach: Reach) -> Self {
+        (self.state, self.reach) = (state, reach);
+        self
+    }
+
+    fn member(&self) -> Member {
+        Member {
+            id: NodeId(self.id),
+            name: Some(format!("n{}", self.id).parse().unwrap()),
+            role: Some(Role::Backend),
+            address: SocketAddr::new(self.ip, 7377),
+            state: self.state,
+            since: SystemTime::UNIX_EPOCH,
+            reach: self.reach,
+            offer: Some(Arc::new(Offer { apps: self.apps.clone() })),
+        }
+    }
+}
+
+pub fn app(name: &str, protocol: Protocol, listen: Port, backend: SocketAddr) -> App {
+    App::new(name.parse().unwrap(), protocol, Port::new(backend.port()).unwrap(), listen)
+}
+
+pub fn tcp_app(listen: Port, backend: SocketAddr) -> App {
+    app("echo", Protocol::Tcp, listen, backend)
+}
+
+pub fn with_policy(mut app: App, policy: PolicyName) -> App {
+    app.policy = Some(policy);
+    app
+}
+
+pub fn http_app(name: &str, listen: Port, backend: SocketAddr, domains: &[&str], path: &str) -> App {
+    let mut app = app(name, Protocol::Http, listen, backend);
+    app.domains = domains.iter().map(|domain| domain.parse().unwrap()).collect();
+    app.domains.sort();
+    app.path = path.parse().unwrap();
+    app
+}
+
+/// A proxy in this process. It has an IP address and a runtime of its own, and the pools that the test publishes.
+pub struct TestProxy {
+    pub ip: IpAddr,
+    pub counters: Arc<ProxyCounters>,
+    pub listeners: watch::Receiver<Arc<Vec<ListenReport>>>,
+    /// `None` after [`TestProxy::drain`].
+    proxy: Option<Proxy>,
+    pools: watch::Sender<Arc<Pools>>,
+    /// The certificates that the balancer gets by itself.
+    pub managed: watch::Sender<Arc<Managed>>,
+    pub rules: Rules,
+    control: tokio::runtime::Handle,
+    _stop: oneshot::Sender<()>,
+}
+
+/// Returns an address in 127.0.0.0/8 that no other proxy has, so that tests cannot take each other's ports.
+fn own_ip() -> IpAddr {
+    static COUNT: AtomicU16 = AtomicU16::new(1);
+    let [high, low] = COUNT.fetch_add(1, Ordering::Relaxed).to_be_bytes();
+    IpAddr::from([127, 100 + (std::process::id() % 100) as u8, high, low])
+}
+
+impl TestProxy {
+    pub fn new() -> Self {
+        Self::with(|_| {})
+    }
+
+    /// Starts a proxy that answers at once if no backend can take a request. `change` changes its settings.
+    pub fn with(change: impl FnOnce(&mut Config)) -> Self {
+        let ip = own_ip();
+        let mut config = Config { bind: vec![ip], workers: 2, hold: Duration::ZERO, ..Config::default() };
+        change(&mut config);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let control = runtime.handle().clone();
+        let (stop, stopped) = oneshot::channel::<()>();
+        let (pools, source) = watch::channel(Arc::new(Pools::default()));
+        let (managed, managed_rx) = watch::channel(Arc::default());
+        let counters = Arc::new(ProxyCounters::default());
+        let proxy = {
+            let _inside = control.enter();
+            Proxy::start(config, source, managed_rx, Arc::clone(&counters)).unwrap()
+        };
+        thread::spawn(move || runtime.block_on(stopped));
+        let listeners = proxy.listeners();
+        Self {
+            ip,
+            counters,
+            listeners,
+            proxy: Some(proxy),
+            pools,
+            managed,
+            rules: Rules::default(),
+            control,
+            _stop: stop,
+        }
+    }
+
+    /// Returns a free port at the proxy's address.
+    pub fn free_port(&self) -> Port {
+        Port::new(TcpListener::bind((self.ip, 0)).unwrap().local_addr().unwrap().port()).unwrap()
+    }
+
+    pub fn address(&self, port: Port) -> SocketAddr {
+        SocketAddr::new(self.ip, port.get())
+    }
+
+    pub fn reconfigure(&self, config: Config) {
+        self.proxy.as_ref().unwrap().reconfigure(config);
+    }
+
+    pub fn reload_certificates(&self, config: &Config) -> Result<(), TlsError> {
+        self.proxy.as_ref().unwrap().reload_certificates(config)
+    }
+
+    /// Makes these the proxy's only backends, and returns the new pools.
+    pub fn publish(&self, nodes: &[Node]) -> Arc<Pools> {
+        // Balancers use loopback backends only if their own address is a loopback address too. No backend has this one.
+        let me = Member {
+            role: Some(Role::Balancer),
+            address: SocketAddr::from(([127, 255, 255, 254], 7377)),
+            ..Node::new(0, Vec::new()).member()
+        };
+        let members = std::iter::once(me).chain(nodes.iter().map(Node::member)).collect();
+        let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members };
+        let next = Arc::new(self.pools.get().next(&roster, &self.rules, Instant::now()));
+        self.pools.send_replace(Arc::clone(&next));
+        next
+    }
+
+    /// Returns the current pools.
+    pub fn pools(&self) -> Arc<Pools> {
+        self.pools.get()
+    }
+
+    /// Like [`TestProxy::publish`], then waits until the listen port accepts connections.
+    pub fn publish_and_open(&self, nodes: &[Node], port: Port) {
+        self.publish(nodes);
+        self.until_open(port);
+    }
+
+    /// Waits until the sockets of a listen port are bound. Unlike [`TestProxy::until_open`] it does not connect, so that the
+    /// proxy's counters stay at 0.
+    pub fn until_bound(&self, port: Port) {
+        until("the listen port opens", || self.report(port).is_some_and(|report| !report.addresses.is_empty()));
+    }
+
+    /// Waits until a listen port accepts connections.
+    pub fn until_open(&self, port: Port) {
+        self.until_bound(port);
+        until("a worker accepts", || TcpStream::connect(self.address(port)).is_ok());
+    }
+
+    /// Waits until the proxy has closed the connection that [`TestProxy::until_open`] made.
+    pub fn settle(&self) {
+        until("the first connection is over", || {
+            let closed = self.counters.connections_closed.get();
+            closed > 0 && closed == self.counters.connections.get()
+        });
+    }
+
+    /// Waits until the proxy has closed all connections of clients.
+    pub fn until_all_closed(&self) {
+        until("all connections are closed", || {
+            self.counters.connections.get() == self.counters.connections_closed.get()
+        });
+    }
+
+    pub fn report(&self, port: Port) -> Option<ListenReport> {
+        self.listeners.get().iter().find(|report| report.port == port).cloned()
+    }
+
+    pub fn connect(&self, port: Port) -> TcpStream {
+        let stream = TcpStream::connect(self.address(port)).unwrap();
+        stream.set_read_timeout(Some(SOON)).unwrap();
+        stream.set_write_timeout(Some(SOON)).unwrap();
+        stream
+    }
+
+    /// Connects from the address 127.0.0.`client`.
+    pub fn connect_from(&self, client: u8, port: Port) -> TcpStream {
+        let stream = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+        stream.bind(&SocketAddr::from(([127, 0, 0, client], 0)).into()).unwrap();
+        stream.connect(&self.address(port).into()).unwrap();
+        stream.set_read_timeout(Some(SOON)).unwrap();
+        stream.into()
+    }
+
+    /// Starts to drain. The receiver gets the number of connections that were still open at the deadline.
+    pub fn drain(&mut self, deadline: Duration) -> std::sync::mpsc::Receiver<usize> {
+        let (done, is_done) = std::sync::mpsc::channel();
+        let proxy = self.proxy.take().unwrap();
+        self.control.spawn(async move { done.send(proxy.drain(deadline).await) });
+        is_done
+    }
+}
