@@ -228,12 +228,7 @@ mod tests {
                 program.stop(Duration::from_secs(20)).await;
             }
             drop(program);
-            let has_ended = || {
-                let status = fs::read_to_string(format!("/proc/{id}/stat"));
-                // A zombie (Z) has ended too. It only waits to be reaped by its new parent.
-                status.map_or(true, |status| status.contains(") Z "))
-            };
-            until("the program's child process has ended", has_ended).await;
+            until("the program's child process has ended", || crate::tests::has_ended(id)).await;
         }
     }
 
@@ -251,7 +246,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = |name: &str, mode| {
             let path = folder.path().join(name);
-            fs::write(&path, "#!/no/such/interpreter\n").unwrap();
+            // If this process wrote the file, a child that another test has just forked could keep it open (ETXTBSY).
+            let write = "echo '#!/no/such/interpreter' > \"$0\"";
+            assert!(std::process::Command::new("sh").args(["-c", write]).arg(&path).status().unwrap().success());
             fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
             path.into_os_string()
         };

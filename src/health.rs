@@ -588,20 +588,24 @@ mod tests {
 
     #[tokio::test]
     async fn failed_probe_names_its_reason() {
-        let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
+        // A socket that does not listen refuses connections, and keeps other tests from taking its port.
+        let refusing = TcpSocket::new_v4().unwrap();
+        refusing.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let closed = refusing.local_addr().unwrap().port();
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let silent_port = silent.local_addr().unwrap().port();
-        let limit = Duration::from_millis(200);
+        let limit = Duration::from_secs(20);
         let reason = |target: Target| async move { probe(&target, None, limit).await.unwrap_err() };
         assert!(reason(target("a", closed, Check::Tcp)).await.contains("refused"));
-        assert!(reason(target("a", silent_port, http("/"))).await.contains("no answer"));
+        let late = probe(&target("a", silent_port, http("/")), None, Duration::from_millis(200)).await;
+        assert!(late.unwrap_err().contains("no answer"));
         assert!(reason(target("a", silent_port, http("no path"))).await.contains("not valid"));
         assert_eq!(probe(&target("a", silent_port, Check::Tcp), None, limit).await, Ok(()));
     }
 
     #[tokio::test]
     async fn application_must_answer_at_the_advertised_address() {
-        let limit = Duration::from_secs(2);
+        let limit = Duration::from_secs(20);
         let advertised = Some(IpAddr::from([127, 0, 0, 2]));
         let local = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = local.local_addr().unwrap().port();
@@ -614,7 +618,8 @@ mod tests {
         let other = TcpListener::bind("127.0.0.2:0").await.unwrap();
         let port = other.local_addr().unwrap().port();
         assert_eq!(probe(&target_of(port), advertised, limit).await, Ok(()));
-        drop(other);
+        // Unlike a drop, this also stops the copy in a child process that another test has just forked.
+        SockRef::from(&other).shutdown(std::net::Shutdown::Both).unwrap();
         let error = probe(&target_of(port), advertised, limit).await.unwrap_err();
         assert!(error.starts_with(&format!("connection refused at 127.0.0.2:{port}")), "{error}");
     }

@@ -2,7 +2,7 @@
 //!
 //! # Layout
 //!
-//! The modules form layers. A module imports only from the layers below its own, which `tests/layers.rs` checks.
+//! The modules form layers. A module imports only from the layers below its own, which `tests/parts/layers.rs` checks.
 //!
 //! ```text
 //!  S3, folder ◄── seed ──addresses──► gossip ──Roster──► pool ──Pools──► proxy ──► backends
@@ -51,33 +51,48 @@ pub use scrimp_dataplane::{
 
 pub mod account;
 pub mod address;
-#[cfg(not(fuzzing))]
 pub mod admin;
-#[cfg(not(fuzzing))]
 pub mod cli;
-#[cfg(not(fuzzing))]
 pub mod command;
-#[cfg(not(fuzzing))]
 pub mod config;
-#[cfg(not(fuzzing))]
 pub mod demo;
 pub mod dns;
 pub mod document;
-#[cfg(not(fuzzing))]
 pub mod generate;
 pub mod gossip;
 pub mod health;
 pub mod http_client;
-#[cfg(not(fuzzing))]
 pub mod https;
 pub mod list;
 pub mod log;
 pub mod migrate;
-#[cfg(not(fuzzing))]
 pub mod node;
-#[cfg(not(fuzzing))]
 pub mod notice;
 pub mod seed;
-#[cfg(not(fuzzing))]
 pub mod tools;
 pub mod unverified;
+
+#[cfg(test)]
+mod tests {
+    //! Helpers for the unit tests of this crate.
+
+    use std::time::{Duration, Instant};
+
+    /// Blocks until `condition` holds. Fails after 20 s.
+    ///
+    /// A test needs this to see that a dropped socket is closed. When another test starts a program, the child process
+    /// has copies of all sockets until it calls `exec`.
+    #[track_caller]
+    pub(crate) fn until(what: &str, mut condition: impl FnMut() -> bool) {
+        let start = Instant::now();
+        while !condition() {
+            assert!(start.elapsed() < Duration::from_secs(20), "not true within 20 s: {what}");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    /// Returns whether a process has ended. A zombie has ended too: it only waits to be reaped by its new parent.
+    pub(crate) fn has_ended(process: i32) -> bool {
+        std::fs::read_to_string(format!("/proc/{process}/stat")).map_or(true, |status| status.contains(") Z "))
+    }
+}

@@ -10,10 +10,28 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use scrimp::app::Protocol;
-use support::{Node, Origin, SOON, TestProxy, Wire, app, http_app, is_ended, ok, read_exactly, tcp_app, until};
+use support::{
+    Node, Origin, SOON, TestProxy, Wire, app, http_app, is_ended, ok, promise, read_exactly, tcp_app, until,
+};
 
 #[test]
 fn proxy_recovers_after_running_out_of_descriptors() {
+    // The first runtime of a process opens descriptors for signals, which stay open.
+    drop(tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap());
+    let count = || ["/proc/self/fd", "/proc/self/task"].map(|path| std::fs::read_dir(path).unwrap().count());
+    let before = count();
+    for part in [
+        accepts_pause_until_descriptors_are_free,
+        bulk_data_is_copied_without_descriptors_for_a_pipe,
+        idle_backend_connection_is_closed_for_a_new_one,
+        quiet_udp_flow_is_ended_for_a_new_one,
+    ] {
+        part();
+        until("the dropped proxy has closed its descriptors and ended its threads", || count() == before);
+    }
+}
+
+fn accepts_pause_until_descriptors_are_free() {
     let proxy = TestProxy::with(|config| config.limits.connections = Some(10_000));
     let (port, origin) = (proxy.free_port(), Origin::greeting("a"));
     proxy.publish_and_open(&[Node::new(1, vec![tcp_app(port, origin.address)])], port);
@@ -30,14 +48,17 @@ fn proxy_recovers_after_running_out_of_descriptors() {
     }
     until("accepts fail", || proxy.counters.accept_failures.get() > 0);
     // After a failed accept each of the two workers pauses for 10 to 50 ms instead of retrying at once.
-    let (start, before) = (Instant::now(), (proxy.counters.accept_failures.get(), processor_time(&stat)));
-    while start.elapsed() < Duration::from_millis(500) {
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    assert!(proxy.counters.accept_failures.get() - before.0 < 40, "accepts are retried too often");
-    assert!(processor_time(&stat) - before.1 < Duration::from_millis(250), "too much processor time is used");
+    let (start, accepted) = (Instant::now(), proxy.counters.connections.get());
+    let before = (proxy.counters.accept_failures.get(), processor_time(&stat));
+    std::thread::sleep(Duration::from_millis(500));
+    let (failures, used) = (proxy.counters.accept_failures.get() - before.0, processor_time(&stat) - before.1);
+    let (took, accepted) = (start.elapsed(), proxy.counters.connections.get() - accepted);
+    // A client that gets no backend frees its descriptor. The next accept succeeds, and the pauses begin at 10 ms again.
+    let limit = 80.0 * took.as_secs_f64() + 2.0 * accepted as f64;
+    assert!((failures as f64) < limit, "accepts are retried too often: {failures} in {took:?}, {accepted} succeeded");
     drop(clients);
     setrlimit(Resource::Nofile, Rlimit { current: hard, maximum: hard }).unwrap();
+    promise::time("processor time in 500 ms without descriptors", used, Duration::from_millis(250));
     until("the proxy serves again", || {
         TcpStream::connect(proxy.address(port)).is_ok_and(|client| {
             client.set_read_timeout(Some(SOON)).unwrap();
@@ -45,9 +66,6 @@ fn proxy_recovers_after_running_out_of_descriptors() {
         })
     });
     assert_eq!(read_exactly(&proxy.connect(port), 1), b"a");
-    bulk_data_is_copied_without_descriptors_for_a_pipe();
-    idle_backend_connection_is_closed_for_a_new_one();
-    quiet_udp_flow_is_ended_for_a_new_one();
 }
 
 /// Counts the pipes that this process has open.

@@ -10,7 +10,8 @@ use std::time::Duration;
 use cap::Cap;
 use socket2::SockRef;
 use support::frames::*;
-use support::{Node, SOON, TestProxy, fill, http_app, read_all, until};
+use support::http_proxy::without_timeouts;
+use support::{Node, SOON, TestProxy, fill, http_app, read_all, short_or_full, until_within};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// Counts allocated bytes. The size of the process would be less exact: it also contains freed memory, more or less of
@@ -24,6 +25,9 @@ static PIECE: [u8; 8192] = [b'x'; 8192];
 /// The origin waits for this number of requests for `/crowd` before it answers them, so that the proxy has to open a
 /// connection for each.
 const CROWD: usize = 30;
+
+/// Limit for each wait. A debug build needs seconds of processor time for 4,000 requests.
+const DEADLINE: Duration = Duration::from_secs(60);
 
 /// Starts an origin that answers `/short` and `/crowd` with 1,000 bytes, and any other GET with a body of 1 GB. It
 /// never reads the body of a POST. It runs in one light task per connection, because its memory is measured too.
@@ -86,9 +90,13 @@ fn http2_connection(proxy: &TestProxy, port: scrimp::name::Port, window: u32, is
 }
 
 #[test]
+#[ignore = "slow: opens 8,000 sockets and fills their buffers"]
 fn memory_of_each_connection_is_bounded() {
     let origin = start_origin();
-    let proxy = TestProxy::with(|config| config.workers = 1);
+    let proxy = TestProxy::with(|config| {
+        without_timeouts(config);
+        config.workers = 1;
+    });
     let port = proxy.free_port();
     proxy.publish_and_open(&[Node::new(1, vec![http_app("web", port, origin, &[], "/")])], port);
     proxy.settle();
@@ -112,14 +120,14 @@ fn memory_of_each_connection_is_bounded() {
     }
     // The same with HTTP/2, and 100 requests on each connection, the most that are allowed.
     for (is_upload, is_wide) in [(false, true), (false, false), (true, true)] {
-        let each = bytes_each(&proxy, 20, 100, is_upload, || {
+        let each = bytes_each(&proxy, short_or_full(8, 20), 100, is_upload, || {
             stalled_http2(http2_connection(&proxy, port, window, is_wide), is_upload, "/", 100, "")
         });
         println!("stalled HTTP/2 client, upload: {is_upload}, wide window: {is_wide}: {each} bytes");
         assert!(each < 1 << 20, "{each} bytes for a busy connection");
     }
     // Short responses to a client whose window is 0, so that the proxy may not send them.
-    let each = bytes_each(&proxy, 20, 100, false, || {
+    let each = bytes_each(&proxy, short_or_full(8, 20), 100, false, || {
         stalled_http2(http2_connection(&proxy, port, 0, true), false, "/short", 100, "")
     });
     println!("stalled HTTP/2 client, window 0: {each} bytes");
@@ -167,7 +175,7 @@ fn bytes_each(
     let begun = || if is_upload { proxy.counters.requests.get() } else { proxy.counters.responses[2].get() };
     let (before, begun_before) = (HEAP.allocated(), begun());
     let busy: Vec<TcpStream> = (0..count).map(|_| open()).collect();
-    until("all requests have begun", || begun() == begun_before + (count * requests) as u64);
+    until_within("all requests have begun", DEADLINE, || begun() == begun_before + (count * requests) as u64);
     wait_until_stable("the memory stops growing");
     assert_eq!(proxy.counters.connect_failures.get(), 0, "the proxy could not connect to the backend");
     let each = HEAP.allocated().saturating_sub(before) / count;
@@ -187,7 +195,7 @@ fn wait_until_closed(proxy: &TestProxy) {
 /// Waits until the allocated memory changes by less than 10,000 bytes within 300 ms.
 fn wait_until_stable(what: &str) {
     let mut last = 0;
-    until(what, || {
+    until_within(what, DEADLINE, || {
         std::thread::sleep(Duration::from_millis(300));
         let now = HEAP.allocated();
         now.abs_diff(std::mem::replace(&mut last, now)) < 10_000

@@ -223,6 +223,7 @@ mod tests {
         assert!(error.to_string().contains("--admin"), "{error}");
         drop(other);
         assert!(path.exists(), "the stale socket file is missing");
+        crate::tests::until("the socket is closed", || std::os::unix::net::UnixStream::connect(&path).is_err());
         unix(&path).unwrap();
     }
 

@@ -30,7 +30,7 @@ const CONNECTIONS_MAX: usize = 64;
 const HEADER_LIMIT: Duration = Duration::from_secs(5);
 /// Maximum duration of a connection, unless the node is still working on a request, such as one to drain. Otherwise clients
 /// that read slowly could occupy all connections.
-const CONNECTION_LIMIT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 60 });
+const CONNECTION_LIMIT: Duration = Duration::from_secs(60);
 /// Maximum size of a request head. hyper does not allow less than 8 KiB.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 /// How long open requests can continue after the shutdown.
@@ -192,20 +192,25 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn long_request_is_answered_and_idle_connection_ends() {
         let drain = || async {
             sleep(3 * CONNECTION_LIMIT).await;
             "drained"
         };
         let router = Router::new().route("/drain", post(drain));
-        for (request, answer) in [("POST /drain HTTP/1.1\r\nHost: a\r\n\r\n", "drained"), ("POST /dr", "")] {
+        for (request, answer, limit) in [
+            ("POST /drain HTTP/1.1\r\nHost: a\r\n\r\n", "drained", 3 * CONNECTION_LIMIT),
+            ("POST /dr", "", HEADER_LIMIT),
+        ] {
+            let start = tokio::time::Instant::now();
             let (mut client, server) = tokio::io::duplex(1000);
             let serving = tokio::spawn(serve_connection(server, router.clone(), CancellationToken::new()));
             client.write_all(request.as_bytes()).await.unwrap();
             let mut text = String::new();
             client.read_to_string(&mut text).await.unwrap();
-            assert!(text.ends_with(answer), "{text}");
+            assert!(text.ends_with(answer) && text.is_empty() == answer.is_empty(), "{text}");
+            assert_eq!(start.elapsed().as_secs(), limit.as_secs(), "{request}");
             serving.await.unwrap();
         }
     }

@@ -507,21 +507,20 @@ mod tests {
         };
         let mut view = MembersView { cluster: "default".into(), members: Vec::new() };
         view.members = vec![seen("a", "suspect", "silent"), seen("b", "down", "answers"), seen("c", "down", "silent")];
-        let expected = "\
-NODE  ROLE     ADDRESS        STATE            SINCE          APPS
-a     backend  10.0.0.2:7377  suspect, silent  2 h 5 min ago  -
-b     backend  10.0.0.2:7377  down, answers    2 h 5 min ago  -
-c     backend  10.0.0.2:7377  down             2 h 5 min ago  -
-";
-        assert_eq!(members(&view, now(), 100), expected);
+        insta::assert_snapshot!(members(&view, now(), 100), @"
+        NODE  ROLE     ADDRESS        STATE            SINCE          APPS
+        a     backend  10.0.0.2:7377  suspect, silent  2 h 5 min ago  -
+        b     backend  10.0.0.2:7377  down, answers    2 h 5 min ago  -
+        c     backend  10.0.0.2:7377  down             2 h 5 min ago  -
+        ");
         view.members = vec![member("web-1", 2), member("web-10", 50)];
         let text = members(&view, now(), 100);
-        let expected = "\
-NODE    ROLE     ADDRESS        STATE  SINCE          APPS
-web-1   backend  10.0.0.2:7377  alive  2 h 5 min ago  app-0, app-1
-web-10  backend  10.0.0.2:7377  alive  2 h 5 min ago  app-0, app-1, app-2, app-3 +46 more
-";
-        assert_eq!(text, expected);
+        assert!(text.ends_with("more\n"), "{text}");
+        insta::assert_snapshot!(text, @"
+        NODE    ROLE     ADDRESS        STATE  SINCE          APPS
+        web-1   backend  10.0.0.2:7377  alive  2 h 5 min ago  app-0, app-1
+        web-10  backend  10.0.0.2:7377  alive  2 h 5 min ago  app-0, app-1, app-2, app-3 +46 more
+        ");
     }
 
     #[test]
@@ -540,17 +539,18 @@ web-10  backend  10.0.0.2:7377  alive  2 h 5 min ago  app-0, app-1, app-2, app-3
                 backends: vec![backend("a", reason), backend("b", None), backend("c", reason), draining],
             }],
         };
-        let expected = "\
-web: http on ports 80 and 443 for d0.example.com, d1.example.com, d2.example.com +27 more, path /api
-  NODE  ADDRESS        STATE     FOR   ACTIVE  REQUESTS  FAIL/MIN
-  a     10.0.0.2:8080  ready     12 s       3     12034         1
-  b     10.0.0.2:8080  ready     12 s       3     12034         1
-  c     10.0.0.2:8080  ready     12 s       3     12034         1
-  d     10.0.0.2:8080  draining  2 h        3     12034         1
-  - a, c: another member did not hear from its node; it still gets requests
-  - d: it gets no new requests
-";
-        assert_eq!(apps(&view, now(), 100), expected);
+        let text = apps(&view, now(), 100);
+        assert!(text.ends_with("requests\n"), "{text}");
+        insta::assert_snapshot!(text, @"
+        web: http on ports 80 and 443 for d0.example.com, d1.example.com, d2.example.com +27 more, path /api
+          NODE  ADDRESS        STATE     FOR   ACTIVE  REQUESTS  FAIL/MIN
+          a     10.0.0.2:8080  ready     12 s       3     12034         1
+          b     10.0.0.2:8080  ready     12 s       3     12034         1
+          c     10.0.0.2:8080  ready     12 s       3     12034         1
+          d     10.0.0.2:8080  draining  2 h        3     12034         1
+          - a, c: another member did not hear from its node; it still gets requests
+          - d: it gets no new requests
+        ");
     }
 
     #[test]
@@ -560,22 +560,20 @@ web: http on ports 80 and 443 for d0.example.com, d1.example.com, d2.example.com
         let long = "[2a05:d014:abc:de00:1234:5678:9abc:def0]:7377";
         let mut view = MembersView { cluster: "default".into(), members: Vec::new() };
         view.members = vec![member(1, "10.0.12.1:7377"), member(2, "10.0.12.2:7377")];
-        let expected = "\
-NODE          ROLE     ADDRESS         STATE  SINCE          APPS
-ip-10-0-12-1  backend  10.0.12.1:7377  alive  2 h 5 min ago  app-0
-ip-10-0-12-2  backend  10.0.12.2:7377  alive  2 h 5 min ago  app-0
-";
-        assert_eq!(members(&view, now(), 80), expected);
+        insta::assert_snapshot!(members(&view, now(), 80), @"
+        NODE          ROLE     ADDRESS         STATE  SINCE          APPS
+        ip-10-0-12-1  backend  10.0.12.1:7377  alive  2 h 5 min ago  app-0
+        ip-10-0-12-2  backend  10.0.12.2:7377  alive  2 h 5 min ago  app-0
+        ");
         assert!(members(&view, now(), FULL).contains(&name(1)));
         view.members.truncate(1);
         view.members[0].address = long.into();
-        let expected = "\
-NODE          ROLE     ADDRESS                                        STATE
-    SINCE          APPS
-ip-10-0-12-1  backend  [2a05:d014:abc:de00:1234:5678:9abc:def0]:7377  alive
-    2 h 5 min ago  app-0
-";
-        assert_eq!(members(&view, now(), 80), expected);
+        insta::assert_snapshot!(members(&view, now(), 80), @"
+        NODE          ROLE     ADDRESS                                        STATE
+            SINCE          APPS
+        ip-10-0-12-1  backend  [2a05:d014:abc:de00:1234:5678:9abc:def0]:7377  alive
+            2 h 5 min ago  app-0
+        ");
 
         let backend = |node: &str, address: &str| BackendView { address: address.into(), ..backend(node, None) };
         let app = |backends| AppView {
@@ -590,13 +588,12 @@ ip-10-0-12-1  backend  [2a05:d014:abc:de00:1234:5678:9abc:def0]:7377  alive
         let uncounted =
             BackendView { recent_failures: None, since: None, weight: 50, ..backend("web.example", "10.0.12.2:8080") };
         let view = AppsView { apps: vec![app(vec![backend(&name(1), "10.0.12.1:8080"), uncounted])] };
-        let expected = "\
-web: http on port 80 for any host
-  NODE          ADDRESS         STATE  FOR   WEIGHT  ACTIVE  REQUESTS  FAIL/MIN
-  ip-10-0-12-1  10.0.12.1:8080  ready  12 s     100       3     12034         1
-  web           10.0.12.2:8080  ready  -         50       -         -         -
-";
-        assert_eq!(apps(&view, now(), 80), expected);
+        insta::assert_snapshot!(apps(&view, now(), 80), @"
+        web: http on port 80 for any host
+          NODE          ADDRESS         STATE  FOR   WEIGHT  ACTIVE  REQUESTS  FAIL/MIN
+          ip-10-0-12-1  10.0.12.1:8080  ready  12 s     100       3     12034         1
+          web           10.0.12.2:8080  ready  -         50       -         -         -
+        ");
         let view = AppsView { apps: vec![app(vec![backend(&name(1), long)])] };
         let text = apps(&view, now(), 80);
         assert!(text.lines().all(|line| line.len() <= 80) && text.contains(long) && text.contains("12034"), "{text}");

@@ -62,31 +62,68 @@ fn socket_at(line: &str, port: Port) -> Option<PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+    use std::os::fd::OwnedFd;
+    use std::os::unix::process::CommandExt as _;
+    use std::process::{Command, Stdio};
+
     use super::*;
+    use crate::tests::until;
 
     #[test]
     fn port_of_another_program_is_not_free() {
+        check_taken_port("127.0.0.1");
+    }
+
+    #[test]
+    #[ignore = "needs IPv6"]
+    fn ipv6_port_of_another_program_is_not_free() {
+        check_taken_port("::1");
+    }
+
+    fn check_taken_port(address: &str) {
         let port = free_port(&[]).unwrap();
-        for address in ["127.0.0.1", "::1"] {
-            let Ok(listener) = TcpListener::bind((address, port.get())) else { continue };
-            assert!(!is_free(port), "TCP at {address}");
-            drop(listener);
-            let _socket = UdpSocket::bind((address, port.get())).unwrap();
-            assert!(!is_free(port), "UDP at {address}");
-        }
-        assert!(is_free(port));
+        let mut listener = None;
+        until("the TCP port opens", || {
+            listener = TcpListener::bind((address, port.get())).ok();
+            listener.is_some()
+        });
+        assert!(!is_free(port), "TCP");
+        drop(listener);
+        until("the TCP port is free again", || is_free(port));
+        let mut socket = None;
+        until("the UDP port opens", || {
+            socket = UdpSocket::bind((address, port.get())).ok();
+            socket.is_some()
+        });
+        assert!(!is_free(port), "UDP");
+        drop(socket);
+        until("the UDP port is free again", || is_free(port));
     }
 
     #[test]
     fn group_with_a_port_is_found() {
-        let own = rustix::process::getpgrp();
-        for address in ["127.0.0.1", "::1"] {
-            let Ok(listener) = TcpListener::bind((address, 0)) else { continue };
-            let port = Port::new(listener.local_addr().unwrap().port()).unwrap();
-            assert!(has_socket(own, port), "{address}");
-            assert!(!has_socket(Pid::INIT, port), "{address}");
-            drop(listener);
-            assert!(!has_socket(own, port), "{address}");
-        }
+        check_group_of_port("127.0.0.1");
+    }
+
+    #[test]
+    #[ignore = "needs IPv6"]
+    fn group_with_an_ipv6_port_is_found() {
+        check_group_of_port("::1");
+    }
+
+    fn check_group_of_port(address: &str) {
+        let listener = TcpListener::bind((address, 0)).unwrap();
+        let port = Port::new(listener.local_addr().unwrap().port()).unwrap();
+        // The program has the listener as its standard error, and closes it after the first line of input.
+        let mut command = Command::new("sh");
+        command.args(["-c", "read line; exec 2>&-; read line"]).process_group(0);
+        let mut program = command.stdin(Stdio::piped()).stderr(OwnedFd::from(listener)).spawn().unwrap();
+        let group = Pid::from_child(&program);
+        assert!(has_socket(group, port));
+        assert!(!has_socket(Pid::from_raw(i32::MAX).unwrap(), port), "another group has the socket");
+        writeln!(program.stdin.as_mut().unwrap()).unwrap();
+        until("the group has no socket at the port", || !has_socket(group, port));
+        program.wait().unwrap();
     }
 }

@@ -221,6 +221,10 @@ fn receive(from: &UnixStream) -> io::Result<(u8, Vec<OwnedFd>)> {
     Ok((label[0], rights.flatten().collect()))
 }
 
+/// Held by tests that use the inherited sockets, which all threads share. A running proxy takes the unused ones.
+#[cfg(test)]
+pub(crate) static TEST_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 #[cfg(test)]
 mod tests {
     use std::net::{TcpListener, UdpSocket};
@@ -230,7 +234,9 @@ mod tests {
 
     #[test]
     fn sockets_are_found_by_type_and_address() {
-        let (tcp, udp) = (TcpListener::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
+        let _sockets = TEST_LOCK.blocking_lock();
+        // No other test uses this address, so the TCP port stays free.
+        let (tcp, udp) = (TcpListener::bind("127.0.0.73:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
         let (tcp_at, udp_at) = (tcp.local_addr().unwrap(), udp.local_addr().unwrap());
         add(own(&[tcp.into_raw_fd(), udp.into_raw_fd()]).unwrap(), true).unwrap();
         assert!(take(Type::DGRAM, &tcp_at.into()).is_none());
@@ -253,5 +259,6 @@ mod tests {
         assert_eq!(copy_unused().unwrap().len(), 1);
         let file = std::fs::File::open("/dev/null").unwrap();
         assert!(add(vec![file.into()], true).is_err());
+        sockets().clear();
     }
 }

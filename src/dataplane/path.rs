@@ -5,7 +5,7 @@
 //! as most servers read it: percent-decoded, `//` as one slash, dot segments resolved. It is refused if another server
 //! could find another application's path in it ([`RequestPath::is_unclear`], [`RequestPath::names`]).
 //!
-//! `generate/paths.rs` says the same in nginx's words. Change both together: `tests/path_rules.rs` compares them.
+//! `generate/paths.rs` says the same in nginx's words. Change both together: `tests/parts/paths.rs` compares them.
 
 use std::borrow::Cow;
 

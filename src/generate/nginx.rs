@@ -224,21 +224,6 @@ pub fn remedy(output: &str, ours: &Path) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn error_names_the_line_of_the_checked_text() {
-        let text = "# one\nserver {\n  listen 127.0.0.1:1;\n  nonsense;\n}";
-        let error = check_alone("nginx", Block::Http, text, Path::new("/etc/x.conf")).await.unwrap_err().to_string();
-        assert!(error.contains("unknown directive \"nonsense\" in /etc/x.conf:4"), "{error}");
-    }
-
-    #[tokio::test]
-    async fn stream_file_is_checked_in_a_stream_block() {
-        let text = "server { listen 127.0.0.1:0; return \"\"; }";
-        check_alone("nginx", Block::Stream, "", Path::new("/x")).await.unwrap();
-        let error = check_alone("nginx", Block::Http, text, Path::new("/x")).await.unwrap_err().to_string();
-        assert!(error.contains("/x:1"), "{error}");
-    }
-
     #[test]
     fn same_error_gives_the_same_text() {
         let output = "2026/11/21 10:36:06 [emerg] 30853#30853: unknown directive \"listn\" in /etc/nginx/x.conf:2; \

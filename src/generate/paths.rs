@@ -2,7 +2,7 @@
 //!
 //! nginx chooses a location by `$uri`, the decoded and resolved path. The template for HAProxy computes the same path. The
 //! expressions find out which path rule the request names in the form that the client sent. Requests that name another
-//! rule are refused. Change this file and `crate::path` together: `tests/path_rules.rs` compares them.
+//! rule are refused. Change this file and `crate::path` together: `tests/parts/paths.rs` compares them.
 
 use serde::Serialize;
 

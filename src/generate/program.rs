@@ -155,6 +155,7 @@ pub fn shorten(text: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::{has_ended, until};
 
     fn shell(script: &str) -> Vec<String> {
         ["/bin/sh", "-c", script].map(str::to_owned).to_vec()
@@ -174,17 +175,27 @@ mod tests {
 
     #[tokio::test]
     async fn timed_out_program_is_killed_with_its_children() {
-        let begun = std::time::Instant::now();
-        let error = run_within(&shell("sleep 600 & sleep 600"), Duration::from_millis(200), 0).await.unwrap_err();
+        const LIMIT: Duration = Duration::from_secs(300);
+        let note = tempfile::NamedTempFile::new().unwrap();
+        let words = shell(&format!("sleep 600 & echo $! > {}; sleep 600", note.path().display()));
+        let running = tokio::spawn(async move { run_within(&words, LIMIT, 0).await });
+        tokio::task::yield_now().await;
+        let noted = || std::fs::read_to_string(&note).unwrap();
+        until("the program has a child", || noted().ends_with('\n'));
+        tokio::time::pause();
+        tokio::time::advance(LIMIT).await;
+        tokio::time::resume();
+        let ended = tokio::time::timeout(Duration::from_secs(20), running).await.expect("the program is killed");
+        let error = ended.unwrap().unwrap_err();
         assert!(matches!(error, ProgramError::Time(..)), "{error}");
-        assert!(begun.elapsed() < Duration::from_secs(5));
+        until("the child has ended", || has_ended(noted().trim().parse().unwrap()));
     }
 
     #[tokio::test]
     async fn child_with_open_output_does_not_delay_result() {
-        let begun = std::time::Instant::now();
-        run(&shell("sleep 4 & exit 0")).await.unwrap();
-        assert!(begun.elapsed() < Duration::from_secs(3));
+        // To wait for the child would end in a timeout.
+        let child = run(&shell("sleep 600 & echo $!")).await.unwrap();
+        run(&shell(&format!("kill {child}"))).await.expect("the child still runs");
     }
 
     #[tokio::test]

@@ -59,14 +59,21 @@ mod tests {
 
     #[test]
     fn port_is_bound_while_a_server_has_it() {
-        for address in ["127.0.0.1:0", "[::1]:0"] {
-            // Some machines have no IPv6.
-            let Ok(server) = std::net::UdpSocket::bind(address) else { continue };
-            let port = Port::new(server.local_addr().unwrap().port()).unwrap();
-            assert!(is_bound(port).unwrap(), "{address}");
-            server.connect(("127.0.0.1", 9)).ok();
-            drop(server);
-            assert!(!is_bound(port).unwrap(), "{address}");
-        }
+        check_bound_port("127.0.0.1:0");
+    }
+
+    #[test]
+    #[ignore = "needs IPv6"]
+    fn ipv6_port_is_bound_while_a_server_has_it() {
+        check_bound_port("[::1]:0");
+    }
+
+    fn check_bound_port(address: &str) {
+        let server = std::net::UdpSocket::bind(address).unwrap();
+        let port = Port::new(server.local_addr().unwrap().port()).unwrap();
+        assert!(is_bound(port).unwrap());
+        server.connect(("127.0.0.1", 9)).ok();
+        drop(server);
+        crate::tests::until("the port is not bound", || !is_bound(port).unwrap());
     }
 }

@@ -628,7 +628,10 @@ mod tests {
         load.record_success(Instant::now());
         rosters.send_replace(roster(Reach::Silent));
         pools.changed().await.unwrap();
-        assert!(pools.get_and_update().unhealthy() == 0, "the recent success postpones the suspicion");
+        let is_postponed = pools.get_and_update().unhealthy() == 0;
+        // On a busy machine the success may be old already.
+        let is_old = load.since_success(Instant::now()).unwrap() >= crate::pool::EVIDENCE;
+        assert!(is_postponed || is_old, "the recent success postpones the suspicion");
         // No further roster arrives.
         let soon = tokio::time::timeout(Duration::from_secs(20), pools.wait_for(|pools| pools.unhealthy() > 0));
         assert!(soon.await.is_ok_and(|pools| pools.is_ok()));

@@ -2,7 +2,7 @@
 //! foca.
 //!
 //! ```text
-//! cargo bench --features testing --bench gossip -- [CASE...] [--seeds N] [--first SEED]
+//! cargo bench --bench gossip -- [CASE...] [--seeds N] [--first SEED]
 //!     [--quick] [--ours] [--ablate] [--list]
 //! ```
 //!
@@ -37,7 +37,7 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     // `cargo test --all-targets` starts this program too, without `--bench`.
     if arguments.is_empty() || arguments.iter().any(|argument| argument == "--test") {
-        println!("skipped: run it with `cargo bench --features testing --bench gossip`");
+        println!("skipped: run it with `cargo bench --bench gossip`");
         return ExitCode::SUCCESS;
     }
     let options = match options(&arguments) {

@@ -13,21 +13,16 @@ use std::net::TcpStream;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use support::nginx;
-use support::nginx::{Client, Nginx, get};
-use support::node;
-use support::tls;
-// `nginx` takes the fixtures that it needs from `support`.
 use rustix::process::Signal;
 use scrimp::generate::TemplateSource;
-use socket2::{Domain, SockAddr, Socket, Type};
-use support::node::{Cluster, DemoApp, Node};
-use support::{Origin, eventually_within};
+use support::nginx::{self, Client, Nginx, get};
+use support::node::{self, Cluster, DemoApp, Node};
+use support::{Origin, SOON, Wire, eventually, free_port, ok, poll_slowly, program, promise, repository, require, tls};
 
 /// Timeout for a change to reach the clients. It takes some seconds until a dead member is down, and tests share two
 /// cores.
@@ -42,7 +37,7 @@ const BEFORE: &str = "# from before\n";
 struct Place {
     cluster: Cluster,
     nginx: Nginx,
-    listen: HeldPort,
+    listen: u16,
 }
 
 impl Place {
@@ -54,15 +49,17 @@ impl Place {
     }
 
     /// Creates a place without starting nginx. It has a file from an earlier run, so that balancers wait for backends.
-    /// Otherwise nginx would listen on port 80, which tests must not use.
     fn prepare() -> Self {
-        let place = Self { cluster: Cluster::new(), nginx: Nginx::prepare(), listen: HeldPort::new() };
+        // A balancer without backends lets nginx open port 80.
+        require::sandbox();
+        require::program("nginx");
+        let place = Self { cluster: Cluster::new(), nginx: Nginx::prepare(), listen: free_port() };
         fs::write(place.target(), BEFORE).unwrap();
         place
     }
 
     fn port(&self) -> u16 {
-        self.listen.port
+        self.listen
     }
 
     fn target(&self) -> PathBuf {
@@ -98,21 +95,21 @@ impl Place {
     /// Starts a backend with an application `web` for these domains. The application ends with it, even if it is
     /// killed.
     fn backend(&self, name: &str, domains: &[&str]) -> Web {
-        self.backend_at(name, HeldPort::new(), &format!("domains = {domains:?}\n"))
+        self.backend_at(name, free_port(), &format!("domains = {domains:?}\n"))
     }
 
-    fn backend_at(&self, name: &str, origin: HeldPort, more: &str) -> Web {
-        let config = web(origin.port, self.port(), more);
-        let (address, program) = (format!("127.0.0.1:{}", origin.port), env!("CARGO_BIN_EXE_scrimp"));
-        let command = ["--", program, "demo-app", "--listen", &address, "--name", name];
-        Web { node: self.cluster.start("backend", name, &config, &command), origin }
+    fn backend_at(&self, name: &str, port: u16, more: &str) -> Web {
+        let config = web(port, self.port(), more);
+        let (address, program) = (format!("127.0.0.1:{port}"), program());
+        let command = ["--", &program, "demo-app", "--listen", &address, "--name", name];
+        Web { node: self.cluster.start("backend", name, &config, &command), port }
     }
 
     /// Waits until exactly these backends answer requests for a host.
     fn await_served(&self, lb: &Node, host: &str, expected: &[&str]) {
         let seen = || self.served(host);
         let context = || format!("seen: {:?}\n{}\n{}\n{}", seen(), self.text(), lb.log(), self.nginx.error_log());
-        eventually_within(LIMIT, &format!("{host} is answered by {expected:?}"), context, || {
+        poll_slowly(LIMIT, &format!("{host} is answered by {expected:?}"), context, || {
             let expected: BTreeSet<String> = expected.iter().map(|name| (*name).to_owned()).collect();
             (seen() == expected).then_some(())
         });
@@ -124,7 +121,7 @@ impl Place {
 
     fn await_text(&self, lb: &Node, what: &str, condition: impl Fn(&str) -> bool) -> String {
         let context = || format!("{}\n{}\n{}", self.text(), lb.log(), self.nginx.error_log());
-        eventually_within(LIMIT, what, context, || Some(self.text()).filter(|text| condition(text)))
+        poll_slowly(LIMIT, what, context, || Some(self.text()).filter(|text| condition(text)))
     }
 }
 
@@ -155,35 +152,7 @@ fn web(port: u16, listen: u16, more: &str) -> String {
 /// A backend and the port of its application.
 struct Web {
     node: Node,
-    origin: HeldPort,
-}
-
-/// A free port that is reserved for this test. Its sockets are bound but do not listen: the system does not assign the
-/// port again, but servers can use it, because they set `SO_REUSEADDR`.
-struct HeldPort {
     port: u16,
-    _sockets: Vec<Socket>,
-}
-
-impl HeldPort {
-    fn new() -> Self {
-        let any = Self::hold(Domain::IPV4, &SockAddr::from(std::net::SocketAddrV4::new([0; 4].into(), 0))).unwrap();
-        let port = any.local_addr().unwrap().as_socket().unwrap().port();
-        let six = std::net::SocketAddrV6::new([0_u16; 8].into(), port, 0, 0);
-        // Some machines have no IPv6.
-        let six = Self::hold(Domain::IPV6, &SockAddr::from(six)).ok();
-        Self { port, _sockets: [any].into_iter().chain(six).collect() }
-    }
-
-    fn hold(domain: Domain, address: &SockAddr) -> std::io::Result<Socket> {
-        let socket = Socket::new(domain, Type::STREAM, None)?;
-        if domain == Domain::IPV6 {
-            socket.set_only_v6(true)?;
-        }
-        socket.set_reuse_address(true)?;
-        socket.bind(address)?;
-        Ok(socket)
-    }
 }
 
 // ---- load -----------------------------------------------------------------------------------------------------------
@@ -198,7 +167,7 @@ struct Load {
 struct Shared {
     stop: AtomicBool,
     answered: AtomicU64,
-    failures: std::sync::Mutex<Vec<String>>,
+    failures: Mutex<Vec<String>>,
 }
 
 impl Load {
@@ -216,7 +185,7 @@ impl Load {
     fn await_more(&self, more: u64) {
         let wanted = self.shared.answered.load(Ordering::Relaxed) + more;
         let context = || format!("{:?}", self.shared.failures.lock().unwrap());
-        eventually_within(LIMIT, "requests are answered", context, || {
+        poll_slowly(LIMIT, "requests are answered", context, || {
             (self.shared.answered.load(Ordering::Relaxed) >= wanted).then_some(())
         });
     }
@@ -271,6 +240,7 @@ fn get_on_kept(kept: &mut Option<Client>, port: u16, host: &str) -> std::io::Res
 // ---- requests while backends change ---------------------------------------------------------------------------------
 
 #[test]
+#[ignore = "needs nginx"]
 fn joining_backend_causes_no_failed_request() {
     let place = Place::new();
     let lb = place.balancer("lb");
@@ -288,6 +258,7 @@ fn joining_backend_causes_no_failed_request() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn leaving_backend_causes_no_failed_request() {
     let place = Place::new();
     let lb = place.balancer("lb");
@@ -302,13 +273,32 @@ fn leaving_backend_causes_no_failed_request() {
     backends[0].node.end();
     place.await_served(&lb, "site.example", &["c"]);
     assert_eq!(load.end(), [""; 0]);
-    // When the last backend leaves, its route is removed. Other routes stay.
+    // When the last backend leaves, its route stays for a minute. Other routes do not change.
     backends[2].node.end();
-    let text = place.await_text(&lb, "the route is removed", |text| !text.contains("site.example"));
-    assert!(!text.contains("# c\n") && text.contains("other.example"), "{text}");
+    let text = place.await_text(&lb, "the last backend is removed", |text| !text.contains("# c\n"));
+    assert!(text.contains("site.example") && text.contains("other.example"), "{text}");
+    place.await_served(&lb, "site.example", &["503"]);
 }
 
 #[test]
+#[ignore = "long: needs nginx, and waits for 60 s"]
+fn route_is_removed_a_minute_after_its_last_backend() {
+    const ROUTE_KEPT: Duration = Duration::from_secs(60);
+    let place = Place::new();
+    let lb = place.balancer("lb");
+    let (_other, mut a) = (place.backend("other", &["other.example"]), place.backend("a", &["site.example"]));
+    place.await_served(&lb, "other.example", &["other"]);
+    place.await_served(&lb, "site.example", &["a"]);
+    let leaving = Instant::now();
+    a.node.end();
+    let without_route = || Some(place.text()).filter(|text| !text.contains("site.example"));
+    let text = poll_slowly(ROUTE_KEPT + LIMIT, "the route is removed", || lb.log(), without_route);
+    assert!(leaving.elapsed() >= ROUTE_KEPT, "the route is removed after {:?}", leaving.elapsed());
+    assert!(!text.contains("# a\n") && text.contains("other.example"), "{text}");
+}
+
+#[test]
+#[ignore = "needs nginx"]
 fn killed_backend_causes_no_failed_request() {
     let place = Place::new();
     let lb = place.balancer("lb");
@@ -317,8 +307,8 @@ fn killed_backend_causes_no_failed_request() {
     let load = Load::start(place.port(), "site.example");
     load.await_more(50);
     backends[1].node.kill();
-    let gone = format!("127.0.0.1:{}", backends[1].origin.port);
-    eventually_within(LIMIT, "the application has ended", String::new, || TcpStream::connect(&gone).err());
+    let gone = format!("127.0.0.1:{}", backends[1].port);
+    poll_slowly(LIMIT, "the application has ended", String::new, || TcpStream::connect(&gone).err());
     place.await_text(&lb, "the backend is removed", |text| !text.contains(&gone));
     place.await_served(&lb, "site.example", &["a", "c"]);
     assert_eq!(load.end(), [""; 0]);
@@ -327,25 +317,26 @@ fn killed_backend_causes_no_failed_request() {
     backends[2].node.kill();
     await_problem(&lb, &["application web on port", "has no backend that answers this balancer"]);
     place.await_served(&lb, "site.example", &["502"]);
-    let all = [0, 1, 2].map(|at| format!("127.0.0.1:{}", backends[at].origin.port));
+    let all = [0, 1, 2].map(|at| format!("127.0.0.1:{}", backends[at].port));
     let text = place.await_text(&lb, "all are listed", |text| all.iter().all(|address| text.contains(address)));
     assert!(!text.contains("No server is ready"), "{text}");
     // A new backend replaces the last resort.
     let again = place.backend("d", &["site.example"]);
     place.await_served(&lb, "site.example", &["d"]);
     let text = place.await_text(&lb, "the dead backends are removed", |text| !text.contains(&gone));
-    assert!(text.contains(&format!("127.0.0.1:{}", again.origin.port)), "{text}");
+    assert!(text.contains(&format!("127.0.0.1:{}", again.port)), "{text}");
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn stopped_application_is_out_of_use_within_3_s() {
     const SILENCE_MAX: Duration = Duration::from_secs(3);
     let place = Place::new();
     let lb = place.balancer("lb");
     let start = |name: &str| {
-        let origin = HeldPort::new();
-        let config = web(origin.port, place.port(), "domains = [\"site.example\"]\n");
-        (DemoApp::start(name, origin.port), place.cluster.start("backend", name, &config, &[]), origin)
+        let port = free_port();
+        let config = web(port, place.port(), "domains = [\"site.example\"]\n");
+        (DemoApp::start(name, port), place.cluster.start("backend", name, &config, &[]), port)
     };
     let (a, _b) = (start("a"), start("b"));
     place.await_served(&lb, "site.example", &["a", "b"]);
@@ -353,7 +344,7 @@ fn stopped_application_is_out_of_use_within_3_s() {
     std::thread::sleep(Duration::from_secs(2));
     a.0.signal(Signal::STOP);
     let (address, stopped) = (std::net::SocketAddr::from(([127, 0, 0, 1], place.port())), Instant::now());
-    // nginx leaves the first requests at the stopped application. So these clients give up after a second.
+    // nginx leaves the first requests at the stopped application, so these clients give up after 1 s.
     let last_unanswered = || {
         let mut last = Duration::ZERO;
         while stopped.elapsed() < SILENCE_MAX * 2 {
@@ -371,23 +362,51 @@ fn stopped_application_is_out_of_use_within_3_s() {
         let clients = [(); 8].map(|()| scope.spawn(last_unanswered));
         clients.map(|client| client.join().unwrap()).into_iter().max().unwrap()
     });
-    println!("the last request to the stopped application came {last:?} after the stop");
-    assert!(Duration::ZERO < last && last < SILENCE_MAX, "{last:?}\n{}", lb.log());
+    assert!(Duration::ZERO < last, "no request went to the stopped application\n{}", lb.log());
+    promise::time("from the stop of an application to the last request that nginx sends to it", last, SILENCE_MAX);
+    let server = format!("127.0.0.1:{} ", a.2);
+    place.await_text(&lb, "the stopped application is removed", |text| !text.contains(&server));
+    place.await_served(&lb, "site.example", &["b"]);
     a.0.signal(Signal::CONT);
     place.await_served(&lb, "site.example", &["a", "b"]);
 }
 
+/// Some applications close idle connections after 1 s. nginx must close them first, because it cannot retry a POST.
 #[test]
+#[ignore = "needs nginx"]
 fn post_never_meets_a_closing_idle_connection() {
     const POST: &str = "POST / HTTP/1.1\r\nHost: site.example\r\nContent-Length: 2\r\n\r\nhi";
     let place = Place::new();
     let lb = place.balancer("lb");
-    let origin = Origin::impatient();
+    let (open, longest_idle) = (Arc::new(AtomicU64::new(0)), Arc::new(Mutex::new(Duration::ZERO)));
+    let origin = Origin::start({
+        let (open, longest_idle) = (Arc::clone(&open), Arc::clone(&longest_idle));
+        move |stream| {
+            open.fetch_add(1, Ordering::Relaxed);
+            // Only nginx may end the connection.
+            let mut wire = Wire::new(stream);
+            wire.stream.set_read_timeout(None).unwrap();
+            let mut answered = None;
+            loop {
+                let request = wire.request();
+                let idle = answered.as_ref().map_or(Duration::ZERO, Instant::elapsed);
+                let mut longest = longest_idle.lock().unwrap();
+                *longest = idle.max(*longest);
+                drop(longest);
+                if request.is_none() {
+                    break;
+                }
+                wire.send(ok("a"));
+                answered = Some(Instant::now());
+            }
+            open.fetch_sub(1, Ordering::Relaxed);
+        }
+    });
     let config = web(origin.port(), place.port(), "domains = [\"site.example\"]\n");
     let _backend = place.cluster.start("backend", "a", &config, &[]);
     place.await_text(&lb, "the application is served", |text| text.contains(&origin.address.to_string()));
     let port = place.port();
-    eventually_within(LIMIT, "it answers", String::new, || {
+    poll_slowly(LIMIT, "it answers", String::new, || {
         (get(port, "site.example", "/").ok()?.status == 200).then_some(())
     });
     let post = move || Client::connect(port).and_then(|mut client| client.send(POST)).is_ok_and(|it| it.status == 200);
@@ -395,12 +414,16 @@ fn post_never_meets_a_closing_idle_connection() {
     for _ in 0..4 {
         let clients = [(); 50].map(|()| std::thread::spawn(move || (0..5).filter(|_| !post()).count()));
         failed += clients.into_iter().map(|client| client.join().unwrap()).sum::<usize>();
-        std::thread::sleep(Duration::from_millis(1020));
+        // By default, nginx would keep them for 60 s.
+        eventually("nginx closes its idle connections", || open.load(Ordering::Relaxed) == 0);
     }
     assert_eq!(failed, 0, "of 1,000");
+    let longest_idle = *longest_idle.lock().unwrap();
+    promise::time("nginx keeps an idle connection to a backend", longest_idle, Duration::from_secs(1));
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn change_of_domains_causes_no_failed_request() {
     let place = Place::new();
     let lb = place.balancer("lb");
@@ -411,7 +434,7 @@ fn change_of_domains_causes_no_failed_request() {
     let load = Load::start(place.port(), "site.example");
     load.await_more(50);
     let change = |domains: &str| {
-        fs::write(&b.node.config, web(b.origin.port, place.port(), &format!("domains = {domains}\n"))).unwrap();
+        fs::write(&b.node.config, web(b.port, place.port(), &format!("domains = {domains}\n"))).unwrap();
         b.node.signal(Signal::HUP);
     };
     change("[\"site.example\", \"*.shop.example\"]");
@@ -423,7 +446,7 @@ fn change_of_domains_causes_no_failed_request() {
     place.await_served(&lb, "www.shop.example", &["404"]);
     // An invalid configuration changes nothing.
     change("[\"shop example\"]");
-    eventually_within(
+    poll_slowly(
         LIMIT,
         "the error is logged",
         || b.node.log(),
@@ -434,21 +457,22 @@ fn change_of_domains_causes_no_failed_request() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn backends_of_one_application_can_have_different_settings() {
     let place = Place::new();
     let lb = place.balancer("lb");
-    let second = HeldPort::new();
+    let second = free_port();
     let site = "domains = [\"site.example\"]\n";
-    let _a = place.backend_at("a", HeldPort::new(), &format!("{site}policy = \"least-connections\"\n"));
-    let _b = place.backend_at("b", HeldPort::new(), &format!("{site}policy = \"hash\"\nweight = 300\n"));
-    let _c = place.backend_at("c", HeldPort::new(), &format!("{site}path = \"/api\"\n"));
-    let d = place.backend_at("d", HeldPort::new(), site);
+    let _a = place.backend_at("a", free_port(), &format!("{site}policy = \"least-connections\"\n"));
+    let _b = place.backend_at("b", free_port(), &format!("{site}policy = \"hash\"\nweight = 300\n"));
+    let _c = place.backend_at("c", free_port(), &format!("{site}path = \"/api\"\n"));
+    let d = place.backend_at("d", free_port(), site);
     d.node.wait_ready();
-    fs::write(&d.node.config, web(d.origin.port, second.port, site)).unwrap();
+    fs::write(&d.node.config, web(d.port, second, site)).unwrap();
     d.node.signal(Signal::HUP);
     place.await_served(&lb, "site.example", &["a", "b"]);
     let at = |port, path, expected: &str| {
-        eventually_within(
+        poll_slowly(
             LIMIT,
             &format!("{path} at {port} is answered by {expected}"),
             || place.text(),
@@ -457,8 +481,8 @@ fn backends_of_one_application_can_have_different_settings() {
     };
     at(place.port(), "/api/x", "c");
     at(place.port(), "/api", "c");
-    at(second.port, "/", "d");
-    assert_eq!(answer(second.port, "site.example", "/api"), "d");
+    at(second, "/", "d");
+    assert_eq!(answer(second, "site.example", "/api"), "d");
     assert_eq!(get(place.port(), "other.example", "/api").unwrap().status, 404);
     let text = place.text();
     assert!(text.contains("least_conn;") && text.contains("weight=3 ") && !text.contains("hash $remote"), "{text}");
@@ -467,6 +491,7 @@ fn backends_of_one_application_can_have_different_settings() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn nginx_forwards_tcp_connections() {
     let place = Place::new();
     let target = place.nginx.folder.path().join("stream.d/scrimp.conf");
@@ -482,7 +507,7 @@ fn nginx_forwards_tcp_connections() {
     };
     let expect = |expected: &[&str]| {
         let context = || format!("{:?}\n{}", answers(), lb.log());
-        eventually_within(LIMIT, &format!("{expected:?}"), context, || {
+        poll_slowly(LIMIT, &format!("{expected:?}"), context, || {
             answers().iter().map(String::as_str).eq(expected.iter().copied()).then_some(())
         });
     };
@@ -491,22 +516,23 @@ fn nginx_forwards_tcp_connections() {
     expect(&["one\n"]);
     // The application has ended, but its node is there: connections are closed immediately.
     drop(one);
-    eventually_within(
+    poll_slowly(
         LIMIT,
         "the backend is removed",
         || lb.log(),
         || fs::read_to_string(&target).unwrap().contains("No backend of db is ready").then_some(()),
     );
     let is_closed = |answers: BTreeSet<String>| answers.iter().all(|text| text.is_empty() || text.contains("reset"));
-    eventually_within(LIMIT, "closed", || format!("{:?}", answers()), || is_closed(answers()).then_some(()));
+    poll_slowly(LIMIT, "closed", || format!("{:?}", answers()), || is_closed(answers()).then_some(()));
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn balancer_without_backends_answers_503() {
     let place = Place::new();
     fs::remove_file(place.target()).unwrap();
-    let secure = HeldPort::new();
-    let TemplateSource::File(template) = place.nginx.template_with_ports(place.port(), secure.port) else { panic!() };
+    let secure = free_port();
+    let TemplateSource::File(template) = place.nginx.template_with_ports(place.port(), secure) else { panic!() };
     let lb = place.balancer_with("lb", &place.settings(&template.display().to_string(), &place.target()));
     place.await_served(&lb, "any.example", &["503"]);
     let answer = get(place.port(), "any.example", "/").unwrap();
@@ -522,18 +548,18 @@ fn balancer_without_backends_answers_503() {
 // ---- writes and reloads ---------------------------------------------------------------------------------------------
 
 #[test]
+#[ignore = "needs nginx"]
 fn all_balancers_write_the_same_file() {
     let place = Place::new();
     let other = place.cluster.path("other.conf");
     let (first, second) = (place.settings("nginx", &place.target()), place.settings_unused(&other));
     let mut lbs = [place.balancer_with("lb-1", &first), place.balancer_with("lb-2", &second)];
-    let ports: Vec<u16> = (0..3).map(|_| HeldPort::new().port).collect();
+    let ports = [(); 3].map(|()| free_port());
     let fields = ["policy = \"hash\"\nweight = 50\n", "policy = \"least-connections\"\n", "path = \"/c\"\n"];
     let start = |at: usize| {
         let name = ["a", "b", "c"][at];
         let more = format!("domains = [\"{name}.example\", \"site.example\"]\n{}", fields[at]);
-        let origin = HeldPort { port: ports[at], _sockets: Vec::new() };
-        place.backend_at(name, origin, &more)
+        place.backend_at(name, ports[at], &more)
     };
     let is_whole = |text: &str| ["# a\n", "# b\n", "# c\n"].iter().all(|node| text.contains(node));
     let mut backends = [0, 1, 2].map(start);
@@ -541,7 +567,7 @@ fn all_balancers_write_the_same_file() {
     let same = |lb: &Node, path: &Path| {
         let read = || fs::read_to_string(path).unwrap_or_default();
         let context = || format!("{}\n--- expected\n{text}\n{}", read(), lb.log());
-        eventually_within(LIMIT, &format!("{} has the same bytes", path.display()), context, || {
+        poll_slowly(LIMIT, &format!("{} has the same bytes", path.display()), context, || {
             (read() == text).then_some(())
         });
     };
@@ -566,6 +592,7 @@ fn stamp(path: &Path) -> (u64, i64, i64) {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn irrelevant_changes_cause_no_write_and_no_reload() {
     let place = Place::new();
     let settings = place.settings("nginx", &place.target())
@@ -577,7 +604,7 @@ fn irrelevant_changes_cause_no_write_and_no_reload() {
     let wait_ok = |lb: &Node| {
         lb.wait_json("/v1/status", "it is in use", |status| status["generate"]["ok"] == true);
         // nginx uses the new file shortly before the reload is counted.
-        eventually_within(
+        poll_slowly(
             LIMIT,
             "all written files are in use",
             || lb.log(),
@@ -590,7 +617,7 @@ fn irrelevant_changes_cause_no_write_and_no_reload() {
     let unchanged_by = |what: &str, change: &dyn Fn()| {
         let renders = metric(&lb, "renders");
         change();
-        eventually_within(
+        poll_slowly(
             LIMIT,
             &format!("{what} is processed"),
             || lb.log(),
@@ -644,7 +671,7 @@ fn status(lb: &Node) -> String {
 }
 
 fn await_problem(lb: &Node, parts: &[&str]) {
-    eventually_within(
+    poll_slowly(
         LIMIT,
         &format!("status says {parts:?}"),
         || status(lb) + "\n" + &lb.log(),
@@ -656,6 +683,7 @@ fn await_problem(lb: &Node, parts: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn error_in_another_nginx_file_is_reported() {
     let place = Place::new();
     let lb = place.balancer("lb");
@@ -676,6 +704,7 @@ fn error_in_another_nginx_file_is_reported() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn default_site_of_debian_is_reported() {
     let place = Place::new();
     let site = place.target().with_file_name("default.conf");
@@ -688,13 +717,14 @@ fn default_site_of_debian_is_reported() {
     let _a = place.backend("a", &["site.example"]);
     lb.wait_ready_backends("web", 1);
     let is_named = || Some(status(&lb)).filter(|text| text.contains("remove /etc/nginx/sites-enabled/default"));
-    eventually_within(Duration::from_secs(10), "status names the default site", || status(&lb), is_named);
+    poll_slowly(SOON, "status names the default site", || status(&lb), is_named);
     fs::remove_file(&site).unwrap();
     place.await_served(&lb, "site.example", &["a"]);
     await_problem(&lb, &["no problems"]);
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn two_files_with_one_server_name_are_reported() {
     let place = Place::new();
     let own = |name: &str| place.target().with_file_name(name);
@@ -711,6 +741,7 @@ fn two_files_with_one_server_name_are_reported() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn stopped_nginx_is_reported_and_starts_with_the_newest_file() {
     let mut place = Place::prepare();
     let lb = place.balancer("lb");
@@ -720,7 +751,7 @@ fn stopped_nginx_is_reported_and_starts_with_the_newest_file() {
     // A reload of the balancer does not hide the problem.
     let renders = lb.metric("scrimp_generate_renders_total");
     lb.signal(Signal::HUP);
-    eventually_within(
+    poll_slowly(
         LIMIT,
         "it tries again",
         || lb.log(),
@@ -733,6 +764,7 @@ fn stopped_nginx_is_reported_and_starts_with_the_newest_file() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn nginx_that_does_not_start_with_the_machine_is_reported() {
     let mut place = Place::new();
     let lb = place.balancer("lb");
@@ -747,6 +779,7 @@ fn nginx_that_does_not_start_with_the_machine_is_reported() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn reload_gives_nginx_a_renewed_certificate() {
     let (place, authority) = (Place::new(), tls::Authority::new());
     let [old, new] = ["old", "new"].map(|file| authority.site(file, &["site.example"]).files);
@@ -755,22 +788,21 @@ fn reload_gives_nginx_a_renewed_certificate() {
     let _a = place.backend("a", &["site.example"]);
     let address = ([127, 0, 0, 1], place.port()).into();
     let leaf = || tls::connect(address, &tls::any_client(), Some("site.example")).map(|client| tls::leaf(&client)).ok();
-    let first = eventually_within(LIMIT, "nginx serves the certificate", || lb.log(), leaf);
+    let first = poll_slowly(LIMIT, "nginx serves the certificate", || lb.log(), leaf);
     tls::replace(&old, &new);
     let (outcome, said) = node::run(&["reload", "--admin", &format!("unix:{}", lb.socket.display())]);
     assert!(outcome.success(), "{said}");
     let context = || format!("{}\n{}", lb.log(), place.nginx.error_log());
-    eventually_within(LIMIT, "nginx serves the new one", context, || leaf().filter(|now| *now != first));
+    poll_slowly(LIMIT, "nginx serves the new one", context, || leaf().filter(|now| *now != first));
 }
 
 #[test]
+#[ignore = "needs nginx and setpriv"]
 fn unwritable_folder_is_reported() {
     let mut place = Place::new();
-    if rustix::process::geteuid().is_root() {
-        // Root can write everywhere, except without this capability. The systemd unit drops it too.
-        let words = ["setpriv", "--bounding-set=-dac_override"];
-        place.cluster.under = words.map(str::to_owned).into();
-    }
+    // Root can write everywhere, except without this capability. The systemd unit drops it too.
+    place.cluster.under =
+        vec![require::program("setpriv").display().to_string(), "--bounding-set=-dac_override".into()];
     let lb = place.balancer("lb");
     place.cluster.under.clear();
     let _a = place.backend("a", &["site.example"]);
@@ -791,6 +823,7 @@ fn unwritable_folder_is_reported() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn file_that_nginx_does_not_load_is_reported() {
     let place = Place::new();
     let folder = place.cluster.path("elsewhere");
@@ -808,6 +841,7 @@ fn file_that_nginx_does_not_load_is_reported() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn reload_applies_valid_settings_and_ignores_invalid_ones() {
     let place = Place::new();
     let lb = place.balancer("lb");
@@ -818,7 +852,7 @@ fn reload_applies_valid_settings_and_ignores_invalid_ones() {
         fs::write(&lb.config, settings).unwrap();
         node::run(&["reload", "--admin", &admin])
     };
-    let built_in = fs::read_to_string("templates/nginx.conf.tera").unwrap();
+    let built_in = fs::read_to_string(repository("templates/nginx.conf.tera")).unwrap();
     let template = place.cluster.path("mine.tera");
     fs::write(&template, format!("{built_in}# mine: {{{{ pools | length }}}} pools\n")).unwrap();
     let mine = place.settings(&template.display().to_string(), &place.target());
@@ -864,15 +898,15 @@ fn output(arguments: &[&str]) -> (ExitStatus, String) {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn render_prints_the_content_of_the_file() {
     let place = Place::new();
     let lb = place.balancer("lb");
     let site = "domains = [\"site.example\", \"*.site.example\"]\npolicy = \"two-choices\"\n";
-    let _a = place.backend_at("a", HeldPort::new(), &format!("{site}weight = 200\n"));
-    let _b = place.backend_at("b", HeldPort::new(), &format!("{site}health = {{ path = \"/\" }}\n"));
-    let mut gone = place.backend_at("gone", HeldPort::new(), "domains = [\"gone.example\"]\npath = \"/x\"\n");
-    let silent = HeldPort::new();
-    let silent = format!("db:{},domain=silent.example,listen={}", silent.port, place.port());
+    let _a = place.backend_at("a", free_port(), &format!("{site}weight = 200\n"));
+    let _b = place.backend_at("b", free_port(), &format!("{site}health = {{ path = \"/\" }}\n"));
+    let mut gone = place.backend_at("gone", free_port(), "domains = [\"gone.example\"]\npath = \"/x\"\n");
+    let silent = format!("db:{},domain=silent.example,listen={}", free_port(), place.port());
     let _silent = place.cluster.backend("silent", &[&silent]);
     place.await_served(&lb, "site.example", &["a", "b"]);
     place.await_text(&lb, "all are there", |text| text.contains("# gone\n") && text.contains("silent.example"));
@@ -898,6 +932,7 @@ fn render_prints_the_content_of_the_file() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn check_finds_errors_before_the_first_write() {
     let place = Place::new();
     let file = place.cluster.path("check.toml");
@@ -979,19 +1014,20 @@ fn unit_setting(unit: &str, name: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs root for the user of Debian's nginx"]
 fn systemd_unit_grants_what_nginx_needs_and_no_more() {
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: namespaces need root");
-        return;
+    require::root();
+    for program in ["nginx", "mount", "mountpoint", "setpriv", "unshare"] {
+        require::program(program);
     }
-    let unit = fs::read_to_string("deploy/scrimp-lb-nginx.conf").unwrap();
-    let service = fs::read_to_string("deploy/scrimp-lb.service").unwrap();
-    let settings: toml::Table = fs::read_to_string("deploy/lb-nginx.toml").unwrap().parse().unwrap();
+    let unit = fs::read_to_string(repository("deploy/scrimp-lb-nginx.conf")).unwrap();
+    let service = fs::read_to_string(repository("deploy/scrimp-lb.service")).unwrap();
+    let settings: toml::Table = fs::read_to_string(repository("deploy/lb-nginx.toml")).unwrap().parse().unwrap();
     let check = settings["lb"]["generate"]["check"].as_array().unwrap();
     let check: String = check.iter().map(|word| format!("'{}' ", word.as_str().unwrap())).collect();
     let capabilities = unit_setting(&unit, "CapabilityBoundingSet");
     let capabilities = capabilities.iter().map(|name| name.to_lowercase().replace("cap_", ",+"));
-    let output = std::process::Command::new("tests/tools/nginx-unit")
+    let output = std::process::Command::new(repository("tests/tools/nginx-unit"))
         .env("WRITABLE", unit_setting(&unit, "ReadWritePaths").join(" "))
         .env("CAPABILITIES", capabilities.collect::<String>())
         .env("CHECK", check)

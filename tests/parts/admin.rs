@@ -21,6 +21,7 @@ use scrimp::report::{
 use scrimp::time::Time;
 use scrimp::watched::Watched as _;
 use serde_json::{Value, json};
+use support::{PATIENCE, eventually_async, promise};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{mpsc, watch};
@@ -28,7 +29,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-const DEADLINE: Duration = Duration::from_secs(20);
+use crate::clock;
 
 /// The sending ends of the server's sources. Tests change the reports through them.
 struct Reports {
@@ -220,7 +221,7 @@ impl Server {
 async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &str) -> String {
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = Vec::new();
-    timeout(DEADLINE, stream.read_to_end(&mut answer)).await.expect("the server closes the connection").unwrap();
+    timeout(PATIENCE, stream.read_to_end(&mut answer)).await.expect("the server closes the connection").unwrap();
     String::from_utf8(answer).unwrap()
 }
 
@@ -688,7 +689,7 @@ async fn second_reload_is_refused() {
         if let Ok(Err(error)) = second {
             break error.to_string();
         }
-        assert!(start.elapsed() < DEADLINE);
+        assert!(start.elapsed() < PATIENCE);
     };
     assert!(error.contains("in progress"), "{error}");
     first.abort();
@@ -750,7 +751,7 @@ async fn long_body_or_head_is_refused() {
     // The server may close the connection before it has read everything.
     let _ = stream.write_all(request.as_bytes()).await;
     let mut answer = Vec::new();
-    let _ = timeout(DEADLINE, stream.read_to_end(&mut answer)).await.unwrap();
+    let _ = timeout(PATIENCE, stream.read_to_end(&mut answer)).await.unwrap();
     let answer = String::from_utf8(answer).unwrap();
     assert!(answer.is_empty() || status_of(&answer) == 431, "{answer}");
 }
@@ -766,11 +767,11 @@ async fn silent_connections_are_closed_after_5_seconds() {
     let answer = server.text("/healthz").await;
     assert_eq!(status_of(&answer), 200);
     assert!(start.elapsed() > Duration::from_secs(3), "the 65th connection did not wait: {:?}", start.elapsed());
-    assert!(start.elapsed() < Duration::from_secs(15), "{:?}", start.elapsed());
+    promise::time("an answer behind 64 silent connections", start.elapsed(), Duration::from_secs(15));
     assert!(server.client().ready().await.is_ok(), "the unix socket has no limit of its own");
     for stream in &mut silent {
         let mut answer = Vec::new();
-        timeout(DEADLINE, stream.read_to_end(&mut answer)).await.expect("closed").unwrap();
+        timeout(PATIENCE, stream.read_to_end(&mut answer)).await.expect("closed").unwrap();
     }
 }
 
@@ -786,13 +787,17 @@ async fn shutdown_does_not_wait_for_clients() {
     let mut waiting = TcpStream::connect(server.loopback).await.unwrap();
     waiting.write_all(post("localhost", "").as_bytes()).await.unwrap();
     assert!(server.client().ready().await.is_ok());
-    let _unanswered = timeout(DEADLINE, server.reports.reloads.recv()).await.unwrap().unwrap();
+    let _unanswered = timeout(PATIENCE, server.reports.reloads.recv()).await.unwrap().unwrap();
     server.shutdown.cancel();
+    // On the paused clock, only the server's timers count.
+    tokio::time::pause();
     timeout(Duration::from_secs(4), server.task).await.expect("the server shuts down").unwrap();
+    tokio::time::resume();
     assert!(!server.socket.exists());
     let error = Client::new(server.unix, None).status().await.unwrap_err();
     assert!(matches!(error, ClientError::NotRunning(_)), "{error}");
-    assert!(TcpStream::connect(server.loopback).await.is_err());
+    // A child process that another test has just forked has a copy of the listener.
+    eventually_async("the port is closed", async || TcpStream::connect(server.loopback).await.is_err()).await;
 }
 
 #[tokio::test]
@@ -825,7 +830,7 @@ async fn client_explains_errors() {
     let start = Instant::now();
     let error = client.status().await.unwrap_err();
     assert!(matches!(error, ClientError::Timeout(..)), "{error}");
-    assert!(start.elapsed() < Duration::from_secs(10));
+    promise::time("the client's error for a silent server", start.elapsed(), Duration::from_secs(10));
 }
 
 #[tokio::test]
@@ -838,7 +843,7 @@ async fn client_refuses_an_endless_response() {
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await;
         while stream.write_all(&[b' '; 65536]).await.is_ok() {}
     });
-    let error = client.status().await.unwrap_err();
+    let error = clock::frozen(client.status()).await.unwrap_err();
     assert!(matches!(error, ClientError::Connection(..)), "{error}");
 }
 
@@ -848,11 +853,11 @@ async fn aborted_reload_does_not_block_the_next() {
     // The first client disconnects before its reload is answered.
     let client = server.client();
     let asking = tokio::spawn(async move { client.post("/v1/reload").await });
-    let reply = timeout(DEADLINE, server.reports.reloads.recv()).await.unwrap().unwrap();
+    let reply = timeout(PATIENCE, server.reports.reloads.recv()).await.unwrap().unwrap();
     asking.abort();
     let start = Instant::now();
     while !reply.is_closed() {
-        assert!(start.elapsed() < DEADLINE, "the server does not notice that the client is gone");
+        assert!(start.elapsed() < PATIENCE, "the server does not notice that the client is gone");
         sleep(Duration::from_millis(10)).await;
     }
     answer_reloads(&mut server.reports, Ok("done"));

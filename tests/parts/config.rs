@@ -113,7 +113,7 @@ impl Arguments {
 }
 
 fn fixtures(kind: &str) -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/config").join(kind);
+    let folder = support::repository("tests/fixtures/config").join(kind);
     let mut files: Vec<PathBuf> = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
     files.retain(|file| file.extension().is_some_and(|extension| extension == "toml" || extension == "json"));
     files.sort();
@@ -138,32 +138,20 @@ fn valid_fixtures_are_accepted() {
     }
 }
 
-/// Beside each fixture is a file `.expected` with parts of the expected messages, one per line, and the number of
-/// mistakes.
+/// Each fixture has its snapshot beside it. `cli::commands::check_reports_every_mistake` reads these snapshots too.
 #[test]
 fn invalid_fixtures_have_the_expected_messages() {
     let files = fixtures("invalid");
     assert!(files.len() >= 15, "{files:?}");
-    let mut wrong = String::new();
     for file in files {
-        let etc = Etc::keyless();
-        let found = match load_fixture(&file, &etc) {
-            Ok(_) => "nothing".to_owned(),
-            Err(mistakes) => mistakes.to_string(),
-        };
-        let found = found.replace(&format!("{}/", etc.0.path().display()), "");
-        let mut expected_file = file.clone().into_os_string();
-        expected_file.push(".expected");
-        let expected = fs::read_to_string(&expected_file).unwrap_or_else(|_| "(no .expected file)".to_owned());
-        for fragment in expected.lines().filter(|line| !found.contains(line)) {
-            wrong += &format!("{}: {fragment:?} is not in:\n{found}\n\n", file.display());
-        }
-        // The last line is the number of mistakes, so that no further ones are reported.
-        if !expected.trim_end().ends_with("in the configuration") {
-            wrong += &format!("{}: the last line must be the number of mistakes:\n{found}\n\n", file.display());
-        }
+        let (etc, name) = (Etc::keyless(), file.file_name().unwrap().to_str().unwrap());
+        let mistakes = load_fixture(&file, &etc).expect_err(name).to_string();
+        let mistakes = mistakes.replace(&format!("{}/", etc.0.path().display()), "");
+        assert!(mistakes.ends_with("in the configuration"), "{name}: the number of mistakes is missing:\n{mistakes}");
+        insta::with_settings!({ snapshot_path => file.parent().unwrap(), prepend_module_to_snapshot => false }, {
+            insta::assert_snapshot!(name, mistakes);
+        });
     }
-    assert!(wrong.is_empty(), "{wrong}");
 }
 
 #[test]
@@ -818,7 +806,7 @@ fn small_limits_stay_consistent() {
 /// The examples are valid, apart from the files that the administrator creates.
 #[test]
 fn deployed_examples_are_valid() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy");
+    let folder = support::repository("deploy");
     let files = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path());
     let files: Vec<_> = files.filter(|file| file.extension().is_some_and(|extension| extension == "toml")).collect();
     assert!(files.len() >= 3, "examples are missing: {files:?}");

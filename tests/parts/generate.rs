@@ -9,7 +9,7 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::num::{NonZeroU32, NonZeroU64};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
@@ -22,6 +22,7 @@ use scrimp::app::{App, AppLimits, AppState, Offer, PolicyName, Protocol};
 use scrimp::certificate::{CertificateName, Managed, ManagedCertificate};
 use scrimp::generate::certificate::CertificateNames;
 use scrimp::generate::model::Environment;
+use scrimp::generate::nginx::{Block, check_alone};
 use scrimp::generate::{BackendTls, Certificate, Config, Generator, Model, Template, TemplateSource};
 use scrimp::member::{Member, MemberState, NodeId, Reach, Roster};
 use scrimp::name::Weight;
@@ -30,7 +31,7 @@ use scrimp::report::GenerateReport;
 
 use support::nginx::*;
 use support::tls;
-use support::{Origin, eventually, free_port, until_ok};
+use support::{Origin, PATIENCE, eventually, free_port, require, short_or_full, until_ok};
 
 fn render(source: &TemplateSource, pools: &Pools) -> String {
     let environment = Environment { ipv6: true, ..environment() };
@@ -46,6 +47,7 @@ fn environment() -> Environment {
 // ---- requests through nginx -----------------------------------------------------------------------------------------
 
 #[test]
+#[ignore = "needs nginx"]
 fn requests_reach_exactly_the_present_backends() {
     let nginx = Nginx::start();
     let (a, b, c) = (
@@ -76,6 +78,7 @@ fn requests_reach_exactly_the_present_backends() {
     await_origins(listen, "example.com", "/", &["b"]);
 
     // The last backend of a host is suspected and then down. It still gets requests as a last resort.
+    running.await_reloads(4);
     let before = running.counters.reloads.get();
     for (state, reach) in [(MemberState::Alive, Reach::Silent), (MemberState::Down, Reach::Silent)] {
         let renders = running.counters.renders.get();
@@ -98,6 +101,7 @@ fn requests_reach_exactly_the_present_backends() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn paths_match_whole_segments_and_fall_back_to_wildcards() {
     let nginx = Nginx::start();
     let origins: Vec<Origin> =
@@ -134,6 +138,7 @@ fn paths_match_whole_segments_and_fall_back_to_wildcards() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn clients_cannot_forge_forwarded_headers() {
     let nginx = Nginx::start();
     let origin = Origin::raw_mirror("a", "127.0.0.1:0");
@@ -163,6 +168,7 @@ fn clients_cannot_forge_forwarded_headers() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn upgrades_to_other_protocols_are_forwarded() {
     let nginx = Nginx::start();
     let origin = Origin::raw_mirror("a", "127.0.0.1:0");
@@ -214,6 +220,7 @@ fn https_origin(site: &tls::TestCertificate) -> u16 {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn certificates_of_https_backends_are_verified() {
     let (ours, other) = (tls::Authority::new(), tls::Authority::new());
     let listed = ours.self_signed("listed", &["listed.example"]);
@@ -254,6 +261,7 @@ fn certificates_of_https_backends_are_verified() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn tls_backends_need_the_name_of_their_node() {
     let authority = tls::Authority::new();
     let names = ["node-1", "node-2", "node-9"];
@@ -320,6 +328,7 @@ fn settings_that_a_template_ignores_are_refused() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn pages_are_not_compressed_over_tls() {
     let (nginx, authority) = (Nginx::start(), tls::Authority::new());
     let site = authority.site("site", &["a.example"]);
@@ -363,6 +372,7 @@ fn limits_of_an_application_are_written() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn no_request_fails_while_backends_change() {
     let nginx = Nginx::start();
     let origins: Vec<Origin> = (0..4).map(|i| Origin::raw_mirror("ok", &format!("127.0.0.{}:0", i + 1))).collect();
@@ -376,7 +386,9 @@ fn no_request_fails_while_backends_change() {
     };
     let running = Running::start(nginx.config(TemplateSource::Nginx), with(0));
     await_origins(listen, "a.example", "/", &["ok"]);
+    running.await_reloads(1);
 
+    let pause = || std::thread::sleep(Duration::from_millis(short_or_full(5, 0)));
     let (stop, fresh, kept) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
     std::thread::scope(|scope| {
         let fresh_load = scope.spawn(|| {
@@ -384,6 +396,7 @@ fn no_request_fails_while_backends_change() {
                 let response = get(listen, "a.example", "/").unwrap();
                 assert_eq!((response.status, response.origin()), (200, "ok"));
                 fresh.fetch_add(1, Ordering::Relaxed);
+                pause();
             }
         });
         let kept_load = scope.spawn(|| {
@@ -399,6 +412,7 @@ fn no_request_fails_while_backends_change() {
                 let response = response.unwrap();
                 assert_eq!((response.status, response.origin()), (200, "ok"));
                 kept.fetch_add(1, Ordering::Relaxed);
+                pause();
             }
         });
         let first = running.counters.reloads.get();
@@ -406,15 +420,18 @@ fn no_request_fails_while_backends_change() {
             running.publish(with(change % origins.len()));
             running.await_reloads(first + change as u64);
         }
+        eventually("each client has sent over 100 requests", || {
+            fresh.load(Ordering::Relaxed) > 100 && kept.load(Ordering::Relaxed) > 100
+        });
         stop.store(true, Ordering::Relaxed);
         fresh_load.join().unwrap();
         kept_load.join().unwrap();
     });
-    assert!(fresh.load(Ordering::Relaxed) > 100 && kept.load(Ordering::Relaxed) > 100, "{fresh:?} {kept:?}");
     assert_eq!((running.counters.failures.get(), running.report().error), (0, None));
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn ipv6_backends_are_in_brackets_and_reachable() {
     let listen = free_port();
     let text = render(
@@ -426,9 +443,6 @@ fn ipv6_backends_are_in_brackets_and_reachable() {
     );
     assert!(text.contains("server [2001:db8::7]:8080 ") && text.contains("server 192.0.2.1:8080 "), "{text}");
 
-    if TcpListener::bind("[::1]:0").is_err() {
-        return;
-    }
     let nginx = Nginx::start();
     let origin = Origin::raw_mirror("six", "[::1]:0");
     let all = pools(vec![member(1, "::1", vec![web("web", origin.port(), listen, &["a.example"])])]);
@@ -440,6 +454,7 @@ fn ipv6_backends_are_in_brackets_and_reachable() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn same_application_name_can_have_different_routes() {
     let nginx = Nginx::start();
     let (a, b) = (Origin::raw_mirror("a", "127.0.0.1:0"), Origin::raw_mirror("b", "127.0.0.2:0"));
@@ -458,12 +473,13 @@ fn same_application_name_can_have_different_routes() {
 }
 
 #[test]
+#[ignore = "needs nginx and openssl"]
 fn with_certificates_http_redirects_to_https() {
     let mut nginx = Nginx::prepare();
     let make = |name: &str, names: &str| {
         let file = |kind: &str| nginx.folder.path().join(format!("{name}.{kind}"));
         let certificate = Certificate { chain: file("pem"), key: file("key") };
-        let status = Command::new("openssl")
+        let status = require::command("openssl")
             .args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"])
             .args(["-days", "2", "-subj", &format!("/CN={name}"), "-addext", &format!("subjectAltName={names}")])
             .arg("-keyout")
@@ -498,6 +514,8 @@ fn with_certificates_http_redirects_to_https() {
         response if response.status == 200 && response.origin() == "a" => Ok(()),
         other => Err(other),
     });
+    // Until the reload is counted, old workers of nginx answer too.
+    running.await_reloads(2);
     for (host, subject) in [("first.example", "first"), ("www.second.example", "second"), ("third.example", "first")] {
         let (response, peer) = tls_get(https, host);
         assert_eq!((response.status, peer.as_str()), (200, subject), "{host}");
@@ -510,6 +528,7 @@ fn with_certificates_http_redirects_to_https() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn port_443_without_certificate_serves_no_clear_text() {
     let mut nginx = Nginx::prepare();
     let (http, https) = (free_port(), free_port());
@@ -532,6 +551,7 @@ fn managed(authority: &tls::Authority, host: &str, subject: &str) -> Arc<Managed
 }
 
 #[test]
+#[ignore = "needs nginx and openssl"]
 fn nginx_answers_challenges_and_uses_managed_certificates() {
     const CHALLENGE: &str = "/.well-known/acme-challenge/aB-_9";
     let mut nginx = Nginx::prepare();
@@ -564,6 +584,7 @@ fn nginx_answers_challenges_and_uses_managed_certificates() {
         eventually(host, || get(http, host, CHALLENGE).is_ok_and(|response| response.body == "aB-_9.thumb"));
     };
     ["held.example", "soon.example", "unknown.example"].iter().for_each(|host| await_answer(host));
+    eventually("the last reload has ended", || running.counters.reloads.get() == running.counters.writes.get());
     // Its certificate does not come from the balancer, so the backend may have an ACME client.
     assert_eq!(get(http, "own.example", CHALLENGE).unwrap().origin(), "backend");
     assert_eq!(get(http, "soon.example", "/").unwrap().origin(), "backend");
@@ -601,7 +622,7 @@ fn tls_get(port: u16, host: &str) -> (Response, String) {
     let address = format!("127.0.0.1:{port}");
     let request = format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     let ask = |arguments: &[&str], input: &str| {
-        let mut child = Command::new("openssl")
+        let mut child = require::command("openssl")
             .args(["s_client", "-connect", &address, "-servername", host])
             .args(arguments)
             .stdin(Stdio::piped())
@@ -625,6 +646,7 @@ fn tls_get(port: u16, host: &str) -> (Response, String) {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn tcp_and_udp_pass_through_nginx() {
     let nginx = Nginx::start();
     let tcp = Origin::start(|mut stream| {
@@ -682,6 +704,7 @@ fn tcp_and_udp_pass_through_nginx() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn nginx_routes_tls_clients_by_server_name() {
     let nginx = Nginx::start();
     let authority = tls::Authority::new();
@@ -717,6 +740,7 @@ fn nginx_routes_tls_clients_by_server_name() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn nginx_limits_bandwidth_by_server_name() {
     const BYTES: usize = 200_000;
     let nginx = Nginx::start();
@@ -727,7 +751,7 @@ fn nginx_limits_bandwidth_by_server_name() {
     std::thread::spawn(move || {
         while let Ok((stream, _)) = listener.accept() {
             let mut stream = tls::accept(stream, &site);
-            let _ = stream.write_all(&[7; BYTES]).and_then(|()| stream.flush());
+            std::thread::spawn(move || while stream.write_all(&[7; BYTES]).is_ok() {});
         }
     });
     let named = |name: &str, bandwidth| App {
@@ -737,20 +761,24 @@ fn nginx_limits_bandwidth_by_server_name() {
     };
     let apps = vec![named("slow", BYTES as u64 / 2), named("fast", 0)];
     let running = Running::start(nginx.config(TemplateSource::NginxStream), pools(vec![member(1, "127.0.0.1", apps)]));
-    let load = |name: &str| {
+    let load = |name: &str, bytes: usize| {
         let start = Instant::now();
         let mut stream = tls::connect(([127, 0, 0, 1], listen).into(), &tls::any_client(), Some(name))?;
-        stream.read_exact(&mut vec![0; BYTES])?;
+        stream.read_exact(&mut vec![0; bytes])?;
         Ok(start.elapsed())
     };
-    until_ok("it serves", || load("fast.example").map(drop).map_err(|error: std::io::Error| error.kind()));
+    until_ok("it serves", || load("fast.example", 1).map(drop).map_err(|error: std::io::Error| error.kind()));
     assert_eq!(running.report().error, None);
     // nginx allows the bytes of one second at once.
-    let (fast, slow) = (load("fast.example").unwrap(), load("slow.example").unwrap());
-    assert!(slow >= Duration::from_millis(900) && fast < slow, "{fast:?} and {slow:?}");
+    let slow = load("slow.example", BYTES).unwrap();
+    assert!(slow >= Duration::from_millis(900), "{slow:?}");
+    // At the limit of the other application, this download would take a minute.
+    let fast = load("fast.example", 30 * BYTES).unwrap();
+    assert!(fast < PATIENCE, "{fast:?}");
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn balancer_without_backends_answers_503_immediately() {
     let nginx = Nginx::start();
     let listen = free_port();
@@ -961,8 +989,8 @@ fn many_changes_in_a_second_cause_two_reloads() {
         let next = begun + Duration::from_millis(2) * (change as u32 + 1);
         std::thread::sleep(next.saturating_duration_since(Instant::now()));
     }
-    let took = begun.elapsed();
     running.publish(some_pools(40));
+    let took = begun.elapsed();
     let last = render_here(&place, &some_pools(40));
     eventually("the last state", || place.text().as_ref() == Some(&last));
     until_ok("its reload", || match (place.reload.calls() as u64, running.counters.reloads.get()) {
@@ -1007,10 +1035,13 @@ fn missing_nginx_is_reported_with_a_remedy() {
     assert!(error.contains("/nonexistent/nginx") && error.contains("apt-get install nginx"), "{error}");
     let running = Running::start(config, some_pools(1));
     running.await_error("apt-get install nginx");
+    // Stop the generator, because each retry puts the new file in place for a moment.
+    drop(running);
     assert_eq!((place.text().as_deref(), place.reload.calls()), (Some("old"), 0));
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn configuration_that_nginx_refuses_never_replaces_the_file() {
     let nginx = Nginx::start();
     let template = nginx.folder.path().join("mine.tera");
@@ -1022,15 +1053,18 @@ fn configuration_that_nginx_refuses_never_replaces_the_file() {
     let running = Running::start(config, some_pools(1));
     let reason = running.await_error("no_such_directive");
     assert!(reason.contains(&format!("{}:2", target.display())), "{reason}");
+    assert_eq!(running.counters.reloads.get(), 0);
+    // Stop the generator, because each retry puts the new file in place for a moment.
+    drop(running);
     let after = std::fs::metadata(&target).unwrap();
     assert_eq!(std::fs::read_to_string(&target).unwrap(), "# old, byte for byte\n");
     assert_eq!((before.ino(), before.mtime_nsec()), (after.ino(), after.mtime_nsec()));
-    assert_eq!(running.counters.reloads.get(), 0);
     let rejected = std::fs::read_to_string(target.with_file_name(".scrimp.conf.rejected")).unwrap();
     assert!(rejected.starts_with("# new\nno_such_directive"), "{rejected}");
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn duplicate_default_server_is_reported_with_a_remedy() {
     let nginx = Nginx::start();
     let listen = free_port();
@@ -1043,7 +1077,8 @@ fn duplicate_default_server_is_reported_with_a_remedy() {
     let running = Running::start(config, all);
     let reason = running.await_error("a duplicate default server");
     assert!(reason.contains("remove /etc/nginx/sites-enabled/default"), "{reason}");
-    assert!(!target.exists(), "the new file must be removed");
+    // Each retry puts the new file in place for a moment.
+    eventually("the new file is removed", || !target.exists());
     // When the other file is removed, the balancer recovers without a reload command.
     std::fs::remove_file(nginx.folder.path().join("conf.d/default.conf")).unwrap();
     await_origins(listen, "a.example", "/", &["a"]);
@@ -1051,6 +1086,7 @@ fn duplicate_default_server_is_reported_with_a_remedy() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn clients_get_a_page_if_the_application_does_not_answer() {
     let (nginx, listen, closed) = (Nginx::start(), free_port(), free_port());
     let own = Origin::http(|_| Some(b"HTTP/1.1 502 Mine\r\ncontent-length: 4\r\n\r\nmine".to_vec()));
@@ -1071,11 +1107,11 @@ fn failed_reload_restores_the_file_and_is_retried() {
     place.reload.answer(1, "no way\n");
     running.publish(some_pools(2));
     running.await_error("no way");
-    assert_eq!(place.text().unwrap(), old);
-    let calls = place.reload.calls();
-    eventually("the reload is retried", || place.reload.calls() > calls);
     // The new file is in place only while an attempt runs.
     eventually("the old file is back", || place.text().as_ref() == Some(&old));
+    let calls = place.reload.calls();
+    eventually("the reload is retried", || place.reload.calls() > calls);
+    eventually("the old file is back again", || place.text().as_ref() == Some(&old));
     place.reload.answer(0, "");
     running.await_reloads(2);
     assert_eq!(place.text().unwrap(), render_here(&place, &some_pools(2)));
@@ -1091,6 +1127,7 @@ fn failed_reload_restores_the_file_and_is_retried() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn nginx_loads_the_newest_file_when_it_starts() {
     let mut nginx = Nginx::prepare();
     let origin = Origin::raw_mirror("a", "127.0.0.1:0");
@@ -1105,6 +1142,7 @@ fn nginx_loads_the_newest_file_when_it_starts() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn changes_by_others_are_found_without_a_change_of_the_cluster() {
     let nginx = Nginx::start();
     let (origin, listen) = (Origin::raw_mirror("a", "127.0.0.1:0"), free_port());
@@ -1117,7 +1155,7 @@ fn changes_by_others_are_found_without_a_change_of_the_cluster() {
 
     std::fs::remove_file(&target).unwrap();
     let signal =
-        |name| assert!(Command::new("nginx").args(["-s", name]).args(&reload[3..]).status().unwrap().success());
+        |name| assert!(require::command("nginx").args(["-s", name]).args(&reload[3..]).status().unwrap().success());
     signal("reload");
     running.await_reloads(2);
     await_origins(listen, "a.example", "/", &["a"]);
@@ -1127,6 +1165,7 @@ fn changes_by_others_are_found_without_a_change_of_the_cluster() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn error_stays_reported_when_the_old_state_returns() {
     let nginx = Nginx::start();
     let (origin, listen) = (Origin::raw_mirror("a", "127.0.0.1:0"), free_port());
@@ -1154,6 +1193,7 @@ fn error_stays_reported_when_the_old_state_returns() {
 fn two_processes_write_the_same_file_one_after_the_other() {
     let place = Scripted::new();
     let both = [(); 2].map(|()| Running::start(place.config(), some_pools(1)));
+    eventually("both have the first state", || both.iter().all(|running| running.report().ok));
     for backends in 2..6 {
         for running in &both {
             running.publish(some_pools(backends));
@@ -1169,6 +1209,7 @@ fn two_processes_write_the_same_file_one_after_the_other() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn reload_that_nginx_ignores_is_an_error() {
     let nginx = Nginx::start();
     let origin = Origin::raw_mirror("a", "127.0.0.1:0");
@@ -1183,6 +1224,8 @@ fn reload_that_nginx_ignores_is_an_error() {
     // `nginx -t` accepts a port that is in use, and `nginx -s reload` only sends a signal.
     running.publish(offer(taken.local_addr().unwrap().port()));
     running.await_error("went on with its old configuration");
+    // Stop the generator, because each retry puts the new file in place for some seconds.
+    drop(running);
     assert_eq!(std::fs::read(&target).unwrap(), old);
     assert_eq!(get(good, "a.example", "/").unwrap().origin(), "a");
 }
@@ -1351,7 +1394,9 @@ proptest! {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn nginx_accepts_all_rendered_files() {
+    require::program("nginx");
     let ports: Vec<u16> = (0..4).map(|_| free_port()).collect();
     let config = ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() };
     proptest!(config, |(roster in any_roster(ports))| {
@@ -1361,14 +1406,33 @@ fn nginx_accepts_all_rendered_files() {
         roster.push(member(99, "192.0.2.99", vec![web("always", 80, listen, &["always.example"])]));
         let all = pools(roster);
         for (source, block) in [
-            (TemplateSource::Nginx, scrimp::generate::nginx::Block::Http),
-            (TemplateSource::NginxStream, scrimp::generate::nginx::Block::Stream),
+            (TemplateSource::Nginx, Block::Http),
+            (TemplateSource::NginxStream, Block::Stream),
         ] {
             let text = render(&source, &all);
-            let checked = block_on(scrimp::generate::nginx::check_alone("nginx", block, &text, Path::new("x.conf")));
+            let checked = block_on(check_alone("nginx", block, &text, Path::new("x.conf")));
             prop_assert!(checked.is_ok(), "{}\n{text}", checked.unwrap_err());
         }
     });
+}
+
+#[tokio::test]
+#[ignore = "needs nginx"]
+async fn error_names_the_line_of_the_checked_text() {
+    require::program("nginx");
+    let text = "# one\nserver {\n  listen 127.0.0.1:1;\n  nonsense;\n}";
+    let error = check_alone("nginx", Block::Http, text, Path::new("/etc/x.conf")).await.unwrap_err().to_string();
+    assert!(error.contains("unknown directive \"nonsense\" in /etc/x.conf:4"), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "needs nginx"]
+async fn stream_file_is_checked_in_a_stream_block() {
+    require::program("nginx");
+    let text = "server { listen 127.0.0.1:0; return \"\"; }";
+    check_alone("nginx", Block::Stream, "", Path::new("/x")).await.unwrap();
+    let error = check_alone("nginx", Block::Http, text, Path::new("/x")).await.unwrap_err().to_string();
+    assert!(error.contains("/x:1"), "{error}");
 }
 
 #[test]
@@ -1402,21 +1466,11 @@ fn number_of_routes_is_limited() {
     assert!(error.contains("use wildcards"), "{error}");
 }
 
-// ---- golden files ---------------------------------------------------------------------------------------------------
-
-/// Compares `text` with a file in `tests/fixtures/generate`. With `SCRIMP_BLESS=1`, updates the file first.
-fn assert_golden(name: &str, text: &str) {
-    let path = Path::new("tests/fixtures/generate").join(name);
-    if std::env::var_os("SCRIMP_BLESS").is_some() {
-        std::fs::write(&path, text).unwrap();
-    }
-    let golden = std::fs::read_to_string(&path).unwrap_or_default();
-    assert_eq!(text, golden, "{} differs: if the change is right, set SCRIMP_BLESS=1 to update it", path.display());
-}
+// ---- snapshots ------------------------------------------------------------------------------------------------------
 
 #[test]
 fn golden_no_applications() {
-    assert_golden("nothing.conf", &render(&TemplateSource::Nginx, &Pools::default()));
+    insta::assert_snapshot!(render(&TemplateSource::Nginx, &Pools::default()));
 }
 
 #[test]
@@ -1444,7 +1498,7 @@ fn golden_small_cluster() {
         draining(member(3, "10.0.0.3", vec![web("blog", 4000, 80, &["*.blog.example"])])),
         member(4, "10.0.0.4", vec![app("rpc", Protocol::H2c, 50051, 8000), app("db", Protocol::Tcp, 5432, 5432)]),
     ]);
-    assert_golden("small.conf", &render(&TemplateSource::Nginx, &all));
+    insta::assert_snapshot!(render(&TemplateSource::Nginx, &all));
 }
 
 #[test]
@@ -1467,7 +1521,7 @@ fn golden_tls() {
         ..environment()
     };
     let template = Template::load(&TemplateSource::Nginx).unwrap();
-    assert_golden("tls.conf", &template.render(&Model::new(&all, &environment).unwrap()).unwrap());
+    insta::assert_snapshot!(template.render(&Model::new(&all, &environment).unwrap()).unwrap());
 }
 
 #[test]
@@ -1487,5 +1541,5 @@ fn golden_stream() {
         member(2, "fd00::2", apps),
         draining(member(3, "10.0.0.3", vec![app("mq", Protocol::Tcp, 1883, 1883)])),
     ]);
-    assert_golden("stream.conf", &render(&TemplateSource::NginxStream, &all));
+    insta::assert_snapshot!(render(&TemplateSource::NginxStream, &all));
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use support::flood::{Flood, Kind, Relay};
+use support::{promise, short_or_full};
 
 use scrimp::app::{App, AppState, Offer, Protocol};
 use scrimp::gossip::{Bound, ClusterKey, Config, Gossip, accept};
@@ -115,8 +116,8 @@ async fn nodes_with_one_common_key_communicate() {
     wait_for(&old, "the node that prefers the other key has joined", |roster| backend(roster, "new").is_some()).await;
 }
 
-/// Sends 100,000 datagrams of each kind that an attacker without the key can send. All are dropped, nothing changes,
-/// and memory does not grow. (`e2e_keys` sends 1,000,000 of each to the release build.)
+/// Sends datagrams of each kind that an attacker without the key can send. All are dropped, nothing changes, and memory
+/// does not grow.
 #[tokio::test]
 async fn forged_and_replayed_datagrams_change_nothing() {
     let bound = Bound::bind(config("test", "lb", Role::Balancer, key(1))).unwrap();
@@ -166,7 +167,7 @@ async fn forged_and_replayed_datagrams_change_nothing() {
         (Kind::Noise, [true, true, true, false]),
     ] {
         let before = reasons();
-        flood.send(kind, 100_000);
+        flood.send(kind, short_or_full(10_000, 100_000));
         let after = reasons();
         let grown = [0, 1, 2, 3].map(|at| after[at] > before[at]);
         assert_eq!(grown, expected, "{kind:?}: malformed, unknown key, unauthenticated, replayed");
@@ -174,7 +175,7 @@ async fn forged_and_replayed_datagrams_change_nothing() {
         resident = if resident == 0 { resident_kib() } else { resident };
     }
     let grown = resident_kib().saturating_sub(resident);
-    assert!(grown < 4 * 1024, "memory grew by {grown} KiB");
+    promise::at_most("growth of memory during a flood of datagrams", grown as f64, 4096.0, "KiB");
     assert_eq!(lb.roster.get(), before);
     web.offer(offer(2, 1)).await;
     wait_for(&lb, "the backend can still change its offer", |roster| apps_of(roster, "web") == 2).await;

@@ -1,5 +1,5 @@
 //! Generate mode with a real HAProxy: requests, connections, errors, and what the generated file may hold.
-//! `e2e_nginx` tests changes under load, and `path_rules` tests paths.
+//! The end-to-end tests of generate mode change backends under load, and `paths.rs` tests paths.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -14,7 +14,7 @@ use scrimp::pool::Pools;
 use support::haproxy::Haproxy;
 use support::nginx::*;
 use support::tls;
-use support::{Origin, free_port, until_ok};
+use support::{Origin, eventually, free_port, repository, until_ok};
 
 /// Sends a request with these fields. Returns the answer in lower case.
 fn seen(listen: u16, target: &str, fields: &str) -> String {
@@ -25,7 +25,7 @@ fn seen(listen: u16, target: &str, fields: &str) -> String {
 /// Starts a HAProxy with the file for `offer`. Its template is the built-in one with another text in one place.
 fn with_template((old, new): (&str, &str), config: Config, offer: &Pools) -> Haproxy {
     let mut haproxy = Haproxy::prepare();
-    let built_in = std::fs::read_to_string("templates/haproxy.cfg.tera").unwrap();
+    let built_in = std::fs::read_to_string(repository("templates/haproxy.cfg.tera")).unwrap();
     assert!(built_in.contains(old));
     let template = haproxy.path("mine.tera");
     std::fs::write(&template, built_in.replace(old, new)).unwrap();
@@ -37,6 +37,7 @@ fn with_template((old, new): (&str, &str), config: Config, offer: &Pools) -> Hap
 }
 
 #[test]
+#[ignore = "needs haproxy"]
 fn haproxy_serves_the_present_backends_of_each_host() {
     let haproxy = Haproxy::start();
     let [a, b, c] = ["a", "b", "c"].map(|name| Origin::raw_mirror(name, "127.0.0.1:0"));
@@ -63,6 +64,7 @@ fn haproxy_serves_the_present_backends_of_each_host() {
 }
 
 #[test]
+#[ignore = "needs haproxy"]
 fn haproxy_replaces_forwarded_fields_and_refuses_upgrades_to_http2() {
     let (haproxy, origin, listen) = (Haproxy::start(), Origin::raw_mirror("a", "127.0.0.1:0"), free_port());
     let offer = pools(vec![member(1, "127.0.0.1", vec![web("web", origin.port(), listen, &[])])]);
@@ -94,6 +96,7 @@ fn haproxy_replaces_forwarded_fields_and_refuses_upgrades_to_http2() {
 }
 
 #[test]
+#[ignore = "needs haproxy"]
 fn haproxy_forwards_tcp_by_server_name_and_sends_the_proxy_protocol() {
     let (haproxy, authority) = (Haproxy::start(), tls::Authority::new());
     let sites = ["one", "two"].map(|name| authority.site(name, &["x.example"]));
@@ -109,11 +112,13 @@ fn haproxy_forwards_tcp_by_server_name_and_sends_the_proxy_protocol() {
         });
         port
     };
-    // Answers with all that it got first.
+    // Sends back all bytes up to the client's greeting. A close before the greeting would cause a reset.
     let mirror = Origin::start(|mut stream| {
-        let mut bytes = [0; 200];
-        let length = stream.read(&mut bytes).unwrap_or(0);
-        let _ = stream.write_all(&bytes[..length]);
+        let (mut bytes, mut byte) = (Vec::new(), [0]);
+        while !bytes.ends_with(b"hello") && stream.read_exact(&mut byte).is_ok() {
+            bytes.extend(byte);
+        }
+        let _ = stream.write_all(&bytes);
     });
     let named = |name: &str, at: usize, domain: &str| App {
         domains: vec![domain.parse().unwrap()],
@@ -152,6 +157,7 @@ fn haproxy_forwards_tcp_by_server_name_and_sends_the_proxy_protocol() {
 }
 
 #[test]
+#[ignore = "needs haproxy"]
 fn https_is_left_to_a_haproxy_that_has_port_443() {
     let haproxy = Haproxy::prepare();
     let bind = "frontend a\n    bind *:443\n";
@@ -166,6 +172,7 @@ fn https_is_left_to_a_haproxy_that_has_port_443() {
 }
 
 #[test]
+#[ignore = "needs haproxy"]
 fn haproxy_uses_the_configured_certificates() {
     let (haproxy, authority) = (Haproxy::start(), tls::Authority::new());
     let [first, second] = ["first", "second"].map(|name| authority.site(name, &[&format!("{name}.example")]));
@@ -220,6 +227,7 @@ fn haproxy_uses_the_configured_certificates() {
 }
 
 #[test]
+#[ignore = "needs haproxy"]
 fn refused_configuration_leaves_the_last_one_in_use() {
     let (haproxy, origin) = (Haproxy::start(), Origin::raw_mirror("a", "127.0.0.1:0"));
     let (good, taken) = (free_port(), TcpListener::bind("0.0.0.0:0").unwrap());
@@ -229,13 +237,16 @@ fn refused_configuration_leaves_the_last_one_in_use() {
     running.await_reloads(1);
     let target = haproxy.path("scrimp.cfg");
     let old = std::fs::read(&target).unwrap();
-    let is_unchanged =
-        || std::fs::read(&target).unwrap() == old && get(good, "a.example", "/").unwrap().origin() == "a";
+    let assert_unchanged = || {
+        assert_eq!(get(good, "a.example", "/").unwrap().origin(), "a");
+        // Each retry can put the new file in place for some seconds.
+        eventually("the old file is in place", || std::fs::read(&target).unwrap() == old);
+    };
 
     // The check accepts a port that another program uses.
     running.publish(offer(taken.local_addr().unwrap().port()));
     running.await_error("HAProxy received the reload signal but went on with its old configuration");
-    assert!(is_unchanged());
+    assert_unchanged();
 
     // HAProxy would accept two frontends with the same port.
     let main = haproxy.path("haproxy.cfg");
@@ -249,13 +260,14 @@ fn refused_configuration_leaves_the_last_one_in_use() {
     running.publish(offer(next));
     let error = running.await_error("nonsense");
     assert!(error.contains("haproxy.cfg:5]") && !error.contains("[NOTICE]"), "{error}");
-    assert!(is_unchanged());
+    assert_unchanged();
 
     std::fs::write(&main, right).unwrap();
     await_origins(next, "a.example", "/", &["a"]);
 }
 
 #[test]
+#[ignore = "needs haproxy"]
 fn haproxy_that_does_not_load_the_file_is_reported() {
     let (mut haproxy, listen) = (Haproxy::prepare(), free_port());
     let origin = Origin::raw_mirror("a", "127.0.0.1:0");
@@ -268,6 +280,7 @@ fn haproxy_that_does_not_load_the_file_is_reported() {
 }
 
 #[test]
+#[ignore = "needs haproxy"]
 fn pauses_of_a_response_are_not_cut() {
     // Answers in two parts, with a pause before each that is longer than the client's timeout.
     let origin = Origin::start(|mut stream| {

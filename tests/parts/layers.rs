@@ -248,6 +248,10 @@ fn sources() -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut found = Vec::new();
     walk(&root, &mut found);
+    // These files are no part of the program.
+    let is_for_tests =
+        |path: &Path| path.ends_with("testing.rs") || path.to_string_lossy().contains("/gossip/simulation");
+    found.retain(|path| !is_for_tests(path) && !path.ends_with("build.rs"));
     found.sort();
     assert!(found.len() > 20, "the sources are not where they are looked for");
     found

@@ -1,10 +1,14 @@
 //! The parts of a node other than the proxy, in the test's process.
 
 mod admin;
+mod clock;
 mod config;
+mod contributor;
+mod fuzz;
 mod generate;
 mod gossip;
 mod haproxy;
 mod layers;
 mod paths;
+mod pools;
 mod seed;

@@ -2,7 +2,6 @@
 //! renders find the same application for the same path. They also treat some unusual requests alike.
 
 use std::net::SocketAddr;
-use std::process::Command;
 
 use scrimp::app::App;
 use scrimp::generate::TemplateSource;
@@ -10,7 +9,7 @@ use scrimp::name::Port;
 use support::frames::{self, END_HEADERS, END_STREAM, HEADERS};
 use support::haproxy::Haproxy;
 use support::nginx::{Client, Nginx, Running, member, pools};
-use support::{Node, Origin, TestProxy, free_port, http_app};
+use support::{Node, Origin, TestProxy, free_port, http_app, require, short_or_full};
 
 /// Applications by path, and a root application for all other paths.
 const RULES: &str = "rules.example";
@@ -211,6 +210,7 @@ impl Balancers {
 }
 
 #[test]
+#[ignore = "needs nginx and haproxy"]
 fn proxy_nginx_and_haproxy_find_the_same_application() {
     let balancers = Balancers::new();
     let mut wrong = Vec::new();
@@ -226,6 +226,7 @@ fn proxy_nginx_and_haproxy_find_the_same_application() {
 }
 
 #[test]
+#[ignore = "needs nginx and haproxy"]
 fn proxy_nginx_and_haproxy_agree_on_any_path() {
     const PIECES: [&str; 40] = [
         "/",
@@ -272,7 +273,8 @@ fn proxy_nginx_and_haproxy_agree_on_any_path() {
     let balancers = Balancers::new();
     let mut random = fastrand::Rng::with_seed(7);
     let mut counts = std::collections::BTreeMap::<String, usize>::new();
-    for _ in 0..4000 {
+    let paths = short_or_full(1500, 4000);
+    for _ in 0..paths {
         let host = [RULES, RULES, ONLY, ROOT][random.usize(..4)];
         let pieces = (0..random.usize(1..9)).map(|_| PIECES[random.usize(..PIECES.len())]);
         let pieces: String = pieces.collect();
@@ -284,10 +286,11 @@ fn proxy_nginx_and_haproxy_agree_on_any_path() {
         assert!(proxy == haproxy, "{host}{target}: the proxy says {proxy}, HAProxy {haproxy}");
         *counts.entry(nginx).or_default() += 1;
     }
-    assert!(APPS.iter().all(|(name, ..)| counts.contains_key(*name)) && counts["400"] > 500, "{counts:?}");
+    assert!(APPS.iter().all(|(name, ..)| counts.contains_key(*name)) && counts["400"] > paths / 8, "{counts:?}");
 }
 
 #[test]
+#[ignore = "needs nginx, haproxy and curl"]
 fn unusual_requests_of_curl_pass() {
     let balancers = Balancers::with(&[("site", "site.example", "/"), ("any", "", "/")]);
     for (arguments, origin, field) in [
@@ -299,9 +302,9 @@ fn unusual_requests_of_curl_pass() {
         // HAProxy passes HTTP/1.0 on as it is, which the origins of these tests refuse.
         let haproxy = Some(balancers.haproxy).filter(|_| !arguments.contains(&"--http1.0"));
         for address in [balancers.proxy.address(balancers.port), balancers.nginx].into_iter().chain(haproxy) {
-            let mut curl = Command::new("curl");
+            let mut curl = require::command("curl");
             curl.args(["--silent", "--max-time", "10"]).args(arguments);
-            let output = curl.arg(format!("http://{address}/")).output().expect("curl is missing");
+            let output = curl.arg(format!("http://{address}/")).output().unwrap();
             let answer = String::from_utf8(output.stdout).unwrap();
             let is_right = answer.starts_with(&format!("{origin}\nGET / ")) && answer.to_lowercase().contains(field);
             assert!(is_right, "{address}, curl {arguments:?}: {answer}");

@@ -20,7 +20,9 @@ use tokio_util::sync::CancellationToken;
 
 use support::s3::{BUCKET, S3};
 use support::stub_s3::{Behavior, Stub};
-use support::{Message, Origin, eventually_async};
+use support::{Message, Origin, PATIENCE, closed_address, eventually_async, promise};
+
+use crate::clock;
 
 // ---- what every store that holds objects must do
 
@@ -46,6 +48,7 @@ async fn folder_store_meets_the_contract() {
 }
 
 #[tokio::test]
+#[ignore = "needs SeaweedFS"]
 async fn s3_store_meets_the_contract() {
     let server = S3::start();
     let url = server.url("a/prefix");
@@ -144,6 +147,7 @@ async fn check_concurrent_writers(url: &str) {
 // ---- stores that refuse access, fail or send wrong responses
 
 #[tokio::test]
+#[ignore = "needs SeaweedFS"]
 async fn s3_errors_name_cause_and_remedy() {
     let server = S3::start();
     open(&server.url("p")).publish(&object("lb-1", 1)).await.unwrap();
@@ -171,6 +175,7 @@ async fn s3_errors_name_cause_and_remedy() {
 }
 
 #[tokio::test]
+#[ignore = "needs SeaweedFS"]
 async fn corrected_credentials_work_without_restart() {
     let server = S3::start();
     let folder = tempfile::tempdir().unwrap();
@@ -188,6 +193,7 @@ async fn corrected_credentials_work_without_restart() {
 }
 
 #[tokio::test]
+#[ignore = "needs SeaweedFS"]
 async fn instance_role_gives_access_to_the_bucket() {
     let server = S3::start();
     open(&server.url("p")).publish(&object("lb-1", 1)).await.unwrap();
@@ -222,17 +228,19 @@ async fn missing_credentials_are_explained_within_seconds() {
 /// address of that service is an environment variable, which the tests of this process share.
 async fn list_in_environment(url: &str, metadata: &str) -> String {
     let mut child = tokio::process::Command::new(std::env::current_exe().unwrap());
-    child.args(["--exact", "list_with_credentials_from_environment", "--ignored", "--nocapture"]).env_clear();
+    child.args(["--exact", "seed::list_with_credentials_from_environment", "--ignored", "--nocapture"]).env_clear();
     child.env("AWS_EC2_METADATA_SERVICE_ENDPOINT", metadata).env("SCRIMP_TEST_URL", url);
-    let output = within(10, child.output()).await.unwrap();
-    String::from_utf8_lossy(&output.stdout).into_owned()
+    let output = promised("a listing with credentials from the environment", 10, child.output()).await.unwrap();
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(text.contains("1 passed"), "the helper has failed or did not run: {output:?}");
+    text
 }
 
 /// Not a test by itself: `list_in_environment` runs it in the child process.
 #[tokio::test]
 #[ignore = "helper: other tests run it in a child process"]
 async fn list_with_credentials_from_environment() {
-    let Ok(url) = std::env::var("SCRIMP_TEST_URL") else { return };
+    let url = std::env::var("SCRIMP_TEST_URL").expect("only another test can run this helper");
     match open(&url).list().await {
         Ok(listing) => listing.objects.iter().for_each(|stored| println!("found {}", stored.object.node)),
         Err(error) => println!("{:?}: {error}", error.kind),
@@ -240,13 +248,14 @@ async fn list_with_credentials_from_environment() {
 }
 
 #[tokio::test]
+#[ignore = "needs SeaweedFS"]
 async fn store_is_usable_after_s3_server_restart() {
     let mut server = S3::start();
     let store = open(&server.url("p"));
     store.publish(&object("lb-1", 1)).await.unwrap();
     server.stop();
     for _ in 0..2 {
-        let error = within(6, store.list()).await.unwrap_err();
+        let error = promised("the error for a stopped store", 6, store.list()).await.unwrap_err();
         assert_eq!(error.kind, SeedErrorKind::Unreachable, "{error}");
         assert!(error.to_string().contains(&server.endpoint()), "{error}");
     }
@@ -262,7 +271,7 @@ async fn unresponsive_store_times_out() {
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let credentials = credentials_file();
     let url = s3_url_at(silent.local_addr().unwrap(), credentials.path());
-    let error = within(7, open(&url).list()).await.unwrap_err();
+    let error = promised("the error for a silent store", 7, open(&url).list()).await.unwrap_err();
     assert_eq!(error.kind, SeedErrorKind::Slow, "{error}");
 }
 
@@ -290,7 +299,8 @@ async fn error_responses_map_to_error_kinds() {
             body.len()
         );
         let server = Origin::http(move |_| Some(response.clone().into_bytes()));
-        let error = within(8, open(&s3_url_at(server.address, credentials.path())).list()).await.unwrap_err();
+        let store = open(&s3_url_at(server.address, credentials.path()));
+        let error = promised(&format!("the error for a {status} response"), 8, store.list()).await.unwrap_err();
         assert_eq!(error.kind, kind, "{status}: {error}");
         assert!(error.to_string().contains(word), "{word} is not in: {error}");
         assert!(!error.to_string().contains('\n'));
@@ -401,6 +411,7 @@ async fn read_all_keeps_the_order_of_stores() {
 }
 
 #[tokio::test]
+#[ignore = "needs SeaweedFS"]
 async fn objects_rewritten_since_listing_are_not_pruned() {
     let (folder, server, stub) = (tempfile::tempdir().unwrap(), S3::start(), Stub::start().await);
     let (file, credentials) = (format!("file://{}", folder.path().display()), credentials_file());
@@ -446,10 +457,10 @@ async fn disabled_or_absent_metadata_fails_within_seconds() {
     assert!(error.to_string().contains("AWS_EC2_METADATA_DISABLED"), "{error}");
 
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let closed = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    for address in [silent.local_addr().unwrap(), closed] {
+    for address in [silent.local_addr().unwrap(), closed_address()] {
         let metadata = Ec2Metadata { endpoint: Some(format!("http://{address}")), is_disabled: false };
-        let error = within(6, resolve_with(&Advertise::Ec2, bind, &metadata)).await.unwrap_err();
+        let resolving = resolve_with(&Advertise::Ec2, bind, &metadata);
+        let error = promised("the error for absent instance metadata", 6, resolving).await.unwrap_err();
         assert!(error.to_string().contains("is this an EC2 instance"), "{error}");
     }
     let metadata = Ec2Metadata { endpoint: Some("nonsense".to_owned()), is_disabled: false };
@@ -459,7 +470,7 @@ async fn disabled_or_absent_metadata_fails_within_seconds() {
 
 async fn ec2(bind: SocketAddr, server: &Metadata) -> Result<String, String> {
     let metadata = Ec2Metadata { endpoint: Some(server.endpoint()), is_disabled: false };
-    let resolved = within(6, resolve_with(&Advertise::Ec2, bind, &metadata)).await;
+    let resolved = clock::frozen(resolve_with(&Advertise::Ec2, bind, &metadata)).await;
     resolved.map(|(address, _)| address.to_string()).map_err(|error| error.to_string())
 }
 
@@ -470,14 +481,17 @@ async fn balancer_writes_refreshes_and_removes_its_object() {
     let folder = tempfile::tempdir().unwrap();
     let url = format!("file://{}", folder.path().display());
     let pace = Pace { refresh: Duration::from_secs(2), ..Pace::default() };
-    let seeker = Running::start(&[&url], Role::Balancer, pace, Some(me()));
-    eventually_async("the first read is done", async || seeker.store(0).last_ok.is_some()).await;
+    // Stores keep whole seconds.
+    let started = SystemTime::now() - Duration::from_secs(1);
+    let own = SeedObject { written_at: SystemTime::UNIX_EPOCH, ..me() };
+    let seeker = Running::start(&[&url], Role::Balancer, pace, Some(own));
+    clock::frozen(seeker.first_read()).await;
     assert_eq!(seeker.store(0).seeds, 1, "the first read finds the balancer's own object");
     assert!(seeker.counters.writes.get() >= 1);
 
     let store = open(&url);
     let first = objects_in(&store).await[0].clone();
-    assert!(first.age(SystemTime::now()) < Duration::from_secs(5), "written_at is the time of the write");
+    assert!((started..=SystemTime::now()).contains(&first.written_at), "written_at is the time of the write");
     let mut newest = first.written_at;
     eventually_async("the object is refreshed", async || {
         newest = objects_in(&store).await[0].written_at;
@@ -487,12 +501,10 @@ async fn balancer_writes_refreshes_and_removes_its_object() {
 
     let moved = SeedObject { addresses: vec!["10.1.1.1:5".parse().unwrap()], ..me() };
     seeker.publish.send_replace(Some(moved.clone()));
-    let changed = Instant::now();
-    eventually_async("the new address is written", async || objects_in(&store).await[0].addresses == moved.addresses)
-        .await;
-    assert!(changed.elapsed() < Duration::from_secs(1), "a new address is written immediately");
+    // The new address is written without waiting for the next refresh.
+    clock::frozen(async { while objects_in(&store).await[0].addresses != moved.addresses {} }).await;
 
-    within(4, seeker.stop()).await;
+    promised("the shutdown of a seeker", 4, seeker.stop()).await;
     assert!(store.list().await.unwrap().is_empty(), "the object is removed at shutdown");
 }
 
@@ -513,12 +525,11 @@ async fn two_balancers_with_one_name_are_reported() {
         // An object of an earlier run of the node is not another node.
         open(&url).publish(&SeedObject { epoch: 1, ..me() }).await.unwrap();
         let first = Running::start(&[&url], Role::Balancer, pace, Some(SeedObject { epoch: 2, ..me() }));
-        eventually_async("the first balancer has read 20 times", async || first.counters.reads.get() >= 20).await;
+        first.further_reads(20).await;
         assert_eq!(warnings(), warned, "{url}: {}", log.text());
         let second = Running::start(&[&url], Role::Balancer, pace, Some(SeedObject { epoch: 3, ..me() }));
         eventually_async("both balancers warn", async || warnings() == warned + 2).await;
-        let reads = second.counters.reads.get();
-        eventually_async("the second balancer reads on", async || second.counters.reads.get() > reads + 50).await;
+        second.further_reads(51).await;
         assert_eq!(warnings(), warned + 2, "{url}: each balancer warns once");
         first.stop().await;
         second.stop().await;
@@ -535,9 +546,11 @@ async fn found_addresses_are_newest_first_without_own() {
         let addresses = vec![SocketAddr::from(([10, 0, 0, last], 7377)), me().addresses[0]];
         let written_at = now - Duration::from_secs(60 * minutes);
         open(&url).publish(&SeedObject { addresses, written_at, ..object(name, 1) }).await.unwrap();
+        // The kernel may give files that are written within 10 ms the same time.
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let mut seeker = Running::start(&[&url], Role::Balancer, Pace::default(), Some(me()));
-    let found = within(5, seeker.found.recv()).await.unwrap();
+    let found = clock::frozen(seeker.found.recv()).await.unwrap();
     assert_eq!(found, ["10.0.0.3:7377", "10.0.0.4:7377", "10.0.0.2:7377"].map(|a| a.parse().unwrap()));
     seeker.stop().await;
 }
@@ -555,7 +568,8 @@ async fn backend_reads_often_only_while_alone() {
     let mut seeker = Running::start(&[&url], Role::Backend, pace, None);
     eventually_async("the backend has read the store 50 times", async || seeker.counters.reads.get() >= 50).await;
     open(&url).publish(&object("lb-1", 1)).await.unwrap();
-    assert_eq!(within(5, seeker.found.recv()).await.unwrap(), object("lb-1", 1).addresses);
+    let found = promised("a lone backend finds a new seed", 5, seeker.found.recv()).await.unwrap();
+    assert_eq!(found, object("lb-1", 1).addresses);
 
     seeker.alone.send_replace(false);
     // A read that has already begun still ends, then there are no more.
@@ -579,21 +593,20 @@ async fn hanging_store_delays_neither_others_nor_shutdown() {
     let hung = s3_url_at(silent.local_addr().unwrap(), credentials.path());
     let good = format!("file://{}", folder.path().display());
     open(&good).publish(&object("lb-1", 1)).await.unwrap();
-    let started = Instant::now();
     let mut seeker = Running::start(&[&hung, &good], Role::Balancer, Pace::default(), Some(me()));
-    assert_eq!(within(2, seeker.found.recv()).await.unwrap(), object("lb-1", 1).addresses);
-    assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
+    assert_eq!(clock::frozen(seeker.found.recv()).await.unwrap(), object("lb-1", 1).addresses);
 
     eventually_async("the report has the hanging store's error", async || seeker.store(0).error.is_some()).await;
     assert_eq!(seeker.store(1).error, None);
     assert_eq!((seeker.store(0).last_ok, seeker.store(0).seeds), (None, 0));
     assert!(seeker.store(0).url.starts_with("s3://seed"), "{}", seeker.store(0).url);
     assert!(seeker.counters.write_failures.get() >= 1);
-    within(4, seeker.stop()).await;
+    promised("the shutdown with a hanging store", 4, seeker.stop()).await;
     assert_eq!(open(&good).list().await.unwrap().len(), 1, "the object is removed from the working store");
 }
 
 #[tokio::test]
+#[ignore = "needs SeaweedFS"]
 async fn seeker_recovers_after_s3_server_restart() {
     let mut server = S3::start();
     let pace = Pace { alone_max: Duration::from_millis(500), refresh: Duration::from_secs(1), ..Pace::default() };
@@ -698,7 +711,7 @@ async fn live_balancer_is_found_among_100_dead_ones() {
     let mut seeker = Running::start(&[&url], Role::Backend, pace, None);
     let mut tried = std::collections::HashSet::new();
     for _ in 0..14 {
-        let found = within(5, seeker.found.recv()).await.unwrap();
+        let found = promised("a read of 101 seeds", 5, seeker.found.recv()).await.unwrap();
         assert_eq!(found[0], live.addresses[0]);
         // The gossip tries the first 16 addresses of each read.
         tried.extend(found.into_iter().take(16));
@@ -713,11 +726,14 @@ async fn hanging_first_write_barely_delays_first_read() {
     stub.state.lock().unwrap().writes = Behavior::Hanging;
     stub.put("p/clusters/blue/seeds/lb-1.json", object("lb-1", 1).to_json(), Duration::ZERO);
     let url = s3_url_at(stub.address, credentials.path());
-    let started = Instant::now();
     let mut seeker = Running::start(&[&url], Role::Balancer, Pace::default(), Some(me()));
-    assert_eq!(within(5, seeker.found.recv()).await.unwrap(), object("lb-1", 1).addresses);
-    assert!(started.elapsed() < Duration::from_millis(1500), "{:?}", started.elapsed());
-    within(5, seeker.stop()).await;
+    let found = clock::frozen(async {
+        first_write_arrives(&stub).await;
+        tokio::time::advance(Duration::from_millis(1500)).await;
+        seeker.found.recv().await.unwrap()
+    });
+    assert_eq!(found.await, object("lb-1", 1).addresses);
+    promised("the shutdown with a hanging write", 5, seeker.stop()).await;
 }
 
 #[tokio::test]
@@ -726,7 +742,14 @@ async fn slow_first_write_precedes_first_read() {
     stub.state.lock().unwrap().writes = Behavior::Slow(Duration::from_millis(200));
     let url = s3_url_at(stub.address, credentials.path());
     let seeker = Running::start(&[&url], Role::Balancer, Pace::default(), Some(me()));
-    eventually_async("the first read is done", async || seeker.store(0).last_ok.is_some()).await;
+    clock::frozen(async {
+        first_write_arrives(&stub).await;
+        // Leave time for a read that comes too early. Then let the write end.
+        clock::real_sleep(Duration::from_millis(200)).await;
+        tokio::time::advance(Duration::from_millis(210)).await;
+        seeker.first_read().await;
+    })
+    .await;
     assert_eq!(seeker.store(0).seeds, 1, "the first read finds the balancer's own object");
     seeker.stop().await;
 }
@@ -761,10 +784,8 @@ async fn faulty_stores_do_not_block_working_ones() {
     for role in [Role::Backend, Role::Balancer] {
         let own = (role == Role::Balancer).then(me);
         let mut seeker = Running::start(&urls, role, Pace::default(), own);
-        let started = Instant::now();
-        while within(2, seeker.found.recv()).await.unwrap() != object("lb-1", 1).addresses {}
-        assert!(started.elapsed() < Duration::from_millis(1500), "{:?}", started.elapsed());
-        within(5, seeker.stop()).await;
+        clock::frozen(async { while seeker.found.recv().await.unwrap() != object("lb-1", 1).addresses {} }).await;
+        promised("the shutdown with faulty stores", 5, seeker.stop()).await;
     }
 }
 
@@ -805,6 +826,20 @@ impl Running {
     /// Returns the report on one store, or an empty one before the seeker has started.
     fn store(&self, index: usize) -> StoreReport {
         self.report.get().stores.get(index).cloned().unwrap_or_default()
+    }
+
+    /// Waits until a read of the first store has succeeded.
+    async fn first_read(&self) {
+        let is_read = |report: &Arc<SeedReport>| report.stores.first().is_some_and(|store| store.last_ok.is_some());
+        self.report.clone().wait_for(is_read).await.unwrap();
+    }
+
+    /// Waits for `count` further reads. Each has its own deadline, so that the test needs no minimum rate.
+    async fn further_reads(&self, count: u64) {
+        let first = self.counters.reads.get();
+        for done in first..first + count {
+            eventually_async("the seeker reads on", async || self.counters.reads.get() > done).await;
+        }
     }
 
     async fn stop(self) {
@@ -921,8 +956,17 @@ impl Metadata {
     }
 }
 
-async fn within<T>(seconds: u64, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(seconds), future)
-        .await
-        .unwrap_or_else(|_| panic!("did not finish within {seconds} s"))
+/// Waits until the server has received a write. The clock may be frozen.
+async fn first_write_arrives(stub: &Stub) {
+    while !stub.state.lock().unwrap().requests.iter().any(|request| request == "PUT") {
+        clock::real_sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// Runs `future`, and promises that it takes at most `seconds`.
+async fn promised<T>(what: &str, seconds: u64, future: impl Future<Output = T>) -> T {
+    let (start, limit) = (Instant::now(), Duration::from_secs(seconds));
+    let value = tokio::time::timeout(limit + PATIENCE, future).await.expect(what);
+    promise::time(what, start.elapsed(), limit);
+    value
 }

@@ -2,11 +2,10 @@
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use scrimp::app::Protocol;
-use support::{Node, TestProxy, app};
+use support::{Node, TestProxy, app, repository, require};
 
 /// A gRPC server process and its address. It is killed on drop.
 struct Server(Child, SocketAddr);
@@ -19,11 +18,9 @@ impl Drop for Server {
 }
 
 fn python(script: &str) -> Command {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let packages = std::env::var_os("SCRIMP_TEST_GRPC").map_or_else(|| root.join("target/tools/grpc"), PathBuf::from);
-    assert!(packages.join("grpc").exists(), "grpcio is missing: tests/install installs it");
-    let mut python = Command::new("python3");
-    python.arg(root.join("tests/tools/grpc").join(script)).env("PYTHONPATH", packages).env_remove("http_proxy");
+    let mut python = require::command("python3");
+    python.arg(repository("tests/tools/grpc").join(script));
+    python.env("PYTHONPATH", require::tool("grpc")).env_remove("http_proxy");
     python.env("GRPC_VERBOSITY", "NONE").stdin(Stdio::null());
     python
 }
@@ -37,6 +34,7 @@ fn serve() -> Server {
 }
 
 #[test]
+#[ignore = "needs python3 and grpcio"]
 fn every_kind_of_grpc_call_works() {
     let servers = [serve(), serve()];
     let proxy = TestProxy::new();

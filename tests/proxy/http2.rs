@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use scrimp::proxy::Config;
 use sections::{CASES, Case, Want};
 use support::frames::*;
 use support::http_proxy::HttpProxy;
@@ -25,6 +26,14 @@ struct RequestCounts {
     heads: AtomicUsize,
     /// Requests that have arrived completely.
     whole: Arc<AtomicUsize>,
+    /// Complete requests for `/count`. Late requests for other paths do not disturb this number.
+    counted: AtomicUsize,
+}
+
+/// Sets the timeouts for clients far above the deadlines of tests, so that a timeout cannot pass for another reaction.
+fn without_timeouts(config: &mut Config) {
+    let (timeouts, hour) = (&mut config.timeouts, Duration::from_secs(3600));
+    (timeouts.first_byte, timeouts.header, timeouts.body_progress, timeouts.idle) = (hour, hour, hour, hour);
 }
 
 /// Time that the origin takes to answer `/page`.
@@ -55,6 +64,7 @@ fn counting_origin() -> (Origin, Arc<RequestCounts>) {
                 return;
             }
             count.whole.fetch_add(1, Ordering::SeqCst);
+            count.counted.fetch_add(usize::from(head.line.contains("/count ")), Ordering::SeqCst);
             match answer(&head, &request) {
                 Some(answer) => wire.send(answer),
                 None => drop(wire.rest()),
@@ -97,7 +107,6 @@ fn answer(head: &Message, request: &Message) -> Option<Vec<u8>> {
 
 /// Checks the server's reaction. `check_origin` fails if a request has reached the origin that should not.
 fn check(client: &mut Client, want: Want, check_origin: &dyn Fn() -> Result<(), String>) -> Result<(), String> {
-    const TIME: Duration = Duration::from_secs(3);
     let fail = |client: &Client, what: &str| {
         let answers: Vec<_> = client.answers.iter().map(|(id, it)| (id, it.status, it.is_complete, it.reset)).collect();
         Err(format!("{what}; closed: {}, GOAWAY {:?}, responses {answers:?}", client.is_closed, client.goaways))
@@ -108,7 +117,7 @@ fn check(client: &mut Client, want: Want, check_origin: &dyn Fn() -> Result<(), 
         Want::Alive if client.is_alive() => Ok(()),
         Want::Alive => fail(client, "the connection has ended"),
         Want::Served(stream) => {
-            client.until_within(TIME, |client| client.answers.get(&stream).is_some_and(Response::is_over));
+            client.until_within(SOON, |client| client.answers.get(&stream).is_some_and(Response::is_over));
             match client.answers.get(&stream) {
                 Some(answer) if answer.status == 200 && answer.is_complete => {}
                 _ => return fail(client, "no complete response with status 200"),
@@ -116,7 +125,7 @@ fn check(client: &mut Client, want: Want, check_origin: &dyn Fn() -> Result<(), 
             if client.is_alive() { Ok(()) } else { fail(client, "the connection has ended") }
         }
         Want::Connection(codes) => {
-            client.until_within(TIME, |client| client.is_closed);
+            client.until_within(SOON, |client| client.is_closed);
             if client.is_closed && is_goaway(codes)(client) {
                 Ok(())
             } else {
@@ -127,7 +136,7 @@ fn check(client: &mut Client, want: Want, check_origin: &dyn Fn() -> Result<(), 
             let is_reset = |client: &Client| {
                 client.answers.get(&stream).and_then(|it| it.reset).is_some_and(|code| codes.contains(&code))
             };
-            client.until_within(TIME, |client| is_reset(client) || is_goaway(codes)(client));
+            client.until_within(SOON, |client| is_reset(client) || is_goaway(codes)(client));
             if is_reset(client) && !client.goaways.iter().any(|it| it.1 != NO_ERROR) {
                 return if client.is_alive() { Ok(()) } else { fail(client, "a stream error ended the connection") };
             }
@@ -138,14 +147,14 @@ fn check(client: &mut Client, want: Want, check_origin: &dyn Fn() -> Result<(), 
             check_origin().or_else(|what| fail(client, &what))
         }
         Want::Status(stream, status) => {
-            client.until_within(TIME, |client| client.answers.get(&stream).is_some_and(|it| it.status != 0));
+            client.until_within(SOON, |client| client.answers.get(&stream).is_some_and(|it| it.status != 0));
             if client.answers.get(&stream).is_none_or(|it| it.status != status) {
                 return fail(client, "not the expected status");
             }
             check_origin().or_else(|what| fail(client, &what))
         }
         Want::Closed => {
-            client.until_within(TIME, |client| client.is_closed);
+            client.until_within(SOON, |client| client.is_closed);
             if client.is_closed { Ok(()) } else { fail(client, "the connection is still open") }
         }
         Want::Check(holds) if holds(client) => Ok(()),
@@ -164,7 +173,7 @@ struct GuardedOrigin {
 impl GuardedOrigin {
     fn new() -> Self {
         let (origin, seen) = counting_origin();
-        let guarded = Self { proxy: HttpProxy::with(&[origin.address], |_| {}), origin, seen };
+        let guarded = Self { proxy: HttpProxy::with(&[origin.address], without_timeouts), origin, seen };
         assert_eq!(guarded.proxy.http2_client().ask(1, "/").status, 200);
         guarded
     }
@@ -193,9 +202,11 @@ impl GuardedOrigin {
 /// themselves were checked.
 #[test]
 fn proxy_obeys_every_section_of_rfc_9113() {
-    let (origin, seen) = origin();
+    let (origin, seen) = counting_origin();
     let other: Option<SocketAddr> = std::env::var("SCRIMP_TEST_H2").ok().map(|at| at.parse().unwrap());
-    let ours = other.is_none().then(|| (HttpProxy::on(TestProxy::new(), &[origin.address]), GuardedOrigin::new()));
+    let ours = other
+        .is_none()
+        .then(|| (HttpProxy::on(TestProxy::with(without_timeouts), &[origin.address]), GuardedOrigin::new()));
     let mut wrong = Vec::new();
     for Case { section, what, want, has_settings, act } in CASES {
         let result = catch_unwind(AssertUnwindSafe(|| {
@@ -206,12 +217,12 @@ fn proxy_obeys_every_section_of_rfc_9113() {
                 Some((proxy, _)) => proxy.connect(proxy.port),
                 None => TcpStream::connect(other.unwrap()).unwrap(),
             };
-            let before = (seen.load(Ordering::SeqCst), ours.as_ref().map(|(_, guarded)| guarded.counts()));
+            let before = (seen.counted.load(Ordering::SeqCst), ours.as_ref().map(|(_, guarded)| guarded.counts()));
             let mut client = if *has_settings { Client::new(connection) } else { Client::without_preface(connection) };
             act(&mut client);
             check(&mut client, *want, &|| match (&ours, before.1) {
                 (Some((_, guarded)), Some(before)) if is_guarded => guarded.expect_nothing_new(before),
-                _ if seen.load(Ordering::SeqCst) != before.0 => {
+                _ if seen.counted.load(Ordering::SeqCst) != before.0 => {
                     Err("the whole request has reached the origin".to_owned())
                 }
                 _ => Ok(()),

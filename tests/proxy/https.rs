@@ -2,7 +2,7 @@
 //! redirects. The tests play the authority's part.
 
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -14,7 +14,7 @@ use scrimp::pool::SecureHosts;
 use scrimp::proxy::Config;
 use support::frames::Client;
 use support::tls::{Authority, DAY, TestCertificate, Tls, any_client, ask, connect, get, leaf, valid};
-use support::{Node, Origin, TestProxy, Wire, http_app, ok, until};
+use support::{Node, Origin, TestProxy, Wire, http_app, ok, require, until};
 
 const CHALLENGE: &str = "/.well-known/acme-challenge/aB-_9";
 const ANSWER: &str = "aB-_9.thumb";
@@ -219,7 +219,7 @@ fn client_without_a_host_name_gets_the_certificate_of_the_address() {
 /// Checks a name at port 443 as an authority does (RFC 8737), and returns the certificate. The connection must end without
 /// a request. rustls refuses such a certificate, and OpenSSL does not.
 fn validate(address: SocketAddr, name: &str) -> Option<CertificateDer<'static>> {
-    let output = Command::new("openssl")
+    let output = require::command("openssl")
         .args(["s_client", "-ign_eof", "-alpn", "acme-tls/1", "-servername", name, "-connect", &address.to_string()])
         .stdin(Stdio::null())
         .output()
@@ -229,6 +229,7 @@ fn validate(address: SocketAddr, name: &str) -> Option<CertificateDer<'static>> 
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn tls_alpn_challenge_is_answered() {
     let mut site = Site::new(|_| {});
     let origin = Origin::named("backend");

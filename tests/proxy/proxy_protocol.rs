@@ -3,16 +3,18 @@
 
 use std::fs;
 use std::io::{Read as _, Write as _};
-use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
 use std::num::NonZeroU64;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use scrimp::app::{PolicyName, ProxyProtocol};
 use scrimp::name::Port;
+use scrimp::proxy::Config;
+use support::http_proxy::without_timeouts;
 use support::{
-    Node, Origin, SOON, TestProxy, Wire, http_app, is_ended, read_all, read_exactly, tcp_app, until, until_within,
-    with_policy,
+    Node, Origin, SOON, TestProxy, Wire, free_port, http_app, is_ended, read_all, read_exactly, require, tcp_app,
+    until, with_policy,
 };
 
 const V1: &str = "PROXY TCP4 192.0.2.1 192.0.2.2 4660 80\r\n";
@@ -24,18 +26,18 @@ fn v2(command: u8) -> Vec<u8> {
     [SIGNATURE, &[command, 0x11, 0, 19], &addresses, &[0x05, 0, 4, 1, 2, 3, 4]].concat()
 }
 
-/// Starts a proxy that expects headers from 127.0.0.1 at one port, which is stored in `port`.
-fn proxy_that_expects_headers(port: &mut Option<Port>) -> TestProxy {
+/// Starts a proxy that expects headers from 127.0.0.1 at the returned port. It has no timeouts, unless `change` sets one.
+fn proxy_that_expects_headers(change: impl FnOnce(&mut Config)) -> (TestProxy, Port) {
+    let port = Port::new(free_port()).unwrap();
     let proxy = TestProxy::with(|config| {
         config.trusted_proxies = vec!["127.0.0.1/32".parse().unwrap()];
-        config.timeouts.first_byte = Duration::from_millis(500);
-        let chosen = TcpListener::bind((config.bind[0], 0)).unwrap().local_addr().unwrap().port();
-        config.proxy_protocol = vec![Port::new(chosen).unwrap()];
-        *port = config.proxy_protocol.first().copied();
+        config.proxy_protocol = vec![port];
+        without_timeouts(config);
+        change(config);
     });
     // The kernel would choose 127.0.0.1 as source of connections to 127.0.0.1, so the proxy must have another address.
     assert_ne!(proxy.ip, IpAddr::from([127, 0, 0, 1]));
-    proxy
+    (proxy, port)
 }
 
 fn connect_from(from: [u8; 4], to: SocketAddr) -> TcpStream {
@@ -71,9 +73,8 @@ fn forwarded_for(stream: TcpStream, header: &[u8]) -> String {
 
 #[test]
 fn only_trusted_proxies_set_the_client_address() {
-    let mut port = None;
-    let proxy = proxy_that_expects_headers(&mut port);
-    let (port, origin) = (port.unwrap(), Origin::mirror());
+    let (proxy, port) = proxy_that_expects_headers(|_| {});
+    let origin = Origin::mirror();
     open(&proxy, &[Node::new(1, vec![http_app("web", port, origin.address, &[], "/")])], port);
     let ask = |from, header: &[u8]| forwarded_for(connect_from(from, proxy.address(port)), header);
     assert_eq!(ask(TRUSTED, V1.as_bytes()), "192.0.2.1");
@@ -93,38 +94,45 @@ fn only_trusted_proxies_set_the_client_address() {
 
 #[test]
 fn clients_behind_a_trusted_proxy_share_the_bandwidth() {
-    const TIME: Duration = Duration::from_secs(2);
-    let mut port = None;
-    let proxy = proxy_that_expects_headers(&mut port);
-    let port = port.unwrap();
+    let (proxy, port) = proxy_that_expects_headers(|config| config.workers = 1);
     let origin = Origin::start(|mut stream| while stream.write_all(&[b'x'; 16 * 1024]).is_ok() {});
     let mut limited = tcp_app(port, origin.address);
     limited.limits.bandwidth = NonZeroU64::new(1_000_000);
     open(&proxy, &[Node::new(1, vec![limited])], port);
-    let begin = Instant::now() + Duration::from_secs(1);
-    let receive = |client: u8| {
+    // The second client has three connections.
+    let streams = [1, 2, 2, 2].map(|client| {
         let mut stream = connect_from(TRUSTED, proxy.address(port));
         write!(stream, "PROXY TCP4 192.0.2.{client} 192.0.2.9 4660 80\r\n").unwrap();
-        let (mut received, mut buffer) = (0, vec![0; 64 * 1024]);
-        while begin.elapsed() < TIME {
-            let count = stream.read(&mut buffer).unwrap();
-            received += if Instant::now() >= begin { count } else { 0 };
-        }
+        stream
+    });
+    for stream in &streams {
+        read_exactly(stream, 1);
+        stream.set_nonblocking(true).unwrap();
+    }
+    // Counts bytes instead of seconds, and reads all connections on one thread. A stall then delays all of them alike.
+    let receive = |total: usize| {
+        let (mut received, mut buffer) = ([0; 4], vec![0; 64 * 1024]);
+        until("the clients receive their bytes", || {
+            for (mut stream, received) in streams.iter().zip(&mut received) {
+                while let Ok(count @ 1..) = stream.read(&mut buffer) {
+                    *received += count;
+                }
+            }
+            received.iter().sum::<usize>() >= total
+        });
         received
     };
-    // The second client has three connections.
-    let [first, others @ ..] = std::thread::scope(|scope| {
-        [1, 2, 2, 2].map(|client| scope.spawn(move || receive(client))).map(|client| client.join().unwrap())
-    });
+    // The connections begin one after another, so the first megabyte does not count.
+    receive(1_000_000);
+    let [first, others @ ..] = receive(2_000_000);
     let second: usize = others.iter().sum();
     assert!(first * 3 > second * 2, "the first client got {first} bytes, the second one {second}");
 }
 
 #[test]
 fn header_may_arrive_in_pieces() {
-    let mut port = None;
-    let proxy = proxy_that_expects_headers(&mut port);
-    let (port, origin) = (port.unwrap(), Origin::echo());
+    let (proxy, port) = proxy_that_expects_headers(|_| {});
+    let origin = Origin::echo();
     open(&proxy, &[Node::new(1, vec![tcp_app(port, origin.address)])], port);
     for header in [V1.as_bytes(), &v2(0x21)] {
         for pieces in [1, 3, header.len()] {
@@ -147,9 +155,8 @@ fn header_may_arrive_in_pieces() {
 
 #[test]
 fn hash_policy_uses_the_address_from_the_header() {
-    let mut port = None;
-    let proxy = proxy_that_expects_headers(&mut port);
-    let (port, origins) = (port.unwrap(), ["a", "b", "c"].map(Origin::greeting));
+    let (proxy, port) = proxy_that_expects_headers(|_| {});
+    let origins = ["a", "b", "c"].map(Origin::greeting);
     let node = |id, origin: &Origin| Node::new(id, vec![with_policy(tcp_app(port, origin.address), PolicyName::Hash)]);
     open(&proxy, &(1..).zip(&origins).map(|(id, origin)| node(id, origin)).collect::<Vec<_>>(), port);
     let origin_of = |client: u8| {
@@ -164,36 +171,39 @@ fn hash_policy_uses_the_address_from_the_header() {
 
 #[test]
 fn connection_without_valid_header_is_closed() {
-    let mut port = None;
-    let proxy = proxy_that_expects_headers(&mut port);
-    let (port, origin) = (port.unwrap(), Origin::echo());
+    let (proxy, port) = proxy_that_expects_headers(|_| {});
+    let origin = Origin::echo();
     open(&proxy, &[Node::new(1, vec![tcp_app(port, origin.address)])], port);
     let long = [SIGNATURE, &[0x20, 0, 0xff, 0xff]].concat();
     let invalid: [&[u8]; 5] = [b"GET / HTTP/1.1\r\n\r\n", b"PROXY TCP4 1.2.3.4\r\n", &long, &[b'P'; 200], &v2(0x31)];
     for (count, bytes) in (1..).zip(invalid) {
         let mut client = connect_from(TRUSTED, proxy.address(port));
         client.write_all(bytes).unwrap();
-        // Earlier than the timeout for a header, which is 500 ms here.
-        until_within("the connection is closed at once", Duration::from_millis(400), &mut || is_ended(&client));
+        until("the connection is closed without a timeout", || is_ended(&client));
         until("the failure is counted", || proxy.counters.proxy_header_failures.get() == count);
     }
+    drop(connect_from(TRUSTED, proxy.address(port)));
+    until("the missing header is counted", || proxy.counters.proxy_header_failures.get() == 6);
+    proxy.until_all_closed();
+
+    const TIMEOUT: Duration = Duration::from_millis(500);
+    let (proxy, port) = proxy_that_expects_headers(|config| config.timeouts.first_byte = TIMEOUT);
+    open(&proxy, &[Node::new(1, vec![tcp_app(port, origin.address)])], port);
     for beginning in [&b""[..], b"PROXY ", &v2(0x21)[..20]] {
+        let start = Instant::now();
         let mut client = connect_from(TRUSTED, proxy.address(port));
         client.write_all(beginning).unwrap();
-        let start = Instant::now();
-        until_within("the connection is closed after the timeout", Duration::from_secs(3), &mut || is_ended(&client));
-        assert!(start.elapsed() > Duration::from_millis(300));
+        until("the connection is closed after the timeout", || is_ended(&client));
+        assert!(start.elapsed() >= TIMEOUT, "{:?}", start.elapsed());
     }
-    drop(connect_from(TRUSTED, proxy.address(port)));
-    until("all failures are counted", || proxy.counters.proxy_header_failures.get() == 9);
+    until("all timeouts are counted", || proxy.counters.proxy_header_failures.get() == 3);
     assert_eq!(origin.accepted(), 0);
     proxy.until_all_closed();
 }
 
 #[test]
 fn header_at_another_port_is_passed_on_as_data() {
-    let mut header_port = None;
-    let proxy = proxy_that_expects_headers(&mut header_port);
+    let (proxy, _) = proxy_that_expects_headers(|_| {});
     let (port, origin) = (proxy.free_port(), Origin::echo());
     open(&proxy, &[Node::new(1, vec![tcp_app(port, origin.address)])], port);
     let mut client = connect_from(TRUSTED, proxy.address(port));
@@ -215,7 +225,7 @@ impl Drop for Peer {
 }
 
 fn free_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+    SocketAddr::from(([127, 0, 0, 1], free_port()))
 }
 
 /// Starts a program. `arguments` gets the paths of its folder and of its configuration file.
@@ -224,8 +234,8 @@ fn start(program: &str, config: &str, arguments: impl FnOnce(&str, &str) -> Vec<
     let path = folder.path().join("config");
     fs::write(&path, config).unwrap();
     let arguments = arguments(folder.path().to_str().unwrap(), path.to_str().unwrap());
-    let child = Command::new(program).args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-    Peer { child: child.unwrap_or_else(|error| panic!("{program}: {error}: see tests/install")), _folder: folder }
+    let child = require::command(program).args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+    Peer { child: child.unwrap(), _folder: folder }
 }
 
 /// Starts HAProxy with a listener for each tuple of address, server and options of the server.
@@ -237,12 +247,13 @@ fn haproxy(listeners: &[(SocketAddr, SocketAddr, &str)]) -> Peer {
     start("haproxy", &config, |_, path| ["-db", "-f", path].map(str::to_owned).to_vec())
 }
 
-/// Starts an nginx that forwards connections with a PROXY header.
-fn nginx(listen: SocketAddr, to: SocketAddr) -> Peer {
+/// Starts nginx with these directives in the only server of its `stream` block.
+fn nginx(server: &str) -> Peer {
+    let module = require::file("/usr/lib/nginx/modules/ngx_stream_module.so", "libnginx-mod-stream");
     let config = format!(
-        "load_module /usr/lib/nginx/modules/ngx_stream_module.so;\ndaemon off;\nmaster_process off;\npid pid;\n\
-         error_log error.log;\nevents {{}}\nstream {{ server {{ listen {listen}; proxy_pass {to}; proxy_protocol on; \
-         }} }}\n"
+        "load_module {};\ndaemon off;\nmaster_process off;\npid pid;\nerror_log error.log;\nevents {{}}\n\
+         stream {{ server {{ {server} }} }}\n",
+        module.display()
     );
     start("nginx", &config, |folder, path| {
         let log = format!("{folder}/error.log");
@@ -251,10 +262,10 @@ fn nginx(listen: SocketAddr, to: SocketAddr) -> Peer {
 }
 
 #[test]
+#[ignore = "needs haproxy and nginx"]
 fn headers_of_haproxy_and_nginx_are_understood() {
-    let mut port = None;
-    let proxy = proxy_that_expects_headers(&mut port);
-    let (port, origin) = (port.unwrap(), Origin::mirror());
+    let (proxy, port) = proxy_that_expects_headers(|_| {});
+    let origin = Origin::mirror();
     open(&proxy, &[Node::new(1, vec![http_app("web", port, origin.address, &[], "/")])], port);
     let to = proxy.address(port);
     let fronts = [(); 4].map(|()| free_address());
@@ -264,7 +275,7 @@ fn headers_of_haproxy_and_nginx_are_understood() {
             (fronts[1], to, "send-proxy-v2 source 127.0.0.1"),
             (fronts[2], to, "send-proxy-v2-ssl-cn proxy-v2-options unique-id,crc32c source 127.0.0.1"),
         ]),
-        nginx(fronts[3], to),
+        nginx(&format!("listen {}; proxy_pass {to}; proxy_protocol on;", fronts[3])),
     );
     for front in fronts {
         until("the proxy in front accepts connections", || TcpStream::connect(front).is_ok());
@@ -303,18 +314,11 @@ fn backend_gets_a_header_with_the_client_address() {
 }
 
 #[test]
+#[ignore = "needs haproxy and nginx"]
 fn nginx_and_haproxy_understand_our_header() {
     let proxy = TestProxy::new();
     let (nginx_at, haproxy_at) = (free_address(), free_address());
-    let config = format!(
-        "load_module /usr/lib/nginx/modules/ngx_stream_module.so;\ndaemon off;\nmaster_process off;\npid pid;\n\
-         error_log error.log;\nevents {{}}\nstream {{ server {{ listen {nginx_at} proxy_protocol; \
-         return \"$proxy_protocol_addr\"; }} }}\n"
-    );
-    let _nginx = start("nginx", &config, |folder, path| {
-        let log = format!("{folder}/error.log");
-        ["-p", folder, "-c", path, "-e", &log].map(str::to_owned).to_vec()
-    });
+    let _nginx = nginx(&format!("listen {nginx_at} proxy_protocol; return $proxy_protocol_addr;"));
     let config = format!(
         "defaults\n mode http\n timeout client 30s\nfrontend f\n bind {haproxy_at} accept-proxy\n http-request return \
          status 200 content-type text/plain lf-string %ci\n"

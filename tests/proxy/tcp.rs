@@ -4,6 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::num::NonZeroU32;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -14,9 +15,28 @@ use scrimp::name::{Port, Weight};
 use scrimp::proxy::OnRemoval;
 use scrimp::watched::Watched as _;
 use support::{
-    BlackHole, Node, Origin, SOON, TestProxy, closed_address, fill, is_ended, is_reset, read_all, read_exactly, reset,
-    tcp_app, until, until_within, with_policy,
+    BlackHole, Node, Origin, PATIENCE, SAFE_TIMEOUT, SOON, TestProxy, closed_address, fill, is_ended, is_reset,
+    promise, read_all, read_exactly, reset, tcp_app, until, until_within, with_policy,
 };
+
+/// A timeout far above the deadlines of tests.
+const HOUR: Duration = Duration::from_secs(3600);
+/// Promise: the connections of a removed backend are cut within this time.
+const CUT_MAX: Duration = Duration::from_secs(1);
+
+/// Publishes backends and waits for the listen port. Unlike [`TestProxy::publish_and_open`] it makes no connection,
+/// which could reach a backend or a counter at any later time.
+fn publish_and_bind(proxy: &TestProxy, nodes: &[Node], port: Port) {
+    proxy.publish(nodes);
+    proxy.until_bound(port);
+}
+
+/// Waits until `is_cut` holds, and promises that this takes at most [`CUT_MAX`].
+fn until_cut(is_cut: impl FnMut() -> bool) {
+    let began = Instant::now();
+    until("the connections are cut", is_cut);
+    promise::time("cut of the connections", began.elapsed(), CUT_MAX);
+}
 
 /// Connects and reads the letter that the origin sends first.
 fn greeted_by(proxy: &TestProxy, port: Port) -> char {
@@ -77,7 +97,8 @@ fn bytes_arrive_unchanged_and_are_counted() {
     });
     assert!(read_all(&client).unwrap() == sent, "the echo differs from the sent bytes");
     writing.join().unwrap();
-    assert_eq!((proxy.counters.bytes_in.get(), proxy.counters.bytes_out.get()), (3_000_000, 3_000_000));
+    let counted = || (proxy.counters.bytes_in.get(), proxy.counters.bytes_out.get());
+    until("all bytes are counted", || counted() == (3_000_000, 3_000_000));
 }
 
 /// Sends `bytes` bytes and reads as many, in pieces of all sizes and with random pauses. Each side half-closes after
@@ -187,9 +208,7 @@ fn caddy_docker_proxy_800_kill_cuts_connections_of_removed_backend() {
         })
         .collect();
     proxy.publish(&nodes[1..]);
-    until_within("the connections to a are cut", Duration::from_secs(1), &mut || {
-        clients.iter().filter(|(letter, _)| *letter == 'a').all(|(_, client)| is_ended(client))
-    });
+    until_cut(|| clients.iter().filter(|(letter, _)| *letter == 'a').all(|(_, client)| is_ended(client)));
     // On a busy machine, a connection may go to b because a accepts it late.
     let from_a = clients.iter().filter(|(letter, _)| *letter == 'a').count() as u64;
     assert!(from_a > 0);
@@ -213,8 +232,9 @@ fn kill_cuts_connections_when_address_changes() {
     assert_eq!(read_exactly(&client, 1), b"o");
     proxy.publish(&[Node::new(1, vec![tcp_app(port, new.address)])]);
     // The client gets a reset, not an orderly end.
-    client.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+    let began = Instant::now();
     assert_eq!(read_all(&client).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    promise::time("cut of the connection", began.elapsed(), CUT_MAX);
     assert_eq!(greeted_by(&proxy, port), 'n');
 }
 
@@ -266,8 +286,8 @@ fn connection_is_cut_only_when_backend_is_down() {
     assert!(!is_ended(&client));
     assert_eq!(proxy.counters.killed.get(), 0);
     until("a is out", || proxy.publish(&with_a(MemberState::Down, Reach::Silent)).unhealthy() > 0);
-    until_within("the connection ends", Duration::from_secs(1), &mut || is_ended(&client));
-    assert!(proxy.counters.killed.get() >= 1);
+    until_cut(|| is_ended(&client));
+    until("the cut connection is counted", || proxy.counters.killed.get() >= 1);
     for _ in 0..4 {
         assert_eq!(greeted_by(&proxy, port), 'b');
     }
@@ -279,7 +299,7 @@ fn last_backends_serve_even_when_down() {
     let port = proxy.free_port();
     let (a, b) = (Origin::greeting("a"), Origin::greeting("b"));
     let nodes = [Node::new(1, vec![tcp_app(port, a.address)]), Node::new(2, vec![tcp_app(port, b.address)])];
-    proxy.publish_and_open(&nodes, port);
+    publish_and_bind(&proxy, &nodes, port);
     for (state, reach, health) in [
         (MemberState::Alive, Reach::Silent, BackendHealth::Suspected),
         (MemberState::Down, Reach::Unknown, BackendHealth::Down),
@@ -345,7 +365,7 @@ fn changed_setting_applies_to_open_connections() {
     let config = scrimp::proxy::Config { on_removal: OnRemoval::Kill, ..scrimp::proxy::Config::default() };
     proxy.reconfigure(config);
     proxy.publish(&[]);
-    until_within("the connection ends", Duration::from_secs(1), &mut || is_ended(&client));
+    until_cut(|| is_ended(&client));
 }
 
 #[test]
@@ -364,7 +384,7 @@ fn backend_removed_during_connect_is_left_at_once() {
             .endpoints
             .iter()
             .filter(|((_, at), _)| *at == hole.address)
-            .any(|(_, endpoint)| endpoint.load.active.load(std::sync::atomic::Ordering::SeqCst) > 0)
+            .any(|(_, endpoint)| endpoint.load.active.load(Ordering::SeqCst) > 0)
     };
     let mut clients = Vec::new();
     until("a client waits for the silent backend", || {
@@ -373,36 +393,36 @@ fn backend_removed_during_connect_is_left_at_once() {
     });
     proxy.publish(&nodes[..1]);
     for client in &clients {
-        client.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
         assert_eq!(read_exactly(client, 1), b"g");
     }
 }
 
 #[test]
 fn silent_backend_delays_no_other_client() {
-    let proxy = TestProxy::with(|config| {
-        config.workers = 1;
-        config.timeouts.connect = Duration::from_secs(2);
-    });
-    let port = proxy.free_port();
     let (hole, good) = (BlackHole::new(), Origin::greeting("g"));
-    let nodes = [Node::new(1, vec![tcp_app(port, hole.address)]), Node::new(2, vec![tcp_app(port, good.address)])];
-    proxy.publish_and_open(&nodes, port);
-    let start = Instant::now();
-    let clients: Vec<TcpStream> = (0..10).map(|_| proxy.connect(port)).collect();
-    let waits: Vec<thread::JoinHandle<Duration>> = clients
-        .into_iter()
-        .map(|client| {
-            thread::spawn(move || {
-                assert_eq!(read_exactly(&client, 1), b"g");
-                start.elapsed()
-            })
-        })
-        .collect();
-    let waits: Vec<Duration> = waits.into_iter().map(|wait| wait.join().unwrap()).collect();
-    let quick = waits.iter().filter(|wait| **wait < Duration::from_secs(1)).count();
-    assert_eq!(quick, 5, "half of the clients must wait for the connect timeout: {waits:?}");
-    assert!(waits.iter().all(|wait| *wait < Duration::from_secs(4)), "{waits:?}");
+    let start = |connect: Duration| {
+        let proxy = TestProxy::with(|config| (config.workers, config.timeouts.connect) = (1, connect));
+        let port = proxy.free_port();
+        let nodes = [Node::new(1, vec![tcp_app(port, hole.address)]), Node::new(2, vec![tcp_app(port, good.address)])];
+        publish_and_bind(&proxy, &nodes, port);
+        let began = Instant::now();
+        let clients: Vec<TcpStream> = (0..10).map(|_| proxy.connect(port)).collect();
+        (proxy, clients, began)
+    };
+    // Half of the clients are served while the others wait for the connect timeout.
+    let (proxy, clients, _) = start(HOUR);
+    let active = || proxy.pools().loads().map(|load| load.active.load(Ordering::SeqCst)).collect::<Vec<_>>();
+    until("each backend has half of the clients", || active() == [5, 5]);
+    until("half of the clients are served", || clients.iter().filter(|client| is_greeted(client)).count() == 5);
+    // After the timeout the others are served too.
+    let connect = Duration::from_secs(2);
+    let (_proxy, clients, began) = start(connect);
+    for client in &clients {
+        assert_eq!(read_exactly(client, 1), b"g");
+    }
+    let took = began.elapsed();
+    assert!(took >= connect, "{took:?}");
+    promise::time("the last client is served", took, 2 * connect);
 }
 
 #[test]
@@ -411,7 +431,7 @@ fn refused_connect_is_retried_on_other_backend() {
     let (port, good) = (proxy.free_port(), Origin::greeting("g"));
     let addresses = (0..9).map(|_| closed_address()).chain([good.address]);
     let nodes: Vec<Node> = (1..).zip(addresses).map(|(id, at)| Node::new(id, vec![tcp_app(port, at)])).collect();
-    proxy.publish_and_open(&nodes, port);
+    publish_and_bind(&proxy, &nodes, port);
     assert!((0..12).all(|_| greeted_by(&proxy, port) == 'g'));
     assert!(proxy.counters.connect_failures.get() >= 9);
     assert_eq!(proxy.counters.retries.get(), proxy.counters.connect_failures.get());
@@ -427,7 +447,7 @@ fn client_is_closed_when_all_backends_refuse() {
     proxy.until_open(port);
     assert_eq!(read_all(&proxy.connect(port)).unwrap(), b"");
     until("both clients are counted", || proxy.counters.empty_pool.get() == 2);
-    let failures: u64 = pools.loads().map(|load| load.failures.load(std::sync::atomic::Ordering::SeqCst)).sum();
+    let failures: u64 = pools.loads().map(|load| load.failures.load(Ordering::SeqCst)).sum();
     assert_eq!(failures, 4, "two clients, two backends");
 }
 
@@ -501,33 +521,38 @@ fn client_reset_after_half_close_reaches_backend() {
     assert_eq!(heard.recv_timeout(SOON).unwrap(), Err(ErrorKind::ConnectionReset));
 }
 
+/// The backend accepts no more bytes, so the proxy does not read from the client. The backend sends nothing, so only the
+/// reset can end the connections.
 #[test]
 fn reset_of_unread_client_reaches_backend() {
-    // The proxy does not read from the client, either because the client has half-closed, or because the backend
-    // accepts no more bytes. The backend sends nothing, so only the reset can end the connections.
-    for has_ended in [true, false] {
-        let proxy = TestProxy::new();
-        let port = proxy.free_port();
-        let (said, heard) = std::sync::mpsc::channel();
-        let origin = Origin::start(move |stream| {
-            if has_ended {
-                let _ = said.send(read_all(&stream).is_ok());
-            }
-            // Waits for the reset without reading.
-            until("its connection is reset", || stream.take_error().is_ok_and(|error| error.is_some()));
-            let _ = said.send(true);
-        });
-        proxy.publish_and_open(&[Node::new(1, vec![tcp_app(port, origin.address)])], port);
-        let client = proxy.connect(port);
-        if has_ended {
-            client.shutdown(Shutdown::Write).unwrap();
-            assert!(heard.recv_timeout(SOON).unwrap());
-        } else {
-            fill(&client, &[b'x'; 65_536]);
-        }
-        reset(client);
-        assert!(heard.recv_timeout(SOON).is_ok_and(|is_reset| is_reset), "has ended: {has_ended}");
-    }
+    let (_proxy, client, backend) = open_both_ends();
+    fill(&client, &[b'x'; 65_536]);
+    reset(client);
+    until("the backend's connection is reset", || backend.take_error().unwrap().is_some());
+}
+
+/// The backend gets no reset, because that could destroy the client's last bytes. It sends nothing and does not close, so
+/// only the client's reset can end the relay before the idle timeout of one hour.
+#[test]
+#[ignore = "slow: the proxy waits 30 s for the backend to close"]
+fn reset_of_half_closed_client_ends_the_relay() {
+    let (proxy, client, backend) = open_both_ends();
+    client.shutdown(Shutdown::Write).unwrap();
+    assert_eq!(read_all(&backend).unwrap(), b"");
+    reset(client);
+    until_within("the relay ends", Duration::from_secs(30) + PATIENCE, || proxy.counters.connections_closed.get() == 1);
+    assert!(backend.take_error().unwrap().is_none(), "the backend's connection was reset");
+}
+
+/// Starts a proxy and opens one connection through it. Returns the proxy, the client's end and the backend's end.
+fn open_both_ends() -> (TestProxy, TcpStream, TcpStream) {
+    let proxy = TestProxy::new();
+    let (port, listener) = (proxy.free_port(), TcpListener::bind("127.0.0.1:0").unwrap());
+    publish_and_bind(&proxy, &[Node::new(1, vec![tcp_app(port, listener.local_addr().unwrap())])], port);
+    let client = proxy.connect(port);
+    let (backend, _) = listener.accept().unwrap();
+    backend.set_read_timeout(Some(SOON)).unwrap();
+    (proxy, client, backend)
 }
 
 #[test]
@@ -544,24 +569,32 @@ fn backend_reset_reaches_client() {
     let mut client = proxy.connect(port);
     client.write_all(b"x").unwrap();
     assert_eq!(read_all(&client).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    proxy.until_all_closed();
     assert_eq!(proxy.counters.broken.get(), 1);
     let load = pools.loads().next().unwrap();
-    assert_eq!(load.failures.load(std::sync::atomic::Ordering::SeqCst), 1);
+    assert_eq!(load.failures.load(Ordering::SeqCst), 1);
 }
 
 #[test]
 fn idle_connection_is_closed() {
-    let proxy = TestProxy::with(|config| config.timeouts.tcp_idle = Duration::from_millis(300));
+    const IDLE: Duration = Duration::from_millis(300);
+    let proxy = TestProxy::with(|config| config.timeouts.tcp_idle = IDLE);
     let (port, origin) = (proxy.free_port(), Origin::echo());
     proxy.publish_and_open(&[Node::new(1, vec![tcp_app(port, origin.address)])], port);
-    let mut client = proxy.connect(port);
     let start = Instant::now();
-    while start.elapsed() < Duration::from_millis(900) {
-        client.write_all(b"x").unwrap();
-        assert_eq!(read_exactly(&client, 1), b"x", "a busy connection stays open");
+    let (mut client, mut last_use) = (proxy.connect(port), start);
+    // The connection is busy for three timeouts, unless a stall of the machine makes it idle before.
+    while start.elapsed() < 3 * IDLE {
+        let (now, mut echo) = (Instant::now(), [0]);
+        if client.write_all(b"x").and_then(|()| client.read_exact(&mut echo)).is_err() {
+            break;
+        }
+        assert_eq!(&echo, b"x");
+        last_use = now;
         thread::sleep(Duration::from_millis(20));
     }
-    until_within("the idle connection ends", Duration::from_secs(2), &mut || is_ended(&client));
+    until("the idle connection ends", || is_ended(&client));
+    assert!(last_use.elapsed() >= IDLE, "a busy connection was closed");
 }
 
 #[test]
@@ -602,11 +635,11 @@ fn slow_reader_loses_no_small_pieces() {
 fn slow_reader_stalls_sender() {
     let proxy = TestProxy::new();
     let port = proxy.free_port();
-    let sent = Arc::new(std::sync::atomic::AtomicUsize::new(0));
+    let sent = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&sent);
     let origin = Origin::start(move |mut stream| {
         while stream.write_all(&[0; 65536]).is_ok() {
-            count.fetch_add(65536, std::sync::atomic::Ordering::SeqCst);
+            count.fetch_add(65536, Ordering::SeqCst);
         }
     });
     proxy.publish(&[Node::new(1, vec![tcp_app(port, origin.address)])]);
@@ -616,7 +649,7 @@ fn slow_reader_stalls_sender() {
     let mut last = 0;
     let mut since = Instant::now();
     until("the sender stalls", || {
-        let now = sent.load(std::sync::atomic::Ordering::SeqCst);
+        let now = sent.load(Ordering::SeqCst);
         if now != last {
             (last, since) = (now, Instant::now());
         }
@@ -644,8 +677,8 @@ fn each_policy_distributes_clients() {
                 Node::new(id, vec![app])
             })
             .collect();
-        proxy.publish_and_open(&nodes, port);
-        proxy.settle();
+        publish_and_bind(&proxy, &nodes, port);
+        proxy.until_all_closed();
         port
     };
     let port = open(PolicyName::RoundRobin);
@@ -718,7 +751,7 @@ fn taken_port_is_reported_and_opens_on_reload() {
 fn clients_wait_at_the_connection_limit() {
     let proxy = TestProxy::with(|config| config.limits.connections = Some(2));
     let (port, origin) = (proxy.free_port(), Origin::greeting("a"));
-    proxy.publish_and_open(&[Node::new(1, vec![tcp_app(port, origin.address)])], port);
+    publish_and_bind(&proxy, &[Node::new(1, vec![tcp_app(port, origin.address)])], port);
     let (first, second) = (proxy.connect(port), proxy.connect(port));
     read_exactly(&first, 1);
     read_exactly(&second, 1);
@@ -799,7 +832,7 @@ fn drain_lets_connections_finish_and_closes_ports() {
     let mut client = proxy.connect(port);
     client.write_all(b"x").unwrap();
     read_exactly(&client, 1);
-    let drained = proxy.drain(SOON);
+    let drained = proxy.drain(HOUR);
     thread::sleep(Duration::from_millis(1200));
     assert!(TcpStream::connect(proxy.address(port)).is_ok(), "the port stays open until the connection has ended");
     client.write_all(b"last words").unwrap();
@@ -807,7 +840,7 @@ fn drain_lets_connections_finish_and_closes_ports() {
     assert_eq!(read_all(&client).unwrap(), b"last words");
     until("the port closes", || proxy.listeners.get().is_empty());
     assert!(TcpStream::connect(proxy.address(port)).is_err());
-    assert_eq!(drained.recv_timeout(Duration::from_secs(2)).unwrap(), 0);
+    assert_eq!(drained.recv_timeout(SOON).unwrap(), 0);
 }
 
 #[test]
@@ -821,8 +854,10 @@ fn drain_cuts_open_connections_at_deadline() {
         client.write_all(b"x").unwrap();
         read_exactly(client, 1);
     }
-    let drained = proxy.drain(Duration::from_millis(300));
-    assert_eq!(drained.recv_timeout(Duration::from_secs(3)).unwrap(), 2);
+    let (began, deadline) = (Instant::now(), Duration::from_millis(300));
+    assert_eq!(proxy.drain(deadline).recv_timeout(SOON).unwrap(), 2);
+    assert!(began.elapsed() >= deadline);
+    promise::time("drain with a deadline of 300 ms", began.elapsed(), Duration::from_secs(3));
     assert!(clients.iter().all(is_ended));
 }
 
@@ -870,7 +905,7 @@ fn backend_bytes_arrive_although_client_sends_more() {
     proxy.until_all_closed();
     assert_eq!(proxy.counters.broken.get(), 0);
     let load = pools.loads().next().unwrap();
-    assert_eq!(load.failures.load(std::sync::atomic::Ordering::SeqCst), 0);
+    assert_eq!(load.failures.load(Ordering::SeqCst), 0);
 }
 
 #[test]
@@ -921,10 +956,10 @@ fn client_reset_ends_backend_connect() {
     proxy.until_bound(port);
     let load = pools.loads().next().unwrap();
     let client = proxy.connect(port);
-    until("the client waits for the silent backend", || load.active.load(std::sync::atomic::Ordering::SeqCst) == 1);
+    until("the client waits for the silent backend", || load.active.load(Ordering::SeqCst) == 1);
     reset(client);
     until("the connection is closed", || proxy.counters.connections_closed.get() == 1);
-    until("the connect is given up", || load.active.load(std::sync::atomic::Ordering::SeqCst) == 0);
+    until("the connect is given up", || load.active.load(Ordering::SeqCst) == 0);
     assert_eq!(proxy.counters.connect_failures.get(), 0);
 }
 
@@ -995,7 +1030,7 @@ fn slow_client_gets_backend_of_newest_pool() {
 fn retry_uses_newest_pool() {
     let proxy = TestProxy::with(|config| {
         config.workers = 1;
-        config.timeouts.connect = Duration::from_secs(1);
+        config.timeouts.connect = SAFE_TIMEOUT;
     });
     let port = proxy.free_port();
     let (a, b, hole) = (Origin::greeting("a"), Origin::greeting("b"), BlackHole::new());
@@ -1005,7 +1040,7 @@ fn retry_uses_newest_pool() {
     let into_hole = &pools.endpoints.iter().find(|((_, address), _)| *address == hole.address).unwrap().1.load;
     let mut client = proxy.connect(port);
     until("a client waits for the silent backend", || {
-        let is_stuck = into_hole.active.load(std::sync::atomic::Ordering::SeqCst) > 0;
+        let is_stuck = into_hole.active.load(Ordering::SeqCst) > 0;
         if !is_stuck && is_greeted(&client) {
             client = proxy.connect(port);
         }
@@ -1041,8 +1076,7 @@ fn port_released_by_other_balancer_opens_soon() {
         since.elapsed()
     });
     // On a busy machine, most ports may open late, but not all.
-    let waits: Vec<Duration> = waits.collect();
-    assert!(waits.iter().min().unwrap() < &Duration::from_millis(50), "{waits:?}");
+    promise::time("fastest opening of a released port", waits.min().unwrap(), Duration::from_millis(50));
 }
 
 #[test]

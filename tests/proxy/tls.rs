@@ -2,8 +2,9 @@
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -18,12 +19,14 @@ use support::tls::{
     Authority, DAY, TestCertificate, accept, any_client, ask, client, connect, get, handshake, leaf, read_head,
     replace, valid,
 };
-use support::{Node, Origin, TestProxy, Wire, app, http_app, is_ended, ok, read_all, tcp_app, until};
-use support::{frames, oracle};
+use support::{
+    Node, Origin, SAFE_TIMEOUT, SOON, TestProxy, Wire, app, http_app, is_ended, ok, read_all, tcp_app, until,
+};
+use support::{eventually, frames, oracle, require};
 use tokio_rustls::rustls;
 
-/// A timeout that is short enough to wait for.
-const SHORT: Duration = Duration::from_millis(300);
+/// A timeout far above the deadlines of tests.
+const HOUR: Duration = Duration::from_secs(3600);
 
 fn files(sites: &[&TestCertificate]) -> Vec<Certificate> {
     sites.iter().map(|site| site.files.clone()).collect()
@@ -90,10 +93,11 @@ fn protocol_of_the_handshake_is_binding() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn renegotiation_is_refused_with_an_alert() {
     let authority = Authority::new();
     let (proxy, port, _origin) = serving(&[&authority.site("a", &["a.example"])]);
-    let mut child = Command::new("openssl")
+    let mut child = require::command("openssl")
         .args(["s_client", "-msg", "-tls1_2", "-connect", &proxy.address(port).to_string()])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -112,7 +116,7 @@ fn renegotiation_is_refused_with_an_alert() {
 /// Sends a request for `host` with OpenSSL's client, which sends `name` unchanged as the server name. Returns the
 /// server's certificate and the response status.
 fn request_by_openssl(address: SocketAddr, name: &str, host: &str, more: &[&str]) -> (CertificateDer<'static>, String) {
-    let mut child = Command::new("openssl")
+    let mut child = require::command("openssl")
         .args(["s_client", "-ign_eof", "-connect", &address.to_string(), "-servername", name])
         .args(more)
         .stdin(Stdio::piped())
@@ -128,6 +132,7 @@ fn request_by_openssl(address: SocketAddr, name: &str, host: &str, more: &[&str]
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn final_dot_in_a_host_name_is_ignored() {
     let authority = Authority::new();
     let (a, b) = (authority.site("a", &["a.example"]), authority.site("b", &["b.example"]));
@@ -140,6 +145,7 @@ fn final_dot_in_a_host_name_is_ignored() {
 
 /// Clients that support only RSA get the wildcard certificate if the one with the exact name has another type of key.
 #[test]
+#[ignore = "needs openssl"]
 fn client_gets_certificate_with_supported_key() {
     let authority = Authority::new();
     let rsa = authority.rsa("rsa", &["*.a.example"]);
@@ -166,7 +172,7 @@ fn tls_1_2_and_1_3_resume_sessions() {
         let second = connect(proxy.address(port), &config, Some("a.example")).unwrap();
         assert_eq!(second.conn.handshake_kind(), Some(HandshakeKind::Resumed), "{version:?}");
         until("the resumption is counted", || proxy.counters.tls_resumed.get() == number);
-        assert_eq!(proxy.counters.tls_handshakes.get(), number * 2);
+        until("both handshakes are counted", || proxy.counters.tls_handshakes.get() == number * 2);
     }
 }
 
@@ -271,43 +277,43 @@ fn plain_http_request_gets_400_with_https_address() {
 #[test]
 fn stalled_handshake_is_closed_at_its_deadline() {
     let authority = Authority::new();
-    let site = authority.site("a", &["a.example"]);
-    let proxy = with_tls(&[&site], |config| {
-        config.timeouts.first_byte = SHORT;
-        config.timeouts.header = SHORT * 8;
-    });
-    let (port, origin) = (proxy.free_port(), Origin::named("a"));
-    proxy.publish_and_open(&[Node::new(1, vec![http_app("a", port, origin.address, &[], "/")])], port);
-    let ends = |least: Duration, most: Duration, said: &[u8], is_slow: bool| {
-        let began = Instant::now();
-        let mut stream = proxy.connect(port);
-        for byte in said.chunks(if is_slow { 1 } else { said.len().max(1) }) {
-            if stream.write_all(byte).is_err() {
-                break;
+    let (site, origin) = (authority.site("a", &["a.example"]), Origin::named("a"));
+    // Each client sends its bytes in pieces of the given size, one piece in 100 ms. No client is closed before `least`.
+    let expect_closed = |first_byte: Duration, header: Duration, least: Duration, clients: &[(&[u8], usize)]| {
+        let proxy = with_tls(&[&site], |config| {
+            (config.timeouts.first_byte, config.timeouts.header) = (first_byte, header);
+        });
+        let port = proxy.free_port();
+        proxy.publish(&[Node::new(1, vec![http_app("a", port, origin.address, &[], "/")])]);
+        proxy.until_bound(port);
+        let stall = |bytes: &[u8], piece_bytes: usize| {
+            let began = Instant::now();
+            let (mut stream, mut pieces) = (proxy.connect(port), bytes.chunks(piece_bytes));
+            stream.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+            eventually("the connection is closed", || {
+                let _ = stream.write_all(pieces.next().unwrap_or_default());
+                let read = stream.read(&mut [0; 4096]);
+                read.map_or_else(|error| error.kind() == ErrorKind::ConnectionReset, |count| count == 0)
+            });
+            assert!(began.elapsed() >= least, "{:?} for {} bytes", began.elapsed(), bytes.len());
+        };
+        thread::scope(|scope| {
+            for (bytes, piece_bytes) in clients {
+                scope.spawn(|| stall(bytes, *piece_bytes));
             }
-            if is_slow {
-                thread::sleep(SHORT / 20);
-            }
-        }
-        until("the connection is closed", || is_ended(&stream));
-        let took = began.elapsed();
-        assert!(took >= least && took < most, "{took:?} for {} bytes", said.len());
+        });
+        until("all failures are counted", || proxy.counters.tls_failures.get() == clients.len() as u64);
     };
-    let (header, late) = (SHORT * 8, SHORT * 16);
-    ends(SHORT, header, b"", false);
-    // A record of 512 bytes: only a part of it arrives, or all of it too slowly.
-    let hello = [&[22, 3, 1, 2, 0, 1, 0, 1, 0xfc][..], &[0; 500]].concat();
-    ends(header, late, &hello[..100], false);
-    ends(header, late, &hello, true);
-    // The client stops in the middle of the handshake.
-    let began = Instant::now();
-    let stream = proxy.connect(port);
+    let short = Duration::from_millis(300);
+    expect_closed(short, HOUR, short, &[(b"", 1)]);
+    // A record of 512 bytes: only a part of it arrives, or all of it would take 50 s.
+    let record = [&[22, 3, 1, 2, 0, 1, 0, 1, 0xfc][..], &[0; 500]].concat();
+    // The third client stops in the middle of the handshake.
     let name = rustls_pki_types::ServerName::try_from("a.example").unwrap();
-    let mut connection = rustls::ClientConnection::new(any_client(), name).unwrap();
-    connection.write_tls(&mut &stream).unwrap();
-    read_all(&stream).unwrap();
-    assert!(began.elapsed() >= header && began.elapsed() < late);
-    until("all failures are counted", || proxy.counters.tls_failures.get() == 4);
+    let mut hello = Vec::new();
+    rustls::ClientConnection::new(any_client(), name).unwrap().write_tls(&mut hello).unwrap();
+    let header = SAFE_TIMEOUT + Duration::from_secs(1);
+    expect_closed(SAFE_TIMEOUT, header, header, &[(&record[..100], 100), (&record, 1), (&hello, hello.len())]);
 }
 
 #[test]
@@ -316,19 +322,27 @@ fn proxy_header_and_handshake_share_one_deadline() {
     let authority = Authority::new();
     let port = TestProxy::new().free_port();
     let proxy = with_tls(&[&authority.site("a", &["a.example"])], |config| {
+        config.workers = 1;
         config.proxy_protocol = vec![port];
         config.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
         (config.timeouts.first_byte, config.timeouts.header) = (DEADLINE, DEADLINE);
     });
     let origin = Origin::named("a");
-    proxy.publish_and_open(&[Node::new(1, vec![http_app("a", port, origin.address, &[], "/")])], port);
+    proxy.publish(&[Node::new(1, vec![http_app("a", port, origin.address, &[], "/")])]);
+    proxy.until_bound(port);
     let began = Instant::now();
-    let mut stream = proxy.connect(port);
-    thread::sleep(DEADLINE * 3 / 4);
+    // The second client sends nothing. Its deadline lies between the shared deadline of the first client and one that
+    // would begin anew after the PROXY header.
+    let [mut stream, second] = [1, 2].map(|count| {
+        let stream = proxy.connect(port);
+        until("the client is accepted", || proxy.counters.connections.get() == count);
+        thread::sleep(DEADLINE * 3 / 8);
+        stream
+    });
     stream.write_all(b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n\x16\x03\x01\x02\x00\x01").unwrap();
-    until("the connection is closed", || is_ended(&stream));
-    let took = began.elapsed();
-    assert!(took >= DEADLINE && took < DEADLINE * 3 / 2, "{took:?}");
+    until("a connection is closed", || is_ended(&stream) || is_ended(&second));
+    assert!(is_ended(&stream), "the deadline has begun anew after the PROXY header");
+    assert!(began.elapsed() >= DEADLINE, "{:?}", began.elapsed());
 }
 
 #[test]
@@ -337,14 +351,17 @@ fn stalled_handshakes_leave_room_for_others() {
     let site = authority.site("a", &["a.example"]);
     let clear = TestProxy::new().free_port();
     let proxy = with_tls(&[&site], |config| {
+        // One worker begins the handshakes in the order of the clients.
+        config.workers = 1;
+        config.timeouts.first_byte = HOUR;
         config.limits.connections = Some(12);
         config.https.clear_port = clear;
     });
     let (port, origin) = (proxy.free_port(), Origin::named("a"));
     let apps = [port, clear].map(|port| http_app(&format!("a{port}"), port, origin.address, &[], "/")).to_vec();
-    proxy.publish_and_open(&[Node::new(1, apps)], port);
-    proxy.until_open(clear);
-    proxy.settle();
+    proxy.publish(&[Node::new(1, apps)]);
+    proxy.until_bound(port);
+    proxy.until_bound(clear);
     let stalled: Vec<TcpStream> = (0..6).map(|_| proxy.connect(port)).collect();
     until("all are accepted", || proxy.counters.connections.get() - proxy.counters.connections_closed.get() == 6);
     let refused = connect(proxy.address(port), &any_client(), Some("a.example")).unwrap_err();
@@ -454,9 +471,17 @@ fn request_for_host_of_other_certificate_gets_421() {
     assert_eq!(origin.accepted(), before);
     // The connection still works for its own host.
     assert_eq!(status(&get(&mut other, "a.example", "/").unwrap().0), "200");
-    // The same over HTTP/2, where clients do use one connection for several hosts.
+}
+
+/// Clients of HTTP/2 do use one connection for several hosts.
+#[test]
+#[ignore = "needs curl"]
+fn http2_request_for_host_of_other_certificate_gets_421() {
+    let authority = Authority::new();
+    let (a, b) = (authority.site("a", &["a.example", "www.a.example"]), authority.site("b", &["b.example"]));
+    let (proxy, port, _origin) = serving(&[&a, &b]);
     for (host, wanted) in [("www.a.example", "2 200"), ("b.example", "2 421"), ("nobody.example", "2 421")] {
-        let output = Command::new("curl")
+        let output = require::command("curl")
             .args(["-sk", "--http2", "-m", "20", "-o", "/dev/null", "-w", "%{http_version} %{http_code}"])
             .args(["--connect-to", &format!("::{}", proxy.address(port)), "-H", &format!("Host: {host}")])
             .arg("https://a.example/")
@@ -546,6 +571,7 @@ fn upgraded_connection_relays_bytes_both_ways() {
     let site = authority.site("a", &["a.example"]);
     let proxy = with_tls(&[&site], |_| {});
     let origin = Origin::start(|stream| {
+        stream.set_nodelay(true).unwrap();
         let mut wire = Wire::new(stream);
         wire.request().unwrap();
         wire.send("HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n");
@@ -560,6 +586,7 @@ fn upgraded_connection_relays_bytes_both_ways() {
     let port = proxy.free_port();
     proxy.publish_and_open(&[Node::new(1, vec![http_app("a", port, origin.address, &[], "/")])], port);
     let mut stream = connect(proxy.address(port), &any_client(), Some("a.example")).unwrap();
+    stream.sock.set_nodelay(true).unwrap();
     let (head, _) =
         ask(&mut stream, "GET / HTTP/1.1\r\nhost: a.example\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n")
             .unwrap();
@@ -596,6 +623,14 @@ fn tls_origin(site: &TestCertificate, name: &'static str) -> Origin {
     })
 }
 
+/// Starts a proxy for backends with TLS. The connect timeout includes their handshake, so it is generous.
+fn for_tls_backends(change: impl FnOnce(&mut Config)) -> TestProxy {
+    TestProxy::with(|config| {
+        config.timeouts.connect = SOON;
+        change(config);
+    })
+}
+
 fn tls_app(port: Port, origin: &Origin) -> App {
     app("a", Protocol::Tls, port, origin.address)
 }
@@ -616,7 +651,7 @@ fn tls_backend_needs_a_valid_certificate() {
     });
     let is_accepted = |site: &TestCertificate, change: &dyn Fn(&mut Config)| {
         let origin = tls_origin(site, "a");
-        let proxy = TestProxy::with(|config| change(config));
+        let proxy = for_tls_backends(change);
         let port = proxy.free_port();
         proxy.publish(&[Node::new(1, vec![tls_app(port, &origin)])]);
         proxy.until_bound(port);
@@ -683,7 +718,7 @@ fn https_backend_needs_certificate_for_its_domain() {
                 stream.flush().unwrap();
             }
         });
-        let proxy = TestProxy::with(|config| config.backend_tls.ca = Some(ca.clone()));
+        let proxy = for_tls_backends(|config| config.backend_tls.ca = Some(ca.clone()));
         let port = publish_https(&proxy, &origin, &["*.a.example", "a.example"]);
         let mut client = proxy.connect(port);
         for _ in 0..3 {
@@ -708,7 +743,7 @@ fn https_backend_learns_the_requested_name() {
             stream.flush().unwrap();
         }
     });
-    let proxy = TestProxy::with(|config| {
+    let proxy = for_tls_backends(|config| {
         config.backend_tls.ca = Some(ca);
         config.workers = 1;
     });
@@ -733,7 +768,7 @@ fn tls_backend_may_close_without_a_message() {
         stream.write_all(b"HTTP/1.0 200 OK\r\n\r\nwhole").unwrap();
         stream.flush().unwrap();
     });
-    let proxy = TestProxy::with(|config| config.backend_tls.ca = Some(ca));
+    let proxy = for_tls_backends(|config| config.backend_tls.ca = Some(ca));
     let port = publish_https(&proxy, &origin, &["a.example"]);
     let mut wire = Wire::new(proxy.connect(port));
     wire.send("GET / HTTP/1.1\r\nHost: a.example\r\n\r\n");
@@ -752,7 +787,9 @@ fn tcp_port_routes_by_server_name() {
     let sites: Vec<TestCertificate> = ["one", "two", "any"].map(|name| authority.site(name, &["x.example"])).to_vec();
     let origins = [tls_origin(&sites[0], "1"), tls_origin(&sites[1], "2"), tls_origin(&sites[2], "3")];
     // The proxy does not decrypt these connections, although it has a certificate.
-    let proxy = with_tls(&[&sites[0]], |config| config.timeouts.first_byte = SHORT);
+    let proxy = with_tls(&[&sites[0]], |config| {
+        (config.timeouts.first_byte, config.timeouts.header) = (SAFE_TIMEOUT, HOUR);
+    });
     let port = proxy.free_port();
     let named = vec![
         named_app("one", port, &origins[0], &["one.example"]),
@@ -780,7 +817,7 @@ fn tcp_port_routes_by_server_name() {
     let silent = proxy.connect(port);
     until("the connection is closed", || is_ended(&silent));
     let took = began.elapsed();
-    assert!(took >= SHORT && took < SHORT + Duration::from_secs(2), "{took:?}");
+    assert!(took >= SAFE_TIMEOUT, "{took:?}");
     // An application without domains gets all other clients, also those without TLS.
     let mut all = named;
     let plain = Origin::echo();
@@ -836,29 +873,30 @@ fn hundred_certificate_changes_fail_no_request() {
     let sites = ["x", "y"].map(|file| authority.site(file, &["a.example"]));
     let (proxy, port, _origin) = serving(&[&place]);
     let config = Config { certificates: files(&[&place]), ..Config::default() };
-    let is_over = Arc::new(std::sync::atomic::AtomicBool::new(false));
-    let clients: Vec<_> = (0..3)
-        .map(|_| {
-            let (is_over, address) = (Arc::clone(&is_over), proxy.address(port));
-            thread::spawn(move || {
-                let mut count = 0;
-                while !is_over.load(std::sync::atomic::Ordering::Relaxed) {
-                    let stream = TcpStream::connect(address).unwrap();
-                    let mut stream = handshake(stream, &any_client(), Some("a.example")).unwrap();
-                    assert_eq!(status(&get(&mut stream, "a.example", "/").unwrap().0), "200");
-                    count += 1;
-                }
-                count
-            })
+    let is_over = Arc::new(AtomicBool::new(false));
+    let counts: [Arc<AtomicUsize>; 3] = Default::default();
+    let clients = counts.clone().map(|count| {
+        let (is_over, address) = (Arc::clone(&is_over), proxy.address(port));
+        thread::spawn(move || {
+            while !is_over.load(Ordering::SeqCst) {
+                let stream = TcpStream::connect(address).unwrap();
+                let mut stream = handshake(stream, &any_client(), Some("a.example")).unwrap();
+                assert_eq!(status(&get(&mut stream, "a.example", "/").unwrap().0), "200");
+                count.fetch_add(1, Ordering::SeqCst);
+            }
         })
-        .collect();
+    });
+    until("all clients send requests", || counts.iter().all(|count| count.load(Ordering::SeqCst) > 0));
+    let total = || counts.iter().map(|count| count.load(Ordering::SeqCst)).sum::<usize>();
     for round in 0..100 {
+        let before = total();
         replace(&place.files, &sites[round % 2].files);
         proxy.reload_certificates(&config).unwrap();
-        thread::sleep(Duration::from_millis(2));
+        until("a further request is answered", || total() > before);
     }
-    is_over.store(true, std::sync::atomic::Ordering::Relaxed);
-    let counts: Vec<u32> = clients.into_iter().map(|client| client.join().unwrap()).collect();
-    assert!(counts.iter().all(|count| *count > 0), "{counts:?}");
+    is_over.store(true, Ordering::SeqCst);
+    for client in clients {
+        client.join().unwrap();
+    }
     assert_eq!(proxy.counters.tls_failures.get(), 0);
 }

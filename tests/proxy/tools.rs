@@ -3,7 +3,6 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,20 +12,22 @@ use std::time::{Duration, Instant};
 use scrimp::app::AppState;
 use support::http_proxy::HttpProxy;
 use support::recorder::{Recorder, Step};
-use support::{Node, Origin, Running, closed_address, http_app, ok, one_of_three, until};
+use support::{
+    Node, Origin, PATIENCE, Running, SAFE_TIMEOUT, closed_address, http_app, ok, promise, repository, require, until,
+};
 
-/// Prepares a Python command that can import `package`, which `tests/install` has installed in its own folder.
+/// Prepares a Python command that can import `package`, which `tests/install` has installed in its own directory.
 fn python(package: &str, arguments: &[&str]) -> Command {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("target/tools").join(package);
-    assert!(folder.join(package).is_dir(), "{} is missing: run tests/install", folder.display());
-    let mut command = Command::new("python3");
-    command.args(arguments).env("PYTHONPATH", &folder).env("PYTHONDONTWRITEBYTECODE", "1");
+    let mut command = require::command("python3");
+    command.args(arguments).env("PYTHONPATH", require::tool(package)).env("PYTHONDONTWRITEBYTECODE", "1");
     command
 }
 
 #[test]
+#[ignore = "needs python3 and websockets"]
 fn websocket_client_and_server_work_through_the_proxy() {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tools/websocket.py");
+    let script = repository("tests/tools/websocket.py");
+    let script = script.to_str().unwrap();
     let mut server =
         python("websockets", &[script, "serve"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut port = String::new();
@@ -46,9 +47,8 @@ fn websocket_client_and_server_work_through_the_proxy() {
 }
 
 /// All timeouts of the proxy during an attack.
-const DEADLINE: Duration = Duration::from_secs(3);
-/// Additional time in which the proxy must have closed 1,000 connections. It reads on for 1 s after it has sent an
-/// error; the rest is for a busy machine.
+const DEADLINE: Duration = SAFE_TIMEOUT;
+/// The promised additional time in which the proxy closes 1,000 connections. It reads on after it has sent an error.
 const MARGIN: Duration = Duration::from_secs(5);
 /// Time in which slowhttptest must have opened 1,000 connections.
 const ARRIVAL_MAX: Duration = Duration::from_secs(30);
@@ -63,10 +63,6 @@ struct Verdicts {
 /// Attacks the proxy with 1,000 connections. Checks that other clients are served during the attack, and that the proxy
 /// closes all attacking connections in time.
 fn attack(mode: &[&str], path: &str) {
-    one_of_three(|| try_attack(mode, path));
-}
-
-fn try_attack(mode: &[&str], path: &str) -> Result<(), String> {
     let origin = Origin::http(|request| {
         let is_large = request.line.contains("/large");
         Some(ok(&"x".repeat(if is_large { 300_000 } else { 10 })))
@@ -83,10 +79,10 @@ fn try_attack(mode: &[&str], path: &str) -> Result<(), String> {
     let start = Instant::now();
     // `stdbuf -oL` makes it write each line at once. It is killed before it would have filled its output buffer.
     let mut command = Command::new("stdbuf");
-    command.args(["-oL", "slowhttptest"]).args(mode);
+    command.arg("-oL").arg(require::program("slowhttptest")).args(mode);
     command.args(["-c", "1000", "-r", "500", "-l", "60", "-p", "2", "-v", "1", "-u", &url]);
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
-    let mut child = Running(child.expect("stdbuf is missing: it is one of coreutils"));
+    let mut child = Running(child.unwrap());
     let output = BufReader::new(child.0.stdout.take().unwrap());
     let verdicts = Arc::new(Verdicts::default());
     let reading = thread::spawn({
@@ -118,51 +114,48 @@ fn try_attack(mode: &[&str], path: &str) -> Result<(), String> {
             if closed == accepted {
                 all_closed_after.get_or_insert_with(|| all_connected.elapsed());
             }
-            let limit = DEADLINE + MARGIN;
-            if all_closed_after.is_none() && all_connected.elapsed() > limit {
-                return Err(format!("some attackers are still connected after {limit:?}: {counters:?}"));
-            }
+            let limit = DEADLINE + MARGIN + PATIENCE;
+            let is_in_time = all_closed_after.is_some() || all_connected.elapsed() < limit;
+            assert!(is_in_time, "some attackers are still connected after {limit:?}: {counters:?}");
         }
-        if start.elapsed() > ARRIVAL_MAX + DEADLINE + MARGIN {
-            return Err(format!(
-                "{accepted} connections arrived, {requests} of them from this test: is slowhttptest installed? See \
-                 tests/install"
-            ));
-        }
+        assert!(
+            start.elapsed() < ARRIVAL_MAX + DEADLINE + MARGIN + PATIENCE,
+            "slowhttptest has not attacked or not reported: {accepted} connections, {requests} of them from this test"
+        );
         thread::sleep(Duration::from_millis(20));
     }
     drop(child);
     let text = reading.join().unwrap();
     let (yes, no) = (verdicts.yes.load(Ordering::SeqCst), verdicts.no.load(Ordering::SeqCst));
     println!(
-        "{mode:?}: took {:?}; the last attacker was disconnected {:?} after all had connected; slowhttptest reported \
-         {yes} times that the service was available; the slowest of {requests} other requests took {slowest:?}",
-        start.elapsed(),
-        all_closed_after.unwrap(),
+        "{text}\nslowhttptest reported {yes} times that the service was available, and {no} times that it was not"
     );
-    if yes < 2 || no > 0 {
-        return Err(format!("the service was not available during the attack:\n{text}"));
-    }
-    if slowest < Duration::from_secs(3) { Ok(()) } else { Err(format!("a request of another client took {slowest:?}")) }
+    promise::time("closing all attackers", all_closed_after.unwrap(), DEADLINE + MARGIN);
+    promise::at_most("probes of slowhttptest without an answer in 2 s", no as f64, 0.0, "reports");
+    promise::time("the slowest request of another client", slowest, Duration::from_secs(3));
 }
 
 #[test]
+#[ignore = "needs slowhttptest"]
 fn slowloris_attack_does_not_block_other_clients() {
     attack(&["-H", "-i", "1"], "/");
 }
 
 #[test]
+#[ignore = "needs slowhttptest"]
 fn slowbody_attack_does_not_block_other_clients() {
     // Each attacker announces a Content-Length and sends a few bytes of the body every second.
     attack(&["-B", "-i", "1", "-x", "10"], "/");
 }
 
 #[test]
+#[ignore = "needs slowhttptest"]
 fn slowread_attack_does_not_block_other_clients() {
     attack(&["-X", "-w", "512", "-y", "1024", "-n", "5", "-z", "32"], "/large");
 }
 
 #[test]
+#[ignore = "needs python3 and httplint"]
 fn generated_error_responses_pass_httplint() {
     let silent = Recorder::new(|_| vec![Step::UntilEnd]);
     let proxy = HttpProxy::with(&[silent.address], |config| {
@@ -192,14 +185,17 @@ fn generated_error_responses_pass_httplint() {
         ("POST / HTTP/1.1\r\nHost: silent.example\r\nExpect: x\r\nContent-Length: 5\r\n\r\n".to_owned(), 417),
         (format!("GET / HTTP/1.1\r\nHost: a\r\nA: {large}\r\n\r\n"), 431),
     ] {
+        // httplint compares the response's date with the clock, so the request waits until Python has loaded it.
+        let script = "from httplint.cli import main; print(flush=True); main()";
+        let mut lint = python("httplint", &["-c", script, "--now"]);
+        let mut lint = lint.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        BufReader::new(lint.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
         let mut client = proxy.client();
         client.send(&request);
         let (mut message, mut raw) = client.reader.head().unwrap();
         assert_eq!(message.status(), status);
         client.reader.body(&mut message, support::reader::DefaultBody::UntilClose).unwrap();
         raw.extend_from_slice(&message.body);
-        let mut lint = python("httplint", &["-c", "from httplint.cli import main; main()", "--now"]);
-        let mut lint = lint.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         lint.stdin.take().unwrap().write_all(&raw).unwrap();
         let output = lint.wait_with_output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout);

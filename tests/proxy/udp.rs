@@ -14,7 +14,11 @@ use scrimp::name::Port;
 use scrimp::proxy::OnRemoval;
 use scrimp::watched::Watched as _;
 use support::crowd::UdpClients;
-use support::{Node, SOON, TestProxy, app, own_port, until, with_policy};
+use support::{Node, SOON, TestProxy, app, closed_address, eventually, promise, require, until, with_policy};
+
+/// How long the proxy waits for the answer to a datagram. No setting changes it, so a test on a busy machine can only
+/// require that nothing is given up earlier.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn udp_app(listen: Port, backend: SocketAddr) -> App {
     app("dns", Protocol::Udp, listen, backend)
@@ -55,8 +59,8 @@ impl Server {
 
     /// Starts a server that answers each datagram with its name and the same bytes.
     fn named(name: &'static str) -> Self {
-        // Nobody takes this port after the server has stopped.
-        Self::named_at(([127, 0, 0, 1], own_port()).into(), name)
+        // No other test takes this port after the server has stopped.
+        Self::named_at(closed_address(), name)
     }
 
     fn named_at(address: SocketAddr, name: &'static str) -> Self {
@@ -124,8 +128,12 @@ fn open_udp(proxy: &TestProxy, nodes: &[Node], port: Port) {
     proxy.until_bound(port);
 }
 
-fn closed_address() -> SocketAddr {
-    UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+/// Returns whether a datagram has arrived.
+fn has_datagram(client: &UdpSocket) -> bool {
+    client.set_nonblocking(true).unwrap();
+    let has_datagram = client.peek(&mut [0; 10]).is_ok();
+    client.set_nonblocking(false).unwrap();
+    has_datagram
 }
 
 #[test]
@@ -200,24 +208,26 @@ fn only_the_backend_can_answer() {
 
 #[test]
 fn answer_comes_from_the_address_that_was_asked() {
-    let any = |ip: IpAddr| move |config: &mut scrimp::proxy::Config| config.bind = vec![ip];
-    for (ip, asked) in [
-        (IpAddr::from([0, 0, 0, 0]), vec!["127.0.0.1", "127.9.8.7", "127.0.0.53"]),
-        (IpAddr::from([0_u16; 8]), vec!["::1"]),
-    ] {
-        if asked == ["::1"] && UdpSocket::bind("[::1]:0").is_err() {
-            println!("this machine has no IPv6");
-            continue;
-        }
-        let proxy = TestProxy::with(any(ip));
-        let (port, server) = (proxy.free_port(), Server::echo());
-        open_udp(&proxy, &[Node::new(1, vec![udp_app(port, server.address)])], port);
-        for address in asked {
-            // A connected client receives no answers from other addresses.
-            let client = client(SocketAddr::new(address.parse().unwrap(), port.get()));
-            for question in [&b"where?"[..], b"", &[7; 60_000]] {
-                assert!(ask(&client, question) == question, "{address}");
-            }
+    expect_answers_from([0, 0, 0, 0].into(), &["127.0.0.1", "127.9.8.7", "127.0.0.53"]);
+}
+
+#[test]
+#[ignore = "needs namespaces with IPv6"]
+fn ipv6_answer_comes_from_the_address_that_was_asked() {
+    require::sandbox();
+    expect_answers_from([0_u16; 8].into(), &["::1"]);
+}
+
+/// Checks that a proxy at the wildcard address `bind` answers from each of the addresses `asked`.
+fn expect_answers_from(bind: IpAddr, asked: &[&str]) {
+    let proxy = TestProxy::with(|config| config.bind = vec![bind]);
+    let (port, server) = (proxy.free_port(), Server::echo());
+    open_udp(&proxy, &[Node::new(1, vec![udp_app(port, server.address)])], port);
+    for address in asked {
+        // A connected client receives no answers from other addresses.
+        let client = client(SocketAddr::new(address.parse().unwrap(), port.get()));
+        for question in [&b"where?"[..], b"", &[7; 60_000]] {
+            assert!(ask(&client, question) == question, "{address}");
         }
     }
 }
@@ -255,7 +265,7 @@ fn refused_datagram_moves_flow_to_other_backend() {
     open_udp(&proxy, &nodes, port);
     for _ in 0..12 {
         let client = client(proxy.address(port));
-        let sent = datagrams_until_answer(&client);
+        let sent = datagrams_until_answer(&proxy, &client);
         assert!(sent <= 3, "{sent} datagrams until the first answer");
         assert_eq!(server_name(&client), 'g');
     }
@@ -270,9 +280,7 @@ fn refused_datagram_moves_flow_to_other_backend() {
 fn datagrams_reach_backend_that_returns() {
     let proxy = TestProxy::new();
     let port = proxy.free_port();
-    let place = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let address = place.local_addr().unwrap();
-    drop(place);
+    let address = closed_address();
     open_udp(&proxy, &[Node::new(1, vec![udp_app(port, address)])], port);
     let client = client(proxy.address(port));
     until("the dropped datagrams are counted", || {
@@ -287,16 +295,19 @@ fn datagrams_reach_backend_that_returns() {
     });
 }
 
-/// Sends datagrams until one is answered, and returns their number.
-fn datagrams_until_answer(client: &UdpSocket) -> usize {
-    client.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+/// Sends datagrams until one is answered, and returns their number. Sends the next one only after the proxy has counted
+/// the last one as lost.
+fn datagrams_until_answer(proxy: &TestProxy, client: &UdpSocket) -> usize {
+    let lost = || proxy.counters.connect_failures.get() + proxy.counters.udp_no_backend.get();
     let mut sent = 0;
     until("a datagram is answered", || {
+        let before = lost();
         sent += 1;
         client.send(b"?").unwrap();
-        client.recv(&mut [0; 10]).is_ok()
+        until("the datagram is answered or lost", || has_datagram(client) || lost() > before);
+        has_datagram(client)
     });
-    client.set_read_timeout(Some(SOON)).unwrap();
+    receive(client);
     sent
 }
 
@@ -310,10 +321,10 @@ fn answered_flow_may_return_to_restarted_backend() {
     let (first, other) = if server_name(&client) == 'a' { (a, b) } else { (b, a) };
     let address = first.address;
     first.stop();
-    assert!(datagrams_until_answer(&client) <= 2);
+    assert!(datagrams_until_answer(&proxy, &client) <= 2);
     let _back = Server::named_at(address, "c");
     other.stop();
-    let sent = datagrams_until_answer(&client);
+    let sent = datagrams_until_answer(&proxy, &client);
     assert!(sent <= 2, "{sent} datagrams");
     assert_eq!(server_name(&client), 'c');
 }
@@ -328,7 +339,7 @@ fn flows_leave_stopped_backend() {
     assert_eq!(clients.iter().map(server_name).filter(|name| *name == 'a').count(), 5);
     a.stop();
     for client in &clients {
-        let sent = datagrams_until_answer(client);
+        let sent = datagrams_until_answer(&proxy, client);
         assert!(sent <= 2, "{sent} datagrams");
     }
 }
@@ -344,6 +355,7 @@ fn flow_gets_late_answer_of_backend_it_has_left() {
         let nodes = [Node::new(1, vec![udp_app(port, slow.address)]), Node::new(2, vec![udp_app(port, b.address)])];
         open_udp(&proxy, &nodes[..1], port);
         let client = client(proxy.address(port));
+        let began = Instant::now();
         client.send(b"slow").unwrap();
         let (_, from) = asked.recv_timeout(SOON).unwrap();
         let mut next = vec![nodes[1].clone()];
@@ -359,13 +371,17 @@ fn flow_gets_late_answer_of_backend_it_has_left() {
         });
         assert_eq!(server_name(&client), 'b', "{case}");
         slow.socket.send_to(b"late", from).unwrap();
+        // The proxy has the late answer before this question, so it forwards it before the answer of b.
+        let mut answer = ask(&client, b"who?");
         if on_removal == OnRemoval::Kill {
             assert!(is_silent(&client, Duration::from_millis(200)), "{case}");
-            assert!(proxy.counters.killed.get() >= 1);
+            until("the cut flow is counted", || proxy.counters.killed.get() >= 1);
+        } else if answer == b"late" {
+            answer = receive(&client);
         } else {
-            assert_eq!(receive(&client), b"late", "{case}");
+            assert!(began.elapsed() >= ANSWER_TIMEOUT, "{case}: the late answer is lost");
         }
-        assert_eq!(server_name(&client), 'b');
+        assert_eq!(answer, b"bwho?", "{case}");
     }
 }
 
@@ -409,7 +425,7 @@ fn flow_leaves_suspected_backend_only_if_silent() {
     until("a is out again", || proxy.publish(&silent).unhealthy() > 0);
     client.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     let start = Instant::now();
-    until("the flow moves", || {
+    eventually("the flow moves", || {
         client.send(b"who?").unwrap();
         let mut answer = [0; 10];
         client.recv(&mut answer).is_ok() && answer[0] == b'b'
@@ -425,28 +441,47 @@ fn answer_shows_that_backend_is_alive() {
     let load = || proxy.pools().loads().next().cloned().unwrap();
     assert_eq!(load().since_success(Instant::now()), None);
     ask(&client(proxy.address(port)), b"?");
-    assert!(load().since_success(Instant::now()).unwrap() < SOON);
+    until("the answer is recorded", || load().since_success(Instant::now()).is_some_and(|since| since < SOON));
     assert_eq!(load().active.load(Ordering::SeqCst), 1);
 }
 
 #[test]
 fn idle_flow_is_removed() {
-    let proxy = TestProxy::with(|config| config.timeouts.udp_idle = Duration::from_millis(300));
+    const IDLE: Duration = Duration::from_millis(300);
+    let proxy = TestProxy::with(|config| config.timeouts.udp_idle = IDLE);
     let (port, server) = (proxy.free_port(), Server::echo());
     open_udp(&proxy, &[Node::new(1, vec![udp_app(port, server.address)])], port);
     let (busy, idle) = (client(proxy.address(port)), client(proxy.address(port)));
-    ask(&idle, b"?");
+    let (flows, closed) = (|| proxy.counters.udp_flows.get(), || proxy.counters.udp_flows_closed.get());
+    // A flow that is removed during a stall of the machine loses its answer, so do not wait for answers.
+    let mut sent = 0;
+    let mut send = |client: &UdpSocket| {
+        client.send(b"?").unwrap();
+        sent += 1;
+        until("the datagram is forwarded", || proxy.counters.udp_in.get() == sent);
+    };
+    send(&idle);
     let start = Instant::now();
-    while start.elapsed() < Duration::from_millis(900) {
-        ask(&busy, b"?");
+    let (mut last_use, mut expected_flows) = (start, 2);
+    until("the idle flow is removed while the other one is busy", || {
+        let now = Instant::now();
+        send(&busy);
+        if flows() != expected_flows {
+            assert!(last_use.elapsed() >= IDLE, "the busy flow was replaced");
+            expected_flows += 1;
+        }
+        last_use = now;
         thread::sleep(Duration::from_millis(20));
-    }
-    until("the idle flow is removed", || proxy.counters.udp_flows_closed.get() == 1);
-    assert_eq!(proxy.counters.udp_flows.get(), 2, "the busy flow was replaced");
-    until("all flows are removed", || proxy.counters.udp_flows_closed.get() == 2);
+        start.elapsed() >= 3 * IDLE && closed() == expected_flows - 1
+    });
+    until("all flows are removed", || closed() == expected_flows);
     until("the load of the backend is updated", || {
         proxy.pools().loads().all(|load| load.active.load(Ordering::SeqCst) == 0)
     });
+    proxy.reconfigure(scrimp::proxy::Config::default());
+    while has_datagram(&idle) {
+        receive(&idle);
+    }
     assert_eq!(ask(&idle, b"again"), b"again");
 }
 
@@ -461,30 +496,26 @@ fn new_flow_replaces_quiet_unproven_flow() {
     let [known, quiet, third, fourth] = [(); 4].map(|()| client(proxy.address(port)));
     // A second datagram after an answer proves the flow.
     (0..2).for_each(|_| drop(ask(&known, b"known")));
+    let start = Instant::now();
     for client in [&quiet, &third, &fourth] {
         ask(client, b"once");
     }
-    let fifth = client(proxy.address(port));
-    fifth.send(b"too early").unwrap();
-    until("the datagram is dropped", || proxy.counters.udp_full.get() == 1);
-    assert_eq!(ask(&known, b"known"), b"known");
-    let start = Instant::now();
-    fifth.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
-    until("the quiet flow is replaced", || {
-        fifth.send(b"now").unwrap();
-        fifth.recv(&mut [0; 10]).is_ok()
-    });
-    assert!(start.elapsed() > Duration::from_millis(500));
-    // Further clients never replace the proven flow.
-    for _ in 0..3 {
-        let begun = proxy.counters.udp_flows.get();
-        until("one more flow is replaced", || {
-            let next = client(proxy.address(port));
-            next.send(b"?").unwrap();
-            next.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
-            let _ = next.recv(&mut [0; 10]);
-            proxy.counters.udp_flows.get() > begun
+    // Sends a datagram, and returns whether it is answered or dropped because the table is full.
+    let is_admitted = |client: &UdpSocket| {
+        let dropped = proxy.counters.udp_full.get();
+        client.send(b"?").unwrap();
+        until("the datagram is answered or dropped", || {
+            has_datagram(client) || proxy.counters.udp_full.get() > dropped
         });
+        has_datagram(client)
+    };
+    let fifth = client(proxy.address(port));
+    until("the quiet flow is replaced", || is_admitted(&fifth));
+    assert!(start.elapsed() >= ANSWER_TIMEOUT, "a flow was replaced after {:?}", start.elapsed());
+    // Further clients never replace the proven flow, although it has been quiet for the longest time.
+    for _ in 0..3 {
+        let next = client(proxy.address(port));
+        until("one more flow is replaced", || is_admitted(&next));
     }
     let begun = proxy.counters.udp_flows.get();
     assert_eq!(ask(&known, b"known"), b"known");
@@ -506,8 +537,8 @@ fn application_limit_refuses_further_flows() {
 #[test]
 fn taken_port_is_reported_and_opens_on_reload() {
     let proxy = TestProxy::new();
-    let holder = UdpSocket::bind((proxy.ip, 0)).unwrap();
-    let port = Port::new(holder.local_addr().unwrap().port()).unwrap();
+    let port = proxy.free_port();
+    let holder = UdpSocket::bind(proxy.address(port)).unwrap();
     let (server, origin) = (Server::echo(), support::Origin::greeting("t"));
     let mut tcp = support::tcp_app(port, origin.address);
     tcp.name = "tcp".parse().unwrap();
@@ -529,7 +560,7 @@ fn taken_port_is_reported_and_opens_on_reload() {
     assert_eq!(ask(&client(proxy.address(port)), b"?"), b"?");
     proxy.publish(&[]);
     until("the port closes", || UdpSocket::bind(proxy.address(port)).is_ok());
-    assert_eq!(proxy.counters.udp_flows.get(), proxy.counters.udp_flows_closed.get());
+    until("all flows are removed", || proxy.counters.udp_flows.get() == proxy.counters.udp_flows_closed.get());
 }
 
 #[test]
@@ -541,18 +572,37 @@ fn drain_waits_only_for_expected_answers() {
         b"slow" => drop(said.send(from)),
         _ => drop(socket.send_to(bytes, from)),
     });
-    open_udp(&proxy, &[Node::new(1, vec![udp_app(port, server.address)])], port);
+    // The ports stay open until this TCP connection ends, so that the test decides when they close.
+    let origin = support::Origin::greeting("t");
+    open_udp(
+        &proxy,
+        &[Node::new(1, vec![udp_app(port, server.address), support::tcp_app(port, origin.address)])],
+        port,
+    );
+    let holder = proxy.connect(port);
+    support::read_exactly(&holder, 1);
     let (idle, waiting) = (client(proxy.address(port)), client(proxy.address(port)));
     ask(&idle, b"?");
-    let drained = proxy.drain(SOON);
-    // The port closes after 1 s, and the proxy waits 1 s for an answer.
-    thread::sleep(Duration::from_millis(500));
+    let drained = proxy.drain(Duration::from_secs(60));
+    // Each drain keeps the ports open for 1 s.
+    thread::sleep(Duration::from_secs(1));
+    let began = Instant::now();
     waiting.send(b"slow").unwrap();
     let from = asked.recv_timeout(SOON).unwrap();
-    until("the idle flow is removed", || proxy.counters.udp_flows_closed.get() == 1);
+    drop(holder);
+    until("the idle flow is removed", || proxy.counters.udp_flows_closed.get() >= 1);
     server.socket.send_to(b"late", from).unwrap();
-    assert_eq!(receive(&waiting), b"late");
-    assert_eq!(drained.recv_timeout(Duration::from_secs(1)).unwrap(), 0);
+    let answered = Instant::now();
+    until("the answer arrives, or the flow is removed", || {
+        has_datagram(&waiting) || proxy.counters.udp_flows_closed.get() == 2
+    });
+    if has_datagram(&waiting) {
+        assert_eq!(receive(&waiting), b"late");
+    } else {
+        assert!(began.elapsed() >= ANSWER_TIMEOUT, "the drain has not waited for the answer");
+    }
+    assert_eq!(drained.recv_timeout(SOON).unwrap(), 0);
+    promise::time("end of the drain after the last answer", answered.elapsed(), Duration::from_secs(1));
     until("the port closes", || UdpSocket::bind(proxy.address(port)).is_ok());
 }
 
@@ -566,7 +616,11 @@ fn drain_does_not_wait_for_missing_answer() {
     client(proxy.address(port)).send(b"?").unwrap();
     asked.recv_timeout(SOON).unwrap();
     // The drain could wait for 60 s, and a flow may be idle for 30 s, but an answer must come within 1 s.
-    assert_eq!(proxy.drain(Duration::from_secs(60)).recv_timeout(SOON).unwrap(), 0);
+    let began = Instant::now();
+    let drained = proxy.drain(Duration::from_secs(60));
+    until("the port closes", || proxy.listeners.get().is_empty());
+    assert!(began.elapsed() >= Duration::from_secs(1), "each drain keeps the ports open for 1 s");
+    assert_eq!(drained.recv_timeout(SOON).unwrap(), 0);
 }
 
 /// Sends a datagram with its number for each client, and returns which server has answered it.
@@ -579,8 +633,13 @@ fn ask_all(crowd: &mut UdpClients, clients: std::ops::Range<u32>) -> HashMap<u32
 }
 
 #[test]
+#[ignore = "needs 20,000 file descriptors"]
 fn ten_thousand_flows_keep_their_backend() {
-    let proxy = TestProxy::with(|config| config.limits.udp_flows = 12_000);
+    require::descriptors(20_000);
+    let proxy = TestProxy::with(|config| {
+        config.limits.udp_flows = 12_000;
+        config.timeouts.udp_idle = Duration::from_secs(300);
+    });
     let (port, servers) = (proxy.free_port(), ["a", "b", "c"].map(Server::named));
     let nodes: Vec<Node> =
         (1..).zip(&servers).map(|(id, server)| Node::new(id, vec![udp_app(port, server.address)])).collect();

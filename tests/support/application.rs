@@ -1,14 +1,7 @@
 //! An application in a process of its own, so that tests can kill it. It logs the id of each request that it executes.
 //!
-//! The process is the test program itself, which runs only the test `application`:
-//!
-//! ```text
-//! #[test]
-//! #[ignore = "helper: other tests run it as their application"]
-//! fn application() {
-//!     application::serve();
-//! }
-//! ```
+//! The process is the test program itself. In `tests/e2e` it runs only the helper test `application`, which calls
+//! [`serve`]. A benchmark calls [`serve`] at the start of `main`.
 
 use std::collections::HashMap;
 use std::fs;
@@ -22,7 +15,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, getppid, kill_process};
 
-use crate::{Wire, eventually, ok, own_port};
+use crate::{Wire, eventually, free_port, ok};
 
 /// The port. A backend with `--app NAME:auto` sets the same variable for its command.
 const PORT: &str = "PORT";
@@ -41,7 +34,7 @@ pub struct Application {
 impl Application {
     /// Prepares an application with a port of its own. Its log is a file in `folder`.
     pub fn new(folder: &Path) -> Self {
-        let port = own_port();
+        let port = free_port();
         let log = folder.join(format!("application-{port}.log"));
         Self { port, log, idle: Duration::from_secs(60), child: None }
     }
@@ -52,8 +45,12 @@ impl Application {
         let [program, arguments @ ..] = &self.command()[..] else { unreachable!() };
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        self.child = Some(command.spawn().unwrap());
-        eventually("the application listens", || TcpStream::connect(("127.0.0.1", self.port)).is_ok());
+        let child = self.child.insert(command.spawn().unwrap());
+        eventually("the application listens", || {
+            // A test program without the test `application` runs nothing, and exits with status 0.
+            assert_eq!(child.try_wait().unwrap(), None, "the application has ended: {command:?}");
+            TcpStream::connect(("127.0.0.1", self.port)).is_ok()
+        });
     }
 
     /// Returns the command that runs this application, for a backend that starts it itself.
@@ -64,7 +61,8 @@ impl Application {
 
     /// Like [`Application::command`], for a backend that sets the variable `PORT` itself.
     pub fn command_without_port(&self) -> Vec<String> {
-        let program = std::env::current_exe().unwrap().display().to_string();
+        // Unlike the path of the test program, this link also works while Cargo builds it again.
+        let program = format!("/proc/{}/exe", std::process::id());
         let (log, idle) = (format!("{LOG}={}", self.log.display()), format!("{IDLE}={}", self.idle.as_millis()));
         let words = ["env", &log, &idle, &program, "application", "--exact", "--ignored", "--nocapture"];
         words.map(str::to_owned).to_vec()
@@ -89,8 +87,11 @@ impl Application {
 
     /// Ends the process with a signal, and waits until the kernel has closed its connections.
     pub fn end(&mut self, signal: Signal) {
-        self.signal(signal);
         if let Some(mut child) = self.child.take() {
+            // `start` reaps a process that has ended by itself.
+            if child.try_wait().unwrap().is_none() {
+                kill_process(Pid::from_child(&child), signal).unwrap();
+            }
             child.wait().unwrap();
         }
     }

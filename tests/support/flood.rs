@@ -5,6 +5,8 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use crate::{PATIENCE, short_or_full};
+
 /// Offset of the counter in an envelope (`src/gossip/seal.rs`).
 const COUNTER_AT: usize = 18;
 /// Offset of the ciphertext in an envelope.
@@ -97,10 +99,13 @@ impl Flood<'_> {
             }
             sent += batch;
             let began = Instant::now();
-            while (self.dropped)() - before < sent {
+            loop {
                 let dropped = (self.dropped)() - before;
-                assert!(began.elapsed() < Duration::from_secs(20), "{kind:?}: {dropped} of {sent} were dropped");
-                std::thread::sleep(Duration::from_micros(50));
+                if dropped >= sent {
+                    break;
+                }
+                assert!(began.elapsed() < PATIENCE, "{kind:?}: {dropped} of {sent} were dropped");
+                std::thread::sleep(Duration::from_micros(short_or_full(2000, 50)));
             }
         }
         assert_eq!((self.dropped)() - before, count, "{kind:?}: dropped datagrams, compared with sent ones");

@@ -1,7 +1,10 @@
-//! Reads the test cases of the crate `http_desync_guardian` from the folder into which Cargo has unpacked it.
+//! Reads the test cases of the crate `http_desync_guardian` from the directory into which Cargo has unpacked it.
 
 use std::path::PathBuf;
-use std::process::Command;
+use std::{env, fs};
+
+/// The version of the crate in `Cargo.lock`.
+const VERSION: &str = "0.1.3";
 
 /// A request from the guardian's test files, with its name and the tier that the guardian expects.
 #[derive(Debug, Clone, Default)]
@@ -45,37 +48,26 @@ impl Case {
 /// Reads all cases of all files.
 pub fn cases() -> Vec<Case> {
     let folder = source().join("tests");
-    let mut files: Vec<PathBuf> = std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let mut files: Vec<PathBuf> = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
     files.retain(|path| path.extension().is_some_and(|extension| extension == "yaml"));
     files.sort();
-    let cases: Vec<Case> = files.iter().flat_map(|path| parse(&std::fs::read_to_string(path).unwrap())).collect();
-    // The numbers of version 0.1.3. Any other number means that `parse` reads the files wrongly.
+    let cases: Vec<Case> = files.iter().flat_map(|path| parse(&fs::read_to_string(path).unwrap())).collect();
+    // The numbers of this version. Any other number means that `parse` reads the files wrongly.
     let count = |tier: &str| cases.iter().filter(|case| case.tier == tier).count();
     assert_eq!((cases.len(), count("Severe"), count("Ambiguous")), (159, 58, 58), "in {}", folder.display());
     assert_eq!(cases.iter().map(|case| case.headers.len()).sum::<usize>(), 503);
     cases
 }
 
-/// Returns the folder of the `http_desync_guardian` version that these tests are built with.
+/// Returns the directory of the crate's source. It does not ask `cargo metadata`, which would download the crates of
+/// other workspace members.
 fn source() -> PathBuf {
-    let ask = |more: &[&str]| {
-        Command::new(env!("CARGO"))
-            .args(["metadata", "--format-version", "1", "--locked", "--manifest-path"])
-            .arg(crate::repository("Cargo.toml"))
-            .args(more)
-            .output()
-            .unwrap()
-    };
-    // Offline first: crates for other platforms need not be downloaded. If Cargo wants them anyway, let it go online.
-    let mut output = ask(&["--offline", "--filter-platform", "x86_64-unknown-linux-gnu"]);
-    if !output.status.success() {
-        output = ask(&[]);
-    }
-    assert!(output.status.success(), "cargo metadata: {}", String::from_utf8_lossy(&output.stderr));
-    let metadata: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    let packages = metadata["packages"].as_array().unwrap();
-    let guardian = packages.iter().find(|package| package["name"] == "http_desync_guardian").unwrap();
-    PathBuf::from(guardian["manifest_path"].as_str().unwrap()).parent().unwrap().to_owned()
+    let home = env::var_os("CARGO_HOME").map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(".cargo")));
+    let registries = home.expect("set CARGO_HOME or HOME").join("registry/src");
+    let name = format!("http_desync_guardian-{VERSION}");
+    let all = fs::read_dir(&registries).into_iter().flatten().flatten();
+    let found = all.map(|registry| registry.path().join(&name)).find(|path| path.is_dir());
+    found.unwrap_or_else(|| panic!("{name} is not in {}. Run `cargo fetch`, or set CARGO_HOME.", registries.display()))
 }
 
 /// Parses the part of YAML that these files use: lists of maps, one key per line.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp::name::Port;
-use scrimp::proxy::{Config, TemporaryFiles};
+use scrimp::proxy::{Config, TemporaryFiles, Timeouts};
 
 use crate::reader::{DefaultBody, ReadResult, Reader, Stop};
 use crate::{Message, Node, SOON, TestProxy, Wire, frames, http_app};
@@ -18,6 +18,24 @@ pub const POST: &str = "POST / HTTP/1.1\r\nHost: a.example\r\nContent-Length: 5\
 /// More than two connections hold while their receivers read nothing: the buffers of the kernel, of up to 4 and 32 MiB each
 /// on usual machines, and the small ones of the proxy.
 pub const HELD_BYTES_MAX: usize = 80 << 20;
+
+/// A timeout far above the deadline of every wait.
+pub const NEVER: Duration = Duration::from_secs(600);
+
+/// Sets all timeouts to [`NEVER`]. A test that then shortens one knows which timeout has closed a connection.
+pub fn without_timeouts(config: &mut Config) {
+    config.timeouts = Timeouts {
+        connect: NEVER,
+        first_byte: NEVER,
+        header: NEVER,
+        body_progress: NEVER,
+        idle: NEVER,
+        response: NEVER,
+        response_pause: NEVER,
+        tcp_idle: NEVER,
+        udp_idle: NEVER,
+    };
+}
 
 /// Makes the proxy pass on long bodies as they arrive, also those of slow clients.
 pub fn without_files(config: &mut Config) {

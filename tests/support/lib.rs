@@ -16,6 +16,7 @@ pub mod distance;
 pub mod faulty_authority;
 pub mod flood;
 pub mod frames;
+pub mod fuzz;
 pub mod guardian;
 pub mod haproxy;
 pub mod hosts;
@@ -42,12 +43,13 @@ mod wire;
 
 use std::path::{Path, PathBuf};
 
-pub use origin::{Origin, echo, free_port, own_port};
+pub use origin::{Origin, echo};
 pub use proxy::{Node, TestProxy, app, http_app, tcp_app, with_policy};
 pub use running::Running;
-pub use sockets::{BlackHole, closed_address, fill, is_ended, is_reset, read_all, read_exactly, reset};
+pub use sockets::{BlackHole, closed_address, fill, free_port, is_ended, is_reset, read_all, read_exactly, reset};
 pub use wait::{
-    PATIENCE, SOON, eventually, eventually_async, eventually_within, one_of_three, until, until_ok, until_within,
+    PATIENCE, SAFE_TIMEOUT, SOON, eventually, eventually_async, eventually_within, poll_slowly, until, until_ok,
+    until_within,
 };
 pub use wire::{Message, Wire, ok};
 

@@ -21,7 +21,7 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::{require, until_ok};
+use crate::{repository, require, until_ok};
 
 // ---- rosters --------------------------------------------------------------------------------------------------------
 
@@ -163,20 +163,19 @@ pub struct Script {
 
 impl Script {
     pub fn new(folder: &Path, name: &str) -> Self {
-        use std::os::unix::fs::PermissionsExt;
         let path = folder.join(name);
         let text = format!(
-            "#!/bin/sh\necho call >> {0}/{name}.calls\ncat {0}/{name}.says >&2 2>/dev/null\n\
+            "echo call >> {0}/{name}.calls\ncat {0}/{name}.says >&2 2>/dev/null\n\
              exit $(cat {0}/{name}.status 2>/dev/null || echo 0)\n",
             folder.display()
         );
         std::fs::write(&path, text).unwrap();
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
         Self { path, folder: folder.to_owned() }
     }
 
     pub fn command(&self) -> Option<Vec<String>> {
-        Some(vec![self.path.display().to_string()])
+        // The file cannot be executed while a child process that another test has just forked still has it open.
+        Some(vec!["sh".to_owned(), self.path.display().to_string()])
     }
 
     pub fn calls(&self) -> usize {
@@ -192,6 +191,8 @@ impl Script {
 
 // ---- nginx ----------------------------------------------------------------------------------------------------------
 
+const STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
+
 /// A real nginx with its own folder. It neither reads nor writes files of the system's nginx.
 pub struct Nginx {
     pub folder: TempDir,
@@ -206,15 +207,13 @@ impl Nginx {
         for sub in ["conf.d", "stream.d"] {
             std::fs::create_dir(at.join(sub)).unwrap();
         }
-        let module = "/usr/lib/nginx/modules/ngx_stream_module.so";
-        let load = if Path::new(module).exists() { format!("load_module {module};") } else { String::new() };
         let user = if rustix::process::geteuid().is_root() { "user root;" } else { "" };
         let temporary: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
             .iter()
             .map(|part| format!("    {part}_temp_path {}/{part};\n", at.display()))
             .collect();
         let main = format!(
-            "{user}\n{load}\nworker_processes 2;\nworker_shutdown_timeout 10s;\npid {0}/nginx.pid;\n\
+            "{user}\nload_module {STREAM_MODULE};\nworker_processes 2;\nworker_shutdown_timeout 10s;\npid {0}/nginx.pid;\n\
              error_log {0}/error.log;\nevents {{ worker_connections 4096; }}\n\
              http {{\n    access_log off;\n{temporary}    include {0}/conf.d/*.conf;\n}}\n\
              stream {{\n    include {0}/stream.d/*.conf;\n}}\n",
@@ -231,12 +230,9 @@ impl Nginx {
     }
 
     pub fn launch(&mut self) {
-        let child = require::command("nginx")
-            .args(self.options())
-            .args(["-g", "daemon off;"])
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("these tests need nginx with its stream module: apt-get install nginx libnginx-mod-stream");
+        let mut command = require::command("nginx");
+        require::file(STREAM_MODULE, "libnginx-mod-stream");
+        let child = command.args(self.options()).args(["-g", "daemon off;"]).stderr(Stdio::null()).spawn().unwrap();
         self.child = Some(child);
         let pid = self.folder.path().join("nginx.pid");
         until_ok("nginx runs", || match std::fs::read_to_string(&pid) {
@@ -272,9 +268,9 @@ impl Nginx {
         }
     }
 
-    /// Returns the built-in template with other ports instead of 80 and 443, which tests must not use.
+    /// Returns the built-in template with other ports instead of 80 and 443.
     pub fn template_with_ports(&self, port_80: u16, port_443: u16) -> TemplateSource {
-        let text = std::fs::read_to_string("templates/nginx.conf.tera").unwrap();
+        let text = std::fs::read_to_string(repository("templates/nginx.conf.tera")).unwrap();
         let other = format!(
             "{{% if port.listen == 80 %}}{port_80}{{% elif port.listen == 443 %}}{port_443}\
              {{% else %}}{{{{ port.listen }}}}{{% endif %}}"

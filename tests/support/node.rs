@@ -3,21 +3,19 @@
 use std::ffi::OsStr;
 use std::fs;
 use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use socket2::{Domain, Socket, Type};
 
-use crate::{PATIENCE, Running, eventually_within, program};
-
-/// Time in which the status of a node names a mistake.
-const NAMED_WITHIN: Duration = Duration::from_secs(10);
+use crate::{PATIENCE, Running, SOON, eventually_within, program, require};
 
 /// The folder, the key and the seed store that the nodes of one test share.
 pub struct Cluster {
@@ -46,17 +44,14 @@ impl Cluster {
         Self { folder, seed, key, env: Vec::new(), under: Vec::new(), program: program().into(), ip }
     }
 
-    /// Returns a free listen port at this cluster's address. It is lower than the ports that the kernel chooses for
-    /// origins, because a balancer refuses a listen port that is also the port of a local application.
+    /// Returns a listen port at this cluster's address that is free for TCP and UDP, and that no other test of this
+    /// process gets. It is below 20,000, because a balancer refuses a listen port that is also the port of a local
+    /// application. Those are higher: from [`crate::free_port`], from `port = "auto"` or from the kernel.
     pub fn listen(&self) -> SocketAddr {
-        static LAST: AtomicU16 = AtomicU16::new(0);
-        let first = 10_000 + (std::process::id() % 10_000) as u16;
-        loop {
-            let port = first + LAST.fetch_add(1, Ordering::Relaxed) % 10_000;
-            if let Ok(listener) = TcpListener::bind((self.ip, port)) {
-                return listener.local_addr().unwrap();
-            }
-        }
+        static LAST: AtomicU32 = AtomicU32::new(0);
+        let ports = (0..10_000).map(|_| 10_000 + (std::process::id() + LAST.fetch_add(1, Ordering::Relaxed)) % 10_000);
+        let mut addresses = ports.map(|port| SocketAddr::from((self.ip, u16::try_from(port).unwrap())));
+        addresses.find(|address| is_free(*address)).expect("all ports from 10,000 to 19,999 are in use")
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -112,6 +107,16 @@ impl Cluster {
     }
 }
 
+/// Returns whether a server can bind `address` for TCP and UDP. The probes do not listen, because a process that another
+/// thread starts holds a copy of them for a moment, and would block the port.
+fn is_free(address: SocketAddr) -> bool {
+    [Type::STREAM, Type::DGRAM].into_iter().all(|kind| {
+        let probe = Socket::new(Domain::IPV4, kind, None).unwrap();
+        probe.set_reuse_address(true).unwrap();
+        probe.bind(&address.into()).is_ok()
+    })
+}
+
 /// Prepares a command of the program under test, without settings from this machine's environment.
 pub fn scrimp() -> Command {
     scrimp_under(&[], program().as_ref())
@@ -149,23 +154,26 @@ pub fn write_key(folder: &Path, name: &str) -> PathBuf {
     path
 }
 
-/// Returns environment variables that set a program's clock back by one hour. `None` if faketime is missing.
-pub fn clock_one_hour_back() -> Option<Vec<(String, String)>> {
+/// Returns environment variables that set a program's clock back by one hour. Requires faketime.
+#[track_caller]
+pub fn clock_one_hour_back() -> Vec<(String, String)> {
     wrong_clock(-3600)
 }
 
-/// Returns environment variables that change a program's clock by some seconds. `None` if faketime is missing.
-pub fn wrong_clock(seconds: i64) -> Option<Vec<(String, String)>> {
-    let libraries = ["x86_64-linux-gnu", "aarch64-linux-gnu", "."];
-    let mut paths = libraries.iter().map(|part| format!("/usr/lib/{part}/faketime/libfaketime.so.1"));
-    let library = paths.find(|path| fs::exists(path).unwrap_or(false))?;
+/// Returns environment variables that change a program's clock by some seconds. Requires faketime.
+#[track_caller]
+pub fn wrong_clock(seconds: i64) -> Vec<(String, String)> {
+    require::program("faketime");
+    // The command `faketime` would pass no signal on to a node, so load its library. The dynamic linker expands `$LIB`.
+    let library = "/usr/$LIB/faketime/libfaketime.so.1";
     let change = format!("{seconds:+}s");
-    let pairs = [("LD_PRELOAD", &*library), ("FAKETIME", &*change), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
-    let date = Command::new("date").arg("+%s").envs(pairs).output().ok()?;
-    let faked: i64 = String::from_utf8_lossy(&date.stdout).trim().parse().ok()?;
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).ok()?.as_secs();
-    let is_changed = (i64::try_from(now).ok()? + seconds).abs_diff(faked) < 5;
-    is_changed.then(|| pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec())
+    let pairs = [("LD_PRELOAD", library), ("FAKETIME", &*change), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
+    let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs().saturating_add_signed(seconds);
+    let earliest = now();
+    let date = Command::new("date").arg("+%s").envs(pairs).output().unwrap();
+    let faked: u64 = String::from_utf8_lossy(&date.stdout).trim().parse().unwrap();
+    assert!((earliest..=now()).contains(&faked), "faketime does not change the clock with {pairs:?}");
+    pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec()
 }
 
 /// A running node. It is killed on drop.
@@ -186,7 +194,7 @@ impl Node {
     /// Sends a GET request to the admin API. Returns status and body, or `None` if the node does not answer.
     pub fn get(&self, path: &str) -> Option<(u16, String)> {
         let mut stream = UnixStream::connect(&self.socket).ok()?;
-        stream.set_read_timeout(Some(Duration::from_secs(2))).ok()?;
+        stream.set_read_timeout(Some(SOON)).ok()?;
         write!(stream, "GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").ok()?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer).ok()?;
@@ -205,19 +213,19 @@ impl Node {
         eventually_within(PATIENCE, what, context, || Some(self.json(path)).filter(|value| condition(value)))
     }
 
-    /// Returns the problems in the node's status, one per line.
+    /// Returns the problems in the node's status, one per line. A node that does not answer has that as its problem.
     pub fn problems(&self) -> String {
         let status = self.json("/v1/status");
-        let problems = status["problems"].as_array().into_iter().flatten();
-        problems.filter_map(Value::as_str).collect::<Vec<_>>().join("\n")
+        let Some(problems) = status["problems"].as_array() else { return "GET /v1/status failed".to_owned() };
+        problems.iter().filter_map(Value::as_str).collect::<Vec<_>>().join("\n")
     }
 
-    /// Waits until a problem contains all `fragments`, at most 10 s. Prints how long that took, and returns the problem.
+    /// Waits until a problem contains all `fragments`. Prints how long that took, and returns the problem.
     #[track_caller]
     pub fn wait_problem(&self, fragments: &[&str]) -> String {
         let start = Instant::now();
         let context = || format!("{}\nthe log of {}:\n{}", self.problems(), self.name, self.log());
-        let problem = eventually_within(NAMED_WITHIN, &format!("a problem with {fragments:?}"), context, || {
+        let problem = eventually_within(PATIENCE, &format!("a problem with {fragments:?}"), context, || {
             let problems = self.problems();
             let problem = problems.lines().find(|line| fragments.iter().all(|fragment| line.contains(fragment)));
             problem.map(str::to_owned)
@@ -226,12 +234,12 @@ impl Node {
         problem
     }
 
-    /// Waits until the node has no problem, at most 10 s.
+    /// Waits until the node has no problem.
     #[track_caller]
     pub fn wait_no_problem(&self) {
         let context = || format!("{}\nthe log of {}:\n{}", self.problems(), self.name, self.log());
         let is_well = || (self.json("/v1/status")["problems"] == serde_json::json!([])).then_some(());
-        eventually_within(NAMED_WITHIN, "no problems", context, is_well);
+        eventually_within(PATIENCE, "no problems", context, is_well);
     }
 
     /// Waits until `/readyz` answers with status 200.
@@ -329,6 +337,12 @@ impl DemoApp {
 
     pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.0.0), signal).unwrap();
+    }
+
+    /// Sends SIGSTOP, and waits until all threads have stopped.
+    pub fn stop(&self) {
+        self.signal(Signal::STOP);
+        rustix::process::waitpid(Some(Pid::from_child(&self.0.0)), rustix::process::WaitOptions::UNTRACED).unwrap();
     }
 }
 

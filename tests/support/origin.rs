@@ -3,11 +3,12 @@
 use std::io::{self, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::oracle::RequestFlaws;
+use crate::sockets::{free_port, raise_descriptor_limit};
 use crate::wait::until;
 use crate::wire::{Message, Wire, ok};
 
@@ -36,10 +37,12 @@ impl Origin {
 
     /// Like [`Origin::start`]. `handle` also gets the number of the connection, from 0.
     pub fn start_numbered(handle: impl Fn(usize, TcpStream) + Send + Sync + 'static) -> Self {
-        Self::start_at("127.0.0.1:0", handle)
+        // A proxy may still connect after the drop, so the port must not go to another test.
+        Self::start_at(&format!("127.0.0.1:{}", free_port()), handle)
     }
 
     fn start_at(address: &str, handle: impl Fn(usize, TcpStream) + Send + Sync + 'static) -> Self {
+        raise_descriptor_limit();
         let listener = TcpListener::bind(address).unwrap();
         let origin = Self {
             address: listener.local_addr().unwrap(),
@@ -68,19 +71,6 @@ impl Origin {
             }
         });
         origin
-    }
-
-    /// Starts a server that drops a request that comes after a second of silence, with its connection. A real one closes
-    /// the connection just before the request arrives.
-    pub fn impatient() -> Self {
-        Self::start(|stream| {
-            let mut wire = Wire::new(stream);
-            let mut last = Instant::now();
-            while wire.request().is_some() && last.elapsed() < Duration::from_secs(1) {
-                wire.send(ok("a"));
-                last = Instant::now();
-            }
-        })
     }
 
     /// Starts a server that echoes all bytes.
@@ -186,24 +176,6 @@ impl Origin {
         if !self.is_stopped.swap(true, Ordering::SeqCst) {
             // The thread sees the change when it accepts this connection.
             let _ = TcpStream::connect(self.address);
-        }
-    }
-}
-
-/// Returns a port of 127.0.0.1 that is free at the moment.
-pub fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-}
-
-/// Returns a free port of 127.0.0.1 below the range from which the kernel chooses ports. So it stays free while its server is
-/// restarted.
-pub fn own_port() -> u16 {
-    static LAST: AtomicU16 = AtomicU16::new(0);
-    let first = 20_000 + (std::process::id() % 10_000) as u16;
-    loop {
-        let port = first + LAST.fetch_add(1, Ordering::Relaxed) % 2_000;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
         }
     }
 }

@@ -1,5 +1,7 @@
-//! Pebble, a certificate authority for tests, with its own DNS server. Needs `tests/install`.
+//! Pebble, a certificate authority for tests, with its own DNS server. It needs the sandbox, for the ports below
+//! 1024 and for files in `/etc`.
 
+use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -45,6 +47,7 @@ impl Pebble {
         faults: &[(&str, &str)],
         settings: &serde_json::Value,
     ) -> Self {
+        require::sandbox();
         let authority = Authority::new();
         let site = authority.site("pebble", &["localhost", "127.0.0.1"]);
         let [management, server] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
@@ -61,7 +64,7 @@ impl Pebble {
         let start = |command: &mut Command| {
             let command =
                 command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log.try_clone().unwrap());
-            command.spawn().expect("tests/install installs pebble")
+            command.spawn().unwrap()
         };
         let resolver = start(
             require::command("pebble-challtestsrv")
@@ -85,7 +88,10 @@ impl Pebble {
             authority,
             site,
         };
-        eventually_within(PATIENCE, "pebble runs", || pebble.log(), || TcpStream::connect(pebble.address).ok());
+        for address in [pebble.address, pebble.management, dns.parse().unwrap()] {
+            let what = format!("pebble listens at {address}");
+            eventually_within(PATIENCE, &what, || pebble.log(), || TcpStream::connect(address).ok());
+        }
         pebble
     }
 
@@ -157,28 +163,29 @@ impl Drop for Pebble {
     }
 }
 
-/// Returns a command under which a program finds `names` at these addresses. It needs root.
-pub fn resolving(folder: &Path, names: &[String], addresses: &[Ipv4Addr]) -> Vec<String> {
-    let hosts = folder.join("hosts");
-    write_hosts(&hosts, names, addresses);
-    with_file(&hosts, "/etc/hosts")
-}
-
-/// Returns a command under which a program uses the DNS server of the [`Pebble`] that finds all names at this address.
-pub fn resolving_like_pebble(folder: &Path, names_at: Ipv4Addr) -> Vec<String> {
-    let file = folder.join("resolv.conf");
-    fs::write(&file, format!("nameserver {names_at}\n")).unwrap();
-    with_file(&file, "/etc/resolv.conf")
-}
-
-fn with_file(file: &Path, place: &str) -> Vec<String> {
-    let script = format!("mount --bind {} {place} && exec \"$0\" \"$@\"", file.display());
-    ["unshare", "--mount", "sh", "-c", &script].map(str::to_owned).to_vec()
-}
-
-/// Changes the file `hosts` of running programs.
-pub fn write_hosts(hosts: &Path, names: &[String], addresses: &[Ipv4Addr]) {
+/// Lets all programs in the sandbox find `names` at these addresses, and no other name. Replaces `/etc/hosts`.
+pub fn write_hosts(names: &[impl Display], addresses: &[impl Display]) {
     let lines = names.iter().flat_map(|name| addresses.iter().map(move |address| format!("{address} {name}\n")));
-    let lines = lines.collect::<String>();
-    fs::write(hosts, format!("127.0.0.1 localhost\n{lines}")).unwrap();
+    replace_in_etc("hosts", &format!("127.0.0.1 localhost\n{}", lines.collect::<String>()));
+}
+
+/// Lets all programs in the sandbox use the DNS server of the [`Pebble`] that finds all names at this address.
+pub fn use_dns_server(names_at: Ipv4Addr) {
+    replace_in_etc("resolv.conf", &format!("nameserver {names_at}\n"));
+}
+
+/// Mounts a file with `text` over a file in `/etc`. Programs see the old text or the new one, never a part of it.
+fn replace_in_etc(name: &str, text: &str) {
+    require::sandbox();
+    // The file goes away with the sandbox's /run.
+    let (_, file) = tempfile::NamedTempFile::new_in("/run").unwrap().keep().unwrap();
+    fs::write(&file, text).unwrap();
+    let place = Path::new("/etc").join(name);
+    if !place.exists() {
+        // With systemd-resolved, resolv.conf is a link into /run, which is empty in the sandbox.
+        fs::create_dir_all("/run/systemd/resolve").unwrap();
+        File::create(Path::new("/etc").join(fs::read_link(&place).unwrap())).unwrap();
+    }
+    let status = require::command("mount").arg("--bind").arg(file).arg(place).status();
+    assert!(status.unwrap().success(), "cannot mount over /etc/{name}");
 }

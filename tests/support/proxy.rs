@@ -1,6 +1,6 @@
 //! A proxy in the test's process, and the backends that it knows.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::thread;
@@ -17,7 +17,8 @@ use scrimp::report::{ListenReport, ProxyCounters};
 use scrimp::watched::Watched as _;
 use tokio::sync::{oneshot, watch};
 
-use crate::{SOON, until};
+use crate::sockets::raise_descriptor_limit;
+use crate::{SOON, free_port, until};
 
 /// A backend as the proxy knows it from gossip.
 #[derive(Clone)]
@@ -82,6 +83,7 @@ pub fn http_app(name: &str, listen: Port, backend: SocketAddr, domains: &[&str],
 }
 
 /// A proxy in this process. It has an IP address and a runtime of its own, and the pools that the test publishes.
+/// Its drop ends its threads and closes its sockets.
 pub struct TestProxy {
     pub ip: IpAddr,
     pub counters: Arc<ProxyCounters>,
@@ -110,6 +112,7 @@ impl TestProxy {
 
     /// Starts a proxy that answers at once if no backend can take a request. `change` changes its settings.
     pub fn with(change: impl FnOnce(&mut Config)) -> Self {
+        raise_descriptor_limit();
         let ip = own_ip();
         let mut config = Config { bind: vec![ip], workers: 2, hold: Duration::ZERO, ..Config::default() };
         change(&mut config);
@@ -138,9 +141,9 @@ impl TestProxy {
         }
     }
 
-    /// Returns a free port at the proxy's address.
+    /// Returns a listen port that no other test and no origin has.
     pub fn free_port(&self) -> Port {
-        Port::new(TcpListener::bind((self.ip, 0)).unwrap().local_addr().unwrap().port()).unwrap()
+        Port::new(free_port()).unwrap()
     }
 
     pub fn address(&self, port: Port) -> SocketAddr {

@@ -94,6 +94,10 @@ impl Gate {
         self.0.1.notify_all();
     }
 
+    pub fn is_open(&self) -> bool {
+        *self.0.0.lock().unwrap()
+    }
+
     /// Waits until the gate is open, for 30 s at most.
     pub fn wait(&self) {
         let is_open = self.0.0.lock().unwrap();

@@ -25,13 +25,16 @@ const PACKAGES: &[(&str, &str)] = &[
     ("node", "nodejs"),
     ("nsenter", "util-linux"),
     ("pebble-challtestsrv", "pebble"),
+    ("pivot_root", "util-linux"),
     ("prlimit", "util-linux"),
+    ("runuser", "util-linux"),
     ("setpriv", "util-linux"),
     ("ssh", "openssh-client"),
     ("ssh-keygen", "openssh-client"),
     ("sshd", "openssh-server"),
     ("testssl", "testssl.sh"),
     ("unshare", "util-linux"),
+    ("useradd", "passwd"),
 ];
 
 /// Returns the path of a program on the `PATH`.
@@ -93,6 +96,15 @@ pub fn root() {
     let users = fs::read_to_string("/proc/self/uid_map").unwrap();
     let has_other_users = users.split_whitespace().skip(2).step_by(3).ne(["1"]);
     assert!(has_other_users, "this test needs root. Run it with `sudo tests/run NAME`.");
+}
+
+/// Requires that a process may open `count` file descriptors, and allows this process as many as it can have.
+#[track_caller]
+pub fn descriptors(count: u64) {
+    assert_is_ignored("many file descriptors");
+    crate::sockets::raise_descriptor_limit();
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
+    assert!(limit >= count, "this test needs {count} file descriptors. Raise `ulimit -Hn`, which is {limit}.");
 }
 
 #[track_caller]

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -17,13 +17,11 @@ pub struct S3 {
     folder: tempfile::TempDir,
     /// Other servers have other loopback addresses, so that no test can take a port while this server is stopped.
     ip: Ipv4Addr,
-    ports: Ports,
+    /// The ports of SeaweedFS's services, in the order in which `arguments` names them.
+    ports: [u16; 10],
+    _ports_lock: File,
     server: Option<Child>,
 }
-
-/// The ports of SeaweedFS's services, in the order in which `arguments` names them.
-#[derive(Clone, Copy)]
-struct Ports([u16; 10]);
 
 impl S3 {
     /// Starts a server with an empty bucket, and waits until it is ready.
@@ -36,21 +34,15 @@ impl S3 {
             fs::write(folder.path().join(name), profile).expect("credentials");
         }
         let ip = Ipv4Addr::new(127, fastrand::u8(1..100), fastrand::u8(..), fastrand::u8(1..255));
-        let mut server = Self { folder, ip, ports: Ports::free(ip), server: None };
-        // Try up to three times: another process may take one of the ports before the server opens it.
-        for attempt in 1.. {
-            match server.try_start() {
-                Ok(()) => break,
-                Err(problem) if attempt == 3 => panic!("the S3 server did not start in three attempts: {problem}"),
-                Err(_) => server.ports = Ports::free(ip),
-            }
-        }
+        let (ports, _ports_lock) = reserve_ports();
+        let mut server = Self { folder, ip, ports, _ports_lock, server: None };
+        server.restart();
         server
     }
 
     /// `http://ADDRESS:PORT`.
     pub fn endpoint(&self) -> String {
-        format!("http://{}:{}", self.ip, self.ports.0[0])
+        format!("http://{}:{}", self.ip, self.ports[0])
     }
 
     /// Returns the seed URL of a prefix in the bucket, with credentials that may read and write.
@@ -86,22 +78,17 @@ impl S3 {
     /// Starts the server again with the same data and ports, and waits until it is ready.
     pub fn restart(&mut self) {
         self.stop();
-        self.try_start().expect("the S3 server starts again");
-    }
-
-    fn try_start(&mut self) -> Result<(), String> {
-        let log = File::create(self.folder.path().join("log")).map_err(|error| error.to_string())?;
+        let log = File::create(self.folder.path().join("log")).unwrap();
         let mut command = Command::new(require::tool("seaweedfs/bin/weed"));
         command.args(self.arguments()).current_dir(self.folder.path()).env("AWS_EC2_METADATA_DISABLED", "true");
-        command.stdin(Stdio::null()).stderr(log.try_clone().map_err(|error| error.to_string())?).stdout(log);
-        self.server = Some(command.spawn().map_err(|error| error.to_string())?);
-        self.await_ready(Instant::now() + Duration::from_secs(60)).inspect_err(|_| self.stop())
+        command.stdin(Stdio::null()).stderr(log.try_clone().unwrap()).stdout(log);
+        self.server = Some(command.spawn().unwrap());
+        self.await_ready(Instant::now() + Duration::from_secs(60));
     }
 
     fn arguments(&self) -> Vec<String> {
         let path = |name: &str| self.folder.path().join(name).display().to_string();
-        let [s3, s3_grpc, master, master_grpc, volume, volume_grpc, filer, filer_grpc, admin, admin_grpc] =
-            self.ports.0;
+        let [s3, s3_grpc, master, master_grpc, volume, volume_grpc, filer, filer_grpc, admin, admin_grpc] = self.ports;
         vec![
             "mini".to_owned(),
             format!("-dir={}", path("data")),
@@ -131,8 +118,8 @@ impl S3 {
 
     /// Waits until S3 responds, the bucket exists and a file can be stored. The last two are checked at SeaweedFS's
     /// filer, which needs no credentials.
-    fn await_ready(&mut self, deadline: Instant) -> Result<(), String> {
-        let [s3, filer] = [0, 6].map(|at| SocketAddr::from((self.ip, self.ports.0[at])));
+    fn await_ready(&mut self, deadline: Instant) {
+        let [s3, filer] = [0, 6].map(|at| SocketAddr::from((self.ip, self.ports[at])));
         let bucket = format!("/buckets/{BUCKET}/");
         let is_ready = || {
             status(s3, "GET", "/", "").is_some()
@@ -140,14 +127,11 @@ impl S3 {
                 && status(filer, "PUT", "/ready", "ready") == Some(201)
                 && status(filer, "GET", "/ready", "") == Some(200)
         };
-        loop {
-            if is_ready() {
-                return Ok(());
-            }
+        while !is_ready() {
             let ended = self.server.as_mut().and_then(|server| server.try_wait().ok().flatten());
             if ended.is_some() || Instant::now() > deadline {
                 let log = fs::read_to_string(self.folder.path().join("log")).unwrap_or_default();
-                return Err(format!("not ready within 60 s, or ended early; exit status: {ended:?}; log:\n{log}"));
+                panic!("SeaweedFS is not ready within 60 s, or has ended; exit status: {ended:?}; log:\n{log}");
             }
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -160,12 +144,16 @@ impl Drop for S3 {
     }
 }
 
-impl Ports {
-    /// Returns ports that are free now. Another process may still take one before the server opens it.
-    fn free(ip: Ipv4Addr) -> Self {
-        let listeners = [(); 10].map(|()| TcpListener::bind((ip, 0)).expect("a free port"));
-        Self(listeners.map(|listener| listener.local_addr().expect("its address").port()))
-    }
+/// Returns ports that no other SeaweedFS of the tests has, as long as the returned file is open.
+///
+/// Separate networks are not enough: SeaweedFS names unix sockets in `/tmp` after its ports.
+fn reserve_ports() -> ([u16; 10], File) {
+    let reserve = |first: u16| {
+        let lock = File::create(format!("/tmp/scrimp-test-seaweedfs-{first}.lock")).ok()?;
+        lock.try_lock().ok()?;
+        Some((std::array::from_fn(|at| first + at as u16), lock))
+    };
+    (15_000..16_000).step_by(10).find_map(reserve).expect("no ports for SeaweedFS: is /tmp writable?")
 }
 
 const ADMIN: (&str, &str) = ("scrimpadmin", "admin-secret");

@@ -1,14 +1,49 @@
-//! Sockets in states that a test needs, and what a socket tells about the other side.
+//! Free ports, sockets in states that a test needs, and what a socket tells about the other side.
 
+use std::fs;
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{LazyLock, Once};
 use std::time::Duration;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::wait::until;
 
-/// Returns an address at which nothing listens.
+/// Raises the soft limit of file descriptors to the hard limit, once. The tests of one process need more than the usual
+/// 1,024.
+pub(crate) fn raise_descriptor_limit() {
+    static RAISED: Once = Once::new();
+    RAISED.call_once(|| {
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+    });
+}
+
+/// Returns a port that is free for TCP and UDP at all IPv4 addresses. It stays free before its server starts, and while
+/// the server restarts: no other test of this process gets it, and the kernel only chooses ports from 32,768 on.
+pub fn free_port() -> u16 {
+    const FIRST: usize = 20_000;
+    const COUNT: usize = 32_768 - FIRST;
+    // The start is random, so that processes in the same network get different ports.
+    static NEXT: LazyLock<AtomicUsize> = LazyLock::new(|| AtomicUsize::new(fastrand::usize(..COUNT)));
+    let mut ports = (0..COUNT).map(|_| u16::try_from(FIRST + NEXT.fetch_add(1, Ordering::Relaxed) % COUNT).unwrap());
+    ports.find(|port| is_free(*port)).expect("all ports from 20,000 to 32,767 are in use")
+}
+
+/// Returns whether a server can bind `port`. The check must not block the port: a process that another thread starts
+/// holds a copy of each socket for a moment.
+fn is_free(port: u16) -> bool {
+    let probe = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+    probe.set_reuse_address(true).unwrap();
+    let udp_sockets = fs::read_to_string("/proc/thread-self/net/udp").unwrap();
+    probe.bind(&SocketAddr::from(([0; 4], port)).into()).is_ok() && !udp_sockets.contains(&format!(":{port:04X} "))
+}
+
+/// Returns an address at which nothing listens, now or later.
 pub fn closed_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+    SocketAddr::from(([127, 0, 0, 1], free_port()))
 }
 
 /// An address at which connects get no answer: a listener whose queue is full.
@@ -21,9 +56,10 @@ pub struct BlackHole {
 impl BlackHole {
     pub fn new() -> Self {
         let listener = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
-        listener.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
+        let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
+        listener.set_reuse_address(true).unwrap();
+        listener.bind(&address.into()).unwrap();
         listener.listen(0).unwrap();
-        let address = listener.local_addr().unwrap().as_socket().unwrap();
         let queued = (0..4)
             .map(|_| {
                 let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();

@@ -1,6 +1,6 @@
 //! Clients that send GET and POST requests over kept connections, HTTP/1.1 and HTTP/2, and an account of each request.
 //!
-//! Each request has an id, which the [`Application`](application) logs. So the account knows what the client got,
+//! Each request has an id, which the [`Application`] logs. So the account knows what the client got,
 //! and how often the request was executed. A request that a balancer calls unprocessed (REFUSED_STREAM, GOAWAY) is sent
 //! again, as browsers do, but with a new id: no application may have executed the old one.
 
@@ -13,7 +13,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crate::application::Application;
-use crate::{PATIENCE as SOON, Wire, frames};
+use crate::{PATIENCE, Wire, frames, short_or_full};
 
 /// The clients and their requests.
 #[derive(Debug, Clone)]
@@ -33,6 +33,14 @@ pub struct Load {
 impl Default for Load {
     fn default() -> Self {
         Self { http1: 12, http2: 4, pause: Duration::from_millis(10), has_posts: true, slow_every: 500 }
+    }
+}
+
+impl Load {
+    /// Returns the default load at full size, and else about a third of it, which saves processor time.
+    pub fn light() -> Self {
+        let full = Self::default();
+        Self { pause: short_or_full(Duration::from_millis(40), full.pause), ..full }
     }
 }
 
@@ -119,9 +127,9 @@ impl Shared {
     fn connect(&self, at: usize) -> Result<TcpStream, String> {
         let mut refused = String::new();
         for at in at..at + self.balancers.len() {
-            match TcpStream::connect_timeout(&self.balancers[at % self.balancers.len()], SOON) {
+            match TcpStream::connect_timeout(&self.balancers[at % self.balancers.len()], PATIENCE) {
                 Ok(stream) => {
-                    stream.set_read_timeout(Some(SOON)).unwrap();
+                    stream.set_read_timeout(Some(PATIENCE)).unwrap();
                     stream.set_nodelay(true).unwrap();
                     return Ok(stream);
                 }
@@ -165,12 +173,19 @@ impl Traffic {
     }
 
     /// Waits until the clients have finished their open requests. `applications` are all that may have executed a request.
-    pub fn stop<'a>(self, applications: impl IntoIterator<Item = &'a Application>) -> Account {
+    pub fn stop<'a>(mut self, applications: impl IntoIterator<Item = &'a Application>) -> Account {
         self.shared.is_over.store(true, Ordering::Relaxed);
-        let requests = self.clients.into_iter().flat_map(|client| client.join().expect("a client panicked")).collect();
+        let requests = self.clients.drain(..).flat_map(|client| client.join().expect("a client panicked")).collect();
         let mut executions = HashMap::new();
         applications.into_iter().for_each(|application| application.count_executions(&mut executions));
         Account { requests, executions }
+    }
+}
+
+impl Drop for Traffic {
+    /// Stops the clients of a failed test, because other tests go on in this process.
+    fn drop(&mut self) {
+        self.shared.is_over.store(true, Ordering::Relaxed);
     }
 }
 
@@ -263,7 +278,7 @@ impl Http2 {
                     ended.push(request);
                 }
                 None if stream > last => refused.push(request),
-                None if self.client.is_closed || request.began.elapsed() > SOON => {
+                None if self.client.is_closed || request.began.elapsed() > PATIENCE => {
                     request.end(Err("the connection ended, or the answer took too long".to_owned()));
                     ended.push(request);
                 }
@@ -326,6 +341,11 @@ pub struct Account {
 impl Account {
     fn executions(&self, id: u64) -> usize {
         self.executions.get(&id).copied().unwrap_or(0)
+    }
+
+    /// Returns how long the slowest request took.
+    pub fn longest(&self) -> Duration {
+        self.requests.iter().map(|request| request.ended - request.began).max().expect("no request was sent")
     }
 
     /// Returns the requests that did not get their answer.

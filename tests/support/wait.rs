@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::fmt::Debug;
-use std::fs;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -10,6 +9,8 @@ use std::time::{Duration, Instant};
 pub const SOON: Duration = Duration::from_secs(10);
 /// Limit for conditions that depend on other processes, which take longer to start.
 pub const PATIENCE: Duration = Duration::from_secs(20);
+/// Value for a timeout setting that a test waits for, but that a stall of a busy machine must not trip.
+pub const SAFE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Waits until `condition` holds. Fails with its description `what` after [`SOON`].
 pub fn until(what: &str, condition: impl FnMut() -> bool) {
@@ -24,26 +25,6 @@ pub fn eventually(what: &str, condition: impl FnMut() -> bool) {
 /// Like [`until`], with another limit.
 pub fn until_within(what: &str, limit: Duration, mut condition: impl FnMut() -> bool) {
     eventually_within(limit, what, String::new, || condition().then_some(()));
-}
-
-/// Runs a measurement until it succeeds, at most three times, and fails with all errors. Run by root, it takes precedence
-/// of other programs, so that they hardly disturb it.
-#[track_caller]
-pub fn one_of_three(mut measure: impl FnMut() -> Result<(), String>) {
-    set_niceness(-20);
-    let mut errors = Vec::new();
-    while let Err(error) = measure() {
-        errors.push(error);
-        assert!(errors.len() < 3, "three times: {errors:#?}");
-    }
-    set_niceness(0);
-}
-
-/// Sets the niceness of this thread, and of all threads and processes that it starts from now on.
-fn set_niceness(niceness: i32) {
-    // Linux first shares the processor between sessions, and then between the threads of a session.
-    let _ = fs::write("/proc/self/autogroup", niceness.to_string());
-    let _ = rustix::process::setpriority_process(None, niceness);
 }
 
 /// Waits until `probe` succeeds, and returns its value. Fails with its last error after [`PATIENCE`].
@@ -75,6 +56,23 @@ pub fn eventually_within<T>(
             return value;
         }
         assert!(start.elapsed() < limit, "not within {limit:?}: {what}\n{}", context());
-        thread::sleep(Duration::from_millis(2));
+        // Long waits ask less often, to save processor time. That adds at most 2 % to them.
+        thread::sleep((start.elapsed() / 50).clamp(Duration::from_millis(2), Duration::from_millis(100)));
     }
+}
+
+/// Like [`eventually_within`], with a pause of 50 ms. For conditions that start a process or send many requests.
+pub fn poll_slowly<T>(
+    limit: Duration,
+    what: &str,
+    context: impl Fn() -> String,
+    mut condition: impl FnMut() -> Option<T>,
+) -> T {
+    eventually_within(limit, what, context, || {
+        let value = condition();
+        if value.is_none() {
+            thread::sleep(Duration::from_millis(50));
+        }
+        value
+    })
 }

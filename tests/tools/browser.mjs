@@ -4,19 +4,25 @@
 //   browser.mjs visit URL...   opens the page under each URL in Chromium, and prints a JSON object with the results:
 //                              {NAME: [RESULT, ...], ...}, one result for each URL
 //
-// The variable TOOLS names the folder into which `tests/install` has installed the packages that this needs.
+// The variable TOOLS names the folder into which `tests/install` has installed the packages that this needs, and
+// CHROMIUM names the browser. PAUSE_SECONDS is the pause between two events, DOWNLOAD_MEGABYTES the size of the download,
+// and UPLOAD_MEGABYTES the size of the upload that the site accepts.
 
 import { createHash } from "node:crypto";
+import { EventEmitter, once } from "node:events";
 import { createServer } from "node:http";
 import { createRequire } from "node:module";
 import { setTimeout as sleep } from "node:timers/promises";
 
 const require = createRequire(`${process.env.TOOLS}/`);
 const MEGABYTE = 1024 * 1024;
-const DOWNLOAD = Buffer.alloc(100 * MEGABYTE, "0123456789abcdef-");
+const DOWNLOAD = Buffer.alloc(process.env.DOWNLOAD_MEGABYTES * MEGABYTE, "0123456789abcdef-");
 const DOWNLOAD_SHA256 = createHash("sha256").update(DOWNLOAD).digest("hex");
 
 // ---- the site -------------------------------------------------------------------------------------------------------
+
+// Emits the URL query of a page that has received its first event.
+const receipts = new EventEmitter();
 
 const ROUTES = {
   "/": (_, response) => response.setHeader("content-type", "text/html").end("<!doctype html><title>Test</title>"),
@@ -38,13 +44,24 @@ const ROUTES = {
     response.end(hash.digest("hex"));
   },
 
-  "/events": async (_, response) => {
+  "/events": async (request, response) => {
     response.writeHead(200, { "content-type": "text/event-stream", "cache-control": "no-cache" });
     response.write("data: first\n\n");
-    await sleep(45_000);
+    // A balancer that collects events would deliver the first one only with the others.
+    try {
+      await once(receipts, request.url.split("?")[1], { signal: AbortSignal.timeout(60_000) });
+    } catch {
+      return response.end("data: no receipt within 60 s\n\n");
+    }
+    await sleep(process.env.PAUSE_SECONDS * 1000);
     response.write("data: second\n\n");
     await sleep(1000);
     response.end("data: last\n\n");
+  },
+
+  "/receipt": (request, response) => {
+    receipts.emit(request.url.split("?")[1]);
+    response.end();
   },
 
   "/download": (request, response) => {
@@ -75,7 +92,7 @@ function serve() {
 // ---- the page -------------------------------------------------------------------------------------------------------
 
 // Runs in the browser. Returns what each part of the page has seen.
-async function use() {
+async function use(uploadBytes) {
   const text = async (path, options) => {
     const response = await fetch(path, options);
     return `${response.status} ${await response.text()}`;
@@ -85,14 +102,11 @@ async function use() {
     return Array.from(digest, (byte) => byte.toString(16).padStart(2, "0")).join("");
   };
   const parts = {
-    "events with a pause of 45 s": () =>
+    "events with a pause": () =>
       new Promise((resolve) => {
-        const [source, seen] = [new EventSource("/events"), []];
-        let last = Infinity;
+        const [source, seen] = [new EventSource(`/events?${location.host}`), []];
         source.onmessage = ({ data }) => {
-          // A balancer that collects events would deliver all at once.
-          if (Date.now() - last > 20_000) seen.push("pause");
-          last = Date.now();
+          if (data === "first") text(`/receipt?${location.host}`);
           seen.push(data);
           if (data === "last") source.onerror();
         };
@@ -113,8 +127,8 @@ async function use() {
     "30 MB upload, refused": () => text("/upload", { method: "POST", body: new Uint8Array(30 << 20) }),
     "30 MB upload, refused and closed": () =>
       text("/upload-closed", { method: "POST", body: new Uint8Array(30 << 20) }),
-    "30 MB upload, accepted": async () => {
-      const body = new Uint8Array(30 << 20).fill(7);
+    "upload, accepted": async () => {
+      const body = new Uint8Array(uploadBytes).fill(7);
       const answer = await text("/accepted", { method: "POST", body });
       return answer === `200 ${await hash(body)}` ? "complete" : answer;
     },
@@ -133,7 +147,7 @@ async function use() {
         socket.onclose = ({ code }) => resolve(`${seen.join(", ")}, closed with ${code}`);
       }),
     "range request": () => text("/download", { headers: { range: "bytes=1000000-1000016" } }),
-    "100 MB download": async () => {
+    "download": async () => {
       const response = await fetch("/download");
       const digest = await hash(await response.arrayBuffer());
       return digest === response.headers.get("x-sha256") ? "complete" : `${response.status} ${digest}`;
@@ -143,7 +157,7 @@ async function use() {
   const run = async (name) => {
     results[name] = await parts[name]().catch((error) => String(error));
   };
-  // All others take place while the events pause.
+  // All others take place while the stream of events is open.
   const [events, ...others] = Object.keys(parts);
   const inTurn = async () => {
     for (const name of others) await run(name);
@@ -156,7 +170,7 @@ async function use() {
 
 async function visit(urls) {
   const browser = await require("playwright-core").chromium.launch({
-    executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium",
+    executablePath: process.env.CHROMIUM,
     args: ["--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync"],
   });
   try {
@@ -167,7 +181,7 @@ async function visit(urls) {
       const page = await context.newPage();
       page.on("requestfailed", (request) => console.error(request.url(), request.failure()?.errorText));
       await page.goto(url);
-      return page.evaluate(use);
+      return page.evaluate(use, process.env.UPLOAD_MEGABYTES * MEGABYTE);
     }));
     const names = Object.keys(pages[0]);
     console.log(JSON.stringify(Object.fromEntries(names.map((name) => [name, pages.map((page) => page[name])]))));

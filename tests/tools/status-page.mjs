@@ -7,6 +7,7 @@
 //                                      state in a table says WORD
 //
 // The variables TOOLS and AXE name the folders into which `tests/install` has installed the packages that this needs.
+// CHROMIUM is the path of the browser.
 
 import { createRequire } from "node:module";
 

@@ -188,13 +188,15 @@ mod tests {
 
     #[test]
     fn top_begins_with_sums_and_problems() {
-        let expected = "\
-shop  lb-1  0 machines  30 req/s  p99 2.0 s  1 problem  2027-01-15T08:00:00Z
-! web-3 does not answer this balancer's probes
-APP  NODE   STATE  REQ/S  ACTIVE     P50    P99  FAIL/MIN  LAST MINUTE
-web  web-1  ready     30       2  3.2 ms  2.0 s         0  ▅▅▅▅▆▆▆▇▇▇▇████
-     web-2  ready      -       2       -      -         0";
-        assert_eq!(top(&view(), &Choice::default(), 200, 40), expected);
+        let text = top(&view(), &Choice::default(), 200, 40);
+        assert!(!text.ends_with('\n'), "{text}");
+        insta::assert_snapshot!(text, @"
+        shop  lb-1  0 machines  30 req/s  p99 2.0 s  1 problem  2027-01-15T08:00:00Z
+        ! web-3 does not answer this balancer's probes
+        APP  NODE   STATE  REQ/S  ACTIVE     P50    P99  FAIL/MIN  LAST MINUTE
+        web  web-1  ready     30       2  3.2 ms  2.0 s         0  ▅▅▅▅▆▆▆▇▇▇▇████
+             web-2  ready      -       2       -      -         0
+        ");
     }
 
     #[test]

@@ -234,7 +234,8 @@ mod tests {
 
     #[test]
     fn balancers_are_recognized_by_their_sign() {
-        let program = TcpListener::bind("127.0.0.1:0").unwrap();
+        // No other test uses this address, so none takes the port.
+        let program = TcpListener::bind("127.0.0.71:0").unwrap();
         let address = program.local_addr().unwrap();
         assert_eq!(Holder::of(address, false), Holder::Other);
         let process = process(address, false).unwrap().to_string();
@@ -260,13 +261,12 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs IPv6"]
     fn own_ipv6_socket_does_not_hold_the_ipv4_port() {
         let socket = socket2::Socket::new(socket2::Domain::IPV6, Type::STREAM, None).unwrap();
         socket.set_only_v6(true).unwrap();
         let any = SocketAddr::from(([0_u16; 8], 0));
-        if socket.bind(&any.into()).is_err() {
-            return;
-        }
+        socket.bind(&any.into()).unwrap();
         socket.listen(1).unwrap();
         let port = socket.local_addr().unwrap().as_socket().unwrap().port();
         let _sign = Sign::create(&socket).unwrap();

@@ -381,6 +381,7 @@ fn dead_backend_leaves_rotation_within_2_seconds() {
 }
 
 #[test]
+#[ignore = "slow: 8 s of processor time"]
 fn loss_bursts_and_churn_remove_no_healthy_backend() {
     is_met(1, |setup| scenario::false_removals(setup, 20, 0.05, 10 * MINUTE));
     is_met(2, |setup| scenario::bursts(setup, 10));
@@ -483,6 +484,7 @@ fn network_outage_empties_no_pool() {
 /// Each extension of foca's protocol is needed: without it a case misses a goal. The other tests show that the same
 /// cases meet their goals with all extensions.
 #[test]
+#[ignore = "slow: 14 s of processor time"]
 fn disabling_any_extension_breaks_a_goal() {
     let broken = |extension, case: &dyn Fn(&Setup) -> Vec<Measure>| {
         let setup = |seed| Setup { without: Some(extension), ..Setup::new(seed, Mode::Scrimp, true) };

@@ -13,9 +13,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 use serde_json::Value;
 use support::node::{Cluster, Node, http_get, receive, scrimp, write_key};
-use support::{Origin, PATIENCE, Running, eventually, eventually_within};
+use support::{Origin, PATIENCE, Running, eventually, eventually_within, free_port, promise, short_or_full};
 
 /// Runs a command that exits by itself. Returns its exit status and its output.
 fn run_to_end(command: &mut Command) -> (i32, String) {
@@ -62,6 +63,19 @@ fn put(folder: &Path, name: &str, text: &str) -> PathBuf {
 
 fn chmod(path: &Path, mode: u32) {
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+}
+
+/// Runs `work` on a thread whose child processes must obey file permissions, also if the tests run as root.
+fn with_file_permissions<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    let restrict_and_work = || {
+        // Other users do not have these capabilities.
+        if rustix::process::geteuid().is_root() {
+            remove_capability_from_bounding_set(CapabilitySet::DAC_OVERRIDE).unwrap();
+            remove_capability_from_bounding_set(CapabilitySet::DAC_READ_SEARCH).unwrap();
+        }
+        work()
+    };
+    thread::scope(|scope| scope.spawn(restrict_and_work).join().unwrap())
 }
 
 /// Runs a command that asks a running node.
@@ -171,48 +185,31 @@ fn unreadable_files_are_named_with_a_remedy() {
     );
 }
 
-/// Runs as another user, because root can read all files.
 #[test]
 fn files_without_permission_are_named_with_a_remedy() {
     let folder = folder();
     let folder = folder.path();
-    chmod(folder, 0o755);
     chmod(&write_key(folder, "its.key"), 0o000);
     chmod(&put(folder, "its.toml", ""), 0o000);
-    let is_root = rustix::process::geteuid().is_root();
-    let as_other = |words: &str| {
-        let mut command = scrimp();
-        if is_root {
-            // Copy the program, because other users may have no access to its folder.
-            let program = folder.join("scrimp");
-            if !program.exists() {
-                fs::copy(env!("CARGO_BIN_EXE_scrimp"), &program).unwrap();
-            }
-            command = Command::new("setpriv");
-            command.args(["--reuid=65534", "--regid=65534", "--clear-groups", "--"]).arg(program);
-            command.env("AWS_EC2_METADATA_DISABLED", "true");
-        }
-        run_to_end(command.current_dir(folder).args(words.split_whitespace()))
-    };
-    if is_root && Command::new("setpriv").arg("--version").output().is_err() {
-        eprintln!("skipped: setpriv is not installed");
-        return;
-    }
+    let run = |words: &str| with_file_permissions(|| run_scrimp(folder, words));
     for (words, place) in [
         ("lb --bind 127.0.0.1:0 --key its.key", "--key: cannot read its.key: Permission denied"),
         ("lb --bind 127.0.0.1:0 --config its.toml", "--config: cannot read its.toml: Permission denied"),
     ] {
-        let (status, text) = as_other(words);
+        let (status, text) = run(words);
         assert!(text.contains(place) && text.contains("run scrimp as a user that may read it"), "{words}\n{text}");
         assert_eq!(status, 78, "{words}\n{text}");
     }
-    // The same for a socket that cannot be created, and for the socket of another user.
-    let (status, text) = as_other("lb --bind 127.0.0.1:0 --admin unix:/root/no/such/place.sock");
+    // A socket that cannot be created, and a socket without permission, are named too.
+    let closed = folder.join("closed");
+    fs::create_dir(&closed).unwrap();
+    chmod(&closed, 0o500);
+    let (status, text) = run(&format!("lb --bind 127.0.0.1:0 --admin unix:{}/no/such/place.sock", closed.display()));
     assert!(text.contains("cannot open the admin socket") && text.contains("choose a path with --admin"), "{text}");
     assert_eq!(status, 1, "{text}");
     let listener = std::os::unix::net::UnixListener::bind(folder.join("its.sock")).unwrap();
     chmod(&folder.join("its.sock"), 0o000);
-    let (status, text) = as_other(&format!("status --admin unix:{}/its.sock", folder.display()));
+    let (status, text) = run(&format!("status --admin unix:{}/its.sock", folder.display()));
     assert!(text.contains("no permission to connect to") && text.contains("run this as root"), "{text}");
     assert_eq!(status, 1, "{text}");
     drop(listener);
@@ -336,14 +333,16 @@ fn addresses_in_use_are_named() {
         || Some(lb.log().split_once("listens for gossip at ")?.1.split_once(' ')?.0.to_owned()),
     );
     let (folder, key) = (cluster.folder.path(), cluster.key.display());
+    eventually("the node is ready", || run_scrimp(folder, &format!("healthcheck --admin {admin}")).0 == 0);
     expect_output(
         folder,
         &format!("lb --key {key} --bind {gossip} --admin unix:{}", folder.join("2.sock").display()),
         1,
         &[&format!("cannot listen for gossip at UDP {gossip}"), "is another scrimp running here?", "--bind"],
     );
-    let holder = TcpListener::bind("127.0.0.1:0").unwrap();
-    let taken = holder.local_addr().unwrap();
+    // The UDP port of the same number must be free, so use an address that no other test has.
+    let taken = cluster.listen();
+    let _holder = TcpListener::bind(taken).unwrap();
     expect_output(
         folder,
         &format!("lb --key {key} --bind {taken} --admin unix:{}", folder.join("2.sock").display()),
@@ -519,7 +518,8 @@ fn failed_check_keeps_the_last_valid_file() {
     fs::remove_file(&allow).unwrap();
     let _backend = cluster.backend("a", &[&format!("web:{},listen={}", origin.port(), listen.port())]);
     lb.wait_problem(&["the last good file stands", "failed (exit status: 1)", "not allowed here in x.conf:3"]);
-    assert_eq!(fs::read(&target).unwrap(), first, "the file has changed");
+    // Each retry replaces the file for the time of its check.
+    eventually("the last valid file is back", || fs::read(&target).unwrap() == first);
     assert_eq!(lb.get("/readyz").unwrap().0, 200);
     fs::write(&allow, "").unwrap();
     eventually("the next attempt succeeds", || fs::read_to_string(&target).is_ok_and(|text| text.contains("web")));
@@ -583,13 +583,9 @@ fn application_of_a_balancer_is_reported_if_it_does_not_answer() {
 
 #[test]
 fn read_only_seed_store_is_reported() {
-    let mut cluster = Cluster::new();
+    let cluster = Cluster::new();
     chmod(&cluster.path("seeds"), 0o555);
-    if rustix::process::geteuid().is_root() {
-        // Root can write everywhere, except without this capability.
-        cluster.under = ["setpriv", "--bounding-set=-dac_override"].map(str::to_owned).into();
-    }
-    let lb = cluster.balancer("lb", "");
+    let lb = with_file_permissions(|| cluster.balancer("lb", ""));
     lb.wait_problem(&[&cluster.seed, "cannot write", "give the user that scrimp runs as permission"]);
     chmod(&cluster.path("seeds"), 0o755);
 }
@@ -655,6 +651,7 @@ fn check_foreign_nodes(cluster: &Cluster, lb: &Node, backend: &mut Node) {
 }
 
 #[test]
+#[ignore = "slow: waits up to 16 s for eight join requests"]
 fn wrong_key_is_logged_once_a_minute() {
     let cluster = Cluster::new();
     let lb = cluster.start("lb", "lb", "", &["--log", "trace"]);
@@ -667,6 +664,7 @@ fn wrong_key_is_logged_once_a_minute() {
 }
 
 #[test]
+#[ignore = "slow: waits up to 16 s for eight join requests"]
 fn wrong_cluster_name_is_logged_once_a_minute() {
     let cluster = Cluster::new();
     let lb = cluster.start("lb", "lb", "", &[]);
@@ -717,8 +715,9 @@ impl Noise {
 }
 
 #[test]
+#[ignore = "slow: sends 20,000 datagrams"]
 fn random_datagrams_change_nothing() {
-    const DATAGRAMS: u64 = 100_000;
+    let datagrams: u64 = short_or_full(20_000, 100_000);
     let cluster = Cluster::new();
     let (listen, origin) = (cluster.listen(), Origin::line("it"));
     let lb = cluster.balancer("lb", "");
@@ -734,7 +733,7 @@ fn random_datagrams_change_nothing() {
     let mut noise = Noise(fastrand::Rng::with_seed(7));
     let drops = || metric_sum(&lb, "scrimp_gossip_dropped_total");
     let (before, mut resident) = (drops(), 0);
-    for sent in (0..DATAGRAMS).step_by(100) {
+    for sent in (0..datagrams).step_by(100) {
         for _ in 0..100 {
             // Sending can fail while the receiver's buffer is full. Then send another one.
             while socket.send_to(&noise.datagram(), gossip).is_err() {}
@@ -744,21 +743,22 @@ fn random_datagrams_change_nothing() {
         eventually_within(PATIENCE, "the datagrams are counted", context, || {
             (drops() - before >= sent + 100).then_some(())
         });
-        if sent == DATAGRAMS / 5 {
+        if sent == datagrams / 5 {
             resident = lb.resident_kib();
         }
     }
     let grown = lb.resident_kib().saturating_sub(resident);
-    assert!(grown < 4 * 1024, "memory grew by {grown} KiB in the last 80,000");
+    promise::at_most("memory growth in the last 80 % of the datagrams", grown as f64, 4096.0, "KiB");
+    eventually("more than 100 connections are served", || clients.served.load(Ordering::Relaxed) > 100);
     let (served, failed) = clients.end();
-    assert!(served > 100 && failed == 0, "{served} served, {failed} failed");
+    assert_eq!(failed, 0, "{served} connections were served");
     assert_eq!(lb.json("/v1/members"), members);
     assert_eq!(offers(&lb), apps_before);
     assert_eq!(backend.alive(), ["a", "lb"]);
     let log = lb.log();
     assert!(log.lines().count() <= lines + 2, "{log}");
-    assert!(metric_sum(&lb, "scrimp_gossip_dropped_total{reason=\"malformed\"}") > DATAGRAMS / 2);
-    assert!(metric_sum(&lb, "scrimp_gossip_dropped_total{reason=\"unknown-key\"}") > DATAGRAMS / 5);
+    assert!(metric_sum(&lb, "scrimp_gossip_dropped_total{reason=\"malformed\"}") > datagrams / 2);
+    assert!(metric_sum(&lb, "scrimp_gossip_dropped_total{reason=\"unknown-key\"}") > datagrams / 5);
     assert!(metric_sum(&lb, "scrimp_gossip_dropped_total{reason=\"unauthenticated\"}") > 0);
     // Send random bytes to the gossip's TCP port too.
     for length in [0, 3, 4, 300, 100_000] {
@@ -828,7 +828,7 @@ fn killed_backend_rejoins_with_its_address_and_name() {
     let (listen, origin) = (cluster.listen(), Origin::line("it"));
     let lb = cluster.balancer("lb", "");
     let app = tcp_spec("db", &origin, listen);
-    let bind = format!("127.0.0.1:{}", support::free_port());
+    let bind = format!("127.0.0.1:{}", free_port());
     let arguments = ["--bind", bind.as_str(), "--app", &app];
     let mut last = cluster.start("backend", "a", "", &arguments);
     lb.wait_ready_backends("db", 1);
@@ -867,13 +867,6 @@ fn two_backends_with_one_name_both_serve() {
     eventually("the problem is gone", || !lb.problems().contains("named same"));
 }
 
-/// Writes a shell script for `scrimp backend -- SCRIPT`, and returns its path.
-fn script(cluster: &Cluster, text: &str) -> String {
-    let path = put(cluster.folder.path(), "program.sh", &format!("#!/bin/sh\n{text}\n"));
-    chmod(&path, 0o755);
-    path.display().to_string()
-}
-
 #[test]
 fn backend_exits_with_the_status_of_its_program() {
     let cluster = Cluster::new();
@@ -899,23 +892,20 @@ fn traefik_4544_program_is_offered_when_ready_and_drained_before_stop() {
     let cluster = Cluster::new();
     let listen = cluster.listen();
     let lb = cluster.balancer("lb", "hold = \"0s\"");
-    let port = support::free_port();
+    let port = free_port();
     let (go, at_term) = (cluster.path("go"), cluster.path("at-term.json"));
     // On SIGTERM, the program asks the balancer for the state of this backend at that moment.
-    let program = script(
-        &cluster,
-        &format!(
-            "trap '{scrimp} apps --json --admin unix:{socket} > {at_term}; exit 7' TERM\n\
-             while ! test -e {go}; do sleep 0.02; done\n\
-             {scrimp} demo-app --listen 127.0.0.1:{port} --name program & wait",
-            scrimp = env!("CARGO_BIN_EXE_scrimp"),
-            socket = lb.socket.display(),
-            at_term = at_term.display(),
-            go = go.display(),
-        ),
+    let program = format!(
+        "trap '{scrimp} apps --json --admin unix:{socket} > {at_term}; exit 7' TERM\n\
+         while ! test -e {go}; do sleep 0.02; done\n\
+         {scrimp} demo-app --listen 127.0.0.1:{port} --name program & wait",
+        scrimp = support::program(),
+        socket = lb.socket.display(),
+        at_term = at_term.display(),
+        go = go.display(),
     );
     let app = format!("web:{port},listen={}", listen.port());
-    let mut backend = cluster.start("backend", "a", "", &["--app", &app, "--", &program]);
+    let mut backend = cluster.start("backend", "a", "", &["--app", &app, "--", "sh", "-c", &program]);
     let state = |wanted: &'static str| move |apps: &Value| apps["apps"][0]["backends"][0]["state"] == wanted;
     lb.wait_json("/v1/apps", "the application is starting", state("starting"));
     backend.wait_json("/v1/status", "the status has the reason", |status| {
@@ -944,32 +934,23 @@ fn two_stop_signals_at_once_are_one() {
     let cluster = Cluster::new();
     let ready = cluster.path("ready");
     let program = format!("trap 'sleep 0.3; exit 9' TERM; : > {}; while :; do sleep 0.01; done", ready.display());
-    // On a busy machine, the second signal may come too late. Then try again.
-    for _ in 0..10 {
-        let mut backend = cluster.start("backend", "a", "", &["--app", "web:1", "--", "sh", "-c", &program]);
-        backend.wait_ready();
-        eventually("the program runs", || ready.exists());
-        let began = Instant::now();
-        backend.signal(Signal::TERM);
-        eventually("the node drains", || backend.get("/readyz").is_some_and(|(status, _)| status == 503));
-        backend.signal(Signal::TERM);
-        if began.elapsed() < SAME_STOP * 4 / 5 {
-            assert_eq!(backend.wait_end().code(), Some(9), "{}", backend.log());
-            assert!(!backend.log().contains("second stop signal"), "{}", backend.log());
-            return;
-        }
-        backend.kill();
-        fs::remove_file(&ready).unwrap();
+    let mut backend = cluster.start("backend", "a", "", &["--app", "web:1", "--", "sh", "-c", &program]);
+    backend.wait_ready();
+    eventually("the program runs", || ready.exists());
+    // The paused node gets both signals when it continues. They differ, because the kernel merges equal signals.
+    for signal in [Signal::STOP, Signal::TERM, Signal::INT, Signal::CONT] {
+        backend.signal(signal);
     }
-    panic!("the signals were never close together");
+    assert_eq!(backend.wait_end().code(), Some(9), "{}", backend.log());
+    assert!(!backend.log().contains("second stop signal"), "{}", backend.log());
 }
 
 #[test]
 fn second_stop_signal_ends_immediately() {
     let cluster = Cluster::new();
     let pid = cluster.path("pid");
-    let program = script(&cluster, &format!("trap '' TERM\necho $$ > {}\nwhile :; do sleep 0.05; done", pid.display()));
-    let mut backend = cluster.start("backend", "a", "", &["--app", "web:1", "--", &program]);
+    let program = format!("trap '' TERM\necho $$ > {}\nwhile :; do sleep 0.05; done", pid.display());
+    let mut backend = cluster.start("backend", "a", "", &["--app", "web:1", "--", "sh", "-c", &program]);
     backend.wait_ready();
     let written =
         || fs::read_to_string(&pid).ok().filter(|text| text.ends_with('\n')).map(|text| text.trim().to_owned());
@@ -980,7 +961,7 @@ fn second_stop_signal_ends_immediately() {
     thread::sleep(SAME_STOP);
     backend.signal(Signal::TERM);
     assert_eq!(backend.wait_end().code(), Some(1), "{}", backend.log());
-    assert!(began.elapsed() < Duration::from_secs(20), "the node has waited for its program");
+    assert!(began.elapsed() < PATIENCE, "the node has waited 30 s for its program");
     assert_eq!(count(&backend.log(), "second stop signal: exiting immediately"), 1);
     eventually("the program has ended", || !is_running(&pid));
 
@@ -997,5 +978,5 @@ fn second_stop_signal_ends_immediately() {
     thread::sleep(SAME_STOP);
     lb.signal(Signal::INT);
     assert_eq!(lb.wait_end().code(), Some(1), "{}", lb.log());
-    assert!(began.elapsed() < Duration::from_secs(20));
+    assert!(began.elapsed() < PATIENCE, "the node has waited 30 s for the connection");
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use rustix::process::Signal;
 use serde_json::Value;
 use support::node::{Cluster, Node, http_get, run, scrimp, write_key};
-use support::{Origin, PATIENCE, eventually, eventually_within};
+use support::{Origin, PATIENCE, eventually, eventually_within, free_port, repository, require};
 
 /// Runs `scrimp` with these arguments, separated by spaces. Returns the exit status and the output.
 fn run_scrimp(words: &str) -> (i32, String) {
@@ -186,6 +186,29 @@ fn status_describes_both_roles() {
 }
 
 #[test]
+fn status_matches_its_snapshots() {
+    let setup = Setup::new();
+    let mut settings = insta::Settings::clone_current();
+    settings.add_filter(r"file://\S+/seeds", "[STORE]");
+    settings.add_filter(r"\b[0-9a-f]{16}\b", "[ID]");
+    settings.add_filter(r"(keys +)[0-9a-f]{8}\b", "$1[KEY]");
+    settings.add_filter(r"(version +)[^,]+", "$1[VERSION]");
+    settings.add_filter(r"(up for )[^\n]+", "$1[TIME]");
+    settings.add_filter(r"just now|(\d+ min )?\d+ (s|min) ago", "[AGO]");
+    // Ports are sorted by number, so either protocol can be first.
+    settings.add_filter(r"\b\d{4,5} (http|tcp)\b", "[PORT] [PROTOCOL]");
+    settings.add_filter(r"\b\d{4,5}\b", "[PORT]");
+    let _scope = settings.bind_to_scope();
+    for (name, node) in [("status_of_balancer", &setup.lb), ("status_of_backend", &setup.backend)] {
+        let status = || answer(node, "status");
+        let text = eventually_within(PATIENCE, "the node knows the balancer's seed", status, || {
+            Some(status()).filter(|text| text.contains(", 1 seed, answered "))
+        });
+        insta::assert_snapshot!(name, text);
+    }
+}
+
+#[test]
 fn status_names_a_seed_at_which_no_node_answers() {
     let cluster = Cluster::new();
     let lb = cluster.balancer("lb", "");
@@ -193,8 +216,10 @@ fn status_names_a_seed_at_which_no_node_answers() {
     let (right, wrong) = (lb.json("/v1/status")["node"]["address"].as_str().unwrap().to_owned(), "127.0.0.99:7377");
     let backend = cluster.start("backend", "a", "", &["--app", "web:1", "--seed", &right, "--seed", wrong]);
     backend.wait_alive(&["a", "lb"]);
-    let text = answer(&backend, "status");
-    assert!(text.contains(&format!("{right}, 1 seed, has answered")), "{text}");
+    let status = || answer(&backend, "status");
+    let text = eventually_within(PATIENCE, "the right seed has answered", status, || {
+        Some(status()).filter(|text| text.contains(&format!("{right}, 1 seed, has answered")))
+    });
     assert!(text.contains(&format!("{wrong}, 1 seed, no answer from there yet")), "{text}");
     assert!(!backend.log().contains("seed store answers"), "{}", backend.log());
 }
@@ -210,7 +235,7 @@ fn commands_explain_that_no_node_answers() {
         assert!(text.starts_with(&expected) && text.contains("use --admin"), "scrimp {command}\n{text}");
         assert_eq!(text.lines().count(), 1, "{text}");
     }
-    let (status, text) = run_scrimp(&format!("status --admin 127.0.0.1:{}", support::free_port()));
+    let (status, text) = run_scrimp(&format!("status --admin 127.0.0.1:{}", free_port()));
     assert!(status == 1 && text.contains("nothing answers at 127.0.0.1:"), "{status} {text}");
     // The server at the address is not scrimp.
     let other = Origin::http_line("something else");
@@ -230,6 +255,7 @@ fn admin_address_comes_from_flag_file_or_environment() {
             .find_map(|line| line.split_once("admin API listens at ").map(|(_, address)| address.trim().to_owned()))
     };
     let admin = eventually_within(PATIENCE, "the node has logged its admin address", || lb.log(), logged);
+    eventually("the node is ready", || run_scrimp(&format!("healthcheck --admin {admin}")).0 == 0);
     for command in ["status", "members", "apps", "healthcheck", "reload"] {
         let (status, text) = run_scrimp(&format!("{command} --admin {admin}"));
         assert_eq!(status, 0, "scrimp {command}\n{text}");
@@ -366,7 +392,7 @@ fn keygen_prints_a_usable_key() {
     // Create the key with the command from the help text.
     let made = Command::new("sh")
         .arg("-c")
-        .arg(format!("umask 077; {} keygen > new.key", env!("CARGO_BIN_EXE_scrimp")))
+        .arg(format!("umask 077; {} keygen > new.key", support::program()))
         .current_dir(cluster.folder.path())
         .status()
         .unwrap();
@@ -451,7 +477,7 @@ fn check_notes_an_obsolete_setting() {
     }
 }
 
-/// Beside each invalid configuration is a file with the expected messages, one per line.
+/// Beside each invalid configuration is a snapshot of its messages, which the tests in `tests/parts/config.rs` write.
 #[test]
 fn check_reports_every_mistake() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/config/invalid");
@@ -459,8 +485,8 @@ fn check_reports_every_mistake() {
     for entry in fs::read_dir(fixtures).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap().to_owned();
-        // These need key files with certain modes, which git does not store. tests/config.rs covers them.
-        if name.ends_with(".expected") || name.starts_with("key-") || name.starts_with("no-key") {
+        // These need key files with certain modes, which git does not store. tests/parts/config.rs covers them.
+        if name.contains(".snap") || name.starts_with("key-") || name.starts_with("no-key") {
             continue;
         }
         let folder = tempfile::tempdir().unwrap();
@@ -469,7 +495,8 @@ fn check_reports_every_mistake() {
         let output = scrimp().current_dir(folder.path()).args(["check", "--config", &file]).output().unwrap();
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(78), "{name}\n{text}");
-        let expected = fs::read_to_string(format!("{}.expected", path.display())).unwrap();
+        let snapshot = fs::read_to_string(format!("{}.snap", path.display())).unwrap();
+        let (_header, expected) = snapshot.split_once("\n---\n").unwrap();
         // Skip the last line, which is the number of mistakes, and messages about seeds, which differ in this program.
         let messages: Vec<&str> = expected
             .lines()
@@ -542,35 +569,29 @@ fn roster_with_invalid_domain() -> String {
 
 // === the command line itself ===
 
-const COMMANDS: [&str; 16] = [
-    "demo",
-    "lb",
-    "backend",
-    "check",
-    "status",
-    "members",
-    "apps",
-    "reload",
-    "render",
-    "seeds",
-    "keygen",
-    "healthcheck",
-    "drain",
-    "undrain",
-    "addresses",
-    "completions",
-];
+/// Returns the output of a command that prints help, as it looks without a terminal.
+#[track_caller]
+fn help(words: &str) -> String {
+    let output = scrimp().args(words.split(' ')).env_remove("COLUMNS").env("NO_COLOR", "1").output().unwrap();
+    assert!(output.status.success() && output.stderr.is_empty(), "scrimp {words}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
 
 #[test]
 fn every_command_has_help() {
-    let (status, all) = run_scrimp("help");
-    assert_eq!(status, 0);
-    for command in COMMANDS {
-        assert!(all.contains(&format!("\n  {command} ")), "{command} is not in:\n{all}");
-        let (status, text) = run_scrimp(&format!("{command} --help"));
-        assert_eq!(status, 0, "{text}");
+    let all = help("--help");
+    insta::assert_snapshot!("help", all);
+    assert_eq!(help("help"), all);
+    let list = all.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    // The line of a long description continues with more indentation.
+    let names = list.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    let commands: Vec<&str> = names.filter(|name| !["", "help"].contains(name)).collect();
+    assert!(commands.len() >= 24, "{commands:?}");
+    for command in commands {
+        let text = help(&format!("{command} --help"));
+        insta::assert_snapshot!(format!("help_{command}"), text);
         assert!(text.contains(&format!("Usage: scrimp {command}")), "{text}");
-        assert_eq!(run_scrimp(&format!("help {command}")).1, text);
+        assert_eq!(help(&format!("help {command}")), text);
         assert!(text.lines().all(|line| line.chars().count() <= 120), "{text}");
     }
     for words in ["lb --help", "backend --help"] {
@@ -613,7 +634,7 @@ fn exit_statuses_are_0_1_2_and_78() {
 }
 
 #[test]
-fn completions_are_valid_shell_scripts() {
+fn completions_name_commands_and_flags() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let (status, script) = run_scrimp(&format!("completions {shell}"));
         assert_eq!(status, 0, "{shell}");
@@ -622,13 +643,26 @@ fn completions_are_valid_shell_scripts() {
             let word = if shell == "fish" { word.trim_start_matches('-') } else { word };
             assert!(script.contains(word), "{word} is not in the script for {shell}");
         }
-        if ["bash", "zsh", "fish"].contains(&shell) {
-            check_syntax(shell, &script);
-        }
     }
 }
 
 #[test]
+#[ignore = "needs bash, zsh and fish"]
+fn completions_are_valid_shell_scripts() {
+    for shell in ["bash", "zsh", "fish"] {
+        let (status, script) = run_scrimp(&format!("completions {shell}"));
+        assert_eq!(status, 0, "{shell}");
+        let home = tempfile::tempdir().unwrap();
+        let file = home.path().join("script");
+        fs::write(&file, script).unwrap();
+        // fish writes its settings into the home directory.
+        let output = require::command(shell).arg("-n").arg(file).env("HOME", home.path()).output().unwrap();
+        assert!(output.status.success(), "{shell}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+}
+
+#[test]
+#[ignore = "needs bash"]
 fn bash_completes_values() {
     let complete = |words: &str| {
         let (before, last) = words.rsplit_once(' ').unwrap();
@@ -636,9 +670,10 @@ fn bash_completes_values() {
         let script = format!(
             "eval \"$({program} completions bash)\"; COMP_WORDS=({before} '{last}'); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1))\n\
              _scrimp scrimp '{last}' '{previous}'; echo \"${{COMPREPLY[*]}}\"",
-            program = env!("CARGO_BIN_EXE_scrimp")
+            program = support::program()
         );
-        let output = Command::new("bash").args(["-c", &script]).output().unwrap();
+        let output = require::command("bash").args(["-c", &script]).current_dir(repository(".")).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap().trim().to_owned()
     };
     for (words, expected) in [
@@ -647,26 +682,13 @@ fn bash_completes_values() {
         ("scrimp lb --log-format ", "auto text json"),
         ("scrimp lb --log w", "warn"),
         ("scrimp backend --advertise a", "auto"),
-        ("scrimp lb --key /etc/hostna", "/etc/hostname"),
-        ("scrimp lb --config /etc/hostna", "/etc/hostname"),
+        ("scrimp lb --key Cargo.to", "Cargo.toml"),
+        ("scrimp lb --config Cargo.to", "Cargo.toml"),
         ("scrimp lb --seed ", ""),
     ] {
         let found = complete(words);
         assert!(found.starts_with(expected) && found.is_empty() == expected.is_empty(), "{words:?}: {found:?}");
     }
-}
-
-/// Checks a script's syntax with its shell, if that is installed. bash must be.
-fn check_syntax(shell: &str, script: &str) {
-    let spawned = Command::new(shell).arg("-n").stdin(Stdio::piped()).stderr(Stdio::piped()).spawn();
-    let Ok(mut child) = spawned else {
-        assert_ne!(shell, "bash", "bash is not installed");
-        eprintln!("skipped: {shell} is not installed");
-        return;
-    };
-    child.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
-    let output = child.wait_with_output().unwrap();
-    assert!(output.status.success(), "{shell}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// This happens in `scrimp members | head -1`.

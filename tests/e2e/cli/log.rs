@@ -4,17 +4,18 @@ mod dashboard;
 mod requests;
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use support::node::{Cluster, Node, http_get};
+use support::node::{Cluster, Node, http_get, run};
 use support::tls;
-use support::{Origin, PATIENCE, eventually, eventually_within};
+use support::{Origin, PATIENCE, eventually, eventually_within, free_port, require, short_or_full};
 
 /// Waits until the log of `node` has a line that contains all `words`, and returns it.
 #[track_caller]
@@ -41,14 +42,14 @@ fn udp_echo() -> u16 {
 /// Sends a datagram and returns whether it comes back.
 fn is_echoed(address: SocketAddr) -> bool {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
     socket.connect(address).unwrap();
     let mut answer = [0; 8];
     socket.send(b"hello").is_ok() && socket.recv(&mut answer).is_ok_and(|length| answer[..length] == *b"hello")
 }
 
-/// `SCRIMP_TEST_QUIET_SECONDS` sets for how long there is traffic; 4 s without it.
 #[test]
+#[ignore = "needs curl"]
 fn healthy_cluster_logs_nothing() {
     let cluster = Cluster::new();
     let authority = tls::Authority::new();
@@ -84,16 +85,14 @@ fn healthy_cluster_logs_nothing() {
         since.elapsed() > Duration::from_secs(2)
     });
 
-    let seconds = std::env::var("SCRIMP_TEST_QUIET_SECONDS").map_or(4, |seconds| seconds.parse().unwrap());
-    let end = Instant::now() + Duration::from_secs(seconds);
+    let end = Instant::now() + Duration::from_secs(short_or_full(4, 30));
     let repeat = |name: &str, works: &dyn Fn() -> bool| {
         let mut rounds = 0;
-        while Instant::now() < end {
+        while Instant::now() < end || rounds <= 3 {
             assert!(works(), "{name} fails in round {rounds}");
             rounds += 1;
             thread::sleep(Duration::from_millis(5));
         }
-        assert!(rounds > 3, "{name}: {rounds} rounds");
     };
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -103,7 +102,7 @@ fn healthy_cluster_logs_nothing() {
             repeat("HTTP/2", &|| {
                 let url = format!("http://{at_web}/");
                 let arguments = ["-sf", "--http2-prior-knowledge", "-H", "host: web.example", "-o", "/dev/null", &url];
-                Command::new("curl").args(arguments).stdin(Stdio::null()).status().unwrap().success()
+                require::command("curl").args(arguments).stdin(Stdio::null()).status().unwrap().success()
             });
         });
         scope.spawn(|| {
@@ -140,7 +139,15 @@ fn healthy_cluster_logs_nothing() {
     }
 }
 
+/// Makes a balancer use its first configuration, with `settings` at the end.
+fn reload_with(lb: &Node, first: &str, settings: &str) {
+    fs::write(&lb.config, format!("{first}{settings}\n")).unwrap();
+    let (status, text) = run(&["reload", "--admin", &format!("unix:{}", lb.socket.display())]);
+    assert!(status.success() && !text.contains("restart"), "{text}");
+}
+
 #[test]
+#[ignore = "slow: waits about 1 s for each of its log lines"]
 fn failures_are_logged_with_reason_backend_and_client() {
     let cluster = Cluster::new();
     let closing = Origin::http(|_| None);
@@ -151,7 +158,7 @@ fn failures_are_logged_with_reason_backend_and_client() {
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nhalf");
     });
     let [at, at_db, at_dns, at_named] = [(); 4].map(|()| cluster.listen());
-    let (closed, gone) = (support::free_port(), support::free_port());
+    let (closed, gone) = (free_port(), free_port());
     let app = |name: &str, port: u16| format!("{name}:{port},listen={},domain={name}.example", at.port());
     let apps = [
         app("closing", closing.port()),
@@ -164,8 +171,9 @@ fn failures_are_logged_with_reason_backend_and_client() {
         format!("dns:{gone}/udp,listen={},health=none", at_dns.port()),
         format!("named:{}/tcp,listen={},domain=named.example", silent.port(), at_named.port()),
     ];
-    let timeouts = "response = \"300ms\"\nresponse-pause = \"300ms\"\nfirst-byte = \"500ms\"\n";
-    let lb = cluster.balancer("lb", &format!("hold = \"0s\"\n[lb.timeouts]\n{timeouts}"));
+    // Each case shortens only the timeout that it waits for. A short one could end other cases on a busy machine.
+    let lb = cluster.balancer("lb", "hold = \"0s\"\n[lb.timeouts]\nconnect = \"10s\"\n");
+    let config = fs::read_to_string(&lb.config).unwrap();
     let _backend = cluster.backend("a", &apps.each_ref().map(String::as_str));
     for app in ["closing", "silent", "stalled", "broken", "tls", "dns", "named"] {
         lb.wait_ready_backends(app, 1);
@@ -180,6 +188,12 @@ fn failures_are_logged_with_reason_backend_and_client() {
         ("unready", "/e", "/e", "503: unready has no backend that is ready"),
         ("tls", "/f", "/f", "failed the TLS handshake: "),
     ] {
+        let timeout = match host {
+            "silent" => "response = \"300ms\"",
+            "stalled" => "response-pause = \"300ms\"",
+            _ => "",
+        };
+        reload_with(&lb, &config, timeout);
         let answer = http_get(at, &format!("{host}.example"), path);
         let line = wait_line(&lb, &[&format!("GET {host}.example{logged}"), " for 127.0.0.1: ", reason]);
         assert!(line.contains("Z  WARN GET ") && line.len() < 500, "{line}");
@@ -191,14 +205,14 @@ fn failures_are_logged_with_reason_backend_and_client() {
     for _ in 0..3 {
         let _ = http_get(at, "tls.example", "/");
     }
-    let status = lb.json("/v1/status")["problems"].to_string();
-    assert!(status.contains("tls of a at 127.0.0.1:") && status.contains("has failed all requests"), "{status}");
+    lb.wait_problem(&["tls of a at 127.0.0.1:", "has failed all requests"]);
     let _ = TcpStream::connect(at_db).unwrap().read(&mut [0]);
     wait_line(&lb, &[&format!("TCP port {} for 127.0.0.1: db has no backend that is ready", at_db.port())]);
     // The first client sends another protocol, the second one waits for the server's first message.
     let reason =
         format!("TCP port {} for 127.0.0.1: the client does not begin with TLS and a host name", at_named.port());
-    for (at, sent) in ["hello", ""].iter().enumerate() {
+    for (at, (sent, timeout)) in [("hello", ""), ("", "first-byte = \"500ms\"")].into_iter().enumerate() {
+        reload_with(&lb, &config, timeout);
         let mut stream = TcpStream::connect(at_named).unwrap();
         stream.write_all(sent.as_bytes()).unwrap();
         let _ = stream.read(&mut [0]);
@@ -213,19 +227,18 @@ fn failures_are_logged_with_reason_backend_and_client() {
 }
 
 /// Sends requests on one connection until `is_over`, and counts the responses, which must all be errors.
-fn fail(address: SocketAddr, host: &str, is_over: &AtomicBool, pause: Duration) -> usize {
+fn fail(address: SocketAddr, host: &str, is_over: &AtomicBool, pause: Duration, count: &AtomicUsize) {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
     let request = format!("GET / HTTP/1.1\r\nhost: {host}.example\r\n\r\n");
-    let (mut count, mut response) = (0, [0; 4096]);
+    let mut response = [0; 4096];
     while !is_over.load(Ordering::Relaxed) {
         stream.write_all(request.as_bytes()).unwrap();
         let length = stream.read(&mut response).unwrap();
         assert!(response[..length].starts_with(b"HTTP/1.1 503 ") && response[..length].ends_with(b"\n"));
-        count += 1;
+        count.fetch_add(1, Ordering::Relaxed);
         thread::sleep(pause);
     }
-    count
 }
 
 /// Returns the numbers in front of `of APP` in the lines that count failures, by application.
@@ -241,32 +254,37 @@ fn left_out(log: &str) -> BTreeMap<String, usize> {
 }
 
 #[test]
+#[ignore = "slow: keeps two cores busy for 3 s"]
 fn burst_of_failures_costs_ten_lines_a_second() {
     let cluster = Cluster::new();
     let at = cluster.listen();
     let apps = ["web", "api"].map(|name| format!("{name}:1,listen={},domain={name}.example", at.port()));
     let lb = cluster.balancer("lb", "hold = \"0s\"");
     let _backend = cluster.backend("a", &apps.each_ref().map(String::as_str));
-    eventually("the routes are there", || {
-        ["web.example", "api.example"].iter().all(|host| http_get(at, host, "/").is_ok_and(|answer| answer.0 == 503))
-    });
+    for host in ["web.example", "api.example"] {
+        eventually("the route is there", || http_get(at, host, "/").is_ok_and(|answer| answer.0 == 503));
+    }
     let described = |app: &str| lb.log().matches(&format!(" for 127.0.0.1: 503: {app} has no backend")).count();
     let total = |app: &str| described(app) + left_out(&lb.log()).get(app).copied().unwrap_or_default();
-    eventually("the first failures are logged", || total("web") > 0 && total("api") > 0);
+    eventually("the first failures are logged", || total("web") == 1 && total("api") == 1);
     let before = [total("web"), total("api"), described("api")];
+    let first_lines = lb.log().lines().count();
 
-    let (is_over, web) = (AtomicBool::new(false), AtomicUsize::new(0));
-    let api = thread::scope(|scope| {
+    let (is_over, web, api) = (AtomicBool::new(false), AtomicUsize::new(0), AtomicUsize::new(0));
+    thread::scope(|scope| {
         for _ in 0..8 {
-            scope.spawn(|| web.fetch_add(fail(at, "web", &is_over, Duration::ZERO), Ordering::Relaxed));
+            scope.spawn(|| fail(at, "web", &is_over, Duration::ZERO, &web));
         }
-        let api = scope.spawn(|| fail(at, "api", &is_over, Duration::from_millis(50)));
+        scope.spawn(|| fail(at, "api", &is_over, Duration::from_millis(50), &api));
+        // The burst lasts 3 s, and longer if a busy machine sends fewer requests. api can get 4 lines per second.
         thread::sleep(Duration::from_secs(3));
+        let end = Instant::now() + PATIENCE;
+        while (web.load(Ordering::Relaxed) <= 1000 || api.load(Ordering::Relaxed) < 50) && Instant::now() < end {
+            thread::sleep(Duration::from_millis(50));
+        }
         is_over.store(true, Ordering::Relaxed);
-        api.join().unwrap()
     });
-    let web = web.into_inner();
-    println!("{} failed requests per second", web / 3);
+    let (web, api) = (web.into_inner(), api.into_inner());
     assert!(web > 1000 && api > 10, "{web} and {api} failures");
     let context = || format!("{web} of web, {api} of api after {before:?}\n{}", lb.log());
     eventually_within(PATIENCE, "every failure is counted", context, || {
@@ -274,17 +292,17 @@ fn burst_of_failures_costs_ten_lines_a_second() {
     });
     assert!(described("api") - before[2] >= 9, "the few failures of api have lines too\n{}", lb.log());
     let mut seconds: BTreeMap<String, usize> = BTreeMap::new();
-    for line in lb.log().lines() {
+    for line in lb.log().lines().skip(first_lines) {
         *seconds.entry(line.chars().take("2026-12-17T13:00:00".len()).collect()).or_default() += 1;
     }
-    assert!(seconds.values().skip(1).all(|lines| *lines <= 10), "{seconds:?}\n{}", lb.log());
+    assert!(seconds.values().all(|lines| *lines <= 10), "{seconds:?}\n{}", lb.log());
 }
 
 #[test]
 fn applications_and_routes_that_come_and_go_are_logged() {
     let cluster = Cluster::new();
     let at = cluster.listen();
-    let program = TcpListener::bind("127.0.0.1:0").unwrap();
+    let program = TcpListener::bind(("127.0.0.1", free_port())).unwrap();
     let own = program.local_addr().unwrap();
     let lb = cluster.balancer("lb", "");
     let app = format!("web:{},listen={},domain=web.example", own.port(), at.port());

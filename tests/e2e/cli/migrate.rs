@@ -1,5 +1,5 @@
 //! `scrimp migrate`: a balancer with the translated configuration gives the same answers as the real nginx or Caddy
-//! before it. Both use ports 80 and 443, so they are on a host of their own.
+//! before it. Both use ports 80 and 443, so they are on a host of their own. Snapshots hold the translations.
 
 use std::fs;
 use std::net::TcpStream;
@@ -7,11 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use support::hosts::Lab;
-use support::node::{run, scrimp};
-use support::{Origin, eventually, ok};
+use support::node::{Cluster, run, scrimp};
+use support::{Origin, eventually, ok, repository, require};
 
-const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/migrate");
-const CADDY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/tools/caddy/bin/caddy");
+const CADDY: &str = "caddy/bin/caddy";
 /// The host of the balancer.
 const LB: &str = "lb";
 
@@ -33,16 +32,25 @@ impl Drop for Server {
     }
 }
 
-/// Copies a fixture into the lab's folder, with these words replaced. Returns its path.
-fn copy(lab: &Lab, name: &str, replacements: &[(&str, String)]) -> PathBuf {
-    let folder = lab.cluster.folder.path().display().to_string();
-    let mut text = fs::read_to_string(format!("{FIXTURES}/{name}")).unwrap().replace("FOLDER", &folder);
+/// Copies a fixture into the cluster's folder, with these words replaced. Returns its path.
+fn copy(cluster: &Cluster, name: &str, replacements: &[(&str, String)]) -> PathBuf {
+    let folder = cluster.folder.path().display().to_string();
+    let fixture = repository("tests/fixtures/migrate").join(name);
+    let mut text = fs::read_to_string(fixture).unwrap().replace("FOLDER", &folder);
     for (word, value) in replacements {
         text = text.replace(word, value);
     }
-    let path = lab.cluster.path(name);
+    let path = cluster.path(name);
     fs::write(&path, text).unwrap();
     path
+}
+
+/// Copies `nginx.conf` and the files that it includes. Returns its path.
+fn copy_nginx(cluster: &Cluster, ports: &[(&str, String)]) -> PathBuf {
+    fs::create_dir(cluster.path("sites")).unwrap();
+    copy(cluster, "headers", &[]);
+    fs::rename(copy(cluster, "shop.conf", ports), cluster.path("sites/shop.conf")).unwrap();
+    copy(cluster, "nginx.conf", ports)
 }
 
 fn write_certificate(lab: &Lab) {
@@ -67,11 +75,11 @@ fn application(name: &'static str) -> Origin {
 fn answers(lab: &Lab, urls: &[&str]) -> Vec<String> {
     let resolve = ["--connect-to", "::127.0.0.1:"];
     let ask = |url: &&str| {
-        let mut curl = Command::new("curl");
+        let mut curl = require::command("curl");
         curl.args(["-sk", "--http1.1", "--path-as-is", "-w", "\nSTATUS %{http_code} %{redirect_url}\n"])
             .args(resolve)
             .args([*url; 8]);
-        let output = lab.inside(LB, || curl.output().expect("these tests need curl"));
+        let output = lab.inside(LB, || curl.output().unwrap());
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         // Error pages differ. Caddy redirects with status 308, scrimp with 301.
         let is_known = |line: &&str| ["HTTP/1.", "answered by", "STATUS"].iter().any(|word| line.contains(word));
@@ -121,23 +129,84 @@ fn ports(origins: &[Origin]) -> Vec<(&'static str, String)> {
         .collect()
 }
 
+/// Prepares a command of nginx, and gives it an empty `/var/lib/nginx`: nginx changes the owner of the directories there.
 fn nginx(lab: &Lab, config: &Path) -> Command {
-    let mut command = Command::new("nginx");
+    let mut command = require::command("nginx");
+    let module = require::file("/usr/lib/nginx/modules/ngx_stream_module.so", "libnginx-mod-stream");
+    assert!(require::command("mount").args(["-t", "tmpfs", "tmpfs", "/var/lib/nginx"]).status().unwrap().success());
     command.arg("-c").arg(config).arg("-p").arg(lab.cluster.folder.path());
-    command.args(["-g", "daemon off; load_module /usr/lib/nginx/modules/ngx_stream_module.so;"]);
+    command.arg("-g").arg(format!("daemon off; load_module {};", module.display()));
     command
 }
 
+/// Prepares a command of Caddy, such as `run`, for a Caddyfile.
+fn caddy(cluster: &Cluster, command: &str, config: &Path) -> Command {
+    let mut caddy = Command::new(require::tool(CADDY));
+    caddy.args([command, "--adapter", "caddyfile", "--config"]).arg(config).env("HOME", cluster.folder.path());
+    caddy
+}
+
+/// Lets Caddy translate a Caddyfile to JSON. Returns the path of the result.
+fn adapt(cluster: &Cluster, config: &Path) -> PathBuf {
+    let output = caddy(cluster, "adapt", config).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let file = cluster.path("caddy.json");
+    fs::write(&file, output.stdout).unwrap();
+    file
+}
+
+/// Returns the configuration and the notes of `scrimp migrate` as one text, without the name of the cluster's folder.
+fn translation(cluster: &Cluster, files: &[&Path]) -> String {
+    let (config, notes) = migrate(files);
+    format!("{config}\n=== standard error ===\n{notes}").replace(cluster.folder.path().to_str().unwrap(), "FOLDER")
+}
+
+/// Returns replacements for the fixtures that are equal in each run.
+fn fixed_words() -> [(&'static str, String); 4] {
+    [("PORT1", "8001"), ("PORT2", "8002"), ("PORT3", "8003"), ("BACKEND", "10.0.0.11")]
+        .map(|(word, value)| (word, value.to_owned()))
+}
+
 #[test]
+fn nginx_translations_match_their_snapshots() {
+    let (cluster, words) = (Cluster::new(), fixed_words());
+    // Join the files as `nginx -T` does.
+    let files = [copy_nginx(&cluster, &words), cluster.path("sites/shop.conf"), cluster.path("headers")];
+    let parts =
+        files.map(|file| format!("# configuration file {}:\n{}\n", file.display(), fs::read_to_string(&file).unwrap()));
+    let dump = cluster.path("dump.txt");
+    fs::write(&dump, parts.concat()).unwrap();
+    insta::assert_snapshot!("nginx", translation(&cluster, &[&dump]));
+    let file = copy(&cluster, "scrimplb-nginx.conf", &words);
+    insta::assert_snapshot!("scrimplb-nginx", translation(&cluster, &[&file]));
+}
+
+#[test]
+#[ignore = "needs Caddy"]
+fn caddy_translation_matches_its_snapshot() {
+    let cluster = Cluster::new();
+    let file = adapt(&cluster, &copy(&cluster, "Caddyfile", &fixed_words()));
+    insta::assert_snapshot!("caddy", translation(&cluster, &[&file]));
+}
+
+#[test]
+fn scrimplb_translations_match_their_snapshots() {
+    let cluster = Cluster::new();
+    let file = |name: &str| copy(&cluster, &format!("{name}.json"), &[]);
+    for name in ["scrimplb-lb", "scrimplb-lb-s3", "scrimplb-backend-s3"] {
+        insta::assert_snapshot!(name, translation(&cluster, &[&file(name)]));
+    }
+    let (backend, blog) = (file("scrimplb-backend"), file("blog.scrimp"));
+    insta::assert_snapshot!("scrimplb-backend", translation(&cluster, &[&backend, &blog]));
+}
+
+#[test]
+#[ignore = "needs namespaces, nginx and curl"]
 fn balancer_answers_like_the_nginx_that_it_replaces() {
     let mut lab = Lab::new(&[LB], false);
     write_certificate(&lab);
     let origins = lab.inside(LB, || ["a", "b", "c"].map(application));
-    let words = ports(&origins);
-    fs::create_dir(lab.cluster.path("sites")).unwrap();
-    copy(&lab, "headers", &[]);
-    fs::rename(copy(&lab, "shop.conf", &words), lab.cluster.path("sites/shop.conf")).unwrap();
-    let config = copy(&lab, "nginx.conf", &words);
+    let config = copy_nginx(&lab.cluster, &ports(&origins));
     let urls = [
         "http://shop.test/a?b=c",
         "http://www.shop.test/",
@@ -169,16 +238,12 @@ fn balancer_answers_like_the_nginx_that_it_replaces() {
 }
 
 #[test]
+#[ignore = "needs namespaces, Caddy and curl"]
 fn balancer_answers_like_the_caddy_that_it_replaces() {
     let mut lab = Lab::new(&[LB], false);
     write_certificate(&lab);
     let origins = lab.inside(LB, || ["a", "b", "c"].map(application));
-    let config = copy(&lab, "Caddyfile", &ports(&origins));
-    let caddy = |command: &str| {
-        let mut caddy = Command::new(CADDY);
-        caddy.args([command, "--adapter", "caddyfile", "--config"]).arg(&config).env("HOME", lab.cluster.folder.path());
-        caddy
-    };
+    let config = copy(&lab.cluster, "Caddyfile", &ports(&origins));
     let urls = [
         "http://shop.test/a?b=c",
         "https://shop.test/",
@@ -188,15 +253,12 @@ fn balancer_answers_like_the_caddy_that_it_replaces() {
         "https://news.blog.test/x",
         "http://plain.test/",
     ];
-    let server = lab.inside(LB, || Server::start(caddy("run")));
+    let server = lab.inside(LB, || Server::start(caddy(&lab.cluster, "run", &config)));
     wait_open(&lab, &[80, 443]);
     let before = answers(&lab, &urls);
     drop(server);
-    let adapted = caddy("adapt").output().expect("this test needs Caddy: run tests/install");
-    let file = lab.cluster.path("caddy.json");
-    fs::write(&file, adapted.stdout).unwrap();
 
-    let (config, _) = migrate(&[&file]);
+    let (config, _) = migrate(&[&adapt(&lab.cluster, &config)]);
     check(&lab, &config);
     start_balancer(&mut lab, &config, &[80, 443]);
     eventually("the same answers", || answers(&lab, &urls) == before);
@@ -204,11 +266,12 @@ fn balancer_answers_like_the_caddy_that_it_replaces() {
 }
 
 #[test]
+#[ignore = "needs namespaces, nginx and curl"]
 fn cluster_answers_like_the_scrimplb_that_it_replaces() {
     let mut lab = Lab::new(&[LB, "web"], false);
     write_certificate(&lab);
     let words = [("BACKEND", lab.address("web").to_string())];
-    let file = |name: &str| copy(&lab, name, &words);
+    let file = |name: &str| copy(&lab.cluster, name, &words);
     let [oracle, lb, backend, blog] =
         ["scrimplb-nginx.conf", "scrimplb-lb.json", "scrimplb-backend.json", "blog.scrimp.json"].map(file);
     for other in ["scrimplb-lb-s3.json", "scrimplb-backend-s3.json"].map(file) {
@@ -221,6 +284,9 @@ fn cluster_answers_like_the_scrimplb_that_it_replaces() {
             lab.inside("web", || Server::start(app))
         })
         .into();
+    eventually("the applications listen", || {
+        lab.inside("web", || [8000, 8001].iter().all(|port| TcpStream::connect(("127.0.0.1", *port)).is_ok()))
+    });
     let urls = [
         "http://shop.test/a?b=c",
         "https://shop.test/",

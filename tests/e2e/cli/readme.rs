@@ -1,7 +1,5 @@
 //! Runs the commands of the README as they stand there: each `sh` block, on the machine that the comment above it names. The
 //! machines are network namespaces with an `/etc`, a `/run` and a host name of their own.
-//! Needs root; without, it says so and proves nothing. Blocks that use cargo run only where `tests/run` has made the release
-//! build.
 
 mod join;
 mod remote_page;
@@ -11,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use support::hosts::Lab;
-use support::{PATIENCE, Running, eventually, eventually_within};
+use support::{PATIENCE, Running, eventually, eventually_within, repository, require};
 
 const README: &str = include_str!("../../../README.md");
 
@@ -47,26 +45,40 @@ fn readme_is_short_and_has_commands() {
 }
 
 #[test]
+#[ignore = "long: needs the release build"]
 fn commands_for_a_checkout_work() {
-    if std::env::var_os("SCRIMP_TEST_RELEASE").is_none() || !rustix::process::geteuid().is_root() {
-        eprintln!("no release build, or not root: nothing is proved");
-        return;
+    require::sandbox();
+    require::program("cargo");
+    // A build inside this test would take longer than its timeout.
+    let release = repository("target/release/scrimp");
+    assert!(release.exists(), "{} is missing. Build it with `cargo build --release`.", release.display());
+    // The commands install into a layer above /usr/bin, which ends with the sandbox.
+    for directory in ["/run/upper", "/run/work"] {
+        fs::create_dir(directory).unwrap();
     }
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().display();
-    fs::create_dir_all(folder.path().join("upper")).unwrap();
-    fs::create_dir_all(folder.path().join("work")).unwrap();
+    let layers = "lowerdir=/usr/bin,upperdir=/run/upper,workdir=/run/work";
+    let mounted = require::command("mount").args(["-t", "overlay", "overlay", "-o", layers, "/usr/bin"]).status();
+    assert!(mounted.unwrap().success());
     for step in steps().into_iter().filter(|step| step.machine.is_none()) {
-        // What is installed goes into a layer above /usr/bin, which only these commands see.
-        let script = format!(
-            "mount -t overlay overlay -o lowerdir=/usr/bin,upperdir={path}/upper,workdir={path}/work /usr/bin && {}",
-            step.line
-        );
-        let output = Command::new("unshare").args(["--mount", "sh", "-c", &script]).output().unwrap();
+        let mut command = Command::new("sh");
+        command.args(["-c", &step.line]).current_dir(repository("."));
+        // Cargo sets these for a test. Build scripts that watch them would run again.
+        let is_for_test = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+        for (name, _) in std::env::vars().filter(|(name, _)| is_for_test(name)) {
+            command.env_remove(name);
+        }
+        let output = command.output().unwrap();
         assert!(output.status.success(), "{}: {}", step.line, String::from_utf8_lossy(&output.stderr));
     }
-    assert!(folder.path().join("upper/scrimp").exists());
+    assert!(Path::new("/run/upper/scrimp").exists());
 }
+
+/// The files in `/etc` of a new machine. An ordinary user cannot copy the real directory. sshd needs a user of its own.
+const ETC: [(&str, &str); 3] = [
+    ("passwd", "root:x:0:0::/run:/bin/sh\nsshd:x:100:65534::/run/sshd:/bin/false\n"),
+    ("group", "root:x:0:\nnogroup:x:65534:\n"),
+    ("hosts", "127.0.0.1 localhost\n"),
+];
 
 /// The machines of the README's first cluster.
 struct Machines {
@@ -86,32 +98,36 @@ fn host(machine: &str) -> &'static str {
 }
 
 impl Machines {
-    fn new(machines: &[&str]) -> Option<Self> {
+    fn new(machines: &[&str]) -> Self {
+        for name in ["curl", "hostname", "mount"] {
+            require::program(name);
+        }
         let hosts: Vec<&str> = machines.iter().map(|machine| host(machine)).collect();
         let lab = Lab::new(&hosts, false);
         let folder = lab.cluster.path("machines");
         for machine in machines {
             lab.ip(host(machine), &format!("address flush dev eth0\naddress add {machine}/24 dev eth0\n"));
             fs::create_dir_all(folder.join(machine).join("run")).unwrap();
-            let copied = Command::new("cp").arg("-a").arg("/etc").arg(folder.join(machine)).status().unwrap();
-            assert!(copied.success());
-            let _ = fs::remove_dir_all(folder.join(machine).join("etc/scrimp"));
+            let etc = folder.join(machine).join("etc");
+            fs::create_dir(&etc).unwrap();
+            for (name, text) in ETC {
+                fs::write(etc.join(name), text).unwrap();
+            }
         }
         let bin = folder.join("bin");
         fs::create_dir_all(&bin).unwrap();
-        std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_scrimp"), bin.join("scrimp")).unwrap();
-        Some(Self { running: Vec::new(), lab, folder })
+        std::os::unix::fs::symlink(support::program(), bin.join("scrimp")).unwrap();
+        Self { running: Vec::new(), lab, folder }
     }
 
     fn command(&self, machine: &str, line: &str) -> Command {
         let (own, bin, name) = (self.folder.join(machine), self.folder.join("bin"), host(machine));
         let script = format!(
-            "mount --bind {own}/etc /etc && mount --bind {own}/run /run && echo {name} > /proc/sys/kernel/hostname && \
-             PATH={bin}:$PATH && {line}",
+            "mount --bind {own}/etc /etc && mount --bind {own}/run /run && hostname {name} && PATH={bin}:$PATH && {line}",
             own = own.display(),
             bin = bin.display()
         );
-        let mut command = Command::new("unshare");
+        let mut command = require::command("unshare");
         command.args(["--mount", "--uts", "sh", "-c", &script]).stdin(Stdio::null());
         for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("SCRIMP_") || name.starts_with("AWS_")) {
             command.env_remove(name);
@@ -145,8 +161,9 @@ impl Machines {
 }
 
 #[test]
+#[ignore = "needs namespaces and curl"]
 fn commands_of_the_first_cluster_work() {
-    let Some(mut machines) = Machines::new(&["10.0.0.1", "10.0.0.11"]) else { return };
+    let mut machines = Machines::new(&["10.0.0.1", "10.0.0.11"]);
     machines.start("10.0.0.11", "scrimp demo-app --listen 0.0.0.0:8080 --name the-app");
     let mut invitation = String::new();
     for Step { machine, line } in steps() {

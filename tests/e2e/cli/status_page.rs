@@ -5,24 +5,25 @@ use std::fs::{self, Permissions};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use support::node::{Cluster, Node, http_get, run, scrimp};
-use support::{Origin, PATIENCE, eventually_within};
+use support::{Origin, PATIENCE, Running, eventually_within, promise, repository, require};
 
 /// Goal: a change is on the page this soon after the balancer knows it.
 const ON_PAGE_WITHIN: Duration = Duration::from_secs(2);
 
+/// Prepares a command of `status-page.mjs`, which opens the page in Chromium.
 fn browser(arguments: &[&str]) -> Command {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let [tools, axe] = ["target/tools/browser", "target/tools/axe"].map(|folder| root.join(folder));
-    assert!(tools.is_dir() && axe.is_dir(), "{} is missing: run tests/install", axe.display());
-    let mut command = Command::new("node");
-    command.arg(root.join("tests/tools/status-page.mjs")).args(arguments).env("TOOLS", tools).env("AXE", axe);
+    let mut command = require::command("node");
+    command.arg(repository("tests/tools/status-page.mjs")).args(arguments);
+    command.env("CHROMIUM", require::program("chromium"));
+    command.env("TOOLS", require::tool("browser")).env("AXE", require::tool("axe"));
     command
 }
 
@@ -38,14 +39,7 @@ struct Site {
 
 impl Site {
     fn new(names: &[&str]) -> Self {
-        Self::with(Cluster::new(), names)
-    }
-
-    fn with_program(program: PathBuf, names: &[&str]) -> Self {
-        Self::with(Cluster { program, ..Cluster::new() }, names)
-    }
-
-    fn with(cluster: Cluster, names: &[&str]) -> Self {
+        let cluster = Cluster::new();
         let listen = cluster.listen();
         let unix = format!("unix:{}", cluster.path("lb.sock").display());
         let config = format!("[lb]\nbind = [\"{}\"]", cluster.ip);
@@ -92,6 +86,7 @@ fn sum(history: &Value) -> u64 {
 }
 
 #[test]
+#[ignore = "needs Chromium and Node.js"]
 fn page_has_no_findings_in_any_size() {
     let mut site = Site::new(&["web-1", "web-2", "ip-10-0-12-1.eu-central-1.compute.internal"]);
     site.ask(30);
@@ -108,6 +103,7 @@ fn page_has_no_findings_in_any_size() {
 }
 
 #[test]
+#[ignore = "needs Chromium and Node.js"]
 fn killed_backend_is_on_the_page_within_2_s() {
     let mut site = Site::new(&["web-1", "web-2"]);
     // The machine is gone, and so is its application.
@@ -118,20 +114,16 @@ fn killed_backend_is_on_the_page_within_2_s() {
     site.lb.wait_json("/v1/members", "a member is down", |members| members.to_string().contains("\"down\""));
     let known = Instant::now();
     assert_eq!(lines.next().unwrap().unwrap(), "seen");
-    let took = known.elapsed();
-    println!("on the page {} ms after the balancer knew it", took.as_millis());
-    // Twice the goal, since the browser shares this machine with other tests.
-    assert!(took <= ON_PAGE_WITHIN * 2, "{took:?}");
+    // The limit is twice the goal, since the browser shares this machine with the cluster.
+    promise::time("from the balancer's verdict to the page", known.elapsed(), ON_PAGE_WITHIN * 2);
     page.wait().unwrap();
 }
 
-/// Measures the release build in `SCRIMP_TEST_RELEASE` for a minute, if `SCRIMP_TEST_FULL` is set too.
 #[test]
+#[ignore = "benchmark: compares two windows of 30 s; needs Chromium and Node.js"]
 fn open_page_costs_little() {
     const WINDOW: Duration = Duration::from_secs(30);
-    let release = std::env::var_os("SCRIMP_TEST_RELEASE").filter(|_| std::env::var_os("SCRIMP_TEST_FULL").is_some());
-    let Some(release) = release else { return };
-    let site = Site::with_program(release.into(), &["web-1", "web-2"]);
+    let site = Site::new(&["web-1", "web-2"]);
     site.ask(100);
     // Let the start of the cluster pass: it costs more than the page.
     thread::sleep(Duration::from_secs(15));
@@ -145,12 +137,14 @@ fn open_page_costs_little() {
     let mut lines = BufReader::new(page.stdout.take().unwrap()).lines();
     assert_eq!(lines.next().unwrap().unwrap(), "open");
     let (open, open_kib) = measure();
+    assert!(page.try_wait().unwrap().is_none(), "the page was closed during the measurement");
     page.kill().unwrap();
     page.wait().unwrap();
     let share = open.saturating_sub(idle).as_secs_f64() / WINDOW.as_secs_f64();
     let kib = open_kib.saturating_sub(idle_kib);
-    println!("with the page open: {:.3} % of a core and {kib} KiB more", share * 100.0);
-    assert!(share <= 0.001 && kib <= 300, "{share} {kib}");
+    assert!(!idle.is_zero(), "this kernel reports no processor time in /proc/PID/task/TID/schedstat");
+    promise::at_most("processor time for an open status page", share * 100.0, 0.1, "% of a core");
+    promise::at_most("memory for an open status page", kib as f64, 300.0, "KiB");
 }
 
 /// Returns the processor time that a node's threads have used.
@@ -192,7 +186,9 @@ fn history_counts_requests_and_response_times() {
 }
 
 #[test]
+#[ignore = "needs namespaces, so that its DNS queries stay on this machine"]
 fn explain_names_application_backend_and_nearest_name() {
+    require::sandbox();
     let site = Site::new(&["web-1", "web-2"]);
     let port = site.listen.port();
     let text = site.command(&["explain", &format!("http://shop.example:{port}/a")]);
@@ -210,8 +206,12 @@ fn explain_names_application_backend_and_nearest_name() {
 fn events_follow_the_cluster() {
     let mut site = Site::new(&["web-1", "web-2"]);
     let admin = format!("unix:{}", site.lb.socket.display());
-    let mut follower = scrimp().args(["events", "--follow", "--admin", &admin]).stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(follower.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let follower = scrimp().args(["events", "--follow", "--admin", &admin]).stdout(Stdio::piped()).spawn();
+    let mut follower = Running(follower.unwrap());
+    // A thread reads the lines, so that a missing event fails the test instead of blocking it.
+    let (output, (sender, receiver)) = (BufReader::new(follower.0.stdout.take().unwrap()), mpsc::channel());
+    thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
+    let mut lines = std::iter::from_fn(|| receiver.recv_timeout(PATIENCE).ok());
     assert!(lines.next().unwrap().starts_with("events since 2"));
     assert!(lines.any(|line| line.contains("backend web-2") && line.ends_with(") joined")));
     let (status, text) = run(&["drain", "--admin", &format!("unix:{}", site.backends[1].socket.display())]);
@@ -219,8 +219,6 @@ fn events_follow_the_cluster() {
     assert!(lines.any(|line| line.ends_with("web-2 drains web: it gets no new requests")));
     site.backends[0].end();
     assert!(lines.any(|line| line.contains("backend web-1") && line.ends_with(") left")));
-    follower.kill().unwrap();
-    follower.wait().unwrap();
     let all: Value = serde_json::from_str(&site.command(&["events", "--json"])).unwrap();
     let left =
         all["events"].as_array().unwrap().iter().find(|event| event["text"].as_str().unwrap().ends_with(" left"));
@@ -228,11 +226,15 @@ fn events_follow_the_cluster() {
 }
 
 #[test]
+#[ignore = "needs Chromium and Node.js"]
 fn ui_opens_only_for_its_own_url() {
     let site = Site::new(&["web-1"]);
     let admin = format!("unix:{}", site.lb.socket.display());
-    let mut ui =
-        scrimp().args(["ui", "--listen", "127.0.0.1:0", "--admin", &admin]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut command = scrimp();
+    command.args(["ui", "--listen", "127.0.0.1:0", "--admin", &admin]).stdout(Stdio::piped());
+    // With one of these variables, the command would open the user's own browser.
+    command.env_remove("BROWSER").env_remove("DISPLAY").env_remove("WAYLAND_DISPLAY");
+    let mut ui = command.spawn().unwrap();
     let mut url = String::new();
     BufReader::new(ui.stdout.as_mut().unwrap()).read_line(&mut url).unwrap();
     let (address, secret) = url.trim().trim_start_matches("http://").split_once("/?").unwrap();
@@ -261,6 +263,7 @@ fn ui_opens_only_for_its_own_url() {
 
 /// Other users of the machine see the arguments of the browser.
 #[test]
+#[ignore = "needs Chromium and Node.js"]
 fn browser_gets_a_private_file_without_the_secret_in_its_arguments() {
     let site = Site::new(&["web-1"]);
     let home = site.cluster.path("home");

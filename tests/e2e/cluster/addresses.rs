@@ -1,12 +1,12 @@
 //! The address that a node advertises: on machines without IPv4, in containers, without a network at first, and after a
-//! change of addresses. The machines are network namespaces. Without root the tests are skipped.
+//! change of addresses. The machines are network namespaces.
 
 use std::fs;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use support::eventually_within;
 use support::hosts::{GOSSIP_PORT, Lab};
+use support::{PATIENCE, eventually, eventually_within, promise, short_or_full};
 
 /// Time in which all nodes must know each other, after the last one can reach the others.
 const JOIN_MAX: Duration = Duration::from_secs(20);
@@ -37,9 +37,11 @@ fn wait_joined(lab: &Lab, expected: &[(&str, &str)]) {
         });
         views.collect::<Vec<_>>().join("\n")
     };
-    eventually_within(JOIN_MAX, &format!("one cluster of {expected:?}"), context, || {
+    let (what, began) = (format!("one cluster of {expected:?}"), Instant::now());
+    eventually_within(JOIN_MAX + PATIENCE, &what, context, || {
         expected.iter().all(|(host, _)| sees_all(host)).then_some(())
     });
+    promise::time(&what, began.elapsed(), JOIN_MAX);
 }
 
 /// Restarts one node after the other. After each restart the cluster must be whole again.
@@ -51,8 +53,9 @@ fn restart_each(lab: &mut Lab, expected: &[(&str, &str)]) {
     }
 }
 
-/// Three machines: one has only IPv6, one node runs in a container, and one machine gets its addresses 20 s late.
+/// Three machines: one has only IPv6, one node runs in a container, and one machine gets its addresses late.
 #[test]
+#[ignore = "needs namespaces and nft"]
 fn machines_with_different_networks_form_one_cluster() {
     let mut lab = Lab::new(&["six", "docker", "late"], false);
     lab.add_container("docker", "box");
@@ -67,13 +70,17 @@ fn machines_with_different_networks_form_one_cluster() {
         status["problems"].to_string().contains("no network address yet")
     });
     assert_eq!(status["alone"]["alone"], true);
-    let seeds = fs::read_dir(lab.cluster.path("seeds/clusters/default/seeds")).unwrap();
-    let mut seeds: Vec<_> = seeds.map(|seed| seed.unwrap().file_name().into_string().unwrap()).collect();
-    // A file with another ending is just being written.
-    seeds.retain(|name| name.ends_with(".json"));
-    assert_eq!(seeds.len(), 2, "a node without an address leaves no seed: {seeds:?}");
-    // Wait until the node has run for 20 s, then give the machine its addresses.
-    thread::sleep(Duration::from_secs(20).saturating_sub(lab.node("late").started.elapsed()));
+    let seeds = || -> Vec<String> {
+        let files = fs::read_dir(lab.cluster.path("seeds/clusters/default/seeds")).unwrap();
+        let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
+        // A file with another ending is just being written.
+        names.filter(|name| name.ends_with(".json")).collect()
+    };
+    // One seed is enough for two nodes to join.
+    eventually("both nodes have written their seeds", || seeds().len() >= 2);
+    let delay = Duration::from_secs(short_or_full(5, 20));
+    thread::sleep(delay.saturating_sub(lab.node("late").started.elapsed()));
+    assert_eq!(seeds().len(), 2, "a node without an address leaves no seed: {:?}", seeds());
     lab.ip("late", "address add 10.77.0.3/24 dev eth0\naddress add fd77::3/64 dev eth0 nodad\n");
     let expected = [("six", "[fd77::1]"), ("box", "[fd77::2]"), ("late", "[fd77::3]")];
     wait_joined(&lab, &expected);
@@ -82,6 +89,7 @@ fn machines_with_different_networks_form_one_cluster() {
 
 /// The seed store has wrong entries, for example of a node that advertised a loopback address.
 #[test]
+#[ignore = "needs namespaces"]
 fn wrong_seeds_change_no_address() {
     let mut lab = Lab::new(&["lb1", "lb2"], false);
     let folder = lab.cluster.path("seeds/clusters/default/seeds");
@@ -102,6 +110,7 @@ fn wrong_seeds_change_no_address() {
 
 /// The only balancer gets another address while it runs.
 #[test]
+#[ignore = "needs namespaces"]
 fn backend_finds_the_new_address_of_the_only_balancer() {
     let mut lab = Lab::new(&["lb", "web"], false);
     start(&mut lab, "lb");

@@ -1,37 +1,38 @@
 //! Addresses that a balancer must not connect to, and ports that it must not open because they belong to other
-//! programs. Without root the tests on several machines (network namespaces) are skipped.
+//! programs.
 
 use std::fs;
 use std::io::Write as _;
-use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::process::Command;
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use socket2::SockRef;
 use support::hosts::{APP_PORT, GOSSIP_PORT, Lab};
 use support::node::{Cluster, Node, http_get, receive, run};
-use support::{Origin, PATIENCE, eventually, eventually_within};
+use support::{Origin, PATIENCE, eventually, eventually_within, require};
 
 /// Gossip port of a second node on a host.
 const SECOND_GOSSIP_PORT: u16 = 7378;
 
 /// Returns the sum of a metric over all its labels.
 fn metric_sum(node: &Node, name: &str) -> f64 {
-    let (_, text) = node.get("/metrics").unwrap_or_default();
+    let (_, text) = node.get("/metrics").unwrap();
     let values = text.lines().filter_map(|line| line.strip_prefix(name)?.rsplit_once(' '));
     values.filter_map(|(_, value)| value.parse::<f64>().ok()).sum()
 }
 
 /// Makes hosts and starts a balancer on the first one, which the other nodes will join. Each node is told to advertise
 /// the address of its host, because a host without a default route would choose loopback at first.
-fn lab(hosts: &[&str]) -> Option<Lab> {
+fn lab(hosts: &[&str]) -> Lab {
     let mut lab = Lab::new(hosts, false);
     lab.cluster.seed = lab.at(hosts[0], GOSSIP_PORT).to_string();
     // If requests go round in a loop, this limits how much of the machine they take from other tests.
+    require::program("prlimit");
     lab.cluster.under = ["prlimit", "--nofile=256"].map(str::to_owned).into();
     start_balancer(&mut lab, hosts[0]);
-    Some(lab)
+    lab
 }
 
 fn start_balancer(lab: &mut Lab, host: &str) {
@@ -65,12 +66,19 @@ fn count_connections(lab: &Lab, host: &str, address: SocketAddr) -> Arc<AtomicUs
     count
 }
 
+/// Closes a listener at once. After a plain drop it may still listen in a process that another test is just starting.
+fn stop_listening(listener: TcpListener) {
+    SockRef::from(&listener).shutdown(Shutdown::Both).unwrap();
+    drop(listener);
+}
+
 /// Two machines are both balancer and backend, and their applications have the same number as port and listen port. If
 /// the balancers opened these ports, each would forward clients to the other one, forever.
 #[test]
+#[ignore = "needs namespaces and prlimit"]
 fn balancers_with_each_others_listen_port_make_no_loop() {
     const PORTS: [u16; 3] = [5000, 5001, 8080];
-    let Some(mut lab) = lab(&["one", "two", "client"]) else { return };
+    let mut lab = lab(&["one", "two", "client"]);
     start_balancer(&mut lab, "two");
     // The applications do not run, so only a balancer could answer their health checks.
     let apps = ["--app", "db:5000/tcp", "--app", "dns:5001/udp", "--app", "web:8080,listen=8080"];
@@ -113,8 +121,9 @@ fn balancers_with_each_others_listen_port_make_no_loop() {
 
 /// The port of an application on the balancer's machine is also the listen port of another application.
 #[test]
+#[ignore = "needs namespaces and prlimit"]
 fn port_of_a_local_application_is_never_opened() {
-    let Some(mut lab) = lab(&["lb", "web", "client"]) else { return };
+    let mut lab = lab(&["lb", "web", "client"]);
     // The local application does not run at the moment, so its port is free.
     let local = lab.at("lb", SECOND_GOSSIP_PORT);
     let _local = start_second(&lab, "lb", "backend", "local", local, &["--app", "shop:9000,listen=80"]);
@@ -147,7 +156,7 @@ fn restarted_program_gets_its_port_back() {
     let admin = format!("unix:{}", lb.socket.display());
     let (_, text) = run(&["status", "--admin", &admin]);
     assert!(text.contains(&taken), "{text}");
-    drop(program);
+    stop_listening(program);
     let stopped = Instant::now();
     while stopped.elapsed() < Duration::from_secs(3) {
         assert!(TcpStream::connect(listen).is_err(), "the balancer took the port after {:?}", stopped.elapsed());
@@ -157,7 +166,7 @@ fn restarted_program_gets_its_port_back() {
     let program = TcpListener::bind(listen).expect("the program starts again");
     lb.wait_problem(&[&taken, "run `scrimp reload`"]);
     // `scrimp reload` gives the port to the balancer.
-    drop(program);
+    stop_listening(program);
     let (status, text) = run(&["reload", "--admin", &admin]);
     assert!(status.success(), "{text}");
     eventually("the balancer serves at the port", || receive(listen).is_ok_and(|text| text == "backend\n"));
@@ -174,22 +183,20 @@ fn balancer_takes_over_the_ports_of_one_that_ends() {
     let new = cluster.balancer("new", "");
     new.wait_problem(&["is taken at"]);
     old.signal(rustix::process::Signal::TERM);
-    let stopped = Instant::now();
+    // This waits at most 20 s. The port of another program would be left alone for 30 s.
     new.wait_ready_backends("db", 1);
-    assert!(stopped.elapsed() < Duration::from_secs(8), "after {:?}", stopped.elapsed());
     assert_eq!(receive(listen).unwrap(), "backend\n");
 }
 
 /// One backend, on the balancer's machine, advertises 127.0.0.1 to get access to a local service. Another one
 /// advertises the address of the cloud's metadata service.
 #[test]
+#[ignore = "needs namespaces and prlimit"]
 fn forbidden_destinations_are_never_connected_to() {
     const METADATA: &str = "169.254.169.254";
-    let Some(mut lab) = lab(&["lb", "web", "client"]) else { return };
+    let mut lab = lab(&["lb", "web", "client"]);
     for (host, address) in [("lb", "169.254.0.1"), ("web", METADATA)] {
-        let address = format!("{address}/16");
-        let added = lab.inside(host, || Command::new("ip").args(["address", "add", &address, "dev", "eth0"]).status());
-        assert!(added.unwrap().success());
+        lab.ip(host, &format!("address add {address}/16 dev eth0\n"));
     }
     let metadata: SocketAddr = format!("{METADATA}:80").parse().unwrap();
     let local: SocketAddr = "127.0.0.1:9000".parse().unwrap();

@@ -1,9 +1,8 @@
 //! How a cluster reacts to faults: lost packets, partitions, paused, killed and restarted nodes. Nodes are real
-//! processes on hosts that are network namespaces. Creating these needs root; without it, the tests are skipped with a
-//! message.
+//! processes on hosts that are network namespaces.
 //!
-//! Each test has its own cluster. Conditions that must always hold are checked every [`SAMPLE`]. Violations are
-//! collected in [`Findings`], and fail the test at its end.
+//! Each test has its own cluster. Conditions that must always hold are checked every [`sample`]. Violations are
+//! collected in [`Findings`], and fail the test at its end. The short size has fewer nodes, checks and requests.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,10 +15,10 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::Value;
-use support::eventually_within;
 use support::hosts::{GOSSIP_PORT, Lab, MemberView};
 use support::node;
 use support::node::http_get;
+use support::{eventually_within, promise, short_or_full};
 
 /// Goal: a backend whose machine has died gets no requests after this time.
 const OUT_MAX: Duration = Duration::from_secs(2);
@@ -28,14 +27,22 @@ const BACK_MAX: Duration = Duration::from_secs(3);
 /// Goal: after this time, nodes that can reach each other again list the same members.
 const ONE_VIEW_MAX: Duration = Duration::from_secs(20);
 
-/// Interval of checks whether a condition still holds.
-const SAMPLE: Duration = Duration::from_millis(200);
-/// Interval of checks when the time until an event is measured.
-const TIMED_SAMPLE: Duration = Duration::from_millis(20);
 /// Measured times may exceed their limits by this, because a check can be late when all processors are busy.
 const TOLERANCE: Duration = Duration::from_millis(100);
 /// Time after which an expected event counts as never.
 const NEVER: Duration = Duration::from_secs(30);
+/// The least number of requests that each target of a [`Load`] must answer.
+const ANSWERS_MIN: u32 = 51;
+
+/// Returns the interval of checks whether a condition still holds.
+fn sample() -> Duration {
+    Duration::from_millis(short_or_full(400, 200))
+}
+
+/// Returns the interval of checks when the time until an event is measured.
+fn timed_sample() -> Duration {
+    Duration::from_millis(short_or_full(200, 20))
+}
 
 /// Returns whether a balancer uses a backend normally, by the backend's entry in `/v1/apps`.
 fn in_rotation(backend: &Value) -> bool {
@@ -90,7 +97,7 @@ fn time_to_one_view(lab: &Lab, hosts: &[&str]) -> Option<Duration> {
                 return Some(began.elapsed());
             }
         }
-        thread::sleep(TIMED_SAMPLE);
+        thread::sleep(timed_sample());
     }
     None
 }
@@ -138,11 +145,12 @@ impl Findings {
         }
     }
 
-    /// Prints a measured time, and records a violation if it exceeds the limit. `None`: the event never came.
+    /// Promises a limit for a measured time. Records a violation on `None`: the event never came.
     fn expect_within(&mut self, what: &str, took: Option<Duration>, limit: Duration) {
-        println!("{what}: {}", took.map_or_else(|| "never".to_owned(), |took| format!("{} ms", took.as_millis())));
-        let is_met = took.is_some_and(|took| took <= limit + TOLERANCE);
-        self.expect(is_met, what, || format!("took {took:?}, limit {limit:?}"));
+        match took {
+            Some(took) => promise::time(what, took, limit + TOLERANCE),
+            None => self.note(what, || "never".to_owned()),
+        }
     }
 
     /// Fails the test if there are violations.
@@ -165,6 +173,18 @@ fn observe(window: Duration, interval: Duration, mut check: impl FnMut(Duration)
         // After a delay, continue with the normal interval instead of catching up.
         next = (next + interval).max(Instant::now());
         thread::sleep(next.saturating_duration_since(Instant::now()));
+    }
+}
+
+/// Calls `check` like [`observe`] for 8 s after a pause, or 4 s in the short size. Goes on until `check` returns that
+/// the paused node is back, at most until [`NEVER`].
+fn observe_return(mut check: impl FnMut(Duration) -> bool) {
+    let (began, window) = (Instant::now(), Duration::from_secs(short_or_full(4, 8)));
+    let mut is_back = false;
+    observe(window, timed_sample(), |at| is_back = check(at));
+    while !is_back && began.elapsed() < NEVER {
+        thread::sleep(timed_sample());
+        is_back = check(began.elapsed());
     }
 }
 
@@ -202,12 +222,13 @@ struct Tally {
 }
 
 impl Load {
-    /// Starts `clients` clients on `host` for each named target. Each waits `pause` between two requests.
-    fn start(lab: &Lab, host: &str, targets: &[(&str, SocketAddr)], clients: usize, pause: Duration) -> Self {
+    /// Starts `clients` clients on `host` for each named target.
+    fn start(lab: &Lab, host: &str, targets: &[(&str, SocketAddr)], clients: usize) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
+        let share = ANSWERS_MIN.div_ceil(u32::try_from(clients).unwrap());
         let clients = iter::repeat_n(targets, clients).flatten().map(|(name, target)| {
             let (stop, name, target) = (Arc::clone(&stop), (*name).to_owned(), *target);
-            lab.spawn(host, move || ask_until(&stop, name, target, pause))
+            lab.spawn(host, move || ask_until(&stop, name, target, share))
         });
         let clients = clients.collect();
         Self { stop, clients }
@@ -228,7 +249,8 @@ impl Load {
         for (name, tally) in tallies {
             let (answered, slowest) = (tally.answered, tally.slowest.as_millis());
             println!("{name}: {answered} answered, {} failed, the slowest took {slowest} ms", tally.failed.len());
-            found.expect(answered > 50, format!("too few requests: {name}"), || format!("{answered} answers"));
+            found
+                .expect(answered >= ANSWERS_MIN, format!("too few requests: {name}"), || format!("{answered} answers"));
             for (asked, failed) in tally.failed {
                 let at = asked.saturating_duration_since(found.began).as_secs_f64();
                 found.note(format!("a request failed: {name}"), || format!("sent at {at:.1} s {failed}"));
@@ -238,9 +260,11 @@ impl Load {
     }
 }
 
-fn ask_until(stop: &AtomicBool, name: String, target: SocketAddr, pause: Duration) -> Tally {
+/// Sends requests until `stop` is set, and then until `share` of them are answered or one has failed.
+fn ask_until(stop: &AtomicBool, name: String, target: SocketAddr, share: u32) -> Tally {
+    let pause = Duration::from_millis(short_or_full(150, 50));
     let mut tally = Tally { name, ..Tally::default() };
-    while !stop.load(Ordering::Relaxed) {
+    while !stop.load(Ordering::Relaxed) || (tally.answered < share && tally.failed.is_empty()) {
         let asked = Instant::now();
         let result = http_get(target, "localhost", "/");
         tally.slowest = tally.slowest.max(asked.elapsed());
@@ -263,40 +287,36 @@ fn lose_gossip(lab: &Lab, hosts: &[&str], percent: u32) {
     }
 }
 
-/// Cuts the network between two groups of hosts.
+/// Cuts the network between two groups of hosts, on all hosts at once. One after another would take seconds on a busy
+/// machine. Until then packets would pass in one direction, which is another fault.
 fn partition(lab: &Lab, halves: [&[&str]; 2]) {
-    for (half, other) in [(halves[0], halves[1]), (halves[1], halves[0])] {
-        let others: Vec<String> = other.iter().map(|host| lab.address(host).to_string()).collect();
-        for host in half {
-            lab.filter(host, &[format!("ip saddr {{ {} }} counter drop", others.join(", "))]);
+    thread::scope(|scope| {
+        for (half, other) in [(halves[0], halves[1]), (halves[1], halves[0])] {
+            let others: Vec<String> = other.iter().map(|host| lab.address(host).to_string()).collect();
+            for host in half {
+                let rule = format!("ip saddr {{ {} }} counter drop", others.join(", "));
+                scope.spawn(move || lab.filter(host, &[rule]));
+            }
         }
-    }
+    });
 }
 
-/// Removes all packet filters.
+/// Removes the packet filters of all hosts at once.
 fn heal(lab: &Lab, hosts: &[&str]) {
-    for host in hosts {
-        lab.filter(host, &[]);
-    }
-}
-
-/// Creates hosts. Nodes run the release build if `SCRIMP_TEST_RELEASE` names it (tests/run sets it). `None` without
-/// root.
-fn lab(hosts: &[&str]) -> Option<Lab> {
-    let mut lab = Lab::new(hosts, false);
-    if let Some(release) = std::env::var_os("SCRIMP_TEST_RELEASE") {
-        lab.cluster.program = release.into();
-    }
-    Some(lab)
+    thread::scope(|scope| {
+        for host in hosts {
+            scope.spawn(move || lab.filter(host, &[]));
+        }
+    });
 }
 
 /// Starts two balancers and a number of backends for the application `web`, and waits until all nodes agree on the
-/// members. There is also a host `client` without a node. `None` without root.
-fn cluster(backends: usize) -> Option<(Lab, Vec<String>)> {
+/// members. There is also a host `client` without a node.
+fn cluster(backends: usize) -> (Lab, Vec<String>) {
     let webs: Vec<String> = (1..=backends).map(|number| format!("web{number:02}")).collect();
     let mut hosts = vec!["lb1", "lb2", "client"];
     hosts.extend(webs.iter().map(String::as_str));
-    let mut lab = lab(&hosts)?;
+    let mut lab = Lab::new(&hosts, false);
     start_balancer(&mut lab, "lb1");
     start_balancer(&mut lab, "lb2");
     for web in &webs {
@@ -310,7 +330,7 @@ fn cluster(backends: usize) -> Option<(Lab, Vec<String>)> {
         wait_rotation(&lab, lb, "web", &names);
     }
     println!("{} nodes formed one cluster after {} ms", hosts.len(), began.elapsed().as_millis());
-    Some((lab, webs))
+    (lab, webs)
 }
 
 const BALANCERS: [&str; 2] = ["lb1", "lb2"];
@@ -337,26 +357,27 @@ fn all_nodes(webs: &[String]) -> Vec<&str> {
     BALANCERS.into_iter().chain(refs(webs)).collect()
 }
 
-fn load_on_both(lab: &Lab, clients: usize, pause: Duration) -> Load {
+fn load_on_both(lab: &Lab, clients: usize) -> Load {
     let targets = BALANCERS.map(|lb| (lb, lab.at(lb, 80)));
-    Load::start(lab, "client", &targets, clients, pause)
+    Load::start(lab, "client", &targets, clients)
 }
 
 // === loss ===
 
-/// Its name is the first of this file in alphabetical order, so that this longest test starts first.
 #[test]
+#[ignore = "needs namespaces and nft"]
 fn gossip_loss_of_30_percent_removes_no_node() {
-    let Some((lab, webs)) = cluster(18) else { return };
+    let (backends, seconds) = short_or_full((8, 30), (18, 180));
+    let (lab, webs) = cluster(backends);
     let all = all_nodes(&webs);
-    if std::env::var_os("SCRIMP_TEST_LONG").is_some() {
+    if short_or_full(false, true) {
         print_idle_cpu(&lab, &all);
     }
     let mut found = Findings::new();
     let members = BALANCERS.map(|lb| identities(&lab, lb));
-    let load = load_on_both(&lab, 1, Duration::from_millis(50));
+    let load = load_on_both(&lab, 1);
     lose_gossip(&lab, &all, 30);
-    observe(Duration::from_secs(180), SAMPLE, |_| {
+    observe(Duration::from_secs(seconds), sample(), |_| {
         for (lb, before) in BALANCERS.iter().zip(&members) {
             expect_in_use(&lab, &mut found, lb, "web", &all[2..]);
             let now = identities(&lab, lb);
@@ -365,7 +386,10 @@ fn gossip_loss_of_30_percent_removes_no_node() {
     });
     for host in &all {
         let lost = lab.filtered(host);
-        found.expect(lost > 500, format!("too few datagrams were dropped at {host}"), || format!("{lost} datagrams"));
+        // The least number is 500 in 180 s.
+        found.expect(lost > 500 * seconds / 180, format!("too few datagrams were dropped at {host}"), || {
+            format!("{lost} datagrams")
+        });
         let renewals = lab.node(host).metric("scrimp_gossip_renewals_total");
         // A node renews its identity when it hears that others consider it down.
         found.expect(renewals == Some(0.0), format!("{host} was considered down"), || format!("{renewals:?} times"));
@@ -382,21 +406,25 @@ fn gossip_loss_of_30_percent_removes_no_node() {
 }
 
 #[test]
+#[ignore = "needs namespaces and nft"]
 fn packet_loss_of_5_percent_removes_no_backend() {
-    let Some((lab, webs)) = cluster(6) else { return };
+    let (lab, webs) = cluster(6);
     let all = all_nodes(&webs);
     let mut found = Findings::new();
-    let load = load_on_both(&lab, 4, Duration::from_millis(50));
+    let load = load_on_both(&lab, 4);
     // No loss between client and balancer: that would only test the kernel's TCP.
     let rule = format!("ip saddr != {} numgen random mod 100 < 5 counter drop", lab.address("client"));
     for host in &all {
         lab.filter(host, std::slice::from_ref(&rule));
     }
-    observe(Duration::from_secs(20), SAMPLE, |_| {
+    observe(Duration::from_secs(20), sample(), |_| {
         for lb in BALANCERS {
             expect_in_use(&lab, &mut found, lb, "web", &all[2..]);
         }
     });
+    for host in &all {
+        found.expect(lab.filtered(host) > 0, format!("no packet was dropped at {host}"), String::new);
+    }
     load.end(&mut found);
     found.finish();
 }
@@ -439,11 +467,11 @@ fn cpu_ms(pid: u32) -> u64 {
 fn pause_backend(lab: &Lab, webs: &[String], pause: Duration) {
     let (paused, rest) = (webs[0].as_str(), others(webs, &webs[0]));
     let mut found = Findings::new();
-    let load = load_on_both(lab, 2, Duration::from_millis(50));
+    let load = load_on_both(lab, 2);
     lab.node(paused).signal(Signal::STOP);
     // Only the scrimp process is paused. Its application still answers and may stay in use.
     let mut missed = BALANCERS.map(|_| None);
-    observe(pause, TIMED_SAMPLE, |at| {
+    observe(pause, timed_sample(), |at| {
         for (lb, missed) in BALANCERS.iter().zip(&mut missed) {
             expect_in_use(lab, &mut found, lb, "web", &rest);
             let is_missed = |seen: &MemberView| seen.name == paused && (seen.reach == "silent" || is_down(seen));
@@ -458,7 +486,7 @@ fn pause_backend(lab: &Lab, webs: &[String], pause: Duration) {
     lab.node(paused).signal(Signal::CONT);
     let mut back: [Option<Duration>; 2] = [None; 2];
     let mut sees_all = None;
-    observe(Duration::from_secs(8), TIMED_SAMPLE, |at| {
+    observe_return(|at| {
         for (lb, back) in BALANCERS.iter().zip(&mut back) {
             expect_in_use(lab, &mut found, lb, "web", &rest);
             let members = lab.members(lb);
@@ -481,6 +509,7 @@ fn pause_backend(lab: &Lab, webs: &[String], pause: Duration) {
         if sees_all.is_none() && seen.iter().filter(|seen| seen.state == "alive").count() == webs.len() + 2 {
             sees_all = Some(at);
         }
+        sees_all.is_some() && back.iter().all(Option::is_some)
     });
     for (lb, back) in BALANCERS.iter().zip(back) {
         found.expect_within(&format!("back at {lb} after a pause of {} s", pause.as_secs()), back, BACK_MAX);
@@ -497,11 +526,11 @@ fn pause_balancer(lab: &Lab, webs: &[String], pause: Duration) {
     let mut all = all_nodes(webs);
     all.sort_unstable();
     let mut found = Findings::new();
-    let load_on = |lb| Load::start(lab, "client", &[(lb, lab.at(lb, 80))], 2, Duration::from_millis(50));
+    let load_on = |lb| Load::start(lab, "client", &[(lb, lab.at(lb, 80))], 2);
     let load = load_on(other);
     lab.node(paused).signal(Signal::STOP);
     let mut is_noticed = false;
-    observe(pause, SAMPLE, |_| {
+    observe(pause, sample(), |_| {
         expect_in_use(lab, &mut found, other, "web", &backends);
         is_noticed |= lab.members(other).iter().any(|seen| seen.name == paused && is_down(seen));
     });
@@ -509,7 +538,7 @@ fn pause_balancer(lab: &Lab, webs: &[String], pause: Duration) {
     lab.node(paused).signal(Signal::CONT);
     let load_on_paused = load_on(paused);
     let mut back = None;
-    observe(Duration::from_secs(8), TIMED_SAMPLE, |at| {
+    observe_return(|at| {
         for lb in BALANCERS {
             expect_in_use(lab, &mut found, lb, "web", &backends);
         }
@@ -522,6 +551,7 @@ fn pause_balancer(lab: &Lab, webs: &[String], pause: Duration) {
             Some(since) => found.expect(is_back, "all nodes were alive, then not", || format!("back at {since:?}")),
             None => {}
         }
+        back.is_some()
     });
     found.expect_within(&format!("after a pause of {} s the balancer is back", pause.as_secs()), back, BACK_MAX);
     let slowest = load_on_paused.end(&mut found);
@@ -531,32 +561,31 @@ fn pause_balancer(lab: &Lab, webs: &[String], pause: Duration) {
 }
 
 fn pause_backend_then_balancer(pause: Duration) {
-    let Some((lab, webs)) = cluster(5) else { return };
+    let (lab, webs) = cluster(5);
     pause_backend(&lab, &webs, pause);
     pause_balancer(&lab, &webs, pause);
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn node_paused_for_15_s_marks_no_peer_down() {
     pause_backend_then_balancer(Duration::from_secs(15));
 }
 
 #[test]
+#[ignore = "long: two pauses of 60 s"]
 fn node_paused_for_60_s_marks_no_peer_down() {
-    if std::env::var_os("SCRIMP_TEST_LONG").is_none() {
-        eprintln!("skipped: this test takes more than two minutes; set SCRIMP_TEST_LONG to run it");
-        return;
-    }
     pause_backend_then_balancer(Duration::from_secs(60));
 }
 
 // === deaths ===
 
 #[test]
+#[ignore = "needs namespaces"]
 fn power_loss_of_backends_fails_no_request() {
-    let Some((mut lab, webs)) = cluster(8) else { return };
+    let (mut lab, webs) = cluster(8);
     let mut found = Findings::new();
-    let load = load_on_both(&lab, 8, Duration::from_millis(50));
+    let load = load_on_both(&lab, 8);
     // Kill every third backend, one after another. Several, because the time until a death is noticed depends on where
     // the balancer is in its round of probes. No two neighbours, because a request that was at a dying backend is sent
     // to the next one, which must not be dying too.
@@ -574,7 +603,7 @@ fn power_loss_of_backends_fails_no_request() {
                     *out = Some(died.elapsed());
                 }
             }
-            thread::sleep(TIMED_SAMPLE);
+            thread::sleep(timed_sample());
         }
         for (lb, out) in BALANCERS.iter().zip(out) {
             found.expect_within(&format!("{dead} without power is out of rotation at {lb}"), out, OUT_MAX);
@@ -600,16 +629,18 @@ fn restart(lab: &mut Lab, found: &mut Findings, host: &str, how: Restart, what: 
     let old = own_id(lab, host);
     lab.nodes.get_mut(host).unwrap().kill();
     let killed = Instant::now();
-    while how == Restart::OnceDown && killed.elapsed() < NEVER {
-        if BALANCERS.into_iter().all(|lb| lab.members(lb).iter().any(|seen| seen.id == old && is_down(seen))) {
-            break;
-        }
-        thread::sleep(TIMED_SAMPLE);
+    if how == Restart::OnceDown {
+        let is_down_at = |lb| lab.members(lb).iter().any(|seen| seen.id == old && is_down(seen));
+        let context = || format!("{:?}", BALANCERS.map(|lb| lab.members(lb)));
+        eventually_within(NEVER, &format!("{host} is down at both balancers"), context, || {
+            BALANCERS.into_iter().all(is_down_at).then_some(())
+        });
     }
     let started = Instant::now();
     start_backend(lab, host, &["web"]);
-    let took = (started - killed).as_millis();
-    found.expect(how == Restart::OnceDown || took < 300, "the restart took too long", || format!("{took} ms"));
+    if how == Restart::AtOnce {
+        promise::time(&format!("{what}: the new process starts"), killed.elapsed(), Duration::from_millis(300));
+    }
     let mut back: [Option<Duration>; 2] = [None; 2];
     let mut end = None;
     while end.is_none_or(|end: Instant| Instant::now() < end) && started.elapsed() < NEVER {
@@ -637,7 +668,7 @@ fn restart(lab: &mut Lab, found: &mut Findings, host: &str, how: Restart, what: 
         if end.is_none() && back.iter().all(Option::is_some) {
             end = Some(Instant::now() + BACK_MAX);
         }
-        thread::sleep(TIMED_SAMPLE);
+        thread::sleep(timed_sample());
     }
     for (lb, back) in BALANCERS.iter().zip(back) {
         found.expect_within(&format!("{what}: back at {lb}"), back, BACK_MAX);
@@ -650,8 +681,9 @@ fn own_id(lab: &Lab, host: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn restarted_backend_returns_soon_and_only_once() {
-    let Some((mut lab, webs)) = cluster(4) else { return };
+    let (mut lab, webs) = cluster(4);
     let mut found = Findings::new();
     restart(&mut lab, &mut found, &webs[0], Restart::AtOnce, "restarted at once");
     restart(&mut lab, &mut found, &webs[1], Restart::OnceDown, "restarted once down");
@@ -659,12 +691,10 @@ fn restarted_backend_returns_soon_and_only_once() {
 }
 
 #[test]
+#[ignore = "needs namespaces and faketime"]
 fn restart_with_earlier_clock_returns_backend_soon() {
-    let Some(clock) = node::clock_one_hour_back() else {
-        eprintln!("skipped: this test needs faketime (apt-get install faketime)");
-        return;
-    };
-    let Some((mut lab, webs)) = cluster(4) else { return };
+    let clock = node::clock_one_hour_back();
+    let (mut lab, webs) = cluster(4);
     let mut found = Findings::new();
     lab.cluster.env.extend(clock);
     restart(&mut lab, &mut found, &webs[0], Restart::AtOnce, "an hour back, at once");
@@ -682,9 +712,10 @@ const LEFT: [&str; 4] = ["lb1", "a1", "a2", "a3"];
 const RIGHT: [&str; 4] = ["lb2", "b1", "b2", "b3"];
 
 #[test]
+#[ignore = "needs namespaces and nft"]
 fn partitioned_cluster_serves_on_both_sides_and_reunites() {
     let hosts: Vec<&str> = LEFT.into_iter().chain(RIGHT).collect();
-    let Some(mut lab) = lab(&[hosts.as_slice(), &["client"]].concat()) else { return };
+    let mut lab = Lab::new(&[hosts.as_slice(), &["client"]].concat(), false);
     start_balancer(&mut lab, "lb1");
     start_balancer(&mut lab, "lb2");
     for (side, app) in [(&LEFT, "left,listen=8081"), (&RIGHT, "right,listen=8082")] {
@@ -708,9 +739,9 @@ fn partitioned_cluster_serves_on_both_sides_and_reunites() {
         ("right at lb2", "lb2", 8082),
     ];
     let targets = targets.map(|(name, lb, port)| (name, lab.at(lb, port)));
-    let load = Load::start(&lab, "client", &targets, 2, Duration::from_millis(50));
+    let load = Load::start(&lab, "client", &targets, 2);
     partition(&lab, [&LEFT, &RIGHT]);
-    observe(Duration::from_secs(20), SAMPLE, |_| {
+    observe(Duration::from_secs(20), sample(), |_| {
         for (lb, own, side) in [("lb1", "left", &LEFT), ("lb2", "right", &RIGHT)] {
             expect_in_use(&lab, &mut found, lb, own, &side[1..]);
             expect_no_empty_pool(&lab, &mut found, lb, &["both", "left", "right"]);
@@ -734,7 +765,7 @@ fn partitioned_cluster_serves_on_both_sides_and_reunites() {
 fn expect_no_empty_pool(lab: &Lab, found: &mut Findings, lb: &str, apps: &[&str]) {
     let status = lab.node(lb).json("/v1/status");
     let empty = &status["empty_routes"];
-    let has_none = empty.is_null() && !status.is_null() || empty.as_array().is_some_and(Vec::is_empty);
+    let has_none = empty.as_array().is_some_and(Vec::is_empty);
     found.expect(has_none, format!("a route without backends at {lb}"), || empty.to_string());
     let view = lab.node(lb).json("/v1/apps");
     for app in apps {
@@ -745,10 +776,11 @@ fn expect_no_empty_pool(lab: &Lab, found: &mut Findings, lb: &str, apps: &[&str]
 }
 
 #[test]
+#[ignore = "needs namespaces and nft"]
 fn independently_started_clusters_merge() {
     let (left, right) = (["lb1", "a1"], ["lb2", "b1"]);
     let hosts = [left, right].concat();
-    let Some(mut lab) = lab(&hosts) else { return };
+    let mut lab = Lab::new(&hosts, false);
     partition(&lab, [&left, &right]);
     start_balancer(&mut lab, "lb1");
     start_balancer(&mut lab, "lb2");
@@ -766,13 +798,14 @@ fn independently_started_clusters_merge() {
 }
 
 #[test]
+#[ignore = "needs namespaces and nft"]
 fn node_that_receives_no_gossip_removes_no_peer() {
-    let Some((lab, webs)) = cluster(6) else { return };
+    let (lab, webs) = cluster(6);
     let (deaf, rest, all) = (webs[0].as_str(), others(&webs, &webs[0]), all_nodes(&webs));
     let mut found = Findings::new();
-    let load = load_on_both(&lab, 2, Duration::from_millis(50));
+    let load = load_on_both(&lab, 2);
     lab.filter(deaf, &[format!("udp dport {GOSSIP_PORT} counter drop")]);
-    observe(Duration::from_secs(30), SAMPLE, |_| {
+    observe(Duration::from_secs(30), sample(), |_| {
         for lb in BALANCERS {
             expect_in_use(&lab, &mut found, lb, "web", &rest);
             let other = BALANCERS.into_iter().find(|other| *other != lb);

@@ -1,8 +1,6 @@
 //! Tests with real processes: the cluster key is changed while the cluster serves, and attackers without the key send
-//! datagrams. With `SCRIMP_TEST_RELEASE` (set by tests/run) the flood test uses the release build and a million
-//! datagrams of each kind.
+//! datagrams.
 
-#[allow(dead_code, unreachable_pub, reason = "each test program uses a part of what they share")]
 use std::fs;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,7 +13,7 @@ use std::time::Duration;
 use scrimp::config::keygen;
 use support::flood::{Flood, Kind, Relay};
 use support::node::{Cluster, Node, http_get, run, scrimp};
-use support::{Origin, PATIENCE, Running, eventually, eventually_within};
+use support::{Origin, PATIENCE, Running, eventually, eventually_within, promise, short_or_full};
 
 /// Writes a key file. The first key is the one in use.
 fn put_keys(cluster: &Cluster, name: &str, keys: &[&str]) -> PathBuf {
@@ -37,7 +35,7 @@ fn dropped(node: &Node, reason: &str) -> u64 {
 }
 
 fn all_dropped(node: &Node) -> u64 {
-    let (_, text) = node.get("/metrics").unwrap_or_default();
+    let (_, text) = node.get("/metrics").unwrap();
     let values = text.lines().filter_map(|line| line.strip_prefix("scrimp_gossip_dropped_total")?.rsplit_once(' '));
     values.filter_map(|(_, value)| value.parse::<u64>().ok()).sum()
 }
@@ -62,7 +60,7 @@ impl Clients {
                         Ok((200, _)) => drop(served.fetch_add(1, Ordering::Relaxed)),
                         other => failures.lock().unwrap().push(format!("{other:?}")),
                     }
-                    std::thread::sleep(Duration::from_millis(2));
+                    std::thread::sleep(Duration::from_millis(short_or_full(50, 2)));
                 }
             })
         };
@@ -70,10 +68,14 @@ impl Clients {
         Self { stop, served, failures, threads }
     }
 
-    fn end(self) -> (usize, Vec<String>) {
+    /// Stops the clients after more than 300 requests were served, and returns the failures.
+    fn end(self) -> Vec<String> {
+        let context = || format!("failed: {:?}", self.failures.lock().unwrap());
+        let has_enough = || (self.served.load(Ordering::Relaxed) > 300).then_some(());
+        eventually_within(PATIENCE, "more than 300 requests are served", context, has_enough);
         self.stop.store(true, Ordering::Relaxed);
         self.threads.into_iter().for_each(|thread| thread.join().unwrap());
-        (self.served.load(Ordering::Relaxed), self.failures.lock().unwrap().clone())
+        self.failures.lock().unwrap().clone()
     }
 }
 
@@ -81,6 +83,7 @@ impl Clients {
 /// the others have removed its only key, and returns after it gets the new one. No request fails, and no other node
 /// counts as down.
 #[test]
+#[ignore = "slow: waits until a node is lost and has returned"]
 fn key_change_node_by_node_fails_no_request() {
     let seed = fastrand::u64(..);
     println!("seed {seed}");
@@ -139,7 +142,7 @@ fn key_change_node_by_node_fails_no_request() {
     );
 
     // This lasts longer than the gossip needs to detect a lost node. The late node is still a member.
-    let received = || late.metric("scrimp_gossip_datagrams_total{direction=\"received\"}").unwrap_or_default();
+    let received = || late.metric("scrimp_gossip_datagrams_total{direction=\"received\"}").unwrap();
     let before = received();
     eventually_within(Duration::from_secs(60), "the late node receives 100 datagrams", String::new, || {
         (received() - before > 100.0).then_some(())
@@ -183,8 +186,7 @@ fn key_change_node_by_node_fails_no_request() {
     lb.wait_ready_backends("web", 3);
     let (_, text) = ask(&lb, "status");
     assert!(text.contains(&format!("{new_id} is in use\n")), "{text}");
-    let (served, failures) = clients.end();
-    assert!(served > 300 && failures.is_empty(), "{served} served, failed: {failures:?}");
+    assert_eq!(clients.end(), [""; 0], "requests failed");
     for node in [&lb, &a, &b] {
         let log = node.log();
         let missed = log.lines().filter(|line| line.contains(" is down") && !line.contains("backend late"));
@@ -203,6 +205,7 @@ fn reload_with_an_invalid_key_file_changes_nothing() {
     let arguments = ["--key", file.to_str().unwrap()];
     let (lb, other) = (cluster.start("lb", "lb", "", &arguments), cluster.start("lb", "other", "", &arguments));
     lb.wait_alive(&["lb", "other"]);
+    other.wait_alive(&["lb", "other"]);
     let keys = lb.json("/v1/status")["keys"].clone();
     let five: Vec<String> = (0..5).map(|_| keygen()).collect();
     let five: Vec<&str> = five.iter().map(String::as_str).collect();
@@ -247,21 +250,17 @@ fn reload_neither_adds_a_first_key_nor_removes_the_last() {
 }
 
 #[test]
+#[ignore = "slow: sends a flood of datagrams"]
 fn flood_of_invalid_datagrams_changes_nothing() {
-    let release = std::env::var("SCRIMP_TEST_RELEASE").ok();
-    let count = if release.is_some() { 1_000_000 } else { 20_000 };
-    let mut cluster = Cluster::new();
-    // Replace the program in the command line by the release build.
-    if let Some(program) = &release {
-        let words = ["sh", "-c", "shift; exec \"$0\" \"$@\"", program];
-        cluster.under = words.map(ToOwned::to_owned).to_vec();
-    }
+    let count = short_or_full(20_000, 1_000_000);
+    let cluster = Cluster::new();
     let gossip = SocketAddr::from(([127, 0, 0, 1], support::free_port()));
     let relay = Relay::start(Some(gossip));
     let (bind, advertise) = (gossip.to_string(), relay.address.to_string());
     let lb = cluster.start("lb", "lb", "", &["--bind", &bind, "--advertise", &advertise]);
     let web = cluster.backend("web", &["web:1"]);
     lb.wait_alive(&["lb", "web"]);
+    web.wait_alive(&["lb", "web"]);
     let sinks = [(); 2].map(|()| Relay::start(None));
     let [stranger, elsewhere] = sinks.each_ref().map(|sink| sink.address.to_string());
     let other = put_keys(&cluster, "other", &[&keygen()]);
@@ -299,7 +298,7 @@ fn flood_of_invalid_datagrams_changes_nothing() {
         assert_eq!(counted() - before, count, "not all {kind:?} datagrams were counted as {reasons}");
     }
     let grown = lb.resident_kib().saturating_sub(resident);
-    assert!(grown < 2 * 1024, "memory grew by {grown} KiB");
+    promise::at_most("growth of memory in a flood of gossip", grown as f64, 2048.0, "KiB");
     assert_eq!(lb.json("/v1/members"), members);
     assert_eq!((web.alive(), dropped(&web, "replayed")), (vec!["lb".to_owned(), "web".to_owned()], own));
     assert!(lb.log().lines().count() <= lines + 1, "{}", lb.log());
@@ -329,6 +328,7 @@ fn forge(key: &str, envelope: &[u8], counter: u64) -> Vec<u8> {
 /// datagrams as replays. This test has the same effect: it sends the others a datagram with a higher counter in the
 /// node's session.
 #[test]
+#[ignore = "slow: a node begins a new session after 20 s"]
 fn node_restored_from_a_snapshot_rejoins() {
     let cluster = Cluster::new();
     let key = fs::read_to_string(&cluster.key).unwrap();

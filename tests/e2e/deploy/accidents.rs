@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use rustix::fs::OFlags;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Gid, Pid, Signal, getegid, geteuid, getgroups, kill_process};
 use support::node;
 use support::node::{Cluster, Node, run, scrimp};
-use support::{PATIENCE, Running, eventually, eventually_within, free_port};
+use support::{PATIENCE, Running, eventually, eventually_within, free_port, program, repository, require};
 
 // === the log ===
 
@@ -46,8 +46,8 @@ fn check_node_without_log(cluster: &mut Cluster, lb: &Node, reason: &str) {
     cluster.under.clear();
     let _backend = cluster.backend("a", &["web:1"]);
     lb.wait_alive(&["a", "lb"]);
+    lb.wait_problem(&[&format!("the log cannot be written: {reason}")]);
     assert!(lb.metric("scrimp_log_lines_lost_total").unwrap() > 0.0);
-    assert!(lb.problems().contains(&format!("the log cannot be written: {reason}")), "{}", lb.problems());
 }
 
 #[test]
@@ -80,14 +80,13 @@ fn hanging_log_reader_blocks_nothing() {
     let mut lb = cluster.balancer("lb", "");
     check_node_without_log(&mut cluster, &lb, "its reader does not read");
     // After the reader continues, the problem disappears.
-    std::thread::spawn(move || {
-        loop {
-            let _ = reader.read(&mut [0; 65536]);
-            std::thread::sleep(std::time::Duration::from_millis(1));
-        }
-    });
+    let mut read_all = || while reader.read(&mut [0; 4096]).is_ok() {};
+    read_all();
     lb.signal(Signal::HUP);
-    eventually("the problem is gone", || !lb.problems().contains("the log"));
+    eventually("the problem is gone", || {
+        read_all();
+        !lb.problems().contains("the log")
+    });
     assert!(lb.end().success());
 }
 
@@ -113,10 +112,20 @@ fn closed_output_causes_no_panic() {
 
 // === panics ===
 
+/// Makes a cluster whose nodes panic when they first log a line with `text`.
+fn panicking_cluster(text: &str) -> Cluster {
+    let mut cluster = Cluster::new();
+    // Only a debug build reads this variable, and the program under test may be the release build.
+    cluster.program = env!("CARGO_BIN_EXE_scrimp").into();
+    cluster.env.push(("SCRIMP_TEST_PANIC".to_owned(), text.to_owned()));
+    // A backtrace costs more processor time than the rest of such a test.
+    cluster.env.push(("RUST_BACKTRACE".to_owned(), "0".to_owned()));
+    cluster
+}
+
 /// Starts a node in which the part that logs `started: PART` panics.
 fn start_failing(role: &str, config: &str, part: &str) -> (Cluster, Node) {
-    let mut cluster = Cluster::new();
-    cluster.env.push(("SCRIMP_TEST_PANIC".to_owned(), format!("started: {part}")));
+    let cluster = panicking_cluster(&format!("started: {part}"));
     let config = config.replace("OUT", &cluster.path("out.conf").display().to_string());
     let arguments: &[&str] = if role == "backend" { &["--app", "web:1"] } else { &[] };
     let node = cluster.start(role, "n", &config, &[arguments, &["--log", "info,scrimp=trace"]].concat());
@@ -152,12 +161,14 @@ fn panic_in_a_part_ends_the_node() {
 
 #[test]
 fn program_of_a_failed_backend_gets_sigterm() {
-    let mut cluster = Cluster::new();
-    cluster.env.push(("SCRIMP_TEST_PANIC".to_owned(), "started: node::drain::Offering::follow".to_owned()));
+    // The part that logs changes of members fails when a balancer joins.
+    let mut cluster = panicking_cluster(") joined");
     let note = cluster.path("note");
-    let script = format!("trap 'echo ended > {}; exit 0' TERM; while :; do sleep 0.01; done", note.display());
-    let arguments = ["--log", "info,scrimp=trace", "--app", "web:1", "--", "sh", "-c", &script];
-    let mut backend = cluster.start("backend", "a", "", &arguments);
+    let script = format!("trap 'echo ended > {0}; exit 0' TERM; : > {0}; while :; do sleep 0.01; done", note.display());
+    let mut backend = cluster.start("backend", "a", "", &["--app", "web:1", "--", "sh", "-c", &script]);
+    eventually("the program handles SIGTERM", || note.exists());
+    cluster.env.clear();
+    let _lb = cluster.balancer("lb", "");
     assert_eq!(backend.wait_end().code(), Some(1));
     assert_eq!(fs::read_to_string(note).unwrap(), "ended\n");
 }
@@ -169,8 +180,7 @@ fn panic_in_a_request_or_probe_ends_only_that() {
     assert_eq!(lb.get("/v1/members"), None);
     assert_eq!(lb.get("/v1/members").unwrap().0, 200);
 
-    let mut cluster = Cluster::new();
-    cluster.env.push(("SCRIMP_TEST_PANIC".to_owned(), "started: health check of web".to_owned()));
+    let cluster = panicking_cluster("started: health check of web");
     let origin = support::Origin::http_line("web");
     let app = format!("web:{}", origin.port());
     let backend = cluster.start("backend", "a", "", &["--log", "info,scrimp=trace", "--app", &app]);
@@ -233,8 +243,9 @@ fn keygen_creates_a_private_file_and_overwrites_none() {
     assert!(status.success() && text.contains("copy this file to every node"), "{text}");
     let key = fs::read_to_string(&file).unwrap();
     assert!(key.len() == 65 && !text.contains(key.trim()), "{text}");
-    // The group scrimp exists where a package is installed.
-    let mode = scrimp::account::group("scrimp").map_or(0o600, |_| 0o640);
+    // The group scrimp exists where a package is installed. Only root and its members can give a file to it.
+    let may_use = |group| geteuid().is_root() || getegid() == group || getgroups().unwrap().contains(&group);
+    let mode = if scrimp::account::group("scrimp").map(Gid::from_raw).is_some_and(may_use) { 0o640 } else { 0o600 };
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, mode);
     let (status, text) = run(&words);
     assert!(status.code() == Some(1) && text.contains("exists, and was left as it is"), "{text}");
@@ -263,7 +274,7 @@ fn restarted_node_joins_while_the_seed_store_is_down() {
 
 /// Reads a file from the folder `deploy`.
 fn deployed(name: &str) -> String {
-    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy").join(name)).unwrap()
+    fs::read_to_string(repository("deploy").join(name)).unwrap()
 }
 
 /// Returns the value of a directive in a unit, or an empty text if it is missing.
@@ -282,19 +293,16 @@ fn steps(unit: &str) -> String {
     steps.join("\n")
 }
 
-fn can_boot_systemd() -> bool {
-    let can = rustix::process::geteuid().is_root() && Path::new("/lib/systemd/systemd").exists();
-    if !can {
-        eprintln!("skipped: this test needs root and systemd");
-    }
-    can
-}
-
 /// Boots systemd on a copy of this machine and runs a shell script there. Returns its output.
 #[track_caller]
 fn run_under_systemd(script: &str, files: Option<&Path>) -> String {
-    let mut command = Command::new("tests/tools/systemd");
-    command.arg(env!("CARGO_BIN_EXE_scrimp")).args(files);
+    require::root();
+    require::file("/lib/systemd/systemd", "systemd");
+    for name in ["ip", "mount", "pivot_root", "unshare", "useradd"] {
+        require::program(name);
+    }
+    let mut command = Command::new(repository("tests/tools/systemd"));
+    command.arg(program()).args(files);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
     let Output { status, stdout, stderr } = child.wait_with_output().unwrap();
@@ -304,10 +312,10 @@ fn run_under_systemd(script: &str, files: Option<&Path>) -> String {
 }
 
 #[test]
+#[ignore = "needs root for systemd"]
 fn units_work_with_systemd() {
-    if !can_boot_systemd() {
-        return;
-    }
+    require::program("bash");
+    require::program("runuser");
     let script = format!(
         r#"
 cd /mnt/deploy
@@ -399,6 +407,7 @@ fn build_packages(folder: &Path, mask: &str) -> PathBuf {
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
     let script = format!("umask {mask} && exec deploy/packages/build $(uname -m)={}", program.display());
     let mut command = Command::new("sh");
+    command.current_dir(repository(""));
     command.args(["-c", &script]).env("SCRIMP_OUT", &out).env("SCRIMP_URL", "http://127.0.0.1:8000");
     let output = command.env("SOURCE_DATE_EPOCH", "1766000000").output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -406,10 +415,14 @@ fn build_packages(folder: &Path, mask: &str) -> PathBuf {
 }
 
 #[test]
+#[ignore = "needs root for systemd"]
 fn packages_install_and_upgrade_without_a_lost_request() {
-    if !can_boot_systemd() || !Path::new("/usr/bin/dpkg").exists() {
-        return;
+    require::root();
+    for name in ["bash", "curl", "dpkg", "gzip", "python3", "tar"] {
+        require::program(name);
     }
+    require::tool("nfpm");
+    require::tool("certifi");
     let folder = tempfile::tempdir().unwrap();
     let [files, again] = ["022", "077"].map(|mask| build_packages(folder.path(), mask));
     let sums = |folder: &Path| fs::read_to_string(folder.join("SHA256SUMS")).unwrap();
@@ -440,6 +453,7 @@ until curl -fsS http://10.0.0.1/SHA256SUMS > /dev/null; do sleep 0.1; done
 old=$(systemctl show --property MainPID --value scrimp-lb)
 sh -c 'until [ -e /srv/over ]; do curl -fsS http://10.0.0.1/SHA256SUMS || echo lost; done' > /srv/answers 2>&1 &
 load=$!
+until [ -s /srv/answers ]; do sleep 0.1; done
 cp /srv/scrimp /srv/scrimp.new
 mv /srv/scrimp.new /srv/scrimp
 curl -fsS http://127.0.0.1:8000/install.sh | sh
@@ -459,40 +473,33 @@ systemctl is-active scrimp-lb scrimp-backend && exit 1
     assert!(text.contains("is damaged or was changed"), "{text}");
 }
 
-/// A simulated machine: a process in its own mount and network namespaces.
-struct Machine(Running);
+/// The test's sandbox as a new machine: `/etc` and `/var/lib` are empty, and root is the only user.
+struct Machine;
 
 impl Machine {
-    /// Creates the namespaces. Returns `None` if this is not run as root.
-    fn new() -> Option<Self> {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: this test needs root for its own namespaces");
-            return None;
+    fn new() -> Self {
+        require::root();
+        for name in ["mount", "setpriv", "useradd"] {
+            require::program(name);
         }
-        // Other users may have no access to the folder of the program under test.
-        let script = "program=$(readlink -f $0) && mount -t tmpfs none /run && mount -t tmpfs none /etc && \
-                      mount -t tmpfs none /var/lib && mkdir -m 0777 /run/bin /run/seeds && touch /run/bin/scrimp && \
-                      mount --bind $program /run/bin/scrimp && \
-                      echo root:x:0:0::/root:/bin/sh > /etc/passwd && echo root:x:0: > /etc/group && \
-                      ip link set lo up && ip link add eth0 type veth peer name eth1 && ip addr add 10.0.0.1/24 dev eth0 && \
-                      ip link set eth0 up && ip link set eth1 up && echo made && exec cat";
-        let mut command = Command::new("unshare");
-        command
-            .args(["--mount", "--net", "sh", "-c", script, env!("CARGO_BIN_EXE_scrimp")])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped());
-        let mut holder = command.spawn().unwrap();
-        let mut line = String::new();
-        BufReader::new(holder.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
-        assert_eq!(line, "made\n");
-        Some(Self(Running(holder)))
+        // Other users may have no access to the directory of the program under test.
+        let script = r#"mkdir -m 0777 /run/bin /run/seeds
+            touch /run/bin/scrimp
+            mount --bind "$0" /run/bin/scrimp
+            mount -t tmpfs none /etc
+            mount -t tmpfs none /var/lib
+            echo root:x:0:0::/root:/bin/sh > /etc/passwd
+            echo root:x:0: > /etc/group"#;
+        assert!(Command::new("sh").args(["-ec", script, &program()]).status().unwrap().success());
+        Self
     }
 
     /// Prepares a command on this machine. `/usr/bin/scrimp` stands for the program under test.
+    #[expect(clippy::unused_self, reason = "commands must not run before the machine exists")]
     fn command(&self, words: &str) -> Command {
-        let mut command = Command::new("nsenter");
-        command.args(["--mount", "--net", "--target", &self.0.0.id().to_string(), "--"]);
-        command.args(words.split(' ').map(|word| if word == "/usr/bin/scrimp" { "/run/bin/scrimp" } else { word }));
+        let mut words = words.split(' ').map(|word| if word == "/usr/bin/scrimp" { "/run/bin/scrimp" } else { word });
+        let mut command = Command::new(words.next().unwrap());
+        command.args(words).current_dir("/").env_clear().env("PATH", std::env::var_os("PATH").unwrap());
         // These could be in /etc/default/scrimp.
         command.env("SCRIMP_SEED", "file:///run/seeds").env("AWS_EC2_METADATA_DISABLED", "true");
         command
@@ -517,7 +524,7 @@ impl Machine {
         self.write(&format!("/etc/systemd/system/{unit}"), &deployed(unit));
         let script = steps(unit).replace("systemctl ", "true ");
         let mut shell = self.command("sh -ex -c");
-        shell.arg(format!("PATH=/run/bin:$PATH\ncd {}/deploy\n{script}", env!("CARGO_MANIFEST_DIR")));
+        shell.arg(format!("PATH=/run/bin:$PATH\n{script}")).current_dir(repository("deploy"));
         let output = shell.output().unwrap();
         assert!(output.status.success(), "{output:?}");
     }
@@ -562,12 +569,13 @@ impl Service {
 }
 
 #[test]
+#[ignore = "needs root for the user of the services"]
 fn packaged_balancer_and_backend_share_a_machine() {
-    let Some(machine) = Machine::new() else { return };
+    let machine = Machine::new();
     machine.install("scrimp-lb.service");
     let (lb, backend) = (deployed("lb.toml"), deployed("backend.toml"));
     machine.write("/etc/scrimp/scrimp.toml", &(lb + &backend[backend.find("\n[[app]]").unwrap()..]));
-    let mut app = machine.command("/usr/bin/scrimp demo-app --listen 0.0.0.0:8080 --name shop").spawn().unwrap();
+    let _app = Running(machine.command("/usr/bin/scrimp demo-app --listen 0.0.0.0:8080 --name shop").spawn().unwrap());
 
     let lb = machine.start("scrimp-lb.service");
     machine.wait_for_output("healthcheck", &[]);
@@ -575,7 +583,7 @@ fn packaged_balancer_and_backend_share_a_machine() {
     machine.write("/etc/systemd/system/scrimp-backend.service", &deployed("scrimp-backend.service"));
     let backend = machine.start("scrimp-backend.service");
     // The commands find both nodes without `--admin`.
-    machine.wait_for_output("apps", &["web: http on port 80 for example.com", "10.0.0.1:8080  ready "]);
+    machine.wait_for_output("apps", &["web: http on port 80 for example.com", "10.99.0.1:8080  ready "]);
     let members = machine.wait_for_output("members", &[":7377", ":7378"]);
     assert!(members.contains(" balancer ") && members.contains(" backend "), "{members}");
     let status =
@@ -608,8 +616,6 @@ fn packaged_balancer_and_backend_share_a_machine() {
     machine.wait_for_output("healthcheck", &[]);
     assert!(!machine.scrimp("status").1.contains(": balancer of"));
     backend.stop();
-    let _ = app.kill();
-    let _ = app.wait();
 }
 
 /// `scrimp check`, run by root, names the files that the service's user cannot read, with commands that help.
@@ -692,14 +698,13 @@ fn backend_unit_does_not_restrict_the_program() {
 }
 
 #[test]
+#[ignore = "needs node"]
 fn packaged_backend_can_run_node() {
-    if Command::new("node").arg("--version").output().is_err() {
-        eprintln!("skipped: node is not installed");
-        return;
-    }
+    require::program("node");
     let mut cluster = Cluster::new();
     let lb = cluster.balancer("lb", "");
     if directive(&deployed("scrimp-backend.service"), "MemoryDenyWriteExecute") == "yes" {
+        require::program("python3");
         // The directive calls prctl with PR_SET_MDWE (65).
         let deny =
             "import ctypes, os, sys; ctypes.CDLL(None).prctl(65, 1, 0, 0, 0); os.execv(sys.argv[1], sys.argv[1:])";

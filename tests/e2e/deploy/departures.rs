@@ -5,18 +5,20 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
+use rustix::process::Signal;
 use support::application::Application;
 use support::node::{self, Cluster, Node};
 use support::traffic;
 use support::traffic::{Account, Load, Traffic};
-use support::{Origin, PATIENCE};
+use support::{Origin, PATIENCE, promise, require, short_or_full};
 
-/// Not a test by itself.
-/// Returns how many requests a test must send at least: 0, or the value of `SCRIMP_TEST_FULL`, for example 100000.
+/// Returns how many requests a test with several departures must send at least.
 fn requests_min() -> u64 {
-    std::env::var("SCRIMP_TEST_FULL").map_or(0, |number| number.parse().unwrap())
+    short_or_full(0, 100_000)
 }
+
+/// The default of `lb.hold`: how long a balancer holds a request for which it has no backend.
+const HOLD: Duration = Duration::from_secs(5);
 
 /// Two balancers, and backends with an application each.
 struct Site {
@@ -27,15 +29,24 @@ struct Site {
 
 impl Site {
     fn new() -> Self {
+        Self::with_settings("")
+    }
+
+    /// Starts balancers that hold requests for 15 s, which is enough for a restart on a busy machine.
+    fn with_long_hold() -> Self {
+        Self::with_settings("hold = \"15s\"")
+    }
+
+    /// Starts balancers with these settings of `[lb]`.
+    fn with_settings(settings: &str) -> Self {
         let cluster = Cluster::new();
         let first = cluster.listen();
         let [_, b, c, d] = cluster.ip.octets();
         let second = SocketAddr::from((Ipv4Addr::new(127, b, c, if d == 255 { 1 } else { d + 1 }), first.port()));
         let listen = [first, second];
-        let balancers = listen
-            .iter()
-            .zip(["lb1", "lb2"])
-            .map(|(listen, name)| cluster.start("lb", name, &format!("[lb]\nbind = [\"{}\"]", listen.ip()), &[]));
+        let balancers = listen.iter().zip(["lb1", "lb2"]).map(|(listen, name)| {
+            cluster.start("lb", name, &format!("[lb]\nbind = [\"{}\"]\n{settings}", listen.ip()), &[])
+        });
         let balancers = balancers.collect();
         Self { balancers, listen, cluster }
     }
@@ -179,6 +190,7 @@ fn refused_requests_that_were_executed_are_found() {
 }
 
 #[test]
+#[ignore = "slow: six backends leave under load, and requests take up to 3 s"]
 fn fabio_991_departures_of_backends_fail_no_request() {
     let site = Site::new();
     let mut backends = Vec::from(["b1", "b2", "b3", "b4"].map(|name| site.backend(name)));
@@ -188,7 +200,7 @@ fn fabio_991_departures_of_backends_fail_no_request() {
     thread::scope(|scope| {
         // Up to three of the six backends are away at the same time.
         for pair in backends.chunks_mut(2) {
-            scope.spawn(|| depart(pair, if goal > 0 { 3 } else { 1 }, || traffic.sent() >= goal));
+            scope.spawn(|| depart(pair, short_or_full(1, 3), || traffic.sent() >= goal));
         }
     });
     let account = traffic.stop(backends.iter().map(|backend| &backend.application));
@@ -218,12 +230,13 @@ fn depart(backends: &mut [Backend<'_>], rounds: usize, is_over: impl Fn() -> boo
 struct Kill(Instant, Instant);
 
 #[test]
+#[ignore = "slow: six kills under load"]
 fn kills_of_backends_fail_only_open_posts() {
     let site = Site::new();
     let mut backends = ["b1", "b2", "b3", "b4"].map(|name| site.backend(name));
     let goal = requests_min();
     // Half of the time between two kills.
-    let pause = Duration::from_millis(if goal > 0 { 2500 } else { 500 });
+    let pause = Duration::from_millis(short_or_full(500, 2500));
     let traffic = Traffic::start(&site.listen, Load::default());
     let mut kills = Vec::new();
     for number in 0.. {
@@ -280,33 +293,34 @@ fn leave_alone<'a>(mut backend: Backend<'a>, load: Load, end: fn(&mut Backend<'a
     let account = traffic.stop([&backend.application]);
     println!("{account}");
     account.check_all_answered();
+    promise::time("the longest request", account.longest(), HOLD);
 }
 
 #[test]
 fn restart_of_the_only_application_fails_no_request() {
     // The application is killed, so that an open POST would fail.
-    let load = Load { has_posts: false, slow_every: 0, ..Load::default() };
+    let load = Load { has_posts: false, slow_every: 0, ..Load::light() };
     let end = |backend: &mut Backend<'_>| backend.application.end(Signal::KILL);
-    leave_alone(Site::new().backend("b1"), load, end, |backend| backend.application.start());
+    leave_alone(Site::with_long_hold().backend("b1"), load, end, |backend| backend.application.start());
 }
 
 #[test]
 fn restart_of_the_only_node_fails_no_request() {
-    let load = Load { slow_every: 0, ..Load::default() };
-    leave_alone(Site::new().backend("b1"), load, Backend::end_node, Backend::start);
+    let load = Load { slow_every: 0, ..Load::light() };
+    leave_alone(Site::with_long_hold().backend("b1"), load, Backend::end_node, Backend::start);
 }
 
 #[test]
 fn restart_of_the_only_command_fails_no_request() {
-    let load = Load { slow_every: 0, ..Load::default() };
-    leave_alone(Site::new().backend_with_command("b1"), load, Backend::end_node, Backend::start);
+    let load = Load { slow_every: 0, ..Load::light() };
+    leave_alone(Site::with_long_hold().backend_with_command("b1"), load, Backend::end_node, Backend::start);
 }
 
 #[test]
+#[ignore = "needs more than 1,024 file descriptors"]
 fn clients_of_a_missing_backend_get_503_after_5_s() {
-    let count = if requests_min() > 0 { 10_000 } else { 2000 };
-    let hard = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: hard, maximum: hard }).unwrap();
+    let count = short_or_full(2000, 10_000);
+    require::descriptors(count as u64 + 100);
     let site = Site::new();
     let memory_kib = || site.balancers.iter().map(Node::resident_kib).sum::<u64>();
     let mut backend = site.backend("b1");
@@ -316,8 +330,9 @@ fn clients_of_a_missing_backend_get_503_after_5_s() {
         .map(|number| {
             let mut client = TcpStream::connect(site.listen[number % 2]).unwrap();
             client.set_read_timeout(Some(PATIENCE)).unwrap();
+            let asked = Instant::now();
             client.write_all(b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
-            (client, Instant::now())
+            (client, asked)
         })
         .collect();
     thread::sleep(Duration::from_secs(2));
@@ -331,6 +346,7 @@ fn clients_of_a_missing_backend_get_503_after_5_s() {
     }
     let (first, last) = (waits.iter().min().unwrap(), waits.iter().max().unwrap());
     println!("{count} clients waited {first:?} to {last:?} and took {each} bytes each");
-    assert!(*first >= Duration::from_secs(5) && *last < Duration::from_secs(15), "{first:?} to {last:?}");
-    assert!(each < 32 * 1024, "{each} bytes");
+    assert!(*first >= HOLD, "{first:?} to {last:?}");
+    promise::time("the longest wait for status 503", *last, Duration::from_secs(15));
+    promise::at_most("memory of a waiting client", each as f64 / 1024.0, 32.0, "KiB");
 }

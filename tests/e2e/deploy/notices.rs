@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use support::hosts::Lab;
 use support::metadata::Metadata;
 use support::node::{Cluster, Node, run};
-use support::{Origin, eventually, free_port};
+use support::{Origin, eventually, free_port, promise, require};
 
 const SPOT: &str = "/latest/meta-data/spot/instance-action";
 const AUTO_SCALING: &str = "/latest/meta-data/autoscaling/target-lifecycle-state";
@@ -93,8 +93,7 @@ fn notice_of_each_cloud_drains_until_it_is_withdrawn() {
     let drains = |node: &Node, metadata: &Metadata, path: &str, [notice, none]: [Option<&str>; 2], sentence: &str| {
         metadata.set(path, notice);
         let took = wait_seen(&balancers, &node.name, "draining", 100);
-        // The goal is 2 s. This machine may be busy with other tests.
-        assert!(took < Duration::from_secs(6), "{took:?}");
+        promise::time(&format!("from a notice at {path} to the drain"), took, Duration::from_secs(6));
         node.wait_problem(&[sentence, ": draining"]);
         metadata.set(path, none);
         wait_seen(&balancers, &node.name, "ready", 100);
@@ -207,19 +206,22 @@ fn walk(folder: &std::path::Path) -> Vec<String> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let names = entries.flat_map(|entry| match entry.path() {
         path if path.is_dir() => walk(&path),
-        path => vec![path.display().to_string()],
+        _ => vec![entry.file_name().to_string_lossy().into_owned()],
     });
     names.collect()
 }
 
 /// Returns a command that starts a program on a machine whose firmware names this vendor.
 fn machine_of(vendor: &str) -> Vec<String> {
+    require::program("unshare");
+    require::program("mount");
     let script = "mount -t tmpfs none /sys/class && mkdir -p /sys/class/dmi/id && \
                   echo \"$0\" > /sys/class/dmi/id/sys_vendor && exec \"$@\"";
     ["unshare", "--mount", "sh", "-c", script, vendor].map(str::to_owned).into()
 }
 
 #[test]
+#[ignore = "needs namespaces and nft"]
 fn only_a_machine_of_a_cloud_asks_the_metadata_service() {
     const SERVICE: &str = "169.254.169.254";
     let mut lab = Lab::new(&["cloud", "lb", "home", "ec2"], false);

@@ -7,35 +7,40 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use support::application::Application;
-use support::eventually;
 use support::node::{self, Cluster, Node, http_get};
 use support::traffic::{Load, Traffic};
+use support::{SOON, eventually, free_port, promise};
 
-/// Not a test by itself.
+/// The default of `lb.hold`: how long a balancer holds a request for which it has no backend.
+const HOLD: Duration = Duration::from_secs(5);
+/// A setting of `[lb]` for tests in which no program runs for a while. On a busy machine, that can outlast [`HOLD`].
+const LONG_HOLD: &str = "hold = \"15s\"";
+
 /// A balancer, and its only backend, which runs an application.
 struct Site {
-    cluster: Cluster,
     lb: Node,
     listen: SocketAddr,
     application: Application,
     backend: Node,
+    /// Dropped last, so that the nodes of a failed test can print their logs.
+    cluster: Cluster,
 }
 
 impl Site {
     /// Starts a site whose backend gives the application a free port.
     fn new(arguments: &[&str]) -> Self {
-        Self::start("auto", Application::command_without_port, arguments)
+        Self::start("auto", Application::command_without_port, "", arguments)
     }
 
     /// Starts a site whose application has a fixed port.
     fn with_fixed_port() -> Self {
-        Self::start("", Application::command, &[])
+        Self::start("", Application::command, LONG_HOLD, &[])
     }
 
-    /// `port` is that of the application; empty: its own.
-    fn start(port: &str, command: fn(&Application) -> Vec<String>, arguments: &[&str]) -> Self {
+    /// Starts a site. `port` is that of the application; empty: its own. `lb` has settings of the balancer.
+    fn start(port: &str, command: fn(&Application) -> Vec<String>, lb: &str, arguments: &[&str]) -> Self {
         let cluster = Cluster::new();
-        let (lb, listen) = (cluster.balancer("lb", ""), cluster.listen());
+        let (lb, listen) = (cluster.balancer("lb", lb), cluster.listen());
         let application = Application::new(cluster.folder.path());
         let port = if port.is_empty() { application.port.to_string() } else { port.to_owned() };
         let app = format!("web:{port},listen={}", listen.port());
@@ -48,12 +53,18 @@ impl Site {
         let arguments: Vec<&str> = arguments.iter().copied().chain(words).collect();
         let backend = cluster.start("backend", "a", "", &arguments);
         lb.wait_ready_backends("web", 1);
-        Self { cluster, lb, listen, application, backend }
+        Self { lb, listen, application, backend, cluster }
     }
 
     /// Lets the next start of the program run a shell script instead of the application.
     fn replace_program(&self, script: &str) {
         fs::write(self.cluster.path("start"), script).unwrap();
+    }
+
+    /// Waits until the application has begun to execute the request with this id.
+    fn wait_open(&self, id: &str) {
+        let log = || fs::read_to_string(&self.application.log).unwrap_or_default();
+        eventually("the request is open", || log().lines().any(|line| line == id));
     }
 
     /// Runs `scrimp restart`. Returns its exit status and its output.
@@ -79,16 +90,21 @@ fn kill(node: &Node) {
 
 #[test]
 fn killed_program_is_started_again_without_a_failed_get() {
-    let site = Site::new(&["--restart", "on-failure"]);
-    let traffic = Traffic::start(&[site.listen], Load { has_posts: false, slow_every: 0, ..Load::default() });
+    let site = Site::start("auto", Application::command_without_port, LONG_HOLD, &["--restart", "on-failure"]);
+    let traffic = Traffic::start(&[site.listen], Load { has_posts: false, slow_every: 0, ..Load::light() });
     traffic.wait_for(50);
     kill(&site.backend);
     let problem = site.backend.wait_problem(&["sh exited with status 137 (signal 9)"]);
-    assert!(problem.ends_with(", next start in 1 s") || problem.ends_with(", started again once"), "{problem}");
+    // The status counts down. The log has the whole pause.
+    let ends = [", next start in 1 s", ", next start in 0 s", ", started again once"];
+    assert!(ends.iter().any(|end| problem.ends_with(end)), "{problem}");
+    eventually("the log names the pause", || site.backend.log().contains("(signal 9), next start in 1 s"));
     eventually("the program runs again", || pid(&site.backend).is_some());
     site.lb.wait_ready_backends("web", 1);
     traffic.wait_for(50);
-    traffic.stop([&site.application]).check_all_answered();
+    let account = traffic.stop([&site.application]);
+    account.check_all_answered();
+    promise::time("the longest request", account.longest(), HOLD);
 }
 
 #[test]
@@ -96,10 +112,14 @@ fn pauses_between_failures_grow_and_a_stop_signal_ends_them() {
     let cluster = Cluster::new();
     let program = ["--restart", "on-failure", "--app", "web:1", "--", "sh", "-c", "exit 3"];
     let mut backend = cluster.start("backend", "a", "", &program);
-    backend.wait_problem(&["sh exited with status 3", ", started again once, next start in 2 s"]);
+    // The status counts down. The log has the whole pause.
+    let second_failure = "sh exited with status 3, started again once, next start in 2 s";
+    eventually("the program has failed twice", || backend.log().contains(second_failure));
+    backend.wait_problem(&["sh exited with status 3", ", started again ", ", next start in "]);
     let began = Instant::now();
     assert_eq!(backend.end().code(), Some(3), "{}", backend.log());
-    assert!(began.elapsed() < Duration::from_secs(10), "the node has waited for a program that does not run");
+    // A running program would have 30 s to end.
+    assert!(began.elapsed() < SOON, "the node has waited for a program that does not run");
     assert!(backend.log().contains("sh exited with status 3, next start in 1 s"), "{}", backend.log());
 }
 
@@ -138,14 +158,16 @@ fn program_finds_its_ports_in_its_environment() {
 }
 
 #[test]
+#[ignore = "slow: a request of 8 s, and two trials of 4 s"]
 fn restarts_of_the_only_program_fail_no_request() {
     let site = Site::new(&[]);
-    let traffic = Traffic::start(&[site.listen], Load { slow_every: 100, ..Load::default() });
+    let traffic = Traffic::start(&[site.listen], Load { slow_every: 100, ..Load::light() });
     // This request takes longer than the trial of the new program.
     let long = std::thread::spawn({
         let listen = site.listen;
         move || http_get(listen, "x", "/1000000000/8000").unwrap()
     });
+    site.wait_open("1000000000");
     for _ in 0..2 {
         traffic.wait_for(200);
         let (old, began) = (pid(&site.backend), Instant::now());
@@ -165,15 +187,15 @@ fn restarts_of_the_only_program_fail_no_request() {
 #[test]
 fn failed_restart_changes_nothing() {
     let site = Site::new(&[]);
-    let traffic = Traffic::start(&[site.listen], Load { slow_every: 0, ..Load::default() });
+    let traffic = Traffic::start(&[site.listen], Load { slow_every: 0, ..Load::light() });
     let old = pid(&site.backend);
     site.replace_program("exit 3");
     let (status, text) = site.restart(&[]);
     let reason = "nothing has changed: the new sh exited with status 3";
     assert!(status == Some(1) && text.contains(reason), "{status:?} {text}");
     site.replace_program("exec sleep 60");
-    let (status, text) = site.restart(&["--deadline", "1s"]);
-    let reason = "nothing has changed: web does not answer within 1s: cannot connect to 127.0.0.1:";
+    let (status, text) = site.restart(&["--deadline", "3s"]);
+    let reason = "nothing has changed: web does not answer within 3s: cannot connect to 127.0.0.1:";
     assert!(status == Some(1) && text.contains(reason), "{status:?} {text}");
     assert_eq!(pid(&site.backend), old);
     traffic.wait_for(50);
@@ -183,10 +205,12 @@ fn failed_restart_changes_nothing() {
 #[test]
 fn old_program_takes_over_again_if_the_new_one_crashes() {
     let site = Site::new(&[]);
-    let traffic = Traffic::start(&[site.listen], Load { has_posts: false, slow_every: 0, ..Load::default() });
+    let traffic = Traffic::start(&[site.listen], Load { has_posts: false, slow_every: 0, ..Load::light() });
     let old = pid(&site.backend);
-    // The new program serves for a second.
-    site.replace_program("\"$@\" & sleep 1; exit 3");
+    // The new program crashes 0.5 s after it has taken over.
+    let log = site.cluster.path("a.log");
+    let wait = format!("until grep -q 'takes over from process' {}; do sleep 0.05; done", log.display());
+    site.replace_program(&format!("\"$@\" & {wait}; sleep 0.5; exit 3"));
     let (status, text) = site.restart(&[]);
     let reason = "serves again: the new sh exited with status 3";
     assert!(status == Some(1) && text.contains(reason), "{status:?} {text}");
@@ -198,13 +222,15 @@ fn old_program_takes_over_again_if_the_new_one_crashes() {
 #[test]
 fn restart_at_a_fixed_port_holds_requests() {
     let mut site = Site::with_fixed_port();
-    let traffic = Traffic::start(&[site.listen], Load { slow_every: 0, ..Load::default() });
+    let traffic = Traffic::start(&[site.listen], Load { slow_every: 0, ..Load::light() });
     traffic.wait_for(50);
     let old = pid(&site.backend);
     let (status, text) = site.restart(&[]);
     assert!(status == Some(0) && pid(&site.backend) != old, "{status:?} {text}{}", site.backend.log());
     traffic.wait_for(50);
-    traffic.stop([&site.application]).check_all_answered();
+    let account = traffic.stop([&site.application]);
+    account.check_all_answered();
+    promise::time("the longest request", account.longest(), HOLD);
 
     site.replace_program("exit 3");
     let (status, text) = site.restart(&[]);
@@ -215,7 +241,7 @@ fn restart_at_a_fixed_port_holds_requests() {
 
 #[test]
 fn program_with_a_fixed_port_beside_auto_is_restarted_in_place() {
-    let (fixed, listen) = (support::free_port(), support::free_port());
+    let (fixed, listen) = (free_port(), free_port());
     let site = Site::new(&["--app", &format!("admin:{fixed}/tcp,listen={listen}")]);
     let takeovers = || site.backend.log().matches("takes over from process").count();
     // From its next start on, the program also serves the fixed port.
@@ -234,7 +260,7 @@ fn stop_signal_waits_for_requests_at_the_old_program() {
         let listen = site.listen;
         move || http_get(listen, "x", "/1/3000").unwrap()
     });
-    eventually("the request is open", || fs::read_to_string(&site.application.log).is_ok_and(|log| !log.is_empty()));
+    site.wait_open("1");
     let old = pid(&site.backend);
     std::thread::scope(|scope| {
         let restart = scope.spawn(|| site.restart(&[]));

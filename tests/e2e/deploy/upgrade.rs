@@ -9,6 +9,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::os::unix::net::{UnixDatagram, UnixListener};
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
@@ -19,15 +20,16 @@ use rustix::process::{Pid, Signal, kill_process};
 use support::application::Application;
 use support::node::{self, Cluster, Node, http_get};
 use support::traffic::{Load, Traffic};
-use support::{Origin, PATIENCE, eventually, short_or_full};
+use support::{Origin, PATIENCE, eventually, program, require, short_or_full};
 
-/// Not a test by itself.
 /// Sockets that this test opens for a balancer, like systemd for a service with a `.socket` unit.
 struct Sockets(Vec<OwnedFd>);
 
 impl Sockets {
-    /// Keeps copies of these sockets, which the processes that this test starts inherit.
+    /// Keeps copies of these sockets, which all later children of this process inherit.
     fn keep(sockets: &[&dyn AsFd]) -> Self {
+        // `sh` cannot move descriptors above 9.
+        require::program("bash");
         // The shell below overwrites the first descriptors.
         let copies = sockets.iter().map(|socket| fcntl_dupfd_cloexec(socket, 100).unwrap());
         let copies: Vec<OwnedFd> = copies.collect();
@@ -47,10 +49,11 @@ impl Sockets {
 
 /// A site with two backends.
 struct Site {
-    cluster: Cluster,
     listen: SocketAddr,
     applications: [Application; 2],
     backends: Vec<Node>,
+    /// Dropped last, so that the nodes of a failed test can print their logs.
+    cluster: Cluster,
 }
 
 impl Site {
@@ -63,7 +66,7 @@ impl Site {
             application.start();
             application
         });
-        Self { cluster, listen, applications, backends: Vec::new() }
+        Self { listen, applications, backends: Vec::new(), cluster }
     }
 
     fn start() -> Self {
@@ -78,7 +81,7 @@ impl Site {
     /// Sends requests while `change` runs. Fails unless each gets its answer.
     fn use_during(&self, change: impl FnOnce()) {
         // In the short tests, each slow request would take as long as everything else.
-        let traffic = Traffic::start(&[self.listen], Load { slow_every: short_or_full(0, 500), ..Load::default() });
+        let traffic = Traffic::start(&[self.listen], Load { slow_every: short_or_full(0, 500), ..Load::light() });
         traffic.wait_for(100);
         change();
         traffic.wait_for(100);
@@ -114,8 +117,9 @@ impl Service {
     fn start(site: &mut Site, lb: &str) -> Self {
         let cluster = &mut site.cluster;
         let (program, socket) = (cluster.path("scrimp"), cluster.path("notify"));
-        symlink(env!("CARGO_BIN_EXE_scrimp"), &program).unwrap();
-        fs::copy(&program, cluster.path("scrimp-2")).unwrap();
+        symlink(support::program(), &program).unwrap();
+        // A file that is open for writing cannot be started. With `fs::copy`, a child of another test could hold it open.
+        assert!(Command::new("cp").arg(&program).arg(cluster.path("scrimp-2")).status().unwrap().success());
         let notices = UnixDatagram::bind(&socket).unwrap();
         notices.set_read_timeout(Some(PATIENCE)).unwrap();
         cluster.env.push(("NOTIFY_SOCKET".to_owned(), socket.display().to_string()));
@@ -291,6 +295,7 @@ fn answer_at_length(mut stream: TcpStream, is_last: &AtomicBool) {
 }
 
 #[test]
+#[ignore = "slow: reloads and upgrades under load, and a download of 100 MB"]
 fn caddy_7222_reloads_and_upgrades_fail_no_request() {
     let mut site = Site::start();
     let mut lb = Service::start(&mut site, "");
@@ -305,7 +310,7 @@ fn caddy_7222_reloads_and_upgrades_fail_no_request() {
         for round in 0..short_or_full(3, 20) {
             let began = Instant::now();
             if round % 2 == 0 {
-                lb.install(["scrimp-2", env!("CARGO_BIN_EXE_scrimp")][round / 2 % 2]);
+                lb.install(["scrimp-2", &program()][round / 2 % 2]);
                 let (is_done, text) = lb.reload();
                 assert!(is_done && text.contains("has replaced the old one"), "{text}");
             } else {
@@ -351,10 +356,12 @@ fn upgrade_keeps_applications_of_the_machine_in_use() {
 }
 
 #[test]
+#[ignore = "slow: waits 10 s for a program that hangs"]
 fn program_that_does_not_get_ready_changes_nothing() {
     let mut site = Site::start();
     let mut lb = Service::start(&mut site, "");
     let members = lb.node.json("/v1/members")["members"].clone();
+    assert!(members[0]["id"].is_string(), "{members}");
     let config = fs::read_to_string(&lb.node.config).unwrap();
     for (name, script) in [("ends", "#!/bin/sh\nexit 3\n"), ("hangs", "#!/bin/sh\nexec sleep 1000\n")] {
         let path = site.cluster.path(name);
@@ -377,7 +384,7 @@ fn program_that_does_not_get_ready_changes_nothing() {
                 assert!(!is_done && text.contains(reason), "{program}: {text}");
             }
             let problem = lb.node.wait_problem(&["could not replace this process", reason]);
-            assert!(lb.node.log().contains(&problem), "the log does not say it");
+            eventually("the log names the problem", || lb.node.log().contains(&problem));
         }
     });
     let left: Vec<String> =
@@ -400,31 +407,46 @@ fn watchdog_of_the_service_manager_hears_from_the_newest_process() {
     lb.install("scrimp-2");
     assert!(lb.reload().0);
     lb.wait_upgraded();
+    // Notices do not name their sender, so discard all that the old process may have sent.
+    assert!(lb.node.wait_end().success());
+    lb.notices.set_nonblocking(true).unwrap();
+    while lb.notices.recv(&mut [0; 1000]).is_ok() {}
+    lb.notices.set_nonblocking(false).unwrap();
     lb.wait_notice("WATCHDOG=1");
 }
 
 #[test]
 fn stopped_balancer_answers_a_client_that_was_idle() {
+    /// How long a draining balancer waits for the next request on a connection.
+    const WAIT: Duration = Duration::from_secs(1);
     let site = Site::start();
     let mut lb = site.cluster.balancer("lb", "");
     lb.wait_ready_backends("web", 2);
-    let mut client = TcpStream::connect(site.listen).unwrap();
-    client.set_read_timeout(Some(PATIENCE)).unwrap();
-    let mut ask = || {
-        client.write_all(b"GET /1/0 HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
-        let head = read_head(&mut client).to_ascii_lowercase();
+    let [mut client, mut silent] = [(); 2].map(|()| TcpStream::connect(site.listen).unwrap());
+    let request = b"GET /1/0 HTTP/1.1\r\nhost: x\r\n\r\n";
+    for client in [&mut client, &mut silent] {
+        client.set_read_timeout(Some(PATIENCE)).unwrap();
+        client.write_all(request).unwrap();
+        assert!(!read_head(client).to_ascii_lowercase().contains("connection: close"));
         client.read_exact(&mut [0]).unwrap();
-        head
-    };
-    assert!(!ask().contains("connection: close"));
+    }
+    let stopped = Instant::now();
     lb.signal(Signal::TERM);
-    thread::sleep(Duration::from_millis(500));
-    let head = ask();
-    assert!(head.starts_with("http/1.1 200 ") && head.contains("connection: close"), "{head}");
+    eventually("the balancer drains", || TcpStream::connect(site.listen).is_err());
+    thread::sleep((WAIT / 2).saturating_sub(stopped.elapsed()));
+    client.write_all(request).unwrap();
+    // The balancer may close the connection only if this thread has stalled beyond the wait.
+    let is_late = stopped.elapsed() >= WAIT;
+    let head = read_head(&mut client).to_ascii_lowercase();
+    let is_last_answer = head.starts_with("http/1.1 200 ") && head.contains("connection: close");
+    assert!(is_last_answer || is_late && head.is_empty(), "{head}");
+    assert_eq!(silent.read(&mut [0]).unwrap(), 0);
+    assert!(stopped.elapsed() >= WAIT, "an idle connection was closed after {:?}", stopped.elapsed());
     assert!(lb.wait_end().success());
 }
 
 #[test]
+#[ignore = "needs bash"]
 fn restarts_with_sockets_from_systemd_fail_no_request() {
     let mut site = Site::start();
     let sockets = Sockets::keep(&[&TcpListener::bind(site.listen).unwrap()]);
@@ -473,7 +495,9 @@ fn check_udp(listen: SocketAddr) {
 
 /// Two ports in one unit, IPv6, UDP and unix sockets are where others have failed.
 #[test]
+#[ignore = "needs bash, and namespaces for IPv6"]
 fn traefik_9891_sockets_from_systemd_are_known_by_their_address() {
+    require::sandbox();
     let mut cluster = Cluster::new();
     let (listen, origin) = (cluster.listen(), Origin::http_line("a"));
     let udp_port = start_udp_echo();
@@ -482,14 +506,11 @@ fn traefik_9891_sockets_from_systemd_are_known_by_their_address() {
     let gossip_at = gossip.local_addr().unwrap();
     let gossip_udp = UdpSocket::bind(gossip_at).unwrap();
     let admin = UnixListener::bind(cluster.path("lb.sock")).unwrap();
-    let v6 = TcpListener::bind(("::1", listen.port())).ok();
+    let v6 = TcpListener::bind(("::1", listen.port())).unwrap();
     let unused = TcpListener::bind(cluster.listen()).unwrap();
-    let mut all: Vec<&dyn AsFd> = vec![&gossip, &admin, &v4, &gossip_udp, &udp, &unused];
-    all.extend(v6.as_ref().map(|v6| v6 as &dyn AsFd));
-    let sockets = Sockets::keep(&all);
+    let sockets = Sockets::keep(&[&gossip, &admin, &v4, &gossip_udp, &udp, &unused, &v6]);
     cluster.under = sockets.under();
-    let v6_at = v6.iter().map(|v6| v6.local_addr().unwrap().ip().to_string());
-    let bind: Vec<String> = [listen.ip().to_string()].into_iter().chain(v6_at).collect();
+    let bind = [listen.ip().to_string(), "::1".to_owned()];
     // This test has all of these ports, so the balancer cannot open them itself.
     let mut lb = cluster.start("lb", "lb", &format!("[lb]\nbind = {bind:?}"), &["--bind", &gossip_at.to_string()]);
     lb.wait_ready();
@@ -502,9 +523,7 @@ fn traefik_9891_sockets_from_systemd_are_known_by_their_address() {
     lb.wait_ready_backends("web", 1);
     lb.wait_ready_backends("echo", 1);
     assert_eq!(http_get(listen, "x", "/").unwrap().0, 200);
-    if let Some(v6) = &v6 {
-        assert_eq!(http_get(v6.local_addr().unwrap(), "x", "/").unwrap().0, 200);
-    }
+    assert_eq!(http_get(v6.local_addr().unwrap(), "x", "/").unwrap().0, 200);
     check_udp(listen);
     assert_eq!(unused.join().unwrap().unwrap().0, 404, "no application uses this port");
     assert!(lb.end().success());

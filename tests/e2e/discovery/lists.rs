@@ -7,16 +7,14 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use scrimp::certificate::Certificate;
 
-use support::node;
-use support::node::{Cluster, DemoApp, Node, http_get};
-use support::tls;
-use support::{Origin, PATIENCE, Running, eventually_within, free_port, own_port, short_or_full};
+use support::node::{self, Cluster, DemoApp, Node, http_get};
+use support::{Origin, PATIENCE, Running, eventually_within, free_port, poll_slowly, require, short_or_full, tls};
 
 /// Starts a balancer that serves an application whose backends are in `lists`.
 fn balancer(cluster: &Cluster, listen: SocketAddr, lists: &str) -> Node {
@@ -44,7 +42,7 @@ fn await_answers(lb: &Node, listen: SocketAddr, expected: &[&str]) {
     let expected: BTreeSet<String> = expected.iter().map(|name| (*name).to_owned()).collect();
     let context = || format!("{:?}\n{}\n{}", answers(listen), lb.problems(), lb.log());
     let is_served = || (answers(listen) == expected).then_some(());
-    eventually_within(PATIENCE, &format!("{expected:?} answer"), context, is_served);
+    poll_slowly(PATIENCE, &format!("{expected:?} answer"), context, is_served);
 }
 
 /// A dnsmasq process that knows all names below `x.test`.
@@ -56,7 +54,7 @@ struct Dns {
 impl Dns {
     /// Starts dnsmasq at `port` with these options, and waits until it accepts connections.
     fn start(port: u16, options: &[String]) -> Self {
-        let process = Command::new("dnsmasq")
+        let process = require::command("dnsmasq")
             .args(["--no-daemon", "--no-resolv", "--no-hosts", "--conf-file=/dev/null", "--pid-file=", "--user=root"])
             .args(["--listen-address=127.0.0.1", "--bind-interfaces", "--local=/x.test/", "--log-facility=-"])
             .arg(format!("--port={port}"))
@@ -65,7 +63,7 @@ impl Dns {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
-            .unwrap_or_else(|error| panic!("dnsmasq: {error}: see tests/install"));
+            .unwrap();
         support::eventually("dnsmasq listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
         Self { port, _process: Running(process) }
     }
@@ -94,15 +92,16 @@ fn counts(listen: SocketAddr, names: [&str; 3]) -> [usize; 3] {
 }
 
 #[test]
+#[ignore = "needs dnsmasq"]
 fn srv_records_have_weights_and_spares() {
     let (cluster, names) = (Cluster::new(), ["b1", "b2", "b3"]);
-    let ports = names.map(|_| own_port());
+    let ports = names.map(|_| free_port());
     let start = |at: usize| DemoApp::start(names[at], ports[at]);
     let (first, second, _third) = (start(0), start(1), start(2));
     // The example in the README of unload.
     let records = [(0, 1, 30), (1, 1, 20), (2, 10, 30)];
     let records = records.map(|(at, priority, weight)| srv("_web._tcp", names[at], ports[at], priority, weight));
-    let (dns, listen) = (Dns::start(own_port(), &records.concat()), cluster.listen());
+    let (dns, listen) = (Dns::start(free_port(), &records.concat()), cluster.listen());
     let lb = balancer(&cluster, listen, &dns.list("_web._tcp"));
     lb.wait_ready_backends("web", 3);
     let context = || lb.log();
@@ -131,6 +130,7 @@ fn srv_records_have_weights_and_spares() {
 }
 
 #[test]
+#[ignore = "needs dnsmasq"]
 fn long_srv_answer_is_read_over_tcp_and_a_target_without_address_left_out() {
     let (cluster, port) = (Cluster::new(), free_port());
     let long = |at: usize| format!("b{at}.a-domain-that-makes-the-answer-longer-than-a-packet");
@@ -138,7 +138,7 @@ fn long_srv_answer_is_read_over_tcp_and_a_target_without_address_left_out() {
         (0..60).flat_map(|at| srv("_many._tcp", &long(at), 1000 + at as u16, 1, 1)).collect();
     records.extend(srv("_two._tcp", "b", port, 1, 0));
     records.push("--srv-host=_two._tcp.x.test,none.x.test,80,1,0".to_owned());
-    let dns = Dns::start(own_port(), &records);
+    let dns = Dns::start(free_port(), &records);
     let app = |name: &str| {
         let (listen, list) = (cluster.listen().port(), dns.list(&format!("_{name}._tcp")));
         format!("[[app]]\nname = \"{name}\"\nport = 80\nlisten = {listen}\nbackends = {list}\n")
@@ -150,10 +150,11 @@ fn long_srv_answer_is_read_over_tcp_and_a_target_without_address_left_out() {
 }
 
 #[test]
+#[ignore = "needs dnsmasq"]
 fn srv_records_are_followed_and_kept_while_the_server_is_down() {
     let (cluster, port) = (Cluster::new(), free_port());
     let (_a, records) = (DemoApp::start("a", port), srv("_web._tcp", "a", port, 1, 1));
-    let (dns, listen) = (Dns::start(own_port(), &records), cluster.listen());
+    let (dns, listen) = (Dns::start(free_port(), &records), cluster.listen());
     let (dns_port, list) = (dns.port, dns.list("_web._tcp"));
     drop(dns);
     let mut lb = balancer(&cluster, listen, &list);
@@ -169,12 +170,12 @@ fn srv_records_are_followed_and_kept_while_the_server_is_down() {
     assert_eq!(answers(listen), BTreeSet::from(["a".to_owned()]));
     drop(dns);
     lb.wait_problem(&["the last good list stays in use"]);
-    // With `SCRIMP_TEST_FULL`, the server is down for 60 s.
     let down = Duration::from_secs(short_or_full(1, 60));
     let (stopped, mut requests) = (Instant::now(), 0);
     while stopped.elapsed() < down {
         assert_eq!(answers(listen), BTreeSet::from(["a".to_owned()]));
         requests += 12;
+        thread::sleep(Duration::from_millis(20));
     }
     println!("{requests} requests without a failure while the server is down");
     // The next process does not need the server either.
@@ -201,15 +202,16 @@ fn serve_files(folder: &Path, port: u16, certificate: &Certificate) -> Running {
         folder.display()
     );
     fs::write(folder.join("nginx.conf"), text).unwrap();
-    let mut command = Command::new("nginx");
+    let mut command = require::command("nginx");
     command.arg("-p").arg(folder).arg("-c").arg(folder.join("nginx.conf")).args(["-e", "stderr"]);
-    let nginx = command.stdin(Stdio::null()).stderr(Stdio::null()).spawn().expect("nginx: see tests/install");
+    let nginx = command.stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let nginx = Running(nginx);
     support::eventually("nginx listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
     nginx
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn list_at_a_web_address_is_followed() {
     let (mut cluster, a, b) = (Cluster::new(), Origin::http_line("a"), Origin::http_line("b"));
     let (listen, port, authority) = (cluster.listen(), free_port(), tls::Authority::new());
@@ -226,7 +228,10 @@ fn list_at_a_web_address_is_followed() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn host_name_is_resolved() {
+    // The query for none.invalid must not reach a DNS server on another machine.
+    require::sandbox();
     let (cluster, a) = (Cluster::new(), Origin::http_line("a"));
     let listen = cluster.listen();
     let lb = balancer(&cluster, listen, &format!("[\"localhost:{}\", \"none.invalid\"]", a.port()));

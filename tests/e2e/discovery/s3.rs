@@ -2,15 +2,15 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::process::{Command, Output};
+use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use scrimp::seed::SeedObject;
 use support::node::{Cluster, Node, ready, receive, scrimp};
 use support::s3::{BUCKET, S3};
-use support::{Origin, eventually, eventually_within};
+use support::{Origin, eventually, poll_slowly, promise, require};
 
 /// Promised time in which five nodes that start together find each other.
 const DISCOVERY_LIMIT: Duration = Duration::from_secs(2);
@@ -22,56 +22,45 @@ const NEXT_WRITE: Duration = Duration::from_secs(90);
 /// The seeds folder of the cluster `default`, which `Cluster` uses.
 const FOLDER: &str = "clusters/default/seeds/";
 
-/// The test that measures time holds this for writing, so that it runs alone. All others hold it for reading.
-static LOAD: RwLock<()> = RwLock::new(());
-
 // ---- discovery
 
 #[test]
+#[ignore = "needs SeaweedFS"]
 fn five_nodes_find_each_other_in_two_seconds() {
-    let _alone = LOAD.write().unwrap_or_else(PoisonError::into_inner);
     let (server, origin) = (S3::start(), Origin::line("hello"));
     let bucket = Bucket::of(&server);
     // SeaweedFS needs about a second for the first object in a bucket. Do that before the measurement.
     bucket.put("before", &object("before", Duration::ZERO));
-    for attempt in 1..=3 {
-        // Measure up to three times, in case this machine is busy. Each attempt starts with an empty prefix.
-        let prefix = format!("attempt-{attempt}");
-        let cluster = cluster_at(&server.url(&prefix));
-        let spec = format!("db:{}/tcp,listen={}", origin.port(), cluster.listen().port());
-        let balancers = [cluster.balancer("lb-1", ""), second_balancer(&cluster)];
-        let backends = ["web-1", "web-2", "web-3"].map(|name| cluster.backend(name, &[&spec]));
-        let began = balancers[0].started;
-        for node in balancers.iter().chain(&backends) {
-            node.wait_alive(&["lb-1", "lb-2", "web-1", "web-2", "web-3"]);
-        }
-        for balancer in &balancers {
-            balancer.wait_json("/v1/apps", "three ready backends of db", |apps| ready(apps, "db") == 3);
-        }
-        let took = began.elapsed();
-        println!("attempt {attempt}: two balancers and three backends found each other in {} ms", took.as_millis());
-
-        let objects = ["lb-1.json", "lb-2.json"].map(|name| format!("{prefix}/{FOLDER}{name}"));
-        assert_eq!(bucket.keys(&prefix), objects, "the bucket has the objects of both balancers, and no others");
-        let listed = seeds(&cluster, &[]);
-        for balancer in &balancers {
-            let address = gossip_address(balancer);
-            let line = listed.lines().find(|line| line.contains(&balancer.name)).unwrap_or_default();
-            assert!(line.contains(&address) && line.contains("written "), "{address} of {}:\n{listed}", balancer.name);
-        }
-        for node in balancers.iter().chain(&backends).filter(|node| !node.name.ends_with('2')) {
-            println!("{}: {} KiB resident memory with S3 in use (this build)", node.name, node.resident_kib());
-        }
-        if took <= DISCOVERY_LIMIT {
-            return;
-        }
+    let cluster = cluster_at(&server.url("p"));
+    let spec = format!("db:{}/tcp,listen={}", origin.port(), cluster.listen().port());
+    let balancers = [cluster.balancer("lb-1", ""), second_balancer(&cluster)];
+    let backends = ["web-1", "web-2", "web-3"].map(|name| cluster.backend(name, &[&spec]));
+    let began = balancers[0].started;
+    for node in balancers.iter().chain(&backends) {
+        node.wait_alive(&["lb-1", "lb-2", "web-1", "web-2", "web-3"]);
     }
-    panic!("the nodes did not find each other within {DISCOVERY_LIMIT:?} in any of three attempts");
+    for balancer in &balancers {
+        balancer.wait_json("/v1/apps", "three ready backends of db", |apps| ready(apps, "db") == 3);
+    }
+    promise::time("two balancers and three backends find each other", began.elapsed(), DISCOVERY_LIMIT);
+
+    let objects = ["lb-1.json", "lb-2.json"].map(|name| format!("p/{FOLDER}{name}"));
+    // A balancer can find the other one before its own write has ended.
+    eventually("the bucket has the objects of both balancers, and no others", || bucket.keys("p") == objects);
+    let listed = seeds(&cluster, &[]);
+    for balancer in &balancers {
+        let address = gossip_address(balancer);
+        let line = listed.lines().find(|line| line.contains(&balancer.name)).unwrap_or_default();
+        assert!(line.contains(&address) && line.contains("written "), "{address} of {}:\n{listed}", balancer.name);
+    }
+    for node in balancers.iter().chain(&backends).filter(|node| !node.name.ends_with('2')) {
+        println!("{}: {} KiB resident memory with S3 in use (this build)", node.name, node.resident_kib());
+    }
 }
 
 #[test]
+#[ignore = "needs SeaweedFS"]
 fn killed_balancers_object_does_not_prevent_joining() {
-    let _shared = LOAD.read().unwrap_or_else(PoisonError::into_inner);
     let (server, origin) = (S3::start(), Origin::line("hello"));
     let (cluster, bucket) = (cluster_at(&server.url("p")), Bucket::of(&server));
     let listen = cluster.listen();
@@ -99,15 +88,17 @@ fn killed_balancers_object_does_not_prevent_joining() {
 // ---- without the S3 server
 
 #[test]
+#[ignore = "needs SeaweedFS"]
 fn running_cluster_survives_s3_outage() {
-    let _shared = LOAD.read().unwrap_or_else(PoisonError::into_inner);
     let (mut server, origin) = (S3::start(), Origin::line("hello"));
     let cluster = cluster_at(&server.url("p"));
     let listen = cluster.listen();
     let spec = format!("db:{}/tcp,listen={}", origin.port(), listen.port());
     let (first, second) = (cluster.balancer("lb-1", ""), second_balancer(&cluster));
     let staying = cluster.backend("web-1", &[&spec]);
-    let mut leaving = cluster.backend("web-2", &[&spec]);
+    // With the origin of web-1, which stays in use, the drain would last until its timeout of 30 s.
+    let own_origin = Origin::line("hello");
+    let mut leaving = cluster.backend("web-2", &[&format!("db:{}/tcp,listen={}", own_origin.port(), listen.port())]);
     for balancer in [&first, &second] {
         balancer.wait_alive(&["lb-1", "lb-2", "web-1", "web-2"]);
     }
@@ -156,8 +147,8 @@ fn running_cluster_survives_s3_outage() {
 }
 
 #[test]
+#[ignore = "needs SeaweedFS"]
 fn balancer_starts_without_s3_and_registers_later() {
-    let _shared = LOAD.read().unwrap_or_else(PoisonError::into_inner);
     let (mut server, origin) = (S3::start(), Origin::line("hello"));
     server.stop();
     let cluster = cluster_at(&server.url("p"));
@@ -186,13 +177,11 @@ fn balancer_starts_without_s3_and_registers_later() {
 // ---- S3 refuses access
 
 #[test]
+#[ignore = "needs SeaweedFS"]
 fn refused_access_is_logged_once_and_fixed_without_restart() {
-    let _shared = LOAD.read().unwrap_or_else(PoisonError::into_inner);
     let server = S3::start();
-    let bucket = Bucket::of(&server);
-    for (user, prefix, problem) in
-        [("wrong", "w", "refused the credentials in"), ("reader", "r", "refused to write: allow this machine")]
-    {
+    let check = |user: &str, prefix: &str, problem: &str| {
+        let bucket = Bucket::of(&server);
         let folder = tempfile::tempdir().unwrap();
         let keys = folder.path().join("keys");
         fs::copy(server.credentials(user), &keys).unwrap();
@@ -224,44 +213,24 @@ fn refused_access_is_logged_once_and_fixed_without_restart() {
             !status(&balancer).contains("fails:")
         });
         assert!(balancer.end().success());
-    }
+    };
+    // Both cases mostly wait for the backoff of their balancer.
+    std::thread::scope(|scope| {
+        scope.spawn(|| check("wrong", "w", "refused the credentials in"));
+        check("reader", "r", "refused to write: allow this machine");
+    });
 }
 
 // ---- traffic to other machines
 
 #[test]
+#[ignore = "needs SeaweedFS and namespaces"]
 fn nothing_leaves_loopback() {
-    let _shared = LOAD.read().unwrap_or_else(PoisonError::into_inner);
-    // Run `check_traffic_in_namespace` in a network namespace. Beside loopback it has an interface `out` with the
-    // default route and nothing behind it. Every packet for another machine shows in the counters of `out`.
-    let script = "set -e
-        ip link set lo up
-        ip link add out type veth peer name nowhere
-        echo 1 >/proc/sys/net/ipv6/conf/out/disable_ipv6
-        echo 1 >/proc/sys/net/ipv6/conf/nowhere/disable_ipv6
-        ip address add 192.0.2.1/24 dev out
-        ip link set nowhere up
-        ip link set out up
-        ip route add default via 192.0.2.2
-        exec \"$0\" --exact check_traffic_in_namespace --ignored --nocapture --test-threads=1";
-    let mut command = Command::new("unshare");
-    if !rustix::process::geteuid().is_root() {
-        command.arg("--map-root-user");
-    }
-    command.args(["--net", "--", "sh", "-c", script]).arg(std::env::current_exe().unwrap());
-    command.env("SCRIMP_TEST_NAMESPACE", "yes");
-    let Output { status, stdout, stderr } = command.output().expect("cannot run unshare, which is in util-linux");
-    let output = [stdout, stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();
-    assert!(status.success() && output.contains("1 passed"), "{output}");
-}
-
-/// Not a test by itself: `nothing_leaves_loopback` runs it in a network namespace.
-#[test]
-#[ignore = "helper: another test runs it in a network namespace"]
-fn check_traffic_in_namespace() {
-    if std::env::var_os("SCRIMP_TEST_NAMESPACE").is_none() {
-        return;
-    }
+    require::sandbox();
+    // Nothing is behind the sandbox's interface. With this route, it counts every packet for another machine.
+    let route = require::command("ip").args(["route", "add", "default", "via", "10.99.0.2"]).status();
+    assert!(route.unwrap().success());
+    let before = packets_out();
     let (server, origin) = (S3::start(), Origin::line("hello"));
     let mut cluster = cluster_at(&server.url("p"));
     cluster.env.push(("AWS_EC2_METADATA_DISABLED".to_owned(), "true".to_owned()));
@@ -277,26 +246,26 @@ fn check_traffic_in_namespace() {
     let status = wait_status(&without_credentials, "no credentials were found", NEXT_READ);
     assert!(status.contains("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"), "{status}");
     assert!(status.contains("?credentials=/etc/scrimp/s3.credentials"), "{status}");
-    assert_eq!(packets_out(), 0, "a node sent packets to another machine");
+    assert_eq!(packets_out(), before, "a node sent packets to another machine");
 
     // Check that the counter works: with the metadata service enabled, a node does send packets.
     cluster.env.push(("AWS_EC2_METADATA_DISABLED".to_owned(), "false".to_owned()));
     let asking = cluster.backend("web-3", &[&spec]);
-    wait_within(NEXT_READ, "a node asks the metadata service for credentials", &asking, || packets_out() > 0);
+    wait_within(NEXT_READ, "a node asks the metadata service for credentials", &asking, || packets_out() > before);
 }
 
-/// Returns the number of packets sent on the interface `out`.
+/// Returns the number of packets sent on the sandbox's interface.
 fn packets_out() -> u64 {
     let interfaces = fs::read_to_string("/proc/self/net/dev").unwrap();
-    let line = interfaces.lines().find_map(|line| line.trim().strip_prefix("out:")).unwrap();
+    let line = interfaces.lines().find_map(|line| line.trim().strip_prefix("eth0:")).unwrap();
     line.split_whitespace().nth(9).unwrap().parse().unwrap()
 }
 
 // ---- scrimp seeds
 
 #[test]
+#[ignore = "needs SeaweedFS and faketime"]
 fn seeds_command_lists_bucket_and_prunes_dead_balancers() {
-    let _shared = LOAD.read().unwrap_or_else(PoisonError::into_inner);
     let server = S3::start();
     let (cluster, bucket) = (cluster_at(&server.url("p")), Bucket::of(&server));
     assert_eq!(seeds(&cluster, &[]), format!("{}: empty\n", cluster.seed));
@@ -305,6 +274,7 @@ fn seeds_command_lists_bucket_and_prunes_dead_balancers() {
     eventually("the running balancer has written its object", || bucket.keys("p") == [live.clone()]);
     let [slow, invalid] = ["lb-slow.json", "page.json"].map(|name| format!("p/{FOLDER}{name}"));
     let other = "p/clusters/green/seeds/lb-9.json".to_owned();
+    let stored = Instant::now();
     bucket.put(&slow, &object("lb-slow", Duration::from_secs(3 * 24 * 3600 + 61)));
     bucket.put(&invalid, b"<html>no such page</html>");
     bucket.put(&other, &object("lb-9", Duration::from_secs(3600)));
@@ -312,7 +282,10 @@ fn seeds_command_lists_bucket_and_prunes_dead_balancers() {
     let listed = seeds(&cluster, &[]);
     let line = |node: &str| listed.lines().find(|line| line.contains(node)).unwrap_or_default().to_owned();
     assert!(line("lb-1").contains(&gossip_address(&balancer)) && !line("lb-1").contains("dead"), "{listed}");
-    assert!(line("lb-slow").contains("10.0.0.200:7377") && line("lb-slow").contains("written 0s ago"), "{listed}");
+    // The age counts from the time of the store, not from the wrong time in the object. S3 rounds it down to seconds.
+    let is_new =
+        (0..=stored.elapsed().as_secs() + 1).any(|age| line("lb-slow").contains(&format!("written {age}s ago")));
+    assert!(line("lb-slow").contains("10.0.0.200:7377") && is_new, "{listed}");
     assert!(line("page.json").contains("ignored"), "{listed}");
     assert!(!listed.contains("lb-9"), "lb-9 belongs to another cluster: {listed}");
 
@@ -324,7 +297,7 @@ fn seeds_command_lists_bucket_and_prunes_dead_balancers() {
     assert!(balancer.end().success());
     let later = |cluster: &Cluster| {
         let seeds = command(cluster, &["--prune"]);
-        let mut later = Command::new("faketime");
+        let mut later = require::command("faketime");
         later.args(["-f", "+11m"]).arg(seeds.get_program()).args(seeds.get_args());
         let output = later.env("HOME", cluster.folder.path()).output().unwrap();
         (output.status.code(), String::from_utf8(output.stdout).unwrap())
@@ -389,14 +362,14 @@ fn status(node: &Node) -> String {
 
 fn wait_status(node: &Node, words: &str, limit: Duration) -> String {
     let context = || format!("{}\nits log:\n{}", status(node), node.log());
-    eventually_within(limit, &format!("the status contains {words:?}"), context, || {
+    poll_slowly(limit, &format!("the status contains {words:?}"), context, || {
         Some(status(node)).filter(|text| text.contains(words))
     })
 }
 
 fn wait_within(limit: Duration, what: &str, node: &Node, mut condition: impl FnMut() -> bool) {
     let context = || format!("the log of {}:\n{}", node.name, node.log());
-    eventually_within(limit, what, context, || condition().then_some(()));
+    poll_slowly(limit, what, context, || condition().then_some(()));
 }
 
 fn lines_with(node: &Node, words: &str) -> usize {

@@ -2,7 +2,6 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::process::Command;
 use std::sync::mpsc;
 
 use scrimp::certificate::Certificate;
@@ -10,10 +9,9 @@ use scrimp::certificate::Certificate;
 use super::{LIMIT, Place, web};
 use support::nginx::Client;
 use support::node::{Cluster, Node};
-use support::tls;
-use support::{Origin, PATIENCE, eventually_within};
+use support::{Origin, PATIENCE, poll_slowly, require, tls};
 
-/// Two balancers for one application. Each has a cluster of its own, because support::nginx takes the port at all addresses.
+/// Two balancers for one application. Each has a cluster of its own, because nginx takes the port at all addresses.
 pub(crate) struct BothModes {
     pub(crate) proxy: SocketAddr,
     pub(crate) nginx: SocketAddr,
@@ -46,7 +44,7 @@ impl BothModes {
         };
         let context = || format!("{}\n{}\n{}", nodes[0].log(), nodes[2].log(), place.nginx.error_log());
         for address in [proxy, nginx] {
-            eventually_within(LIMIT, "the application is served", context, || is_served(address).then_some(()));
+            poll_slowly(LIMIT, "the application is served", context, || is_served(address).then_some(()));
         }
         Self { proxy, nginx, _nodes: nodes, _cluster: cluster, _place: place }
     }
@@ -80,6 +78,7 @@ fn answer(line: &str, fields: &[(String, String)], body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn proxy_and_nginx_forward_the_same_message() {
     let origin = Origin::http(|request| Some(answer(&request.line, &request.fields, &request.body)));
     let both = BothModes::new(origin.port(), None, "");
@@ -130,6 +129,7 @@ fn proxy_and_nginx_forward_the_same_message() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn proxy_and_nginx_forward_streams_at_once() {
     let (arrived, arrivals) = mpsc::channel();
     // Reports each piece that arrives, and answers the first one with a body that ends with the connection.
@@ -153,6 +153,7 @@ fn proxy_and_nginx_forward_streams_at_once() {
         while !seen.contains("first") {
             let mut piece = [0; 4096];
             let length = client.read(&mut piece).unwrap_or_else(|error| panic!("{address}: {error} after {seen:?}"));
+            assert!(length > 0, "{address}: closed after {seen:?}");
             seen += &String::from_utf8_lossy(&piece[..length]);
         }
         let mut client = TcpStream::connect(address).unwrap();
@@ -167,6 +168,7 @@ fn proxy_and_nginx_forward_streams_at_once() {
 }
 
 #[test]
+#[ignore = "needs nginx and curl"]
 fn text_is_compressed_if_the_application_asks_for_it() {
     let text = "All work and no play makes Jack a dull boy.\n".repeat(1000);
     let page = text.clone();
@@ -191,7 +193,7 @@ fn text_is_compressed_if_the_application_asks_for_it() {
                 let (accepts, url) = (format!("Accept-Encoding: {accepted}"), format!("http://{address}{path}"));
                 // curl decodes the body.
                 let arguments = ["--silent", "--show-error", "--include", "--compressed", "--header", &accepts, &url];
-                let output = Command::new("curl").args(arguments).output().expect("curl is missing: see tests/install");
+                let output = require::command("curl").args(arguments).output().unwrap();
                 let answer = String::from_utf8_lossy(&output.stdout);
                 let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_default();
                 let head = head.to_ascii_lowercase();

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
-use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use super::both_modes::BothModes;
 use support::tls::Authority;
+use support::{repository, require, short_or_full};
 
 /// The site in `tests/tools/browser.mjs`. Its process ends with this.
 struct Site {
@@ -31,11 +31,11 @@ impl Drop for Site {
 }
 
 fn browser(arguments: &[&str]) -> Command {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let tools: PathBuf = root.join("target/tools/browser");
-    assert!(tools.is_dir(), "{} is missing: run tests/install", tools.display());
-    let mut command = Command::new("node");
-    command.arg(root.join("tests/tools/browser.mjs")).args(arguments).env("TOOLS", tools);
+    let mut command = require::command("node");
+    command.arg(repository("tests/tools/browser.mjs")).args(arguments);
+    command.env("TOOLS", require::tool("browser")).env("CHROMIUM", require::program("chromium"));
+    command.env("PAUSE_SECONDS", short_or_full("1", "45"));
+    command.env("DOWNLOAD_MEGABYTES", short_or_full("10", "100")).env("UPLOAD_MEGABYTES", short_or_full("3", "30"));
     command
 }
 
@@ -45,17 +45,18 @@ const REFUSED_AND_CLOSED: &str = "30 MB upload, refused and closed";
 /// The parts of the page, and what the browser must see.
 const PARTS: [(&str, &str); 9] = [
     ("100 requests with 16 KB of cookies", "100 × 200 16014"),
-    ("30 MB upload, accepted", "complete"),
+    ("upload, accepted", "complete"),
     ("30 MB upload, refused", "413 too large"),
     (REFUSED_AND_CLOSED, "413 too large"),
-    ("events with a pause of 45 s", "first, pause, second, last"),
+    ("events with a pause", "first, second, last"),
     ("WebSocket", "text, 200000 bytes, closed with 1000"),
     ("range request", "206 9abcdef-012345678"),
-    ("100 MB download", "complete"),
+    ("download", "complete"),
     ("protocols", "h2"),
 ];
 
 #[test]
+#[ignore = "needs Chromium, Node.js and nginx"]
 fn browser_sees_the_same_site_through_proxy_and_nginx() {
     let (site, authority) = (Site::start(), Authority::new());
     let certificate = authority.site("site", &["site.example"]);
@@ -76,5 +77,5 @@ fn browser_sees_the_same_site_through_proxy_and_nginx() {
     if through_nginx.starts_with("502 ") {
         expected.get_mut(REFUSED_AND_CLOSED).unwrap()[1].clone_from(through_nginx);
     }
-    assert_eq!(seen, expected);
+    assert_eq!(seen, expected, "{errors}");
 }

@@ -1,29 +1,20 @@
 //! A full disk and a read-only disk under the generated file.
 
-use std::process::Command;
+use support::until_ok;
 
 use super::*;
 
-/// Set in the process that has a mount namespace of its own.
-const INSIDE: &str = "SCRIMP_TEST_HAS_MOUNTS";
-
+/// Runs `mount`. A disk cannot become read-only while the balancer writes a file, so this waits until it succeeds.
 fn mount(arguments: &[&str], folder: &Path) {
-    assert!(Command::new("mount").args(arguments).arg(folder).status().unwrap().success(), "mount {arguments:?}");
+    until_ok(&format!("mount {arguments:?}"), || {
+        let output = require::command("mount").args(arguments).arg(folder).output().unwrap();
+        if output.status.success() { Ok(()) } else { Err(output) }
+    });
 }
 
 #[test]
+#[ignore = "needs nginx and namespaces"]
 fn full_or_read_only_disk_leaves_the_last_good_file() {
-    if !rustix::process::geteuid().is_root() {
-        return eprintln!("skipped: mounts need root");
-    }
-    if std::env::var_os(INSIDE).is_none() {
-        // Run this test again where its mounts disappear with it.
-        let mut again = Command::new("unshare");
-        again.args(["--mount", "--"]).arg(std::env::current_exe().unwrap()).env(INSIDE, "1");
-        again.args(["--exact", "disk::full_or_read_only_disk_leaves_the_last_good_file", "--nocapture"]);
-        assert!(again.status().unwrap().success());
-        return;
-    }
     let place = Place::new();
     let folder = place.target().with_file_name("");
     mount(&["-t", "tmpfs", "-o", "size=64k", "tmpfs"], &folder);
@@ -51,10 +42,12 @@ fn full_or_read_only_disk_leaves_the_last_good_file() {
 
     // The file for `a` alone stays while the disk is read-only.
     let text = place.await_text(&lb, "b is gone", |text| !text.contains("# b\n"));
-    mount(&["-o", "remount,ro"], &folder);
+    mount(&["-o", "remount,bind,ro"], &folder);
     let _c = place.backend("c", &["site.example"]);
     check_kept(&text, "Read-only file system", "mount the disk of");
-    mount(&["-o", "remount,rw"], &folder);
+    mount(&["-o", "remount,bind,rw"], &folder);
     place.await_served(&lb, "site.example", &["a", "c"]);
     await_problem(&lb, &["no problems"]);
+    // The temporary folder cannot be removed while it contains a mount.
+    assert!(require::command("umount").arg("--lazy").arg(&folder).status().unwrap().success());
 }

@@ -1,5 +1,5 @@
-//! Balancers that get certificates by themselves, from an authority on this machine. The tests need root, for the ports
-//! 80 and 443 and for names of their own.
+//! Balancers that get certificates by themselves, from an authority on this machine. The tests need the sandbox, for the
+//! ports 80 and 443 and for names of their own.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,24 +10,22 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use support::faulty_authority::Faulty;
-use support::hosts::Lab;
-use support::nginx::Nginx;
-use support::node;
-// `nginx` takes the fixtures that it needs from `support`.
 use scrimp::certificate::{dns_names, is_for_address};
 use scrimp::generate::TemplateSource;
 use serde_json::Value;
-use support::node::{Cluster, Node, http_get, run};
-use support::pebble::{Pebble, resolving, resolving_like_pebble, write_hosts};
+use support::faulty_authority::Faulty;
+use support::hosts::Lab;
+use support::nginx::Nginx;
+use support::node::{self, Cluster, Node, http_get, run};
+use support::pebble::{Pebble, use_dns_server, write_hosts};
 use support::tls::{any_client, connect, get, leaf, read_head};
-use support::{Origin, eventually, eventually_within, one_of_three, short_or_full};
+use support::{Origin, eventually, eventually_within, poll_slowly, promise, short_or_full};
 
 /// Makes a cluster whose nodes find `names` at the balancer, and trust the authority.
 fn cluster(names: &[String], faults: &[(&str, &str)]) -> (Cluster, Pebble) {
     let mut cluster = Cluster::new();
     let pebble = Pebble::start(cluster.ip, faults);
-    cluster.under = resolving(cluster.folder.path(), names, &[cluster.ip]);
+    write_hosts(names, &[cluster.ip]);
     cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
     (cluster, pebble)
 }
@@ -55,10 +53,11 @@ fn names_held(status: &Value) -> Vec<String> {
 fn wait_held(lb: &Node, count: usize) {
     let context = || format!("{} has {}\nits log:\n{}", lb.name, lb.json("/v1/status")["certificates"], lb.log());
     let has_all = || (held(&lb.json("/v1/status")) == count).then_some(());
-    eventually_within(limit(count), &format!("{count} certificates"), context, has_all);
+    poll_slowly(limit(count), &format!("{count} certificates"), context, has_all);
 }
 
 #[test]
+#[ignore = "needs pebble"]
 fn first_backend_with_a_domain_brings_a_certificate() {
     let mut times: Vec<Duration> = (0..short_or_full(1, 9)).map(|_| time_to_first_answer()).collect();
     times.sort_unstable();
@@ -99,10 +98,10 @@ struct Trio {
 impl Trio {
     fn start(count: usize, faults: &[(&str, &str)]) -> Self {
         let names: Vec<String> = (0..count).map(|number| format!("site{number}.test")).collect();
-        let (mut cluster, pebble) = cluster(&[], faults);
+        let (cluster, pebble) = cluster(&[], faults);
         let [a, b, c, d] = cluster.ip.octets();
         let addresses: Vec<Ipv4Addr> = (0..3).map(|more| Ipv4Addr::new(a, b, c, d.wrapping_add(more).max(1))).collect();
-        cluster.under = resolving(cluster.folder.path(), &names, &addresses);
+        write_hosts(&names, &addresses);
         for (at, name) in names.iter().enumerate() {
             let mut rotated = addresses.clone();
             rotated.rotate_left(at % 3);
@@ -124,19 +123,8 @@ impl Trio {
 }
 
 #[test]
+#[ignore = "needs pebble"]
 fn balancers_share_orders_and_certificates() {
-    let limit = Duration::from_secs(1);
-    one_of_three(|| within(limit, "from the first balancer with a certificate to the last", time_to_all_balancers()));
-}
-
-/// Returns an error if a measurement took too long.
-fn within(limit: Duration, what: &str, time: Duration) -> Result<(), String> {
-    println!("{what}: {time:.2?}");
-    if time < limit { Ok(()) } else { Err(format!("{what}: {time:.2?}, more than {limit:?}")) }
-}
-
-/// Returns the longest time from the moment at which one balancer has a new certificate until all have it.
-fn time_to_all_balancers() -> Duration {
     let count = short_or_full(12, 100);
     let trio = Trio::start(count, &[]);
     let origin = Origin::http_line("origin");
@@ -160,7 +148,8 @@ fn time_to_all_balancers() -> Duration {
     };
     eventually_within(limit(count), "all certificates everywhere", log, has_all);
     let spread = |times: &Vec<(usize, Duration)>| times[2].1 - times[0].1;
-    let time = seen.borrow().values().map(spread).max().unwrap();
+    let longest = seen.borrow().values().map(spread).max().unwrap();
+    promise::time("from the first balancer with a certificate to the last", longest, Duration::from_secs(1));
     println!("{count} names at 3 balancers after {:.2} s", start.elapsed().as_secs_f64());
     let https = |ip: &Ipv4Addr, name: &str| leaf(&connect((*ip, 443).into(), &any_client(), Some(name)).unwrap());
     for name in &trio.names {
@@ -175,17 +164,11 @@ fn time_to_all_balancers() -> Duration {
             .is_ok_and(|(status, _)| (300..400).contains(&status))
     };
     eventually("port 80 redirects, because every balancer has the certificate", redirect);
-    time
 }
 
 #[test]
+#[ignore = "needs pebble"]
 fn another_balancer_finishes_after_the_owner_was_killed() {
-    let limit = Duration::from_secs(5);
-    one_of_three(|| within(limit, "from the death of a balancer to the last certificate", time_to_replace_balancer()));
-}
-
-/// Returns the time from the death of a balancer that orders certificates until the others have all of them.
-fn time_to_replace_balancer() -> Duration {
     let count = short_or_full(1, 100);
     let mut trio = Trio::start(count, &[]);
     let origin = Origin::http_line("origin");
@@ -207,16 +190,17 @@ fn time_to_replace_balancer() -> Duration {
     let has_all = || trio.balancers.iter().all(|lb| held(&lb.json("/v1/status")) == count);
     let log = || trio.balancers.iter().map(Node::log).collect::<String>();
     eventually_within(limit(count), "the others have the certificates", log, || has_all().then_some(()));
-    start.elapsed()
+    promise::time("from the death of a balancer to the last certificate", start.elapsed(), Duration::from_secs(5));
 }
 
 #[test]
+#[ignore = "needs pebble and faketime"]
 fn certificates_survive_a_wrong_clock_and_restarts_without_the_authority() {
     let mut cluster = Cluster::new();
     let pebble = Pebble::start_with(cluster.ip, &[], &serde_json::json!({ "certificateValidityPeriod": 45 * 86_400 }));
-    cluster.under = resolving(cluster.folder.path(), &["shop.test".to_owned()], &[cluster.ip]);
+    write_hosts(&["shop.test"], &[cluster.ip]);
     // By this clock, each new certificate is due for renewal.
-    cluster.env = node::wrong_clock(32 * 86_400).unwrap_or_default();
+    cluster.env = node::wrong_clock(32 * 86_400);
     cluster.env.push(("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string()));
     let settings = settings(&pebble);
     let mut lb = cluster.balancer("lb", &settings);
@@ -236,8 +220,7 @@ fn certificates_survive_a_wrong_clock_and_restarts_without_the_authority() {
     eventually("the same certificate", || shown().as_ref() == Some(&first));
     lb.wait_no_problem();
     lb.end();
-    let Some(clock) = node::wrong_clock(46 * 86_400) else { return };
-    cluster.env.extend(clock);
+    cluster.env.extend(node::wrong_clock(46 * 86_400));
     let lb = cluster.balancer("lb", &settings);
     let problem = lb.wait_problem(&["the certificate of shop.test expired on", "and could not be renewed"]);
     assert!(lb.log().contains(&problem), "{}", lb.log());
@@ -245,25 +228,25 @@ fn certificates_survive_a_wrong_clock_and_restarts_without_the_authority() {
 }
 
 #[test]
+#[ignore = "needs pebble"]
 fn status_says_why_a_name_has_no_certificate() {
     let names = ["shop.test".to_owned()];
     let (cluster, pebble) = cluster(&names, &[]);
-    let hosts = cluster.path("hosts");
     let [a, b, c, _] = cluster.ip.octets();
     let (other, dead) = (Ipv4Addr::new(a, b, c, 255), "fd00::dead");
     web_server(other, 80, |_| "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n".to_owned());
-    write_hosts(&hosts, &names, &[other]);
+    write_hosts(&names, &[other]);
     let lb = cluster.balancer("lb", &settings(&pebble));
     let origin = Origin::http_line("origin");
     let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
     let sentence = format!("shop.test leads to {other}, which is no balancer of this cluster");
     wait_reason(&lb, &sentence);
     assert!(!pebble.log().contains("POST"), "the authority was not contacted: {}", pebble.log());
-    std::fs::write(&hosts, format!("127.0.0.1 localhost\n{} shop.test\n{dead} shop.test\n", cluster.ip)).unwrap();
+    write_hosts(&names, &[cluster.ip.to_string().as_str(), dead]);
     wait_held(&lb, 1);
     lb.wait_problem(&[&format!("{dead} is in the DNS of shop.test but does not answer on port 80")]);
     let below = "scrimp-check.below.test".to_owned();
-    write_hosts(&hosts, &[names[0].clone(), below], &[cluster.ip]);
+    write_hosts(&[names[0].clone(), below], &[cluster.ip]);
     let _other = cluster.backend("two", &[&format!("any:{},domain=*.below.test", origin.port())]);
     lb.wait_json("/v1/status", "the authority cannot check wildcards", |status| {
         let reason = status["certificates"][1]["waits"].as_str();
@@ -271,16 +254,17 @@ fn status_says_why_a_name_has_no_certificate() {
     });
     lb.wait_no_problem();
     let odd = "my_shop.test".to_owned();
-    write_hosts(&hosts, &[names[0].clone(), odd], &[cluster.ip]);
+    write_hosts(&[names[0].clone(), odd], &[cluster.ip]);
     let _odd = cluster.backend("three", &[&format!("odd:{},domain=my_shop.test", origin.port())]);
     lb.wait_problem(&["my_shop.test has no certificate: authorities issue none for a name with an underscore"]);
 }
 
 #[test]
+#[ignore = "needs pebble"]
 fn record_in_the_dns_brings_a_certificate_for_a_wildcard() {
     let mut cluster = Cluster::new();
     let pebble = Pebble::start_newer(cluster.ip);
-    cluster.under = resolving_like_pebble(cluster.folder.path(), cluster.ip);
+    use_dns_server(cluster.ip);
     cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
     let lb = cluster.balancer("lb", &settings(&pebble));
     let origin = Origin::http_line("origin");
@@ -315,6 +299,7 @@ fn web_server(ip: Ipv4Addr, port: u16, answer: impl Fn(&str) -> String + Send + 
 }
 
 #[test]
+#[ignore = "needs pebble"]
 fn proxy_in_front_may_send_the_challenge_to_https() {
     let names = ["shop.test".to_owned()];
     let (cluster, pebble) = cluster(&names, &[]);
@@ -324,7 +309,7 @@ fn proxy_in_front_may_send_the_challenge_to_https() {
         let path = head.split(' ').nth(1).unwrap_or("/");
         format!("HTTP/1.1 301 Moved\r\nlocation: https://shop.test{path}\r\ncontent-length: 0\r\n\r\n")
     });
-    write_hosts(&cluster.path("hosts"), &names, &[front]);
+    write_hosts(&names, &[front]);
     pebble.resolve("shop.test", &[front]);
     let lb = cluster.balancer("lb", &settings(&pebble));
     let origin = Origin::http_line("origin");
@@ -358,13 +343,14 @@ fn forward(from: SocketAddr, to: SocketAddr) {
 }
 
 #[test]
+#[ignore = "needs pebble"]
 fn name_is_checked_over_tls_if_port_80_is_closed() {
     let names = ["shop.test".to_owned()];
     let (cluster, pebble) = cluster(&names, &[]);
     let [a, b, c, _] = cluster.ip.octets();
     // The router in front passes on nothing at first, and later only port 443.
     let front = Ipv4Addr::new(a, b, c, 255);
-    write_hosts(&cluster.path("hosts"), &names, &[front]);
+    write_hosts(&names, &[front]);
     pebble.resolve("shop.test", &[front]);
     let lb = cluster.balancer("lb", &settings(&pebble));
     let origin = Origin::http_line("origin");
@@ -375,6 +361,7 @@ fn name_is_checked_over_tls_if_port_80_is_closed() {
 }
 
 #[test]
+#[ignore = "needs pebble"]
 fn port_80_redirects_only_while_port_443_is_open() {
     let names = ["shop.test".to_owned()];
     let (cluster, pebble) = cluster(&names, &[]);
@@ -382,7 +369,7 @@ fn port_80_redirects_only_while_port_443_is_open() {
     // The router in front passes on port 80 only.
     let front = Ipv4Addr::new(a, b, c, 255);
     forward((front, 80).into(), (cluster.ip, 80).into());
-    write_hosts(&cluster.path("hosts"), &names, &[front]);
+    write_hosts(&names, &[front]);
     pebble.resolve("shop.test", &[front]);
     let lb = cluster.balancer("lb", &settings(&pebble));
     let origin = Origin::http_line("origin");
@@ -400,11 +387,12 @@ fn port_80_redirects_only_while_port_443_is_open() {
 }
 
 #[test]
+#[ignore = "needs pebble and nftables"]
 fn clients_from_outside_open_redirects_and_bring_a_certificate_for_the_address() {
     let mut lab = Lab::new(&["outside", "lb", "web"], false);
     let IpAddr::V4(ip) = lab.address("lb") else { panic!("IPv4 is expected") };
     let pebble = lab.inside("lb", || Pebble::start(ip, &[]));
-    lab.cluster.under = resolving(lab.cluster.folder.path(), &["shop.test".to_owned()], &[ip]);
+    write_hosts(&["shop.test"], &[ip]);
     lab.cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
     lab.filter("lb", &["tcp dport 443 drop".to_owned()]);
     let settings = format!("[lb.https]\nauthority = {:?}\n", pebble.directory());
@@ -441,6 +429,7 @@ fn clients_from_outside_open_redirects_and_bring_a_certificate_for_the_address()
 }
 
 #[test]
+#[ignore = "needs pebble"]
 fn port_443_is_left_to_another_program() {
     let names: Vec<String> = (0..4).map(|number| format!("site{number}.test")).collect();
     let (cluster, pebble) = cluster(&names, &[]);
@@ -456,7 +445,7 @@ fn port_443_is_left_to_another_program() {
     // A second balancer can serve HTTPS, so it orders all certificates.
     let [a, b, c, d] = cluster.ip.octets();
     let second_ip = Ipv4Addr::new(a, b, c, d.wrapping_add(1).max(1));
-    write_hosts(&cluster.path("hosts"), &names, &[cluster.ip, second_ip]);
+    write_hosts(&names, &[cluster.ip, second_ip]);
     let second = cluster.start("lb", "second", &format!("[lb]\nbind = [\"{second_ip}\"]\n{}", settings(&pebble)), &[]);
     wait_held(&second, names.len());
     lb.wait_problem(&["this balancer serves no HTTPS, but others do: port 443 is taken"]);
@@ -470,6 +459,7 @@ fn port_443_is_left_to_another_program() {
 }
 
 #[test]
+#[ignore = "needs pebble"]
 fn certificates_are_issued_and_renewed_in_spite_of_faults() {
     let names: Vec<String> = (0..short_or_full(2, 20)).map(|number| format!("site{number}.test")).collect();
     // Half of all nonces are refused, and validations are late.
@@ -486,9 +476,7 @@ fn certificates_are_issued_and_renewed_in_spite_of_faults() {
     let issued = || lb.metric("scrimp_certificate_orders_total{result=\"issued\"}");
     let log = || format!("{}\n{:#?}", lb.log(), faulty.requests.lock().unwrap());
     let all = 2 * names.len();
-    eventually_within(Duration::from_secs(120), "the renewals", log, || {
-        issued().filter(|issued| *issued == all as f64)
-    });
+    poll_slowly(Duration::from_secs(120), "the renewals", log, || issued().filter(|issued| *issued == all as f64));
     assert_eq!(lb.metric("scrimp_certificate_orders_total{result=\"failed\"}"), Some(0.0));
     assert!(faulty.renewals.load(Ordering::Relaxed) >= names.len(), "the next try is not called a renewal");
     // Let's Encrypt allows 300 orders in 3 hours, 10 accounts, and 5 certificates a week for each name.
@@ -500,6 +488,7 @@ fn certificates_are_issued_and_renewed_in_spite_of_faults() {
 }
 
 #[test]
+#[ignore = "needs pebble"]
 fn certificates_take_little_memory() {
     let count = short_or_full(20, 200);
     let names: Vec<String> = (0..count).map(|number| format!("site{number}.test")).collect();
@@ -514,7 +503,7 @@ fn certificates_take_little_memory() {
     println!("{count} names at one balancer after {:.2?}", start.elapsed());
     eventually("the certificates are stored", || cluster.path("clusters/default/certificates/lb.json").exists());
     // Compare balancers that have just started: one reads all certificates, and the other one gets none by itself.
-    let mut resident = ["off", "on"].map(|mode| {
+    let resident = ["off", "on"].map(|mode| {
         lb.end();
         lb = cluster.balancer("lb", &settings.replace("\"on\"", &format!("{mode:?}")));
         lb.wait_ready();
@@ -526,12 +515,12 @@ fn certificates_take_little_memory() {
         thread::sleep(Duration::from_secs(short_or_full(0, 15)));
         lb.resident_kib()
     });
-    println!("{count} certificates take {} KiB", resident[1].saturating_sub(resident[0]));
-    resident.sort_unstable();
-    assert!(resident[1] - resident[0] < 8 * 1024, "{resident:?} KiB");
+    let more = resident[1].abs_diff(resident[0]) as f64;
+    promise::at_most(&format!("the memory of {count} certificates"), more, 8.0 * 1024.0, "KiB");
 }
 
 #[test]
+#[ignore = "needs namespaces and nftables"]
 fn private_cluster_contacts_nobody() {
     let mut lab = Lab::new(&["outside", "lb", "web"], false);
     // All packets to other networks arrive at `outside`, which takes them as its own.
@@ -540,7 +529,7 @@ fn private_cluster_contacts_nobody() {
     lab.ip("outside", "route add local 0.0.0.0/0 dev lo\n");
     lab.filter("outside", &[format!("ip saddr {lb} counter")]);
     let IpAddr::V4(private) = lb else { panic!("{lb}") };
-    lab.cluster.under = resolving(lab.cluster.folder.path(), &["shop.de".to_owned()], &[private]);
+    write_hosts(&["shop.de"], &[private]);
     lab.start_with("lb", "lb", "[lb.https]\nmode = \"auto\"\n", &[]);
     lab.start_backend("web", &["web,domain=shop.de,domain=wiki.internal,domain=example.com"], &[]);
     let status = lab.node("lb").wait_json("/v1/status", "the name leads to a private address", |status| {
@@ -555,6 +544,7 @@ fn private_cluster_contacts_nobody() {
 }
 
 #[test]
+#[ignore = "needs pebble"]
 fn new_cluster_key_moves_the_account_and_replaces_the_certificates() {
     // The authority serves only its customers.
     let (mut cluster, key) = (Cluster::new(), "c2NyaW1wIHNjcmltcCBzY3JpbXAgc2NyaW1w");
@@ -562,7 +552,7 @@ fn new_cluster_key_moves_the_account_and_replaces_the_certificates() {
         "externalAccountBindingRequired": true, "externalAccountMACKeys": { "customer-1": key },
     });
     let pebble = Pebble::start_with(cluster.ip, &[], &binding);
-    cluster.under = resolving(cluster.folder.path(), &["shop.test".to_owned()], &[cluster.ip]);
+    write_hosts(&["shop.test"], &[cluster.ip]);
     cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
     let file = cluster.path("eab");
     std::fs::write(&file, format!("customer-1\n{key}\n")).unwrap();
@@ -584,11 +574,12 @@ fn new_cluster_key_moves_the_account_and_replaces_the_certificates() {
 }
 
 #[test]
+#[ignore = "needs pebble and nginx"]
 fn nginx_answers_the_authority_and_serves_the_certificate() {
     let mut lab = Lab::new(&["outside", "lb", "web"], false);
     let IpAddr::V4(ip) = lab.address("lb") else { panic!("IPv4 is expected") };
     let pebble = lab.inside("lb", || Pebble::start(ip, &[]));
-    lab.cluster.under = resolving(lab.cluster.folder.path(), &["shop.test".to_owned()], &[ip]);
+    write_hosts(&["shop.test"], &[ip]);
     lab.cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
     let nginx = lab.inside("lb", Nginx::start);
     let commands = nginx.config(TemplateSource::Nginx);

@@ -1,7 +1,7 @@
-//! TLS of a real balancer process, checked with curl, sslyze and testssl.sh. Tests of missing tools are skipped.
+//! TLS of a real balancer process, checked with curl, sslyze and testssl.sh.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 use std::time::SystemTime;
 
@@ -9,10 +9,8 @@ use rustix::process::Signal;
 use scrimp::certificate::Certificate;
 use support::node::{Cluster, Node, http_get, run};
 use support::tls::{Authority, DAY, TestCertificate, any_client, connect, get, leaf, replace, valid};
-use support::{Origin, eventually};
+use support::{Origin, eventually, promise, require};
 
-/// Goal: an idle TLS connection takes at most this much of the balancer's memory.
-const IDLE_KIB_MAX: u64 = 30;
 /// Time limit for sslyze and testssl.sh, in seconds. On an idle machine they take 30 s.
 const CHECKER_SECONDS: &str = "300";
 
@@ -108,6 +106,7 @@ fn invalid_certificate_fails_check_and_start() {
 }
 
 #[test]
+#[ignore = "slow: waits twice for a look at the certificate files, which comes every 5 s"]
 fn status_names_expired_certificate_and_uncovered_domain() {
     let authority = Authority::new();
     let expired = authority.site_with("expired", &["a.example"], |params| {
@@ -135,11 +134,10 @@ fn status_names_expired_certificate_and_uncovered_domain() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn port_443_without_certificate_serves_no_clear_text() {
+    require::sandbox();
     let (cluster, origin) = (Cluster::new(), Origin::http_line("origin"));
-    if std::net::TcpListener::bind((cluster.ip, 443)).is_err() {
-        return eprintln!("skipped: port 443 cannot be opened (this needs root)");
-    }
     let lb = cluster.balancer("lb", "");
     let _backend = cluster.backend("one", &[&format!("web:{},listen=443,domain=a.example", origin.port())]);
     lb.wait_ready_backends("web", 1);
@@ -149,24 +147,23 @@ fn port_443_without_certificate_serves_no_clear_text() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn status_names_a_taken_port_80() {
+    require::sandbox();
     let (cluster, origin) = (Cluster::new(), Origin::http_line("origin"));
-    let Ok(_other) = std::net::TcpListener::bind((cluster.ip, 80)) else {
-        return eprintln!("skipped: port 80 cannot be opened (this needs root)");
-    };
+    let _other = std::net::TcpListener::bind((cluster.ip, 80)).unwrap();
     let lb = cluster.balancer("lb", "");
     let _backend = cluster.backend("one", &[&format!("web:{}", origin.port())]);
     lb.wait_problem(&["port 80 is taken", &format!("(process {})", std::process::id()), "run `scrimp reload`"]);
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn application_of_port_80_is_served_on_port_443_too() {
+    require::sandbox();
     let authority = Authority::new();
     let site = authority.site("site", &["a.example"]);
     let cluster = Cluster::new();
-    if std::net::TcpListener::bind((cluster.ip, 443)).is_err() {
-        return eprintln!("skipped: port 443 cannot be opened (this needs root)");
-    }
     let origin = Origin::http_line("origin");
     let lb = cluster.balancer("lb", &certificate(&site.files));
     let apps = ["a.example", "b.example"].map(|name| format!("{}:{},domain={name}", &name[..1], origin.port()));
@@ -181,16 +178,12 @@ fn application_of_port_80_is_served_on_port_443_too() {
 }
 
 #[test]
+#[ignore = "needs curl and namespaces"]
 fn curl_works_and_port_80_redirects_to_443() {
-    if Command::new("curl").arg("--version").stdout(Stdio::null()).status().is_err() {
-        return eprintln!("skipped: curl is not installed");
-    }
+    require::sandbox();
     let authority = Authority::new();
     let site = authority.site("site", &["a.example"]);
     let cluster = Cluster::new();
-    if std::net::TcpListener::bind((cluster.ip, 443)).is_err() {
-        return eprintln!("skipped: port 443 cannot be opened (this needs root)");
-    }
     let origin = Origin::http_line("origin");
     let lb = cluster.balancer("lb", &format!("hsts = \"730d\"\n{}", certificate(&site.files)));
     let _backend = cluster.backend("one", &[&format!("web:{},listen=443,domain=a.example", origin.port())]);
@@ -201,7 +194,7 @@ fn curl_works_and_port_80_redirects_to_443() {
     let ca = authority.file();
     let curl = |more: &[&str]| {
         let resolve = [80, 443].map(|port| format!("a.example:{port}:{}", cluster.ip));
-        let mut command = Command::new("curl");
+        let mut command = require::command("curl");
         command.args(["--silent", "--show-error", "--include", "--max-time", "15", "--cacert"]).arg(&ca);
         command.args(["--resolve", &resolve[0], "--resolve", &resolve[1]]).args(more);
         let output = command.output().unwrap();
@@ -223,6 +216,7 @@ fn curl_works_and_port_80_redirects_to_443() {
 }
 
 #[test]
+#[ignore = "benchmark: measures the memory of 400 connections"]
 fn idle_tls_connections_take_little_memory() {
     const COUNT: u64 = 400;
     let authority = Authority::new();
@@ -236,9 +230,8 @@ fn idle_tls_connections_take_little_memory() {
     drop((0..20).map(|_| open()).collect::<Vec<_>>());
     let before = serving.lb.resident_kib();
     let all: Vec<_> = (0..COUNT).map(|_| open()).collect();
-    let each = serving.lb.resident_kib().saturating_sub(before) * 1024 / COUNT;
-    println!("an idle TLS connection takes {each} bytes");
-    assert!(each <= IDLE_KIB_MAX * 1024, "{each} bytes");
+    let each = serving.lb.resident_kib().saturating_sub(before) as f64 / COUNT as f64;
+    promise::at_most("the memory of an idle TLS connection", each, 30.0, "KiB");
     assert_eq!(all.len() as u64, COUNT);
 }
 
@@ -254,17 +247,10 @@ fn realistic_site(authority: &Authority) -> TestCertificate {
     })
 }
 
-/// The folder into which `tests/install` installs tools.
-fn tools() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools")
-}
-
 #[test]
+#[ignore = "needs sslyze"]
 fn sslyze_confirms_mozilla_intermediate_profile() {
-    let python = tools().join("sslyze/bin/python");
-    if !python.exists() {
-        return eprintln!("skipped: sslyze is not installed (run tests/install)");
-    }
+    let python = require::tool("sslyze/bin/python");
     let authority = Authority::new();
     let serving = serving(&realistic_site(&authority), "hsts = \"max-age=63072000; includeSubDomains\"");
     let (name, address) = ("a.example", serving.listen);
@@ -290,39 +276,52 @@ fn sslyze_confirms_mozilla_intermediate_profile() {
     );
 }
 
+/// The `openssl` of testssl.sh. To check session resumption, testssl.sh runs `s_client -sess_out FILE` with an empty input.
+/// That ends right after the handshake, but a ticket of TLS 1.3 arrives later, and without it testssl.sh reports a "connect
+/// problem". This script keeps the input open until the ticket is in the file, for at most 20 s.
+const PATIENT_OPENSSL: &str = r#"#!/bin/sh
+case " $* " in
+    *" -no_ticket "*) exec openssl "$@" ;;
+    *" -sess_out "*) ;;
+    *) exec openssl "$@" ;;
+esac
+for word; do
+    [ "$previous" != -sess_out ] || file=$word
+    previous=$word
+done
+for _ in $(seq 200); do [ -s "$file" ] || sleep 0.1; done | openssl "$@"
+"#;
+
 #[test]
+#[ignore = "long: needs testssl.sh, which takes 20 s of processor time"]
 fn testssl_finds_no_issue_above_low() {
-    if Command::new("testssl").arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_err() {
-        return eprintln!("skipped: testssl.sh is not installed (run tests/install)");
-    }
+    let testssl = require::program("testssl");
+    require::program("openssl");
     let authority = Authority::new();
     let serving = serving(&realistic_site(&authority), "hsts = \"max-age=63072000; includeSubDomains\"");
     let file = serving.cluster.path("testssl.csv");
-    let check = || {
-        let _ = std::fs::remove_file(&file);
-        let status = Command::new("timeout")
-            .arg(CHECKER_SECONDS)
-            .args(["testssl", "--quiet", "--color", "0", "--warnings", "off", "--nodns", "none", "--fast"])
-            .args(["--protocols", "--server-defaults", "--server-preference", "--fs", "--headers", "--vulnerable"])
-            .arg("--add-ca")
-            .arg(authority.file())
-            .arg("--csvfile")
-            .arg(&file)
-            .arg("--ip")
-            .arg(serving.listen.ip().to_string())
-            .arg(format!("a.example:{}", serving.listen.port()))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .status()
-            .unwrap();
-        (status, std::fs::read_to_string(&file).unwrap_or_default())
-    };
-    let (mut status, mut report) = check();
-    // Occasionally testssl's own client fails in the second handshake of a session and reports a "connect problem".
-    if report.contains("connect problem") {
-        println!("second try after {status}: {report}");
-        (status, report) = check();
-    }
+    let openssl = serving.cluster.path("openssl");
+    std::fs::write(&openssl, PATIENT_OPENSSL).unwrap();
+    std::fs::set_permissions(&openssl, std::fs::Permissions::from_mode(0o755)).unwrap();
+    let status = Command::new("timeout")
+        .arg(CHECKER_SECONDS)
+        .arg(testssl)
+        .args(["--quiet", "--color", "0", "--warnings", "off", "--nodns", "none", "--fast"])
+        .args(["--protocols", "--server-defaults", "--server-preference", "--fs", "--headers", "--vulnerable"])
+        .arg("--openssl")
+        .arg(openssl)
+        .arg("--add-ca")
+        .arg(authority.file())
+        .arg("--csvfile")
+        .arg(&file)
+        .arg("--ip")
+        .arg(serving.listen.ip().to_string())
+        .arg(format!("a.example:{}", serving.listen.port()))
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .status()
+        .unwrap();
+    let report = std::fs::read_to_string(&file).unwrap_or_default();
     // An error status means that testssl gave up or ran into the time limit.
     assert!(status.success(), "{status}: {report}");
     // WARN and FATAL mark checks that could not run. Two of them need an old OpenSSL, and look for features that rustls

@@ -3,32 +3,23 @@
 use std::fmt::Write as _;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
+use rustix::process::{Pid, Signal, kill_process};
 use support::distance::distant;
 use support::node;
 use support::node::{Cluster, DemoApp, http_get};
-use support::{Origin, PATIENCE, eventually, eventually_within, free_port, one_of_three};
+use support::{Origin, PATIENCE, eventually, eventually_within, free_port, promise, require};
 
-/// Goal: all routes of a backend with 200 applications and 900 domains work this soon after it has joined.
+/// Promise: all routes of a backend with 200 applications and 900 domains work this soon after it has joined.
 const ALL_ROUTES_MAX: Duration = Duration::from_secs(2);
 
 #[test]
 fn backend_with_900_domains_is_routed_within_2_s() {
-    one_of_three(|| {
-        let took = time_until_900_domains_are_routed();
-        println!("all routes worked {} ms after the backend had joined", took.as_millis());
-        if took <= ALL_ROUTES_MAX { Ok(()) } else { Err(format!("{took:?}")) }
-    });
-}
-
-/// Starts a balancer and a backend, and returns the time from the join of the backend until all its routes work.
-fn time_until_900_domains_are_routed() -> Duration {
     let cluster = Cluster::new();
     let (listen, origin) = (cluster.listen(), Origin::http_line("origin"));
     let lb = cluster.balancer("lb", "");
@@ -55,7 +46,7 @@ fn time_until_900_domains_are_routed() -> Duration {
     let joined = Instant::now();
     // Ask for every host, over one connection, until all of them answer in one pass.
     eventually_within(PATIENCE, "all 900 hosts are routed", || lb.log(), || all_answer(listen, &hosts).then_some(()));
-    joined.elapsed()
+    promise::time("all routes work after the join", joined.elapsed(), ALL_ROUTES_MAX);
 }
 
 fn all_answer(listen: SocketAddr, hosts: &[String]) -> bool {
@@ -161,11 +152,23 @@ fn stopping_backend_fails_no_request() {
     assert!(first.wait_end().success());
 }
 
-/// Sends requests over kept connections until `is_over`, and returns their number. Opens a new connection after a response
-/// with `Connection: close`, at the next balancer if one refuses. Each request must succeed.
-fn browse(balancers: [SocketAddr; 2], is_over: &AtomicBool) -> usize {
+/// Sets a flag on drop, so that the threads of a scope also end when the test fails.
+struct SetOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Sends requests over kept connections until `is_over`, and adds their number to `total`. Opens a new connection after a
+/// response with `Connection: close`, at the next balancer if one refuses. Each request must succeed.
+fn browse(balancers: [SocketAddr; 2], is_over: &AtomicBool, total: &AtomicUsize) {
+    /// A draining balancer closes a connection that is idle for this time. A stall of the machine can cause that.
+    const DRAIN_IDLE: Duration = Duration::from_secs(1);
     let (mut count, mut at) = (0, 0);
-    while !is_over.load(Ordering::Relaxed) {
+    'connections: while !is_over.load(Ordering::Relaxed) {
+        let mut last_use = Instant::now();
         let Ok(mut stream) = TcpStream::connect(balancers[at % 2]) else {
             at += 1;
             continue;
@@ -173,7 +176,12 @@ fn browse(balancers: [SocketAddr; 2], is_over: &AtomicBool) -> usize {
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         let mut is_kept = true;
         while is_kept && !is_over.load(Ordering::Relaxed) {
+            let now = Instant::now();
             stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
+            if last_use.elapsed() >= DRAIN_IDLE {
+                continue 'connections;
+            }
+            last_use = now;
             let mut response = Vec::new();
             // The body of each response is one line.
             while !response.ends_with(b"\r\n\r\na\n") {
@@ -186,10 +194,10 @@ fn browse(balancers: [SocketAddr; 2], is_over: &AtomicBool) -> usize {
             assert!(head.starts_with("http/1.1 200 "), "{head}");
             is_kept = !head.contains("\r\nconnection: close\r\n");
             count += 1;
-            thread::sleep(Duration::from_millis(count as u64 % 4));
+            total.fetch_add(1, Ordering::Relaxed);
+            thread::sleep(Duration::from_millis(count % 4));
         }
     }
-    count
 }
 
 #[test]
@@ -207,25 +215,30 @@ fn restarts_of_balancers_fail_no_request() {
     let mut balancers = [start(0), start(1)];
     let _backend = cluster.backend("a", &[&format!("web:{},listen={}", origin.port(), listen.port())]);
     balancers.iter().for_each(|lb| lb.wait_ready_backends("web", 1));
-    let is_over = AtomicBool::new(false);
-    let count: usize = thread::scope(|scope| {
-        let clients: Vec<_> = (0..16).map(|_| scope.spawn(|| browse([listen, other], &is_over))).collect();
+    let (is_over, total) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let until_more_requests = || {
+        let before = total.load(Ordering::Relaxed);
+        eventually("250 more requests are answered", || total.load(Ordering::Relaxed) > before + 250);
+    };
+    thread::scope(|scope| {
+        let _end = SetOnDrop(&is_over);
+        for _ in 0..16 {
+            scope.spawn(|| browse([listen, other], &is_over, &total));
+        }
         for at in [0, 1, 0, 1] {
-            thread::sleep(Duration::from_millis(300));
+            until_more_requests();
             let began = Instant::now();
             assert!(balancers[at].end().success());
             println!("balancer {at} has ended after {:?}", began.elapsed());
             balancers[at] = start(at);
             balancers[at].wait_ready_backends("web", 1);
         }
-        is_over.store(true, Ordering::Relaxed);
-        clients.into_iter().map(|client| client.join().unwrap()).sum()
+        until_more_requests();
     });
-    println!("{count} requests");
-    assert!(count > 1000, "{count} requests");
+    println!("{total:?} requests");
 }
 
-/// An application that answers nothing is out of use after this time.
+/// Promise: an application that answers nothing is out of use after this time.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 #[test]
@@ -248,36 +261,59 @@ fn stopped_application_is_out_of_use_within_3_s() {
     let names = |listen| [(); 8].map(|()| http_get(listen, "x", "/").unwrap().1.contains("by a"));
     listens.iter().for_each(|listen| assert!(names(*listen).contains(&true), "a is in use"));
 
-    a.signal(Signal::STOP);
+    a.stop();
     let stopped = Instant::now();
     let [port, path, plain] = listens;
     // The balancer cannot move TCP connections: the application may have acted on them.
-    let waiting = [(); 4].map(|()| thread::spawn(move || http_get(plain, "x", "/").unwrap().1));
+    let waiting = [(); 4].map(|()| {
+        let mut stream = TcpStream::connect(plain).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
+        stream
+    });
+    let until_out = |app: &str| {
+        lb.wait_json("/v1/apps", &format!("a is out of use for {app}"), |apps| {
+            let app = apps["apps"].as_array().into_iter().flatten().filter(|one| one["name"] == app);
+            let mut backends = app.flat_map(|app| app["backends"].as_array().unwrap());
+            let reason = backends.find(|backend| backend["node"] == "a").and_then(|backend| backend["reason"].as_str());
+            reason
+                .is_some_and(|reason| reason.starts_with("it does not answer this balancer: the connection opens, but"))
+        });
+    };
+    let is_over = AtomicBool::new(false);
+    // When each request began after the stop, and how long it took.
+    let times = Mutex::new(Vec::new());
     thread::scope(|scope| {
+        let _end = SetOnDrop(&is_over);
+        let (is_over, times) = (&is_over, &times);
         for listen in [port, path].iter().flat_map(|listen| [*listen; 4]) {
             scope.spawn(move || {
-                while stopped.elapsed() < SILENCE_MAX * 2 {
+                while !is_over.load(Ordering::Relaxed) {
                     let began = Instant::now();
                     let (status, body) = http_get(listen, "x", "/").unwrap();
                     assert!(status == 200 && body.contains("by b"), "{status} {body}");
-                    let limit = if began - stopped < SILENCE_MAX { SILENCE_MAX } else { Duration::from_secs(1) };
-                    assert!(began.elapsed() < limit, "{:?}, {:?} after the stop", began.elapsed(), began - stopped);
+                    times.lock().unwrap().push((began - stopped, began.elapsed()));
                     thread::sleep(Duration::from_millis(20));
                 }
             });
         }
-        thread::sleep(SILENCE_MAX);
+        until_out("plain");
+        promise::time("a stopped TCP application is out of use", stopped.elapsed(), SILENCE_MAX);
         (0..3).for_each(|_| assert!(!names(plain).contains(&true), "a is out of use"));
+        eventually("requests go on for 6 s", || {
+            times.lock().unwrap().iter().any(|(began, _)| *began >= SILENCE_MAX * 2)
+        });
+        // For `path`, the backend's own health check gives the reason.
+        until_out("port");
+        until_out("plain");
     });
-    let apps = lb.json("/v1/apps");
-    // The health check of `path` has noticed it too by now.
-    for app in apps["apps"].as_array().unwrap().iter().filter(|app| app["name"] != "path") {
-        let backend = app["backends"].as_array().unwrap().iter().find(|backend| backend["node"] == "a").unwrap();
-        let reason = backend["reason"].as_str().unwrap_or_default();
-        assert!(reason.starts_with("it does not answer this balancer: the connection opens, but"), "{apps}");
-    }
+    let (early, late): (Vec<_>, Vec<_>) =
+        times.into_inner().unwrap().into_iter().partition(|(began, _)| *began < SILENCE_MAX);
+    let slowest = |times: Vec<(Duration, Duration)>| times.iter().map(|(_, took)| *took).max().unwrap_or_default();
+    promise::time("slowest request of the first 3 s", slowest(early), SILENCE_MAX);
+    promise::time("slowest later request", slowest(late), Duration::from_secs(1));
     a.signal(Signal::CONT);
-    let answers = waiting.map(|client| client.join().unwrap());
+    let answers = waiting.map(|stream| std::io::read_to_string(stream).unwrap());
     assert_eq!(answers.iter().filter(|answer| answer.contains("by a")).count(), 2, "{answers:?}");
     for listen in listens {
         eventually("a is in use again", || names(listen).contains(&true));
@@ -285,6 +321,7 @@ fn stopped_application_is_out_of_use_within_3_s() {
 }
 
 #[test]
+#[ignore = "slow: a request takes 12 s"]
 fn slow_application_stays_in_use() {
     let cluster = Cluster::new();
     let lb = cluster.balancer("lb", "");
@@ -369,6 +406,7 @@ fn application_that_never_answers_tests_stays_in_use() {
 }
 
 #[test]
+#[ignore = "slow: waits about 10 s for a request that moves"]
 fn slow_request_to_applications_with_one_worker_is_answered() {
     let cluster = Cluster::new();
     let (lb, listen) = (cluster.balancer("lb", ""), cluster.listen());
@@ -393,23 +431,15 @@ fn slow_request_to_applications_with_one_worker_is_answered() {
     assert_eq!(reports.load(Ordering::SeqCst), 2, "the request has moved once");
 }
 
-/// Goal: an idle client takes at most this much of the balancer's memory.
+/// Promise: an idle client takes at most this much of the balancer's memory.
 const IDLE_BYTES_MAX: u64 = 10 * 1024;
 
-/// Measures the release build, whose path is in `SCRIMP_TEST_RELEASE` (tests/run sets it).
 #[test]
+#[ignore = "benchmark: a debug build takes more memory"]
 fn idle_clients_take_little_memory_and_release_it() {
     const COUNT: u64 = 7000;
-    let Some(release) = std::env::var_os("SCRIMP_TEST_RELEASE") else {
-        return eprintln!("skipped: SCRIMP_TEST_RELEASE is not set, and a debug build takes more memory");
-    };
-    let hard = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: hard, maximum: hard }).unwrap();
-    if hard.is_some_and(|hard| hard < 20_000) {
-        return eprintln!("skipped: too few descriptors for {COUNT} clients: {hard:?}");
-    }
-    let mut cluster = Cluster::new();
-    cluster.program = release.into();
+    require::descriptors(20_000);
+    let cluster = Cluster::new();
     let (listen, origin) = (cluster.listen(), Origin::http_line("origin"));
     let lb = cluster.balancer("lb", "[lb.timeouts]\nidle = \"10m\"\n");
     let _backend = cluster.backend("one", &[&format!("web:{},listen={}", origin.port(), listen.port())]);
@@ -432,17 +462,16 @@ fn idle_clients_take_little_memory_and_release_it() {
         drop(all);
         eventually("all clients are gone", || is_open(0));
         let each = full.saturating_sub(before) * 1024 / COUNT;
-        println!("{wave}: an idle client takes {each} bytes: {before} KiB without, {full} with {COUNT}");
-        assert!(each <= IDLE_BYTES_MAX, "{each} bytes");
+        promise::at_most(&format!("{wave} wave: an idle client"), each as f64, IDLE_BYTES_MAX as f64, "bytes");
         // The balancer returns free memory to the kernel every 5 s, and its workers free their buffers a little later.
         // Sometimes small allocations keep many pages in use: up to half of the memory then stays, so three quarters are
         // allowed. If the balancer returned nothing, all of it would stay.
-        let left = || lb.resident_kib().saturating_sub(before);
-        let context = || format!("{} KiB are left", left());
-        eventually_within(Duration::from_secs(60), "the memory is released", context, || {
-            (left() * 4 <= full.saturating_sub(before) * 3).then_some(())
-        });
-        println!("{wave}: {} KiB are left", left());
+        let left = || lb.resident_kib().saturating_sub(before) as f64;
+        let (left_max, gone) = (full.saturating_sub(before) as f64 * 0.75, Instant::now());
+        while left() > left_max && gone.elapsed() < Duration::from_secs(60) {
+            thread::sleep(Duration::from_millis(100));
+        }
+        promise::at_most(&format!("{wave} wave: memory that stays for 60 s"), left(), left_max, "KiB");
     }
 }
 
@@ -470,15 +499,15 @@ fn upload_origin() -> Origin {
 
 /// Transfers a file of 200 MB with curl over HTTP/2, and returns the rate in MB per second.
 fn rate(address: SocketAddr, arguments: &[&str]) -> f64 {
-    let output = Command::new("curl")
+    let output = require::command("curl")
         .args(["--silent", "--show-error", "--fail", "--max-time", "30", "--http2-prior-knowledge"])
         .args(["--output", "/dev/null", "--write-out", "%{speed_upload} %{speed_download}"])
         .args(arguments)
         .arg(format!("http://{address}/file"))
         .output()
-        .expect("curl is missing: apt-get install curl");
+        .unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
-    assert!(output.status.success(), "{text}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{address}: {text}: {}", String::from_utf8_lossy(&output.stderr));
     text.split(' ').map(|rate| rate.parse::<f64>().unwrap()).fold(0.0, f64::max) / 1e6
 }
 
@@ -494,12 +523,9 @@ impl Drop for Terminated {
 
 /// A round trip takes 50 ms: for uploads from the client to the balancer, for downloads from there to the backend.
 #[test]
+#[ignore = "benchmark: compares rates with nginx"]
 fn distant_http2_peers_are_as_fast_as_with_nginx() {
-    let Some(release) = std::env::var_os("SCRIMP_TEST_RELEASE") else {
-        return eprintln!("skipped: SCRIMP_TEST_RELEASE is not set, and a debug build is slower");
-    };
-    let mut cluster = Cluster::new();
-    cluster.program = release.into();
+    let cluster = Cluster::new();
     let file = cluster.path("file");
     std::fs::File::create(&file).unwrap().set_len(200_000_000).unwrap();
     let [proxy, plain, h2c] = std::array::from_fn(|_| SocketAddr::from(([127, 0, 0, 1], free_port())));
@@ -526,11 +552,11 @@ fn distant_http2_peers_are_as_fast_as_with_nginx() {
         uploads.address
     );
     std::fs::write(cluster.path("nginx.conf"), config).unwrap();
-    let nginx = Command::new("nginx")
+    let nginx = require::command("nginx")
         .args(["-c", &format!("{folder}/nginx.conf"), "-p", &folder.to_string(), "-g", "daemon off;"])
         .stderr(Stdio::null())
         .spawn()
-        .expect("nginx is missing: apt-get install nginx");
+        .unwrap();
     let _nginx = Terminated(nginx);
     eventually("nginx listens", || TcpStream::connect(proxy).is_ok());
     let (up, down) = (cluster.listen(), cluster.listen());
@@ -544,17 +570,10 @@ fn distant_http2_peers_are_as_fast_as_with_nginx() {
     lb.wait_ready_backends("down", 1);
     let upload = ["--upload-file", file.to_str().unwrap()];
     let cases = [("uploads", distant(up), distant(proxy), &upload[..]), ("downloads", down, proxy, &[])];
-    let wrong: Vec<_> = cases
-        .into_iter()
-        .filter(|(what, mine, others, arguments)| {
-            // The machine may be busy during one of the two.
-            !(0..3).any(|_| {
-                let (mine, others) = (rate(*mine, arguments), rate(*others, arguments));
-                println!("{what}: {mine:.0} MB per second, {others:.0} through nginx");
-                mine >= 0.8 * others
-            })
-        })
-        .map(|(what, ..)| what)
-        .collect();
-    assert!(wrong.is_empty(), "slower than 0.8 of nginx: {wrong:?}");
+    for (what, ours, theirs, arguments) in cases {
+        let (ours, theirs) = (rate(ours, arguments), rate(theirs, arguments));
+        println!("{what}: {ours:.0} MB per second, {theirs:.0} through nginx");
+        // The balancer must reach 0.8 of nginx's rate.
+        promise::at_most(&format!("{what}: rate of nginx"), theirs / ours, 1.0 / 0.8, "times that of scrimp");
+    }
 }

@@ -4,23 +4,19 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Resource, getrlimit};
 use support::frames;
 use support::frames::{END_HEADERS, END_STREAM, Frame, HEADERS, PREFACE, REFUSED_STREAM, SETTINGS, block};
 use support::node::{Cluster, Node, http_get, run};
-use support::{Origin, eventually, short_or_full};
+use support::{Origin, PATIENCE, eventually, promise, require, short_or_full};
 
-/// Limit of the HTTP/2 client (`frames`) for responses.
-const SOON: Duration = Duration::from_secs(15);
-
-/// Number of HTTP/2 clients.
-const CLIENTS: usize = 2000;
 /// Number of requests that each client has in progress.
 const REQUESTS: u32 = 100;
 
 /// Limits the file descriptors of nodes that start from now on to `descriptors`, or to this machine's limit if it is
 /// lower.
 fn limited(cluster: &mut Cluster, descriptors: u64) {
+    require::program("prlimit");
     let most = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
     cluster.under = vec!["prlimit".to_owned(), format!("--nofile={}", descriptors.min(most))];
 }
@@ -64,12 +60,13 @@ fn with_silent_app(cluster: &mut Cluster) -> (Node, SocketAddr, (Node, Origin)) 
 }
 
 #[test]
+#[ignore = "needs prlimit"]
 fn http2_crowd_leaves_descriptors_for_others() {
-    // This process needs descriptors for all clients and for the silent origin.
-    let most = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most }).unwrap();
+    let (clients, descriptors) = short_or_full((200, 2048), (2000, packaged_limit()));
+    // This process needs descriptors for all clients, and the silent origin takes the rest.
+    require::descriptors(2 * clients as u64);
     let mut cluster = Cluster::new();
-    limited(&mut cluster, packaged_limit());
+    limited(&mut cluster, descriptors);
     let (lb, listen, _backend) = with_silent_app(&mut cluster);
     let count = |name: &str| lb.metric(&format!("scrimp_{name}_total")).expect("an answer of the admin API");
 
@@ -79,8 +76,8 @@ fn http2_crowd_leaves_descriptors_for_others() {
     let (reads, mut slowest) = (count("seed_reads"), Duration::ZERO);
     let mut crowd = Vec::new();
     // The seed store is read every 12 to 18 s.
-    while crowd.len() < CLIENTS || count("seed_reads") == reads {
-        for _ in crowd.len()..CLIENTS.min(crowd.len() + 100) {
+    while crowd.len() < clients || count("seed_reads") == reads {
+        for _ in crowd.len()..clients.min(crowd.len() + 100) {
             let mut client = TcpStream::connect(listen).unwrap();
             client.write_all(&requests).unwrap();
             crowd.push(client);
@@ -97,6 +94,7 @@ fn http2_crowd_leaves_descriptors_for_others() {
         );
         slowest = slowest.max(asked.elapsed());
         assert!(began.elapsed() < Duration::from_secs(90), "only {} clients are connected", crowd.len());
+        std::thread::sleep(Duration::from_millis(100));
     }
     println!("the slowest response to another client took {slowest:?}; {:?} in all", began.elapsed());
     let refused = lb.metric("scrimp_crowded_out_total{what=\"request-refused\"}").unwrap();
@@ -111,6 +109,7 @@ fn http2_crowd_leaves_descriptors_for_others() {
 }
 
 #[test]
+#[ignore = "needs prlimit"]
 fn http2_client_with_many_requests_has_some_refused() {
     let mut cluster = Cluster::new();
     limited(&mut cluster, 256);
@@ -138,9 +137,11 @@ fn udp_backend(cluster: &Cluster, count: u16) -> Node {
 }
 
 #[test]
+#[ignore = "needs prlimit"]
 fn listen_sockets_leave_descriptors_for_admin_and_gossip() {
     let mut cluster = Cluster::new();
     let (listen, origin) = (cluster.listen(), Origin::start(|stream| drop(stream.peek(&mut [0]))));
+    require::descriptors(2048);
     limited(&mut cluster, 512);
     let lb = cluster.balancer("lb", "workers = 16");
     cluster.under.clear();
@@ -159,6 +160,7 @@ fn listen_sockets_leave_descriptors_for_admin_and_gossip() {
 }
 
 #[test]
+#[ignore = "needs prlimit"]
 fn listen_ports_beyond_the_descriptor_limit_are_a_problem() {
     let mut cluster = Cluster::new();
     limited(&mut cluster, 512);
@@ -183,19 +185,27 @@ fn fountain(head: &'static str) -> Origin {
     })
 }
 
-/// Lets clients receive at the same time. Returns how many bytes arrived at each within `time`, after a second in which
-/// the transfers settle.
-fn receive(clients: &[SocketAddr], time: Duration) -> Vec<usize> {
+/// The bytes that one client has received.
+#[derive(Debug, Default)]
+struct Received {
+    all: usize,
+    /// Bytes after the first second, in which the transfers settle.
+    settled: usize,
+}
+
+/// Lets clients receive side by side, for one second and `time`.
+fn receive(clients: &[SocketAddr], time: Duration) -> Vec<Received> {
     let begin = Instant::now() + Duration::from_secs(1);
     let receive = |listen: SocketAddr| {
         let mut client = TcpStream::connect(listen).unwrap();
-        client.set_read_timeout(Some(SOON)).unwrap();
+        client.set_read_timeout(Some(PATIENCE)).unwrap();
         client.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
-        let (mut received, mut buffer) = (0, vec![0; 64 * 1024]);
-        while begin.elapsed() < time {
+        let (mut received, mut buffer) = (Received::default(), vec![0; 64 * 1024]);
+        while received.all == 0 || begin.elapsed() < time {
             let count = client.read(&mut buffer).unwrap();
             assert!(count > 0, "the transfer has ended");
-            received += if Instant::now() >= begin { count } else { 0 };
+            received.all += count;
+            received.settled += if Instant::now() >= begin { count } else { 0 };
         }
         received
     };
@@ -222,16 +232,20 @@ fn bandwidth_is_kept_and_shared_equally() {
     lb.wait_ready_backends("web", 1);
     lb.wait_ready_backends("stream", 1);
     let clients = [&[web_listen; 10][..], &[stream_listen; 2]].concat();
-    let bytes = receive(&clients, Duration::from_secs(time));
-    println!("{bytes:?} bytes in {time} s");
-    let (web, streams) = bytes.split_at(10);
-    let total: usize = web.iter().sum();
-    let is_near = |bytes: usize, wanted: f64, tolerance: f64| (bytes as f64 / wanted - 1.0).abs() <= tolerance;
-    let allowed = 1e6 * time as f64;
-    for bytes in [&[total], streams].concat() {
-        assert!(is_near(bytes, allowed, tolerance), "{bytes} instead of {allowed}");
+    let began = Instant::now();
+    let received = receive(&clients, Duration::from_secs(time));
+    let took = began.elapsed();
+    println!("{received:?} in {took:?}");
+    let (web, streams) = received.split_at(10);
+    let total = Received { all: web.iter().map(|one| one.all).sum(), settled: web.iter().map(|one| one.settled).sum() };
+    let deviation = |bytes: usize, wanted: f64| (bytes as f64 / wanted - 1.0).abs() * 100.0;
+    for (what, one) in [("application", &total), ("first connection", &streams[0]), ("second connection", &streams[1])]
+    {
+        // A busy machine can make a transfer slower, but not faster.
+        assert!(one.all as f64 <= 1e6 * took.as_secs_f64() * (1.0 + tolerance), "{what}: {one:?} in {took:?}");
+        let error = deviation(one.settled, 1e6 * time as f64);
+        promise::at_most(&format!("{what}: deviation from its bandwidth"), error, tolerance * 100.0, "%");
     }
-    for bytes in web {
-        assert!(is_near(*bytes, total as f64 / 10.0, unfairness), "{web:?}");
-    }
+    let worst = web.iter().map(|one| deviation(one.settled, total.settled as f64 / 10.0)).fold(0.0, f64::max);
+    promise::at_most("deviation of a client from an equal share", worst, unfairness * 100.0, "%");
 }

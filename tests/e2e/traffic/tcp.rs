@@ -6,7 +6,7 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use support::node::{Cluster, Node, receive};
-use support::{Origin, PATIENCE, eventually, free_port};
+use support::{Origin, PATIENCE, eventually, free_port, is_ended, promise, require};
 
 fn spec(origin: SocketAddr, listen: SocketAddr) -> String {
     format!("db:{}/tcp,listen={}", origin.port(), listen.port())
@@ -87,6 +87,11 @@ fn remove_app(cluster: &Cluster, backend: &Node, origin: &Origin) {
     backend.signal(rustix::process::Signal::HUP);
 }
 
+/// Waits until the balancer has counted exactly `count` killed connections.
+fn until_killed(lb: &Node, count: f64) {
+    eventually("the killed connections are counted", || lb.metric("scrimp_killed_connections_total") == Some(count));
+}
+
 #[test]
 fn on_removal_kill_closes_connections_within_1_s() {
     let cluster = Cluster::new();
@@ -94,18 +99,15 @@ fn on_removal_kill_closes_connections_within_1_s() {
     let lb = cluster.balancer("lb", "on-removal = \"kill\"\n");
     let backend = cluster.start("backend", "a", &config("db", &origin, listen), &[]);
     lb.wait_ready_backends("db", 1);
-    let mut streams: Vec<TcpStream> = (0..5).map(|_| open(listen)).collect();
+    let streams: Vec<TcpStream> = (0..5).map(|_| open(listen)).collect();
     remove_app(&cluster, &backend, &origin);
     lb.wait_json("/v1/apps", "the application is removed", |apps| {
         apps["apps"].as_array().is_some_and(|all| all.iter().all(|app| app["name"] != "db"))
     });
     let left = Instant::now();
-    for stream in &mut streams {
-        // The connection may be closed or reset.
-        let _ = stream.read(&mut [0]);
-    }
-    assert!(left.elapsed() < Duration::from_secs(1), "{:?}", left.elapsed());
-    assert_eq!(lb.metric("scrimp_killed_connections_total"), Some(5.0));
+    eventually("the connections are closed or reset", || streams.iter().all(is_ended));
+    promise::time("close of the connections", left.elapsed(), Duration::from_secs(1));
+    until_killed(&lb, 5.0);
 }
 
 #[test]
@@ -140,12 +142,12 @@ fn changed_backend_port_kills_old_connections() {
     let lb = cluster.balancer("lb", "on-removal = \"kill\"\n");
     let backend = cluster.start("backend", "a", &config("db", &first, listen), &[]);
     lb.wait_ready_backends("db", 1);
-    let mut old = open(listen);
+    let old = open(listen);
     std::fs::write(&backend.config, config("db", &second, listen)).unwrap();
     backend.signal(rustix::process::Signal::HUP);
-    let _ = old.read(&mut [0]);
+    eventually("the old connection is closed or reset", || is_ended(&old));
     eventually("connections go to the new port", || receive(listen).is_ok_and(|text| text == "second\n"));
-    assert_eq!(lb.metric("scrimp_killed_connections_total"), Some(1.0));
+    until_killed(&lb, 1.0);
 }
 
 #[test]
@@ -168,9 +170,10 @@ fn refused_connect_tries_the_next_backend() {
 
 #[test]
 fn hanging_backend_delays_only_connects_to_it() {
+    const CONNECT: Duration = Duration::from_secs(5);
     let cluster = Cluster::new();
     let (listen, alive) = (cluster.listen(), Origin::line("alive"));
-    let lb = cluster.balancer("lb", "");
+    let lb = cluster.balancer("lb", &format!("[lb.timeouts]\nconnect = \"{CONNECT:?}\""));
     // A listener with a full accept queue ignores new connections, so that connecting to it hangs.
     let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
     let _hanging = serve(&cluster, "hanging", hanging.local_addr().unwrap(), listen);
@@ -197,9 +200,10 @@ fn hanging_backend_delays_only_connects_to_it() {
         times.push(time);
     }
     times.sort();
-    // Half of the clients got the working backend at once. The others got it after the connect timeout of 2 s.
-    assert!(times[4] < Duration::from_millis(500), "{times:?}");
-    assert!(times[9] < Duration::from_secs(4), "{times:?}");
+    // Half of the clients got the working backend at once. The others got it after the connect timeout.
+    assert!(times[4] < CONNECT, "{times:?}");
+    promise::time("the first half of the clients is served", times[4], Duration::from_millis(500));
+    promise::time("the last client is served", times[9], CONNECT + Duration::from_secs(2));
 }
 
 /// Shrinks a listening socket's accept queue to its minimum.
@@ -251,7 +255,7 @@ fn balancer_recovers_after_running_out_of_descriptors() {
     let before = cpu_ticks(&lb);
     std::thread::sleep(Duration::from_millis(500));
     let used = cpu_ticks(&lb) - before;
-    assert!(used <= 10, "busy loop at the limit: {used} ticks of 10 ms in 0.5 s");
+    promise::at_most("processor time in 0.5 s at the limit", used as f64 * 10.0, 100.0, "ms");
     drop(clients);
     eventually("the failed accepts are counted", || {
         lb.metric("scrimp_accept_failures_total").is_some_and(|count| count > 0.0)
@@ -259,18 +263,20 @@ fn balancer_recovers_after_running_out_of_descriptors() {
     eventually("the balancer serves again", || {
         let mut hello = [0; 6];
         TcpStream::connect(listen).is_ok_and(|mut stream| {
-            stream.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+            stream.set_read_timeout(Some(PATIENCE)).unwrap();
             stream.read_exact(&mut hello).is_ok()
         })
     });
 }
 
 #[test]
+#[ignore = "needs prlimit"]
 fn full_balancer_keeps_descriptors_for_gossip_and_admin() {
     /// More than the balancer has descriptors for.
     const CLIENTS: u32 = 300;
     let mut cluster = Cluster::new();
     let (listen, origin) = (cluster.listen(), holding_origin());
+    require::program("prlimit");
     cluster.under = ["prlimit", "--nofile=256"].map(str::to_owned).into();
     let lb = cluster.balancer("lb", "");
     cluster.under.clear();

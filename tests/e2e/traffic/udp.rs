@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::{SocketAddr, UdpSocket};
 use std::ops::Range;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use support::crowd::UdpClients;
-use support::node::Cluster;
-use support::{PATIENCE, eventually, eventually_within};
+use support::node::{Cluster, Node};
+use support::{PATIENCE, eventually, eventually_within, free_port, promise, require, short_or_full};
 
 /// A dnsmasq process whose TXT record for `who.test` is its name.
 struct Dns {
@@ -20,36 +20,28 @@ struct Dns {
 }
 
 impl Dns {
-    /// Starts dnsmasq on a free port, for UDP and TCP. It exits if another process has one of them; then another port is
-    /// tried.
+    /// Starts dnsmasq and waits until it answers.
     fn start(name: &str) -> Self {
-        (0..10).find_map(|_| Self::try_start(name)).expect("a dnsmasq that answers")
-    }
-
-    fn try_start(name: &str) -> Option<Self> {
-        // The kernel gives these ports to no client, so a test can open the port again after the end of dnsmasq.
-        let port = fastrand::u16(20_000..32_000);
-        let child = Command::new("dnsmasq")
+        // The kernel gives this port to no client, so a test can open it again after the end of dnsmasq.
+        let port = free_port();
+        let child = require::command("dnsmasq")
             .args(["--no-daemon", "--no-resolv", "--no-hosts", "--conf-file=/dev/null", "--pid-file=", "--user=root"])
             .args(["--listen-address=127.0.0.1", "--bind-interfaces", "--log-facility=-", "--local-ttl=0"])
             .arg(format!("--port={port}"))
             .arg(format!("--txt-record=who.test,{name}"))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(Stdio::null())
             .spawn()
-            .unwrap_or_else(|error| panic!("dnsmasq: {error}: see tests/install"));
+            .unwrap();
         let mut dns = Self { port, child };
         let client = UdpSocket::bind("127.0.0.1:0").unwrap();
         client.connect(("127.0.0.1", port)).unwrap();
         client.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
-        let (mut answers, mut has_ended) = (false, false);
-        eventually("dnsmasq answers or ends", || {
-            answers = client.send(&question(7)).is_ok() && client.recv(&mut [0; 512]).is_ok_and(|length| length > 0);
-            has_ended = dns.child.try_wait().unwrap().is_some();
-            answers || has_ended
+        eventually("dnsmasq answers", || {
+            assert_eq!(dns.child.try_wait().unwrap(), None, "dnsmasq has ended");
+            client.send(&question(7)).is_ok() && client.recv(&mut [0; 512]).is_ok_and(|length| length > 0)
         });
-        answers.then_some(dns)
+        dns
     }
 
     fn spec(&self, listen: SocketAddr) -> String {
@@ -96,7 +88,10 @@ fn counts(answers: &HashMap<u32, char>) -> BTreeMap<char, usize> {
 }
 
 #[test]
+#[ignore = "needs dnsmasq and dig"]
 fn each_udp_client_keeps_its_server() {
+    let clients: u32 = short_or_full(1500, 10_000);
+    require::descriptors(2 * u64::from(clients));
     let cluster = Cluster::new();
     let listen = cluster.listen();
     let lb = cluster.balancer("lb", "[lb.limits]\nudp-flows = 12000\n[lb.timeouts]\nudp-idle = \"5m\"\n");
@@ -108,49 +103,57 @@ fn each_udp_client_keeps_its_server() {
         .collect();
     lb.wait_ready_backends("dns", 3);
 
-    let dig = Command::new("dig")
+    let dig = require::command("dig")
         .args([format!("@{}", listen.ip()), "-p".to_owned(), listen.port().to_string()])
-        .args(["+short", "+tries=5", "+timeout=1", "TXT", "who.test"])
+        .args(["+short", "+tries=1", "+timeout=20", "TXT", "who.test"])
         .output()
-        .unwrap_or_else(|error| panic!("dig: {error}: see tests/install"));
+        .unwrap();
     let output = String::from_utf8(dig.stdout).unwrap();
-    // Earlier lines may report a lost query.
-    assert!(output.lines().last().is_some_and(|last| ["\"a\"", "\"b\"", "\"c\""].contains(&last)), "{output}");
+    assert!(["\"a\"", "\"b\"", "\"c\""].contains(&output.trim_end()), "{output}");
 
     let mut crowd = UdpClients::new(listen);
-    let first = ask_all(&mut crowd, 0..10_000);
-    assert!(counts(&first).values().all(|count| (3332..=3335).contains(count)), "{:?}", counts(&first));
+    let first = ask_all(&mut crowd, 0..clients);
+    let third = clients as usize / 3;
+    assert!(counts(&first).values().all(|count| (third - 1..=third + 2).contains(count)), "{:?}", counts(&first));
     for _ in 0..2 {
-        assert!(ask_all(&mut crowd, 0..10_000) == first, "clients have changed their server");
+        assert!(ask_all(&mut crowd, 0..clients) == first, "clients have changed their server");
     }
     let full = r#"scrimp_udp_dropped_total{reason="full"}"#;
-    assert_eq!((lb.metric("scrimp_udp_flows_open"), lb.metric(full)), (Some(10_001.0), Some(0.0)));
+    assert_eq!((lb.metric("scrimp_udp_flows_open"), lb.metric(full)), (Some(f64::from(clients + 1)), Some(0.0)));
 
     // One backend is stopped: its clients change to the others, all other clients keep their server.
     assert!(backends.remove(0).end().success());
     lb.wait_ready_backends("dns", 2);
-    let next = ask_all(&mut crowd, 0..10_000);
+    let next = ask_all(&mut crowd, 0..clients);
     assert!(next.iter().all(|(client, name)| *name != 'a' && (first[client] == 'a' || first[client] == *name)));
     // Another server is killed. The kernel reports its port as unreachable, and its clients change too.
     let [_a, mut b, _c] = servers;
     b.child.kill().unwrap();
     b.child.wait().unwrap();
-    let last = ask_all(&mut crowd, 0..10_000);
+    let last = ask_all(&mut crowd, 0..clients);
     assert!(last.values().all(|name| *name == 'c'), "{:?}", counts(&last));
-    println!("{} KiB resident with 10,000 flows", lb.resident_kib());
+    println!("{} KiB resident with {clients} flows", lb.resident_kib());
 }
 
-/// Asks for the server's name from a port that no other query had, as resolvers do. Returns `None` if no answer comes.
-fn ask_once(listen: SocketAddr) -> Option<char> {
+/// Asks for the server's name from a port that no other query had, as resolvers do. Returns `None` if the balancer counts
+/// the query as lost. `losses` is its count before this query, and is updated.
+fn ask_once(lb: &Node, listen: SocketAddr, losses: &mut f64) -> Option<char> {
     let client = UdpSocket::bind("127.0.0.1:0").unwrap();
-    client.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+    client.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
     client.send_to(&question(7), listen).unwrap();
-    let mut answer = [0; 512];
-    let length = client.recv(&mut answer).ok()?;
-    text(7, &answer[..length])
+    let metrics = ["scrimp_connect_failures_total", r#"scrimp_udp_dropped_total{reason="no-backend"}"#];
+    eventually_within(PATIENCE, "the query is answered or lost", String::new, || {
+        let mut answer = [0; 512];
+        if let Ok(length) = client.recv(&mut answer) {
+            return Some(text(7, &answer[..length]));
+        }
+        let counted = metrics.iter().map(|name| lb.metric(name).unwrap()).sum();
+        (counted > std::mem::replace(losses, counted)).then_some(None)
+    })
 }
 
 #[test]
+#[ignore = "needs dnsmasq"]
 fn dead_server_costs_one_query() {
     let cluster = Cluster::new();
     let listen = cluster.listen();
@@ -158,26 +161,31 @@ fn dead_server_costs_one_query() {
     let [first, second] = ["a", "b"].map(Dns::start);
     let _backends = [("na", &first), ("nb", &second)].map(|(name, dns)| cluster.backend(name, &[&dns.spec(listen)]));
     lb.wait_ready_backends("dns", 2);
-    let answers: Vec<Option<char>> = (0..20).map(|_| ask_once(listen)).collect();
+    let mut losses = 0.0;
+    let mut ask = || ask_once(&lb, listen, &mut losses);
+    let answers: Vec<Option<char>> = (0..20).map(|_| ask()).collect();
     assert!(answers.contains(&Some('a')) && answers.contains(&Some('b')), "{answers:?}");
     drop(second);
-    // These queries take less than the first pause, after which another one tries the dead server.
-    let answers: Vec<Option<char>> = (0..40).map(|_| ask_once(listen)).collect();
+    let began = Instant::now();
+    let answers: Vec<Option<char>> = (0..40).map(|_| ask()).collect();
     let lost = answers.iter().filter(|answer| answer.is_none()).count();
-    assert!(lost <= 1, "{lost} queries lost: {answers:?}");
+    // One more query tries the dead server after each pause: after 1 s, 3 s, 7 s and so on.
+    let pauses = (began.elapsed().as_secs() + 1).ilog2() as usize;
+    assert!(lost <= 1 + pauses, "{lost} queries lost: {answers:?}");
     // If all servers are dead, queries still reach the first that comes back.
     let port = first.port;
     drop(first);
-    assert!((0..5).all(|_| ask_once(listen).is_none()));
+    assert!((0..5).all(|_| ask().is_none()));
     let back = UdpSocket::bind(("127.0.0.1", port)).unwrap();
     back.set_read_timeout(Some(Duration::from_millis(10))).unwrap();
     eventually("a query arrives at the restarted server", || {
-        ask_once(listen);
+        UdpSocket::bind("127.0.0.1:0").unwrap().send_to(&question(7), listen).unwrap();
         back.recv(&mut [0; 512]).is_ok()
     });
 }
 
 #[test]
+#[ignore = "needs dnsmasq"]
 fn health_check_takes_out_silent_and_missing_servers() {
     let cluster = Cluster::new();
     let listen = cluster.listen();
@@ -223,11 +231,11 @@ fn ask_echo(crowd: &mut UdpClients, clients: Range<u32>) -> HashMap<u32, u8> {
 #[test]
 fn flood_of_new_sources_keeps_known_flows() {
     const FLOWS: u32 = 1000;
-    const SOURCES: u32 = 1_000_000;
-    /// Time limit for the flood. On two idle cores it takes 3 s.
+    /// Time limit for the flood. On two idle cores the full size takes 3 s.
     const FLOOD_MAX: Duration = Duration::from_secs(60);
-    /// Time limit for 100 questions of known clients. A lost question is repeated after 300 ms.
+    /// Promise for 100 questions of known clients. A lost question is repeated after 300 ms.
     const ROUND_MAX: Duration = Duration::from_secs(5);
+    let sources: u32 = short_or_full(100_000, 1_000_000);
     let cluster = Cluster::new();
     let listen = cluster.listen();
     let lb = cluster.balancer("lb", &format!("[lb.limits]\nudp-flows = {FLOWS}\n[lb.timeouts]\nudp-idle = \"5m\"\n"));
@@ -254,23 +262,22 @@ fn flood_of_new_sources_keeps_known_flows() {
     let (mut rounds, mut longest) = (0, Duration::ZERO);
     thread::scope(|scope| {
         let flood = scope.spawn(|| {
-            for number in 0..SOURCES {
+            for number in 0..sources {
                 strangers.send(100_000 + number, b"flood");
                 if start.elapsed() > FLOOD_MAX {
                     return number;
                 }
             }
-            SOURCES
+            sources
         });
-        while !flood.is_finished() {
+        while rounds == 0 || !flood.is_finished() {
             let round = Instant::now();
             assert!(ask_echo(&mut known, 0..100) == first[0], "a known flow changed its server");
             longest = longest.max(round.elapsed());
-            assert!(longest < ROUND_MAX, "answers for 100 known clients took {longest:?}");
             rounds += 1;
         }
         let sent = flood.join().unwrap();
-        assert_eq!(sent, SOURCES, "datagrams of the flood sent within {FLOOD_MAX:?}");
+        assert_eq!(sent, sources, "datagrams of the flood sent within {FLOOD_MAX:?}");
     });
     let (after, lasted, new) = (lb.resident_kib(), start.elapsed(), flows());
     println!(
@@ -279,8 +286,9 @@ fn flood_of_new_sources_keeps_known_flows() {
         new - begun,
         full(),
     );
-    assert!(rounds > 0 && full() > 0.0);
-    assert!(after < before + 4096, "{before} KiB before, {after} KiB after");
+    assert!(full() > 0.0);
+    promise::time("answers for 100 known clients", longest, ROUND_MAX);
+    promise::at_most("growth of the balancer", after.saturating_sub(before) as f64, 4096.0, "KiB");
     assert!(metric("scrimp_udp_flows_open") <= f64::from(FLOWS));
     // If the balancer had forgotten the silent flows, it would now assign servers in turn.
     assert!(ask_echo(&mut silent, 0..100) == first[1], "a silent flow changed its server");

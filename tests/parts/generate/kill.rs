@@ -1,14 +1,16 @@
 //! A balancer that is killed while it replaces the generated file.
 
 use std::fs;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 
 use scrimp::generate::apply::Apply;
 use scrimp::generate::{BackendTls, Config, TemplateSource};
 
 use support::nginx::block_on;
+use support::require;
 
 /// The system calls that change or sync the files.
 const CALLS: [&str; 7] = ["openat", "fchmod", "write", "fsync", "linkat", "rename", "unlink"];
@@ -26,7 +28,7 @@ fn prepare(target: PathBuf) -> Apply {
 #[test]
 #[ignore = "helper: another test runs it in a process of its own"]
 fn replace_file() {
-    let mut apply = prepare(std::env::var_os(TARGET).unwrap().into());
+    let mut apply = prepare(std::env::var_os(TARGET).expect("only another test can run this helper").into());
     // With one thread for files, strace counts all its system calls together.
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().max_blocking_threads(1).build().unwrap();
@@ -36,15 +38,18 @@ fn replace_file() {
 /// Replaces the file `scrimp.conf` in a process that is killed just before its system call `call` number `number` for the
 /// file, its folder or the files beside it. Returns whether the process has come so far.
 fn replace_until(folder: &Path, call: &str, number: usize) -> bool {
-    let mut strace = Command::new("strace");
+    let mut strace = require::command("strace");
     strace.args(["--follow-forks", "--quiet=all", "--output=/dev/null", "-P"]).arg(folder);
     for name in ["scrimp.conf", ".scrimp.conf.candidate", ".scrimp.conf.previous", ".scrimp.conf.rejected"] {
         strace.arg("-P").arg(folder.join(name));
     }
     strace.arg(format!("--inject={call}:signal=KILL:when={number}")).arg(std::env::current_exe().unwrap());
-    strace.args(["--ignored", "--exact", "kill::replace_file"]).env(TARGET, folder.join("scrimp.conf"));
-    let status = strace.stdout(Stdio::null()).status().expect("this test needs strace: apt-get install strace");
-    !status.success()
+    strace.args(["--ignored", "--exact", "generate::kill::replace_file"]).env(TARGET, folder.join("scrimp.conf"));
+    let status = strace.stdout(Stdio::null()).status().unwrap();
+    let is_killed = status.signal() == Some(rustix::process::Signal::KILL.as_raw());
+    let is_replaced = status.success() && content(folder, "scrimp.conf").as_deref() == Some("new");
+    assert!(is_killed || is_replaced, "{call} {number}: the helper has failed or did not run: {status}");
+    is_killed
 }
 
 fn content(folder: &Path, name: &str) -> Option<String> {
@@ -52,6 +57,7 @@ fn content(folder: &Path, name: &str) -> Option<String> {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn kill_at_any_step_leaves_the_last_good_file() {
     for old in [Some("old"), None] {
         let mut steps = 0;

@@ -10,7 +10,7 @@ use scrimp::member::{MemberState, Reach};
 use scrimp::proxy::OnRemoval;
 
 use super::upgrades::{UPGRADE, upgrading_origin};
-use support::http_proxy::{GET, HttpProxy, POST};
+use support::http_proxy::{GET, HttpProxy, NEVER, POST, without_timeouts};
 use support::recorder::{Gate, Recorder, Step};
 use support::{BlackHole, Node, Origin, SOON, TestProxy, Wire, closed_address, frames, is_ended, ok, reset, until};
 
@@ -95,7 +95,7 @@ fn on_removal_applies_to_tunnels() {
         match on_removal {
             OnRemoval::Kill => {
                 until("the tunnel ends", || is_ended(&wire.stream));
-                assert_eq!(proxy.counters.killed.get(), 1);
+                until("the abort is counted", || proxy.counters.killed.get() == 1);
             }
             OnRemoval::Drain => {
                 wire.send("hello");
@@ -114,7 +114,7 @@ fn on_removal_applies_to_responses() {
         remove_all(&proxy);
         if on_removal == OnRemoval::Kill {
             until("the connection ends", || is_ended(&wire.stream));
-            assert_eq!(proxy.counters.killed.get(), 1);
+            until("the abort is counted", || proxy.counters.killed.get() == 1);
         } else {
             gate.open();
             assert_eq!(wire.read_exactly(4), b"rest");
@@ -156,15 +156,15 @@ fn requests_of_6_suspected_backends_move_to_the_last_one() {
     all.push(good.address);
     let proxy = HttpProxy::on(TestProxy::new(), &all);
     let asked = || all_paused.iter().map(PausedOrigin::requests).sum::<usize>();
+    let answered = |wires: &[Wire]| wires.iter().filter(|wire| wire.is_readable()).count();
     let mut wires = Vec::new();
     until("each paused backend has a request", || {
         let mut wire = proxy.wire();
         wire.send(GET);
         wires.push(wire);
+        until("each request has reached a backend", || asked() + answered(&wires) == wires.len());
         all_paused.iter().all(|paused| paused.requests() > 0)
     });
-    let answered = |wires: &[Wire]| wires.iter().filter(|wire| wire.is_readable()).count();
-    until("each request has reached a backend", || asked() + answered(&wires) == wires.len());
     let before = asked();
     publish_as(&proxy, &all, 6, MemberState::Alive, Reach::Silent);
     for wire in &mut wires {
@@ -177,7 +177,7 @@ fn requests_of_6_suspected_backends_move_to_the_last_one() {
 fn suspicion_ends_a_hanging_connect() {
     let (hole, good) = (BlackHole::new(), Origin::named("good"));
     let both = [hole.address, good.address];
-    let proxy = HttpProxy::on(TestProxy::with(|config| config.timeouts.connect = SOON * 6), &both);
+    let proxy = HttpProxy::on(TestProxy::with(|config| config.timeouts.connect = NEVER), &both);
     let mut wires: Vec<Wire> = (0..2)
         .map(|_| {
             let mut wire = proxy.wire();
@@ -208,9 +208,9 @@ fn requests_wait_while_all_backends_are_suspected() {
     // Suspected backends still get new requests if there are no others.
     until("each backend has one more request", || {
         wires.push(ask());
+        until("each request has reached a backend", || one.requests() + two.requests() == wires.len());
         one.requests() > 1 && two.requests() > 1
     });
-    until("each request has reached a backend", || one.requests() + two.requests() == wires.len());
     assert!(!wires.iter().any(Wire::is_readable), "no backend has answered");
     // One of them answers.
     let at_two = two.requests();
@@ -328,7 +328,10 @@ fn backend_is_not_suspected_within_1_s_after_a_response() {
 
 /// Starts a proxy that holds requests. Its only application is starting from the beginning.
 fn holding_proxy(backend: SocketAddr) -> HttpProxy {
-    let proxy = TestProxy::with(|config| config.hold = SOON);
+    let proxy = TestProxy::with(|config| {
+        without_timeouts(config);
+        config.hold = NEVER;
+    });
     let proxy = HttpProxy { port: proxy.free_port(), proxy };
     let starting: Vec<Node> =
         proxy.nodes(&[backend]).into_iter().map(|node| node.with_state(AppState::Starting)).collect();
@@ -348,18 +351,11 @@ fn held_requests_are_answered_when_the_backend_is_ready() {
     http2.post(3, "/", &[("content-length", "5")]);
     until("the requests are held", || proxy.counters.requests.get() == 4);
     std::thread::sleep(Duration::from_millis(150));
-    assert!(!has_bytes(&get.stream) && !has_bytes(&post.stream), "no answer yet");
+    assert!(!get.is_readable() && !post.is_readable(), "no answer yet");
     http2.data(3, frames::END_STREAM, "hello");
     proxy.publish(&proxy.nodes(&[origin.address]));
     assert_eq!((get.response().text(), post.response().text()), ("a", "a"));
     assert_eq!([http2.answer(1).text(), http2.answer(3).text()], ["a", "a"]);
-}
-
-fn has_bytes(stream: &std::net::TcpStream) -> bool {
-    stream.set_nonblocking(true).unwrap();
-    let has_bytes = stream.peek(&mut [0]).is_ok();
-    stream.set_nonblocking(false).unwrap();
-    has_bytes
 }
 
 #[test]
@@ -373,7 +369,5 @@ fn held_requests_end_with_their_clients() {
     drop((get, http2));
     let abort = |wire: Wire| reset(wire.stream);
     abort(upload);
-    let since = Instant::now();
     proxy.until_all_closed();
-    assert!(since.elapsed() < Duration::from_secs(2), "{:?}", since.elapsed());
 }

@@ -1,8 +1,5 @@
 //! Faults of clients and backends over HTTP/1.1: connections that break or stall, and malformed, slow or unexpected
 //! messages.
-//!
-//! With `SCRIMP_TEST_STRICT=TEXT` in the environment, `malformed_responses_reach_no_client` tries only responses that
-//! contain this text near their beginning.
 
 use std::io::{Read, Write};
 use std::sync::{Arc, Mutex};
@@ -11,11 +8,12 @@ use std::time::{Duration, Instant};
 
 use scrimp::app::{AppState, Protocol};
 use scrimp::proxy::Config;
-use support::http_proxy::{Client, GET, HELD_BYTES_MAX, HttpProxy, POST, without_files};
+use support::http_proxy::{Client, GET, HELD_BYTES_MAX, HttpProxy, NEVER, POST, without_files, without_timeouts};
 use support::reader::Stop;
 use support::recorder::{Gate, ReceivedRequest, Recorder, Step};
 use support::{
-    BlackHole, Message, Node, SOON, TestProxy, Wire, app, closed_address, fill, http_app, is_ended, ok, reset, until,
+    BlackHole, Message, Node, SAFE_TIMEOUT, SOON, TestProxy, Wire, app, closed_address, fill, http_app, is_ended, ok,
+    promise, reset, until,
 };
 
 fn get(path: &str) -> String {
@@ -51,7 +49,7 @@ fn try_next_clients(proxy: &HttpProxy) -> Result<(), String> {
     Ok(())
 }
 
-/// A timeout that is short enough to wait for, and long enough not to end too early.
+/// A timeout for something that never happens in its test, so that a stall changes nothing.
 const SHORT: Duration = Duration::from_millis(300);
 
 #[test]
@@ -87,11 +85,11 @@ fn refusal_by_all_backends_gives_502() {
 
 #[test]
 fn connect_timeout_delays_only_its_own_request() {
-    // Longer than other requests take on a busy machine.
-    const LIMIT: Duration = Duration::from_secs(1);
+    // If five requests waited one after another, the last client would give up after 10 s.
+    const LIMIT: Duration = SAFE_TIMEOUT;
     let (hole, origin) = (BlackHole::new(), Recorder::named("good"));
     let proxy = HttpProxy::with(&[hole.address, origin.address], |config| config.timeouts.connect = LIMIT);
-    let times: Vec<Duration> = thread::scope(|scope| {
+    let mut times: Vec<Duration> = thread::scope(|scope| {
         let ask = || {
             let start = Instant::now();
             assert_eq!(proxy.ask(POST).text(), "good");
@@ -100,10 +98,13 @@ fn connect_timeout_delays_only_its_own_request() {
         let clients: Vec<_> = (0..10).map(|_| scope.spawn(ask)).collect();
         clients.into_iter().map(|client| client.join().unwrap()).collect()
     });
-    let waited = times.iter().filter(|time| **time >= LIMIT).count() as u64;
-    assert_eq!(waited, proxy.counters.connect_failures.get(), "only requests to the silent backend wait: {times:?}");
+    times.sort_unstable();
+    let waited = proxy.counters.connect_failures.get();
     assert!((1..10).contains(&waited), "{waited} of 10 went to the silent backend");
-    assert!(times.iter().all(|time| *time < LIMIT * 2), "requests wait at the same time, and only once: {times:?}");
+    let (others, delayed) = times.split_at(10 - waited as usize);
+    assert!(delayed[0] >= LIMIT, "each failed connect delays another request: {times:?}");
+    promise::time("a request to the good backend", *others.last().unwrap(), Duration::from_secs(1));
+    promise::time("delay after the connect timeout", *delayed.last().unwrap() - LIMIT, Duration::from_secs(1));
     assert_eq!(origin.log().complete_requests(), 10, "each request arrives once");
     let proxy = HttpProxy::with(&[hole.address], |config| config.timeouts.connect = SHORT);
     assert_eq!(proxy.get("/").status(), 502);
@@ -236,7 +237,8 @@ fn early_response_arrives_and_closes_connections() {
             }
             target => Step::answer(ok(target)),
         });
-        let proxy = HttpProxy::new(&[origin.address]);
+        // With temporary files, the proxy would receive the whole body first if a stall made the client look slow.
+        let proxy = HttpProxy::with(&[origin.address], without_files);
         let mut client = proxy.client();
         client.send(format!("POST /early HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n", body.len()));
         let mut writer = client.stream.try_clone().unwrap();
@@ -357,7 +359,7 @@ fn response_before_backend_half_close_is_complete() {
 fn client_reset_frees_both_connections() {
     let origin =
         rogue(|| vec![Step::Body, Step::send("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf!"), Step::UntilEnd]);
-    let (mute, waiting) = Recorder::gated(|_, wait| vec![Step::Body, wait, Step::Close]);
+    let mute = Recorder::new(|_| vec![Step::Body, Step::UntilEnd]);
     for (address, log, part) in [
         (origin.address, None, ""),
         (origin.address, None, "GET / HT"),
@@ -367,10 +369,13 @@ fn client_reset_frees_both_connections() {
         (origin.address, Some(&origin), "GET /rogue HTTP/1.1\r\nHost: a\r\n\r\n"),
         (mute.address, Some(&mute), "GET /mute HTTP/1.1\r\nHost: a\r\n\r\n"),
     ] {
-        let proxy = HttpProxy::with(&[address], without_files);
+        let proxy = HttpProxy::with(&[address], |config| {
+            without_files(config);
+            without_timeouts(config);
+        });
+        let before = log.map(|log| log.log().connections.len()).unwrap_or_default();
         let mut client = proxy.client();
         client.send(part);
-        let before = log.map(|log| log.log().connections.len()).unwrap_or_default();
         if let Some(log) = log {
             log.until("the origin has the request", |log| {
                 log.requests.last().is_some_and(|seen| log.connections[seen.connection].end.is_none())
@@ -380,13 +385,9 @@ fn client_reset_frees_both_connections() {
         let start = Instant::now();
         reset_both(client);
         until("the client's connection is closed", || proxy.counters.connections_closed.get() == 1);
-        if part.starts_with("GET /mute") {
-            // The script of the origin must continue before it sees the end.
-            waiting.open();
-        }
         if let Some(log) = log {
             log.until("the connection to the origin is closed", |log| log.connections.iter().all(|one| one.is_done));
-            assert!(start.elapsed() < Duration::from_secs(1), "{part:?}: {:?}", start.elapsed());
+            promise::time("closing both connections", start.elapsed(), Duration::from_secs(1));
             assert!(log.log().connections.len() <= before + 1);
         }
     }
@@ -425,17 +426,17 @@ fn backend_reset_gives_502_or_cut_response() {
     }
 }
 
-/// Sends `begin`, and then a byte of `drip` every 10 ms. Returns how long it takes until the proxy closes the
+/// Sends `begin`, and then a byte of `drip` every 50 ms. Returns how long it takes until the proxy closes the
 /// connection.
 fn time_to_end(proxy: &HttpProxy, begin: &str, drip: &str) -> Duration {
     let start = Instant::now();
     let mut client = proxy.client();
     client.send(begin);
     let mut more = drip.bytes().cycle();
-    until("the connection is closed", || {
+    until(&format!("the connection is closed after {begin:?} + {drip:?}"), || {
         if let Some(byte) = more.next() {
             client.try_send([byte]);
-            thread::sleep(Duration::from_millis(10));
+            thread::sleep(Duration::from_millis(50));
         }
         // Skip the response before the end.
         client.stream.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
@@ -452,54 +453,66 @@ fn time_to_end(proxy: &HttpProxy, begin: &str, drip: &str) -> Duration {
 
 #[test]
 fn slow_request_header_is_closed_at_its_deadline() {
+    const FIRST_BYTE: Duration = SAFE_TIMEOUT;
+    const HEADER: Duration = FIRST_BYTE.saturating_add(Duration::from_millis(500));
+    const IDLE: Duration = HEADER.saturating_add(Duration::from_millis(500));
     let origin = Recorder::named("origin");
-    let proxy = HttpProxy::with(&[origin.address], |config| {
-        config.timeouts.first_byte = Duration::from_millis(500);
-        config.timeouts.header = Duration::from_millis(1000);
-        config.timeouts.idle = Duration::from_millis(1500);
-    });
-    let late = Duration::from_millis(900);
-    for (begin, drip, deadline) in [
-        ("", "", 500),
-        ("G", "", 1000),
-        ("\r\n", "", 500),
-        ("GET / HTTP/1.1\r\nHost: a.example\r\n", "", 1000),
-        ("GET / HTTP/1.1\r\nHost: a.example\r\nA: ", "b", 1000),
-        ("GET / HTTP/1.1\r\nHost: a.example\r\n", "A: b\r\n", 1000),
-        ("GET /", "x", 1000),
-        ("PRI * HTTP/2.0\r\n", "", 1000),
-        ("PRI * HTTP/2.0\r\n\r\nSM\r\n", "", 1000),
-        (GET, "", 1500),
-        (
-            GET,
-            "GET / HTTP/1.1\r\nHost: a.example\r\nA: xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx",
-            1000,
-        ),
-    ] {
-        let (deadline, took) = (Duration::from_millis(deadline), time_to_end(&proxy, begin, drip));
+    let check = |begin: &str, drip: &str, deadline: Duration| {
+        // Shorter timeouts must not close the connection, and longer ones cannot.
+        let proxy = HttpProxy::with(&[origin.address], |config| {
+            let times = [FIRST_BYTE, HEADER, IDLE].map(|time| if time <= deadline { time } else { NEVER });
+            [config.timeouts.first_byte, config.timeouts.header, config.timeouts.idle] = times;
+        });
+        let took = time_to_end(&proxy, begin, drip);
         let is_http2 = begin.starts_with("PRI");
-        assert!(took < deadline + late && (took >= deadline || is_http2), "{begin:?} + {drip:?}: {took:?}");
-    }
-    // The time for the first byte and the time for the header begin together.
-    let start = Instant::now();
-    let mut client = proxy.client();
-    thread::sleep(Duration::from_millis(400));
-    client.send("GET / HTTP/1.1\r\n");
-    until("the connection is closed", || is_ended(&client.stream));
-    assert!(start.elapsed() < Duration::from_millis(1350), "{:?}", start.elapsed());
+        assert!(took >= deadline || is_http2, "{begin:?} + {drip:?}: {took:?}");
+        promise::time("delay after the timeout", took.saturating_sub(deadline), Duration::from_millis(900));
+    };
+    let endless = format!("GET / HTTP/1.1\r\nHost: a.example\r\nA: {}", "x".repeat(70));
+    thread::scope(|scope| {
+        for (begin, drip, deadline) in [
+            ("", "", FIRST_BYTE),
+            ("G", "", HEADER),
+            ("\r\n", "", HEADER),
+            ("GET / HTTP/1.1\r\nHost: a.example\r\n", "", HEADER),
+            ("GET / HTTP/1.1\r\nHost: a.example\r\nA: ", "b", HEADER),
+            ("GET / HTTP/1.1\r\nHost: a.example\r\n", "A: b\r\n", HEADER),
+            ("GET /", "x", HEADER),
+            ("PRI * HTTP/2.0\r\n", "", HEADER),
+            ("PRI * HTTP/2.0\r\n\r\nSM\r\n", "", HEADER),
+            (GET, "", IDLE),
+            (GET, &endless, HEADER),
+        ] {
+            scope.spawn(move || check(begin, drip, deadline));
+        }
+    });
     assert!(origin.requests().iter().all(|seen| seen.target() == "/"));
 }
 
 #[test]
+fn header_timeout_begins_before_the_first_byte() {
+    let proxy = HttpProxy::with(&[closed_address()], |config| {
+        config.timeouts.first_byte = SAFE_TIMEOUT;
+        config.timeouts.header = SAFE_TIMEOUT;
+    });
+    // The client that connects first sends its first byte last.
+    let mut first = proxy.client();
+    until("the first client is accepted", || proxy.counters.connections.get() == 1);
+    thread::sleep(Duration::from_millis(400));
+    let mut second = proxy.client();
+    second.send("GET / HTTP/1.1\r\n");
+    until("the second client is accepted", || proxy.counters.connections.get() == 2);
+    thread::sleep(Duration::from_millis(400));
+    first.try_send("GET / HTTP/1.1\r\n");
+    until("the second client is closed", || is_ended(&second.stream));
+    assert!(is_ended(&first.stream), "the first client is closed before it");
+}
+
+#[test]
 fn stalled_upload_gets_408() {
-    let origin = Recorder::named("origin");
-    let proxy = HttpProxy::with(&[origin.address], |config| config.timeouts.body_progress = SHORT);
-    for head in [
-        "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 100\r\n\r\nhello",
-        "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n",
-        "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello",
-        "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n",
-    ] {
+    let check = |head: &str| {
+        let origin = Recorder::named("origin");
+        let proxy = HttpProxy::with(&[origin.address], |config| config.timeouts.body_progress = SHORT);
         let mut client = proxy.client();
         let start = Instant::now();
         client.send(head);
@@ -507,16 +520,27 @@ fn stalled_upload_gets_408() {
         assert_eq!(outcome.statuses(), [408], "{head:?}");
         assert!(start.elapsed() >= SHORT, "{head:?}: {:?}", start.elapsed());
         origin.until("the backend's connection is freed", |log| log.connections.iter().all(|one| one.is_done));
-    }
-    assert_eq!(origin.log().complete_requests(), 0);
+        assert_eq!(origin.log().complete_requests(), 0);
+    };
+    // The cases run side by side, because the proxy waits 5 s for each chunked body.
+    thread::scope(|scope| {
+        for head in [
+            "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 100\r\n\r\nhello",
+            "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n",
+            "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello",
+            "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n",
+        ] {
+            scope.spawn(move || check(head));
+        }
+    });
 }
 
 /// Sends a request whose body arrives in `pieces`, one every 50 ms. Returns the response statuses and the time that it
 /// took.
 fn drip(proxy: &HttpProxy, head: &str, pieces: impl IntoIterator<Item = String>) -> (Vec<u16>, Duration) {
     let mut client = proxy.client();
-    client.send(head);
     let start = Instant::now();
+    client.send(head);
     for piece in pieces {
         client.try_send(piece);
         client.stream.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
@@ -529,26 +553,33 @@ fn drip(proxy: &HttpProxy, head: &str, pieces: impl IntoIterator<Item = String>)
 
 #[test]
 fn upload_below_minimum_rate_gets_408() {
-    const DEADLINE: Duration = Duration::from_millis(800);
+    const DEADLINE: Duration = SAFE_TIMEOUT;
     const HEAD: &str = "POST / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n";
     let origin = Recorder::named("origin");
     let proxy = HttpProxy::with(&[origin.address], |config| config.timeouts.body_progress = DEADLINE);
     let declared = |length: usize| format!("{HEAD}Content-Length: {length}\r\n\r\n");
     let chunked = format!("{HEAD}Transfer-Encoding: chunked\r\n\r\n");
-    let pieces = |bytes: usize| std::iter::repeat_n("x".repeat(bytes), 40);
-    // At most 20 bytes per second.
-    let (statuses, took) = drip(&proxy, &declared(400), pieces(1).chain(pieces(9)));
-    assert_eq!(statuses, [408]);
-    assert!(took >= DEADLINE && took < DEADLINE * 2, "{took:?}");
-    origin.until("the backend's connection is freed", |log| log.connections.iter().all(|one| one.is_done));
-    assert_eq!(origin.log().complete_requests(), 0);
-    // A steady upload may take longer than the timeout, and so may a stream, which sends little and has no length.
-    let (statuses, took) = drip(&proxy, &declared(40 * 100), pieces(100));
-    assert_eq!(statuses, [200]);
-    assert!(took > DEADLINE * 2, "{took:?}");
-    let stream = (0..40).map(|_| "1\r\nx\r\n".to_owned()).chain(["0\r\n\r\n".to_owned()]);
-    assert_eq!(drip(&proxy, &chunked, stream).0, [200]);
-    assert_eq!(origin.log().complete_requests(), 2);
+    let steady_origin = Recorder::named("origin");
+    let steady = HttpProxy::with(&[steady_origin.address], |config| config.timeouts.body_progress = DEADLINE);
+    thread::scope(|scope| {
+        // A steady upload may take longer than the timeout, and so may a stream, which sends little and has no length.
+        scope.spawn(|| {
+            let (statuses, took) = drip(&steady, &declared(125 * 100), vec!["x".repeat(100); 125]);
+            assert_eq!(statuses, [200]);
+            assert!(took > DEADLINE * 2, "{took:?}");
+        });
+        scope.spawn(|| {
+            let stream = (0..125).map(|_| "1\r\nx\r\n".to_owned()).chain(["0\r\n\r\n".to_owned()]);
+            assert_eq!(drip(&steady, &chunked, stream).0, [200]);
+        });
+        // At most 20 bytes per second.
+        let (statuses, took) = drip(&proxy, &declared(200), vec!["x".to_owned(); 200]);
+        assert_eq!(statuses, [408]);
+        assert!(took >= DEADLINE, "{took:?}");
+        promise::time("ending an upload of 20 bytes per second", took, DEADLINE * 2);
+        origin.until("the backend's connection is freed", |log| log.connections.iter().all(|one| one.is_done));
+    });
+    assert_eq!((origin.log().complete_requests(), steady_origin.log().complete_requests()), (0, 2));
 }
 
 #[test]
@@ -567,7 +598,7 @@ fn stalled_response_is_cut() {
 fn stalled_upload_ends_a_response_that_has_begun() {
     let origin = rogue(|| vec![Step::send("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf!"), Step::UntilEnd]);
     let proxy = HttpProxy::with(&[origin.address], |config| {
-        config.timeouts.body_progress = SHORT;
+        config.timeouts.body_progress = SAFE_TIMEOUT;
         without_files(config);
     });
     let response = proxy.ask("POST /rogue HTTP/1.1\r\nHost: a\r\nContent-Length: 9000000\r\n\r\nhello");
@@ -809,7 +840,9 @@ fn bytes_after_bodyless_response_are_dropped() {
 
 /// Returns a body that is long enough to be spliced.
 fn long_body() -> Vec<u8> {
-    (0..3_000_000_u32).flat_map(|number| number.wrapping_mul(2_654_435_761).to_le_bytes()).collect()
+    let mut body = vec![0; 12_000_000];
+    fastrand::Rng::with_seed(7).fill(&mut body);
+    body
 }
 
 #[test]
@@ -865,8 +898,8 @@ fn slow_reader_gets_long_response_unchanged() {
 
 /// Returns the position of the first difference and the length of `received`, or `None` if both are equal.
 fn differs_at(received: &[u8], sent: &[u8]) -> Option<(usize, usize)> {
-    let same = received.iter().zip(sent).take_while(|(one, other)| one == other).count();
-    (same < received.len().max(sent.len())).then_some((same, received.len()))
+    let same = || received.iter().zip(sent).take_while(|(one, other)| one == other).count();
+    (received != sent).then(|| (same(), received.len()))
 }
 
 /// The expected result of a malformed response.
@@ -1045,13 +1078,15 @@ fn shown(bytes: &[u8]) -> String {
 }
 
 /// A malformed response, and how it is sent.
-#[derive(Debug, Clone, Default)]
+#[derive(Clone, Default)]
 struct Rogue {
     bytes: Vec<u8>,
     /// Whether the origin closes the connection behind it.
     is_closing: bool,
     /// Whether it is sent byte by byte.
     is_slow: bool,
+    /// Opens when the origin has sent all bytes.
+    sent: Gate,
 }
 
 impl Rogue {
@@ -1061,15 +1096,14 @@ impl Rogue {
             false => vec![Step::send(&self.bytes)],
         };
         let end = self.is_closing.then_some(Step::Close);
-        [vec![Step::Body], said, end.into_iter().collect()].concat()
+        [vec![Step::Body], said, vec![Step::Open(self.sent.clone())], end.into_iter().collect()].concat()
     }
 }
 
 /// Requests the malformed response, and compares the result with the expected one. Returns the difference as an error.
-fn check_rogue(proxy: &HttpProxy, expected: Expected) -> Result<(), String> {
+fn check_rogue(proxy: &HttpProxy, origin: &Recorder, sent: &Gate, expected: Expected) -> Result<(), String> {
     let mut client = proxy.client();
     client.send(POST.replacen('/', "/rogue", 1));
-    client.stream.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
     let response = client.reader.response("POST").map_err(|stop| format!("the client got {stop:?}"))?.1;
     let found = (response.status(), response.is_cut, String::from_utf8_lossy(&response.body).into_owned());
     let is_bad = found.0 == 502 && !found.1;
@@ -1083,6 +1117,12 @@ fn check_rogue(proxy: &HttpProxy, expected: Expected) -> Result<(), String> {
     if !is_right {
         return Err(format!("the client got {found:?}"));
     }
+    // No proxy can tell extra bytes from a response if they arrive after the next request.
+    until("the origin has sent all bytes or lost its connection", || {
+        let log = origin.log();
+        let last = log.requests.iter().rfind(|seen| seen.target() == "/rogue");
+        sent.is_open() || last.is_some_and(|seen| log.connections[seen.connection].is_done)
+    });
     // Checks the next response of the same client, if its connection is kept, and those of the next clients.
     client.try_send(get("/mine"));
     match client.reader.response("GET") {
@@ -1095,29 +1135,28 @@ fn check_rogue(proxy: &HttpProxy, expected: Expected) -> Result<(), String> {
 
 #[test]
 fn malformed_responses_reach_no_client() {
-    let part = std::env::var("SCRIMP_TEST_STRICT").unwrap_or_default();
-    let (mut wrong, mut count) = (Vec::new(), 0);
+    let (mut wrong, mut count, mut slowest) = (Vec::new(), 0, Duration::ZERO);
     let current = Arc::new(Mutex::new(Rogue::default()));
     let next = Arc::clone(&current);
     let origin = rogue(move || next.lock().unwrap().steps());
     let proxy = HttpProxy::new(&[origin.address]);
     for (bytes, expected) in rogues() {
         let name = shown(&bytes);
-        if !name.contains(&part) {
-            continue;
-        }
         for (is_closing, is_slow) in [(false, false), (true, false), (false, true)] {
             if !is_slow || bytes.len() < 500 {
                 count += 1;
-                *current.lock().unwrap() = Rogue { bytes: bytes.clone(), is_closing, is_slow };
-                if let Err(what) = check_rogue(&proxy, expected) {
+                let (sent, start) = (Gate::new(), Instant::now());
+                *current.lock().unwrap() = Rogue { bytes: bytes.clone(), is_closing, is_slow, sent: sent.clone() };
+                if let Err(what) = check_rogue(&proxy, &origin, &sent, expected) {
                     wrong.push(format!("{name} [{expected:?}, closing {is_closing}, slow {is_slow}]: {what}"));
                 }
+                slowest = slowest.max(start.elapsed());
             }
         }
     }
     println!("{count} responses");
     assert!(wrong.is_empty(), "{} of {count} are wrong:\n{}", wrong.len(), wrong.join("\n"));
+    promise::time("the slowest case", slowest, Duration::from_secs(3));
 }
 
 #[test]
@@ -1303,13 +1342,13 @@ fn check_reset_is_detected(proxy: &HttpProxy, client: Client) {
     let start = Instant::now();
     reset_both(client);
     until("the client's connection is closed", || proxy.counters.connections_closed.get() == closed + 1);
-    assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
+    promise::time("detecting a reset", start.elapsed(), Duration::from_secs(1));
 }
 
 #[test]
 fn client_reset_ends_backend_connect() {
     let hole = BlackHole::new();
-    let proxy = HttpProxy::with(&[hole.address], |config| config.timeouts.connect = SOON * 3);
+    let proxy = HttpProxy::with(&[hole.address], without_timeouts);
     for begin in [GET, "POST / HTTP/1.1\r\nHost: a.example\r\nContent-Length: 5\r\n\r\nhel"] {
         let mut client = proxy.client();
         let before = proxy.counters.requests.get();

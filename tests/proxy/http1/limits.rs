@@ -1,47 +1,56 @@
 //! Timeouts for slow clients and backends, limits on connections, and draining.
 
 use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::sync::mpsc;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use scrimp::name::Port;
 
 use super::GET;
-use support::http_proxy::HttpProxy;
-use support::{Node, Origin, SOON, TestProxy, Wire, http_app, is_ended, is_reset, ok, reset, until};
+use support::http_proxy::{HttpProxy, NEVER, without_timeouts};
+use support::{
+    Node, Origin, SAFE_TIMEOUT, SOON, TestProxy, Wire, http_app, is_ended, is_reset, ok, promise, reset, until,
+};
 
 #[test]
 fn silent_and_slow_clients_are_closed() {
+    const FIRST_BYTE: Duration = SAFE_TIMEOUT;
+    const HEADER: Duration = FIRST_BYTE.saturating_add(Duration::from_millis(750));
+    const IDLE: Duration = HEADER.saturating_add(Duration::from_millis(1500));
     let origin = Origin::named("a");
-    let proxy = TestProxy::with(|config| {
-        config.timeouts.first_byte = Duration::from_millis(250);
-        config.timeouts.header = Duration::from_millis(1000);
-        config.timeouts.idle = Duration::from_millis(2500);
-    });
-    let proxy = HttpProxy::on(proxy, &[origin.address]);
-    let ends_after = |begin: &str, drip: bool| {
+    let check = |what: &str, begin: &str, drip: bool, timeout: Duration, late_ms: u64| {
+        // Shorter timeouts must not close the connection, and longer ones cannot.
+        let proxy = TestProxy::with(|config| {
+            let times = [FIRST_BYTE, HEADER, IDLE].map(|time| if time <= timeout { time } else { NEVER });
+            [config.timeouts.first_byte, config.timeouts.header, config.timeouts.idle] = times;
+        });
+        let proxy = HttpProxy::on(proxy, &[origin.address]);
         let start = Instant::now();
         let mut wire = proxy.wire();
         wire.send(begin);
         if begin == GET {
             wire.response();
         }
-        until("the connection is closed", || {
-            if drip && start.elapsed().subsec_millis().is_multiple_of(50) {
+        until(&format!("{what} is closed"), || {
+            if drip {
                 let _ = wire.stream.write_all(b"x");
+                thread::sleep(Duration::from_millis(50));
             }
             is_ended(&wire.stream)
         });
-        start.elapsed().as_millis()
+        let took = start.elapsed();
+        assert!(took >= timeout, "{what} is closed after only {took:?}");
+        promise::time(&format!("delay after the timeout of {what}"), took - timeout, Duration::from_millis(late_ms));
     };
-    let silent = ends_after("", false);
-    assert!((240..990).contains(&silent), "{silent} ms");
-    let half = ends_after("GET / HTTP/1.1\r\nHost: a", false);
-    assert!((990..2400).contains(&half), "{half} ms");
-    let dripping = ends_after("GET / HTTP/1.1\r\nX: ", true);
-    assert!((990..2400).contains(&dripping), "the timeout is for the whole header: {dripping} ms");
-    let idle = ends_after(GET, false);
-    assert!((2490..5000).contains(&idle), "{idle} ms");
+    thread::scope(|scope| {
+        scope.spawn(|| check("a silent client", "", false, FIRST_BYTE, 740));
+        scope.spawn(|| check("a stalled client", "GET / HTTP/1.1\r\nHost: a", false, HEADER, 1400));
+        // The timeout is for the whole header.
+        scope.spawn(|| check("a slow client", "GET / HTTP/1.1\r\nX: ", true, HEADER, 1400));
+        scope.spawn(|| check("an idle client", GET, false, IDLE, 2500));
+    });
 }
 
 #[test]
@@ -64,7 +73,7 @@ fn stalled_bodies_are_aborted() {
     assert_eq!(origin.accepted(), 0, "the backend got no request");
     let slow_backend = proxy.get("/");
     assert!(slow_backend.is_cut);
-    assert_eq!(proxy.counters.broken.get(), 1);
+    until("the aborted response is counted", || proxy.counters.broken.get() == 1);
 }
 
 #[test]
@@ -104,8 +113,10 @@ fn closed_client_ends_its_request_at_the_backend() {
     let mut wire = proxy.wire();
     wire.send(GET);
     receiver.recv_timeout(SOON).unwrap();
+    let start = Instant::now();
     drop(wire);
-    receiver.recv_timeout(Duration::from_secs(1)).expect("the backend's connection ends within a second");
+    receiver.recv_timeout(SOON).expect("the backend's connection ends");
+    promise::time("closing the backend's connection", start.elapsed(), Duration::from_secs(1));
 }
 
 #[test]
@@ -123,8 +134,10 @@ fn closed_client_ends_its_response_at_the_backend() {
         let mut wire = proxy.wire();
         wire.send(GET);
         assert_eq!(wire.head().unwrap().status(), 200);
+        let start = Instant::now();
         leave(wire);
-        receiver.recv_timeout(Duration::from_secs(1)).expect("the backend's connection ends within a second");
+        receiver.recv_timeout(SOON).expect("the backend's connection ends");
+        promise::time("closing the backend's connection", start.elapsed(), Duration::from_secs(1));
     }
 }
 
@@ -140,39 +153,66 @@ fn draining_finishes_requests_and_closes_idle_connections() {
         }
         Some(ok("done"))
     });
-    let mut proxy = HttpProxy::on(TestProxy::new(), &[origin.address]);
+    let mut proxy = HttpProxy::on(TestProxy::with(without_timeouts), &[origin.address]);
     let (mut idle, mut busy, fresh) = (proxy.wire(), proxy.wire(), proxy.wire());
     idle.send(GET);
     assert_eq!(idle.response().text(), "done");
     busy.send("GET /wait HTTP/1.1\r\nHost: a\r\n\r\n");
     has_begun.recv_timeout(SOON).unwrap();
     until("all connections are accepted", || proxy.counters.connections.get() == 3);
-    let drained = proxy.drain(SOON);
+    let drained = proxy.drain(NEVER);
     until("idle connections are closed", || is_ended(&idle.stream) && is_ended(&fresh.stream));
     release.send(()).unwrap();
     let response = busy.response();
     assert_eq!((response.text(), response.field("connection")), ("done", Some("close")));
     assert_eq!(busy.rest().unwrap(), b"");
-    assert_eq!(drained.recv_timeout(Duration::from_secs(2)).unwrap(), 0);
+    let start = Instant::now();
+    assert_eq!(drained.recv_timeout(SOON).unwrap(), 0);
+    promise::time("ending the drain after the last response", start.elapsed(), Duration::from_secs(2));
 }
 
 #[test]
 fn fabio_908_draining_proxy_answers_idle_and_new_connections() {
-    let origin = Origin::named("a");
-    let mut proxy = HttpProxy::on(TestProxy::new(), &[origin.address]);
+    let origin = endless_origin();
+    let mut proxy = HttpProxy::new(&[origin.address]);
+    // The port stays open while this client is busy.
+    let busy = busy_client(&proxy, "1.1");
     let mut idle = proxy.wire();
     idle.send(GET);
     assert_eq!(idle.response().field("connection"), None);
-    let drained = proxy.drain(SOON);
-    std::thread::sleep(Duration::from_millis(500));
-    for mut wire in [idle, proxy.wire()] {
-        wire.send(GET);
-        let response = wire.response();
+    let start = Instant::now();
+    let drained = proxy.drain(NEVER);
+    until("a new connection is closed after its response", || {
+        let response = proxy.get("/");
+        assert_eq!(response.text(), "a");
+        response.field("connection") == Some("close")
+    });
+    thread::sleep(Duration::from_millis(500).saturating_sub(start.elapsed()));
+    idle.send(GET);
+    if let Some(mut response) = idle.head() {
+        idle.body(&mut response);
         assert_eq!((response.text(), response.field("connection")), ("a", Some("close")));
+    } else {
+        assert!(start.elapsed() >= Duration::from_secs(1), "the idle client had only {:?}", start.elapsed());
     }
     let mut http2 = proxy.http2_client();
     assert_eq!(http2.ask(1, "/").text(), "a");
     http2.until("GOAWAY", |client| !client.goaways.is_empty());
+    drop((busy, idle));
+    assert_eq!(drained.recv_timeout(SOON).unwrap(), 0);
+}
+
+#[test]
+fn draining_proxy_without_clients_accepts_for_1_s() {
+    let origin = Origin::named("a");
+    let mut proxy = HttpProxy::new(&[origin.address]);
+    let start = Instant::now();
+    let drained = proxy.drain(NEVER);
+    until("the port closes", || {
+        thread::sleep(Duration::from_millis(20));
+        TcpStream::connect_timeout(&proxy.address(proxy.port), Duration::from_millis(100)).is_err()
+    });
+    assert!(start.elapsed() >= Duration::from_secs(1), "the port closed after only {:?}", start.elapsed());
     assert_eq!(drained.recv_timeout(SOON).unwrap(), 0);
 }
 
@@ -270,6 +310,12 @@ fn busy_clients_of_one_address_stay_while_idle_ones_can_go() {
 
 #[test]
 fn longest_idle_client_is_closed_at_the_limit() {
+    for workers in [1, 2] {
+        check_idle_clients_are_replaced(workers);
+    }
+}
+
+fn check_idle_clients_are_replaced(workers: usize) {
     const LIMIT: usize = 20;
     let (release, released) = mpsc::channel::<()>();
     let released = std::sync::Mutex::new(released);
@@ -279,7 +325,11 @@ fn longest_idle_client_is_closed_at_the_limit() {
         }
         Some(ok("a"))
     });
-    let proxy = TestProxy::with(|config| config.limits.connections = Some(u32::try_from(LIMIT).unwrap()));
+    let proxy = TestProxy::with(|config| {
+        without_timeouts(config);
+        config.workers = workers;
+        config.limits.connections = Some(u32::try_from(LIMIT).unwrap());
+    });
     let proxy = HttpProxy::on(proxy, &[origin.address]);
     let mut busy = proxy.wire();
     busy.send("GET /wait HTTP/1.1\r\nHost: a\r\n\r\n");
@@ -295,11 +345,14 @@ fn longest_idle_client_is_closed_at_the_limit() {
     assert!(!first.iter().any(|wire| is_ended(&wire.stream)), "no client is closed below the limit");
     // As many new clients replace all idle ones, and only those.
     let start = Instant::now();
-    let second: Vec<Wire> = (2..LIMIT).map(|_| ask()).collect();
-    println!("{} new clients were let in within {:?}", second.len(), start.elapsed());
-    assert!(start.elapsed() < Duration::from_secs(4), "{:?}", start.elapsed());
-    assert!(first.iter().all(|wire| is_ended(&wire.stream)));
-    assert!(!second.iter().any(|wire| is_ended(&wire.stream)), "the newest clients stay");
+    let second: Vec<(Instant, Wire)> = (2..LIMIT).map(|_| (Instant::now(), ask())).collect();
+    promise::time("letting in 18 new clients", start.elapsed(), Duration::from_secs(4));
+    let ended_first = || first.iter().filter(|wire| is_ended(&wire.stream)).count();
+    let ended_second = || second.iter().filter(|(_, wire)| is_ended(&wire.stream));
+    until("18 idle clients are closed", || ended_first() + ended_second().count() >= LIMIT - 2);
+    // Each worker chooses among its own clients. With two workers, a new client may go once it has been idle for 1 s.
+    let may_go = |connected: &Instant| workers > 1 && connected.elapsed() >= Duration::from_secs(1);
+    assert!(ended_second().all(|(connected, _)| may_go(connected)), "the newest clients stay");
     half.send("Host: a\r\n\r\n");
     assert_eq!(half.response().text(), "a");
     release.send(()).unwrap();

@@ -282,13 +282,13 @@ fn bytes_after_a_response_without_body_are_discarded() {
 
 #[test]
 fn response_without_request_is_discarded() {
-    let origin = Origin::start(|stream| {
+    let (accepted, connections) = mpsc::channel();
+    let origin = Origin::start(move |stream| {
         let mut wire = Wire::new(stream);
         if wire.request().is_some() {
+            wire.stream.set_nodelay(true).unwrap();
             wire.send(ok("asked"));
-            // The proxy must not read both responses at once.
-            thread::sleep(Duration::from_millis(30));
-            let _ = wire.stream.write_all(b"HTTP/1.1 408 Request Timeout\r\nContent-Length: 0\r\n\r\n");
+            let _ = accepted.send(wire.stream.try_clone().unwrap());
             let _ = wire.rest();
         }
     });
@@ -297,7 +297,9 @@ fn response_without_request_is_discarded() {
     for _ in 0..3 {
         wire.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi");
         assert_eq!(wire.response().text(), "asked");
-        thread::sleep(Duration::from_millis(60));
+        // The origin sends a second response while its connection is idle.
+        let mut idle = connections.recv_timeout(SOON).unwrap();
+        let _ = idle.write_all(b"HTTP/1.1 408 Request Timeout\r\nContent-Length: 0\r\n\r\n");
     }
     assert_eq!(origin.accepted(), 3);
 }
@@ -351,7 +353,7 @@ fn aborted_response_is_aborted_for_the_client() {
     let mut response = wire.head().unwrap();
     wire.body(&mut response);
     assert!(response.is_cut);
-    assert_eq!(proxy.counters.broken.get(), 3);
+    until("all aborted responses are counted", || proxy.counters.broken.get() == 3);
 }
 
 #[test]
@@ -402,11 +404,14 @@ fn interim_responses_pass_in_order() {
 fn origin_with_interim(first: &'static str) -> Origin {
     Origin::start(move |stream| {
         let mut wire = Wire::new(stream);
-        let Some(mut request) = wire.head() else { return };
-        let expects = request.field("expect").unwrap_or("nothing").to_owned();
-        wire.send(first);
-        wire.body(&mut request);
-        if !request.is_cut {
+        // The connection stays open, because the proxy may send the next POST on it.
+        while let Some(mut request) = wire.head() {
+            let expects = request.field("expect").unwrap_or("nothing").to_owned();
+            wire.send(first);
+            wire.body(&mut request);
+            if request.is_cut {
+                return;
+            }
             wire.send(ok(&format!("{expects}: {}", request.text())));
         }
     })
@@ -513,7 +518,8 @@ fn slow_backend_slows_down_the_client() {
         wire.body(&mut request);
         wire.send(ok(&request.body.len().to_string()));
     });
-    let proxy = HttpProxy::on(TestProxy::new(), &[origin.address]);
+    // With temporary files, the proxy would take the whole body if a stall made the client look slow.
+    let proxy = HttpProxy::on(TestProxy::with(without_files), &[origin.address]);
     let mut wire = proxy.wire();
     let size = 100_000_000;
     wire.send(format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {size}\r\n\r\n"));

@@ -1,20 +1,18 @@
 //! Sends valid, invalid and ambiguous HTTP/1.1 requests through the proxy. Checks the responses, and which requests
 //! reach a recording origin. No request that reaches the origin may be ambiguous (`support/oracle.rs`).
-//!
-//! With `SCRIMP_TEST_STRICT=TEXT` in the environment only the cases whose name contains TEXT run.
 
 use std::fmt::Write as _;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use support::guardian::{self, HostAt};
-use support::http_proxy::HttpProxy;
+use support::http_proxy::{HttpProxy, without_timeouts};
 use support::oracle;
 use support::reader::Stop;
 use support::recorder::{ReceivedRequest, Recorder};
-use support::{Message, Origin, TestProxy};
+use support::{Message, Origin, SOON, TestProxy, promise};
 
-/// Read timeout: the proxy must answer or close within this time.
-const SILENCE: Duration = Duration::from_secs(3);
+/// The promised time in which the proxy answers a case or closes its connection.
+const CASE_MAX: Duration = Duration::from_secs(3);
 
 /// The required result of a case.
 #[derive(Debug, Clone)]
@@ -126,21 +124,23 @@ impl Table {
 
     /// Runs all cases at both paces, and fails with a list of wrong results.
     fn run(self) {
-        let part = std::env::var("SCRIMP_TEST_STRICT").unwrap_or_default();
-        let cases: Vec<&Case> = self.cases.iter().filter(|case| case.name.contains(&part)).collect();
+        assert!(!self.cases.is_empty(), "the table has no cases");
         let setup = Setup::new();
         let mut wrong = Vec::new();
-        let mut count = 0;
-        for case in &cases {
+        let (mut count, mut slowest) = (0, Duration::ZERO);
+        for case in &self.cases {
             for pace in case.paces() {
                 count += 1;
+                let start = Instant::now();
                 if let Err(what) = setup.try_case(case, *pace) {
                     wrong.push(format!("{} [{pace:?}, {}]: {what}", case.name, case.rfc));
                 }
+                slowest = slowest.max(start.elapsed());
             }
         }
-        println!("{} requests for {} cases", count, cases.len());
+        println!("{} requests for {} cases", count, self.cases.len());
         assert!(wrong.is_empty(), "{} of {count} results are wrong:\n{}", wrong.len(), wrong.join("\n"));
+        promise::time("the slowest case", slowest, CASE_MAX);
     }
 }
 
@@ -169,10 +169,7 @@ struct Setup {
 impl Setup {
     fn new() -> Self {
         let origin = Recorder::named("origin");
-        let proxy = HttpProxy::with(&[origin.address], |config| {
-            config.timeouts.header = Duration::from_secs(30);
-            config.timeouts.body_progress = Duration::from_secs(30);
-        });
+        let proxy = HttpProxy::with(&[origin.address], without_timeouts);
         assert_eq!(proxy.get("/marker").text(), "origin");
         Self { proxy, origin }
     }
@@ -184,13 +181,12 @@ impl Setup {
         if marker.text() != "origin" {
             return Err(format!("the next client got {marker:?}"));
         }
-        let all = self.origin.requests();
-        Ok(all[before..].iter().filter(|seen| seen.target() != "/marker").cloned().collect())
+        Ok(self.origin.log().requests[before..].iter().filter(|seen| seen.target() != "/marker").cloned().collect())
     }
 
     /// Runs a case; the error describes a wrong result.
     fn try_case(&self, case: &Case, pace: Pace) -> Result<(), String> {
-        let (before, flaws) = (self.origin.requests().len(), self.origin.flaws().len());
+        let (before, flaws) = (self.origin.log().requests.len(), self.origin.flaws().len());
         let mut client = self.proxy.client();
         match pace {
             Pace::Whole => _ = client.try_send(&case.bytes),
@@ -198,35 +194,32 @@ impl Setup {
         }
         let result = match &case.must {
             Must::Refuse(statuses) | Must::Break(statuses) => {
-                let outcome = client.outcome(&case.method(), SILENCE);
+                let outcome = client.outcome(&case.method(), SOON);
                 check_status(&outcome.statuses(), statuses, case.bytes.len())
                     .and_then(|()| check_closed(&outcome.end))
                     .and_then(|()| check_error_response(outcome.responses.first()))
             }
             Must::ServeThenRefuse(statuses) => {
-                let outcome = client.outcome(&case.method(), SILENCE);
+                let outcome = client.outcome(&case.method(), SOON);
                 match outcome.statuses().as_slice() {
                     [200, rest @ ..] => check_status(rest, statuses, 0).and_then(|()| check_closed(&outcome.end)),
                     other => Err(format!("the statuses are {other:?}")),
                 }
             }
-            Must::Serve { .. } => {
-                client.stream.set_read_timeout(Some(SILENCE)).unwrap();
-                match client.reader.response(&case.method()) {
-                    Ok((_, response)) if response.status() == 200 => Ok(()),
-                    other => Err(format!("the response is {other:?}")),
-                }
-                .and_then(|()| {
-                    client.try_send(GET);
-                    match client.reader.response("GET") {
-                        Ok((_, response)) if response.status() == 200 => Ok(()),
-                        other => Err(format!("the connection does not serve a second request: {other:?}")),
-                    }
-                })
+            Must::Serve { .. } => match client.reader.response(&case.method()) {
+                Ok((_, response)) if response.status() == 200 => Ok(()),
+                other => Err(format!("the response is {other:?}")),
             }
+            .and_then(|()| {
+                client.try_send(GET);
+                match client.reader.response("GET") {
+                    Ok((_, response)) if response.status() == 200 => Ok(()),
+                    other => Err(format!("the connection does not serve a second request: {other:?}")),
+                }
+            }),
             Must::Either => {
                 client.close_write();
-                let outcome = client.outcome(&case.method(), SILENCE);
+                let outcome = client.outcome(&case.method(), SOON);
                 check_closed(&outcome.end)
             }
         };
@@ -1319,7 +1312,7 @@ fn randomly_damaged_requests_do_no_harm() {
         b"_",
     ];
     let setup = Setup::new();
-    let count = 2000;
+    let (count, mut slowest) = (2000, Duration::ZERO);
     for _ in 0..count {
         let mut bytes = valid[random.usize(..valid.len())].clone().into_bytes();
         for _ in 0..random.usize(1..4) {
@@ -1333,12 +1326,14 @@ fn randomly_damaged_requests_do_no_harm() {
                 _ => bytes[at] ^= 1 << random.u8(..8),
             }
         }
-        let before = setup.origin.requests().len();
+        let before = setup.origin.log().requests.len();
         let mut client = setup.proxy.client();
         client.try_send(&bytes);
         client.close_write();
         let method = bytes.trim_ascii_start().split(|byte| *byte == b' ').next().unwrap();
-        let outcome = client.outcome(&String::from_utf8_lossy(method), SILENCE);
+        let start = Instant::now();
+        let outcome = client.outcome(&String::from_utf8_lossy(method), SOON);
+        slowest = slowest.max(start.elapsed());
         let shown = bytes.escape_ascii();
         assert!(outcome.is_closed(), "seed {seed}: {shown}: {outcome:?}");
         let seen = setup.new_at_origin(before).unwrap_or_else(|what| panic!("seed {seed}: {shown}: {what}"));
@@ -1352,6 +1347,7 @@ fn randomly_damaged_requests_do_no_harm() {
         let flaws = setup.origin.flaws();
         assert!(flaws.is_empty(), "seed {seed}: {shown}: {flaws:?}");
     }
+    promise::time("the slowest case", slowest, CASE_MAX);
 }
 
 #[test]

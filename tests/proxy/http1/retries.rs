@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use support::http_proxy::{GET, HttpProxy, POST};
+use support::http_proxy::{GET, HttpProxy, POST, without_files, without_timeouts};
 use support::recorder::Recorder;
 use support::{BlackHole, Origin, TestProxy, Wire, closed_address, ok, until};
 
@@ -27,30 +27,24 @@ fn traefik_9618_refused_connect_is_retried_for_any_method() {
 fn caddy_4245_hanging_connect_delays_no_other_request() {
     let hole = BlackHole::new();
     let good = Origin::named("g");
-    let proxy = TestProxy::with(|config| {
-        config.workers = 1;
-        config.timeouts.connect = Duration::from_secs(2);
-    });
-    let proxy = Arc::new(HttpProxy::on(proxy, &[hole.address, good.address]));
-    let start = Instant::now();
-    let waits: Vec<thread::JoinHandle<Duration>> = (0..10)
-        .map(|_| {
-            let proxy = Arc::clone(&proxy);
-            thread::spawn(move || {
-                assert_eq!(proxy.get("/").text(), "g");
-                start.elapsed()
-            })
-        })
-        .collect();
-    let waits: Vec<Duration> = waits.into_iter().map(|wait| wait.join().unwrap()).collect();
-    assert_eq!(waits.iter().filter(|wait| **wait < Duration::from_secs(1)).count(), 5, "{waits:?}");
+    let proxy = HttpProxy::with(&[hole.address, good.address], without_timeouts);
+    let mut wires = [(); 10].map(|()| proxy.wire());
+    wires.iter_mut().for_each(|wire| wire.send(GET));
+    until("all requests have begun", || proxy.counters.requests.get() == 10);
+    until("half of the requests are answered", || wires.iter().filter(|wire| wire.is_readable()).count() == 5);
+    assert_eq!(proxy.counters.connect_failures.get(), 0, "the other connects still hang");
+    // The kernel repeats the connects, and now they are refused.
+    drop(hole);
+    assert!(wires.iter_mut().all(|wire| wire.response().text() == "g"));
+    assert_eq!(proxy.counters.connect_failures.get(), 5);
 }
 
 #[test]
 fn fabio_704_only_idempotent_requests_are_retried() {
     let good = Origin::named("good");
     let bad = Recorder::closing();
-    let proxy = HttpProxy::on(TestProxy::new(), &[bad.address, good.address]);
+    // With temporary files, the long PUT could be sent twice if a stall made the client look slow.
+    let proxy = HttpProxy::on(TestProxy::with(without_files), &[bad.address, good.address]);
     let served = |request: &str| (0..4).map(|_| proxy.ask(request).status()).filter(|status| *status == 200).count();
     for method in ["GET", "DELETE", "OPTIONS"] {
         assert_eq!(
@@ -110,8 +104,21 @@ fn sozu_1442_closed_idle_connection_fails_no_request() {
 
 #[test]
 fn haproxy_1423_post_never_meets_a_closing_idle_connection() {
-    let origin = Origin::impatient();
-    let proxy = Arc::new(HttpProxy::new(&[origin.address]));
+    // The origin drops a request on a connection that was idle during a pause of 1 s. A real one closes the connection
+    // just before the request arrives.
+    let pauses = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&pauses);
+    let origin = Origin::start(move |stream| {
+        let (mut wire, mut first) = (Wire::new(stream), None);
+        while wire.request().is_some() {
+            let now = counted.load(Ordering::SeqCst);
+            if *first.get_or_insert(now) != now {
+                return;
+            }
+            wire.send(ok("a"));
+        }
+    });
+    let proxy = HttpProxy::new(&[origin.address]);
     let mut failed = 0;
     for _ in 0..4 {
         let ask = || (0..5).filter(|_| proxy.ask(POST).status() != 200).count();
@@ -119,7 +126,9 @@ fn haproxy_1423_post_never_meets_a_closing_idle_connection() {
             let clients: Vec<_> = (0..50).map(|_| scope.spawn(ask)).collect();
             clients.into_iter().map(|client| client.join().unwrap()).sum::<usize>()
         });
-        thread::sleep(Duration::from_millis(1020));
+        proxy.until_all_closed();
+        thread::sleep(Duration::from_secs(1));
+        pauses.fetch_add(1, Ordering::SeqCst);
     }
     assert_eq!(failed, 0, "of 1,000");
 }
@@ -136,6 +145,17 @@ fn failing_application_gets_at_most_a_fifth_twice() {
         })
     });
     let proxy = HttpProxy::new(&origins.each_ref().map(|origin| origin.address));
+    // A new application may repeat 300 requests more. Use up that budget, and then the share of these requests.
+    for _ in 0..2 {
+        thread::sleep(Duration::from_millis(100));
+        let mut client = proxy.client();
+        let is_used_up = (0..REQUESTS).any(|_| {
+            client.send(GET);
+            assert_eq!(client.response("GET").status(), 502);
+            sends.swap(0, Ordering::SeqCst) == 1
+        });
+        assert!(is_used_up, "all requests are repeated");
+    }
     thread::scope(|scope| {
         for _ in 0..8 {
             scope.spawn(|| {

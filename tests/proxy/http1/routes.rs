@@ -10,7 +10,7 @@ use scrimp::proxy::Config;
 use super::GET;
 use support::frames::{END_HEADERS, END_STREAM, HEADERS, request};
 use support::http_proxy::HttpProxy;
-use support::{Node, Origin, TestProxy, closed_address, http_app, one_of_three, tcp_app, until};
+use support::{Node, Origin, TestProxy, closed_address, http_app, promise, tcp_app, until};
 
 #[test]
 fn requests_are_routed_by_host_and_path() {
@@ -65,29 +65,27 @@ fn client_without_host_gets_the_application_without_domains() {
 fn nine_hundred_domains_are_routed_within_2_s() {
     let origins = ["a", "b", "c", "d"].map(Origin::named);
     let domains: Vec<String> = (0..900).map(|i| format!("site-{i}.example")).collect();
-    one_of_three(|| {
-        let proxy = TestProxy::new();
-        let port = proxy.free_port();
-        let node = |n: usize| {
-            let apps = (n..200).step_by(4).map(|i| {
-                let names: Vec<&str> = domains.iter().skip(i).step_by(200).map(String::as_str).collect();
-                http_app(&format!("app-{i}"), port, origins[n].address, &names, "/")
-            });
-            Node::new(n as u64 + 1, apps.collect())
-        };
-        let nodes = [0, 1, 2, 3].map(node);
-        let proxy = HttpProxy { proxy, port };
-        let start = Instant::now();
-        proxy.publish_and_open(&nodes, port);
-        let mut wire = proxy.wire();
-        for (i, domain) in domains.iter().enumerate() {
-            wire.send(format!("GET / HTTP/1.1\r\nHost: {domain}\r\n\r\n"));
-            assert_eq!(wire.response().text(), ["a", "b", "c", "d"][i % 4], "{domain}");
-        }
-        let took = start.elapsed();
-        assert_eq!(proxy.get_from("site-900.example", "/").status(), 404);
-        if took < Duration::from_secs(2) { Ok(()) } else { Err(format!("{took:?}")) }
-    });
+    let proxy = TestProxy::new();
+    let port = proxy.free_port();
+    let node = |n: usize| {
+        let apps = (n..200).step_by(4).map(|i| {
+            let names: Vec<&str> = domains.iter().skip(i).step_by(200).map(String::as_str).collect();
+            http_app(&format!("app-{i}"), port, origins[n].address, &names, "/")
+        });
+        Node::new(n as u64 + 1, apps.collect())
+    };
+    let nodes = [0, 1, 2, 3].map(node);
+    let proxy = HttpProxy { proxy, port };
+    let start = Instant::now();
+    proxy.publish_and_open(&nodes, port);
+    let mut wire = proxy.wire();
+    for (i, domain) in domains.iter().enumerate() {
+        wire.send(format!("GET / HTTP/1.1\r\nHost: {domain}\r\n\r\n"));
+        assert_eq!(wire.response().text(), ["a", "b", "c", "d"][i % 4], "{domain}");
+    }
+    let took = start.elapsed();
+    assert_eq!(proxy.get_from("site-900.example", "/").status(), 404);
+    promise::time("publishing and requesting 900 domains", took, Duration::from_secs(2));
 }
 
 #[test]

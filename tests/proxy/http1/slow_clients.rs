@@ -2,7 +2,7 @@
 
 use std::io::Write;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -12,14 +12,15 @@ use scrimp::app::App;
 use scrimp::proxy::TemporaryFiles;
 
 use support::http_proxy::HttpProxy;
-use support::{Message, Node, Origin, TestProxy, Wire, closed_address, http_app, ok, until};
+use support::{Message, Node, Origin, TestProxy, Wire, closed_address, http_app, ok, require, until};
 
 /// More than the kernel buffers for two connections.
 const BYTES: usize = 30 << 20;
 
 fn body() -> Arc<Vec<u8>> {
-    let mut random = fastrand::Rng::with_seed(7);
-    Arc::new(std::iter::repeat_with(|| random.u8(..)).take(BYTES).collect())
+    let mut body = vec![0; BYTES];
+    fastrand::Rng::with_seed(7).fill(&mut body);
+    Arc::new(body)
 }
 
 /// Starts an application with one process, which serves one request at a time. It answers `/long…` with `body`.
@@ -82,9 +83,11 @@ fn backend_is_free_while_a_slow_client_reads() {
 
 /// Sends a request with a body of [`BYTES`], slowly at first. Calls `check` before the last byte.
 fn upload(proxy: &HttpProxy, method: &str, body: &[u8], check: impl FnOnce()) -> Message {
+    let before = proxy.counters.requests.get();
     let mut wire = proxy.wire();
     wire.send(format!("{method} / HTTP/1.1\r\nHost: a\r\nContent-Length: {BYTES}\r\n\r\n"));
     wire.send(&body[..1000]);
+    until("the proxy has the request", || proxy.counters.requests.get() > before);
     thread::sleep(Duration::from_millis(300));
     wire.send(&body[1000..BYTES - 1]);
     check();
@@ -128,6 +131,7 @@ fn slow_client_gets_what_a_lost_backend_has_sent() {
 }
 
 #[test]
+#[ignore = "needs gzip"]
 fn slow_client_gets_a_compressed_response() {
     let body = body();
     let origin = single_process(&body);
@@ -143,7 +147,7 @@ fn slow_client_gets_a_compressed_response() {
     assert_eq!(proxy.get("/").text(), "short");
     slow.body(&mut response);
     assert!(!response.is_cut);
-    let mut gzip = Command::new("gzip").arg("-dc").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut gzip = require::command("gzip").arg("-dc").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut input = gzip.stdin.take().unwrap();
     thread::spawn(move || input.write_all(&response.body));
     assert!(gzip.wait_with_output().unwrap().stdout == *body);

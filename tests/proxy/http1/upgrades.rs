@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::GET;
 use support::http_proxy::HttpProxy;
-use support::{Origin, TestProxy, Wire, echo, is_ended, ok, until};
+use support::{Origin, SAFE_TIMEOUT, TestProxy, Wire, echo, is_ended, ok, until};
 
 pub(super) const UPGRADE: &str = "GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
 
@@ -23,7 +23,7 @@ pub(super) fn upgrading_origin() -> Origin {
 }
 
 /// All HTTP timeouts of the proxy in [`tunnel`].
-const HTTP_IDLE: Duration = Duration::from_millis(200);
+const HTTP_IDLE: Duration = SAFE_TIMEOUT;
 
 /// Opens a tunnel through a proxy with short timeouts for HTTP.
 fn tunnel(origin: &Origin, tcp_idle: Duration) -> (HttpProxy, Wire) {
@@ -92,9 +92,9 @@ fn silent_tunnel_outlives_the_http_timeouts() {
         let mut kept = proxy.wire();
         kept.send(GET);
         assert_eq!(kept.response().field("connection"), None);
-        assert_eq!(kept.rest().unwrap(), b"");
         let mut stalled = proxy.wire();
         stalled.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhel");
+        assert_eq!(kept.rest().unwrap(), b"");
         assert_eq!(stalled.response().status(), 408);
         assert!(!is_ended(&wire.stream));
     }
@@ -104,17 +104,17 @@ fn silent_tunnel_outlives_the_http_timeouts() {
 
 #[test]
 fn silent_tunnel_closes_after_the_tcp_timeout() {
-    const TCP_IDLE: Duration = Duration::from_millis(600);
+    const TCP_IDLE: Duration = SAFE_TIMEOUT;
     let origin = upgrading_origin();
     let (proxy, mut wire) = tunnel(&origin, TCP_IDLE);
     // A tunnel in use stays open for longer than the timeout.
     let opened = Instant::now();
     let mut used = opened;
-    while opened.elapsed() < TCP_IDLE * 2 {
+    while used < opened + TCP_IDLE + Duration::from_millis(600) {
         used = Instant::now();
         wire.send("hello");
         assert_eq!(wire.read_exactly(5), b"hello");
-        thread::sleep(TCP_IDLE / 10);
+        thread::sleep(Duration::from_millis(60));
     }
     until("the tunnel is closed", || is_ended(&wire.stream));
     assert!(used.elapsed() >= TCP_IDLE, "closed after only {:?} without a byte", used.elapsed());

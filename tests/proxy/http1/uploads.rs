@@ -1,10 +1,13 @@
 //! Request bodies are received before a backend gets the request.
 
-use std::thread;
+use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
+use scrimp::proxy::TemporaryFiles;
 use support::frames::END_STREAM;
-use support::http_proxy::HttpProxy;
+use support::http_proxy::{HttpProxy, without_files};
 use support::{Origin, TestProxy, Wire, ok, until};
 
 const POST: &str = "POST / HTTP/1.1\r\nHost: a\r\n";
@@ -67,17 +70,37 @@ fn chunked_body_gets_a_length() {
     assert!(body.contains("content-length: 11\n") && body.ends_with("\nhello world"), "{body}");
 }
 
+/// Returns whether this process has written to a file in `directory` that is still open. The file needs no name.
+fn has_stored_bytes(directory: &Path) -> bool {
+    let mut descriptors = fs::read_dir("/proc/self/fd").unwrap().flatten().map(|entry| entry.path());
+    descriptors.any(|path| {
+        fs::read_link(&path).is_ok_and(|file| file.starts_with(directory))
+            && fs::metadata(&path).is_ok_and(|file| file.len() > 0)
+    })
+}
+
 #[test]
 fn long_bodies_are_passed_on_as_they_arrive() {
     const BYTES: usize = 9 << 20;
     let origin = Origin::http(|request| Some(ok(&format!("{} {}", request.body.len(), request.is_cut))));
-    let proxy = HttpProxy::on(TestProxy::new(), &[origin.address]);
-    let mut wire = proxy.wire();
-    wire.send(format!("{POST}Content-Length: {BYTES}\r\n\r\n"));
-    wire.send(vec![b'x'; BYTES / 2]);
-    until("the backend has the request", || origin.accepted() == 1);
-    wire.send(vec![b'x'; BYTES - BYTES / 2]);
-    assert_eq!(wire.response().text(), format!("{BYTES} false"));
+    let directory = tempfile::tempdir().unwrap();
+    let folder = directory.path().canonicalize().unwrap();
+    let files = Arc::new(TemporaryFiles { folder: folder.clone(), ..TemporaryFiles::default() });
+    let proxy = HttpProxy::with(&[origin.address], |config| config.temporary_files = files);
+    for proxy in [&HttpProxy::with(&[origin.address], without_files), &proxy] {
+        let (before, start) = (origin.accepted(), Instant::now());
+        let mut wire = proxy.wire();
+        wire.send(format!("{POST}Content-Length: {BYTES}\r\n\r\n"));
+        wire.send(vec![b'x'; BYTES / 2]);
+        until("the backend has the request", || {
+            // A client counts as slow if its first MiB takes over 125 ms, which a busy machine can cause.
+            let is_stored = has_stored_bytes(&folder);
+            assert!(!is_stored || start.elapsed() > Duration::from_millis(125), "a fast client's body is stored");
+            is_stored || origin.accepted() == before + 1
+        });
+        wire.send(vec![b'x'; BYTES - BYTES / 2]);
+        assert_eq!(wire.response().text(), format!("{BYTES} false"));
+    }
     let mut wire = proxy.wire();
     wire.send(format!("{POST}Transfer-Encoding: chunked\r\n\r\n{BYTES:x}\r\n"));
     wire.send(vec![b'x'; BYTES]);

@@ -2,9 +2,9 @@
 
 use std::io::Read;
 use std::net::SocketAddr;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
 use std::time::Duration;
 
 use scrimp::app::Protocol;
@@ -13,7 +13,7 @@ use scrimp::proxy::Config;
 use super::origin;
 use support::frames::*;
 use support::http_proxy::HttpProxy;
-use support::{Node, Origin, TestProxy, app, until};
+use support::{Node, Origin, SAFE_TIMEOUT, TestProxy, app, require, short_or_full, until};
 
 /// Starts a proxy with one worker for these h2c backends.
 pub(super) fn h2c_proxy(backends: &[SocketAddr]) -> HttpProxy {
@@ -172,23 +172,26 @@ fn quiet_call_outlives_the_timeout_of_uploads() {
 
 #[test]
 fn slow_upload_of_known_length_gets_408() {
-    const DEADLINE: Duration = Duration::from_millis(800);
     let (origin, _) = origin();
     let behind = HttpProxy::new(&[origin.address]);
-    let h2c = h2c_proxy_with(&[behind.address(behind.port)], |config| config.timeouts.body_progress = DEADLINE);
-    let http1 = HttpProxy::with(&[origin.address], |config| config.timeouts.body_progress = DEADLINE);
-    for proxy in [&h2c, &http1] {
-        let mut client = proxy.http2_client();
-        // 40 bytes in about 2 s are too slow if the length is known. Without a length the body may be a stream, which
-        // may be slow.
-        for (stream, length) in [(1, &[("content-length", "40")][..]), (3, &[])] {
-            client.post(stream, "/", length);
-            for _ in 0..39 {
-                client.data(stream, 0, "x");
-                client.read(Duration::from_millis(50));
+    let h2c = h2c_proxy_with(&[behind.address(behind.port)], |config| config.timeouts.body_progress = SAFE_TIMEOUT);
+    let http1 = HttpProxy::with(&[origin.address], |config| config.timeouts.body_progress = SAFE_TIMEOUT);
+    let mut clients = [h2c.http2_client(), http1.http2_client()];
+    // 40 bytes in about twice the timeout are too slow if the length is known. Without a length the body may be a
+    // stream, which may be slow.
+    for client in &mut clients {
+        client.post(1, "/", &[("content-length", "40")]);
+        client.post(3, "/", &[]);
+    }
+    for number in 1..=40 {
+        thread::sleep(SAFE_TIMEOUT / 20);
+        for client in &mut clients {
+            for stream in [1, 3] {
+                client.data(stream, if number == 40 { END_STREAM } else { 0 }, "x");
             }
-            client.data(stream, END_STREAM, "x");
         }
+    }
+    for client in &mut clients {
         assert_eq!(client.answer(1).status, 408);
         let answer = client.answer(3);
         assert_eq!((answer.status, answer.body.len()), (200, 40));
@@ -202,7 +205,7 @@ fn response_may_pause_longer_than_an_upload() {
         let mut wire = super::Wire::new(stream);
         while wire.request().is_some() {
             wire.send("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n");
-            std::thread::sleep(4 * SHORT);
+            thread::sleep(4 * SHORT);
             wire.send("4\r\nlast\r\n0\r\n\r\n");
         }
     });
@@ -271,11 +274,12 @@ fn aborted_response_resets_the_clients_stream() {
 
 #[test]
 fn cancelled_requests_are_reset_at_the_backend() {
-    let resets = Arc::new(AtomicUsize::new(0));
-    let count = Arc::clone(&resets);
+    let (heads, resets) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let (count_heads, count_resets) = (Arc::clone(&heads), Arc::clone(&resets));
     let origin = h2c_backend(move |_, frame| {
+        count_heads.fetch_add(usize::from(frame.kind == HEADERS), Ordering::SeqCst);
         if frame.kind == RST_STREAM && frame.number(0) == CANCEL {
-            count.fetch_add(1, Ordering::SeqCst);
+            count_resets.fetch_add(1, Ordering::SeqCst);
         }
     });
     let proxy = h2c_proxy(&[origin.address]);
@@ -285,7 +289,7 @@ fn cancelled_requests_are_reset_at_the_backend() {
     client.data(3, 0, "abc");
     until("the proxy has both requests", || proxy.counters.requests.get() == 2);
     assert!(client.is_alive());
-    std::thread::sleep(Duration::from_millis(50));
+    until("the backend has both requests", || heads.load(Ordering::SeqCst) == 2);
     client.reset(1, CANCEL);
     client.reset(3, CANCEL);
     until("both requests are reset at the backend", || resets.load(Ordering::SeqCst) == 2);
@@ -306,14 +310,15 @@ fn flooding_backend_gives_502() {
 }
 
 #[test]
-fn h2load_reports_no_failure_in_100000_requests() {
+#[ignore = "needs h2load"]
+fn h2load_reports_no_failed_request() {
+    let count = short_or_full("10000", "100000");
     let (origin, _) = origin();
     let proxy = HttpProxy::on(TestProxy::new(), &[origin.address]);
     let url = format!("http://{}/", proxy.address(proxy.port));
-    let output = Command::new("h2load").args(["-n", "100000", "-c", "10", "-m", "10", &url]).output();
-    let output = output.expect("h2load is missing: tests/install installs it");
+    let output = require::command("h2load").args(["-n", count, "-c", "10", "-m", "10", &url]).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     let counts = text.lines().find(|line| line.starts_with("requests:")).unwrap_or_default();
-    let wanted = "100000 total, 100000 started, 100000 done, 100000 succeeded, 0 failed, 0 errored, 0 timeout";
-    assert!(counts.contains(wanted), "{text}");
+    let wanted = format!("{count} total, {count} started, {count} done, {count} succeeded");
+    assert!(counts.contains(&format!("{wanted}, 0 failed, 0 errored, 0 timeout")), "{text}");
 }

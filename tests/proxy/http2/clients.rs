@@ -2,23 +2,22 @@
 
 use std::io::{Read, Write};
 use std::net::SocketAddr;
-use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
 use super::backends::h2c_proxy;
 use support::distance::distant;
 use support::http_proxy::HttpProxy;
-use support::{Origin, ok};
+use support::{Origin, ok, require, short_or_full};
 
 /// Runs curl and returns the status of each response. A request without a response has the status `000`.
 fn curl(options: &[&str], url: &str) -> Vec<String> {
-    let output = Command::new("curl")
+    let output = require::command("curl")
         .args(["--silent", "--show-error", "--max-time", "20", "--output", "/dev/null", "--write-out", "%{http_code} "])
         .args(options)
         .arg(url)
         .output()
-        .expect("curl is missing: apt-get install curl");
+        .unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let statuses: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
     if statuses.iter().any(|status| status == "000") {
@@ -29,6 +28,7 @@ fn curl(options: &[&str], url: &str) -> Vec<String> {
 
 /// A page with 100 pictures, in a browser that has 16 KB of cookies for it.
 #[test]
+#[ignore = "needs h2load"]
 fn parallel_requests_with_large_cookies_are_served() {
     let origin = Origin::http(|_| {
         thread::sleep(Duration::from_millis(50));
@@ -39,8 +39,9 @@ fn parallel_requests_with_large_cookies_are_served() {
     let cookie = format!("cookie: {}a=b", "session=0123456789abcdef; ".repeat(630));
     for balancer in [&http1, &h2c] {
         let url = format!("http://{}/", balancer.proxy.address(balancer.port));
-        let output = Command::new("h2load").args(["-n", "100", "-c", "1", "-m", "100", "-H", &cookie, &url]).output();
-        let text = String::from_utf8(output.expect("h2load is missing: tests/install installs it").stdout).unwrap();
+        let output =
+            require::command("h2load").args(["-n", "100", "-c", "1", "-m", "100", "-H", &cookie, &url]).output();
+        let text = String::from_utf8(output.unwrap().stdout).unwrap();
         assert!(text.contains("100 succeeded, 0 failed") && text.contains("status codes: 100 2xx"), "{text}");
     }
 }
@@ -68,6 +69,7 @@ fn refusing_origin(reads_rest: bool) -> Origin {
 
 /// Clients send much more before they get the response from a distant server.
 #[test]
+#[ignore = "needs curl"]
 fn refused_uploads_get_their_response() {
     let file = tempfile::NamedTempFile::new().unwrap();
     file.as_file().set_len(30 << 20).unwrap();
@@ -76,7 +78,7 @@ fn refused_uploads_get_their_response() {
         let origin = refusing_origin(reads_rest);
         let balancer = HttpProxy::new(&[origin.address]);
         let near: SocketAddr = balancer.proxy.address(balancer.port);
-        for (address, tries) in [(near, 1), (distant(near), 8)] {
+        for (address, tries) in [(near, 1), (distant(near), short_or_full(2, 8))] {
             for version in ["--http2-prior-knowledge", "--http1.1"] {
                 let options = [&upload[..], &[version]].concat();
                 let statuses: Vec<_> = (0..tries).flat_map(|_| curl(&options, &format!("http://{address}/"))).collect();

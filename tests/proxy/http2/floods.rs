@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{counting_origin, origin};
+use super::{counting_origin, origin, without_timeouts};
 use support::frames::*;
 use support::http_proxy::HttpProxy;
-use support::{one_of_three, until};
+use support::{PATIENCE, SOON, promise, until};
 
 /// A flood.
 struct Flood {
@@ -143,24 +143,25 @@ fn p99(mut times: Vec<Duration>) -> Duration {
     times[times.len() * 99 / 100]
 }
 
-/// Time limit from GOAWAY to the close. The proxy reads the client's last bytes for 1 s, and the machine may be busy.
-const CLOSE_MAX: Duration = Duration::from_secs(2);
-/// Maximum tries until a client gets GOAWAY. It can be lost when the connection is closed while the client is sending.
-const TRIES: usize = 10;
+/// How a flood has ended.
+struct Outcome {
+    sent_bytes: usize,
+    /// Time from the first repeated frame to the close.
+    took: Duration,
+    /// Time from the last frame of the flood to the close.
+    close_took: Duration,
+    /// The codes of the GOAWAY frames.
+    codes: Vec<u32>,
+}
 
-/// Sends a flood until the proxy closes the connection. Returns the sent bytes, the time, and the codes of GOAWAY
-/// frames.
-fn run(flood: &Flood, stream: TcpStream) -> (usize, Duration, Vec<u32>) {
+/// Sends a flood until the proxy closes the connection.
+fn run(flood: &Flood, stream: TcpStream) -> Outcome {
     const BYTES_MAX: usize = 8 << 20;
     let mut client = Client::new(stream);
     (flood.first)(&mut client);
     let start = Instant::now();
     let (mut sent, mut number) = (0, 0);
-    while !client.is_closed
-        && client.goaways.is_empty()
-        && sent < BYTES_MAX
-        && start.elapsed() < Duration::from_secs(10)
-    {
+    while !client.is_closed && client.goaways.is_empty() && sent < BYTES_MAX && start.elapsed() < PATIENCE {
         for _ in 0..20 {
             let bytes = (flood.again)(number);
             sent += bytes.len();
@@ -170,10 +171,11 @@ fn run(flood: &Flood, stream: TcpStream) -> (usize, Duration, Vec<u32>) {
         // Process frames that have arrived; hardly wait for more.
         client.read(Duration::from_millis(1));
     }
-    let has_goaway = !client.goaways.is_empty();
-    client.until_within(CLOSE_MAX, |client| client.is_closed);
+    let (has_goaway, stopped) = (!client.goaways.is_empty(), Instant::now());
+    client.until_within(SOON, |client| client.is_closed);
     assert!(client.is_closed, "{}: still open after {sent} bytes; GOAWAY received: {has_goaway}", flood.what);
-    (sent, start.elapsed(), client.goaways.iter().map(|goaway| goaway.1).collect())
+    let codes = client.goaways.iter().map(|goaway| goaway.1).collect();
+    Outcome { sent_bytes: sent, took: start.elapsed(), close_took: stopped.elapsed(), codes }
 }
 
 #[test]
@@ -204,24 +206,20 @@ fn floods_of_other_frames_are_closed() {
 /// Runs the floods for which `is_chosen` returns `true`. Checks that each is closed in time, and with a reason.
 fn expect_closed(is_chosen: fn(&Flood) -> bool) {
     let (origin, _) = origin();
-    let proxy = HttpProxy::with(&[origin.address], |_| {});
+    let proxy = HttpProxy::with(&[origin.address], without_timeouts);
+    let floods: Vec<&Flood> = FLOODS.iter().filter(|flood| is_chosen(flood)).collect();
+    assert!(!floods.is_empty());
     let mut wrong = Vec::new();
-    for flood in FLOODS.iter().filter(|flood| is_chosen(flood)) {
-        let mut has_goaway = false;
-        for _ in 0..TRIES {
-            let (sent, took, codes) = run(flood, proxy.connect(proxy.port));
-            let is_expected = |code: &u32| matches!(*code, ENHANCE_YOUR_CALM | PROTOCOL_ERROR | COMPRESSION_ERROR);
-            if !codes.iter().all(is_expected) || (sent > 1 << 20 && took > Duration::from_secs(1)) {
-                wrong.push(format!("{}: {sent} bytes, {took:?}, codes {codes:?}", flood.what));
-            }
-            has_goaway = !codes.is_empty();
-            if has_goaway {
-                break;
-            }
+    for flood @ Flood { what, .. } in floods {
+        let Outcome { sent_bytes, took, close_took, codes } = run(flood, proxy.connect(proxy.port));
+        let is_expected = |code: &u32| matches!(*code, ENHANCE_YOUR_CALM | PROTOCOL_ERROR | COMPRESSION_ERROR);
+        if codes.is_empty() || !codes.iter().all(is_expected) {
+            wrong.push(format!("{what}: {sent_bytes} bytes, {took:?}, GOAWAY codes {codes:?}"));
         }
-        if !has_goaway {
-            wrong.push(format!("{}: no GOAWAY in {TRIES} tries", flood.what));
-        }
+        let used = (sent_bytes as f64 / f64::from(1 << 20)).min(took.as_secs_f64());
+        promise::at_most(&format!("{what}: length of the flood"), used, 1.0, "MiB or s, whichever is less");
+        // The proxy reads the client's last bytes for 1 s.
+        promise::time(&format!("{what}: close after GOAWAY"), close_took, Duration::from_secs(2));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     proxy.until_all_closed();
@@ -233,19 +231,16 @@ fn expect_closed(is_chosen: fn(&Flood) -> bool) {
 /// Most of the added time comes from the scheduler: it gives out turns of 3 ms, and two cores have to run the
 /// attackers, the proxy, the origin and the client.
 #[test]
+#[ignore = "benchmark: compares response times"]
 fn floods_do_not_delay_other_clients() {
-    one_of_three(|| {
-        let (origin, _) = origin();
-        let proxy = Arc::new(HttpProxy::with(&[origin.address], |_| {}));
-        let measure = || p99(request_times(&proxy, 500));
-        // Other programs take the processor now and then. So measure in turns, and compare the best times.
-        let times = [(); 3].map(|()| (measure(), under_attack(&proxy, measure)));
-        let alone = times.iter().map(|(alone, _)| *alone).min().unwrap();
-        let flooded = times.iter().map(|(_, flooded)| *flooded).min().unwrap();
-        let result = format!("p99 without floods {alone:?}, with floods {flooded:?}");
-        println!("{result}");
-        if flooded < alone * 2 { Ok(()) } else { Err(result) }
-    });
+    let (origin, _) = origin();
+    let proxy = Arc::new(HttpProxy::new(&[origin.address]));
+    let measure = || p99(request_times(&proxy, 500));
+    // Other programs take the processor now and then. So measure in turns, and compare the best times.
+    let times = [(); 3].map(|()| (measure(), under_attack(&proxy, measure)));
+    let alone = times.iter().map(|(alone, _)| *alone).min().unwrap();
+    let flooded = times.iter().map(|(_, flooded)| *flooded).min().unwrap();
+    promise::time("p99 of requests during floods", flooded, alone * 2);
 }
 
 /// Runs `measure` while two attackers flood the proxy. It begins after they were closed twice.

@@ -9,10 +9,13 @@ use std::time::{Duration, Instant};
 
 use scrimp::app::AppState;
 
-use super::origin;
+use super::{origin, without_timeouts};
 use support::frames::*;
 use support::http_proxy::{HttpProxy, without_files};
-use support::{Message, Node, Origin, SOON, TestProxy, Wire, closed_address, http_app, is_ended, until};
+use support::{
+    Message, Node, Origin, PATIENCE, SAFE_TIMEOUT, SOON, TestProxy, Wire, closed_address, http_app, is_ended, promise,
+    until,
+};
 
 /// Starts an origin that reads one request head from each connection and passes both to `serve`.
 fn once(serve: impl Fn(Wire, Message) + Send + Sync + 'static) -> Origin {
@@ -214,10 +217,13 @@ fn many_uploads_with_long_heads_arrive() {
 #[test]
 fn cancelled_requests_end_at_the_backend() {
     let (told, ended) = mpsc::channel();
+    let heads = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&heads);
     let origin = once(move |mut wire, request| {
         if request.line.split(' ').nth(1) == Some("/stream") {
             wire.send("HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\nabc");
         }
+        count.fetch_add(1, Ordering::SeqCst);
         let _ = wire.rest();
         told.send(Instant::now()).unwrap();
     });
@@ -229,18 +235,18 @@ fn cancelled_requests_end_at_the_backend() {
     client.post(5, "/upload", &[("content-length", "9000000")]);
     client.data(5, 0, "abc");
     client.until("a piece of the response", |client| client.answers.get(&3).is_some_and(|it| it.body.len() == 3));
-    until("the requests have begun", || begun(&proxy, 3) && origin.accepted.load(Ordering::SeqCst) == 3);
+    until("the requests have begun", || begun(&proxy, 3) && heads.load(Ordering::SeqCst) == 3);
     for stream in [1, 3, 5] {
         let start = Instant::now();
         client.reset(stream, CANCEL);
         let took = ended.recv_timeout(SOON).expect("the request does not end at the origin") - start;
-        assert!(took < Duration::from_secs(1), "stream {stream}: {took:?}");
+        promise::time(&format!("end of the cancelled stream {stream} at the backend"), took, Duration::from_secs(1));
     }
     // Closing the connection cancels all its requests.
     for (stream, path) in [(7, "/wait"), (9, "/stream")] {
         client.get(stream, path);
     }
-    until("two more have begun", || origin.accepted.load(Ordering::SeqCst) == 5);
+    until("two more have begun", || heads.load(Ordering::SeqCst) == 5);
     drop(client);
     for _ in 0..2 {
         ended.recv_timeout(SOON).expect("the request does not end at the origin");
@@ -298,6 +304,7 @@ fn missing_backends_get_fitting_error_pages() {
 }
 
 #[test]
+#[ignore = "slow: the proxy waits twice 5 s for the rest of the body"]
 fn early_response_stops_the_upload() {
     let origin = once(|mut wire, _| {
         wire.send("HTTP/1.1 413 Content Too Large\r\nContent-Length: 2\r\n\r\nno");
@@ -307,9 +314,10 @@ fn early_response_stops_the_upload() {
     let mut client = proxy.http2_client();
     client.post(1, "/", &[]);
     client.data(1, 0, "abc");
-    client.until("the answer, then NO_ERROR", |client| {
-        client.answers.get(&1).is_some_and(|answer| answer.is_complete && answer.reset == Some(NO_ERROR))
-    });
+    let is_complete = |client: &Client| client.answers.get(&1).is_some_and(|answer| answer.is_complete);
+    assert!(client.until_within(PATIENCE, is_complete), "no answer");
+    client.until_within(PATIENCE, |client| client.answers[&1].reset.is_some());
+    assert_eq!(client.answers[&1].reset, Some(NO_ERROR));
     assert_eq!((client.answers[&1].status, client.answers[&1].text()), (413, "no"));
     assert!(client.is_alive());
 }
@@ -402,13 +410,14 @@ fn read_window(client: &mut Client) -> u32 {
 fn idle_clients_make_way_when_the_memory_for_uploads_is_short() {
     const SMALL: u32 = 65_536;
     let (origin, _) = origin();
-    let proxy = HttpProxy::new(&[origin.address]);
-    let upload = || {
+    let proxy = HttpProxy::with(&[origin.address], without_timeouts);
+    // Uploads until the window has `goal` bytes, or for the time `limit`.
+    let upload = |goal: u32, limit: Duration| {
         let mut client = proxy.http2_client();
         client.post(1, "/", &[]);
         // A window that is used up in some milliseconds is too small for the distance.
         let (start, mut sent, mut window) = (Instant::now(), 0, SMALL);
-        while start.elapsed() < Duration::from_secs(2) && window < 8 << 20 {
+        while start.elapsed() < limit && window < goal {
             window = read_window(&mut client);
             let more = |stream| client.window_updates.get(&stream).copied().unwrap_or_default();
             let allowed = (window as usize + more(1)).min(65_535 + more(0));
@@ -421,11 +430,17 @@ fn idle_clients_make_way_when_the_memory_for_uploads_is_short() {
         assert_eq!((answer.status, answer.reset), (200, None));
         (client, window)
     };
-    let (mut first, window) = upload();
+    let (mut first, window) = upload(8 << 20, PATIENCE);
     assert!(window > SMALL, "the window does not grow");
     assert!(first.is_alive());
-    let _others: Vec<_> = (0..8).map(|_| upload()).collect();
-    first.until("GOAWAY", |client| client.goaways.iter().any(|goaway| goaway.1 == NO_ERROR));
+    // Each window takes at most half of the free memory, so that the later ones stay smaller.
+    let (began, mut others) = (Instant::now(), Vec::new());
+    let has_goaway = |client: &Client| client.goaways.iter().any(|goaway| goaway.1 == NO_ERROR);
+    while !first.until_within(Duration::from_millis(200), has_goaway) {
+        assert!(began.elapsed() < 2 * PATIENCE, "no GOAWAY after {} other uploads", others.len());
+        others.push(upload(2 << 20, Duration::from_secs(2)));
+    }
+    assert!(!others.is_empty(), "GOAWAY although the memory is not short");
 }
 
 #[test]
@@ -466,59 +481,72 @@ fn drain_waits_for_open_streams() {
 /// The proxy must not close a connection while it still holds bytes of responses, however slowly the client reads.
 #[test]
 fn slow_reader_gets_complete_responses() {
+    thread::scope(|scope| {
+        for has_drain in [true, false] {
+            scope.spawn(move || read_slowly(has_drain));
+        }
+    });
+}
+
+/// Fills the buffers with responses, and reads them only after a drain has begun, or else after the idle timeout.
+fn read_slowly(has_drain: bool) {
     const LENGTH: usize = 128 << 10;
-    let (told, taken) = mpsc::channel();
+    let (tell_asked, asked) = mpsc::channel();
+    let (tell_taken, taken) = mpsc::channel();
     let origin = once(move |mut wire, _| {
-        wire.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {LENGTH}\r\nConnection: close\r\n\r\n"));
-        wire.send(vec![b'x'; LENGTH]);
+        let _ = tell_asked.send(());
+        let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {LENGTH}\r\nConnection: close\r\n\r\n");
+        // The last request may be cancelled during this write.
+        let _ = wire.stream.write_all(&[head.as_bytes(), &vec![b'x'; LENGTH]].concat());
         // Returns when the proxy has read the whole response.
         let _ = wire.rest();
-        let _ = told.send(());
+        let _ = tell_taken.send(());
     });
-    for has_drain in [true, false] {
-        let idle = if has_drain { Duration::from_secs(75) } else { Duration::from_millis(300) };
-        let mut proxy = HttpProxy::with(&[origin.address], |config| {
-            config.timeouts.idle = idle;
-            without_files(config);
-        });
-        let stream = proxy.connect(proxy.port);
-        socket2::SockRef::from(&stream).set_recv_buffer_size(64 << 10).unwrap();
-        let mut client = Client::with(stream, &[(4, (1 << 31) - 1)]);
-        client.sends_window_updates = false;
-        client.window(0, (1 << 31) - 1 - 65535);
-        // Read nothing until the proxy stops reading from the origin. Then its buffers and those of the kernel are
-        // full.
-        let mut stream = 1;
+    let mut proxy = HttpProxy::with(&[origin.address], |config| {
+        if !has_drain {
+            config.timeouts.idle = SAFE_TIMEOUT;
+        }
+        without_files(config);
+    });
+    let stream = proxy.connect(proxy.port);
+    socket2::SockRef::from(&stream).set_recv_buffer_size(64 << 10).unwrap();
+    let mut client = Client::with(stream, &[(4, (1 << 31) - 1)]);
+    client.sends_window_updates = false;
+    client.window(0, (1 << 31) - 1 - 65535);
+    // Read nothing until the proxy stops reading from the origin. Then its buffers and those of the kernel are full.
+    let mut stream = 1;
+    loop {
         client.get(stream, "/");
-        while taken.recv_timeout(Duration::from_millis(500)).is_ok() {
-            stream += 2;
-            client.get(stream, "/");
+        asked.recv_timeout(SOON).expect("the request does not reach the origin");
+        if taken.recv_timeout(Duration::from_millis(500)).is_err() {
+            break;
         }
-        client.reset(stream, CANCEL);
-        taken.recv_timeout(SOON).expect("the last request does not end at the origin");
-        let cut = has_drain.then(|| proxy.drain(SOON));
-        // Longer than the proxy waits for a client that has received everything.
-        thread::sleep(Duration::from_millis(2500));
-        let is_whole = |client: &Client, id| client.answers.get(&id).is_some_and(|it: &Response| it.is_complete);
-        client.until("all responses", |client| (1..stream).step_by(2).all(|id| is_whole(client, id)));
-        assert!((1..stream).step_by(2).all(|id| client.answers[&id].body.len() == LENGTH));
-        client.until_within(SOON, |client| client.is_closed);
-        assert!(client.goaways.iter().all(|goaway| goaway.1 == NO_ERROR), "{:?}", client.goaways);
-        if let Some(cut) = cut {
-            assert_eq!(cut.recv_timeout(SOON).unwrap(), 0);
-        }
+        stream += 2;
+    }
+    client.reset(stream, CANCEL);
+    taken.recv_timeout(SOON).expect("the last request does not end at the origin");
+    let cut = has_drain.then(|| proxy.drain(3 * PATIENCE));
+    // Longer than the proxy waits for a client that has received everything.
+    thread::sleep(Duration::from_millis(2500) + if has_drain { Duration::ZERO } else { SAFE_TIMEOUT });
+    let is_whole = |client: &Client, id| client.answers.get(&id).is_some_and(|it: &Response| it.is_complete);
+    client.until("all responses", |client| (1..stream).step_by(2).all(|id| is_whole(client, id)));
+    assert!((1..stream).step_by(2).all(|id| client.answers[&id].body.len() == LENGTH));
+    client.until_within(SOON, |client| client.is_closed);
+    assert!(client.goaways.iter().all(|goaway| goaway.1 == NO_ERROR), "{:?}", client.goaways);
+    if let Some(cut) = cut {
+        assert_eq!(cut.recv_timeout(SOON).unwrap(), 0);
     }
 }
 
 #[test]
+#[ignore = "slow: waits 11 s for timeouts"]
 fn stalled_clients_time_out() {
     let (origin, _) = origin();
-    let short = Duration::from_millis(300);
     let proxy = HttpProxy::with(&[origin.address], |config| {
-        config.timeouts.first_byte = short;
-        config.timeouts.header = short;
-        config.timeouts.body_progress = short;
-        config.timeouts.idle = short;
+        config.timeouts.first_byte = SAFE_TIMEOUT;
+        config.timeouts.header = SAFE_TIMEOUT;
+        config.timeouts.body_progress = SAFE_TIMEOUT;
+        config.timeouts.idle = SAFE_TIMEOUT;
     });
     type Act = fn(&mut Client);
     let cases: [(&str, bool, Act); 7] = [
@@ -530,40 +558,56 @@ fn stalled_clients_time_out() {
         ("an incomplete header", true, |client| client.send(HEADERS, 0, 1, request("GET", "/", &[]))),
         ("a slow header", true, |client| {
             client.send(HEADERS, 0, 1, request("GET", "/", &[]));
-            thread::sleep(Duration::from_millis(200));
+            thread::sleep(SAFE_TIMEOUT / 2);
             client.send(CONTINUATION, 0, 1, block(&[("x", "y")]));
         }),
     ];
-    for (what, is_greeted, act) in cases {
-        let stream = proxy.connect(proxy.port);
-        let mut client = if is_greeted { Client::new(stream) } else { Client::without_preface(stream) };
-        let start = Instant::now();
-        act(&mut client);
-        client.until_within(SOON, |client| client.is_closed);
-        let took = start.elapsed();
-        assert!(client.is_closed && took >= short - Duration::from_millis(50), "{what}: {took:?}");
-        assert!(took < short + Duration::from_millis(1500), "{what}: {took:?}");
-    }
-    // An incomplete header times out even if another request is in progress and all other timeouts are long.
-    let patient = HttpProxy::with(&[origin.address], |config| config.timeouts.header = short);
-    let mut client = patient.http2_client();
-    client.get(1, "/wait");
-    client.send(HEADERS, 0, 3, request("GET", "/", &[]));
-    client.until("the connection is closed", |client| client.is_closed);
-    // A body that stops, and an empty one without an end: only the stream ends, not the connection.
-    let mut client = proxy.http2_client();
-    client.post(1, "/", &[]);
-    client.data(1, 0, "abc");
-    let answer = client.answer(1);
-    assert_eq!(answer.status, 408, "{answer:?}");
-    client.post(3, "/", &[("content-length", "0")]);
-    assert_eq!(client.answer(3).reset, Some(CANCEL));
-    // A client that reads nothing of a response.
-    let mut client = proxy.http2_client();
-    client.sends_window_updates = false;
-    client.get(1, "/big");
-    client.until_within(SOON, |client| client.is_closed || client.answers.get(&1).is_some_and(Response::is_over));
-    assert!(client.is_closed || client.answers[&1].reset.is_some());
+    let patient = HttpProxy::with(&[origin.address], |config| {
+        without_timeouts(config);
+        config.timeouts.header = SAFE_TIMEOUT;
+    });
+    let proxy = &proxy;
+    // All clients wait side by side.
+    thread::scope(|scope| {
+        for (what, is_greeted, act) in cases {
+            scope.spawn(move || {
+                let start = Instant::now();
+                let stream = proxy.connect(proxy.port);
+                let mut client = if is_greeted { Client::new(stream) } else { Client::without_preface(stream) };
+                act(&mut client);
+                client.until_within(PATIENCE, |client| client.is_closed);
+                let took = start.elapsed();
+                assert!(client.is_closed && took >= SAFE_TIMEOUT, "{what}: {took:?}");
+                promise::time(&format!("{what}: close"), took, SAFE_TIMEOUT + Duration::from_millis(1500));
+            });
+        }
+        // An incomplete header times out even if another request is in progress and all other timeouts are long.
+        scope.spawn(|| {
+            let mut client = patient.http2_client();
+            client.get(1, "/wait");
+            client.send(HEADERS, 0, 3, request("GET", "/", &[]));
+            client.until("the connection is closed", |client| client.is_closed);
+        });
+        // A body that stops, and an empty one without an end: only the stream ends, not the connection.
+        scope.spawn(|| {
+            let mut client = proxy.http2_client();
+            client.post(1, "/", &[]);
+            client.data(1, 0, "abc");
+            // The timeout begins after the 5 s for which the proxy awaits a body of unknown length.
+            client.until_within(PATIENCE, |client| client.answers.contains_key(&1));
+            let answer = client.answer(1);
+            assert_eq!(answer.status, 408, "{answer:?}");
+            client.post(3, "/", &[("content-length", "0")]);
+            assert_eq!(client.answer(3).reset, Some(CANCEL));
+        });
+        // A client that reads nothing of a response.
+        let mut client = proxy.http2_client();
+        client.sends_window_updates = false;
+        client.get(1, "/big");
+        let is_over = |client: &Client| client.is_closed || client.answers.get(&1).is_some_and(Response::is_over);
+        client.until_within(PATIENCE, is_over);
+        assert!(client.is_closed || client.answers[&1].reset.is_some());
+    });
 }
 
 #[test]
@@ -573,7 +617,7 @@ fn pings_do_not_keep_idle_connections_open() {
     let mut client = proxy.http2_client();
     let start = Instant::now();
     while client.is_alive() {
-        assert!(start.elapsed() < Duration::from_secs(5), "the connection is still open");
+        assert!(start.elapsed() < SOON, "the connection is still open");
         thread::sleep(Duration::from_millis(20));
     }
     assert_eq!(client.goaways, [(0, NO_ERROR)]);

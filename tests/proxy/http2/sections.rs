@@ -5,8 +5,7 @@
 //! (5.4.2). Error codes are those of the section. Some cases also accept the more general PROTOCOL_ERROR: see `HPACK`
 //! and `LATE`.
 
-use std::time::Duration;
-
+use support::SOON;
 use support::frames::*;
 
 /// The required reaction of the server.
@@ -23,6 +22,7 @@ pub(crate) enum Want {
     /// `Stream` with PROTOCOL_ERROR or COMPRESSION_ERROR, and nothing reaches the origin.
     Malformed(u32),
     /// Like `Malformed`, for an error after the head: a part of the request may reach the origin, but never all of it.
+    /// The request must be for `/count`.
     Broken(u32),
     /// An error response of the proxy with this status, and nothing reaches the origin.
     Status(u32, u16),
@@ -314,7 +314,7 @@ pub(crate) const CASES: &[Case] = &[
         "5.4.1",
         "GOAWAY contains the last stream, then the connection ends",
         Check(|client| {
-            client.until_within(Duration::from_secs(2), |client| client.is_closed);
+            client.until_within(SOON, |client| client.is_closed);
             client.is_closed && client.goaways == [(1, PROTOCOL_ERROR)]
         }),
         |client| {
@@ -518,7 +518,7 @@ pub(crate) const CASES: &[Case] = &[
         "after GOAWAY open requests are answered, then the connection ends",
         Check(|client| {
             let answer = client.answer(1);
-            client.until_within(Duration::from_secs(2), |client| client.is_closed);
+            client.until_within(SOON, |client| client.is_closed);
             answer.status == 200 && client.is_closed
         }),
         |client| {
@@ -652,7 +652,7 @@ pub(crate) const CASES: &[Case] = &[
         "7",
         "GOAWAY with an unknown code",
         Check(|client| {
-            client.until_within(Duration::from_secs(2), |client| client.is_closed);
+            client.until_within(SOON, |client| client.is_closed);
             client.is_closed
         }),
         |client| client.send(GOAWAY, 0, 0, [&[0; 4][..], &[0xff; 4]].concat()),

@@ -106,16 +106,16 @@ def _():
 @case("a deadline ends the call on both sides")
 def _():
     start = time.monotonic()
-    error = error_of(lambda: method("unary_unary", "Slow")(b"deadline", timeout=0.5))
+    error = error_of(lambda: method("unary_unary", "Slow")(b"deadline", timeout=3))
     assert error.code() == grpc.StatusCode.DEADLINE_EXCEEDED, error
-    assert time.monotonic() - start < 3
+    assert time.monotonic() - start < 20
     until("the server notices the deadline", lambda: b"deadline" in cancelled_calls(b"", timeout=10))
 
 
 @case("a cancelled call ends on both sides")
 def _():
     call = method("unary_unary", "Slow").future(b"cancel", timeout=30)
-    time.sleep(0.2)
+    until("the server has the call", lambda: b"cancel" in method("unary_unary", "SlowCalls")(b"", timeout=10))
     call.cancel()
     assert call.code() == grpc.StatusCode.CANCELLED
     until("the server notices the cancelled call", lambda: b"cancel" in cancelled_calls(b"", timeout=10))

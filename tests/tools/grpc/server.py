@@ -21,7 +21,8 @@ def slow(request, context):
     # The callback runs when the client cancels the call or its deadline passes.
     ended = []
     context.add_callback(lambda: ended.append(True))
-    for _ in range(600):
+    begun.append(request)
+    for _ in range(3000):
         if ended:
             cancelled.append(request)
             break
@@ -56,16 +57,23 @@ def metadata(request, context):
     return repr(sorted((key, value) for key, value in context.invocation_metadata() if key.startswith("x-"))).encode()
 
 
+def slow_calls(request, context):
+    return b",".join(begun)
+
+
 def cancelled_calls(request, context):
     return b",".join(sorted(cancelled))
 
 
+# The requests of slow calls that have begun.
+begun = []
 # The requests of calls that the client has cancelled.
 cancelled = []
 handlers = {
     "Echo": grpc.unary_unary_rpc_method_handler(echo),
     "Fail": grpc.unary_unary_rpc_method_handler(fail),
     "Slow": grpc.unary_unary_rpc_method_handler(slow),
+    "SlowCalls": grpc.unary_unary_rpc_method_handler(slow_calls),
     "Count": grpc.unary_stream_rpc_method_handler(count),
     "Endless": grpc.unary_stream_rpc_method_handler(endless),
     "Total": grpc.stream_unary_rpc_method_handler(total),

@@ -1,19 +1,20 @@
 //! The Grafana dashboard in `deploy`, with a real Prometheus that reads the metrics of a cluster.
 
 use std::fs;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use serde_json::Value;
 
 use support::node::Cluster;
 use support::tls;
-use support::{Origin, Running, eventually_within, free_port};
+use support::{Origin, Running, eventually_within, free_port, require};
 
 /// Time in which all panels have data. A rate needs two readings of the metrics.
 const LIMIT: Duration = Duration::from_secs(40);
 
 #[test]
+#[ignore = "needs prometheus and curl"]
 fn each_panel_of_the_dashboard_has_data() {
     let (cluster, origin, authority) = (Cluster::new(), Origin::named("web"), tls::Authority::new());
     let (at, site) = (cluster.listen(), authority.site("site", &["a.example"]));
@@ -30,7 +31,7 @@ fn each_panel_of_the_dashboard_has_data() {
     );
     fs::write(cluster.path("prometheus.yml"), scrape).unwrap();
     let log = fs::File::create(cluster.path("prometheus.log")).unwrap();
-    let _prometheus = Command::new("prometheus")
+    let _prometheus = require::command("prometheus")
         .arg(format!("--config.file={}", cluster.path("prometheus.yml").display()))
         .arg(format!("--storage.tsdb.path={}", cluster.path("data").display()))
         .arg(format!("--web.listen-address={prometheus}"))
@@ -39,7 +40,7 @@ fn each_panel_of_the_dashboard_has_data() {
         .stderr(log)
         .spawn()
         .map(Running)
-        .expect("prometheus is missing: run tests/install");
+        .unwrap();
 
     let dashboard: Value = serde_json::from_str(include_str!("../../../../deploy/grafana.json")).unwrap();
     let panels = dashboard["panels"].as_array().unwrap();
@@ -51,7 +52,7 @@ fn each_panel_of_the_dashboard_has_data() {
     let has_data = |expression: &String| {
         let query = format!("query={expression}");
         let url = format!("http://{prometheus}/api/v1/query");
-        let output = Command::new("curl").args(["-s", "--data-urlencode", &query, &url]).output().unwrap();
+        let output = require::command("curl").args(["-s", "--data-urlencode", &query, &url]).output().unwrap();
         let answer: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         answer["data"]["result"].as_array().is_some_and(|series| !series.is_empty())
     };

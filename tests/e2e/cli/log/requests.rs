@@ -4,12 +4,11 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
-use std::process::Command;
 
 use serde_json::Value;
 
 use support::node::{Cluster, Node, http_get, run};
-use support::{Origin, PATIENCE, eventually, eventually_within};
+use support::{Origin, PATIENCE, eventually, eventually_within, promise, require};
 
 /// Sends a request on a new connection. Returns the lines of the response's header and its body.
 fn send(address: SocketAddr, line: &str, fields: &str) -> (Vec<String>, String) {
@@ -22,9 +21,10 @@ fn send(address: SocketAddr, line: &str, fields: &str) -> (Vec<String>, String) 
     (head.lines().map(str::to_owned).collect(), body.to_owned())
 }
 
-/// Returns the lines of a JSON log.
+/// Returns the complete lines of a JSON log. The balancer may still be writing the last one.
 fn entries(text: &str) -> Vec<Value> {
-    text.lines().filter(|line| line.starts_with('{')).map(|line| serde_json::from_str(line).unwrap()).collect()
+    let lines = text.split_inclusive('\n').filter(|line| line.starts_with('{') && line.ends_with('\n'));
+    lines.map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
 /// Waits until a JSON log has an entry for this path, and returns it.
@@ -45,6 +45,7 @@ fn start(cluster: &Cluster, settings: &str, port: u16) -> (SocketAddr, Node, Nod
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn each_request_has_a_line_with_its_id() {
     let (cluster, origin) = (Cluster::new(), Origin::mirror());
     let file = cluster.path("requests.log");
@@ -77,7 +78,7 @@ fn each_request_has_a_line_with_its_id() {
     let url = format!("http://{at}/second");
     let curl = ["-sf", "--http2-prior-knowledge", "--interface", "127.0.0.9", "-o", "/dev/null", "-d", "text", &url];
     let fields = ["-H", "x-forwarded-for: 198.51.100.7", "-H", "x-request-id: given-1"];
-    assert!(Command::new("curl").args(curl).args(fields).status().unwrap().success());
+    assert!(require::command("curl").args(curl).args(fields).status().unwrap().success());
     let entry = wait_entry(&read, "/second");
     assert_eq!((&entry["request_id"], &entry["client"]), (&"given-1".into(), &"198.51.100.7".into()), "{entry:#}");
     assert_eq!((&entry["protocol"], &entry["method"]), (&"HTTP/2.0".into(), &"POST".into()), "{entry:#}");
@@ -174,6 +175,6 @@ fn requests_do_not_wait_for_a_log_that_hangs() {
         send_many(at, 300);
         assert!(start.elapsed() < PATIENCE, "no line is lost");
     }
-    assert!(lb.resident_kib() < 60_000, "{} KiB", lb.resident_kib());
+    promise::at_most("memory of a balancer whose request log hangs", lb.resident_kib() as f64, 60_000.0, "KiB");
     assert!(lb.end().success());
 }

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use super::{Machines, host};
 use support::hosts::GOSSIP_PORT;
 use support::node::clock_one_hour_back;
-use support::{PATIENCE, eventually, eventually_within};
+use support::{PATIENCE, eventually, eventually_within, promise};
 
-/// Goal: time from the start of `scrimp join` to the first request that the new machine serves.
+/// Promised time from the start of `scrimp join` to the first request that the new machine serves.
 const SERVING_WITHIN: Duration = Duration::from_secs(15);
 
 const LB: &str = "10.0.0.1";
@@ -18,11 +18,11 @@ const LB_2: &str = "10.0.0.2";
 const WEB: &str = "10.0.0.11";
 
 /// Starts a balancer on the first machine.
-fn cluster() -> Option<Machines> {
-    let mut machines = Machines::new(&[LB, LB_2, WEB])?;
+fn cluster() -> Machines {
+    let mut machines = Machines::new(&[LB, LB_2, WEB]);
     machines.run(LB, "scrimp keygen /etc/scrimp/cluster.key").unwrap();
     start_balancer(&mut machines);
-    Some(machines)
+    machines
 }
 
 fn start_balancer(machines: &mut Machines) {
@@ -57,16 +57,15 @@ fn wait_answer(machines: &Machines, balancer: &str) {
 }
 
 #[test]
+#[ignore = "needs namespaces and curl"]
 fn invited_machines_serve_within_15_s() {
-    let Some(mut machines) = cluster() else { return };
+    let mut machines = cluster();
     machines.start(WEB, "scrimp demo-app --listen 0.0.0.0:8080 --name the-app");
     let line = invite(&machines, "");
     let began = Instant::now();
     machines.start(WEB, &format!("{line} --app web:8080,domain=example.com,health=/up"));
     wait_answer(&machines, LB);
-    let passed = began.elapsed();
-    println!("from `scrimp join` to the first request: {passed:?}");
-    assert!(passed < SERVING_WITHIN, "{passed:?}");
+    promise::time("from `scrimp join` to the first request", began.elapsed(), SERVING_WITHIN);
     let folder = |machine: &str| machines.folder.join(machine).join("etc/scrimp");
     let mode = |file: &str| folder(WEB).join(file).metadata().unwrap().permissions().mode() & 0o777;
     assert!([0o600, 0o640].contains(&mode("cluster.key")));
@@ -82,8 +81,9 @@ fn invited_machines_serve_within_15_s() {
 }
 
 #[test]
+#[ignore = "needs namespaces, curl, nft and faketime"]
 fn join_names_what_is_in_the_way() {
-    let Some(mut machines) = cluster() else { return };
+    let mut machines = cluster();
     let expired = invite(&machines, "--for 1s");
     let (line, second) = (invite(&machines, ""), invite(&machines, ""));
     let app = "--app web:8080,domain=example.com";
@@ -99,14 +99,14 @@ fn join_names_what_is_in_the_way() {
     refuse(&machines, WEB, &format!("{expired} {app}"), "it has expired 1 min ago");
 
     // None of these mistakes has used up the line.
-    let clock = clock_one_hour_back().unwrap_or_default();
-    let clock: Vec<String> = clock.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let clock = clock_one_hour_back();
+    let clock: Vec<String> = clock.iter().map(|(name, value)| format!("{name}='{value}'")).collect();
     machines.start(WEB, &format!("env {} {line} {app}", clock.join(" ")));
     let log = || fs::read_to_string(machines.log(WEB)).unwrap_or_default();
     eventually_within(PATIENCE, "the closed port is named", log, || {
         log().contains("it answers over TCP but not over UDP: allow UDP port 7377").then_some(())
     });
-    assert!(clock.is_empty() || log().contains("the clock of this machine is 60 min behind that of the balancer"));
+    assert!(log().contains("the clock of this machine is 60 min behind that of the balancer"));
     let configured = "/etc/scrimp/scrimp.toml exists, so this machine is configured already";
     refuse(&machines, WEB, &format!("{second} {app}"), configured);
 

@@ -1,11 +1,9 @@
 //! `scrimp ui USER@HOST`, through a real SSH server.
 
 use std::fs;
-use std::path::Path;
-use std::process::Command;
 
 use super::Machines;
-use support::{PATIENCE, eventually, eventually_within};
+use support::{PATIENCE, eventually, eventually_within, require};
 
 const LB: &str = "10.0.0.1";
 const LAPTOP: &str = "10.0.0.11";
@@ -26,17 +24,16 @@ Host *
 ";
 
 #[test]
+#[ignore = "needs root for sshd, which changes its user"]
 fn page_of_another_machine_is_shown_through_ssh() {
-    let server = Path::new("/usr/sbin/sshd");
-    if !server.exists() {
-        eprintln!("skipped: {} is missing", server.display());
-        return;
-    }
-    let Some(mut machines) = Machines::new(&[LB, LAPTOP]) else { return };
+    require::root();
+    require::program("ssh");
+    let server = require::program("sshd");
+    let mut machines = Machines::new(&[LB, LAPTOP]);
     let [there, here] = [LB, LAPTOP].map(|machine| machines.folder.join(machine).join("etc/ssh"));
     for (folder, name) in [(&there, "machine"), (&here, "user")] {
         fs::create_dir_all(folder).unwrap();
-        let mut command = Command::new("ssh-keygen");
+        let mut command = require::command("ssh-keygen");
         command.args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(folder.join(name));
         assert!(command.status().unwrap().success());
     }
@@ -50,7 +47,7 @@ fn page_of_another_machine_is_shown_through_ssh() {
     machines.start(LB, "scrimp lb");
     eventually("the balancer is ready", || machines.run(LB, "scrimp healthcheck").is_some());
     machines.run(LB, "mkdir /run/sshd").unwrap();
-    machines.start(LB, "/usr/sbin/sshd -D -e");
+    machines.start(LB, &format!("{} -D -e", server.display()));
     eventually("the SSH server answers", || machines.run(LAPTOP, &format!("ssh root@{LB} true")).is_some());
 
     machines.start(LAPTOP, &format!("env -u DISPLAY -u WAYLAND_DISPLAY -u BROWSER scrimp ui root@{LB}"));

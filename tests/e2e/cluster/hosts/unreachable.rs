@@ -3,25 +3,26 @@
 use std::net::{SocketAddr, TcpListener};
 use std::time::{Duration, Instant};
 
-use super::{ask, wait_answers};
-use support::eventually;
+use super::{ASK_PAUSE, ask, assert_only_tried, wait_answers, wait_named, wait_well};
 use support::hosts::{APP_PORT, Lab};
 use support::node::run;
+use support::{eventually, promise};
 
 /// Starts a balancer with this configuration, and two backends. Returns when nothing is wrong.
-fn cluster(config: &str) -> Option<Lab> {
+fn cluster(config: &str) -> Lab {
     let mut lab = Lab::new(&["lb", "web1", "web2", "client"], false);
     lab.start_with("lb", "lb", config, &[]);
     lab.start_backend("web1", &["web"], &[]);
     lab.start_backend("web2", &["web"], &[]);
     lab.node("lb").wait_ready_backends("web", 2);
-    lab.node("lb").wait_no_problem();
-    Some(lab)
+    wait_well(&lab, "lb");
+    lab
 }
 
 #[test]
+#[ignore = "needs namespaces and nft"]
 fn firewalled_application_delays_no_request() {
-    let Some(lab) = cluster("") else { return };
+    let lab = cluster("");
     wait_answers(&lab, &["web1", "web2"]);
     lab.filter("web1", &[format!("tcp dport {APP_PORT} drop")]);
     // Even the first requests are answered, also those on connections to web1 that were open.
@@ -29,20 +30,16 @@ fn firewalled_application_delays_no_request() {
     for _ in 0..4 {
         assert_eq!(ask(&lab).as_deref(), Some("web2"));
     }
-    assert!(began.elapsed() < Duration::from_secs(10), "four requests took {:?}", began.elapsed());
+    promise::time("the first four requests behind a firewall", began.elapsed(), Duration::from_secs(10));
     let (address, lb) = (lab.at("web1", APP_PORT), lab.address("lb"));
     let cause = format!("no answer within 2 s: a firewall drops the port: allow TCP {APP_PORT} from {lb}");
-    lab.node("lb").wait_problem(&[&format!("cannot connect to web of web1 at {address}: {cause}")]);
-    lab.node("web1").wait_problem(&[&format!("balancer lb cannot connect to application web at {address}: {cause}")]);
+    wait_named(&lab, "lb", &[&format!("cannot connect to web of web1 at {address}: {cause}")]);
+    wait_named(&lab, "web1", &[&format!("balancer lb cannot connect to application web at {address}: {cause}")]);
     let apps = lab.node("lb").json("/v1/apps").to_string();
     assert!(apps.contains(&format!("this balancer cannot connect to it: {cause}")), "{apps}");
-    for _ in 0..30 {
-        let began = Instant::now();
-        assert_eq!(ask(&lab).as_deref(), Some("web2"));
-        assert!(began.elapsed() < Duration::from_secs(1), "a request took {:?}", began.elapsed());
-    }
+    assert_only_tried(&lab, "web2", 30);
     lab.filter("web1", &[]);
-    lab.node("lb").wait_no_problem();
+    wait_well(&lab, "lb");
     wait_answers(&lab, &["web1", "web2"]);
     // The beginning and the end are logged once.
     let log = || lab.node("lb").log();
@@ -52,6 +49,7 @@ fn firewalled_application_delays_no_request() {
 }
 
 #[test]
+#[ignore = "needs namespaces and nft"]
 fn nginx_gets_no_application_that_cannot_be_reached() {
     let target = tempfile::tempdir().unwrap();
     let target = target.path().join("nginx.conf");
@@ -59,19 +57,20 @@ fn nginx_gets_no_application_that_cannot_be_reached() {
         "[lb]\nmode = \"generate\"\n[lb.generate]\ntarget = \"{}\"\ncheck = [\"true\"]\nreload = [\"true\"]\n",
         target.display()
     );
-    let Some(lab) = cluster(&config) else { return };
+    let lab = cluster(&config);
     let address = lab.at("web1", APP_PORT).to_string();
     let is_in_file = || std::fs::read_to_string(&target).unwrap_or_default().contains(&address);
     eventually("nginx uses web1", is_in_file);
     lab.filter("web1", &[format!("tcp dport {APP_PORT} reject with tcp reset")]);
-    lab.node("lb").wait_problem(&[&format!("cannot connect to web of web1 at {address}: connection refused")]);
+    wait_named(&lab, "lb", &[&format!("cannot connect to web of web1 at {address}: connection refused")]);
     eventually("nginx does not use web1", || !is_in_file());
     lab.filter("web1", &[]);
-    lab.node("lb").wait_no_problem();
+    wait_well(&lab, "lb");
     eventually("nginx uses web1 again", is_in_file);
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn application_on_another_address_or_port_is_named() {
     let mut lab = Lab::new(&["lb", "web"], false);
     lab.start("lb", "lb", &[]);
@@ -80,18 +79,18 @@ fn application_on_another_address_or_port_is_named() {
     lab.start("web", "backend", &["--app", &format!("web:{APP_PORT}")]);
     let address = lab.at("web", APP_PORT);
     let answers = format!("answers at {local} but not at {address}, where balancers connect");
-    lab.node("web").wait_problem(&[&format!("application web is not ready: {answers}: make it listen on 0.0.0.0")]);
-    lab.node("lb").wait_problem(&["application web on port 80 has no ready backend"]);
+    wait_named(&lab, "web", &[&format!("application web is not ready: {answers}: make it listen on 0.0.0.0")]);
+    wait_named(&lab, "lb", &["application web on port 80 has no ready backend"]);
     drop(application);
-    lab.node("web")
-        .wait_problem(&[&format!("connection refused at {address}: does it run, and is its port {APP_PORT}?")]);
+    wait_named(&lab, "web", &[&format!("connection refused at {address}: does it run, and is its port {APP_PORT}?")]);
     let _application = lab.inside("web", || TcpListener::bind(lab.any(APP_PORT)).unwrap());
-    lab.node("web").wait_no_problem();
-    lab.node("lb").wait_no_problem();
+    wait_well(&lab, "web");
+    wait_well(&lab, "lb");
 }
 
 /// A firewall may let only the port pass that the program had when the site was set up.
 #[test]
+#[ignore = "needs namespaces and nft"]
 fn old_program_takes_over_again_if_a_firewall_blocks_the_new_port() {
     let mut lab = Lab::new(&["lb", "web", "client"], false);
     lab.start("lb", "lb", &[]);
@@ -106,6 +105,7 @@ fn old_program_takes_over_again_if_a_firewall_blocks_the_new_port() {
         let restart = scope.spawn(|| run(&["restart", "--admin", &admin]));
         while !restart.is_finished() {
             assert_eq!(ask(&lab).as_deref(), Some("web"));
+            std::thread::sleep(ASK_PAUSE);
         }
         let (status, text) = restart.join().unwrap();
         let reason = "serves again: balancer lb cannot connect to application web";

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::process::{Command, Output, Stdio};
 
-use support::Running;
 use support::hosts::Lab;
 use support::node::{self, Cluster, Node};
+use support::{Running, require};
 
 /// The web server in the containers, which answers with the name of its container.
 const SERVER: &str = "echo $0 >/index.html; exec /bin/busybox httpd -f -p 8080 -h /";
@@ -29,12 +29,12 @@ impl<'a> Podman<'a> {
                 .stderr(Stdio::null())
                 .spawn()
         });
-        podman.service = Some(Running(service.expect("podman is missing: run tests/install")));
+        podman.service = Some(Running(service.unwrap()));
         podman
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new("podman");
+        let mut command = require::command("podman");
         command.args(["--runtime", "runc", "--storage-driver", "vfs", "--cgroup-manager", "cgroupfs"]);
         command.args(["--events-backend", "file"]);
         for (flag, folder) in [("--root", "root"), ("--runroot", "run"), ("--tmpdir", "tmp")] {
@@ -48,24 +48,24 @@ impl<'a> Podman<'a> {
         self.lab.inside("box", || self.command(arguments).output().unwrap())
     }
 
-    /// Starts a container with the web server. Returns why that is not possible.
-    fn start_server(&self, name: &str, label: &str) -> Result<(), String> {
+    /// Starts a container with the web server.
+    fn start_server(&self, name: &str, label: &str) {
         let label = format!("scrimp.app={label}");
         // The runtime may not raise limits.
         let limits = ["--ulimit", "nofile=1024:1024", "--ulimit", "nproc=1024:1024"];
         let options = ["run", "--detach", "--name", name, "--publish", "8080", "--label", &label];
         let output =
             self.run(&[&options[..], &limits[..], &["box", "/bin/busybox", "sh", "-c", SERVER, name]].concat());
-        if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+        assert!(output.status.success(), "container {name}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
     /// Makes an image of one program.
     fn import_image(&self) {
         let folder = self.lab.cluster.path("image");
         fs::create_dir_all(folder.join("bin")).unwrap();
-        fs::copy("/bin/busybox", folder.join("bin/busybox")).expect("busybox-static is missing: run tests/install");
+        fs::copy(require::program("busybox"), folder.join("bin/busybox")).unwrap();
         let archive = self.lab.cluster.path("image.tar").display().to_string();
-        assert!(Command::new("tar").arg("-C").arg(folder).args(["-cf", &archive, "."]).status().unwrap().success());
+        assert!(require::command("tar").arg("-C").arg(folder).args(["-cf", &archive, "."]).status().unwrap().success());
         let output = self.run(&["import", &archive, "box"]);
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
@@ -89,22 +89,22 @@ fn await_answers(lab: &Lab, backend: &Node, expected: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs root for Podman"]
 fn containers_with_a_label_are_offered() {
+    require::root();
+    require::program("runc");
     let mut lab = Lab::new(&["lb", "box"], false);
     let engine = format!("docker://{}", lab.cluster.path("podman.sock").display());
     lab.start("lb", "lb", &[]);
     lab.start_with("box", "backend", &format!("[[app]]\nbackends = {engine:?}\n"), &[]);
     let (lab, podman) = (&lab, Podman::start(&lab));
     podman.import_image();
-    if let Err(reason) = podman.start_server("one", "web:8080,domain=shop.example,health=/") {
-        eprintln!("skipped: containers cannot run on this machine: {reason}");
-        return;
-    }
+    podman.start_server("one", "web:8080,domain=shop.example,health=/");
     let backend = lab.node("box");
     await_answers(lab, backend, &["one"]);
-    podman.start_server("two", "web:8080,domain=shop.example,health=/").unwrap();
+    podman.start_server("two", "web:8080,domain=shop.example,health=/");
     await_answers(lab, backend, &["one", "two"]);
-    podman.start_server("three", "web:9090,domain=shop.example").unwrap();
+    podman.start_server("three", "web:9090,domain=shop.example");
     backend.wait_problem(&["containers: docker:", "container three: port 9090 is not published"]);
 
     // No request fails while a container is stopped.

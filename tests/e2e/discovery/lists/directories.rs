@@ -17,10 +17,10 @@ use serde_json::{Value, json};
 use super::{answers, await_answers, balancer};
 use support::node::{Cluster, Node, run};
 use support::tls::{Authority, TestCertificate};
-use support::{Origin, PATIENCE, Running, Wire, eventually_within, free_port, ok, own_port, short_or_full, until_ok};
+use support::{Origin, PATIENCE, Running, Wire, free_port, ok, poll_slowly, require, short_or_full, until_ok};
 
 /// A directory with one list, whose lines have the addresses of backends.
-trait Directory: Send {
+trait Directory {
     /// Returns the place of the list, for `backends`.
     fn place(&self) -> String;
     fn start(&mut self);
@@ -31,22 +31,35 @@ trait Directory: Send {
 }
 
 #[test]
-fn directories_are_followed_and_their_failures_cost_no_request() {
-    let directories: [(&str, Box<dyn Directory>); 5] = [
-        ("etcd", Box::new(Etcd(Server::new()))),
-        ("redis", Box::new(Redis::new())),
-        ("zookeeper", Box::new(ZooKeeper(Server::new()))),
-        ("consul", Box::new(Double::new(answer_as_consul, "consul", "web?token="))),
-        ("kubernetes", Box::new(Double::new(answer_as_kubernetes, "kubernetes", "shop/web?token="))),
-    ];
-    thread::scope(|scope| {
-        for (name, directory) in directories {
-            thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, move || follow(name, directory)).unwrap();
-        }
-    });
+#[ignore = "needs etcd"]
+fn etcd_is_followed_and_its_outage_costs_no_request() {
+    follow("etcd", Etcd(Server::new()));
 }
 
-fn follow(name: &str, mut directory: Box<dyn Directory>) {
+#[test]
+#[ignore = "needs Redis"]
+fn redis_is_followed_and_its_outage_costs_no_request() {
+    follow("redis", Redis::new());
+}
+
+#[test]
+#[ignore = "needs ZooKeeper and Java"]
+fn zookeeper_is_followed_and_its_outage_costs_no_request() {
+    follow("zookeeper", ZooKeeper(Server::new()));
+}
+
+#[test]
+fn consul_is_followed_and_its_outage_costs_no_request() {
+    follow("consul", Double::new(answer_as_consul, "consul", "web?token="));
+}
+
+#[test]
+fn kubernetes_is_followed_and_its_outage_costs_no_request() {
+    follow("kubernetes", Double::new(answer_as_kubernetes, "kubernetes", "shop/web?token="));
+}
+
+/// Checks that a balancer follows changes in the directory, serves during its outage, and uses it again afterwards.
+fn follow(name: &str, mut directory: impl Directory) {
     let (cluster, a, b) = (Cluster::new(), Origin::http_line("a"), Origin::http_line("b"));
     let (listen, first, second) = (cluster.listen(), a.address.to_string(), b.address.to_string());
     directory.start();
@@ -72,10 +85,7 @@ fn follow(name: &str, mut directory: Box<dyn Directory>) {
     while killed.elapsed() < down {
         assert_eq!(answers(listen), BTreeSet::from(["a".to_owned()]), "{name}");
         requests += 12;
-    }
-    if name == "zookeeper" && short_or_full(true, false) {
-        // Its start takes seconds.
-        return;
+        thread::sleep(Duration::from_millis(20));
     }
     directory.start();
     directory.add(&second);
@@ -83,7 +93,7 @@ fn follow(name: &str, mut directory: Box<dyn Directory>) {
     let (back, both) = (Instant::now(), BTreeSet::from(["a".to_owned(), "b".to_owned()]));
     // After a long failure, the balancer tries again every 30 s.
     let is_back = || (answers(listen) == both).then_some(());
-    eventually_within(Duration::from_secs(40), "the directory is in use again", || lb.problems(), is_back);
+    poll_slowly(Duration::from_secs(30) + PATIENCE, "the directory is in use again", || lb.problems(), is_back);
     println!("{name}: {requests} requests while it was down; back in use after {:?}", back.elapsed());
     wait_until_in_order(&lb);
 }
@@ -91,7 +101,7 @@ fn follow(name: &str, mut directory: Box<dyn Directory>) {
 /// Waits until the list has no problem. The balancer has no other node, which is a problem of its own.
 fn wait_until_in_order(lb: &Node) {
     let is_in_order = || !lb.problems().contains("web: ");
-    eventually_within(PATIENCE, "the list is in order", || lb.problems(), || is_in_order().then_some(()));
+    poll_slowly(PATIENCE, "the list is in order", || lb.problems(), || is_in_order().then_some(()));
 }
 
 #[test]
@@ -116,7 +126,7 @@ struct Server {
 
 impl Server {
     fn new() -> Self {
-        Self { folder: tempfile::tempdir().unwrap(), port: own_port(), process: None }
+        Self { folder: tempfile::tempdir().unwrap(), port: free_port(), process: None }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -126,7 +136,7 @@ impl Server {
     fn run(&mut self, command: &mut Command) {
         let log = fs::File::create(self.path("log")).unwrap();
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-        let process = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}; run tests/install"));
+        let process = command.spawn().unwrap();
         self.process = Some(Running(process));
         until_ok("the server answers", || TcpStream::connect(("127.0.0.1", self.port)));
     }
@@ -173,7 +183,7 @@ impl Directory for Etcd {
 
     fn start(&mut self) {
         let (client, peer) = (format!("http://127.0.0.1:{}", self.0.port), format!("http://127.0.0.1:{}", free_port()));
-        let mut command = Command::new("etcd");
+        let mut command = require::command("etcd");
         command.arg("--data-dir").arg(self.0.path("data")).args(["--name", "t", "--heartbeat-interval", "20"]);
         command.args([
             "--election-timeout",
@@ -216,7 +226,7 @@ impl Redis {
         let certificate = authority.site("redis", &["127.0.0.1"]);
         let server = Server::new();
         fs::write(server.path("password"), "secret\n").unwrap();
-        Self { server, tls_port: own_port(), authority, certificate }
+        Self { server, tls_port: free_port(), authority, certificate }
     }
 
     /// Sends commands. Redis closes the connection after the last one.
@@ -237,7 +247,7 @@ impl Directory for Redis {
 
     fn start(&mut self) {
         let (port, tls_port) = (self.server.port.to_string(), self.tls_port.to_string());
-        let mut command = Command::new("redis-server");
+        let mut command = require::command("redis-server");
         command.args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--requirepass", "secret"]);
         command.args(["--port", &port, "--tls-port", &tls_port, "--tls-auth-clients", "no"]);
         command.arg("--tls-cert-file").arg(&self.certificate.files.chain);
@@ -312,10 +322,11 @@ impl Directory for ZooKeeper {
             data.display()
         );
         fs::write(&config, settings).unwrap();
-        let mut command = Command::new("java");
+        let mut command = require::command("java");
         // Options for a fast start.
         command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx64m", "-Dzookeeper.jmx.log4j.disable=true"]);
-        command.args(["-cp", "/usr/share/java/zookeeper.jar", "org.apache.zookeeper.server.quorum.QuorumPeerMain"]);
+        command.arg("-cp").arg(require::file("/usr/share/java/zookeeper.jar", "libzookeeper-java"));
+        command.arg("org.apache.zookeeper.server.quorum.QuorumPeerMain");
         self.0.run(command.arg(config));
     }
 

@@ -1,0 +1,86 @@
+//! Checks every promise about time, memory and processor use, and fails if one is broken.
+//!
+//! ```text
+//! cargo bench --bench promises [-- NAME...]
+//! ```
+//!
+//! It runs the tests in `promises.txt` whose names contain a NAME, at full size and with the release build of the program.
+//! They report figures through `support::promise`. Other work on the machine can only make a figure worse, so a test with a
+//! broken promise is measured again alone, and its best run counts. A test that fails is not run again.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::process::{Command, ExitCode};
+
+use support::promise::{self, FIGURES_VARIABLE, Figure};
+
+/// How many tests run side by side in each round. Most of them wait for timers.
+const ROUNDS: [usize; 3] = [4, 1, 1];
+
+fn main() -> ExitCode {
+    let mut names: Vec<String> = std::env::args().skip(1).collect();
+    if names.extract_if(.., |word| word == "--bench").count() == 0 {
+        println!("skipped: run it with `cargo bench --bench promises`");
+        return ExitCode::SUCCESS;
+    }
+    let mut open = promise::tests();
+    open.retain(|test| names.is_empty() || names.iter().any(|name| test.contains(name)));
+    assert!(!open.is_empty(), "no test in tests/bench/promises.txt matches {names:?}");
+
+    let mut results = BTreeMap::new();
+    for threads in ROUNDS {
+        results.extend(measure(&open, threads));
+        open.retain(|test| results[test].iter().any(is_broken));
+        if open.is_empty() {
+            break;
+        }
+    }
+    for (test, figures) in &results {
+        print(test, figures);
+    }
+    println!("promises: {} passed, {} failed", results.len() - open.len(), open.len());
+    if open.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn is_broken(figure: &Figure) -> bool {
+    figure.value > figure.limit
+}
+
+/// Runs `tests` and returns the figures of each. Panics if a test fails or reports no figure.
+fn measure(tests: &[String], threads: usize) -> BTreeMap<String, Vec<Figure>> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let mut command = Command::new(support::repository("tests/run"));
+    command.args(["--profile", "long", "--test-threads", &threads.to_string(), "--", "--exact"]).args(tests);
+    // Cargo's variables for this benchmark would make the inner Cargo rebuild dependencies.
+    for (name, _) in
+        std::env::vars().filter(|(name, _)| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_"))
+    {
+        command.env_remove(name);
+    }
+    command
+        .env(FIGURES_VARIABLE, file.path())
+        .env("SCRIMP_TEST_FULL", "1")
+        .env("SCRIMP_TEST_PROGRAM", support::program());
+    assert!(command.status().unwrap().success(), "a test has failed, so its figures mean nothing");
+
+    let mut figures = BTreeMap::<_, Vec<_>>::new();
+    for line in fs::read_to_string(file.path()).unwrap().lines() {
+        let figure: Figure = serde_json::from_str(line).unwrap();
+        figures.entry(figure.test.clone()).or_default().push(figure);
+    }
+    let silent: Vec<_> = tests.iter().filter(|test| !figures.contains_key(*test)).collect();
+    assert!(silent.is_empty(), "these tests in tests/bench/promises.txt have measured nothing: {silent:#?}");
+    figures
+}
+
+/// Prints the worst figure of each promise that a test has made.
+fn print(test: &str, figures: &[Figure]) {
+    let mut sorted: Vec<&Figure> = figures.iter().collect();
+    sorted.sort_by(|a, b| a.what.cmp(&b.what).then((b.value - b.limit).total_cmp(&(a.value - a.limit))));
+    sorted.dedup_by_key(|figure| &figure.what);
+    println!("{test}");
+    for figure @ Figure { what, value, limit, unit, .. } in sorted {
+        let verdict = if is_broken(figure) { "BROKEN" } else { "ok" };
+        println!("    {verdict:<6} {value:>10.2} of {limit:>10.2} {unit:<5} {what}");
+    }
+}

@@ -1,0 +1,43 @@
+//! The messages that a contributor gets on a machine that lacks something.
+
+use std::process::Command;
+
+use support::repository;
+
+/// Runs a test that needs nginx, with an empty `PATH`. Returns whether it succeeded, and its output.
+fn run_without_nginx(options: &[&str]) -> (bool, String) {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--exact", "generate::requests_reach_exactly_the_present_backends"]).args(options).env("PATH", "");
+    let output = command.output().unwrap();
+    (output.status.success(), String::from_utf8(output.stdout).unwrap())
+}
+
+#[test]
+fn missing_program_fails_the_test_and_names_the_remedy() {
+    let (has_passed, output) = run_without_nginx(&["--ignored"]);
+    assert!(!has_passed, "{output}");
+    let remedy = "nginx is not on the PATH. Install it with `tests/install` or `apt-get install nginx";
+    assert!(output.contains(remedy), "{output}");
+}
+
+#[test]
+fn skipped_test_is_reported_with_its_reason() {
+    let (has_passed, output) = run_without_nginx(&[]);
+    assert!(has_passed && output.contains("ignored, needs nginx"), "{output}");
+}
+
+#[test]
+fn build_for_another_system_stops_with_one_sentence() {
+    let directory = tempfile::tempdir().unwrap();
+    let script = directory.path().join("build");
+    let mut rustc = Command::new("rustc");
+    rustc.args(["--edition=2024", "-o"]).arg(&script).arg(repository("src/dataplane/build.rs"));
+    assert!(rustc.status().unwrap().success());
+    let errors = |system: &str| -> Vec<String> {
+        let output = Command::new(&script).env("CARGO_CFG_TARGET_OS", system).output().unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        text.lines().filter_map(|line| line.strip_prefix("cargo::error=")).map(str::to_owned).collect()
+    };
+    assert_eq!(errors("linux"), [""; 0]);
+    assert_eq!(errors("macos"), ["scrimp runs only on Linux: build it in a Linux container or virtual machine."]);
+}

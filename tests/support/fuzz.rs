@@ -1,0 +1,75 @@
+//! The fuzz targets: functions that give any bytes to a parser of untrusted data, and panic if it misbehaves.
+//!
+//! `tests/fuzz/run` fuzzes them, and `cargo test` replays their inputs in `tests/fuzz/corpus`. To add a target, add a line
+//! to [`TARGETS`] and a directory with its first inputs.
+
+mod chunked;
+mod request;
+mod response;
+mod seed;
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use scrimp::gossip::testing::{self as gossip_testing, Envelopes};
+
+pub type Target = fn(&[u8]);
+
+/// The targets, by the name of their corpus.
+pub const TARGETS: [(&str, Target); 11] = [
+    ("chunked", chunked::check),
+    ("directories", directories),
+    ("envelope", envelope),
+    ("gossip", gossip),
+    ("hello", hello),
+    ("invitation", gossip_testing::invite),
+    ("migrate", migrate),
+    ("proxy_protocol", scrimp::proxy::check_proxy_protocol),
+    ("request", request::check),
+    ("response", response::check),
+    ("seed", seed::check),
+];
+
+/// Parses an answer of a directory or a container engine. The first byte chooses the kind.
+fn directories(bytes: &[u8]) {
+    if let Some((kind, answer)) = bytes.split_first() {
+        scrimp::list::testing::read_answer(*kind, answer);
+    }
+}
+
+/// Opens gossip envelopes: valid, forged and damaged ones.
+fn envelope(bytes: &[u8]) {
+    thread_local! {
+        static ENVELOPES: RefCell<Envelopes> = RefCell::default();
+    }
+    ENVELOPES.with_borrow_mut(|envelopes| envelopes.open(bytes));
+}
+
+/// Gives the bytes to the gossip. The first byte selects the receiver: 0 the decoders (messages, records, applications,
+/// frames), any other value a running node.
+fn gossip(bytes: &[u8]) {
+    match bytes.split_first() {
+        Some((0, bytes)) => gossip_testing::decode(bytes),
+        Some((_, bytes)) => gossip_testing::live(bytes),
+        None => {}
+    }
+}
+
+/// Searches the server name in a TLS client's first message. If rustls finds a name too, it must be the same.
+fn hello(bytes: &[u8]) {
+    let _ = scrimp::proxy::tls::testing::name_in_hello(bytes);
+}
+
+/// Runs the parsers of `scrimp migrate`. The result must always be valid TOML, whatever the input names are.
+fn migrate(bytes: &[u8]) {
+    let text = String::from_utf8_lossy(bytes).into_owned();
+    match scrimp::migrate::migrate(&[(Arc::from("input"), text)]) {
+        Ok(plan) => {
+            let config = plan.to_string();
+            config.parse::<toml::Table>().unwrap_or_else(|error| panic!("{error}\n{config}"));
+            let notes: Vec<String> = plan.notes.findings.iter().map(ToString::to_string).collect();
+            assert!(!notes.concat().contains(|c: char| c.is_control() && c != '\n'), "{notes:?}");
+        }
+        Err(error) => assert!(!error.to_string().contains('\n')),
+    }
+}

@@ -1,0 +1,100 @@
+//! Fuzzes the parser of request heads. `httparse` must read accepted heads in the same way, forwarded heads must not be
+//! ambiguous (`oracle`), and ordinary requests must be accepted.
+
+use scrimp::proxy::Limits;
+use scrimp::proxy::testing::{Body, Request, check_request};
+
+use crate::oracle;
+
+pub(super) fn check(bytes: &[u8]) {
+    let limits = Limits::default();
+    let verdict = check_request(bytes, &limits);
+    let head = bytes.strip_prefix(b"\r\n").unwrap_or(bytes);
+    match &verdict {
+        Ok(Some(request)) => check_accepted(head, request, &limits),
+        Ok(None) => assert!(!head.windows(4).any(|bytes| bytes == b"\r\n\r\n"), "no verdict on a complete head"),
+        Err(status) => assert!(matches!(status, 400 | 405 | 414 | 417 | 421 | 431 | 501 | 505), "{status}"),
+    }
+    if is_ordinary(head) {
+        assert!(matches!(verdict, Ok(Some(_))), "an ordinary request is refused: {verdict:?}");
+    }
+}
+
+fn check_accepted(head: &[u8], request: &Request, limits: &Limits) {
+    let whole = &head[..request.head_bytes];
+    // httparse finds the same end of the head.
+    let mut fields = [httparse::EMPTY_HEADER; 200];
+    let mut parsed = httparse::Request::new(&mut fields);
+    assert_eq!(parsed.parse(head), Ok(httparse::Status::Complete(whole.len())));
+    let values = |name: &str| -> Vec<&[u8]> {
+        parsed.headers.iter().filter(|field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value).collect()
+    };
+    // The fields that httparse finds give the same length of the body.
+    let body = match (values("content-length").as_slice(), values("transfer-encoding").as_slice()) {
+        ([], []) => Body::None,
+        ([length], []) => Body::Known(std::str::from_utf8(length).unwrap().trim().parse().unwrap()),
+        ([], [coding]) if coding.trim_ascii().eq_ignore_ascii_case(b"chunked") => Body::Chunked,
+        other => panic!("more than one field for the body's length: {other:?}"),
+    };
+    assert_eq!(request.body, body);
+    // HTTP/1.0 needs no host.
+    let hosts = values("host").len();
+    assert!(hosts == 1 || (hosts == 0 && parsed.version == Some(0)), "{hosts} hosts");
+    // Without its last byte the head is incomplete.
+    for cut in 0..whole.len() {
+        assert_eq!(check_request(&whole[..cut], limits), Ok(None), "cut at {cut}");
+    }
+    // The forwarded head is unambiguous, and is accepted again.
+    assert_eq!(oracle::flaw(&request.forwarded), None);
+    let again = check_request(&request.forwarded, &wider(limits)).unwrap().expect("a complete head");
+    assert_eq!((again.head_bytes, again.body), (request.forwarded.len(), request.body));
+}
+
+/// Larger limits, because the proxy adds fields to the head.
+fn wider(limits: &Limits) -> Limits {
+    Limits { header_bytes: limits.header_bytes * 2, header_fields: limits.header_fields + 20, ..limits.clone() }
+}
+
+/// Returns whether a head uses only the most common features of HTTP, so that refusing it would be a mistake.
+fn is_ordinary(bytes: &[u8]) -> bool {
+    let Some(end) = bytes.windows(4).position(|bytes| bytes == b"\r\n\r\n") else { return false };
+    let Ok(text) = std::str::from_utf8(&bytes[..end]) else { return false };
+    let mut lines = text.split("\r\n");
+    let line: Vec<&str> = lines.next().unwrap_or_default().split(' ').collect();
+    let [method, target, "HTTP/1.1"] = line[..] else { return false };
+    let plain = |c: char| c.is_ascii_alphanumeric() || "-._~/".contains(c);
+    if !matches!(method, "GET" | "POST" | "PUT" | "DELETE" | "PROPFIND")
+        || !target.starts_with('/')
+        || !target.chars().all(plain)
+    {
+        return false;
+    }
+    let (mut hosts, mut lengths, mut count) = (0, 0, 0);
+    for line in lines {
+        let Some((name, value)) = line.split_once(": ") else { return false };
+        let name = name.to_ascii_lowercase();
+        count += 1;
+        match name.as_str() {
+            "host"
+                if value.split('.').all(|label| {
+                    !label.is_empty() && label.len() < 60 && label.bytes().all(|c| c.is_ascii_lowercase())
+                }) =>
+            {
+                hosts += 1
+            }
+            "content-length"
+                if method != "GET" && (1..10).contains(&value.len()) && value.bytes().all(|c| c.is_ascii_digit()) =>
+            {
+                lengths += 1
+            }
+            "transfer-encoding" if method != "GET" && value == "chunked" => lengths += 1,
+            // These fields have rules of their own, which this function does not know.
+            "host" | "content-length" | "transfer-encoding" | "expect" | "connection" | "upgrade" => return false,
+            _ if name.starts_with(['c', 't']) => return false,
+            _ if name.is_empty() || !name.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'-') => return false,
+            _ if !value.chars().all(|c| c == ' ' || plain(c)) => return false,
+            _ => {}
+        }
+    }
+    hosts == 1 && lengths <= 1 && count < 50 && text.len() < 3000
+}
