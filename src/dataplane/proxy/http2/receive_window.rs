@@ -4,6 +4,10 @@
 //! if a round trip takes 50 ms. So windows grow while bodies are passed on as quickly as they arrive. They shrink when
 //! bodies pile up, or when memory is short: a peer may fill its window at any time, so each byte of a larger window is
 //! reserved.
+//!
+//! The stream windows of a client never shrink. Chromium confirms a smaller window before it sends the DATA frames that it
+//! has already queued, and `h2` then resets the upload with FLOW_CONTROL_ERROR. If memory is short, only the window of the
+//! client's connection shrinks, which limits all its streams.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -29,9 +33,11 @@ pub(super) struct ReceiveWindow {
     connection_bytes: u32,
     /// How many streams may fill a large window while the others still have room.
     large_streams: u32,
+    /// For a client, the largest stream window that it was told. `None` for a backend, whose stream windows may shrink.
+    stream_floor: Option<Cell<u32>>,
     /// Window of each stream.
     stream_bytes: Cell<u32>,
-    /// Window of each stream as `h2` has announced it.
+    /// The value of `stream_bytes` at the last announcement.
     announced: Cell<u32>,
     /// Bytes reserved for large windows.
     reserved: Cell<usize>,
@@ -48,6 +54,7 @@ impl ReceiveWindow {
             memory: Arc::clone(memory),
             connection_bytes,
             large_streams,
+            stream_floor: None,
             stream_bytes: Cell::new(STREAM_BYTES_MIN),
             announced: Cell::new(STREAM_BYTES_MIN),
             reserved: Cell::new(0),
@@ -55,6 +62,13 @@ impl ReceiveWindow {
             forwarded: Cell::new(0),
             since: Cell::new(Instant::now()),
         }
+    }
+
+    /// Creates the windows of a client, which have room for one large upload.
+    pub(super) fn of_client(memory: &Arc<BodyMemory>, connection_bytes: u32) -> Self {
+        let mut window = Self::new(memory, connection_bytes, 1);
+        window.stream_floor = Some(Cell::new(STREAM_BYTES_MIN));
+        window
     }
 
     /// Counts received bytes of a body.
@@ -81,7 +95,9 @@ impl ReceiveWindow {
     /// Returns the right size for streams after a whole window was forwarded in this time.
     fn better_size(&self, time: Duration) -> u32 {
         let (size, held) = (self.stream_bytes.get(), self.held.get());
-        if self.memory.receiving.is_short() || held > size as usize / 4 * 3 {
+        // If only the connection's window shrank, a body that piles up would fill it and block the other streams.
+        let piles_up = self.stream_floor.is_none() && held > size as usize / 4 * 3;
+        if self.memory.receiving.is_short() || piles_up {
             (size / 4).max(STREAM_BYTES_MIN)
         } else if (FAST..SLOW).contains(&time) && held <= size as usize / 2 {
             (8 * size).min(STREAM_BYTES_MAX)
@@ -128,8 +144,14 @@ impl ReceiveWindow {
             self.resize(STREAM_BYTES_MIN);
         }
         let size = self.stream_bytes.get();
-        if size == self.announced.get() || !set_stream(size) {
+        if size == self.announced.get() {
             return None;
+        }
+        if self.stream_floor.as_ref().is_none_or(|floor| size > floor.get()) {
+            if !set_stream(size) {
+                return None;
+            }
+            self.stream_floor.iter().for_each(|floor| floor.set(size));
         }
         self.announced.set(size);
         Some(self.connection_bytes + self.extra_bytes(size) as u32)
@@ -170,6 +192,22 @@ mod tests {
         assert_eq!(window.announce(0, |_| true), Some((2 << 20) + 1000));
         // Too many streams share the connection.
         assert_eq!(window.announce(2, |_| true), Some(1000));
+    }
+
+    #[test]
+    fn stream_windows_of_a_client_never_shrink() {
+        let memory = Arc::<BodyMemory>::default();
+        let window = ReceiveWindow::of_client(&memory, 1000);
+        let next = || forward(&window, Duration::from_millis(50));
+        assert_eq!([next(), next()], [512, 4096]);
+        assert_eq!(window.announce(0, |size| size == 4 << 20), Some((4 << 20) + 1000));
+        // Bodies pile up.
+        window.add_held(4 << 20);
+        assert_eq!(next(), 4096);
+        // Others take all memory.
+        memory.receiving.update(0, memory.receiving.free());
+        assert_eq!(next(), 1024);
+        assert_eq!(window.announce(0, |size| panic!("stream windows shrink to {size}")), Some((1 << 20) + 1000));
     }
 
     #[test]
