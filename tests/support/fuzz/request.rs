@@ -80,12 +80,12 @@ fn is_ordinary(bytes: &[u8]) -> bool {
                     !label.is_empty() && label.len() < 60 && label.bytes().all(|c| c.is_ascii_lowercase())
                 }) =>
             {
-                hosts += 1
+                hosts += 1;
             }
             "content-length"
                 if method != "GET" && (1..10).contains(&value.len()) && value.bytes().all(|c| c.is_ascii_digit()) =>
             {
-                lengths += 1
+                lengths += 1;
             }
             "transfer-encoding" if method != "GET" && value == "chunked" => lengths += 1,
             // These fields have rules of their own, which this function does not know.

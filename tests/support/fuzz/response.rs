@@ -64,7 +64,7 @@ fn is_ordinary(bytes: &[u8]) -> bool {
         count += 1;
         match name.as_str() {
             "content-length" if (1..10).contains(&value.len()) && value.bytes().all(|c| c.is_ascii_digit()) => {
-                lengths += 1
+                lengths += 1;
             }
             "transfer-encoding" if value == "chunked" => lengths += 1,
             "content-length" | "transfer-encoding" | "connection" | "upgrade" => return false,
