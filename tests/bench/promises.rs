@@ -4,18 +4,18 @@
 //! cargo bench --bench promises [-- NAME...]
 //! ```
 //!
-//! It runs the tests in `promises.txt` whose names contain a NAME, at full size and with the release build of the program.
-//! They report figures through `support::promise`. Other work on the machine can only make a figure worse, so a test with a
-//! broken promise is measured again alone, and its best run counts. A test that fails is not run again.
+//! It runs the tests in `promises.txt` whose names contain a NAME, at full size. They report figures through
+//! `support::promise`. Tests in `tests/e2e` measure the release build of the program. The others measure a debug build in
+//! their own process, which is slower.
+//!
+//! Four tests run side by side, and can disturb each other. So a test with a broken promise is measured once more, alone,
+//! and that run counts. The report shows both runs. A test that fails is not run again.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::process::{Command, ExitCode};
 
 use support::promise::{self, FIGURES_VARIABLE, Figure};
-
-/// How many tests run side by side in each round. Most of them wait for timers.
-const ROUNDS: [usize; 3] = [4, 1, 1];
 
 fn main() -> ExitCode {
     let mut names: Vec<String> = std::env::args().skip(1).collect();
@@ -27,18 +27,16 @@ fn main() -> ExitCode {
     open.retain(|test| names.is_empty() || names.iter().any(|name| test.contains(name)));
     assert!(!open.is_empty(), "no test in tests/bench/promises.txt matches {names:?}");
 
-    let mut results = BTreeMap::new();
-    for threads in ROUNDS {
-        results.extend(measure(&open, threads));
-        open.retain(|test| results[test].iter().any(is_broken));
-        if open.is_empty() {
-            break;
+    let count = open.len();
+    for (title, threads) in [("side by side", 4), ("alone", 1)] {
+        if !open.is_empty() {
+            let results = measure(&open, threads);
+            println!("== measured {title}");
+            results.iter().for_each(|(test, figures)| print(test, figures));
+            open.retain(|test| results[test].iter().any(is_broken));
         }
     }
-    for (test, figures) in &results {
-        print(test, figures);
-    }
-    println!("promises: {} passed, {} failed", results.len() - open.len(), open.len());
+    println!("promises: {} passed, {} failed", count - open.len(), open.len());
     if open.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 

@@ -13,8 +13,8 @@ use scrimp::name::Port;
 use scrimp::proxy::Config;
 use support::http_proxy::without_timeouts;
 use support::{
-    Node, Origin, SOON, TestProxy, Wire, free_port, http_app, is_ended, read_all, read_exactly, require, tcp_app,
-    until, with_policy,
+    Node, Origin, SOON, TestProxy, Wire, free_port, http_app, is_ended, promise, read_all, read_exactly, require,
+    tcp_app, until, with_policy,
 };
 
 const V1: &str = "PROXY TCP4 192.0.2.1 192.0.2.2 4660 80\r\n";
@@ -179,7 +179,9 @@ fn connection_without_valid_header_is_closed() {
     for (count, bytes) in (1..).zip(invalid) {
         let mut client = connect_from(TRUSTED, proxy.address(port));
         client.write_all(bytes).unwrap();
+        let sent = Instant::now();
         until("the connection is closed without a timeout", || is_ended(&client));
+        promise::time("the close after an invalid header", sent.elapsed(), Duration::from_millis(400));
         until("the failure is counted", || proxy.counters.proxy_header_failures.get() == count);
     }
     drop(connect_from(TRUSTED, proxy.address(port)));
@@ -195,6 +197,7 @@ fn connection_without_valid_header_is_closed() {
         client.write_all(beginning).unwrap();
         until("the connection is closed after the timeout", || is_ended(&client));
         assert!(start.elapsed() >= TIMEOUT, "{:?}", start.elapsed());
+        promise::time("the close after an incomplete header", start.elapsed(), Duration::from_secs(3));
     }
     until("all timeouts are counted", || proxy.counters.proxy_header_failures.get() == 3);
     assert_eq!(origin.accepted(), 0);

@@ -595,6 +595,7 @@ fn idle_connection_is_closed() {
     }
     until("the idle connection ends", || is_ended(&client));
     assert!(last_use.elapsed() >= IDLE, "a busy connection was closed");
+    promise::time("the close of an idle connection", last_use.elapsed(), Duration::from_secs(2));
 }
 
 #[test]

@@ -20,7 +20,7 @@ use support::tls::{
     replace, valid,
 };
 use support::{
-    Node, Origin, SAFE_TIMEOUT, SOON, TestProxy, Wire, app, http_app, is_ended, ok, read_all, tcp_app, until,
+    Node, Origin, SAFE_TIMEOUT, SOON, TestProxy, Wire, app, http_app, is_ended, ok, promise, read_all, tcp_app, until,
 };
 use support::{eventually, frames, oracle, require};
 use tokio_rustls::rustls;
@@ -296,6 +296,7 @@ fn stalled_handshake_is_closed_at_its_deadline() {
                 read.map_or_else(|error| error.kind() == ErrorKind::ConnectionReset, |count| count == 0)
             });
             assert!(began.elapsed() >= least, "{:?} for {} bytes", began.elapsed(), bytes.len());
+            promise::time("the close of a stalled handshake", began.elapsed(), least + Duration::from_secs(2));
         };
         thread::scope(|scope| {
             for (bytes, piece_bytes) in clients {
@@ -332,7 +333,7 @@ fn proxy_header_and_handshake_share_one_deadline() {
     proxy.until_bound(port);
     let began = Instant::now();
     // The second client sends nothing. Its deadline lies between the shared deadline of the first client and one that
-    // would begin anew after the PROXY header.
+    // would restart after the PROXY header.
     let [mut stream, second] = [1, 2].map(|count| {
         let stream = proxy.connect(port);
         until("the client is accepted", || proxy.counters.connections.get() == count);
@@ -341,7 +342,7 @@ fn proxy_header_and_handshake_share_one_deadline() {
     });
     stream.write_all(b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n\x16\x03\x01\x02\x00\x01").unwrap();
     until("a connection is closed", || is_ended(&stream) || is_ended(&second));
-    assert!(is_ended(&stream), "the deadline has begun anew after the PROXY header");
+    assert!(is_ended(&stream), "the deadline has restarted after the PROXY header");
     assert!(began.elapsed() >= DEADLINE, "{:?}", began.elapsed());
 }
 
@@ -818,6 +819,7 @@ fn tcp_port_routes_by_server_name() {
     until("the connection is closed", || is_ended(&silent));
     let took = began.elapsed();
     assert!(took >= SAFE_TIMEOUT, "{took:?}");
+    promise::time("the close of a silent client", took, SAFE_TIMEOUT + Duration::from_secs(2));
     // An application without domains gets all other clients, also those without TLS.
     let mut all = named;
     let plain = Origin::echo();

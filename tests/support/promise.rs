@@ -1,8 +1,7 @@
 //! Promises about time, memory and processor use. A test measures them, and `cargo bench --bench promises` judges them.
 //!
-//! Tests share a busy machine and run a debug build, so a figure above its limit does not fail a test. The benchmark
-//! runs the tests in `tests/bench/promises.txt` with the release build, collects their figures, and fails if one is
-//! above its limit.
+//! Tests share a busy machine and run a debug build, so they keep only a generous deadline. The benchmark runs the tests
+//! in `tests/bench/promises.txt`, collects their figures, and fails if one is above its limit.
 
 use std::io::Write as _;
 use std::time::Duration;

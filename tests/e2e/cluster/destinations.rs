@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use socket2::SockRef;
 use support::hosts::{APP_PORT, GOSSIP_PORT, Lab};
 use support::node::{Cluster, Node, http_get, receive, run};
-use support::{Origin, PATIENCE, eventually, eventually_within, require};
+use support::{Origin, PATIENCE, eventually, eventually_within, promise, require};
 
 /// Gossip port of a second node on a host.
 const SECOND_GOSSIP_PORT: u16 = 7378;
@@ -183,8 +183,10 @@ fn balancer_takes_over_the_ports_of_one_that_ends() {
     let new = cluster.balancer("new", "");
     new.wait_problem(&["is taken at"]);
     old.signal(rustix::process::Signal::TERM);
+    let stopped = Instant::now();
     // This waits at most 20 s. The port of another program would be left alone for 30 s.
     new.wait_ready_backends("db", 1);
+    promise::time("the takeover of the port", stopped.elapsed(), Duration::from_secs(8));
     assert_eq!(receive(listen).unwrap(), "backend\n");
 }
 

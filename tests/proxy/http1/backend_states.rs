@@ -12,7 +12,9 @@ use scrimp::proxy::OnRemoval;
 use super::upgrades::{UPGRADE, upgrading_origin};
 use support::http_proxy::{GET, HttpProxy, NEVER, POST, without_timeouts};
 use support::recorder::{Gate, Recorder, Step};
-use support::{BlackHole, Node, Origin, SOON, TestProxy, Wire, closed_address, frames, is_ended, ok, reset, until};
+use support::{
+    BlackHole, Node, Origin, SOON, TestProxy, Wire, closed_address, frames, is_ended, ok, promise, reset, until,
+};
 
 /// An HTTP server that holds back its responses until [`PausedOrigin::answer_all`].
 struct PausedOrigin {
@@ -369,5 +371,7 @@ fn held_requests_end_with_their_clients() {
     drop((get, http2));
     let abort = |wire: Wire| reset(wire.stream);
     abort(upload);
+    let since = std::time::Instant::now();
     proxy.until_all_closed();
+    promise::time("the end of held requests", since.elapsed(), Duration::from_secs(2));
 }

@@ -620,6 +620,7 @@ fn pings_do_not_keep_idle_connections_open() {
         assert!(start.elapsed() < SOON, "the connection is still open");
         thread::sleep(Duration::from_millis(20));
     }
+    promise::time("the close of an idle connection", start.elapsed(), Duration::from_secs(5));
     assert_eq!(client.goaways, [(0, NO_ERROR)]);
 }
 
