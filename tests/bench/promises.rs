@@ -8,7 +8,7 @@
 //! `support::promise`. Tests in `tests/e2e` measure the release build of the program. The others measure a debug build in
 //! their own process, which is slower.
 //!
-//! Four tests run side by side, and can disturb each other. So a test with a broken promise is measured once more, alone,
+//! Six tests run side by side, and can disturb each other. So a test with a broken promise is measured once more, alone,
 //! and that run counts. The report shows both runs. A test that fails is not run again.
 
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ fn main() -> ExitCode {
     assert!(!open.is_empty(), "no test in tests/bench/promises.txt matches {names:?}");
 
     let count = open.len();
-    for (title, threads) in [("side by side", 4), ("alone", 1)] {
+    for (title, threads) in [("side by side", 6), ("alone", 1)] {
         if !open.is_empty() {
             let results = measure(&open, threads);
             println!("== measured {title}");

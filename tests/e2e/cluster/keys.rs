@@ -276,6 +276,7 @@ fn flood_of_invalid_datagrams_changes_nothing() {
     let counted = || all_dropped(&lb);
     let random = fastrand::Rng::with_seed(seed);
     let mut flood = Flood { to: gossip, ours: &ours, foreign: &stranger, batch: 200, dropped: &counted, random };
+    let began = std::time::Instant::now();
     flood.send(Kind::Replayed, 1000);
     let resident = lb.resident_kib();
     // An envelope identifies its key by one byte, which can be the same for two keys.
@@ -301,7 +302,9 @@ fn flood_of_invalid_datagrams_changes_nothing() {
     promise::at_most("growth of memory in a flood of gossip", grown as f64, 2048.0, "KiB");
     assert_eq!(lb.json("/v1/members"), members);
     assert_eq!((web.alive(), dropped(&web, "replayed")), (vec!["lb".to_owned(), "web".to_owned()], own));
-    assert!(lb.log().lines().count() <= lines + 1, "{}", lb.log());
+    // The warning about another key comes once a minute.
+    let warnings = 1 + began.elapsed().as_secs() as usize / 60;
+    assert!(lb.log().lines().count() <= lines + warnings, "{}", lb.log());
 }
 
 /// Returns a valid datagram with this counter, in the session of the node that has sent `envelope`.

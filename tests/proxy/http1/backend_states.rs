@@ -371,7 +371,7 @@ fn held_requests_end_with_their_clients() {
     drop((get, http2));
     let abort = |wire: Wire| reset(wire.stream);
     abort(upload);
-    let since = std::time::Instant::now();
+    let since = Instant::now();
     proxy.until_all_closed();
     promise::time("the end of held requests", since.elapsed(), Duration::from_secs(2));
 }
