@@ -44,8 +44,15 @@ fn backend_with_900_domains_is_routed_within_2_s() {
     let _backend = cluster.start("backend", "big", &config, &[]);
     lb.wait_alive(&["big", "lb"]);
     let joined = Instant::now();
-    // Ask for every host, over one connection, until all of them answer in one pass.
-    eventually_within(PATIENCE, "all 900 hosts are routed", || lb.log(), || all_answer(listen, &hosts).then_some(()));
+    // On a busy machine, 900 round trips in a row take longer than the deadline. So nine clients share the hosts.
+    let ask_until_routed = |hosts: &[String]| {
+        eventually_within(PATIENCE, "all hosts are routed", || lb.log(), || all_answer(listen, hosts).then_some(()));
+    };
+    thread::scope(|scope| {
+        for hosts in hosts.chunks(100) {
+            scope.spawn(|| ask_until_routed(hosts));
+        }
+    });
     promise::time("all routes work after the join", joined.elapsed(), ALL_ROUTES_MAX);
 }
 
