@@ -5,18 +5,19 @@ use std::fmt::Display;
 use std::process::ExitCode;
 
 use clap::Parser as _;
-use scrimp::cli::{self, Cli, Command, EXIT_CONFIG};
-use scrimp::config::{self, Config, Mistakes, Purpose, Sources};
-use scrimp::member::Role;
-use scrimp::{demo, log, node, tools};
+use scrimp_cli::demo;
+use scrimp_config::args::{Cli, Command, EXIT_CONFIG};
+use scrimp_config::{Config, Mistakes, Purpose, Sources, args};
+use scrimp_model::member::Role;
+use scrimp_report::log;
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
     if let Command::Lb(_) = cli.command {
-        if let Some(status) = node::detach() {
+        if let Some(status) = scrimp_node::detach() {
             return status;
         }
-        node::connect_old_process();
+        scrimp_node::connect_old_process();
     }
     // One thread is enough here: the proxy's workers and the gossip have their own threads.
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -39,39 +40,40 @@ async fn run(command: Command) -> ExitCode {
             Err(error) => failed(format!("{error:#}")),
         },
         Command::DemoApp(args) => done(demo::app::run(args.listen, &args.name).await),
-        tool => tools::run(tool).await.map_or_else(end, |()| ExitCode::SUCCESS),
+        tool => scrimp_cli::run(tool).await.map_or_else(end, |()| ExitCode::SUCCESS),
     }
 }
 
-async fn balancer(args: cli::Balancer) -> ExitCode {
-    let load =
-        move || config::load(&Sources { apps: &args.apps, ..sources(&args.common) }, Purpose::Run(Role::Balancer));
+async fn balancer(args: args::Balancer) -> ExitCode {
+    let load = move || {
+        scrimp_config::load(&Sources { apps: &args.apps, ..sources(&args.common) }, Purpose::Run(Role::Balancer))
+    };
     let config = match start(&load) {
         Ok(config) => config,
         Err(status) => return status,
     };
-    match node::run_balancer(config, Box::new(load)).await {
+    match scrimp_node::run_balancer(config, Box::new(load)).await {
         // Templates and certificates belong to the configuration, so their errors have its exit status.
-        Err(error) if error.is::<scrimp::generate::Error>() || error.is::<scrimp::proxy::tls::TlsError>() => {
+        Err(error) if error.is::<scrimp_generate::Error>() || error.is::<scrimp_proxy::tls::TlsError>() => {
             invalid(&format!("{error:#}"))
         }
         outcome => done(outcome),
     }
 }
 
-async fn backend(args: cli::Backend) -> ExitCode {
+async fn backend(args: args::Backend) -> ExitCode {
     let program = args.command.clone();
     let load = move || {
         let sources = Sources { apps: &args.apps, restart: args.restart.as_deref(), ..sources(&args.common) };
-        config::load(&Sources { has_program: !args.command.is_empty(), ..sources }, Purpose::Run(Role::Backend))
+        scrimp_config::load(&Sources { has_program: !args.command.is_empty(), ..sources }, Purpose::Run(Role::Backend))
     };
     let config = match start(&load) {
         Ok(config) => config,
         Err(status) => return status,
     };
-    match node::run_backend(config, &program, Box::new(load)).await {
+    match scrimp_node::run_backend(config, &program, Box::new(load)).await {
         Ok(status) => ExitCode::from(status),
-        Err(error) => match error.downcast_ref::<scrimp::command::CommandError>() {
+        Err(error) => match error.downcast_ref::<scrimp_offer::process::CommandError>() {
             Some(cause) => {
                 complain(format_args!("scrimp: {cause}"));
                 ExitCode::from(cause.exit_status())
@@ -81,8 +83,8 @@ async fn backend(args: cli::Backend) -> ExitCode {
     }
 }
 
-fn sources(common: &cli::Common) -> Sources<'_> {
-    Sources { read_seed: tools::read_seed, ..Sources::new(common, &tools::environment) }
+fn sources(common: &args::Common) -> Sources<'_> {
+    Sources { read_seed: scrimp_cli::read_seed, ..Sources::new(common, &scrimp_cli::environment) }
 }
 
 /// Reads the configuration and starts the log with its settings.
@@ -101,7 +103,7 @@ fn start(load: &impl Fn() -> Result<Config, Mistakes>) -> Result<Config, ExitCod
 /// Prints a message for the user to standard error. If this process should replace an older one, that gets it too.
 fn complain(message: impl Display) {
     log::complain(&message);
-    node::report_failure(&message.to_string());
+    scrimp_node::report_failure(&message.to_string());
 }
 
 fn done(outcome: anyhow::Result<()>) -> ExitCode {
@@ -118,15 +120,15 @@ fn invalid(error: &str) -> ExitCode {
     ExitCode::from(EXIT_CONFIG)
 }
 
-fn end(end: tools::End) -> ExitCode {
+fn end(end: scrimp_cli::End) -> ExitCode {
     match end {
-        tools::End::Failed(error) => failed(format!("{error:#}")),
-        tools::End::Mistakes(mistakes) => {
+        scrimp_cli::End::Failed(error) => failed(format!("{error:#}")),
+        scrimp_cli::End::Mistakes(mistakes) => {
             complain(mistakes);
             ExitCode::from(EXIT_CONFIG)
         }
-        tools::End::Invalid(error) => invalid(&error),
-        tools::End::Silent => ExitCode::FAILURE,
-        tools::End::Status(status) => ExitCode::from(status),
+        scrimp_cli::End::Invalid(error) => invalid(&error),
+        scrimp_cli::End::Silent => ExitCode::FAILURE,
+        scrimp_cli::End::Status(status) => ExitCode::from(status),
     }
 }

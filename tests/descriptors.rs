@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use scrimp::app::Protocol;
+use scrimp_model::app::Protocol;
 use support::{
     Node, Origin, SOON, TestProxy, Wire, app, http_app, is_ended, ok, promise, read_exactly, tcp_app, until,
 };

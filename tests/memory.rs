@@ -79,7 +79,7 @@ fn start_origin() -> std::net::SocketAddr {
 /// Opens an HTTP/2 connection and exchanges the settings. Uses a plain socket, because the memory of a test client
 /// would be measured too. `window` is the flow-control window of each stream. The window of the connection is the
 /// maximum if it `is_wide`, and 65,535 bytes otherwise.
-fn http2_connection(proxy: &TestProxy, port: scrimp::name::Port, window: u32, is_wide: bool) -> TcpStream {
+fn http2_connection(proxy: &TestProxy, port: scrimp_model::name::Port, window: u32, is_wide: bool) -> TcpStream {
     let mut stream = proxy.connect(port);
     let settings = Frame::new(SETTINGS, 0, 0, setting(4, window)).bytes();
     let ack = Frame::new(SETTINGS, ACK, 0, []).bytes();

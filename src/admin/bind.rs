@@ -1,19 +1,18 @@
 //! Opens the admin server's sockets.
 
 use std::fs::{self, File, Permissions};
-use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
+use scrimp_sys::inherited::PassedSocket;
+use scrimp_sys::{inherited, users};
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::AdminAddr;
-use crate::account;
-use crate::inherited::{self, PassedSocket};
 
 /// Length of the kernel's queue of connections that were not accepted yet.
 const BACKLOG: i32 = 64;
@@ -129,7 +128,7 @@ fn bind_unix(path: &Path) -> Result<Listener, AdminError> {
         socket.bind(&name)?;
         // Restrict the permissions before `listen`, because clients can connect after it.
         fs::set_permissions(path, Permissions::from_mode(0o600))?;
-        account::share_with_group(path, 0o660);
+        users::share_with_group(path, 0o660);
         socket.listen(BACKLOG)?;
         unix_listener(socket, path, false)
     };
@@ -223,7 +222,7 @@ mod tests {
         assert!(error.to_string().contains("--admin"), "{error}");
         drop(other);
         assert!(path.exists(), "the stale socket file is missing");
-        crate::tests::until("the socket is closed", || std::os::unix::net::UnixStream::connect(&path).is_err());
+        scrimp_sys::testing::until("the socket is closed", || std::os::unix::net::UnixStream::connect(&path).is_err());
         unix(&path).unwrap();
     }
 

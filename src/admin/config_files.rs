@@ -4,8 +4,8 @@
 use std::fs;
 use std::path::Path;
 
-use crate::member::{MemberState, Roster};
-use crate::report::ConfigReport;
+use scrimp_model::member::{MemberState, Roster};
+use scrimp_report::ConfigReport;
 
 /// Maximum length of the reason for a refusal. `scrimp check` prints the whole one.
 const REASON_CHARS_MAX: usize = 600;

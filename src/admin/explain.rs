@@ -7,18 +7,17 @@ use std::sync::Arc;
 
 use http::Uri;
 use http::uri::InvalidUri;
+use scrimp_model::app::Transport;
+use scrimp_model::certificate;
+use scrimp_model::member::{Member, Roster};
+use scrimp_model::name::{DomainPattern, Hostname, Port};
+use scrimp_model::path::{RequestPath, merge_first_slashes};
+use scrimp_model::pool::{AutoHttps, Pool, Pools, PortRoutes, Refused, Route, TcpRoutes};
+use scrimp_report::{CertificateReport, ListenReport};
+use scrimp_sys::watch::Watched as _;
 
-use super::Sources;
-use super::show;
 use super::view::{AppView, BackendView, ExplainView};
-use crate::app::Transport;
-use crate::certificate;
-use crate::member::{Member, Roster};
-use crate::name::{DomainPattern, Hostname, Port};
-use crate::path::{RequestPath, merge_first_slashes};
-use crate::pool::{AutoHttps, Pool, Pools, PortRoutes, Refused, Route, TcpRoutes};
-use crate::report::{CertificateReport, ListenReport};
-use crate::watched::Watched as _;
+use super::{Sources, show};
 
 /// The ports for HTTP and for HTTPS.
 const CLEAR: Port = const { Port::new(80).unwrap() };
@@ -325,10 +324,11 @@ fn certificate(certificates: &[CertificateReport], host: &str) -> String {
 mod tests {
     use std::time::{Instant, SystemTime};
 
+    use scrimp_model::app::{App, AppState, Offer, Protocol};
+    use scrimp_model::member::{MemberState, NodeId, Reach, Role};
+    use scrimp_model::pool::Rules;
+
     use super::*;
-    use crate::app::{App, AppState, Offer, Protocol};
-    use crate::member::{MemberState, NodeId, Reach, Role};
-    use crate::pool::Rules;
 
     fn app(name: &str, protocol: Protocol, listen: u16, domains: &[&str]) -> App {
         App {

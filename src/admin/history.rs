@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use scrimp_model::backend::{BOUNDS_MS, Load};
+use scrimp_model::name::AppName;
+use scrimp_model::pool::Pools;
+
 use super::view::TrafficView;
-use crate::backend::{BOUNDS_MS, Load};
-use crate::name::AppName;
-use crate::pool::Pools;
 
 /// Time between two samples.
 pub(super) const STEP: Duration = Duration::from_secs(2);
@@ -272,8 +273,9 @@ fn from_scale(scaled: u8) -> Option<u32> {
 
 #[cfg(test)]
 mod tests {
+    use scrimp_model::pool::Endpoint;
+
     use super::*;
-    use crate::pool::Endpoint;
 
     fn pools(loads: &[(String, u16, Arc<Load>)]) -> Pools {
         let endpoints = loads.iter().map(|(name, port, load)| {

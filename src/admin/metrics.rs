@@ -5,9 +5,8 @@
 //! and from the first thousand applications ([`super::request_totals`]).
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
+use std::{fmt, fs};
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
@@ -16,17 +15,15 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
+use scrimp_model::app::AppState;
+use scrimp_model::backend::{BOUNDS_MS, ResponseCounts};
+use scrimp_model::member::{MemberState, Reach, Role};
+use scrimp_report::{CertificateReport, Counter, GenerateCounters, GossipCounters, ProxyCounters, SeedCounters, log};
+use scrimp_sys::watch::Watched;
 
 use super::request_totals::RequestTotals;
-use super::show;
 use super::view::{AppsView, KeyView};
-use super::{Lifecycle, Sources};
-use crate::app::AppState;
-use crate::backend::{BOUNDS_MS, ResponseCounts};
-use crate::log;
-use crate::member::{MemberState, Reach, Role};
-use crate::report::{CertificateReport, Counter, GenerateCounters, GossipCounters, ProxyCounters, SeedCounters};
-use crate::watched::Watched;
+use super::{Lifecycle, Sources, show};
 
 /// Maximum number of seed stores with their own label.
 const STORES_MAX: usize = 32;

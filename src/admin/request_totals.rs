@@ -9,9 +9,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::backend::{Load, ResponseCounts};
-use crate::name::AppName;
-use crate::pool::Pools;
+use scrimp_model::backend::{Load, ResponseCounts};
+use scrimp_model::name::AppName;
+use scrimp_model::pool::Pools;
 
 /// Maximum number of applications with their own label. The first ones get a label; the others share [`OTHER`].
 const LABELS_MAX: usize = 1000;
@@ -101,8 +101,9 @@ impl RequestTotals {
 mod tests {
     use std::time::Instant;
 
+    use scrimp_model::pool::Endpoint;
+
     use super::*;
-    use crate::pool::Endpoint;
 
     fn pools(loads: &[(&str, u16, &Arc<Load>)]) -> Pools {
         let key = |name: &str, port: u16| (name.parse().unwrap(), SocketAddr::from(([127, 0, 0, 1], port)));

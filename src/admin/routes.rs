@@ -13,6 +13,10 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use scrimp_model::member::Role;
+use scrimp_model::name::{DomainPattern, Hostname, NodeName};
+use scrimp_report::Reaction;
+use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -20,12 +24,7 @@ use super::history::{History, Range};
 use super::metrics::{self, Format};
 use super::request_totals::RequestTotals;
 use super::view::{DoneView, ErrorView};
-use super::{BackendAction, BackendRequest, InviteRequest, Lifecycle, Sources};
-use super::{explain, page, show};
-use crate::member::Role;
-use crate::name::{DomainPattern, Hostname, NodeName};
-use crate::report::Reaction;
-use crate::watched::Watched as _;
+use super::{BackendAction, BackendRequest, InviteRequest, Lifecycle, Sources, explain, page, show};
 
 /// Maximum size of a request body. No request needs a body so far.
 const BODY_BYTES_MAX: usize = 4 * 1024;
@@ -107,7 +106,7 @@ fn without_port(host: &str) -> &str {
 }
 
 /// Returns whether a `Host` header has an IP address or `localhost`.
-pub(super) fn is_this_machine(host: &str) -> bool {
+pub fn is_this_machine(host: &str) -> bool {
     let host = without_port(host);
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     bare.parse::<IpAddr>().is_ok() || host.eq_ignore_ascii_case("localhost")

@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use crate::member::{Role, Roster};
-use crate::report::{JoinReport, SeedReport, StoreReport};
+use scrimp_model::member::{Role, Roster};
+use scrimp_report::{JoinReport, SeedReport, StoreReport};
 
 /// Describes a fixed address that leads to this node.
 const ITSELF: &str = "this node itself";
@@ -63,8 +63,9 @@ pub fn why_alone(role: Role, join: &JoinReport, stores: &[StoreReport]) -> Strin
 mod tests {
     use std::time::SystemTime;
 
+    use scrimp_model::member::{Member, MemberState, NodeId, Reach};
+
     use super::*;
-    use crate::member::{Member, MemberState, NodeId, Reach};
 
     fn member(id: u64, address: &str) -> Member {
         Member {

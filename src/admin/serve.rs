@@ -11,6 +11,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use scrimp_sys::watch::Watched as _;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::task::JoinSet;
@@ -22,7 +23,6 @@ use super::history::{History, STEP};
 use super::request_totals::RequestTotals;
 use super::routes::{Names, Shared, Via, router};
 use super::{Admin, Sources};
-use crate::watched::Watched as _;
 
 /// Maximum number of connections at one address. Further ones wait in the kernel's queue.
 const CONNECTIONS_MAX: usize = 64;

@@ -5,10 +5,10 @@ use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::backend::{BackendHealth, FULL_SHARE, HealthReason};
-use crate::member::NodeId;
-use crate::name::AppName;
-use crate::pool::{Pool, Route, Unreachable};
+use scrimp_model::backend::{BackendHealth, FULL_SHARE, HealthReason};
+use scrimp_model::member::NodeId;
+use scrimp_model::name::AppName;
+use scrimp_model::pool::{Pool, Route, Unreachable};
 
 /// How a balancer uses a backend.
 #[derive(Debug, Clone, Copy, Default)]

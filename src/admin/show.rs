@@ -6,27 +6,26 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
-use super::config_files;
+use scrimp_model::app::{App, AppState, Transport};
+use scrimp_model::backend::{BackendHealth, HealthReason, Load};
+use scrimp_model::certificate::covers;
+use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
+use scrimp_model::name::{AppName, DomainPattern, NodeName, Port};
+use scrimp_model::pool::{AutoHttps, Endpoint, Pool, Pools, Refused, Route, Unreachable};
+use scrimp_report::{
+    CertificateReport, ConfigReport, GenerateReport, JoinReport, KeyReport, ListReport, ListenReport, LocalAppReport,
+    StoreReport, log,
+};
+use scrimp_sys::time::Time;
+use scrimp_sys::watch::Watched;
+
 use super::seeds::{seed_stores, why_alone};
 use super::service::{Service, ready, served};
 use super::view::{
     AppView, AppsView, BackendView, EmptyRouteView, KeyView, LocalAppView, MemberCountsView, MemberView, MembersView,
     NodeView, OverviewView, RefusedView, StatusView, TrafficView,
 };
-use super::{Lifecycle, Sources};
-use crate::app::{App, AppState, Transport};
-use crate::backend::{BackendHealth, HealthReason, Load};
-use crate::certificate::covers;
-use crate::log;
-use crate::member::{Member, MemberState, NodeId, Reach, Role, Roster};
-use crate::name::{AppName, DomainPattern, NodeName, Port};
-use crate::pool::{AutoHttps, Endpoint, Pool, Pools, Refused, Route, Unreachable};
-use crate::report::{
-    CertificateReport, ConfigReport, GenerateReport, JoinReport, KeyReport, ListReport, ListenReport, LocalAppReport,
-    StoreReport,
-};
-use crate::time::Time;
-use crate::watched::Watched;
+use super::{Lifecycle, Sources, config_files};
 
 /// Why an application of another machine is not ready.
 const FAILS_CHECK: &str = "its application fails its health check: `scrimp status` on its machine says why";
@@ -568,8 +567,9 @@ fn local_app_problem(app: &LocalAppView) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use scrimp_report::ContactReport;
+
     use super::*;
-    use crate::report::ContactReport;
 
     fn healthy(role: &str) -> StatusView {
         StatusView {

@@ -1,14 +1,14 @@
-//! The JSON of the admin API, written by the server and read by the client. Some reports of [`crate::report`] are part
+//! The JSON of the admin API, written by the server and read by the client. Some reports of [`scrimp_report`] are part
 //! of it.
 //!
 //! States are plain strings, so that an older client can show the answer of a newer node.
 
-use serde::{Deserialize, Serialize};
-
-use crate::report::{
+use scrimp_report::events::EventsView;
+use scrimp_report::{
     CertificateReport, ConfigReport, GenerateReport, JoinReport, ListReport, ListenReport, ProgramReport, StoreReport,
 };
-use crate::time::Time;
+use scrimp_sys::time::Time;
+use serde::{Deserialize, Serialize};
 
 /// `GET /v1/status`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -323,30 +323,6 @@ pub struct ExplainView {
     pub backends: Vec<BackendView>,
     /// Further sentences: the next backend, refused offers, the certificate.
     pub notes: Vec<String>,
-}
-
-/// `GET /v1/events`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EventsView {
-    /// The beginning of the period whose events are complete.
-    pub since: Time,
-    /// The events, the oldest first.
-    pub events: Vec<EventView>,
-}
-
-/// A change in the cluster or of this node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EventView {
-    /// Counts the events of this run of the node.
-    pub number: u64,
-    /// When it was noticed.
-    pub at: Time,
-    /// Whether it is a change for the worse.
-    pub bad: bool,
-    /// The name of the member that it is about.
-    pub node: Option<String>,
-    /// A sentence, as in the log.
-    pub text: String,
 }
 
 /// The answer to a successful `POST`.

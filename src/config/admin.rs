@@ -3,15 +3,15 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::PathBuf;
 
-use crate::admin::AdminAddr;
-use crate::cli;
-use crate::member::Role;
-use crate::name::DomainPattern;
+use scrimp_admin::AdminAddr;
+use scrimp_model::member::Role;
+use scrimp_model::name::DomainPattern;
 
 use super::section::Section;
 use super::source::{self, Environment, list_from_flag_or_env};
 use super::tree::{Node, quote};
 use super::{LIST_MAX, key, value};
+use crate::args;
 
 /// Returns the default admin socket of a role. Each role has a folder of its own, because systemd removes the
 /// folder of a service that stops.
@@ -43,7 +43,7 @@ pub struct AdminConfig {
 /// Reads `[admin]` for a role, if one is known. The token's file is checked only if `is_checked`.
 pub(super) fn read(
     mut section: Section<'_>,
-    flags: &cli::Common,
+    flags: &args::Common,
     env: Environment<'_>,
     role: Option<Role>,
     is_checked: bool,

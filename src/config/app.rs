@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use crate::app::{App, AppLimits, AppState, Offer, OfferError, PolicyName, Protocol, ProxyProtocol, Transport};
-use crate::list::{self, Engine};
-use crate::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
+use scrimp_discovery::Engine;
+use scrimp_model::app::{App, AppLimits, AppState, Offer, OfferError, PolicyName, Protocol, ProxyProtocol, Transport};
+use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 
 use super::mistake::{MistakeCollector, Place};
 use super::section::{Section, unknown};
@@ -30,7 +30,7 @@ pub struct AppConfig {
     /// The kind of health check.
     pub health: Health,
     /// The lists of its backends, if they run no scrimp. Only balancers use them.
-    pub backends: Vec<list::Place>,
+    pub backends: Vec<scrimp_discovery::Place>,
 }
 
 /// The health check of an application.
@@ -82,7 +82,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
     let listen = section.take_or("listen", None, |node| value::port(node).map(Some));
     let domains = section.take_list("domains", value::word::<DomainPattern>).unwrap_or_default();
     let path = section.take_or("path", PathPrefix::root(), value::word);
-    let backends = section.take_list("backends", value::word::<list::Place>).unwrap_or_default();
+    let backends = section.take_list("backends", value::word::<scrimp_discovery::Place>).unwrap_or_default();
     let weight = section.take_or("weight", Weight::default(), weight);
     let policy = section.take_or("policy", None, |node| policy(node).map(Some));
     let proxy_protocol = section.take_or("proxy-protocol", None, |node| {

@@ -4,17 +4,16 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use crate::address::Advertise;
-use crate::gossip::ClusterKey;
-use crate::name::ClusterName;
+use scrimp_gossip::ClusterKey;
+use scrimp_model::name::ClusterName;
+use scrimp_sys::address::Advertise;
 
-use super::key;
 use super::mistake::Place;
 use super::node::NodeConfig;
 use super::section::Section;
 use super::source::{from_flag_or_env, list_from_flag_or_env};
 use super::tree::Node;
-use super::{LIST_MAX, Sources, value};
+use super::{LIST_MAX, Sources, key, value};
 
 /// The settings of `[cluster]`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,9 +2,9 @@
 
 use std::fmt::Write as _;
 
-use crate::list::Engine;
-use crate::member::Role;
-use crate::name::ClusterName;
+use scrimp_discovery::Engine;
+use scrimp_model::member::Role;
+use scrimp_model::name::ClusterName;
 
 use super::app;
 use super::mistake::{MistakeCollector, Mistakes, Place};
@@ -72,8 +72,7 @@ fn quote(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli;
-    use crate::config::{self, Purpose, Sources};
+    use crate::{Purpose, Sources, args};
 
     #[test]
     fn composed_file_has_the_settings_of_the_arguments() {
@@ -89,10 +88,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("scrimp.toml"), text).unwrap();
         let none = |_: &str| None;
-        let flags = cli::Common::default();
+        let flags = args::Common::default();
         let sources = Sources { etc: folder.path(), ..Sources::new(&flags, &none) };
-        let written = config::load(&sources, Purpose::Inspect).unwrap();
-        let given = config::load(&Sources { apps: &specs, ..sources }, Purpose::Inspect).unwrap();
+        let written = crate::load(&sources, Purpose::Inspect).unwrap();
+        let given = crate::load(&Sources { apps: &specs, ..sources }, Purpose::Inspect).unwrap();
         assert_eq!((written.apps.len(), written.apps), (2, given.apps));
         assert!(written.engine.is_some() && written.engine == given.engine);
         assert_eq!(written.cluster.name.as_str(), "shop");

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::https::{Authority, Binding, Mode, Secret, Settings};
+use scrimp_acme::{Authority, Binding, Mode, Secret, Settings};
 
 use super::section::Section;
 use super::source::Environment;

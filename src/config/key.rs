@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::gossip::{ClusterKey, KEYS_MAX};
+use scrimp_gossip::{ClusterKey, KEYS_MAX};
 
 use super::tree::Node;
 use super::{source, value};
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn secret_in_place_of_its_path_is_not_shown() {
-        use crate::config::mistake::Place;
+        use crate::mistake::Place;
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("k".repeat(40));
         std::fs::write(&file, "").unwrap();

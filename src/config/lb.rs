@@ -9,13 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
-
-use crate::certificate::{BackendTls, Certificate};
-use crate::generate::{self, TemplateSource};
-use crate::https;
-use crate::name::{AppName, DomainPattern};
-use crate::pool::{Allow, AllowRule, Rules, SecureHosts};
-use crate::proxy::{self, Https, Limits, OnRemoval, RequestLog, RequestLogFormat, TemporaryFiles, Timeouts};
+use scrimp_generate::TemplateSource;
+use scrimp_model::certificate::{BackendTls, Certificate};
+use scrimp_model::name::{AppName, DomainPattern};
+use scrimp_model::pool::{Allow, AllowRule, Rules, SecureHosts};
+use scrimp_proxy::{Https, Limits, OnRemoval, RequestLog, RequestLogFormat, TemporaryFiles, Timeouts};
 
 use super::app::policy;
 use super::section::{Section, unknown};
@@ -29,15 +27,15 @@ pub struct LbConfig {
     /// Which program forwards the requests.
     pub mode: Mode,
     /// The settings of the proxy. Generate mode ignores them.
-    pub proxy: proxy::Config,
+    pub proxy: scrimp_proxy::Config,
     /// The rules for offers of backends, and the default policy.
     pub rules: Rules,
     /// The settings of generate mode, `None` in proxy mode.
-    pub generate: Option<generate::Config>,
+    pub generate: Option<scrimp_generate::Config>,
     /// Certificates, in order of preference.
     pub certificates: Vec<Certificate>,
     /// How the balancer gets certificates by itself. `None` if it does not.
-    pub https: Option<https::Settings>,
+    pub https: Option<scrimp_acme::Settings>,
 }
 
 /// Which program forwards the requests.
@@ -60,7 +58,8 @@ impl LbConfig {
         let allow = if section.was_given("allow") { Allow { rules } } else { Allow::default() };
         let policy = section.take("policy", policy).unwrap_or_default();
         let certificates = certificates(&mut section, needs_files);
-        let proxy = proxy::Config { certificates: certificates.clone(), ..read_proxy(&mut section, needs_files) };
+        let proxy =
+            scrimp_proxy::Config { certificates: certificates.clone(), ..read_proxy(&mut section, needs_files) };
         let generate = section.section("generate");
         let generate = read_generate(generate, mode, needs_files, &proxy);
         let https = super::https::read(section.section("https"), env, needs_files);
@@ -77,8 +76,8 @@ impl LbConfig {
     }
 }
 
-fn read_proxy(section: &mut Section<'_>, needs_files: bool) -> proxy::Config {
-    let default = proxy::Config::default();
+fn read_proxy(section: &mut Section<'_>, needs_files: bool) -> scrimp_proxy::Config {
+    let default = scrimp_proxy::Config::default();
     let removals = [("drain", OnRemoval::Drain), ("kill", OnRemoval::Kill)];
     let has_no_address = section.has_empty_list("bind");
     let mut bind: Vec<IpAddr> = Vec::new();
@@ -98,7 +97,7 @@ fn read_proxy(section: &mut Section<'_>, needs_files: bool) -> proxy::Config {
             "trusted-proxies is empty, so no such header would be accepted: add the addresses of your proxies";
         section.note(section.place("proxy-protocol"), message);
     }
-    proxy::Config {
+    scrimp_proxy::Config {
         trusted_proxies: trusted.into_iter().flat_map(|(_, nets)| nets).collect(),
         proxy_protocol: proxy_protocol.into_iter().map(|(_, port)| port).collect(),
         bind: if given.is_some() { bind } else { default.bind },
@@ -381,8 +380,8 @@ fn read_generate(
     mut section: Section<'_>,
     mode: Mode,
     needs_files: bool,
-    proxy: &proxy::Config,
-) -> Option<generate::Config> {
+    proxy: &scrimp_proxy::Config,
+) -> Option<scrimp_generate::Config> {
     let is_used = mode == Mode::Generate && needs_files;
     let template = section.take_or("template", TemplateSource::Nginx, |node| template(node, is_used));
     let target = if mode == Mode::Generate {
@@ -394,7 +393,7 @@ fn read_generate(
     let check = section.take("check", command);
     let reload = section.take("reload", command);
     section.finish();
-    Some(generate::Config {
+    Some(scrimp_generate::Config {
         template: template?,
         target: target?,
         check,

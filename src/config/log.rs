@@ -1,12 +1,12 @@
 //! Reads `[log]`: the format and the level of the log.
 
-use crate::cli;
-use crate::log::LogFormat;
+use scrimp_report::log::LogFormat;
 
 use super::section::{Section, unknown};
 use super::source::{Environment, from_flag_or_env};
 use super::tree::{Node, quote};
 use super::value;
+use crate::args;
 
 /// The settings of `[log]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct LogConfig {
 }
 
 /// Reads `[log]`.
-pub(super) fn read(mut section: Section<'_>, flags: &cli::Common, env: Environment<'_>) -> LogConfig {
+pub(super) fn read(mut section: Section<'_>, flags: &args::Common, env: Environment<'_>) -> LogConfig {
     let formats = [("auto", LogFormat::Auto), ("text", LogFormat::Text), ("json", LogFormat::Json)];
     let format = from_flag_or_env(flags.log_format.as_deref(), "--log-format", "SCRIMP_LOG_FORMAT", env);
     let level = from_flag_or_env(flags.log.as_deref(), "--log", "SCRIMP_LOG", env);
@@ -59,7 +59,7 @@ fn log_filter(node: &Node) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::mistake::Place;
+    use crate::mistake::Place;
 
     #[test]
     fn misspelled_level_is_not_taken_for_a_target() {

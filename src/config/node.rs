@@ -3,16 +3,15 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
-use crate::address::{AddressError, Advertise};
-use crate::member::Role;
-use crate::name::NodeName;
-use crate::notice::{Cloud, Endpoint, Setting, Source};
+use scrimp_model::member::Role;
+use scrimp_model::name::NodeName;
+use scrimp_notice::{Cloud, Endpoint, Setting, Source};
+use scrimp_sys::address::{AddressError, Advertise};
 
-use super::Sources;
 use super::section::Section;
 use super::source::{Environment, from_flag_or_env};
 use super::tree::{Node, quote};
-use super::value;
+use super::{Sources, value};
 
 /// The default port of the gossip.
 pub const GOSSIP_PORT: u16 = 7377;

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::name::Port;
+use scrimp_model::name::Port;
 
 use super::section::unknown;
 use super::tree::{Node, Value, quote};
@@ -149,7 +149,7 @@ pub(super) fn path(node: &Node) -> Result<PathBuf, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::mistake::Place;
+    use crate::mistake::Place;
 
     fn node(value: Value) -> Node {
         Node { place: Place::nowhere(), value }

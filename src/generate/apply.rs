@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::report::GenerateCounters;
+use scrimp_report::GenerateCounters;
 
 use super::nginx::{self, Block};
 use super::program::{self, ProgramError, shorten};

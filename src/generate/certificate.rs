@@ -3,8 +3,9 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use crate::certificate::{self, BackendTls, Certificate};
-use crate::name::DomainPattern;
+use scrimp_model::certificate;
+use scrimp_model::certificate::{BackendTls, Certificate};
+use scrimp_model::name::DomainPattern;
 
 use super::Error;
 

@@ -11,10 +11,10 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use scrimp_model::certificate::{Certificate, CertificateName, Managed, SelfSigned};
 
 use super::Error;
 use super::certificate::CertificateNames;
-use crate::certificate::{Certificate, CertificateName, Managed, SelfSigned};
 
 /// Name of the file for names that have no certificate yet.
 const PLACEHOLDER: &str = "none-yet.pem";
@@ -142,9 +142,9 @@ mod tests {
 
     use rustls_pki_types::pem::PemObject as _;
     use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+    use scrimp_model::certificate::ManagedCertificate;
 
     use super::*;
-    use crate::certificate::ManagedCertificate;
 
     fn managed(names: &[&str]) -> Managed {
         let certificate = |name: &&str| {

@@ -1,8 +1,8 @@
 //! Warnings for applications that the program behind a built-in template cannot serve as their backends expect.
 
 use super::TemplateSource;
-use super::model::{Model, StreamPort};
 use super::pools::PoolModel;
+use crate::variables::{Model, StreamPort};
 
 /// Maximum number of warnings.
 const WARNINGS_MAX: usize = 10;

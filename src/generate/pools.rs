@@ -5,12 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::Arc;
 
+use scrimp_model::app::{AppLimits, PolicyName, Protocol, ProxyProtocol, Transport};
+use scrimp_model::backend::Backend;
+use scrimp_model::name::{DomainPattern, Hostname, NodeName, PathPrefix};
+use scrimp_model::pool::{Pool, Route};
 use serde::Serialize;
-
-use crate::app::{AppLimits, PolicyName, Protocol, ProxyProtocol, Transport};
-use crate::backend::Backend;
-use crate::name::{DomainPattern, Hostname, NodeName, PathPrefix};
-use crate::pool::{Pool, Route};
 
 /// The backends of one application.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -154,8 +154,9 @@ pub fn shorten(text: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
+    use scrimp_sys::testing::{has_ended, until};
+
     use super::*;
-    use crate::tests::{has_ended, until};
 
     fn shell(script: &str) -> Vec<String> {
         ["/bin/sh", "-c", script].map(str::to_owned).to_vec()

@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::io::Write;
 
+use scrimp_model::certificate::BackendTls;
 use tera::{Context, ErrorKind, Tera};
 
-use crate::certificate::BackendTls;
-
 use super::TemplateSource;
-use super::model::{BackendTlsModel, HostRule, HttpPort, HttpServer, Location, Model, StreamName, StreamPort};
 use super::paths::{PathMap, PathRule};
 use super::pools::{BackendModel, PoolModel};
+use crate::variables::{BackendTlsModel, HostRule, HttpPort, HttpServer, Location, Model, StreamName, StreamPort};
 
 /// Maximum size of a rendered configuration.
 pub const RENDERED_BYTES_MAX: usize = 16 * 1024 * 1024;

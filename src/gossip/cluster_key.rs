@@ -2,9 +2,8 @@
 
 use aws_lc_rs::aead::{AES_256_GCM_SIV, LessSafeKey, UnboundKey};
 use aws_lc_rs::hmac;
-
-use crate::name::ClusterName;
-use crate::report::KeyId;
+use scrimp_model::name::ClusterName;
+use scrimp_report::KeyId;
 
 /// A node has at most this many cluster keys: the present one, the next one, the last one and a spare one.
 pub const KEYS_MAX: usize = 4;

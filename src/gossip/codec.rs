@@ -4,9 +4,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use bytes::{Buf, BufMut};
 use foca::{Header, Member, Message, State};
+use scrimp_model::member::NodeId;
 
 use super::identity::{Identity, plain};
-use crate::member::NodeId;
 
 /// Why a header or member cannot be decoded, or does not fit into a packet.
 #[derive(Debug, thiserror::Error)]
@@ -172,9 +172,10 @@ fn get_message(buf: &mut impl Buf) -> Result<Message<Identity>, CodecError> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use foca::Codec as _;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn identity() -> impl Strategy<Value = Identity> {
         let ip = any::<IpAddr>().prop_filter("usable by a node", |ip| {

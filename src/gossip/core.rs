@@ -46,6 +46,11 @@ use std::time::{Duration, Instant, SystemTime};
 use foca::{AccumulatingRuntime, Codec as _, Foca, NoCustomBroadcast, OwnedNotification, PeriodicParams};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
+use scrimp_model::app::{App, Offer};
+use scrimp_model::document::{DocumentDigest, Indexes};
+use scrimp_model::member::{MemberState, NodeId, Reach, Role, Roster};
+use scrimp_model::name::{ClusterName, NodeName};
+use scrimp_report::{JoinReport, OfferFeedback};
 
 use self::address::ObservedAddresses;
 use self::clock::Clocks;
@@ -62,11 +67,6 @@ use super::identity::Identity;
 use super::message::{self, Message, STAMP_BYTES_MAX, Stamp, Tag};
 use super::record::{Apps, AppsDigest, Record};
 use super::seal;
-use crate::app::{App, Offer};
-use crate::document::{DocumentDigest, Indexes};
-use crate::member::{MemberState, NodeId, Reach, Role, Roster};
-use crate::name::{ClusterName, NodeName};
-use crate::report::{JoinReport, OfferFeedback};
 
 /// The longest UDP payload that is sent: IPv6's minimum MTU of 1,280 bytes, minus 48 bytes of headers, minus some room
 /// for tunnels. QUIC uses the same number.

@@ -5,6 +5,16 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use scrimp_model::app::App;
+use scrimp_model::document::{DocumentDigest, Indexes};
+use scrimp_model::member::{NodeId, Roster};
+use scrimp_model::name::ClusterName;
+use scrimp_report::log::Limiter;
+use scrimp_report::{GossipCounters, JoinReport, KeyId, KeyReport};
+use scrimp_sys::heartbeat;
+use scrimp_sys::inherited::PassedSocket;
+use scrimp_sys::time::sleep_until;
+use scrimp_sys::watch::Watched as _;
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{debug, trace, warn};
@@ -17,16 +27,6 @@ use super::peer_keys::PeerKeyTable;
 use super::seal::{Channel, ClusterKey, KeySet, Keyring, OpenError, Opener, Sealer};
 use super::stream::{self, Keys, Served};
 use super::{Bound, Command};
-use crate::app::App;
-use crate::document::{DocumentDigest, Indexes};
-use crate::heartbeat;
-use crate::inherited::PassedSocket;
-use crate::log::Limiter;
-use crate::member::{NodeId, Roster};
-use crate::name::ClusterName;
-use crate::report::{GossipCounters, JoinReport, KeyId, KeyReport};
-use crate::time::sleep_until;
-use crate::watched::Watched as _;
 
 /// Maximum number of datagrams that are read before the timers run. Answers that have already arrived must be handled
 /// before a timer declares their sender silent.

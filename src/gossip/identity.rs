@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::member::NodeId;
+use scrimp_model::member::NodeId;
 
 /// A node's identity in the protocol. It must not contain data that changes while the node runs, because foca
 /// disconnects a node whose identity changes.
@@ -53,8 +53,9 @@ impl foca::Identity for Identity {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use foca::Identity as _;
+
+    use super::*;
 
     #[test]
     fn newer_run_wins_without_ties() {

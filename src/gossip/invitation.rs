@@ -19,11 +19,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use scrimp_model::name::ClusterName;
 use serde::{Deserialize, Serialize};
 
 use super::cluster_key::{ClusterKey, KEYS_MAX, expand};
 use super::noise;
-use crate::name::ClusterName;
 
 /// The first byte of a request. Requests of members begin with another one.
 pub(super) const VERSION: u8 = 0x52;
@@ -124,7 +124,7 @@ impl FromStr for Invitation {
 
 /// Finds characters that were lost or mistyped.
 fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
-    let [a, b, c, d, ..] = crate::document::digest_of(bytes);
+    let [a, b, c, d, ..] = scrimp_model::document::digest_of(bytes);
     [a, b, c, d]
 }
 

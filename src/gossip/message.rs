@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 
 use bytes::{Buf, BufMut};
+use scrimp_model::document::DocumentDigest;
+use scrimp_model::member::NodeId;
 
 use super::codec::{get_address, put_address};
-use crate::document::DocumentDigest;
-use crate::member::NodeId;
 
 /// The header of every message: its sender, the run of the node that it is for, the advertised address of the sender,
 /// and the version of the sender's record. A node that missed a change notices the newer version in any later message.
@@ -138,8 +138,9 @@ pub(crate) fn decode(mut bytes: &[u8]) -> Option<(Stamp, Message<'_>)> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn every_kind_survives_encoding() {

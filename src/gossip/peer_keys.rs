@@ -3,11 +3,12 @@
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 
+use scrimp_model::member::{NodeId, Roster};
+use scrimp_report::{KeyId, KeyReport, MemberKeys};
+
 use super::identity::plain;
 use super::message::{self, Tag};
 use super::seal::{KeySet, Opened};
-use crate::member::{NodeId, Roster};
-use crate::report::{KeyId, KeyReport, MemberKeys};
 
 /// At most this many addresses are tracked, as many as there can be members. A message to any other address is sent
 /// once under each key.
@@ -93,17 +94,17 @@ impl PeerKeyTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gossip::message::{Message, Stamp};
+    use crate::message::{Message, Stamp};
 
     fn roster(members: &[(u64, u16)]) -> Roster {
-        let member = |(node, port): &(u64, u16)| crate::member::Member {
+        let member = |(node, port): &(u64, u16)| scrimp_model::member::Member {
             id: NodeId(*node),
             name: None,
             role: None,
             address: ([127, 0, 0, 1], *port).into(),
-            state: crate::member::MemberState::Alive,
+            state: scrimp_model::member::MemberState::Alive,
             since: std::time::UNIX_EPOCH,
-            reach: crate::member::Reach::Unknown,
+            reach: scrimp_model::member::Reach::Unknown,
             offer: None,
         };
         Roster { cluster: "a".parse().unwrap(), me: NodeId(0), members: members.iter().map(member).collect() }

@@ -6,12 +6,11 @@
 
 use std::sync::Arc;
 
+use scrimp_model::app::{App, AppState, OFFER_BYTES_MAX, Offer};
+pub(crate) use scrimp_model::document::digest_of;
+use scrimp_model::member::{NodeId, Role};
+use scrimp_model::name::NodeName;
 use serde::{Deserialize, Serialize};
-
-use crate::app::{App, AppState, OFFER_BYTES_MAX, Offer};
-pub(crate) use crate::document::digest_of;
-use crate::member::{NodeId, Role};
-use crate::name::NodeName;
 
 /// The longest record that contains its applications. With the message header and the encryption overhead it remains
 /// below the limit of 1,200 bytes for a datagram.
@@ -116,10 +115,11 @@ pub(super) fn postcard_bytes(value: &impl Serialize) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::app::Protocol;
-    use crate::name::Port;
     use proptest::prelude::*;
+    use scrimp_model::app::Protocol;
+    use scrimp_model::name::Port;
+
+    use super::*;
 
     pub(crate) fn app(name: &str, domains: usize) -> App {
         let mut app = App {

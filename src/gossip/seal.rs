@@ -26,13 +26,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use aws_lc_rs::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
 use aws_lc_rs::rand;
+use scrimp_model::name::ClusterName;
+use scrimp_report::KeyId;
 
 use super::cluster_key::Key;
 pub(crate) use super::cluster_key::KeySet;
 pub use super::cluster_key::{ClusterKey, KEYS_MAX};
 use super::replay::Window;
-use crate::name::ClusterName;
-use crate::report::KeyId;
 
 const VERSION: u8 = 0x51;
 const SESSION_BYTES: usize = 16;
@@ -382,8 +382,9 @@ fn nonce(counter: u64) -> Nonce {
 /// Encryption without a network, for benchmarks.
 #[cfg(feature = "testing")]
 pub mod sealing {
+    use scrimp_report::KeyId;
+
     use super::{Channel, ClusterKey, Keyring, OpenError, Opener};
-    use crate::report::KeyId;
 
     /// Seals messages with the first of its keys.
     pub struct Sender(super::Sealer, KeyId);
@@ -434,9 +435,10 @@ pub mod sealing {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use aws_lc_rs::hkdf;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn keyring(cluster: &str, keys: &[u8]) -> Keyring {
         let keys: Vec<_> = keys.iter().map(|byte| ClusterKey([*byte; 32])).collect();

@@ -24,6 +24,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use scrimp_model::app::Offer;
+use scrimp_model::member::{MemberState, NodeId, Role};
+use scrimp_model::pool::Pools;
 
 use self::baseline::Plain;
 use self::network::Network;
@@ -38,10 +41,6 @@ use super::identity::Identity;
 use super::record::decode_apps;
 use super::seal::{self, ClusterKey, Keyring};
 use super::stream::{CONNECT_TIMEOUT, EXCHANGE_TIMEOUT};
-use crate::app::Offer;
-use crate::member::{MemberState, NodeId, Role};
-use crate::pool::Pools;
-use crate::seed;
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -698,7 +697,7 @@ impl Simulation {
         if let Some(found) = found.filter(|found| !found.is_empty()) {
             self.queue.push(self.now + latency, Event::Completion { host, run, completion: Completion::Found(found) });
         }
-        let pace = seed::Pace::default();
+        let pace = scrimp_seed::Pace::default();
         let pause = match (is_alone, role) {
             (true, _) => {
                 let node = self.host_mut(host);
@@ -723,7 +722,7 @@ impl Simulation {
         if self.store.health != Health::Fails {
             self.store.write(host, addr, self.now);
         }
-        let pace = seed::Pace::default();
+        let pace = scrimp_seed::Pace::default();
         let pause = match self.store.health {
             Health::Fails => pace.refresh.mul_f64(self.rng.random_range(0.1..0.5)),
             _ => pace.refresh.mul_f64(self.rng.random_range(0.8..1.2)),

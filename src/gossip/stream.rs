@@ -13,6 +13,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use scrimp_model::app::{App, OFFER_BYTES_MAX};
+use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents};
+use scrimp_report::{GossipCounters, KeyId};
+use scrimp_sys::watch::Watched as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
@@ -24,10 +28,6 @@ use super::driver::Event;
 use super::invitation::{self, Invitation, Invitations, Welcome};
 use super::record::{AppsDigest, decode_apps, digest_of};
 use super::seal::{Channel, KeySet, Keyring, OVERHEAD_BYTES, Opener, Sealer};
-use crate::app::{App, OFFER_BYTES_MAX};
-use crate::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents};
-use crate::report::{GossipCounters, KeyId};
-use crate::watched::Watched as _;
 
 const CHALLENGE_BYTES: usize = 16;
 const REQUEST_BYTES_MAX: usize = 256;

@@ -8,6 +8,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::BytesMut;
 use foca::{Codec as _, Header, Member, State};
+use scrimp_model::app::{App, AppState, Offer, Protocol};
+use scrimp_model::member::{NodeId, Role, Roster};
+use scrimp_model::name::Port;
+use scrimp_report::{OfferFeedback, OfferProblem};
 
 use super::codec::Codec;
 use super::core::{Core, DATAGRAM_BYTES_MAX, Effect, Input, MEMBERS_MAX, Settings};
@@ -17,10 +21,6 @@ use super::message::{self, Message, Stamp, Tag};
 use super::record::{Apps, Record, decode_apps, digest_of, encode_apps};
 use super::seal::{Channel, ClusterKey, Keyring, OVERHEAD_BYTES, Opener, Sealer};
 use super::stream::{RESPONSE_BYTES_MAX, read_frame};
-use crate::app::{App, AppState, Offer, Protocol};
-use crate::member::{NodeId, Role, Roster};
-use crate::name::Port;
-use crate::report::{OfferFeedback, OfferProblem};
 
 // ---- decoders
 
@@ -508,7 +508,7 @@ impl Live {
 }
 
 /// Returns a problem with each application of a member.
-fn refusals(member: &crate::member::Member) -> OfferFeedback {
+fn refusals(member: &scrimp_model::member::Member) -> OfferFeedback {
     let apps = member.offer.iter().flat_map(|offer| &offer.apps);
     let refused = |app: &App| OfferProblem::Refused(app.name.clone(), app.path.to_string().into());
     OfferFeedback { problems: apps.map(|(app, _)| refused(app)).collect(), open: None }
@@ -525,7 +525,7 @@ fn address(number: u8) -> SocketAddr {
     }
 }
 
-fn node_name(number: u8) -> crate::name::NodeName {
+fn node_name(number: u8) -> scrimp_model::name::NodeName {
     format!("node-{}", number % 8).parse().expect("a valid name")
 }
 

@@ -3,9 +3,8 @@
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use scrimp_model::name::Port;
 use tokio::net::UdpSocket;
-
-use crate::name::Port;
 
 /// The state of a UDP socket that is not connected, as `/proc/net/udp` shows it. Servers have such sockets.
 const UNCONNECTED: &str = "07";
@@ -74,6 +73,6 @@ mod tests {
         assert!(is_bound(port).unwrap());
         server.connect(("127.0.0.1", 9)).ok();
         drop(server);
-        crate::tests::until("the port is not bound", || !is_bound(port).unwrap());
+        scrimp_sys::testing::until("the port is not bound", || !is_bound(port).unwrap());
     }
 }

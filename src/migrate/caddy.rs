@@ -6,10 +6,11 @@ mod tls;
 use std::collections::HashSet;
 use std::time::Duration;
 
+use scrimp_model::name::{DomainPattern, PathPrefix, Port};
+
 use super::json::Json;
 use super::notes::{Place, UNKNOWN, shown};
 use super::plan::{Guard, HTTP, HTTPS, Origin, Plan, Redirect, Route, Setting, Site};
-use crate::name::{DomainPattern, PathPrefix, Port};
 
 const BY_ITSELF: &str = "scrimp does this by itself";
 const NO_ANSWERS: &str = "scrimp serves no files and gives no answers of its own: these requests go to the application that \

@@ -9,14 +9,15 @@ mod upstream;
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
-use super::notes::Place;
-use super::plan::{HTTP, OTHER_HOST, Plan, Setting, Site};
-use super::{Input, MigrateError};
-use crate::name::{DomainPattern, PathPrefix, Port};
 use location::{Locations, Matcher, https_redirect, matcher};
 use parse::Directive;
 use scope::Scope;
+use scrimp_model::name::{DomainPattern, PathPrefix, Port};
 use upstream::{Listen, Upstreams, listen, upstreams};
+
+use super::notes::Place;
+use super::plan::{HTTP, OTHER_HOST, Plan, Setting, Site};
+use super::{Input, MigrateError};
 
 /// Directives of a `server` that this file translates.
 const OWN: [&str; 9] =

@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use scrimp_model::app::{App, AppState, Offer, PolicyName, Protocol, ProxyProtocol, Transport};
+use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port};
+
 use super::notes::{Notes, Place, shown};
-use crate::app::{App, AppState, Offer, PolicyName, Protocol, ProxyProtocol, Transport};
-use crate::name::{AppName, DomainPattern, PathPrefix, Port};
 
 pub(super) const HTTP: Port = const { Port::new(80).unwrap() };
 pub(super) const HTTPS: Port = const { Port::new(443).unwrap() };
@@ -458,7 +459,7 @@ impl Plan {
 
     fn drop_beyond_limits(&mut self) {
         // Each application takes some bytes, so a longer list can only shrink.
-        let rest = self.services.split_off(self.services.len().min(crate::app::APPS_MAX));
+        let rest = self.services.split_off(self.services.len().min(scrimp_model::app::APPS_MAX));
         let mut dropped: Vec<Service> = rest;
         let offer = |services: &[Service]| Offer {
             apps: services.iter().map(|one| (one.app.clone(), AppState::Ready)).collect(),

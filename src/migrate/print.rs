@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::net::IpAddr;
 
+use scrimp_model::app::{App, Protocol, Transport};
+use scrimp_model::name::{PathPrefix, Port, Weight};
+
 use super::plan::{Backend, Health, Origin, Plan, Service, Setting};
-use crate::app::{App, Protocol, Transport};
-use crate::name::{PathPrefix, Port, Weight};
 
 /// Weights of nginx and Caddy begin at 1, and scrimp's usual weight is 100.
 const WEIGHT_UNIT: u32 = 100;

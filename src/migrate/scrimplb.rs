@@ -1,11 +1,12 @@
 //! Reads the configuration of scrimplb: of a balancer or a backend, and the files with single applications.
 
+use scrimp_model::app::Protocol;
+use scrimp_model::name::{DomainPattern, PathPrefix, Port};
+
 use super::MigrateError;
 use super::json::Json;
 use super::notes::{UNKNOWN, shown};
 use super::plan::{Backend, HTTP, Origin, Plan, Route, Setting, Site, Upstream};
-use crate::app::Protocol;
-use crate::name::{DomainPattern, PathPrefix, Port};
 
 /// The port of scrimplb's gossip.
 const GOSSIP_PORT: &str = "9999";

@@ -4,16 +4,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use scrimp_gossip::Gossip;
+use scrimp_model::name::NodeName;
+use scrimp_report::NoticeReport;
+use scrimp_seed::SeedObject;
+use scrimp_sys::address::{Advertise, local_addresses, reachable_addresses, resolve};
+use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
-
-use crate::address::{Advertise, local_addresses, reachable_addresses, resolve};
-use crate::gossip::Gossip;
-use crate::name::NodeName;
-use crate::report::NoticeReport;
-use crate::seed::SeedObject;
-use crate::watched::Watched as _;
 
 /// How often this machine's addresses are read.
 const INTERVAL: Duration = Duration::from_secs(2);

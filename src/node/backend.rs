@@ -5,17 +5,18 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use scrimp_config::{AppConfig, Config};
+use scrimp_model::app::AppState;
+use scrimp_model::member::Role;
+use scrimp_offer::offering::Offering;
+use scrimp_offer::program::{Keeper, choose_ports};
+use scrimp_offer::{DRAIN_LIMIT, feedback, offering};
+use scrimp_report::ConfigReport;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
-use super::drain::{self, Offering};
-use super::program::{Keeper, choose_ports};
-use super::{DRAIN_LIMIT, Node, NodeEvent, ReadConfig, Refusal, containers, events, feedback, read_again};
-use crate::app::AppState;
-use crate::config::{AppConfig, Config};
-use crate::member::Role;
-use crate::report::ConfigReport;
+use super::{Node, NodeEvent, ReadConfig, Refusal, containers, events, read_again};
 
 /// Timeout for telling all members that the program has ended.
 const ANNOUNCE_LIMIT: Duration = Duration::from_secs(2);
@@ -28,7 +29,7 @@ const ANNOUNCE_LIMIT: Duration = Duration::from_secs(2);
 pub async fn run(config: Config, program: &[OsString], read_config: ReadConfig) -> anyhow::Result<u8> {
     let mut node = Node::start(config, Role::Backend).await?;
     let apps = choose_ports(std::mem::take(&mut node.config.apps), |_| None)?;
-    let offering = Offering::start(&mut node, apps, watch::channel(Some(0)).1);
+    let offering = node.start_offering(apps, watch::channel(Some(0)).1);
     let keeper = Keeper::start(program, node.config.node.restarts_program, offering.clone())?;
     node.spawn(offering.clone().follow(node.stopping.clone()));
     node.spawn(feedback::log_problems(node.gossip.join.clone(), node.closed.clone()));
@@ -43,8 +44,8 @@ pub async fn run(config: Config, program: &[OsString], read_config: ReadConfig) 
         node.spawn(containers::run(engine, offering.clone(), lists, events, node.stopping.clone()));
         sources.lists = Some(list_reports);
     }
-    let (backend, requests) = mpsc::channel(drain::REQUESTS_MAX);
-    let (restarts, restart_requests) = mpsc::channel(drain::REQUESTS_MAX);
+    let (backend, requests) = mpsc::channel(offering::REQUESTS_MAX);
+    let (restarts, restart_requests) = mpsc::channel(offering::REQUESTS_MAX);
     sources.backend = Some(backend);
     node.spawn(offering.clone().serve(requests, has_program.then_some(restarts), node.stopping.clone()));
     node.serve_admin(sources);

@@ -1,41 +1,44 @@
 //! Runs a balancer: computes the pools from the roster, and serves them with the proxy or through nginx.
 
+pub(crate) mod acme;
+pub(crate) mod invitations;
+
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use scrimp_acme::{Https, Inbox, secure_hosts};
+use scrimp_admin::ReloadAnswer;
+use scrimp_config::{AppConfig, Config, Mode};
+use scrimp_generate::Generator;
+use scrimp_generate::workers::Program;
+use scrimp_gossip::Gossip;
+use scrimp_health::connect_probes;
+use scrimp_model::app::AppState;
+use scrimp_model::certificate::{Certificate, Managed};
+use scrimp_model::member::Role;
+use scrimp_model::name::Port;
+use scrimp_model::pool::{Machine, Pools, Rules, SecureHosts};
+use scrimp_offer::DRAIN_LIMIT;
+use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback, OpenElsewhere};
+use scrimp_offer::offering::Offering;
+use scrimp_proxy::Proxy;
+use scrimp_report::{ConfigReport, GenerateCounters, GenerateReport, ListReport, ListenReport, ProxyCounters};
+use scrimp_sys::inherited::PassedSocket;
+use scrimp_sys::time::sleep_until;
+use scrimp_sys::watch::Watched as _;
+use scrimp_sys::{address, inherited};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::{info, warn};
 
-use super::drain::Offering;
-use super::feedback::{COUNT_INTERVAL, Feedback, OpenElsewhere};
 use super::remembered::Remembered;
 use super::saved_lists::SavedLists;
 use super::upgrade::{Executable, Successor, has_service_manager};
-use super::{
-    DRAIN_LIMIT, Node, NodeEvent, ReadConfig, Refusal, certificates, connect_probes, events, https, invitations,
-    listed, notify_systemd, read_again, secure_hosts, sockets,
-};
-use crate::address;
-use crate::admin::ReloadAnswer;
-use crate::app::AppState;
-use crate::certificate::{Certificate, Managed};
-use crate::config::{AppConfig, Config, Mode};
-use crate::generate::workers::Program;
-use crate::generate::{self, Generator};
-use crate::gossip::Gossip;
-use crate::https::{Https, Inbox};
-use crate::inherited::{self, PassedSocket};
-use crate::member::Role;
-use crate::name::Port;
-use crate::pool::{Machine, Pools, Rules, SecureHosts};
-use crate::proxy::Proxy;
-use crate::report::{ConfigReport, GenerateCounters, GenerateReport, ListReport, ListenReport, ProxyCounters};
-use crate::time::sleep_until;
-use crate::watched::Watched as _;
+use super::{Node, NodeEvent, ReadConfig, Refusal, certificates, events, listed, notify_systemd, read_again};
+use crate::upgrade::sockets;
 
 /// How long a process that was replaced finishes its open connections.
 const FINISH_LIMIT: Duration = Duration::from_secs(3600);
@@ -108,7 +111,7 @@ struct Balancer {
     /// The certificates in use, for the reports about them.
     certificates: watch::Sender<Vec<Certificate>>,
     /// The settings of generate mode, for the part that gets certificates.
-    generate: watch::Sender<Option<generate::Config>>,
+    generate: watch::Sender<Option<scrimp_generate::Config>>,
     /// Takes new keys for the certificates that this balancer gets by itself, if it does.
     inbox: Option<Inbox>,
 }
@@ -133,8 +136,10 @@ impl Balancer {
         sources.pools = Some(pools.clone());
         sources.invitations = Some(invitations::serve(&mut node));
         sources.local_apps = Some(offering.offered());
-        sources.backend = Some(offering.answer_requests(&mut node));
-        let https = https::prepare(&node.config);
+        let (requests, answer) = offering.answer_requests(node.closed.clone());
+        node.spawn(answer);
+        sources.backend = Some(requests);
+        let https = acme::prepare(&node.config);
         let managed = https.as_ref().map_or_else(Managed::none, Https::managed);
         let output = output.start(&node.config, pools.clone(), managed.clone(), &mut sources)?;
         let listeners = sources.listeners.clone();
@@ -152,7 +157,7 @@ impl Balancer {
         let (generate, settings) = watch::channel(node.config.lb.generate.clone());
         if let Some(https) = https {
             let files = certificate_reports.clone();
-            https::start(https, &mut node, &mut sources, pools.clone(), files, output.visited(), settings);
+            acme::start(https, &mut node, &mut sources, pools.clone(), files, output.visited(), settings);
         }
         sources.certificates = Some(certificate_reports);
         node.watch(output.name(), output.stopped());
@@ -197,10 +202,10 @@ impl Balancer {
         lb.rules = new.lb.rules;
         lb.generate = new.lb.generate;
         lb.certificates = new.lb.certificates;
-        lb.proxy = crate::proxy::Config { bind: lb.proxy.bind.clone(), workers: lb.proxy.workers, ..new.lb.proxy };
+        lb.proxy = scrimp_proxy::Config { bind: lb.proxy.bind.clone(), workers: lb.proxy.workers, ..new.lb.proxy };
         self.certificates.send_replace(lb.certificates.clone());
         self.generate.send_replace(lb.generate.clone());
-        self.inbox.iter().for_each(|inbox| inbox.rekey(&https::secrets(&self.node.config)));
+        self.inbox.iter().for_each(|inbox| inbox.rekey(&acme::secrets(&self.node.config)));
         Ok((format!("rules and limits are in use{keys}{note}"), report))
     }
 
@@ -291,7 +296,7 @@ type ListReports = watch::Receiver<Arc<Vec<ListReport>>>;
 async fn start_offering(node: &mut Node) -> (Offering, watch::Sender<Option<u32>>) {
     let (open_here, open_here_rx) = watch::channel(None);
     let apps = of_this_machine(&node.config);
-    let offering = Offering::start(node, apps, open_here_rx);
+    let offering = node.start_offering(apps, open_here_rx);
     if let Some((_, old)) = &node.old {
         // The other balancers use the applications all the time, so they must not hear that these are starting.
         offering.wait_until_checked().await;
@@ -433,7 +438,7 @@ impl Output {
             }
             (Mode::Generate, None) => anyhow::bail!("lb.mode is \"generate\", but lb.generate is missing"),
             (Mode::Proxy, _) => {
-                crate::proxy::tls::load(&config.lb.proxy)?;
+                scrimp_proxy::tls::load(&config.lb.proxy)?;
                 Ok(Self::Proxy)
             }
         }
@@ -444,7 +449,7 @@ impl Output {
         config: &Config,
         pools: watch::Receiver<Arc<Pools>>,
         managed: watch::Receiver<Arc<Managed>>,
-        sources: &mut crate::admin::Sources,
+        sources: &mut scrimp_admin::Sources,
     ) -> anyhow::Result<Running> {
         match self {
             Self::Proxy => {
@@ -587,10 +592,11 @@ impl Generating {
 #[cfg(test)]
 mod tests {
 
+    use scrimp_gossip::Bound;
+    use scrimp_model::app::Protocol;
+    use scrimp_model::member::{Reach, Roster};
+
     use super::*;
-    use crate::app::Protocol;
-    use crate::gossip::{self, Bound};
-    use crate::member::{Reach, Roster};
 
     fn roster(reach: Reach) -> Arc<Roster> {
         let backend = ([10, 0, 0, 1], 8080).into();
@@ -600,7 +606,8 @@ mod tests {
     fn start_gossip() -> Gossip {
         let bind = ([127, 0, 0, 1], 0).into();
         let (cluster, name) = ("test".parse().unwrap(), "lb".parse().unwrap());
-        let config = gossip::Config { cluster, keys: Vec::new(), name, role: Role::Balancer, bind, is_auto: false };
+        let config =
+            scrimp_gossip::Config { cluster, keys: Vec::new(), name, role: Role::Balancer, bind, is_auto: false };
         let bound = Bound::bind(config).unwrap();
         let address = bound.address();
         bound.start(address, Arc::default()).unwrap()
@@ -630,12 +637,12 @@ mod tests {
         pools.changed().await.unwrap();
         let is_postponed = pools.get_and_update().unhealthy() == 0;
         // On a busy machine the success may be old already.
-        let is_old = load.since_success(Instant::now()).unwrap() >= crate::pool::EVIDENCE;
+        let is_old = load.since_success(Instant::now()).unwrap() >= scrimp_model::pool::EVIDENCE;
         assert!(is_postponed || is_old, "the recent success postpones the suspicion");
         // No further roster arrives.
         let soon = tokio::time::timeout(Duration::from_secs(20), pools.wait_for(|pools| pools.unhealthy() > 0));
         assert!(soon.await.is_ok_and(|pools| pools.is_ok()));
-        assert!(load.since_success(Instant::now()).unwrap() >= crate::pool::EVIDENCE);
+        assert!(load.since_success(Instant::now()).unwrap() >= scrimp_model::pool::EVIDENCE);
         closed.cancel();
         task.await.unwrap();
     }

@@ -5,19 +5,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use scrimp_acme::Inbox;
+use scrimp_admin::AdminAddr;
+use scrimp_config::Config;
+use scrimp_model::document::{DocumentDigest, Documents};
+use scrimp_model::name::{ClusterName, NodeName};
+use scrimp_seed::{SeedError, SeedStore, SeedUrl};
+use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
-
-use crate::admin::AdminAddr;
-use crate::config::Config;
-use crate::document::{DocumentDigest, Documents};
-use crate::https::Inbox;
-use crate::name::{ClusterName, NodeName};
-use crate::seed::{SeedError, SeedStore, SeedUrl};
-use crate::watched::Watched as _;
 
 /// Time for the first read. After that, the balancer orders certificates that it does not have.
 const LOAD_LIMIT: Duration = Duration::from_secs(5);

@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use scrimp_config::Mode;
+use scrimp_model::certificate;
+use scrimp_model::certificate::{Certificate, Chain};
+use scrimp_proxy::tls;
+use scrimp_report::CertificateReport;
+use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-use crate::certificate::{self, Certificate, Chain};
-use crate::config::Mode;
-use crate::proxy::tls;
-use crate::report::CertificateReport;
-use crate::watched::Watched as _;
 
 /// How often the files are read.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -4,17 +4,16 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Instant;
 
+use scrimp_config::AppConfig;
+use scrimp_discovery::{Container, Containers, Engine};
+use scrimp_offer::offering::Offering;
+use scrimp_report::events::EventLog;
+use scrimp_report::{ListReport, changes};
+use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::changes;
-use super::drain::Offering;
 use super::listed::{ListLog, new_lines};
-use crate::admin::EventLog;
-use crate::config::{self, AppConfig};
-use crate::list::{self, Container, Containers, Engine};
-use crate::report::ListReport;
-use crate::watched::Watched as _;
 
 /// Offers the applications in the containers of `engine` until `stopping`. Notes the state of the engine in `reports`.
 pub(super) async fn run(
@@ -43,7 +42,7 @@ pub(super) async fn run(
             }
         }
     };
-    tokio::join!(list::follow_containers(engine, containers, stopping), offer);
+    tokio::join!(scrimp_discovery::follow_containers(engine, containers, stopping), offer);
 }
 
 /// Returns the applications with the ports of this machine that lead to them, and a sentence for each wrong label.
@@ -63,7 +62,7 @@ fn apps(containers: &[Container]) -> (Vec<AppConfig>, Vec<String>) {
 }
 
 fn app(container: &Container, spec: &str) -> Result<AppConfig, String> {
-    let mut config = config::container_app(spec)?;
+    let mut config = scrimp_config::container_app(spec)?;
     config.app.port = container.published_port(config.app.port, config.app.protocol.transport())?;
     Ok(config)
 }

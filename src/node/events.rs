@@ -5,18 +5,18 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use scrimp_admin::{seed_stores, why_alone};
+use scrimp_model::app::{AppState, Transport};
+use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
+use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port};
+use scrimp_model::pool::{AutoHttps, EndpointKey, Pool, Pools, Route};
+use scrimp_report::changes::{ChangeLog, Line};
+use scrimp_report::events::EventLog;
+use scrimp_report::{JoinReport, ListenReport, LocalAppReport, SeedReport, changes};
+use scrimp_sys::time::sleep_until;
+use scrimp_sys::watch::Watched;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-use super::changes::{self, ChangeLog, Line};
-use crate::admin::{EventLog, seed_stores, why_alone};
-use crate::app::{AppState, Transport};
-use crate::member::{Member, MemberState, NodeId, Reach, Role, Roster};
-use crate::name::{AppName, DomainPattern, PathPrefix, Port};
-use crate::pool::{AutoHttps, EndpointKey, Pool, Pools, Route};
-use crate::report::{JoinReport, ListenReport, LocalAppReport, SeedReport};
-use crate::time::sleep_until;
-use crate::watched::Watched;
 
 /// Logs changes of other members, and when this node becomes alone, until `closed`.
 pub(super) async fn log_changes(
@@ -406,10 +406,11 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::SystemTime;
 
+    use scrimp_model::app::{App, Offer, Protocol};
+    use scrimp_model::pool::Rules;
+    use scrimp_report::changes::{LINES_MAX, WINDOW};
+
     use super::*;
-    use crate::app::{App, Offer, Protocol};
-    use crate::node::changes::{LINES_MAX, WINDOW};
-    use crate::pool::Rules;
 
     fn app(name: &str) -> App {
         App::new(name.parse().unwrap(), Protocol::Http, Port::new(8080).unwrap(), Port::new(80).unwrap())

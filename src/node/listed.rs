@@ -6,23 +6,23 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use scrimp_config::AppConfig;
+use scrimp_discovery::{Answer, Answers, Place};
+use scrimp_health::Target;
+use scrimp_model::app::{App, AppState, Offer};
+use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role};
+use scrimp_model::name::{AppName, Port};
+use scrimp_model::pool::{ListedApp, ListedBackend, Rules};
+use scrimp_offer::offering;
+use scrimp_report::changes::{ChangeLog, Line};
+use scrimp_report::events::EventLog;
+use scrimp_report::{ListReport, LocalAppReport, changes};
+use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::changes::{self, ChangeLog, Line};
-use super::drain;
 use super::saved_lists::{self, SavedLists};
-use crate::admin::EventLog;
-use crate::app::{App, AppState, Offer};
-use crate::config::AppConfig;
-use crate::health::{self, Target};
-use crate::list::{self, Answer, Answers, Place};
-use crate::member::{Member, MemberState, NodeId, Reach, Role};
-use crate::name::{AppName, Port};
-use crate::pool::{ListedApp, ListedBackend, Rules};
-use crate::report::{ListReport, LocalAppReport};
-use crate::watched::Watched as _;
 
 /// How long the first clients wait for the first lists, if their ports are already open.
 const FIRST_READ_LIMIT: Duration = Duration::from_secs(1);
@@ -40,7 +40,7 @@ pub(super) async fn run(
     let (targets, targets_rx) = watch::channel(Arc::default());
     let (checks, checks_rx) = watch::channel(Arc::default());
     tokio::join!(
-        health::run(targets_rx, || None, checks, closed.clone()),
+        scrimp_health::run(targets_rx, || None, checks, closed.clone()),
         follow(apps, saved, (checks_rx, targets), rules, reports, events, closed),
     );
 }
@@ -91,7 +91,7 @@ async fn follow(
                     answers.send_modify(|all| drop(all.insert(place.clone(), answer)));
                 }
                 let stop = CancellationToken::new();
-                tokio::spawn(list::follow(place.clone(), answers.clone(), stop.clone()));
+                tokio::spawn(scrimp_discovery::follow(place.clone(), answers.clone(), stop.clone()));
                 stop.drop_guard()
             });
         }
@@ -166,7 +166,7 @@ impl Lists {
                     backends.push(ListedBackend { member: member(&app, line.host, check), priority: line.priority });
                 }
                 // While a list is empty, the backends of the last one stay if they answer. So their checks go on.
-                targets.push(Target { app, address: Some(line.host), ..drain::target(config) });
+                targets.push(Target { app, address: Some(line.host), ..offering::target(config) });
             }
         }
         (ListedApp { app: config.app.clone(), backends }, targets)

@@ -11,12 +11,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use scrimp_admin::AdminAddr;
+use scrimp_model::member::{Role, Roster};
+use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-use crate::admin::AdminAddr;
-use crate::member::{Role, Roster};
-use crate::watched::Watched as _;
 
 /// Maximum number of addresses in the file. The gossip tries as many.
 const ADDRESSES_MAX: usize = 16;

@@ -10,10 +10,11 @@ use std::io::Read as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use scrimp_admin::AdminAddr;
+use scrimp_discovery::{Answer, Answers, Line, Place};
+use scrimp_model::document::digest_of;
+
 use super::remembered::{path_beside, replace};
-use crate::admin::AdminAddr;
-use crate::document::digest_of;
-use crate::list::{Answer, Answers, Line, Place};
 
 /// Maximum size of the file that is read. A list of 1,024 backends takes about 50 KB.
 const BYTES_MAX: u64 = 16 * 1024 * 1024;

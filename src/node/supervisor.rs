@@ -21,7 +21,7 @@ impl Supervisor {
     /// Starts a task. Its name is that of its function.
     pub(super) fn spawn<T: Future<Output = ()> + Send + 'static>(&mut self, task: T) {
         let function = type_name::<T>().trim_end_matches("::{{closure}}");
-        self.spawn_named(function.trim_start_matches("scrimp::"), task);
+        self.spawn_named(function.trim_start_matches("scrimp_"), task);
     }
 
     /// Starts a task with this name.

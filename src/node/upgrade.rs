@@ -1,28 +1,32 @@
-//! The side of a balancer that is replaced by a new process, usually of a newer program. See [`super::link`].
+//! The side of a balancer that is replaced by a new process, usually of a newer program. See [`crate::upgrade::link`].
 
-use std::env;
-use std::fs;
+pub(crate) mod link;
+pub(crate) mod sockets;
+pub(crate) mod takeover;
+
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf, absolute};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use std::{env, fs};
 
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
+use scrimp_gossip::{Gossip, Pause};
+use scrimp_model::member::{Role, Roster};
+use scrimp_model::pool::Pools;
+use scrimp_offer::feedback::{COUNT_INTERVAL, OpenElsewhere, count_all};
+use scrimp_sys::inherited;
+use scrimp_sys::inherited::PassedSocket;
+use scrimp_sys::watch::Watched as _;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::feedback::{COUNT_INTERVAL, OpenElsewhere, count_all};
-use super::link::{Link, VARIABLE};
-use super::takeover::{ATTACHED, DRAINED};
-use crate::gossip::{Gossip, Pause};
-use crate::inherited::{self, PassedSocket};
-use crate::member::{Role, Roster};
-use crate::pool::Pools;
-use crate::watched::Watched as _;
+use crate::upgrade::link::{Link, VARIABLE};
+use crate::upgrade::takeover::{ATTACHED, DRAINED};
 
 /// How long the new process takes to read its configuration at most, and then to open its ports.
 const STEP_LIMIT: Duration = Duration::from_secs(10);

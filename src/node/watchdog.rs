@@ -3,12 +3,12 @@
 use std::env;
 use std::time::Duration;
 
+use scrimp_sys::heartbeat::hanging_thread;
 use sd_notify::NotifyState;
 use tokio::time::sleep;
 use tracing::{error, info};
 
 use super::notify_systemd;
-use crate::heartbeat::hanging_thread;
 
 /// A thread hangs if it has no heartbeat for this long. Even a machine that swaps is faster.
 const HANG_LIMIT: Duration = Duration::from_secs(30);

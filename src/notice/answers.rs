@@ -2,11 +2,11 @@
 
 use std::time::SystemTime;
 
+use scrimp_sys::time::parse_http_date;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::{Cloud, Event, Notice};
-use crate::time::parse_http_date;
 
 /// The asset tag that Azure gives to the chassis of all its machines. Other machines on Hyper-V have other tags.
 const AZURE_CHASSIS: &str = "7783-7084-3265-9085-8269-3286-77";

@@ -9,10 +9,9 @@ use http::header::{CONNECTION, ETAG, HOST};
 use http::uri::Authority;
 use http::{Method, Request, StatusCode};
 use http_body_util::Full;
+use scrimp_sys::http_client;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-
-use crate::http_client;
 
 /// The address of the metadata service in all clouds.
 const USUAL: &str = "169.254.169.254";

@@ -3,10 +3,11 @@
 use std::mem;
 use std::time::{Duration, SystemTime};
 
+use scrimp_model::app::{App, AppState, Offer};
+use scrimp_model::member::{Member, Role, Roster};
+use scrimp_report::Reaction;
+
 use super::{Event, Notice};
-use crate::app::{App, AppState, Offer};
-use crate::member::{Member, Role, Roster};
-use crate::report::Reaction;
 
 /// Time before the event at which the node reacts. Some clouds announce events days before.
 const AHEAD: Duration = Duration::from_mins(5);
@@ -107,11 +108,12 @@ mod tests {
     use std::sync::Arc;
     use std::time::UNIX_EPOCH;
 
-    use super::*;
-    use crate::app::Protocol;
-    use crate::member::{MemberState, NodeId, Reach};
-    use crate::name::Port;
     use Reaction::{Drain, ReduceWeight, ServeOn, Wait};
+    use scrimp_model::app::Protocol;
+    use scrimp_model::member::{MemberState, NodeId, Reach};
+    use scrimp_model::name::Port;
+
+    use super::*;
 
     const AWAKE: Duration = Duration::ZERO;
 

@@ -6,11 +6,12 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use scrimp_model::name::{ClusterName, NodeName};
+
 use super::{
     Blocking, CERTIFICATE_OBJECTS_MAX, CERTIFICATES_BYTES_MAX, FetchResult, InvalidObject, ListedObject, Listing,
     OBJECT_BYTES_MAX, OBJECTS_MAX, RETRIED, SeedError, SeedErrorKind, SeedObject, file_name_of, node_of,
 };
-use crate::name::{ClusterName, NodeName};
 
 /// Maximum number of directory entries that one read looks at. A seeds folder normally has fewer than ten.
 const ENTRIES_MAX: usize = 4096;

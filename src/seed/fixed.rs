@@ -3,11 +3,11 @@
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
+use scrimp_model::name::Port;
 use tokio::time::timeout;
 
 use super::url::FixedHost;
 use super::{ADDRESSES_MAX, Blocking, Listing, SeedError, SeedErrorKind};
-use crate::name::Port;
 
 const RESOLVE_LIMIT: Duration = Duration::from_secs(5);
 

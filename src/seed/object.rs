@@ -3,9 +3,8 @@
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
+use scrimp_model::name::NodeName;
 use serde::{Deserialize, Serialize};
-
-use crate::name::NodeName;
 
 /// Maximum size of an object that is read. Objects that scrimp writes have a few hundred bytes.
 pub const OBJECT_BYTES_MAX: usize = 64 * 1024;

@@ -23,6 +23,8 @@ use aws_sdk_s3::primitives::ByteStream;
 use aws_sdk_s3::types::Object;
 use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use aws_smithy_http_client::tls::{Provider, TlsContext, TrustStore};
+use scrimp_model::name::{ClusterName, NodeName};
+use scrimp_sys::http_client;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -31,8 +33,6 @@ use super::{
     CERTIFICATE_OBJECTS_MAX, CERTIFICATES_BYTES_MAX, Content, FetchResult, InvalidObject, ListedObject, Listing,
     OBJECT_BYTES_MAX, OBJECTS_MAX, RETRIED, SeedError, SeedErrorKind, SeedObject, file_name_of, node_of,
 };
-use crate::http_client;
-use crate::name::{ClusterName, NodeName};
 
 /// Maximum number of pages in one listing. A page has up to 1,000 keys; a seeds folder normally has fewer than ten.
 const PAGES_MAX: usize = 4;

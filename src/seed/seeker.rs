@@ -5,6 +5,10 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use scrimp_model::member::{NodeId, Role};
+use scrimp_model::name::{ClusterName, NodeName};
+use scrimp_report::{SeedCounters, SeedReport, StoreReport};
+use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -12,10 +16,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, trace, warn};
 
 use super::{Listing, SeedError, SeedObject, SeedStore, SeedUrl};
-use crate::member::{NodeId, Role};
-use crate::name::{ClusterName, NodeName};
-use crate::report::{SeedCounters, SeedReport, StoreReport};
-use crate::watched::Watched as _;
 
 /// How often a node reads and writes its seed stores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use crate::name::{Hostname, Port};
+use scrimp_model::name::{Hostname, Port};
 
 /// The address of a seed store. It never contains a secret: access keys in it are refused.
 #[derive(Debug, Clone, PartialEq, Eq)]

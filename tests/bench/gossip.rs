@@ -18,8 +18,8 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Instant;
 
-use scrimp::gossip::simulation::Mode;
-use scrimp::gossip::simulation::scenario::{Ablation, Case, Goal, Measure, Setup, ablations, cases, percentile};
+use scrimp_gossip::simulation::Mode;
+use scrimp_gossip::simulation::scenario::{Ablation, Case, Goal, Measure, Setup, ablations, cases, percentile};
 
 /// Maximum number of seeds for plain foca. A few are enough for a comparison.
 const SEEDS_PLAIN: u64 = 5;

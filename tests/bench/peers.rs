@@ -1,14 +1,13 @@
 //! Starts the compared proxies, as real processes with one worker on one core, and the origins behind them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use anyhow::{Context as _, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
@@ -154,7 +153,7 @@ impl Start<'_> {
     fn scrimp(&self) -> anyhow::Result<Peer> {
         let (http, tcp, udp) = (free_address(), free_address(), free_address());
         let key = self.folder.join("cluster.key");
-        fs::write(&key, scrimp::config::keygen())?;
+        fs::write(&key, scrimp_config::keygen())?;
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o600);
         fs::set_permissions(&key, mode)?;
         fs::create_dir_all(self.folder.join("seeds"))?;

@@ -20,25 +20,24 @@ mod peers;
 mod programs;
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::{Duration, Instant, SystemTime};
+use std::{fs, thread};
 
 use anyhow::{Context as _, bail, ensure};
 use load::Outcome;
 use peers::{Kind, Listener, Origins, Peer, Setup};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
-use scrimp::app::{App, AppState, Offer, PolicyName, Protocol};
-use scrimp::backend::Load;
-use scrimp::generate::{self, TemplateSource};
-use scrimp::member::{Member, MemberState, NodeId, Reach, Role, Roster};
-use scrimp::name::Port;
-use scrimp::pool::{Pools, PortRoutes, Rules};
+use scrimp_generate::TemplateSource;
+use scrimp_model::app::{App, AppState, Offer, PolicyName, Protocol};
+use scrimp_model::backend::Load;
+use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
+use scrimp_model::name::Port;
+use scrimp_model::pool::{Pools, PortRoutes, Rules};
 
 const CONNECTIONS: usize = 64;
 const BULK_CONNECTIONS: usize = 4;
@@ -618,18 +617,18 @@ impl Bench {
 
     fn render(&mut self) -> anyhow::Result<()> {
         let pools = pools(MANY_BACKENDS, PolicyName::RoundRobin)?;
-        let config = generate::Config {
+        let config = scrimp_generate::Config {
             template: TemplateSource::Nginx,
             target: self.folder.join("rendered.conf"),
             check: None,
             reload: None,
             certificates: Vec::new(),
-            backend_tls: generate::BackendTls::default(),
+            backend_tls: scrimp_generate::BackendTls::default(),
         };
         let mut samples = Vec::new();
         for _ in 0..self.options.rounds {
             let began = Instant::now();
-            let text = generate::preview(&config, &pools)?;
+            let text = scrimp_generate::preview(&config, &pools)?;
             samples.push(began.elapsed().as_secs_f64());
             let servers = text.lines().filter(|line| line.trim_start().starts_with("server 10.")).count();
             ensure!(

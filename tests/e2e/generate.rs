@@ -19,7 +19,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use scrimp::generate::TemplateSource;
+use scrimp_generate::TemplateSource;
 use support::nginx::{self, Client, Nginx, get};
 use support::node::{self, Cluster, DemoApp, Node};
 use support::{Origin, SOON, Wire, eventually, free_port, ok, poll_slowly, program, promise, repository, require, tls};

@@ -8,18 +8,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
-use scrimp::admin::client::{Client, ClientError};
-use scrimp::admin::{Admin, AdminAddr, AdminError, Lifecycle, NodeInfo, ReloadAnswer, Sources, table};
-use scrimp::app::{App, AppState, Offer, Protocol};
-use scrimp::member::{Member, MemberState, NodeId, Reach, Role, Roster};
-use scrimp::name::Port;
-use scrimp::pool::{Pools, Rules};
-use scrimp::report::{
+use scrimp_admin::{Admin, AdminAddr, AdminError, Lifecycle, NodeInfo, ReloadAnswer, Sources};
+use scrimp_cli::client::{Client, ClientError};
+use scrimp_cli::table;
+use scrimp_model::app::{App, AppState, Offer, Protocol};
+use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
+use scrimp_model::name::Port;
+use scrimp_model::pool::{Pools, Rules};
+use scrimp_report::{
     CertificateReport, ContactReport, GenerateReport, GossipCounters, JoinReport, KeyId, KeyReport, ListenReport,
     LocalAppReport, MemberKeys, ProxyCounters, SeedReport, StoreReport,
 };
-use scrimp::time::Time;
-use scrimp::watched::Watched as _;
+use scrimp_sys::time::Time;
+use scrimp_sys::watch::Watched as _;
 use serde_json::{Value, json};
 use support::{PATIENCE, eventually_async, promise};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -384,7 +385,7 @@ async fn each_backend_state_has_its_reason() {
         server.reports.pools.send_replace(Arc::new(before.next(&roster, &Rules::default(), now)));
         server.reports.roster.send_replace(roster);
         let apps = server.client().apps().await.unwrap().apps;
-        let words = |backend: &scrimp::admin::view::BackendView| {
+        let words = |backend: &scrimp_admin::view::BackendView| {
             let reason = backend.reason.clone().unwrap_or_default().replace(|c: char| c.is_ascii_digit(), "N");
             format!("{} {}: {reason}", backend.node, backend.state)
         };

@@ -7,19 +7,18 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use scrimp::address::Advertise;
-use scrimp::admin::AdminAddr;
-use scrimp::app::{App, AppLimits, PolicyName, Protocol};
-use scrimp::cli::Common;
-use scrimp::config::{self, Config, Health, Mistakes, Mode, Purpose, Sources, keygen, restart_needed};
-use scrimp::generate::{Certificate, TemplateSource};
-use scrimp::https;
-use scrimp::log::LogFormat;
-use scrimp::member::Role;
-use scrimp::name::{PathPrefix, Port, Weight};
-use scrimp::notice::{Cloud, Setting, Source};
-use scrimp::pool::{Allow, AllowRule};
-use scrimp::proxy::{Limits, OnRemoval, RequestLog, RequestLogFormat, Timeouts};
+use scrimp_admin::AdminAddr;
+use scrimp_config::args::Common;
+use scrimp_config::{Config, Health, Mistakes, Mode, Purpose, Sources, keygen, restart_needed};
+use scrimp_generate::{Certificate, TemplateSource};
+use scrimp_model::app::{App, AppLimits, PolicyName, Protocol};
+use scrimp_model::member::Role;
+use scrimp_model::name::{PathPrefix, Port, Weight};
+use scrimp_model::pool::{Allow, AllowRule};
+use scrimp_notice::{Cloud, Setting, Source};
+use scrimp_proxy::{Limits, OnRemoval, RequestLog, RequestLogFormat, Timeouts};
+use scrimp_report::log::LogFormat;
+use scrimp_sys::address::Advertise;
 
 /// A folder like `/etc/scrimp`, with keys, certificates and a template, but without a configuration.
 struct Etc(tempfile::TempDir);
@@ -63,7 +62,7 @@ impl Etc {
     }
 
     fn load(&self, arguments: &Arguments, purpose: Purpose) -> Result<Config, Mistakes> {
-        arguments.with(self.0.path(), |sources| config::load(sources, purpose))
+        arguments.with(self.0.path(), |sources| scrimp_config::load(sources, purpose))
     }
 
     fn check(&self, arguments: &Arguments) -> Result<Config, Mistakes> {
@@ -581,7 +580,7 @@ fn automatic_port_and_restarts_need_a_program() {
     let load = |restart, has_program| {
         Arguments::apps(&["web:auto"]).with(etc.0.path(), |sources| {
             let sources = Sources { restart, has_program, ..*sources };
-            config::load(&sources, Purpose::Run(Role::Backend)).map_err(|mistakes| mistakes.to_string())
+            scrimp_config::load(&sources, Purpose::Run(Role::Backend)).map_err(|mistakes| mistakes.to_string())
         })
     };
     assert!(!load(None, true).unwrap().node.restarts_program);
@@ -653,7 +652,7 @@ proptest::proptest! {
     fn spec_parser_never_panics(any in "(?s).{0,40}", near in "[a-z]{0,3}:?[0-9]{0,6}(/[a-z]{0,4})?(,[a-z]{0,7}=?[a-z0-9/.:*-]{0,9}){0,4}") {
         let etc = tempfile::tempdir().unwrap();
         for spec in [any, near] {
-            let _ = Arguments::apps(&[&spec]).with(etc.path(), |sources| config::load(sources, Purpose::Inspect));
+            let _ = Arguments::apps(&[&spec]).with(etc.path(), |sources| scrimp_config::load(sources, Purpose::Inspect));
         }
     }
 }
@@ -695,7 +694,7 @@ fn limits_of_an_offer_are_checked() {
 #[test]
 fn client_ignores_mistakes_outside_of_admin() {
     let etc = Etc::keyless();
-    let admin = |arguments: &Arguments| arguments.with(etc.0.path(), config::admin);
+    let admin = |arguments: &Arguments| arguments.with(etc.0.path(), scrimp_config::admin);
     let tcp = |text: &str| AdminAddr::Tcp(text.parse::<SocketAddr>().unwrap());
     assert!(admin(&Arguments::default()).unwrap().is_default, "the default applies without any file");
     etc.write("scrimp.toml", "[node]\nname = 'a b'\ncolour = 1\n[lb\n[admin]\nlisten = '127.0.0.1:5'\n");
@@ -767,10 +766,10 @@ fn proxy_protocol_needs_trusted_proxies() {
 fn https_is_automatic_unless_switched_off() {
     let etc = Etc::new();
     for (text, expected) in [
-        ("", Some(https::Mode::Auto)),
-        ("[lb.https]\nauthority = 'letsencrypt-staging'", Some(https::Mode::Auto)),
+        ("", Some(scrimp_acme::Mode::Auto)),
+        ("[lb.https]\nauthority = 'letsencrypt-staging'", Some(scrimp_acme::Mode::Auto)),
         ("[lb.https]\nmode = 'off'", None),
-        ("[lb.https]\nmode = 'on'", Some(https::Mode::On)),
+        ("[lb.https]\nmode = 'on'", Some(scrimp_acme::Mode::On)),
     ] {
         etc.write("scrimp.toml", text);
         assert_eq!(etc.check(&Arguments::default()).unwrap().lb.https.map(|one| one.mode), expected, "{text}");

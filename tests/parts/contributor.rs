@@ -31,7 +31,7 @@ fn build_for_another_system_stops_with_one_sentence() {
     let directory = tempfile::tempdir().unwrap();
     let script = directory.path().join("build");
     let mut rustc = Command::new("rustc");
-    rustc.args(["--edition=2024", "-o"]).arg(&script).arg(repository("src/dataplane/build.rs"));
+    rustc.args(["--edition=2024", "-o"]).arg(&script).arg(repository("src/model/build.rs"));
     assert!(rustc.status().unwrap().success());
     let errors = |system: &str| -> Vec<String> {
         let output = Command::new(&script).env("CARGO_CFG_TARGET_OS", system).output().unwrap();

@@ -18,20 +18,18 @@ use proptest::prelude::*;
 use rcgen::DnType;
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use rustls_pki_types::pem::PemObject;
-use scrimp::app::{App, AppLimits, AppState, Offer, PolicyName, Protocol};
-use scrimp::certificate::{CertificateName, Managed, ManagedCertificate};
-use scrimp::generate::certificate::CertificateNames;
-use scrimp::generate::model::Environment;
-use scrimp::generate::nginx::{Block, check_alone};
-use scrimp::generate::{BackendTls, Certificate, Config, Generator, Model, Template, TemplateSource};
-use scrimp::member::{Member, MemberState, NodeId, Reach, Roster};
-use scrimp::name::Weight;
-use scrimp::pool::{ListedApp, ListedBackend, Pools, Rules, SecureHosts};
-use scrimp::report::GenerateReport;
-
+use scrimp_generate::certificate::CertificateNames;
+use scrimp_generate::nginx::{Block, check_alone};
+use scrimp_generate::variables::Environment;
+use scrimp_generate::{BackendTls, Certificate, Config, Generator, Model, Template, TemplateSource};
+use scrimp_model::app::{App, AppLimits, AppState, Offer, PolicyName, Protocol};
+use scrimp_model::certificate::{CertificateName, Managed, ManagedCertificate};
+use scrimp_model::member::{Member, MemberState, NodeId, Reach, Roster};
+use scrimp_model::name::Weight;
+use scrimp_model::pool::{ListedApp, ListedBackend, Pools, Rules, SecureHosts};
+use scrimp_report::GenerateReport;
 use support::nginx::*;
-use support::tls;
-use support::{Origin, PATIENCE, eventually, free_port, require, short_or_full, until_ok};
+use support::{Origin, PATIENCE, eventually, free_port, require, short_or_full, tls, until_ok};
 
 fn render(source: &TemplateSource, pools: &Pools) -> String {
     let environment = Environment { ipv6: true, ..environment() };

@@ -5,15 +5,14 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use scrimp_gossip::{Bound, ClusterKey, Config, Gossip, accept};
+use scrimp_model::app::{App, AppState, Offer, Protocol};
+use scrimp_model::member::{MemberState, Role, Roster};
+use scrimp_model::name::Port;
+use scrimp_report::{GossipCounters, KeyId, KeyReport};
+use scrimp_sys::watch::Watched as _;
 use support::flood::{Flood, Kind, Relay};
 use support::{promise, short_or_full};
-
-use scrimp::app::{App, AppState, Offer, Protocol};
-use scrimp::gossip::{Bound, ClusterKey, Config, Gossip, accept};
-use scrimp::member::{MemberState, Role, Roster};
-use scrimp::name::Port;
-use scrimp::report::{GossipCounters, KeyId, KeyReport};
-use scrimp::watched::Watched as _;
 use tokio::time::timeout;
 
 /// Limit for everything that a test waits for.
@@ -61,7 +60,7 @@ async fn wait_for(gossip: &Gossip, what: &str, condition: impl FnMut(&Arc<Roster
     Arc::clone(&found.unwrap())
 }
 
-fn backend<'a>(roster: &'a Roster, name: &str) -> Option<&'a scrimp::member::Member> {
+fn backend<'a>(roster: &'a Roster, name: &str) -> Option<&'a scrimp_model::member::Member> {
     roster.members.iter().find(|member| member.name.as_ref().is_some_and(|known| known.as_str() == name))
 }
 
@@ -150,7 +149,7 @@ async fn forged_and_replayed_datagrams_change_nothing() {
             &counters.dropped_replayed,
             &counters.dropped_invalid,
         ];
-        all.map(scrimp::report::Counter::get)
+        all.map(scrimp_report::Counter::get)
     };
     let seed = fastrand::u64(..);
     println!("seed {seed}");
@@ -301,7 +300,7 @@ async fn cluster_keys_change_without_losing_members() {
     for node in nodes {
         let counters = &node.counters;
         let refused = [&counters.dropped_unknown_key, &counters.dropped_unauthenticated, &counters.dropped_invalid];
-        assert_eq!(refused.map(scrimp::report::Counter::get), [0; 3]);
+        assert_eq!(refused.map(scrimp_report::Counter::get), [0; 3]);
         let roster = node.roster.get();
         assert!(roster.members.iter().all(|member| member.state == MemberState::Alive), "{roster:?}");
     }

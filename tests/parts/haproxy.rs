@@ -7,14 +7,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use scrimp::app::{App, Protocol, ProxyProtocol};
-use scrimp::generate::{BackendTls, Certificate, Config, Generator, TemplateSource};
-use scrimp::pool::Pools;
-
+use scrimp_generate::{BackendTls, Certificate, Config, Generator, TemplateSource};
+use scrimp_model::app::{App, Protocol, ProxyProtocol};
+use scrimp_model::pool::Pools;
 use support::haproxy::Haproxy;
 use support::nginx::*;
-use support::tls;
-use support::{Origin, eventually, free_port, repository, until_ok};
+use support::{Origin, eventually, free_port, repository, tls, until_ok};
 
 /// Sends a request with these fields. Returns the answer in lower case.
 fn seen(listen: u16, target: &str, fields: &str) -> String {
@@ -164,7 +162,7 @@ fn https_is_left_to_a_haproxy_that_has_port_443() {
     let check = |ours: &str, main: &str| {
         std::fs::write(haproxy.path("scrimp.cfg"), ours).unwrap();
         std::fs::write(haproxy.path("haproxy.cfg"), main).unwrap();
-        block_on(scrimp::generate::check_port_443(&haproxy.config()))
+        block_on(scrimp_generate::check_port_443(&haproxy.config()))
     };
     assert_eq!((check("", ""), check(bind, "")), (Ok(false), Ok(true)));
     let reason = check("", bind).unwrap_err();

@@ -3,9 +3,9 @@
 
 use std::net::SocketAddr;
 
-use scrimp::app::App;
-use scrimp::generate::TemplateSource;
-use scrimp::name::Port;
+use scrimp_generate::TemplateSource;
+use scrimp_model::app::App;
+use scrimp_model::name::Port;
 use support::frames::{self, END_HEADERS, END_STREAM, HEADERS};
 use support::haproxy::Haproxy;
 use support::nginx::{Client, Nginx, Running, member, pools};

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use scrimp::app::App;
-use scrimp::member::{NodeId, Roster};
-use scrimp::pool::{Pools, Rules};
+use scrimp_model::app::App;
+use scrimp_model::member::{NodeId, Roster};
+use scrimp_model::pool::{Pools, Rules};
 use support::nginx::{member, web};
 use support::promise;
 

@@ -7,20 +7,19 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use scrimp::address::{Advertise, Ec2Metadata, resolve_with};
-use scrimp::member::{NodeId, Role};
-use scrimp::name::{ClusterName, NodeName};
-use scrimp::report::{SeedCounters, SeedReport, StoreReport};
-use scrimp::seed::{
+use scrimp_model::member::{NodeId, Role};
+use scrimp_model::name::{ClusterName, NodeName};
+use scrimp_report::{SeedCounters, SeedReport, StoreReport};
+use scrimp_seed::{
     OBJECT_BYTES_MAX, PRUNED_MAX, Pace, SeedErrorKind, SeedObject, SeedStore, SeedUrl, Seeker, read_all,
 };
-use scrimp::watched::Watched as _;
-use tokio::sync::{mpsc, watch};
-use tokio_util::sync::CancellationToken;
-
+use scrimp_sys::address::{Advertise, Ec2Metadata, resolve_with};
+use scrimp_sys::watch::Watched as _;
 use support::s3::{BUCKET, S3};
 use support::stub_s3::{Behavior, Stub};
 use support::{Message, Origin, PATIENCE, closed_address, eventually_async, promise};
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
 
 use crate::clock;
 

@@ -1,9 +1,9 @@
 //! `scrimp explain` agrees with the proxy: for random applications and requests, both find the same application.
 
 use fastrand::Rng;
-use scrimp::admin::explain::{Target, Verdict, decide};
-use scrimp::app::{App, AppState};
-use scrimp::name::Port;
+use scrimp_admin::explain::{Target, Verdict, decide};
+use scrimp_model::app::{App, AppState};
+use scrimp_model::name::Port;
 use support::{Message, Node, Origin, TestProxy, Wire, eventually, http_app};
 
 /// Number of sets of applications, and of requests for each.

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 
-use scrimp::app::Protocol;
+use scrimp_model::app::Protocol;
 use support::{Node, TestProxy, app, repository, require};
 
 /// A gRPC server process and its address. It is killed on drop.

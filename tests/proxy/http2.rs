@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use scrimp::proxy::Config;
+use scrimp_proxy::Config;
 use sections::{CASES, Case, Want};
 use support::frames::*;
 use support::http_proxy::HttpProxy;

@@ -8,10 +8,10 @@ use std::time::SystemTime;
 
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
-use scrimp::certificate::{CertificateName, Managed, ManagedCertificate};
-use scrimp::name::Port;
-use scrimp::pool::SecureHosts;
-use scrimp::proxy::Config;
+use scrimp_model::certificate::{CertificateName, Managed, ManagedCertificate};
+use scrimp_model::name::Port;
+use scrimp_model::pool::SecureHosts;
+use scrimp_proxy::Config;
 use support::frames::Client;
 use support::tls::{Authority, DAY, TestCertificate, Tls, any_client, ask, connect, get, leaf, valid};
 use support::{Node, Origin, TestProxy, Wire, http_app, ok, require, until};

@@ -8,9 +8,9 @@ use std::num::NonZeroU64;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use scrimp::app::{PolicyName, ProxyProtocol};
-use scrimp::name::Port;
-use scrimp::proxy::Config;
+use scrimp_model::app::{PolicyName, ProxyProtocol};
+use scrimp_model::name::Port;
+use scrimp_proxy::Config;
 use support::http_proxy::without_timeouts;
 use support::{
     Node, Origin, SOON, TestProxy, Wire, free_port, http_app, is_ended, promise, read_all, read_exactly, require,

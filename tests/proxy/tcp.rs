@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use scrimp::app::{AppState, PolicyName};
-use scrimp::backend::BackendHealth;
-use scrimp::member::{MemberState, Reach};
-use scrimp::name::{Port, Weight};
-use scrimp::proxy::OnRemoval;
-use scrimp::watched::Watched as _;
+use scrimp_model::app::{AppState, PolicyName};
+use scrimp_model::backend::BackendHealth;
+use scrimp_model::member::{MemberState, Reach};
+use scrimp_model::name::{Port, Weight};
+use scrimp_proxy::OnRemoval;
+use scrimp_sys::watch::Watched as _;
 use support::{
     BlackHole, Node, Origin, PATIENCE, SAFE_TIMEOUT, SOON, TestProxy, closed_address, fill, is_ended, is_reset,
     promise, read_all, read_exactly, reset, tcp_app, until, until_within, with_policy,
@@ -362,7 +362,7 @@ fn changed_setting_applies_to_open_connections() {
     proxy.publish_and_open(&[Node::new(1, vec![tcp_app(port, origin.address)])], port);
     let client = proxy.connect(port);
     read_exactly(&client, 1);
-    let config = scrimp::proxy::Config { on_removal: OnRemoval::Kill, ..scrimp::proxy::Config::default() };
+    let config = scrimp_proxy::Config { on_removal: OnRemoval::Kill, ..scrimp_proxy::Config::default() };
     proxy.reconfigure(config);
     proxy.publish(&[]);
     until_cut(|| is_ended(&client));
@@ -742,7 +742,7 @@ fn taken_port_is_reported_and_opens_on_reload() {
     );
     assert_eq!(greeted_by(&proxy, other), 'a', "the other port is not disturbed");
     drop(holder);
-    proxy.reconfigure(scrimp::proxy::Config::default());
+    proxy.reconfigure(scrimp_proxy::Config::default());
     proxy.until_open(port);
     assert_eq!(proxy.report(port).unwrap().error, None);
     assert_eq!(greeted_by(&proxy, port), 'a');
@@ -763,8 +763,8 @@ fn clients_wait_at_the_connection_limit() {
     third.set_read_timeout(Some(SOON)).unwrap();
     assert_eq!(read_exactly(&third, 1), b"a");
     // A higher limit admits the next client at once.
-    let config = scrimp::proxy::Config {
-        limits: scrimp::proxy::Limits { connections: Some(3), ..Default::default() },
+    let config = scrimp_proxy::Config {
+        limits: scrimp_proxy::Limits { connections: Some(3), ..Default::default() },
         ..Default::default()
     };
     let fourth = proxy.connect(port);

@@ -11,18 +11,18 @@ use std::time::{Duration, Instant, SystemTime};
 use rustls::HandshakeKind;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use scrimp::app::{App, Protocol};
-use scrimp::certificate::Certificate;
-use scrimp::name::Port;
-use scrimp::proxy::Config;
+use scrimp_model::app::{App, Protocol};
+use scrimp_model::certificate::Certificate;
+use scrimp_model::name::Port;
+use scrimp_proxy::Config;
 use support::tls::{
     Authority, DAY, TestCertificate, accept, any_client, ask, client, connect, get, handshake, leaf, read_head,
     replace, valid,
 };
 use support::{
-    Node, Origin, SAFE_TIMEOUT, SOON, TestProxy, Wire, app, http_app, is_ended, ok, promise, read_all, tcp_app, until,
+    Node, Origin, SAFE_TIMEOUT, SOON, TestProxy, Wire, app, eventually, frames, http_app, is_ended, ok, oracle,
+    promise, read_all, require, tcp_app, until,
 };
-use support::{eventually, frames, oracle, require};
 use tokio_rustls::rustls;
 
 /// A timeout far above the deadlines of tests.
@@ -423,7 +423,7 @@ fn certificate_errors_name_file_and_remedy() {
     let early = authority.site_with("early", &["a.example"], |params| valid(params, now + 2 * DAY, now + 90 * DAY));
     let judge = |chain: &std::path::Path, key: &std::path::Path| {
         let certificates = vec![Certificate { chain: chain.into(), key: key.into() }];
-        scrimp::proxy::tls::check(&Config { certificates, ..Config::default() })
+        scrimp_proxy::tls::check(&Config { certificates, ..Config::default() })
     };
     assert_eq!(judge(&site.files.chain, &site.files.key), Ok(()));
     for (chain, key, expected) in [

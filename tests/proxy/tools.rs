@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use scrimp::app::AppState;
+use scrimp_model::app::AppState;
 use support::http_proxy::HttpProxy;
 use support::recorder::{Recorder, Step};
 use support::{

@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use scrimp::app::{App, AppState, PolicyName, Protocol};
-use scrimp::member::{MemberState, Reach};
-use scrimp::name::Port;
-use scrimp::proxy::OnRemoval;
-use scrimp::watched::Watched as _;
+use scrimp_model::app::{App, AppState, PolicyName, Protocol};
+use scrimp_model::member::{MemberState, Reach};
+use scrimp_model::name::Port;
+use scrimp_proxy::OnRemoval;
+use scrimp_sys::watch::Watched as _;
 use support::crowd::UdpClients;
 use support::{Node, SOON, TestProxy, app, closed_address, eventually, promise, require, until, with_policy};
 
@@ -478,7 +478,7 @@ fn idle_flow_is_removed() {
     until("the load of the backend is updated", || {
         proxy.pools().loads().all(|load| load.active.load(Ordering::SeqCst) == 0)
     });
-    proxy.reconfigure(scrimp::proxy::Config::default());
+    proxy.reconfigure(scrimp_proxy::Config::default());
     while has_datagram(&idle) {
         receive(&idle);
     }
@@ -555,7 +555,7 @@ fn taken_port_is_reported_and_opens_on_reload() {
     );
     assert_eq!(support::read_exactly(&proxy.connect(port), 1), b"t");
     drop(holder);
-    proxy.reconfigure(scrimp::proxy::Config::default());
+    proxy.reconfigure(scrimp_proxy::Config::default());
     until("the port opens", || report().is_some_and(|report| report.error.is_none()));
     assert_eq!(ask(&client(proxy.address(port)), b"?"), b"?");
     proxy.publish(&[]);

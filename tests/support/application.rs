@@ -4,14 +4,13 @@
 //! [`serve`]. A benchmark calls [`serve`] at the start of `main`.
 
 use std::collections::HashMap;
-use std::fs;
 use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use rustix::process::{Pid, Signal, getppid, kill_process};
 

@@ -11,7 +11,8 @@ mod seed;
 use std::cell::RefCell;
 use std::sync::Arc;
 
-use scrimp::gossip::testing::{self as gossip_testing, Envelopes};
+use scrimp_gossip::testing as gossip_testing;
+use scrimp_gossip::testing::Envelopes;
 
 pub type Target = fn(&[u8]);
 
@@ -24,7 +25,7 @@ pub const TARGETS: [(&str, Target); 11] = [
     ("hello", hello),
     ("invitation", gossip_testing::invite),
     ("migrate", migrate),
-    ("proxy_protocol", scrimp::proxy::check_proxy_protocol),
+    ("proxy_protocol", scrimp_proxy::check_proxy_protocol),
     ("request", request::check),
     ("response", response::check),
     ("seed", seed::check),
@@ -33,7 +34,7 @@ pub const TARGETS: [(&str, Target); 11] = [
 /// Parses an answer of a directory or a container engine. The first byte chooses the kind.
 fn directories(bytes: &[u8]) {
     if let Some((kind, answer)) = bytes.split_first() {
-        scrimp::list::testing::read_answer(*kind, answer);
+        scrimp_discovery::testing::read_answer(*kind, answer);
     }
 }
 
@@ -57,13 +58,13 @@ fn gossip(bytes: &[u8]) {
 
 /// Searches the server name in a TLS client's first message. If rustls finds a name too, it must be the same.
 fn hello(bytes: &[u8]) {
-    let _ = scrimp::proxy::tls::testing::name_in_hello(bytes);
+    let _ = scrimp_proxy::tls::testing::name_in_hello(bytes);
 }
 
 /// Runs the parsers of `scrimp migrate`. The result must always be valid TOML, whatever the input names are.
 fn migrate(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes).into_owned();
-    match scrimp::migrate::migrate(&[(Arc::from("input"), text)]) {
+    match scrimp_migrate::migrate(&[(Arc::from("input"), text)]) {
         Ok(plan) => {
             let config = plan.to_string();
             config.parse::<toml::Table>().unwrap_or_else(|error| panic!("{error}\n{config}"));

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
-use scrimp::generate::{BackendTls, Config, TemplateSource};
+use scrimp_generate::{BackendTls, Config, TemplateSource};
 use tempfile::TempDir;
 
 use crate::{require, until_ok};

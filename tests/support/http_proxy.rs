@@ -6,8 +6,8 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Duration;
 
-use scrimp::name::Port;
-use scrimp::proxy::{Config, TemporaryFiles, Timeouts};
+use scrimp_model::name::Port;
+use scrimp_proxy::{Config, TemporaryFiles, Timeouts};
 
 use crate::reader::{DefaultBody, ReadResult, Reader, Stop};
 use crate::{Message, Node, SOON, TestProxy, Wire, frames, http_app};

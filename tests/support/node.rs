@@ -149,7 +149,7 @@ pub fn run(arguments: &[impl AsRef<OsStr>]) -> (ExitStatus, String) {
 /// Writes a new key to a file and returns its path.
 pub fn write_key(folder: &Path, name: &str) -> PathBuf {
     let path = folder.join(name);
-    fs::write(&path, scrimp::config::keygen()).unwrap();
+    fs::write(&path, scrimp_config::keygen()).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
     path
 }

@@ -6,15 +6,15 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
-use scrimp::app::{App, AppState, Offer, PolicyName, Protocol};
-use scrimp::certificate::Managed;
-use scrimp::member::{Member, MemberState, NodeId, Reach, Role, Roster};
-use scrimp::name::Port;
-use scrimp::pool::{Pools, Rules};
-use scrimp::proxy::tls::TlsError;
-use scrimp::proxy::{Config, Proxy};
-use scrimp::report::{ListenReport, ProxyCounters};
-use scrimp::watched::Watched as _;
+use scrimp_model::app::{App, AppState, Offer, PolicyName, Protocol};
+use scrimp_model::certificate::Managed;
+use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
+use scrimp_model::name::Port;
+use scrimp_model::pool::{Pools, Rules};
+use scrimp_proxy::tls::TlsError;
+use scrimp_proxy::{Config, Proxy};
+use scrimp_report::{ListenReport, ProxyCounters};
+use scrimp_sys::watch::Watched as _;
 use tokio::sync::{oneshot, watch};
 
 use crate::sockets::raise_descriptor_limit;

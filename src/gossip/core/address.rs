@@ -9,9 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use scrimp_sys::address::{is_link_local, is_private};
+
 use super::{Core, Identity, NodeId, Stamp, Timer};
-use crate::address::{is_link_local, is_private};
-use crate::gossip::identity::plain;
+use crate::identity::plain;
 
 /// A node with several addresses waits this long for replies from all seeds before it chooses an address.
 const REPLIES_WAIT: Duration = Duration::from_millis(300);

@@ -9,9 +9,9 @@
 use std::time::{Duration, Instant};
 
 use rand::RngExt as _;
+use scrimp_model::member::MemberState;
 
 use super::{Core, Extension, Message, NodeId, Reach, Role, Timer};
-use crate::member::MemberState;
 
 /// Interval between two answered requests.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use scrimp_model::name::NodeName;
+use scrimp_report::{OfferFeedback, OfferProblem};
 use serde::{Deserialize, Serialize};
 
 use super::{Apps, Core, Dropped, Message, NodeId, Offer, Peer, Roster};
-use crate::gossip::record::{RECORD_BYTES_MAX, postcard_bytes};
-use crate::name::NodeName;
-use crate::report::{OfferFeedback, OfferProblem};
+use crate::record::{RECORD_BYTES_MAX, postcard_bytes};
 
 /// A backend forgets problems that were not repeated for this long.
 const FORGET_AFTER: Duration = Duration::from_secs(15);

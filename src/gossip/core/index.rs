@@ -7,8 +7,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use scrimp_model::document::{DocumentDigest, Indexes};
+
 use super::{Core, Effect, Message, NodeId, Timer};
-use crate::document::{DocumentDigest, Indexes};
 
 /// Time from a change until it is sent again.
 const FIRST_REPEAT: Duration = Duration::from_millis(200);

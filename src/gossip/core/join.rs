@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 use foca::{Codec as _, Foca};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use scrimp_report::{ContactReport, JoinReport};
 
 use super::guard::HEARD_MEMBERS_MIN;
 use super::{
     Codec, Core, Dropped, Effect, Extension, Identity, Message, NodeId, Peer, Stamp, Timer, foca_config, read_header,
 };
-use crate::gossip::codec::can_be_node;
-use crate::gossip::identity::plain;
-use crate::report::{ContactReport, JoinReport};
+use crate::codec::can_be_node;
+use crate::identity::plain;
 
 /// Delay before the first join request. It doubles with each further request, up to the maximum.
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);

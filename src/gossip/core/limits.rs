@@ -9,10 +9,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use scrimp_model::app::{AppLimits, LIMITED_APPS_MAX};
+use scrimp_model::name::{AppName, Port};
+
 use super::{App, Core, Dropped, Message, NodeId, Peer};
-use crate::app::{AppLimits, LIMITED_APPS_MAX};
-use crate::gossip::record::postcard_bytes;
-use crate::name::{AppName, Port};
+use crate::record::postcard_bytes;
 
 /// The limits of those applications of a record that have some, by their position in it.
 type Positions = Vec<(u16, AppLimits)>;
@@ -110,7 +111,7 @@ mod tests {
     use std::num::NonZeroU32;
 
     use super::*;
-    use crate::gossip::simulation::scenario::offer;
+    use crate::simulation::scenario::offer;
 
     #[test]
     fn limits_stay_until_those_of_a_new_record_arrive() {

@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use scrimp_model::member::Member;
+
 use super::{Apps, Core, Effect, Extension, Identity, MemberState, NodeId, Peer, Reach, Role, Roster, Timer};
-use crate::gossip::record::build_offer;
-use crate::member::Member;
+use crate::record::build_offer;
 
 /// Changes are gathered for this long before a new roster is published.
 const PUBLISH_DELAY: Duration = Duration::from_millis(20);

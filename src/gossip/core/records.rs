@@ -12,7 +12,7 @@ use super::{
     App, Apps, AppsDigest, Core, Dropped, Echo, Effect, Identity, MEMBERS_MAX, Message, NodeId, Offer, Peer, Record,
     Role, Stamp, Timer,
 };
-use crate::gossip::record::{build_offer, digest_of, encode_apps};
+use crate::record::{build_offer, digest_of, encode_apps};
 
 /// A node continues from the version that a member knows if that is at most this much higher than its own.
 const VERSION_JUMP_MAX: u32 = 1 << 20;

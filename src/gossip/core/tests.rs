@@ -2,13 +2,13 @@
 
 use bytes::{BufMut as _, BytesMut};
 use foca::{Header, Member, State};
+use scrimp_model::app::{APPS_MAX, AppState, DOMAINS_MAX};
+use scrimp_report::OfferProblem;
 
 use super::guard::UNHEARD_MEMBERS_MAX;
 use super::*;
-use crate::app::{APPS_MAX, AppState, DOMAINS_MAX};
-use crate::gossip::record::digest_of;
-use crate::gossip::simulation::scenario::offer;
-use crate::report::OfferProblem;
+use crate::record::digest_of;
+use crate::simulation::scenario::offer;
 
 const ME: NodeId = NodeId(7);
 

@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 use foca::{AccumulatingRuntime, Foca, NoCustomBroadcast, OwnedNotification};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
+use scrimp_model::member::MemberState;
 
 use super::node::Action;
-use crate::gossip::codec::Codec;
-use crate::gossip::core::{Effect, Input};
-use crate::gossip::identity::Identity;
-use crate::member::MemberState;
+use crate::codec::Codec;
+use crate::core::{Effect, Input};
+use crate::identity::Identity;
 
 const ANNOUNCE_DELAY: Duration = Duration::from_secs(1);
 /// The node continues for this long after its goodbye, so that others receive it.

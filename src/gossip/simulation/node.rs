@@ -6,19 +6,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
+use scrimp_model::app::AppState;
+use scrimp_model::backend::{BackendHealth, HealthReason};
+use scrimp_model::member::{Member, MemberState, NodeId, Role, Roster};
+use scrimp_model::pool::{Pools, Rules};
+use scrimp_report::{JoinReport, KeyId};
 
 use super::baseline::Plain;
-use crate::app::AppState;
-use crate::backend::{BackendHealth, HealthReason};
-use crate::gossip::core::{Core, Dropped, Effect, Input};
-use crate::gossip::identity::Identity;
-use crate::gossip::message;
-use crate::gossip::peer_keys::PeerKeyTable;
-use crate::gossip::record::AppsDigest;
-use crate::gossip::seal::{self, Channel, ClusterKey, Keyring, Opened, Opener, Sealer};
-use crate::member::{Member, MemberState, NodeId, Role, Roster};
-use crate::pool::{Pools, Rules};
-use crate::report::{JoinReport, KeyId};
+use crate::core::{Core, Dropped, Effect, Input};
+use crate::identity::Identity;
+use crate::peer_keys::PeerKeyTable;
+use crate::record::AppsDigest;
+use crate::seal::{Channel, ClusterKey, Keyring, Opened, Opener, Sealer};
+use crate::{message, seal};
 
 /// The size of a UDP socket's receive buffer. The gossip asks for more, but Linux grants at most `rmem_max` (212,992
 /// bytes by default) and doubles it.

@@ -5,8 +5,9 @@ use std::collections::BinaryHeap;
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use crate::gossip::record::AppsDigest;
-use crate::member::NodeId;
+use scrimp_model::member::NodeId;
+
+use crate::record::AppsDigest;
 
 /// A future event.
 #[derive(Debug)]

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
+use scrimp_model::app::{App, AppState, OFFER_BYTES_MAX, Offer, Protocol};
+use scrimp_model::member::{MemberState, Role};
+use scrimp_model::name::{Port, Weight};
 
 use super::network::{Bursts, Network};
 use super::store::Health;
 use super::{MINUTE, MS, Mode, SECOND, Seeds, Simulation, Start, address_of};
-use crate::app::{App, AppState, OFFER_BYTES_MAX, Offer, Protocol};
-use crate::gossip::core::{DATAGRAM_BYTES_MAX, Extension, Input};
-use crate::gossip::record::encode_apps;
-use crate::member::{MemberState, Role};
-use crate::name::{Port, Weight};
+use crate::core::{DATAGRAM_BYTES_MAX, Extension, Input};
+use crate::record::encode_apps;
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// The period of the gossip, in which the spreading of changes is measured.

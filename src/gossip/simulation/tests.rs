@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use rand::RngExt as _;
+use scrimp_model::app::AppState;
+use scrimp_model::member::Roster;
 
 use super::scenario::{self, Measure, Setup, offer};
 use super::*;
-use crate::app::AppState;
-use crate::gossip::core::{DATAGRAM_BYTES_MAX, Extension};
-use crate::member::Roster;
+use crate::core::{DATAGRAM_BYTES_MAX, Extension};
 
 impl Simulation {
     fn ours(seed: u64) -> Self {
@@ -446,7 +446,7 @@ fn idle_cluster_sends_little() {
 #[test]
 fn large_offer_is_near_the_limit() {
     let apps: Vec<_> = scenario::large_offer(102).apps.into_iter().map(|(app, _)| app).collect();
-    let bytes = crate::gossip::record::encode_apps(&apps).len();
+    let bytes = crate::record::encode_apps(&apps).len();
     assert!((60 * 1024..=64 * 1024).contains(&bytes), "{bytes}");
 }
 

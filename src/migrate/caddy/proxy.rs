@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::app::{PolicyName, Protocol};
-use crate::migrate::json::Json;
-use crate::migrate::plan::{Backend, HTTP, Health, Plan, Setting, Upstream};
+use scrimp_model::app::{PolicyName, Protocol};
 
 use super::{BY_ITSELF, NO_CHANGES, list};
-use crate::migrate::notes::UNKNOWN;
+use crate::json::Json;
+use crate::notes::UNKNOWN;
+use crate::plan::{Backend, HTTP, Health, Plan, Setting, Upstream};
 
 /// Longest path of a health check.
 const HEALTH_PATH_BYTES_MAX: usize = 256;
@@ -113,7 +113,7 @@ fn backend_tls(tls: &Json, plan: &mut Plan) {
     for (key, value) in tls.entries() {
         match key.as_str() {
             "insecure_skip_verify" => {}
-            "server_name" if value.text().parse::<crate::name::Hostname>().is_ok() => {
+            "server_name" if value.text().parse::<scrimp_model::name::Hostname>().is_ok() => {
                 plan.set(
                     &value.place,
                     &value.path,

@@ -1,11 +1,11 @@
 //! Decides where Caddy speaks TLS, and with which certificates.
 
-use crate::migrate::json::Json;
-use crate::migrate::notes::{Place, UNKNOWN};
-use crate::migrate::plan::{Plan, Setting};
-use crate::name::{DomainPattern, Port};
+use scrimp_model::name::{DomainPattern, Port};
 
 use super::list;
+use crate::json::Json;
+use crate::notes::{Place, UNKNOWN};
+use crate::plan::{Plan, Setting};
 
 /// Adds the certificates in files, and notes other settings of certificates.
 pub(super) fn files(tls: &Json, plan: &mut Plan) {

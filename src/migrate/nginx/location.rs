@@ -1,12 +1,13 @@
 //! Translates `location` blocks.
 
+use scrimp_model::app::Protocol;
+use scrimp_model::name::{DomainPattern, PathPrefix};
+
 use super::parse::Directive;
 use super::scope::{self, Scope};
 use super::upstream::{Upstreams, upstream};
-use crate::app::Protocol;
-use crate::migrate::notes::Place;
-use crate::migrate::plan::{Guard, Plan, Route, Setting, Site};
-use crate::name::{DomainPattern, PathPrefix};
+use crate::notes::Place;
+use crate::plan::{Guard, Plan, Route, Setting, Site};
 
 /// Directives that a `location` does not pass on, because this file translates them.
 const OWN: [&str; 10] =

@@ -5,8 +5,8 @@ use std::iter::Peekable;
 use std::str::Chars;
 use std::sync::Arc;
 
-use crate::migrate::notes::Place;
-use crate::migrate::{Input, MigrateError};
+use crate::notes::Place;
+use crate::{Input, MigrateError};
 
 /// `nginx -T` writes this line before each file.
 const FILE_MARK: &str = "# configuration file ";
@@ -16,26 +16,26 @@ const DIRECTIVES_MAX: usize = 200_000;
 
 /// A directive with its arguments and its block, if it has one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::migrate) struct Directive {
-    pub(in crate::migrate) place: Place,
-    pub(in crate::migrate) name: String,
-    pub(in crate::migrate) args: Vec<String>,
-    pub(in crate::migrate) block: Option<Vec<Self>>,
+pub(crate) struct Directive {
+    pub(crate) place: Place,
+    pub(crate) name: String,
+    pub(crate) args: Vec<String>,
+    pub(crate) block: Option<Vec<Self>>,
 }
 
 impl Directive {
     /// Returns an argument, or an empty text.
-    pub(in crate::migrate) fn arg(&self, at: usize) -> &str {
+    pub(crate) fn arg(&self, at: usize) -> &str {
         self.args.get(at).map_or("", String::as_str)
     }
 
     /// Returns the directives in the block.
-    pub(in crate::migrate) fn inner(&self) -> &[Self] {
+    pub(crate) fn inner(&self) -> &[Self] {
         self.block.as_deref().unwrap_or_default()
     }
 
     /// Returns name and arguments as one text, for messages.
-    pub(in crate::migrate) fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         std::iter::once(&self.name).chain(&self.args).map(String::as_str).collect::<Vec<_>>().join(" ")
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use super::parse::Directive;
-use crate::migrate::notes::{Place, UNKNOWN};
-use crate::migrate::plan::{Plan, Setting};
+use crate::notes::{Place, UNKNOWN};
+use crate::plan::{Plan, Setting};
 
 /// The inherited directives of a block.
 #[derive(Debug, Clone, Default)]

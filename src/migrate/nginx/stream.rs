@@ -1,12 +1,12 @@
 //! Translates `stream`: TCP and UDP.
 
-use super::Addresses;
+use scrimp_model::app::{Protocol, ProxyProtocol};
+use scrimp_model::name::PathPrefix;
+
 use super::parse::Directive;
-use super::scope;
 use super::upstream::{Listen, upstream, upstreams};
-use crate::app::{Protocol, ProxyProtocol};
-use crate::migrate::plan::{Plan, Route, Setting, Site};
-use crate::name::PathPrefix;
+use super::{Addresses, scope};
+use crate::plan::{Plan, Route, Setting, Site};
 
 /// Directives that this file translates.
 const OWN: [&str; 11] = [

@@ -3,11 +3,12 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
+use scrimp_model::app::{PolicyName, Protocol};
+use scrimp_model::name::Port;
+
 use super::parse::Directive;
-use crate::app::{PolicyName, Protocol};
-use crate::migrate::notes::shown;
-use crate::migrate::plan::{Backend, HTTP, HTTPS, Plan, Upstream};
-use crate::name::Port;
+use crate::notes::shown;
+use crate::plan::{Backend, HTTP, HTTPS, Plan, Upstream};
 
 /// The `upstream` blocks, by name.
 pub(super) type Upstreams<'d> = HashMap<&'d str, &'d Directive>;

@@ -4,18 +4,16 @@ mod dashboard;
 mod requests;
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use rustix::process::Signal;
 use support::node::{Cluster, Node, http_get, run};
-use support::tls;
-use support::{Origin, PATIENCE, eventually, eventually_within, free_port, require, short_or_full};
+use support::{Origin, PATIENCE, eventually, eventually_within, free_port, require, short_or_full, tls};
 
 /// Waits until the log of `node` has a line that contains all `words`, and returns it.
 #[track_caller]

@@ -1,9 +1,8 @@
 //! The address that a node advertises: on machines without IPv4, in containers, without a network at first, and after a
 //! change of addresses. The machines are network namespaces.
 
-use std::fs;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use support::hosts::{GOSSIP_PORT, Lab};
 use support::{PATIENCE, eventually, eventually_within, promise, short_or_full};

@@ -5,20 +5,18 @@
 //! collected in [`Findings`], and fail the test at its end. The short size has fewer nodes, checks and requests.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::iter;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
+use std::{fs, iter};
 
 use rustix::process::Signal;
 use serde_json::Value;
 use support::hosts::{GOSSIP_PORT, Lab, MemberView};
-use support::node;
 use support::node::http_get;
-use support::{eventually_within, promise, short_or_full};
+use support::{eventually_within, node, promise, short_or_full};
 
 /// Goal: a backend whose machine has died gets no requests after this time.
 const OUT_MAX: Duration = Duration::from_secs(2);

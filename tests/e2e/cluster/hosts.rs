@@ -9,9 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use support::hosts::{APP_PORT, GOSSIP_PORT, Lab, MemberView};
-use support::node;
 use support::node::{http_get, run};
-use support::{eventually, eventually_within, promise, short_or_full};
+use support::{eventually, eventually_within, node, promise, short_or_full};
 
 /// Time in which the status of a node names a mistake, and in which it drops a mistake that was mended.
 const NAMED_WITHIN: Duration = Duration::from_secs(10);

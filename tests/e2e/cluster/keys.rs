@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use scrimp::config::keygen;
+use scrimp_config::keygen;
 use support::flood::{Flood, Kind, Relay};
 use support::node::{Cluster, Node, http_get, run, scrimp};
 use support::{Origin, PATIENCE, Running, eventually, eventually_within, promise, short_or_full};

@@ -11,9 +11,8 @@ use std::process::{Command, Output, Stdio};
 
 use rustix::fs::OFlags;
 use rustix::process::{Gid, Pid, Signal, getegid, geteuid, getgroups, kill_process};
-use support::node;
 use support::node::{Cluster, Node, run, scrimp};
-use support::{PATIENCE, Running, eventually, eventually_within, free_port, program, repository, require};
+use support::{PATIENCE, Running, eventually, eventually_within, free_port, node, program, repository, require};
 
 // === the log ===
 
@@ -192,7 +191,7 @@ fn panic_in_a_request_or_probe_ends_only_that() {
 
 #[test]
 fn key_in_place_of_its_path_is_not_shown() {
-    let key = scrimp::config::keygen();
+    let key = scrimp_config::keygen();
     for (words, status) in [("lb", 78), ("backend --app web:1", 78), ("check --role lb", 78), ("seeds", 78)] {
         let output = scrimp().args(words.split(' ')).env("SCRIMP_KEY", &key).output().unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
@@ -245,7 +244,7 @@ fn keygen_creates_a_private_file_and_overwrites_none() {
     assert!(key.len() == 65 && !text.contains(key.trim()), "{text}");
     // The group scrimp exists where a package is installed. Only root and its members can give a file to it.
     let may_use = |group| geteuid().is_root() || getegid() == group || getgroups().unwrap().contains(&group);
-    let mode = if scrimp::account::group("scrimp").map(Gid::from_raw).is_some_and(may_use) { 0o640 } else { 0o600 };
+    let mode = if scrimp_sys::users::group("scrimp").map(Gid::from_raw).is_some_and(may_use) { 0o640 } else { 0o600 };
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, mode);
     let (status, text) = run(&words);
     assert!(status.code() == Some(1) && text.contains("exists, and was left as it is"), "{text}");

@@ -8,9 +8,8 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use support::application::Application;
 use support::node::{self, Cluster, Node};
-use support::traffic;
 use support::traffic::{Account, Load, Traffic};
-use support::{Origin, PATIENCE, promise, require, short_or_full};
+use support::{Origin, PATIENCE, promise, require, short_or_full, traffic};
 
 /// Returns how many requests a test with several departures must send at least.
 fn requests_min() -> u64 {

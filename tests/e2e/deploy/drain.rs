@@ -8,13 +8,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use scrimp::generate::TemplateSource;
-use support::haproxy;
-use support::hosts;
-use support::nginx;
-use support::node;
+use scrimp_generate::TemplateSource;
 use support::node::{Cluster, Node, http_get};
-use support::{Origin, PATIENCE, Running, eventually, eventually_within, free_port, require};
+use support::{
+    Origin, PATIENCE, Running, eventually, eventually_within, free_port, haproxy, hosts, nginx, node, require,
+};
 
 // ---- the machine that is drained ------------------------------------------------------------------------------------
 
@@ -202,7 +200,7 @@ fn traefik_41_drained_machine_can_be_killed() {
 }
 
 /// Starts a balancer that writes `target`.
-fn generating(cluster: &Cluster, config: &scrimp::generate::Config, template: &str) -> Node {
+fn generating(cluster: &Cluster, config: &scrimp_generate::Config, template: &str) -> Node {
     let (target, check) = (&config.target, config.check.as_ref().unwrap());
     let reload = config.reload.as_ref().map(|reload| format!("reload = {reload:?}\n")).unwrap_or_default();
     let generate = format!("template = {template:?}\ntarget = {target:?}\ncheck = {check:?}\n{reload}");

@@ -1,9 +1,8 @@
 //! Notices that a machine stops, from servers that answer like the metadata services of the clouds.
 
-use std::fs;
 use std::net::TcpStream;
-use std::thread;
 use std::time::{Duration, Instant, SystemTime};
+use std::{fs, thread};
 
 use support::hosts::Lab;
 use support::metadata::Metadata;
@@ -60,7 +59,7 @@ fn wait_seen(balancers: &[&Node], name: &str, state: &str, weight: u64) -> Durat
 
 /// Formats a time as AWS does.
 fn in_seconds(seconds: u64) -> String {
-    scrimp::time::Time::from(SystemTime::now() + Duration::from_secs(seconds)).to_string()
+    scrimp_sys::time::Time::from(SystemTime::now() + Duration::from_secs(seconds)).to_string()
 }
 
 #[test]

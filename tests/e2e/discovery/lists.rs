@@ -4,15 +4,13 @@ mod containers;
 mod directories;
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::Stdio;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
-use scrimp::certificate::Certificate;
-
+use scrimp_model::certificate::Certificate;
 use support::node::{self, Cluster, DemoApp, Node, http_get};
 use support::{Origin, PATIENCE, Running, eventually_within, free_port, poll_slowly, require, short_or_full, tls};
 

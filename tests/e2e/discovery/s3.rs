@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use scrimp::seed::SeedObject;
+use scrimp_seed::SeedObject;
 use support::node::{Cluster, Node, ready, receive, scrimp};
 use support::s3::{BUCKET, S3};
 use support::{Origin, eventually, poll_slowly, promise, require};

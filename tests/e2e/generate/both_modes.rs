@@ -4,12 +4,12 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::mpsc;
 
-use scrimp::certificate::Certificate;
-
-use super::{LIMIT, Place, web};
+use scrimp_model::certificate::Certificate;
 use support::nginx::Client;
 use support::node::{Cluster, Node};
 use support::{Origin, PATIENCE, poll_slowly, require, tls};
+
+use super::{LIMIT, Place, web};
 
 /// Two balancers for one application. Each has a cluster of its own, because nginx takes the port at all addresses.
 pub(crate) struct BothModes {

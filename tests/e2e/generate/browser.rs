@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
 
-use super::both_modes::BothModes;
 use support::tls::Authority;
 use support::{repository, require, short_or_full};
+
+use super::both_modes::BothModes;
 
 /// The site in `tests/tools/browser.mjs`. Its process ends with this.
 struct Site {

@@ -4,9 +4,10 @@ use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-use super::{Place, web};
 use support::node::DemoApp;
 use support::{free_port, short_or_full};
+
+use super::{Place, web};
 
 /// The time between two lists.
 const PAUSE: Duration = Duration::from_millis(10);

@@ -10,8 +10,8 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use scrimp::certificate::{dns_names, is_for_address};
-use scrimp::generate::TemplateSource;
+use scrimp_generate::TemplateSource;
+use scrimp_model::certificate::{dns_names, is_for_address};
 use serde_json::Value;
 use support::faulty_authority::Faulty;
 use support::hosts::Lab;
@@ -563,7 +563,7 @@ fn new_cluster_key_moves_the_account_and_replaces_the_certificates() {
     wait_held(&lb, 1);
     let shown = || leaf(&connect((cluster.ip, 443).into(), &any_client(), Some("shop.test")).unwrap());
     let (first, old) = (shown(), std::fs::read_to_string(&cluster.key).unwrap());
-    std::fs::write(&cluster.key, format!("{}\n{old}", scrimp::config::keygen())).unwrap();
+    std::fs::write(&cluster.key, format!("{}\n{old}", scrimp_config::keygen())).unwrap();
     let (status, _) = run(&["reload", "--admin", &format!("unix:{}", lb.socket.display())]);
     assert!(status.success());
     eventually("a certificate with the new key", || shown() != first);

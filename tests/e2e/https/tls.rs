@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::SystemTime;
 
 use rustix::process::Signal;
-use scrimp::certificate::Certificate;
+use scrimp_model::certificate::Certificate;
 use support::node::{Cluster, Node, http_get, run};
 use support::tls::{Authority, DAY, TestCertificate, any_client, connect, get, leaf, replace, valid};
 use support::{Origin, eventually, promise, require};

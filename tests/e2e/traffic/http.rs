@@ -11,9 +11,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use support::distance::distant;
-use support::node;
 use support::node::{Cluster, DemoApp, http_get};
-use support::{Origin, PATIENCE, eventually, eventually_within, free_port, promise, require};
+use support::{Origin, PATIENCE, eventually, eventually_within, free_port, node, promise, require};
 
 /// Promise: all routes of a backend with 200 applications and 900 domains work this soon after it has joined.
 const ALL_ROUTES_MAX: Duration = Duration::from_secs(2);

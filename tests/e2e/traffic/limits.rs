@@ -5,10 +5,9 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, getrlimit};
-use support::frames;
 use support::frames::{END_HEADERS, END_STREAM, Frame, HEADERS, PREFACE, REFUSED_STREAM, SETTINGS, block};
 use support::node::{Cluster, Node, http_get, run};
-use support::{Origin, PATIENCE, eventually, promise, require, short_or_full};
+use support::{Origin, PATIENCE, eventually, frames, promise, require, short_or_full};
 
 /// Number of requests that each client has in progress.
 const REQUESTS: u32 = 100;

@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 
-use scrimp::generate::apply::Apply;
-use scrimp::generate::{BackendTls, Config, TemplateSource};
-
+use scrimp_generate::apply::Apply;
+use scrimp_generate::{BackendTls, Config, TemplateSource};
 use support::nginx::block_on;
 use support::require;
 

@@ -4,17 +4,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use scrimp::app::AppState;
-use scrimp::backend::Load;
-use scrimp::member::{MemberState, Reach};
-use scrimp::proxy::OnRemoval;
-
-use super::upgrades::{UPGRADE, upgrading_origin};
+use scrimp_model::app::AppState;
+use scrimp_model::backend::Load;
+use scrimp_model::member::{MemberState, Reach};
+use scrimp_proxy::OnRemoval;
 use support::http_proxy::{GET, HttpProxy, NEVER, POST, without_timeouts};
 use support::recorder::{Gate, Recorder, Step};
 use support::{
     BlackHole, Node, Origin, SOON, TestProxy, Wire, closed_address, frames, is_ended, ok, promise, reset, until,
 };
+
+use super::upgrades::{UPGRADE, upgrading_origin};
 
 /// An HTTP server that holds back its responses until [`PausedOrigin::answer_all`].
 struct PausedOrigin {

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use scrimp::app::{AppState, Protocol};
-use scrimp::proxy::Config;
+use scrimp_model::app::{AppState, Protocol};
+use scrimp_proxy::Config;
 use support::http_proxy::{Client, GET, HELD_BYTES_MAX, HttpProxy, NEVER, POST, without_files, without_timeouts};
 use support::reader::Stop;
 use support::recorder::{Gate, ReceivedRequest, Recorder, Step};

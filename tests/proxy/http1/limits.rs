@@ -6,13 +6,13 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use scrimp::name::Port;
-
-use super::GET;
+use scrimp_model::name::Port;
 use support::http_proxy::{HttpProxy, NEVER, without_timeouts};
 use support::{
     Node, Origin, SAFE_TIMEOUT, SOON, TestProxy, Wire, http_app, is_ended, is_reset, ok, promise, reset, until,
 };
+
+use super::GET;
 
 #[test]
 fn silent_and_slow_clients_are_closed() {

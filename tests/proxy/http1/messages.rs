@@ -2,17 +2,17 @@
 //! connections for several requests.
 
 use std::io::Write;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::GET;
 use support::frames::{END_HEADERS, END_STREAM, HEADERS, request};
 use support::http_proxy::{HELD_BYTES_MAX, HttpProxy, without_files};
 use support::recorder::Recorder;
 use support::{Message, Origin, SOON, TestProxy, Wire, closed_address, ok, until};
+
+use super::GET;
 
 #[test]
 fn connections_are_reused_on_both_sides() {

@@ -6,10 +6,9 @@ use std::time::{Duration, Instant};
 
 use support::guardian::{self, HostAt};
 use support::http_proxy::{HttpProxy, without_timeouts};
-use support::oracle;
 use support::reader::Stop;
 use support::recorder::{ReceivedRequest, Recorder};
-use support::{Message, Origin, SOON, TestProxy, promise};
+use support::{Message, Origin, SOON, TestProxy, oracle, promise};
 
 /// The promised time in which the proxy answers a case or closes its connection.
 const CASE_MAX: Duration = Duration::from_secs(3);

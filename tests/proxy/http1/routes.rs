@@ -4,13 +4,13 @@ use std::io::{Read, Write};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use scrimp::app::AppState;
-use scrimp::proxy::Config;
-
-use super::GET;
+use scrimp_model::app::AppState;
+use scrimp_proxy::Config;
 use support::frames::{END_HEADERS, END_STREAM, HEADERS, request};
 use support::http_proxy::HttpProxy;
 use support::{Node, Origin, TestProxy, closed_address, http_app, promise, tcp_app, until};
+
+use super::GET;
 
 #[test]
 fn requests_are_routed_by_host_and_path() {

@@ -8,9 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use scrimp::app::App;
-use scrimp::proxy::TemporaryFiles;
-
+use scrimp_model::app::App;
+use scrimp_proxy::TemporaryFiles;
 use support::http_proxy::HttpProxy;
 use support::{Message, Node, Origin, TestProxy, Wire, closed_address, http_app, ok, require, until};
 

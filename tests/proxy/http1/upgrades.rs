@@ -6,9 +6,10 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::GET;
 use support::http_proxy::HttpProxy;
 use support::{Origin, SAFE_TIMEOUT, TestProxy, Wire, echo, is_ended, ok, until};
+
+use super::GET;
 
 pub(super) const UPGRADE: &str = "GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use scrimp::proxy::TemporaryFiles;
+use scrimp_proxy::TemporaryFiles;
 use support::frames::END_STREAM;
 use support::http_proxy::{HttpProxy, without_files};
 use support::{Origin, TestProxy, Wire, ok, until};

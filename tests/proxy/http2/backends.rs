@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use scrimp::app::Protocol;
-use scrimp::proxy::Config;
-
-use super::origin;
+use scrimp_model::app::Protocol;
+use scrimp_proxy::Config;
 use support::frames::*;
 use support::http_proxy::HttpProxy;
 use support::{Node, Origin, SAFE_TIMEOUT, TestProxy, app, require, short_or_full, until};
+
+use super::origin;
 
 /// Starts a proxy with one worker for these h2c backends.
 pub(super) fn h2c_proxy(backends: &[SocketAddr]) -> HttpProxy {

@@ -5,10 +5,11 @@ use std::net::SocketAddr;
 use std::thread;
 use std::time::Duration;
 
-use super::backends::h2c_proxy;
 use support::distance::distant;
 use support::http_proxy::HttpProxy;
 use support::{Origin, ok, require, short_or_full};
+
+use super::backends::h2c_proxy;
 
 /// Runs curl and returns the status of each response. A request without a response has the status `000`.
 fn curl(options: &[&str], url: &str) -> Vec<String> {

@@ -7,10 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{counting_origin, origin, without_timeouts};
 use support::frames::*;
 use support::http_proxy::HttpProxy;
 use support::{PATIENCE, SOON, promise, until};
+
+use super::{counting_origin, origin, without_timeouts};
 
 /// A flood.
 struct Flood {

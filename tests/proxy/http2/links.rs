@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use super::backends::{STATUS_200, h2c_backend, h2c_proxy, h2c_proxy_with};
-use super::origin;
 use support::frames::*;
 use support::http_proxy::HttpProxy;
 use support::{Origin, SAFE_TIMEOUT, Wire};
+
+use super::backends::{STATUS_200, h2c_backend, h2c_proxy, h2c_proxy_with};
+use super::origin;
 
 /// Starts a backend that handles its first request with `act`, and answers the later ones with their number (the second
 /// with "1"). Returns it with its counter of requests.

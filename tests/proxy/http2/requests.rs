@@ -7,15 +7,15 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use scrimp::app::AppState;
-
-use super::{origin, without_timeouts};
+use scrimp_model::app::AppState;
 use support::frames::*;
 use support::http_proxy::{HttpProxy, without_files};
 use support::{
     Message, Node, Origin, PATIENCE, SAFE_TIMEOUT, SOON, TestProxy, Wire, closed_address, http_app, is_ended, promise,
     until,
 };
+
+use super::{origin, without_timeouts};
 
 /// Starts an origin that reads one request head from each connection and passes both to `serve`.
 fn once(serve: impl Fn(Wire, Message) + Send + Sync + 'static) -> Origin {

@@ -1,7 +1,7 @@
 //! Fuzzes the decoder for chunked bodies, which gets them in pieces of any size. Compares it with a simple parser in
 //! this file and with `httparse`.
 
-use scrimp::proxy::testing::{Dechunked, dechunk};
+use scrimp_proxy::testing::{Dechunked, dechunk};
 
 pub(super) fn check(bytes: &[u8]) {
     // The first byte is the size of the pieces.

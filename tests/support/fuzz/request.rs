@@ -1,8 +1,8 @@
 //! Fuzzes the parser of request heads. `httparse` must read accepted heads in the same way, forwarded heads must not be
 //! ambiguous (`oracle`), and ordinary requests must be accepted.
 
-use scrimp::proxy::Limits;
-use scrimp::proxy::testing::{Body, Request, check_request};
+use scrimp_proxy::Limits;
+use scrimp_proxy::testing::{Body, Request, check_request};
 
 use crate::oracle;
 

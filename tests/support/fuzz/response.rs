@@ -1,7 +1,7 @@
 //! Fuzzes the parser of response heads. `httparse` must read accepted heads in the same way, and ordinary responses
 //! must be accepted.
 
-use scrimp::proxy::testing::{Body, Response, check_response};
+use scrimp_proxy::testing::{Body, Response, check_response};
 
 pub(super) fn check(bytes: &[u8]) {
     let verdict = check_response(bytes);

@@ -1,7 +1,7 @@
 //! Fuzzes the parsers of a seed store's objects, of their names, and of the store's URL.
 
-use scrimp::seed::testing::node_of_listed;
-use scrimp::seed::{ADDRESSES_MAX, SeedObject, SeedUrl};
+use scrimp_seed::testing::node_of_listed;
+use scrimp_seed::{ADDRESSES_MAX, SeedObject, SeedUrl};
 
 pub(super) fn check(bytes: &[u8]) {
     let Some((kind, bytes)) = bytes.split_first() else { return };

@@ -5,10 +5,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use serde_json::Value;
-
 use support::node::Cluster;
-use support::tls;
-use support::{Origin, Running, eventually_within, free_port, require};
+use support::{Origin, Running, eventually_within, free_port, require, tls};
 
 /// Time in which all panels have data. A rate needs two readings of the metrics.
 const LIMIT: Duration = Duration::from_secs(40);

@@ -6,7 +6,6 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 
 use serde_json::Value;
-
 use support::node::{Cluster, Node, http_get, run};
 use support::{Origin, PATIENCE, eventually, eventually_within, promise, require};
 

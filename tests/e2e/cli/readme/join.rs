@@ -5,10 +5,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::{Machines, host};
 use support::hosts::GOSSIP_PORT;
 use support::node::clock_one_hour_back;
 use support::{PATIENCE, eventually, eventually_within, promise};
+
+use super::{Machines, host};
 
 /// Promised time from the start of `scrimp join` to the first request that the new machine serves.
 const SERVING_WITHIN: Duration = Duration::from_secs(15);

@@ -2,8 +2,9 @@
 
 use std::fs;
 
-use super::Machines;
 use support::{PATIENCE, eventually, eventually_within, require};
+
+use super::Machines;
 
 const LB: &str = "10.0.0.1";
 const LAPTOP: &str = "10.0.0.11";

@@ -3,10 +3,11 @@
 use std::net::{SocketAddr, TcpListener};
 use std::time::{Duration, Instant};
 
-use super::{ASK_PAUSE, ask, assert_only_tried, wait_answers, wait_named, wait_well};
 use support::hosts::{APP_PORT, Lab};
 use support::node::run;
 use support::{eventually, promise};
+
+use super::{ASK_PAUSE, ask, assert_only_tried, wait_answers, wait_named, wait_well};
 
 /// Starts a balancer with this configuration, and two backends. Returns when nothing is wrong.
 fn cluster(config: &str) -> Lab {

@@ -1,23 +1,22 @@
 //! Lists in directories: real servers of etcd, Redis and ZooKeeper, and doubles of Consul and Kubernetes.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Condvar, Mutex};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-
-use super::{answers, await_answers, balancer};
 use support::node::{Cluster, Node, run};
 use support::tls::{Authority, TestCertificate};
 use support::{Origin, PATIENCE, Running, Wire, free_port, ok, poll_slowly, require, short_or_full, until_ok};
+
+use super::{answers, await_answers, balancer};
 
 /// A directory with one list, whose lines have the addresses of backends.
 trait Directory {

@@ -1,0 +1,286 @@
+//! The certificates of all names, and the rule by which a newer one replaces an older one.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use rustls_pki_types::CertificateDer;
+use scrimp_model::certificate;
+use scrimp_model::certificate::{CertificateName, ManagedCertificate};
+use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, digest_of};
+use serde::{Deserialize, Serialize};
+
+use super::keys::{Keys, public_half};
+
+/// A certificate stays in use until another one begins this long after its end. So no wrong clock removes a certificate,
+/// and all balancers remove the same ones.
+const KEPT_AFTER_END: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// A certificate without its key, as balancers exchange and store it. All of it is public.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Issued {
+    /// The only name in the certificate.
+    name: CertificateName,
+    /// The URL of the order, from which the key is derived.
+    order: String,
+    /// The chain as PEM, the leaf first.
+    chain: String,
+    /// Shows that a balancer of this cluster has got the certificate from the authority.
+    proof: String,
+}
+
+impl Issued {
+    /// Vouches for a certificate that has come from the authority.
+    pub(super) fn new(keys: &Keys, name: CertificateName, order: String, chain: String) -> Self {
+        let proof = keys.proof([&name.to_string(), &order, &chain]);
+        Self { name, order, chain, proof }
+    }
+
+    /// Whether a balancer with these keys vouches for the certificate.
+    fn is_from(&self, keys: &Keys) -> bool {
+        keys.is_proof(&self.proof, [&self.name.to_string(), &self.order, &self.chain])
+    }
+}
+
+/// The certificates of a balancer in a store: `clusters/CLUSTER/certificates/NODE.json`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Object {
+    pub(super) version: u32,
+    pub(super) certificates: Vec<Issued>,
+}
+
+/// A certificate that was refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ChainError {
+    /// The certificate does not come from a balancer of this cluster.
+    #[error("the certificate is not from a balancer that has the same key")]
+    Unproven,
+    /// The chain is empty, or its leaf has no valid dates.
+    #[error("the certificate cannot be read")]
+    Unreadable,
+    /// The certificate is for other names.
+    #[error("the certificate is for another name")]
+    OtherName,
+    /// The key of the certificate is not the derived one, so this cluster cannot use it.
+    #[error("the certificate has another key than the one that this cluster derives")]
+    OtherKey,
+}
+
+/// The certificate of each name. Certificates from any source can be added: the key must be derived from the cluster's,
+/// and the newest certificate stays.
+#[derive(Clone)]
+pub(super) struct Chains {
+    /// The keys in use. The first ones are for new certificates.
+    keys: Vec<Arc<Keys>>,
+    all: BTreeMap<CertificateName, Held>,
+}
+
+/// A certificate in use.
+#[derive(Clone)]
+struct Held {
+    /// The certificate as other balancers fetch it.
+    document: Arc<[u8]>,
+    digest: DocumentDigest,
+    /// Whether its key is derived from a secret that is no longer the first one.
+    is_old: bool,
+    managed: Arc<ManagedCertificate>,
+}
+
+impl fmt::Debug for Chains {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.all.keys()).finish()
+    }
+}
+
+impl Chains {
+    pub(super) fn new(keys: Vec<Arc<Keys>>) -> Self {
+        Self { keys, all: BTreeMap::new() }
+    }
+
+    /// Replaces the keys. Present certificates stay in use.
+    pub(super) fn set_keys(&mut self, keys: Vec<Arc<Keys>>) {
+        for held in self.all.values_mut() {
+            let issued: Option<Issued> = postcard::from_bytes(&held.document).ok();
+            held.is_old = !issued.is_some_and(|issued| keys.first().is_some_and(|keys| issued.is_from(keys)));
+        }
+        self.keys = keys;
+    }
+
+    /// Adds a certificate. Returns whether it is in use now: `false` means that there is a newer one, or that it ended long
+    /// ago.
+    ///
+    /// # Errors
+    /// If the certificate is not for its name, does not have the derived key, or does not come from this cluster.
+    pub(super) fn add(&mut self, issued: &Issued) -> Result<bool, ChainError> {
+        let at = self.keys.iter().position(|keys| issued.is_from(keys)).ok_or(ChainError::Unproven)?;
+        let Issued { name, order, chain, .. } = issued;
+        let chain = certificate::read_chain(chain.as_bytes()).ok_or(ChainError::Unreadable)?;
+        let leaf = chain.first().ok_or(ChainError::Unreadable)?;
+        let (not_before, not_after) = certificate::validity(leaf).ok_or(ChainError::Unreadable)?;
+        let is_for_name = match name {
+            CertificateName::Host(name) => certificate::dns_names(leaf) == [name.to_string()],
+            CertificateName::Address(address) => certificate::is_for_address(leaf, *address),
+        };
+        if !is_for_name {
+            return Err(ChainError::OtherName);
+        }
+        let key = self.keys[at].certificate(order);
+        if !certificate::has_public_key(leaf, &public_half(&key)) {
+            return Err(ChainError::OtherKey);
+        }
+        let newest = self.all.values().map(|held| held.managed.not_before).max();
+        let is_over = newest.is_some_and(|newest| newest > not_after + KEPT_AFTER_END);
+        // Dates have whole seconds. Within the same second, a certificate with the new key is the newer one.
+        let is_newer = |old: &Held| (old.managed.not_before, !old.is_old) >= (not_before, at == 0);
+        if is_over || self.all.get(name).is_some_and(is_newer) {
+            return Ok(false);
+        }
+        let document = postcard::to_allocvec(issued).unwrap_or_default();
+        if document.len() > DOCUMENT_BYTES_MAX {
+            return Err(ChainError::Unreadable);
+        }
+        let managed = ManagedCertificate { name: name.clone(), chain, key, not_before, not_after };
+        let held = Held {
+            is_old: at > 0,
+            digest: digest_of(&document),
+            document: document.into(),
+            managed: Arc::new(managed),
+        };
+        self.all.insert(name.clone(), held);
+        self.all.retain(|_, held| not_before <= held.managed.not_after + KEPT_AFTER_END);
+        Ok(true)
+    }
+
+    /// Returns the keys for new certificates and for the account.
+    pub(super) fn keys(&self) -> Option<&Arc<Keys>> {
+        self.keys.first()
+    }
+
+    /// Returns the keys of old secrets.
+    pub(super) fn old_keys(&self) -> &[Arc<Keys>] {
+        self.keys.get(1..).unwrap_or_default()
+    }
+
+    /// Returns all certificates with their keys, sorted by name.
+    pub(super) fn certificates(&self) -> Vec<Arc<ManagedCertificate>> {
+        self.all.values().map(|held| Arc::clone(&held.managed)).collect()
+    }
+
+    /// Returns the first and the last moment at which each certificate is valid, and whether its key is an old one.
+    pub(super) fn dates(&self) -> impl Iterator<Item = (&CertificateName, SystemTime, SystemTime, bool)> {
+        self.all.iter().map(|(name, held)| (name, held.managed.not_before, held.managed.not_after, held.is_old))
+    }
+
+    /// Returns a digest that changes with the certificates.
+    pub(super) fn digest(&self) -> DocumentDigest {
+        digest_of(&self.all.values().flat_map(|held| held.digest).collect::<Vec<u8>>())
+    }
+
+    /// Returns the certificate of a name, without the rest of its chain.
+    pub(super) fn leaf(&self, name: &CertificateName) -> Option<CertificateDer<'static>> {
+        self.all.get(name)?.managed.chain.first().cloned()
+    }
+
+    /// Returns the certificates as an object for a store.
+    pub(super) fn object(&self) -> Vec<u8> {
+        let certificates = self.all.values().filter_map(|held| postcard::from_bytes(&held.document).ok()).collect();
+        serde_json::to_vec(&Object { version: 1, certificates }).unwrap_or_default()
+    }
+
+    /// Returns the first moment of a certificate's validity, and the certificate as a document with its digest.
+    pub(super) fn document(&self, name: &CertificateName) -> Option<(SystemTime, DocumentDigest, &Arc<[u8]>)> {
+        self.all.get(name).map(|held| (held.managed.not_before, held.digest, &held.document))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{CertificateParams, KeyPair};
+
+    use super::*;
+    use crate::Secret;
+
+    fn days(count: u64) -> Duration {
+        Duration::from_secs(count * 86_400)
+    }
+
+    fn keys(secret: u8) -> Arc<Keys> {
+        Arc::new(Keys::new(&Secret([secret; 32]), &"test".parse().unwrap(), "https://ca.example/directory"))
+    }
+
+    /// Returns 2026-01-01.
+    fn start() -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_secs(1_767_225_600)
+    }
+
+    /// Issues a certificate that begins some days after 2026-01-01, and is valid for 90 days.
+    fn issue(keys: &Keys, name: &str, in_certificate: &str, day: u64) -> Issued {
+        let order = format!("https://ca.example/order/{day}");
+        let mut wanted = CertificateParams::new([in_certificate.to_owned()]).unwrap();
+        wanted.not_before = (start() + days(day)).into();
+        wanted.not_after = (start() + days(day + 90)).into();
+        let key = KeyPair::try_from(&keys.certificate(&order)).unwrap();
+        let chain = wanted.self_signed(&key).unwrap().pem();
+        Issued::new(keys, name.parse().unwrap(), order, chain)
+    }
+
+    #[test]
+    fn newest_certificate_stays() {
+        let keys = keys(1);
+        let mut chains = Chains::new(vec![Arc::clone(&keys)]);
+        let [first, second] = [1, 2].map(|day| issue(&keys, "shop.de", "shop.de", day));
+        assert_eq!(chains.add(&first), Ok(true));
+        assert_eq!(chains.add(&first), Ok(false));
+        assert_eq!(chains.add(&second), Ok(true));
+        let newest = chains.certificates();
+        assert_eq!(chains.add(&first), Ok(false), "an older certificate comes back");
+        assert_eq!(chains.certificates(), newest);
+    }
+
+    #[test]
+    fn certificate_is_removed_long_after_its_end_when_a_newer_one_comes() {
+        let keys = keys(1);
+        let mut chains = Chains::new(vec![Arc::clone(&keys)]);
+        let issued = issue(&keys, "shop.de", "shop.de", 0);
+        assert_eq!(chains.add(&issued), Ok(true));
+        assert_eq!(chains.add(&issue(&keys, "b.de", "b.de", 119)), Ok(true));
+        assert_eq!(chains.certificates().len(), 2, "an expired certificate is better than none");
+        assert_eq!(chains.add(&issue(&keys, "c.de", "c.de", 121)), Ok(true));
+        assert_eq!(chains.dates().map(|(name, ..)| name.to_string()).collect::<Vec<_>>(), ["b.de", "c.de"]);
+        assert_eq!(chains.add(&issued), Ok(false), "another balancer still has it");
+    }
+
+    #[test]
+    fn certificates_that_do_not_fit_are_refused() {
+        let keys_ = keys(1);
+        let mut chains = Chains::new(vec![Arc::clone(&keys_)]);
+        let good = issue(&keys_, "shop.de", "shop.de", 1);
+        assert_eq!(chains.add(&issue(&keys_, "shop.de", "other.de", 1)), Err(ChainError::OtherName));
+        assert_eq!(chains.add(&issue(&keys(2), "shop.de", "shop.de", 1)), Err(ChainError::Unproven));
+        // Every authority can sign a newer certificate for the public key of a present one.
+        let forged = Issued { chain: issue(&keys_, "shop.de", "shop.de", 9).chain, ..good.clone() };
+        assert_eq!(chains.add(&forged), Err(ChainError::Unproven));
+        let other = issue(&keys_, "shop.de", "shop.de", 2).chain;
+        let other = Issued::new(&keys_, good.name.clone(), good.order.clone(), other);
+        assert_eq!(chains.add(&other), Err(ChainError::OtherKey));
+        let nothing = Issued::new(&keys_, good.name.clone(), good.order.clone(), String::new());
+        assert_eq!(chains.add(&nothing), Err(ChainError::Unreadable));
+        assert_eq!(chains.add(&good), Ok(true));
+    }
+
+    #[test]
+    fn certificate_with_an_old_key_is_used_and_marked() {
+        let (old, new) = (keys(1), keys(2));
+        let mut chains = Chains::new(vec![Arc::clone(&old)]);
+        assert_eq!(chains.add(&issue(&old, "a.de", "a.de", 1)), Ok(true));
+        chains.set_keys(vec![Arc::clone(&new), Arc::clone(&old)]);
+        assert_eq!(chains.add(&issue(&old, "b.de", "b.de", 1)), Ok(true));
+        assert_eq!(chains.add(&issue(&new, "c.de", "c.de", 1)), Ok(true));
+        assert_eq!(chains.dates().map(|(.., is_old)| is_old).collect::<Vec<_>>(), [true, true, false]);
+        assert_eq!(chains.add(&issue(&new, "a.de", "a.de", 1)), Ok(true), "the old one is from the same second");
+        chains.set_keys(vec![new]);
+        assert_eq!(chains.dates().map(|(.., is_old)| is_old).collect::<Vec<_>>(), [false, true, false]);
+        assert_eq!(chains.certificates().len(), 3, "a certificate stays in use after its key was removed");
+    }
+}

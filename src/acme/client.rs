@@ -1,0 +1,168 @@
+//! Sends requests to the authority, through the HTTP client that the S3 seed store uses too.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use aws_sdk_s3::primitives::SdkBody;
+use aws_smithy_http_client::Connector;
+use aws_smithy_http_client::tls::Provider;
+use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
+use aws_smithy_runtime_api::client::http::HttpConnector as _;
+use bytes::Bytes;
+use http::header::{DATE, HeaderMap, RETRY_AFTER, USER_AGENT};
+use http::{Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, Full, Limited};
+use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
+use scrimp_sys::time::parse_http_date;
+use tokio::time::timeout;
+
+use super::clock::{Heard, LastHeard};
+
+/// Timeout for one request.
+const REQUEST_LIMIT: Duration = Duration::from_secs(30);
+/// Maximum size of a response. Certificate chains have a few KiB.
+const BODY_BYTES_MAX: usize = 256 * 1024;
+/// Longest pause that the authority can ask for.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+/// The type of the error that says that a nonce was not accepted. The same request with another nonce may pass.
+const BAD_NONCE: &str = "urn:ietf:params:acme:error:badNonce";
+
+/// An HTTP client for one authority.
+#[derive(Debug, Clone)]
+pub(super) struct Client {
+    connector: Arc<Connector>,
+    heard: LastHeard,
+}
+
+impl Client {
+    /// Creates a client. It loads the authorities that this machine trusts. `heard` takes the date of each response.
+    pub(super) fn new(heard: LastHeard) -> Self {
+        let provider = Provider::Rustls(CryptoMode::AwsLc);
+        Self { connector: Arc::new(Connector::builder().tls_provider(provider).build()), heard }
+    }
+
+    /// Reads a JSON document that needs no signature. Returns `None` if that fails.
+    pub(super) async fn get(&self, url: &str) -> Option<serde_json::Value> {
+        let request = Request::get(url).header(USER_AGENT, "scrimp").body(BodyWrapper::default()).ok()?;
+        let response = timeout(REQUEST_LIMIT, self.exchange(request)).await.ok()?.ok()?;
+        response.status().is_success().then(|| serde_json::from_slice(response.body()).ok())?
+    }
+
+    async fn exchange(
+        &self,
+        request: Request<BodyWrapper<Bytes>>,
+    ) -> Result<Response<Bytes>, Box<dyn std::error::Error + Send + Sync>> {
+        let (parts, body) = request.into_parts();
+        let body = body.collect().await?.to_bytes();
+        let request = Request::from_parts(parts, SdkBody::from(body.to_vec()));
+        let response = self.connector.call(request.try_into()?).await?.try_into_http1x()?;
+        self.heard.send_replace(Some(heard(response.headers())));
+        let (parts, body) = response.into_parts();
+        Ok(Response::from_parts(parts, Limited::new(body, BODY_BYTES_MAX).collect().await?.to_bytes()))
+    }
+}
+
+/// Returns the date of a response, or this machine's date if it has none.
+fn heard(headers: &HeaderMap) -> Heard {
+    let (instant, clock) = (Instant::now(), SystemTime::now());
+    let date = headers.get(DATE).and_then(|date| parse_http_date(date.to_str().ok()?));
+    Heard { date: date.unwrap_or(clock), instant, clock }
+}
+
+/// A response with an error status.
+#[derive(Debug, Clone)]
+pub(super) struct Refused {
+    pub(super) status: StatusCode,
+    /// The type of the error (RFC 8555, 6.7), without the common prefix.
+    pub(super) kind: String,
+    /// The explanation for people.
+    pub(super) detail: String,
+    pub(super) retry_after: Option<Duration>,
+}
+
+impl fmt::Display for Refused {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.detail.is_empty() { write!(f, "status {}", self.status.as_u16()) } else { f.write_str(&self.detail) }
+    }
+}
+
+impl std::error::Error for Refused {}
+
+/// Returns the refusal that an error is about, if the authority has answered.
+pub(super) fn refused(error: &Error) -> Option<&Refused> {
+    match error {
+        Error::Other(cause) => cause.downcast_ref::<Refused>(),
+        _ => None,
+    }
+}
+
+impl HttpClient for Client {
+    fn request(
+        &self,
+        request: Request<BodyWrapper<Bytes>>,
+    ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
+        let client = self.clone();
+        Box::pin(async move {
+            let response = timeout(REQUEST_LIMIT, client.exchange(request));
+            let response = response.await.unwrap_or_else(|_| Err("no answer within 30 s".into()));
+            check(response.map_err(Error::Other)?)
+        })
+    }
+}
+
+/// Turns error responses into a [`Refused`], which keeps `Retry-After`. Refused nonces are left to the ACME library,
+/// which repeats the request.
+fn check(response: Response<Bytes>) -> Result<BytesResponse, Error> {
+    let status = response.status();
+    if status.is_client_error() || status.is_server_error() {
+        let problem = serde_json::from_slice::<Problem>(response.body()).ok();
+        let kind = problem.as_ref().and_then(|problem| problem.r#type.clone()).unwrap_or_default();
+        if kind != BAD_NONCE {
+            return Err(Error::Other(Box::new(Refused {
+                status,
+                kind: kind.rsplit(':').next().unwrap_or_default().to_owned(),
+                detail: problem.map(|problem| describe(&problem)).unwrap_or_default(),
+                retry_after: retry_after(response.headers()),
+            })));
+        }
+    }
+    Ok(response.map(Full::new).into())
+}
+
+/// Returns the explanations in a problem.
+pub(super) fn describe(problem: &Problem) -> String {
+    let more = problem.subproblems.iter().filter_map(|problem| problem.detail.clone());
+    problem.detail.clone().into_iter().chain(more).collect::<Vec<_>>().join("; ")
+}
+
+fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
+    let wait = match text.parse() {
+        Ok(seconds) => Duration::from_secs(seconds),
+        Err(_) => parse_http_date(text)?.duration_since(heard(headers).date).unwrap_or_default(),
+    };
+    Some(wait.min(RETRY_AFTER_MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_is_bounded() {
+        let date = "Mon, 19 Sep 2016 18:29:47 GMT";
+        for (text, expected) in [
+            ("90", Some(90)),
+            ("18446744073709551615", Some(7 * 86_400)),
+            ("-1", None),
+            ("Mon, 19 Sep 2016 18:31:47 GMT", Some(120)),
+        ] {
+            let headers = HeaderMap::from_iter(
+                [(RETRY_AFTER, text), (DATE, date)].map(|(name, text)| (name, text.parse().unwrap())),
+            );
+            assert_eq!(retry_after(&headers), expected.map(Duration::from_secs), "{text}");
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Checks whether a name leads to this cluster: asks each of its addresses for the answer to a made-up challenge, which
+//! only balancers of this cluster know. Later, checks whether clients get its certificate there.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Request;
+use http::header::{CONNECTION, HOST, USER_AGENT};
+use http_body_util::Full;
+use rustls_pki_types::CertificateDer;
+use scrimp_model::certificate::CertificateName;
+use scrimp_sys::dns::txt_records;
+use scrimp_sys::local_address::{is_local, is_public};
+use scrimp_sys::{http_client, tls_client};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, lookup_host};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::finding::{Answer, Finding};
+use super::redirects::TlsFinding;
+use crate::dns_record::Record;
+
+/// The port at which authorities ask for the answers to HTTP challenges.
+const CHALLENGE_PORT: u16 = 80;
+/// The port at which they check names over TLS (RFC 8737).
+const TLS_PORT: u16 = 443;
+/// Maximum number of addresses that are asked for one name.
+const ADDRESSES_MAX: usize = 16;
+/// Timeout for the DNS.
+const DNS_LIMIT: Duration = Duration::from_secs(10);
+/// Timeout for the answer of one address.
+const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+/// Maximum size of the body. The right answer is shorter.
+const BODY_BYTES_MAX: usize = 1024;
+
+/// Returns the host that is asked about a name. Any host below a wildcard will do.
+fn host_of(name: &CertificateName) -> String {
+    name.wildcard_parent().map_or_else(|| name.to_string(), |parent| format!("scrimp-check.{parent}"))
+}
+
+/// Resolves a host.
+async fn resolve(host: &str) -> Result<BTreeSet<IpAddr>, String> {
+    match timeout(DNS_LIMIT, lookup_host((host, CHALLENGE_PORT))).await {
+        Ok(Ok(found)) => Ok(found.map(|address| address.ip().to_canonical()).take(ADDRESSES_MAX).collect()),
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(_) => Err("no answer".to_owned()),
+    }
+}
+
+/// Whether the DNS has a record.
+pub(super) async fn has_record(record: &Record) -> bool {
+    let texts = timeout(DNS_LIMIT, txt_records(&record.name())).await;
+    texts.is_ok_and(|texts| texts.is_ok_and(|texts| record.is_in(&texts)))
+}
+
+/// Asks all addresses of a name. If `needs_public`, private addresses get no request. `record` is needed too, if it is given.
+pub(super) async fn look(
+    name: &CertificateName,
+    thumbprint: &str,
+    needs_public: bool,
+    record: Option<&Record>,
+) -> Finding {
+    let host = host_of(name);
+    let addresses = match resolve(&host).await {
+        Ok(addresses) => addresses,
+        Err(error) => return Finding { dns_error: Some(error), ..Finding::default() },
+    };
+    let mut tasks = JoinSet::new();
+    for address in addresses {
+        let (host, thumbprint) = (host.clone(), thumbprint.to_owned());
+        tasks.spawn(async move {
+            if needs_public && !is_public(address) {
+                return (address, Answer::Private);
+            }
+            let in_clear = timeout(ANSWER_LIMIT, ask_in_clear(&host, address, &thumbprint));
+            let late = |_| Err(format!("no answer within {} s", ANSWER_LIMIT.as_secs()));
+            let (answer, over_tls) = match in_clear.await.unwrap_or_else(late) {
+                // The authority follows redirects, as a proxy in front may send them.
+                Ok(Answer::Other(status @ 300..400)) => (Answer::Other(status), Answer::Ours),
+                Ok(answer) => return (address, answer),
+                // If port 80 is closed, the authority can check the name over TLS.
+                Err(reason) => (Answer::Silent(reason), Answer::OursOverTls),
+            };
+            match timeout(ANSWER_LIMIT, ask_over_tls(&host, address, &thumbprint)).await {
+                Ok(Ok(Answer::Ours)) => (address, over_tls),
+                _ => (address, answer),
+            }
+        });
+    }
+    let mut answers = tasks.join_all().await;
+    answers.sort_by_key(|(address, _)| *address);
+    let lacks_record = match record {
+        Some(record) => !has_record(record).await,
+        None => false,
+    };
+    Finding { answers, dns_error: None, lacks_record }
+}
+
+async fn ask_in_clear(host: &str, address: IpAddr, thumbprint: &str) -> Result<Answer, String> {
+    let stream = TcpStream::connect((address, CHALLENGE_PORT)).await.map_err(|error| error.to_string())?;
+    ask(stream, host, thumbprint).await
+}
+
+async fn ask_over_tls(host: &str, address: IpAddr, thumbprint: &str) -> Result<Answer, String> {
+    let stream = TcpStream::connect((address, TLS_PORT)).await.map_err(|error| error.to_string())?;
+    ask(tls_client::connect(stream, host).await?, host, thumbprint).await
+}
+
+/// Sends a made-up challenge.
+async fn ask(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    host: &str,
+    thumbprint: &str,
+) -> Result<Answer, String> {
+    let token = format!("scrimp-{:016x}", fastrand::u64(..));
+    let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
+    let request = Request::get(format!("/.well-known/acme-challenge/{token}"))
+        .header(HOST, host)
+        .header(USER_AGENT, "scrimp")
+        .header(CONNECTION, "close")
+        .body(Full::default())
+        .map_err(|error| error.to_string())?;
+    let response = http_client::send(stream, request).await.map_err(|error| error.to_string())?;
+    let status = response.status().as_u16();
+    let body = response.into_body().read(BODY_BYTES_MAX).await.unwrap_or_default();
+    let expected = format!("{token}.{thumbprint}");
+    let is_ours = status == 200 && body.trim_ascii() == expected.as_bytes();
+    Ok(if is_ours { Answer::Ours } else { Answer::Other(status) })
+}
+
+/// Checks whether each address of a name shows this certificate on port 443. If `needs_public`, private addresses prove
+/// nothing. A check of this machine's own address does not pass the firewall, so such an address must be in `visited`,
+/// unless that is `None`.
+pub(super) async fn look_at_tls(
+    name: &CertificateName,
+    certificate: &CertificateDer<'static>,
+    needs_public: bool,
+    visited: Option<Arc<BTreeSet<SocketAddr>>>,
+) -> TlsFinding {
+    let host = host_of(name);
+    let Ok(addresses) = resolve(&host).await else { return TlsFinding::Silent };
+    let mut tasks = JoinSet::new();
+    for address in addresses {
+        let (host, certificate, visited) = (host.clone(), certificate.clone(), visited.clone());
+        tasks.spawn(async move {
+            let is_open = |address: IpAddr| {
+                let at = SocketAddr::new(address, TLS_PORT);
+                visited.as_ref().is_none_or(|visited| visited.contains(&at))
+            };
+            if needs_public && !is_public(address) {
+                return TlsFinding::Uncertain(format!("{host} leads to {address} here, which is not on the internet"));
+            }
+            match timeout(ANSWER_LIMIT, leaf_at(&host, address)).await.unwrap_or_else(|_| Err("no answer".to_owned())) {
+                Ok(leaf) if leaf != certificate => TlsFinding::Uncertain(format!(
+                    "{address} shows another certificate, perhaps that of a CDN, which can redirect by itself"
+                )),
+                Ok(_) if !is_own(address) || is_open(address) => TlsFinding::Secure,
+                Ok(_) => TlsFinding::Uncertain(format!(
+                    "no client from outside has used port 443 of {address} yet: open https://{host} once"
+                )),
+                Err(reason) if answers(address).await => TlsFinding::Closed(format!(
+                    "{address} does not answer on port 443 ({reason}), so clients of {host} are not redirected to HTTPS: \
+                     open the port"
+                )),
+                Err(_) => TlsFinding::Silent,
+            }
+        });
+    }
+    let all = tasks.join_all().await;
+    // A dead address harms neither HTTP nor HTTPS more than the other.
+    let rank = |result: &TlsFinding| match result {
+        TlsFinding::Silent => 0,
+        TlsFinding::Secure => 1,
+        TlsFinding::Uncertain(_) => 2,
+        TlsFinding::Closed(_) => 3,
+    };
+    all.into_iter().max_by_key(rank).unwrap_or(TlsFinding::Silent)
+}
+
+/// Whether packets to an address stay on this machine. Loopback addresses do not count, because they have no firewall.
+fn is_own(address: IpAddr) -> bool {
+    !address.is_loopback() && is_local(address)
+}
+
+async fn leaf_at(host: &str, address: IpAddr) -> Result<CertificateDer<'static>, String> {
+    let stream = TcpStream::connect((address, TLS_PORT)).await.map_err(|error| error.to_string())?;
+    let stream = tls_client::connect(stream, host).await?;
+    let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    leaf.cloned().ok_or_else(|| "no certificate".to_owned())
+}
+
+/// Whether port 80 accepts connections.
+async fn answers(address: IpAddr) -> bool {
+    matches!(timeout(ANSWER_LIMIT, TcpStream::connect((address, CHALLENGE_PORT))).await, Ok(Ok(_)))
+}

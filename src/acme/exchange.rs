@@ -1,0 +1,180 @@
+//! Certificates that balancers exchange. Each balancer offers an index, and each certificate as a document of its own.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use scrimp_model::certificate::CertificateName;
+use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents, Indexes, digest_of};
+use scrimp_model::member::NodeId;
+use scrimp_report::Remark;
+use scrimp_sys::watch::Watched as _;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::chains::{ChainError, Chains, Object};
+use super::keys::{KeySource, Secret};
+
+/// The state of one name at a balancer, as it tells the others.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Entry {
+    pub(super) name: CertificateName,
+    /// The certificate that the balancer has: the first second of its validity, since 1970, and its document.
+    pub(super) certificate: Option<(u64, DocumentDigest)>,
+    /// The digest that answers an open challenge over TLS (RFC 8737).
+    pub(super) tls_challenge: Option<[u8; 32]>,
+    /// Whether the balancer is ordering a certificate at the moment.
+    pub(super) is_ordering: bool,
+    /// Whether the name has an address on the internet.
+    pub(super) is_public: bool,
+    /// Why the balancer cannot get a certificate.
+    pub(super) problem: Option<Remark>,
+}
+
+/// The state of a balancer, as it tells the others.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Index {
+    /// The names that it knows.
+    pub(super) entries: Vec<Entry>,
+    /// Why the balancer cannot serve HTTPS. Such a balancer orders no certificates. Older versions do not tell.
+    pub(super) no_https: Option<Remark>,
+}
+
+/// The indexes of the other balancers, each with its digest.
+pub(super) type Others = BTreeMap<NodeId, (DocumentDigest, Arc<Index>)>;
+
+/// The digests that answer this balancer's open challenges over TLS.
+pub(super) type Challenges = BTreeMap<CertificateName, [u8; 32]>;
+
+/// Encodes what this balancer offers to the others. Names that do not fit into the index are left out.
+pub(super) fn documents(chains: &Chains, challenges: &Challenges, mut index: Index) -> Documents {
+    let mut documents = Documents::default();
+    for entry in &mut index.entries {
+        entry.tls_challenge = challenges.get(&entry.name).copied();
+        entry.certificate = chains.document(&entry.name).map(|(not_before, digest, document)| {
+            documents.all.insert(digest, Arc::clone(document));
+            (seconds(not_before), digest)
+        });
+    }
+    let encode = |index: &Index| postcard::to_allocvec(index).unwrap_or_default();
+    let mut bytes = encode(&index);
+    while bytes.len() > DOCUMENT_BYTES_MAX {
+        index.entries.truncate(index.entries.len() * 9 / 10);
+        bytes = encode(&index);
+    }
+    documents.index = digest_of(&bytes);
+    documents.all.insert(documents.index, bytes.into());
+    documents
+}
+
+fn seconds(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO).as_secs()
+}
+
+/// Takes the certificates of other balancers and of stores.
+#[derive(Debug, Clone)]
+pub struct Inbox {
+    pub(super) chains: watch::Sender<Arc<Chains>>,
+    pub(super) others: watch::Sender<Arc<Others>>,
+    pub(super) may_order: watch::Sender<bool>,
+    pub(super) keys: KeySource,
+}
+
+impl Inbox {
+    /// Forgets the balancers that are not in `indexes`. Returns those whose newest index is not known yet.
+    pub fn outdated(&self, indexes: &Indexes) -> Vec<(NodeId, DocumentDigest)> {
+        self.others.send_if_modified(|others| {
+            let is_gone = others.keys().any(|node| !indexes.contains_key(node));
+            if is_gone {
+                Arc::make_mut(others).retain(|node, _| indexes.contains_key(node));
+            }
+            is_gone
+        });
+        let others = self.others.get();
+        let is_known =
+            |node: &NodeId, digest: &DocumentDigest| others.get(node).is_some_and(|(known, _)| known == digest);
+        indexes.iter().filter(|(node, digest)| !is_known(node, digest)).map(|(node, digest)| (*node, *digest)).collect()
+    }
+
+    /// Parses an index from another balancer, and returns it with the documents that this balancer needs from it.
+    ///
+    /// # Errors
+    /// If it is malformed.
+    pub fn read(&self, index: &[u8]) -> Result<(Index, Vec<DocumentDigest>), String> {
+        // The zero stands for the last field, which older versions do not send. In other cases it is ignored.
+        let index: Index = postcard::from_bytes(&[index, &[0]].concat())
+            .map_err(|error| format!("the index is malformed: {error}"))?;
+        let chains = self.chains.get();
+        let is_newer = |name: &CertificateName, not_before: u64| {
+            chains.document(name).is_none_or(|(mine, ..)| seconds(mine) < not_before)
+        };
+        let wanted = index.entries.iter().filter_map(|entry| Some((&entry.name, entry.certificate?)));
+        let wanted =
+            wanted.filter(|(name, (not_before, _))| is_newer(name, *not_before)).map(|(_, (_, digest))| digest);
+        let wanted = wanted.collect();
+        drop(chains);
+        Ok((index, wanted))
+    }
+
+    /// Adds a certificate. An older one than the present one is ignored.
+    ///
+    /// # Errors
+    /// If this cluster cannot use it.
+    pub fn add(&self, document: &[u8]) -> Result<(), ChainError> {
+        let issued = postcard::from_bytes(document).map_err(|_| ChainError::Unreadable)?;
+        let mut result = Ok(false);
+        self.chains.send_if_modified(|chains| {
+            result = Arc::make_mut(chains).add(&issued);
+            result == Ok(true)
+        });
+        result.map(drop)
+    }
+
+    /// Adds the certificates of an object from a store. Returns how many are in use now.
+    #[must_use]
+    pub fn restore(&self, object: &[u8]) -> usize {
+        let Ok(Object { version: 1, certificates }) = serde_json::from_slice(object) else { return 0 };
+        let mut count = 0;
+        self.chains.send_if_modified(|chains| {
+            let chains = Arc::make_mut(chains);
+            // Certificates that do not fit are from before a change of the key.
+            count = certificates.iter().filter(|issued| chains.add(issued) == Ok(true)).count();
+            count > 0
+        });
+        count
+    }
+
+    /// Returns all certificates as an object for a store.
+    #[must_use]
+    pub fn object(&self) -> Vec<u8> {
+        self.chains.get().object()
+    }
+
+    /// Returns a digest that changes with the certificates.
+    #[must_use]
+    pub fn digest(&self) -> DocumentDigest {
+        self.chains.get().digest()
+    }
+
+    /// Whether there are no certificates.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.chains.get().dates().next().is_none()
+    }
+
+    /// Replaces the secrets. New certificates use the first one.
+    pub fn rekey(&self, secrets: &[Secret]) {
+        let keys = self.keys.derive(secrets);
+        self.chains.send_modify(|chains| Arc::make_mut(chains).set_keys(keys));
+    }
+
+    /// Allows orders. Until then, the certificates may still be on their way from a store.
+    pub fn start_orders(&self) {
+        self.may_order.send_replace(true);
+    }
+
+    /// Notes the index of another balancer, after its certificates were added.
+    pub fn note(&self, node: NodeId, digest: DocumentDigest, index: Index) {
+        self.others.send_modify(|others| drop(Arc::make_mut(others).insert(node, (digest, Arc::new(index)))));
+    }
+}

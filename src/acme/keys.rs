@@ -1,0 +1,160 @@
+//! Derives the key of the account and the keys of the certificates from one secret, so that no balancer has to send or
+//! store a key.
+
+use std::fmt;
+use std::sync::Arc;
+
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::hkdf::{HKDF_SHA256, Prk, Salt};
+use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair as _};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use rustls_pki_types::PrivatePkcs8KeyDer;
+use scrimp_model::name::ClusterName;
+use serde_json::{Value, json};
+
+/// The order of the curve P-256. Private keys are smaller.
+const P256_ORDER: [u8; 32] = [
+    0xff, 0xff, 0xff, 0xff, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xbc, 0xe6, 0xfa, 0xad, 0xa7,
+    0x17, 0x9e, 0x84, 0xf3, 0xb9, 0xca, 0xc2, 0xfc, 0x63, 0x25, 0x51,
+];
+/// PKCS#8 of a key for P-256 without its public half, up to the 32 bytes of the private key.
+const PKCS8_HEAD: [u8; 35] = [
+    0x30, 0x41, 2, 1, 0, 0x30, 0x13, 6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1, 6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3,
+    1, 7, 4, 0x27, 0x30, 0x25, 2, 1, 1, 4, 0x20,
+];
+
+/// The secret from which all keys are derived.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Secret(pub [u8; 32]);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(MASKED)")
+    }
+}
+
+/// Derives the keys from secrets.
+#[derive(Debug, Clone)]
+pub(super) struct KeySource {
+    pub(super) cluster: ClusterName,
+    /// The URL of the authority's directory.
+    pub(super) directory: Box<str>,
+}
+
+impl KeySource {
+    pub(super) fn derive(&self, secrets: &[Secret]) -> Vec<Arc<Keys>> {
+        secrets.iter().map(|secret| Arc::new(Keys::new(secret, &self.cluster, &self.directory))).collect()
+    }
+}
+
+/// The keys that a cluster uses with one authority.
+pub(super) struct Keys {
+    secret: Prk,
+    /// The cluster and the directory of the authority, so that each pair has an account of its own.
+    scope: String,
+    thumbprint: Box<str>,
+}
+
+impl fmt::Debug for Keys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Keys({:?})", self.scope)
+    }
+}
+
+impl Keys {
+    pub(super) fn new(secret: &Secret, cluster: &ClusterName, directory: &str) -> Self {
+        let secret = Salt::new(HKDF_SHA256, b"scrimp acme").extract(&secret.0);
+        let mut keys = Self { secret, scope: format!("{cluster} {directory}"), thumbprint: "".into() };
+        // The members are in the order of RFC 7638.
+        let digest = digest(&SHA256, jwk(&keys.account()).to_string().as_bytes());
+        keys.thumbprint = BASE64_URL_SAFE_NO_PAD.encode(digest).into();
+        keys
+    }
+
+    /// Returns the key of the account.
+    pub(super) fn account(&self) -> PrivatePkcs8KeyDer<'static> {
+        self.derive(&[b"account ", self.scope.as_bytes()])
+    }
+
+    /// Returns the thumbprint of the account's key, which is part of the answer to every challenge (RFC 8555, 8.1).
+    pub(super) fn thumbprint(&self) -> &str {
+        &self.thumbprint
+    }
+
+    /// Returns the key of the certificate that results from an order.
+    pub(super) fn certificate(&self, order: &str) -> PrivatePkcs8KeyDer<'static> {
+        self.derive(&[b"certificate ", order.as_bytes()])
+    }
+
+    /// Returns a proof that a certificate comes from a balancer with these keys. `parts` are its name, its order and its
+    /// chain.
+    pub(super) fn proof(&self, parts: [&str; 3]) -> String {
+        BASE64_URL_SAFE_NO_PAD.encode(self.expand(&[b"proof ", parts.join("\n").as_bytes()]))
+    }
+
+    /// Checks the result of [`Keys::proof`].
+    pub(super) fn is_proof(&self, proof: &str, parts: [&str; 3]) -> bool {
+        verify_slices_are_equal(self.proof(parts).as_bytes(), proof.as_bytes()).is_ok()
+    }
+
+    fn derive(&self, purpose: &[&[u8]]) -> PrivatePkcs8KeyDer<'static> {
+        let mut scalar = [0; 32];
+        for counter in 0..=u8::MAX {
+            let info = [purpose, &[b" ", std::slice::from_ref(&counter)]].concat();
+            scalar = self.expand(&info);
+            if scalar != [0; 32] && scalar < P256_ORDER {
+                break;
+            }
+        }
+        [&PKCS8_HEAD[..], &scalar].concat().into()
+    }
+
+    fn expand(&self, info: &[&[u8]]) -> [u8; 32] {
+        let mut bytes = [0; 32];
+        // The only possible error is an output of more than 8,160 bytes.
+        self.secret.expand(info, HKDF_SHA256).and_then(|key| key.fill(&mut bytes)).expect("32 bytes are few");
+        bytes
+    }
+}
+
+/// Returns the public half of a derived key as an uncompressed point: 4, x, y.
+pub(super) fn public_half(key: &PrivatePkcs8KeyDer<'_>) -> Vec<u8> {
+    EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, key.secret_pkcs8_der())
+        .map(|pair| pair.public_key().as_ref().to_vec())
+        .expect("derived keys are valid")
+}
+
+/// Returns the public half of a derived key as JSON (RFC 7517).
+pub(super) fn jwk(key: &PrivatePkcs8KeyDer<'_>) -> Value {
+    let point = public_half(key);
+    let (x, y) = point[1..].split_at(32);
+    let [x, y] = [x, y].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part));
+    json!({ "crv": "P-256", "kty": "EC", "x": x, "y": y })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keys(byte: u8, cluster: &str, directory: &str) -> Keys {
+        Keys::new(&Secret([byte; 32]), &cluster.parse().unwrap(), directory)
+    }
+
+    #[test]
+    fn derived_keys_never_change() {
+        // Balancers of different versions share the account and the certificates.
+        let keys = keys(7, "default", "https://ca.example/directory");
+        assert_eq!(keys.thumbprint(), "fGkCmN0rk4GGMNBarbzplMamDpmolTQ_hBSnPZpi8lg");
+        let public = public_half(&keys.certificate("https://ca.example/order/1"));
+        assert_eq!(BASE64_URL_SAFE_NO_PAD.encode(&public[1..9]), "tZi4oCGs2lM");
+    }
+
+    #[test]
+    fn account_depends_on_secret_cluster_and_authority() {
+        let all = [("a", "x", 1), ("b", "x", 1), ("a", "y", 1), ("a", "x", 2)];
+        let mut thumbprints = all.map(|(cluster, url, byte)| keys(byte, cluster, url).thumbprint.clone());
+        thumbprints.sort();
+        assert!(thumbprints.windows(2).all(|pair| pair[0] != pair[1]), "{thumbprints:?}");
+    }
+}

@@ -1,0 +1,546 @@
+//! Gets certificates for the domains of applications from an authority such as Let's Encrypt (ACME, RFC 8555).
+//!
+//! ```text
+//!  Pools, certificates in files ──► names ──► core ──► lookup   does the name lead here?
+//!                Roster ─────────────────────► │  ──► order    talks to the authority
+//!                                              ▼
+//!                        chains ──► Managed: the proxy answers challenges and clients with it
+//! ```
+//!
+//! The balancers of a cluster share one account. Its key, and the key of each certificate, are derived from a secret
+//! that all of them have ([`keys`]). So every balancer can answer every challenge, and only public chains need to get
+//! from one to the other. One balancer orders each name; the roster decides which.
+//!
+//! The authority is contacted only after a request to the name's own address has reached a balancer of this cluster. For a
+//! wildcard, it must also find a record in the DNS ([`record`]). The first order tells which one.
+
+mod account;
+mod chains;
+mod client;
+mod clock;
+mod dns_record;
+mod domain_check;
+mod exchange;
+mod finding;
+mod keys;
+mod names;
+mod order;
+pub mod port_443;
+mod quota;
+mod redirects;
+mod schedule;
+pub mod secure_hosts;
+mod serving;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::future::pending;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
+
+pub use account::Binding;
+pub use chains::ChainError;
+use chains::{Chains, Issued};
+use client::Client;
+use clock::{LastHeard, Now};
+use exchange::{Challenges, Others};
+pub use exchange::{Inbox, Index};
+use finding::Finding;
+use keys::KeySource;
+pub use keys::Secret;
+use order::{OrderError, Session, Window};
+use redirects::TlsFinding;
+use scrimp_model::certificate::{CertificateName, Managed};
+use scrimp_model::document::Documents;
+use scrimp_model::member::Roster;
+use scrimp_model::name::ClusterName;
+use scrimp_model::pool::Pools;
+use scrimp_report::{CertificateReport, HttpsCounters, ListenReport};
+use scrimp_sys::time::sleep_until;
+use scrimp_sys::watch::Watched;
+use serving::{Port443, Serving};
+use tokio::sync::{OnceCell, watch};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use crate::schedule::{Action, Core};
+
+/// The settings of `[lb.https]`, while it is on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Settings {
+    /// When it is on.
+    pub mode: Mode,
+    /// The authority that issues the certificates.
+    pub authority: Authority,
+    /// Ties the account to a customer of the authority, if the authority wants that.
+    pub binding: Option<Binding>,
+    /// The secrets from which all keys are derived, the one in use first. Without one, the cluster keys are used.
+    pub keys: Vec<Secret>,
+    /// The files with these secrets, and with the credentials for `binding`.
+    pub files: Vec<PathBuf>,
+    /// The folder for the certificates. Without one, they are beside the admin socket.
+    pub folder: Option<PathBuf>,
+}
+
+/// Whether a balancer gets certificates by itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    /// Unless the cluster cannot be on the internet.
+    Auto,
+    /// Always.
+    On,
+}
+
+/// An authority that issues certificates through ACME.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Authority {
+    /// Let's Encrypt.
+    #[default]
+    LetsEncrypt,
+    /// The test service of Let's Encrypt. Browsers do not accept its certificates.
+    LetsEncryptStaging,
+    /// ZeroSSL.
+    ZeroSsl,
+    /// Google Trust Services.
+    Google,
+    /// Another authority, by the URL of its directory.
+    Directory(Box<str>),
+}
+
+impl Authority {
+    /// Returns the URL of the directory.
+    #[must_use]
+    pub fn directory(&self) -> &str {
+        match self {
+            Self::LetsEncrypt => instant_acme::LetsEncrypt::Production.url(),
+            Self::LetsEncryptStaging => instant_acme::LetsEncrypt::Staging.url(),
+            Self::ZeroSsl => instant_acme::ZeroSsl::Production.url(),
+            Self::Google => "https://dv.acme-v02.api.pki.goog/directory",
+            Self::Directory(url) => url,
+        }
+    }
+
+    /// Whether the authority serves only its customers, so that [`Settings::binding`] is needed.
+    #[must_use]
+    pub fn needs_binding(&self) -> bool {
+        matches!(self, Self::ZeroSsl | Self::Google)
+    }
+
+    /// Whether the authority issues certificates only for names and addresses of the public internet. An authority that
+    /// is given by its URL may be private, so it decides itself.
+    fn is_public(&self) -> bool {
+        !matches!(self, Self::Directory(_))
+    }
+}
+
+impl FromStr for Authority {
+    type Err = String;
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "letsencrypt" => Ok(Self::LetsEncrypt),
+            "letsencrypt-staging" => Ok(Self::LetsEncryptStaging),
+            "zerossl" => Ok(Self::ZeroSsl),
+            "google" => Ok(Self::Google),
+            url if url.starts_with("https://") && url.parse::<http::Uri>().is_ok() => Ok(Self::Directory(url.into())),
+            other => Err(format!(
+                "expected letsencrypt, letsencrypt-staging, zerossl, google or the URL of an ACME directory (https://…), \
+                 found {other:?}"
+            )),
+        }
+    }
+}
+
+impl fmt::Display for Authority {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::LetsEncrypt => "Let's Encrypt",
+            Self::LetsEncryptStaging => "the staging service of Let's Encrypt",
+            Self::ZeroSsl => "ZeroSSL",
+            Self::Google => "Google Trust Services",
+            Self::Directory(url) => url,
+        })
+    }
+}
+
+/// The inputs of [`Https::run`].
+#[derive(Debug)]
+pub struct Sources {
+    /// The routes, whose domains get certificates.
+    pub pools: watch::Receiver<Arc<Pools>>,
+    /// The certificates in files. Their names need no other certificate.
+    pub files: watch::Receiver<Arc<Vec<CertificateReport>>>,
+    /// The members, which decide who orders a name.
+    pub roster: watch::Receiver<Arc<Roster>>,
+    /// The listen ports of the proxy, or port 443 of nginx. `None` if nginx has it for certain.
+    pub listeners: Option<watch::Receiver<Arc<Vec<ListenReport>>>>,
+    /// Whether certificates may be used only after `listeners` has port 443. Otherwise it opens when a name needs it.
+    pub asks_first: bool,
+    /// The addresses of this machine at which clients from other networks have used HTTP or HTTPS. `None` if that does not
+    /// matter.
+    pub visited: Option<watch::Receiver<Arc<BTreeSet<SocketAddr>>>>,
+    /// Whether the user vouches for the firewall, and for port 443.
+    pub is_open: bool,
+}
+
+impl Sources {
+    fn visited(&self) -> Arc<BTreeSet<SocketAddr>> {
+        self.visited.as_ref().map(Watched::get).unwrap_or_default()
+    }
+
+    fn port_443(&mut self) -> Port443 {
+        let listeners = self.listeners.as_mut().map(Watched::get_and_update);
+        Port443::of(&self.pools.get(), listeners.as_ref().map(|all| all.as_slice()))
+    }
+}
+
+/// Waits for a new value. Never returns without a sender.
+async fn changed<T>(source: &mut Option<watch::Receiver<T>>) {
+    let has_changed = match source {
+        Some(source) => source.changed().await.is_ok(),
+        None => false,
+    };
+    if !has_changed {
+        pending::<()>().await;
+    }
+}
+
+/// Gets certificates and publishes them.
+#[derive(Debug)]
+pub struct Https {
+    authority: Authority,
+    binding: Option<Binding>,
+    uses_cluster_key: bool,
+    keys: KeySource,
+    /// The certificates that exist. Other parts add certificates from other balancers and from stores.
+    chains: watch::Sender<Arc<Chains>>,
+    /// The names of the other balancers.
+    others: watch::Sender<Arc<Others>>,
+    documents: watch::Sender<Arc<Documents>>,
+    may_order: watch::Sender<bool>,
+    /// Whether a name needs port 443.
+    needs_port: watch::Sender<bool>,
+    /// The answers to this balancer's challenges over TLS.
+    challenges: watch::Sender<Challenges>,
+    heard: LastHeard,
+    managed: watch::Sender<Arc<Managed>>,
+    report: watch::Sender<Arc<Vec<CertificateReport>>>,
+    counters: Arc<HttpsCounters>,
+}
+
+/// The result of a task.
+enum Done {
+    Looked(CertificateName, Finding),
+    Ordered(CertificateName, Result<Issued, OrderError>),
+    Asked(CertificateName, Option<Window>),
+    LookedAtTls(CertificateName, TlsFinding),
+}
+
+impl Https {
+    /// Derives the keys from the secrets, of which the first one is for new certificates. Nothing is sent before
+    /// [`Https::run`].
+    #[must_use]
+    pub fn new(settings: &Settings, secrets: &[Secret], cluster: &ClusterName) -> Self {
+        let authority = settings.authority.clone();
+        let keys = KeySource { cluster: cluster.clone(), directory: authority.directory().into() };
+        let chains = Chains::new(keys.derive(secrets));
+        let thumbprint = chains.keys().map(|keys| keys.thumbprint().into());
+        Self {
+            authority,
+            binding: settings.binding.clone(),
+            uses_cluster_key: settings.keys.is_empty(),
+            chains: watch::Sender::new(Arc::new(chains)),
+            others: watch::Sender::new(Arc::default()),
+            documents: watch::Sender::new(Arc::default()),
+            may_order: watch::Sender::new(false),
+            needs_port: watch::Sender::new(false),
+            challenges: watch::Sender::new(Challenges::new()),
+            heard: watch::Sender::new(None),
+            managed: watch::Sender::new(Arc::new(Managed { thumbprint, ..Managed::default() })),
+            report: watch::Sender::new(Arc::default()),
+            counters: Arc::default(),
+            keys,
+        }
+    }
+
+    /// Returns the certificates, and what the proxy needs to answer challenges.
+    #[must_use]
+    pub fn managed(&self) -> watch::Receiver<Arc<Managed>> {
+        self.managed.subscribe()
+    }
+
+    /// Returns the certificates in the form in which other balancers fetch them.
+    #[must_use]
+    pub fn documents(&self) -> watch::Receiver<Arc<Documents>> {
+        self.documents.subscribe()
+    }
+
+    /// Returns the place for certificates from other balancers.
+    #[must_use]
+    pub fn inbox(&self) -> Inbox {
+        Inbox {
+            chains: self.chains.clone(),
+            others: self.others.clone(),
+            may_order: self.may_order.clone(),
+            keys: self.keys.clone(),
+        }
+    }
+
+    /// Returns whether a name needs port 443.
+    #[must_use]
+    pub fn needs_port(&self) -> watch::Receiver<bool> {
+        self.needs_port.subscribe()
+    }
+
+    /// Returns the counters for the metrics.
+    #[must_use]
+    pub fn counters(&self) -> Arc<HttpsCounters> {
+        Arc::clone(&self.counters)
+    }
+
+    /// Returns a report for each name.
+    #[must_use]
+    pub fn report(&self) -> watch::Receiver<Arc<Vec<CertificateReport>>> {
+        self.report.subscribe()
+    }
+
+    /// Gets and renews certificates until `closed`.
+    pub async fn run(self, mut sources: Sources, closed: CancellationToken) {
+        let mut core = Core::new();
+        let mut serving = Serving::new(!sources.is_open, sources.asks_first, Instant::now());
+        let mut chains = self.chains.subscribe();
+        chains.mark_changed();
+        let mut others = self.others.subscribe();
+        let mut may_order = self.may_order.subscribe();
+        let mut challenges = self.challenges.subscribe();
+        let mut tasks = JoinSet::new();
+        // Exists only while there are orders: the authorities that this machine trusts take memory.
+        let mut session: Option<Arc<Session>> = None;
+        loop {
+            let now = self.now();
+            if serving.set_port(sources.port_443()) {
+                core.look_again(now);
+            }
+            core.set_no_https(serving.port().problem());
+            core.set_balancers(&sources.roster.get_and_update(), others.get_and_update(), now);
+            serving.set_without_https(core.balancer_without_https(), &sources.roster.get(), Instant::now());
+            core.set_names(self.wanted(&mut sources), now);
+            core.set_may_order(may_order.get_and_update() && *serving.port() == Port443::Ours);
+            if chains.has_changed().unwrap_or(false) {
+                core.set_certificates(chains.get_and_update().dates(), now);
+            }
+            for action in core.start(now) {
+                self.begin(action, &core, &mut session, &mut tasks);
+            }
+            if !core.is_ordering() {
+                session = None;
+            }
+            let everywhere = core.everywhere(now);
+            self.look_at_tls(everywhere.clone(), &mut serving, &sources, &mut tasks);
+            self.publish(&core, &serving, everywhere, &challenges.get_and_update());
+            let due = core.due(self.now()).into_iter().chain(serving.due(Instant::now())).min();
+            tokio::select! {
+                Some(done) = tasks.join_next() => {
+                    let more = std::iter::from_fn(|| tasks.try_join_next());
+                    let all: Vec<Done> = std::iter::once(done).chain(more).filter_map(Result::ok).collect();
+                    all.into_iter().for_each(|done| self.finish(&mut core, &mut serving, done));
+                }
+                changed = sources.pools.changed() => if changed.is_err() { return },
+                changed = sources.files.changed() => if changed.is_err() { return },
+                changed = sources.roster.changed() => if changed.is_err() { return },
+                changed = chains.changed() => if changed.is_err() { return } else { chains.mark_changed() },
+                changed = others.changed() => if changed.is_err() { return },
+                changed = challenges.changed() => if changed.is_err() { return },
+                changed = may_order.changed() => if changed.is_err() { return },
+                () = changed(&mut sources.listeners) => {}
+                () = changed(&mut sources.visited) => serving.redirects.hurry(Instant::now()),
+                () = sleep_until(due) => {}
+                () = closed.cancelled() => return,
+            }
+        }
+    }
+
+    /// Starts a task. `session` is shared by all orders at the same time.
+    fn begin(&self, action: Action, core: &Core, session: &mut Option<Arc<Session>>, tasks: &mut JoinSet<Done>) {
+        match action {
+            Action::Look(name) => {
+                let is_public = self.authority.is_public();
+                let thumbprint = self.managed.get().thumbprint.clone().unwrap_or_default();
+                let record = core.missing_record(&name);
+                tasks.spawn(async move {
+                    let finding = domain_check::look(&name, &thumbprint, is_public, record.as_ref()).await;
+                    Done::Looked(name, finding)
+                });
+            }
+            Action::Ask(name) => {
+                let Some(session) = self.session() else { return };
+                let held = self.chains.get().leaf(&name);
+                tasks.spawn(async move {
+                    let window = session.renewal_window(held.as_ref()).await;
+                    Done::Asked(name, window)
+                });
+            }
+            Action::Order(name) => {
+                *session = session.take().or_else(|| self.open_session());
+                let Some(session) = session.clone() else { return };
+                let (replaced, over_tls) = (self.chains.get().leaf(&name), core.needs_tls(&name));
+                let unfinished = core.unfinished(&name);
+                tasks.spawn(async move {
+                    let result = session.order(&name, replaced.as_ref(), over_tls, unfinished).await;
+                    Done::Ordered(name, result)
+                });
+            }
+        }
+    }
+
+    /// Checks for names whose certificate is `everywhere` whether clients get it.
+    fn look_at_tls(
+        &self,
+        everywhere: Vec<CertificateName>,
+        serving: &mut Serving,
+        sources: &Sources,
+        tasks: &mut JoinSet<Done>,
+    ) {
+        let chains = self.chains.get();
+        serving.redirects.set_names(everywhere, |name| chains.document(name).is_some(), Instant::now());
+        for name in serving.redirects.start(Instant::now()) {
+            let Some(leaf) = chains.leaf(&name) else { continue };
+            let is_public = self.authority.is_public();
+            let visited = (!sources.is_open).then(|| sources.visited());
+            tasks.spawn(async move {
+                let finding = domain_check::look_at_tls(&name, &leaf, is_public, visited).await;
+                Done::LookedAtTls(name, finding)
+            });
+        }
+    }
+
+    fn wanted(&self, sources: &mut Sources) -> names::Names {
+        let files = sources.files.get_and_update();
+        let visited = sources.visited();
+        names::wanted(&sources.pools.get_and_update(), &files, &visited, self.authority.is_public())
+    }
+
+    fn open_session(&self) -> Option<Arc<Session>> {
+        info!("ordering certificates from {}; its terms of service apply", self.authority);
+        self.session()
+    }
+
+    fn session(&self) -> Option<Arc<Session>> {
+        let chains = self.chains.get();
+        Some(Arc::new(Session {
+            directory: self.authority.directory().into(),
+            keys: Arc::clone(chains.keys()?),
+            old_keys: chains.old_keys().to_vec(),
+            binding: self.binding.clone(),
+            challenges: self.challenges.clone(),
+            client: Client::new(self.heard.clone()),
+            account: OnceCell::new(),
+        }))
+    }
+
+    fn now(&self) -> Now {
+        Now::new(Instant::now(), SystemTime::now(), self.heard.get())
+    }
+
+    fn finish(&self, core: &mut Core, serving: &mut Serving, done: Done) {
+        let now = self.now();
+        match done {
+            Done::LookedAtTls(name, finding) => serving.redirects.checked(&name, finding, Instant::now()),
+            Done::Looked(name, finding) => core.looked(&name, finding, now),
+            Done::Asked(name, window) => core.asked(&name, window, now),
+            Done::Ordered(name, Ok(issued)) => {
+                let mut added = Ok(false);
+                self.chains.send_if_modified(|chains| {
+                    added = Arc::make_mut(chains).add(&issued);
+                    added == Ok(true)
+                });
+                match added {
+                    Ok(_) => {
+                        self.counters.issued.inc();
+                        info!("{name} has a new certificate");
+                    }
+                    Err(error) => {
+                        warn!("{name} has no certificate: {error}");
+                        core.failed(&name, OrderError::new(error.to_string()), now);
+                        return;
+                    }
+                }
+                core.ordered(&name, now);
+                core.set_certificates(self.chains.get().dates(), now);
+            }
+            Done::Ordered(name, Err(error)) if error.todo.is_some() => {
+                info!("{name} gets no certificate yet: {}", error.reason);
+                core.failed(&name, error, now);
+            }
+            Done::Ordered(name, Err(error)) => {
+                self.counters.failed.inc();
+                warn!("{name} gets no certificate now: {}", error.reason);
+                core.failed(&name, error, now);
+            }
+        }
+    }
+
+    /// Publishes the certificates, the names that wait for one, and the reports. All balancers have the certificates for the
+    /// names in `everywhere`.
+    fn publish(&self, core: &Core, serving: &Serving, everywhere: Vec<CertificateName>, challenges: &Challenges) {
+        let chains = self.chains.get();
+        let (mut certificates, mut pending) = (chains.certificates(), serving.pending(core.pending(), Instant::now()));
+        self.needs_port.send_replace(!certificates.is_empty() || !pending.is_empty());
+        let mut challenged = Vec::new();
+        if serving.port().problem().is_some() && core.balancer_without_https().is_some() {
+            let held = certificates.iter().map(|one| one.name.clone());
+            challenged = pending.iter().cloned().chain(held).collect();
+        }
+        if !serving.may_use_certificates() {
+            (certificates, pending) = (Vec::new(), Vec::new());
+        }
+        let everywhere = serving.redirects.filter(everywhere);
+        let own = challenges.iter().map(|(name, digest)| (name, *digest));
+        let alpn: Vec<_> =
+            own.chain(core.challenges_of_others()).map(|(name, digest)| (name.clone(), digest)).collect();
+        let thumbprint = chains.keys().map(|keys| keys.thumbprint().into());
+        self.managed.send_if_modified(|managed| {
+            let next = Managed { certificates, pending, everywhere, alpn, thumbprint, challenged };
+            let is_new = **managed != next;
+            if is_new {
+                *managed = Arc::new(next);
+            }
+            is_new
+        });
+        let documents = exchange::documents(&chains, challenges, core.index());
+        self.documents.send_if_modified(|old| {
+            let is_new = old.index != documents.index;
+            if is_new {
+                *old = Arc::new(documents);
+            }
+            is_new
+        });
+        let mut report = core.report(self.now());
+        report.iter_mut().for_each(|report| report.needs_old_key &= self.uses_cluster_key);
+        serving.explain(&mut report, Instant::now());
+        self.report.send_if_modified(|old| {
+            let is_new = **old != report;
+            if is_new {
+                log_overdue(old, &report, self.now().clock);
+                *old = Arc::new(report);
+            }
+            is_new
+        });
+    }
+}
+
+/// Logs each new problem of a certificate that should have been renewed by now.
+fn log_overdue(old: &[CertificateReport], new: &[CertificateReport], now: SystemTime) {
+    let overdue = new.iter().filter(|report| report.renews.is_some_and(|at| at.get() < now));
+    for problem in overdue.filter_map(|report| report.problem.as_ref()) {
+        if old.iter().all(|report| report.problem.as_ref() != Some(problem)) {
+            warn!("{problem}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

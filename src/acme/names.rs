@@ -1,0 +1,190 @@
+//! Decides which names get a certificate: those that a ready backend offers, and that the authority can check. An
+//! application without a domain gets one for the address of this machine.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use scrimp_model::app::Transport;
+use scrimp_model::certificate::{CertificateName, covers};
+use scrimp_model::member::NodeId;
+use scrimp_model::name::{DomainPattern, Hostname};
+use scrimp_model::pool::{Pools, Route};
+use scrimp_report::CertificateReport;
+use scrimp_sys::local_address::is_public as is_on_internet;
+
+/// The names that get a certificate, each with a backend that offers it.
+pub(super) type Names = BTreeMap<CertificateName, NodeId>;
+
+/// The ports at which browsers look for a name.
+const WEB_PORTS: [u16; 2] = [80, 443];
+
+/// Top-level domains without certificates from public authorities: reserved by ICANN or by RFC 6761, RFC 6762, RFC 8375
+/// and RFC 9476.
+const PRIVATE_ENDINGS: [&str; 15] = [
+    "alt",
+    "arpa",
+    "corp",
+    "example",
+    "home",
+    "internal",
+    "intranet",
+    "invalid",
+    "lan",
+    "local",
+    "localdomain",
+    "localhost",
+    "mail",
+    "onion",
+    "test",
+];
+/// Second-level domains that are reserved for documentation.
+const RESERVED: [&str; 3] = ["example.com", "example.net", "example.org"];
+
+/// The port at which authorities check addresses.
+const CHALLENGE_PORT: u16 = 80;
+
+/// Maximum number of addresses of each kind that get a certificate. A machine can have whole networks of IPv6.
+const ADDRESSES_MAX: usize = 4;
+
+/// Returns the names that need a certificate. `files` are the certificates that the balancer already has. `visited` are the
+/// addresses of this machine at which clients from other networks have arrived, so an authority will too.
+pub(super) fn wanted(
+    pools: &Pools,
+    files: &[CertificateReport],
+    visited: &BTreeSet<SocketAddr>,
+    needs_public: bool,
+) -> Names {
+    let mut names = domains(pools, files, needs_public);
+    let is_web = |route: &&Route| {
+        route.domain.is_none() && route.transport == Transport::Http && route.listen.get() == CHALLENGE_PORT
+    };
+    let backend = pools.routes.iter().filter(is_web).find_map(|route| route.pool.backends.first());
+    // With a certificate in a file, such an application is usually for all of its names.
+    if let Some(backend) = backend.filter(|_| files.is_empty()) {
+        let reached = visited.iter().filter(|at| at.port() == CHALLENGE_PORT).map(SocketAddr::ip);
+        let (ipv4, ipv6): (Vec<IpAddr>, Vec<IpAddr>) = reached
+            .filter(|ip| !is_link_local(*ip) && (!needs_public || is_on_internet(*ip)))
+            .partition(IpAddr::is_ipv4);
+        let chosen = [ipv4, ipv6].into_iter().flat_map(|all| all.into_iter().take(ADDRESSES_MAX));
+        names.extend(chosen.map(|ip| (CertificateName::Address(ip), backend.node)));
+    }
+    names
+}
+
+fn domains(pools: &Pools, files: &[CertificateReport], needs_public: bool) -> Names {
+    let is_in_file = |name: &str| files.iter().flat_map(|file| &file.names).any(|own| covers(own, name));
+    let mut names = Names::new();
+    for route in &pools.routes {
+        let (Some(domain), Some(backend)) = (&route.domain, route.pool.backends.first()) else { continue };
+        let (DomainPattern::Exact(name) | DomainPattern::Wildcard(name)) = domain;
+        let is_web = route.transport == Transport::Http && WEB_PORTS.contains(&route.listen.get());
+        if is_web && (!needs_public || is_public(name)) && !is_in_file(&domain.to_string()) {
+            names.entry(CertificateName::Host(domain.clone())).or_insert(backend.node);
+        }
+    }
+    names
+}
+
+/// Whether an address is valid only together with an interface, so that no certificate can name it.
+fn is_link_local(ip: IpAddr) -> bool {
+    matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
+}
+
+/// Whether a public authority can issue a certificate for a name.
+fn is_public(name: &Hostname) -> bool {
+    let name = name.as_str();
+    let Some((_, ending)) = name.rsplit_once('.') else { return false };
+    let is_reserved = |domain: &&str| name == *domain || name.ends_with(&format!(".{domain}"));
+    !PRIVATE_ENDINGS.contains(&ending)
+        && !ending.bytes().all(|byte| byte.is_ascii_digit())
+        && !RESERVED.iter().any(is_reserved)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::{Instant, SystemTime};
+
+    use scrimp_model::app::{App, AppState, Offer, Protocol};
+    use scrimp_model::member::{Member, MemberState, Reach, Role, Roster};
+    use scrimp_model::name::Port;
+    use scrimp_model::pool::{Allow, AllowRule, Rules};
+
+    use super::*;
+
+    /// Returns an application on port 80 for one domain.
+    fn app(domain: &str, state: AppState) -> (App, AppState) {
+        let app = App {
+            domains: vec![domain.parse().unwrap()],
+            ..App::new(
+                domain.split('.').next().unwrap().parse().unwrap(),
+                Protocol::Http,
+                Port::new(8080).unwrap(),
+                Port::new(80).unwrap(),
+            )
+        };
+        (app, state)
+    }
+
+    /// Returns the pools of one backend.
+    fn pools(apps: Vec<(App, AppState)>, allow: Allow) -> Pools {
+        let member = Member {
+            id: NodeId(1),
+            name: Some("web".parse().unwrap()),
+            role: Some(Role::Backend),
+            address: ([10, 0, 0, 1], 7377).into(),
+            state: MemberState::Alive,
+            since: SystemTime::UNIX_EPOCH,
+            reach: Reach::Answers,
+            offer: Some(Arc::new(Offer { apps })),
+        };
+        let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members: vec![member] };
+        Pools::default().next(&roster, &Rules { allow, ..Rules::default() }, Instant::now())
+    }
+
+    #[test]
+    fn few_addresses_of_each_kind_get_certificates() {
+        let (mut any, state) = app("any.de", AppState::Ready);
+        any.domains.clear();
+        let pools = pools(vec![(any, state)], Allow::default());
+        let wanted = |visited: &BTreeSet<SocketAddr>, needs_public| -> Vec<String> {
+            wanted(&pools, &[], visited, needs_public).keys().map(ToString::to_string).collect()
+        };
+        let at = |text: &str| text.parse::<SocketAddr>().unwrap();
+        let few =
+            ["203.0.114.7:80", "203.0.114.8:443", "10.0.0.1:80", "[2a01:4f8::1]:80", "[fd00::1]:80", "[fe80::1]:80"];
+        let few = few.map(at).into();
+        assert_eq!(wanted(&few, true), ["203.0.114.7", "2a01:4f8::1"]);
+        assert_eq!(wanted(&few, false), ["10.0.0.1", "203.0.114.7", "2a01:4f8::1", "fd00::1"]);
+        let many = (1..60).map(|host| at(&format!("[2a01:4f8::{host}]:80"))).chain([at("203.0.114.7:80")]).collect();
+        assert_eq!(wanted(&many, true).len(), 1 + ADDRESSES_MAX);
+    }
+
+    #[test]
+    fn only_allowed_offers_of_ready_backends_get_certificates() {
+        let apps = [("shop.de", AppState::Ready), ("new.de", AppState::Starting), ("bank.de", AppState::Ready)];
+        let apps = apps.map(|(domain, state)| app(domain, state)).to_vec();
+        let allowed = vec!["shop.de".parse().unwrap(), "new.de".parse().unwrap()];
+        let pools = pools(apps, Allow { rules: vec![AllowRule { domains: allowed, ..AllowRule::default() }] });
+        assert_eq!(domains(&pools, &[], true), Names::from([("shop.de".parse().unwrap(), NodeId(1))]));
+        let file = CertificateReport { names: vec!["shop.de".to_owned()], ..CertificateReport::default() };
+        assert_eq!(domains(&pools, &[file], true), Names::new(), "it has a certificate in a file");
+    }
+
+    #[test]
+    fn private_and_reserved_names_are_not_public() {
+        for (name, expected) in [
+            ("shop.de", true),
+            ("www.shop.co.uk", true),
+            ("myexample.com", true),
+            ("localhost", false),
+            ("nas.local", false),
+            ("10.0.0.1", false),
+            ("example.com", false),
+            ("www.example.org", false),
+            ("a.test", false),
+        ] {
+            assert_eq!(is_public(&name.parse().unwrap()), expected, "{name}");
+        }
+    }
+}

@@ -1,0 +1,416 @@
+//! Orders certificates: goes through the steps of an ACME order (RFC 8555, 7.1.6).
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use instant_acme::{
+    Account, AuthorizationStatus, CertificateIdentifier, ChallengeStatus, ChallengeType, Error, Identifier, NewOrder,
+    Order, OrderStatus,
+};
+use rcgen::{CertificateParams, DistinguishedName, KeyPair};
+use rustls_pki_types::{CertificateDer, Der};
+use scrimp_model::certificate::{CertificateName, issuer_key_and_serial};
+use scrimp_model::name::Hostname;
+use scrimp_report::Remark;
+use tokio::sync::{OnceCell, watch};
+use tokio::time::{sleep, timeout};
+
+use super::account::{self, Binding};
+use super::chains::Issued;
+use super::client::{Client, Refused, describe, refused};
+use super::exchange::Challenges;
+use super::keys::Keys;
+use crate::dns_record::Record;
+use crate::domain_check::has_record;
+
+/// Timeout for an order. Validations can take half a minute, and some authorities issue slowly.
+const ORDER_LIMIT: Duration = Duration::from_secs(300);
+/// Time before the first question whether the authority has finished a step. It grows by half each time.
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const LAST_PAUSE: Duration = Duration::from_secs(5);
+/// The longest wait that the authority may ask for in the middle of an order. After a longer one, the order fails and is
+/// repeated later.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(20);
+/// Time in which the other balancers learn the answer to a challenge over TLS.
+const SPREAD_TIME: Duration = Duration::from_millis(500);
+/// The check of a domain that wildcards need. It takes no other step than one record in the DNS.
+const DNS_PERSIST_01: &str = "dns-persist-01";
+/// Time until the next attempt, if the authority issues no such certificates.
+const REFUSED_PAUSE: Duration = Duration::from_secs(24 * 3600);
+/// The profile of Let's Encrypt for certificates that are valid for 160 hours.
+const SHORT_LIVED: &str = "shortlived";
+/// How many errors of the network or the authority each step of an order survives.
+const ERRORS_MAX: u32 = 16;
+
+/// The time in which the authority wants a certificate to be renewed (RFC 9773).
+pub(super) type Window = (SystemTime, SystemTime);
+
+/// The reason why an order has failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct OrderError {
+    pub(super) reason: String,
+    /// When the authority wants to be asked again.
+    pub(super) retry_after: Option<Duration>,
+    /// Whether the authority has not answered, so that other orders would fail too.
+    pub(super) is_outage: bool,
+    /// The URL of the order, if it may still lead to a certificate.
+    pub(super) unfinished: Option<String>,
+    /// The step that a person must take first.
+    pub(super) todo: Option<Todo>,
+}
+
+/// A step that only a person can take. Wildcards need one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Todo {
+    /// Add a record to the DNS.
+    AddRecord(Box<Record>),
+    /// Use a certificate from a file, because the authority does not offer the check for wildcards.
+    UseFile,
+}
+
+/// How far an order has come.
+struct Progress {
+    /// The URL of the order, if it may still lead to a certificate.
+    order: Option<String>,
+    /// Whether the authority has accepted it, or has shown its state.
+    is_answered: bool,
+}
+
+impl OrderError {
+    pub(super) fn new(reason: impl Into<String>) -> Self {
+        // The authority's words may be long or hold control characters.
+        Self {
+            reason: Remark::from(reason.into()).to_string(),
+            retry_after: None,
+            is_outage: false,
+            unfinished: None,
+            todo: None,
+        }
+    }
+
+    /// Returns the error of an order that waits for a person.
+    pub(super) fn waits_for(todo: Todo) -> Self {
+        let (reason, retry_after) = match &todo {
+            Todo::AddRecord(record) => (format!("set the TXT record {record}"), None),
+            Todo::UseFile => {
+                let reason = "the authority does not offer dns-persist-01, the check for wildcards: use a certificate from a \
+                              file ([[lb.certificate]])";
+                (reason.to_owned(), Some(REFUSED_PAUSE))
+            }
+        };
+        Self { retry_after, todo: Some(todo), ..Self::new(reason) }
+    }
+}
+
+/// The connection to the authority. It exists only while there are orders.
+pub(super) struct Session {
+    pub(super) directory: Box<str>,
+    pub(super) keys: Arc<Keys>,
+    /// The keys of old secrets. The account may still have one of them.
+    pub(super) old_keys: Vec<Arc<Keys>>,
+    pub(super) binding: Option<Binding>,
+    /// Takes the answers to challenges over TLS.
+    pub(super) challenges: watch::Sender<Challenges>,
+    pub(super) client: Client,
+    pub(super) account: OnceCell<Account>,
+}
+
+impl Session {
+    /// Asks the authority when a certificate should be renewed. Returns `None` if it does not say.
+    pub(super) async fn renewal_window(&self, held: Option<&CertificateDer<'_>>) -> Option<Window> {
+        let id = identifier(held?);
+        // The response also tells the date.
+        let directory = self.client.get(&self.directory).await?;
+        let answer = self.client.get(&format!("{}/{}", directory["renewalInfo"].as_str()?, id?)).await?;
+        let time = |key: &str| humantime::parse_rfc3339_weak(answer["suggestedWindow"][key].as_str()?).ok();
+        Some((time("start")?, time("end")?))
+    }
+
+    /// Orders a certificate for a name that leads to this cluster. `replaced` is the present one. With `over_tls` the
+    /// authority checks the name on port 443. `unfinished` is the URL of an earlier order, which is continued: it may have
+    /// led to a certificate already.
+    pub(super) async fn order(
+        &self,
+        name: &CertificateName,
+        replaced: Option<&CertificateDer<'_>>,
+        over_tls: bool,
+        unfinished: Option<String>,
+    ) -> Result<Issued, OrderError> {
+        if name.to_string().contains('_') {
+            let reason = "authorities issue none for a name with an underscore: use another name, or a wildcard certificate \
+                          from a file ([[lb.certificate]])";
+            return Err(OrderError { retry_after: Some(REFUSED_PAUSE), ..OrderError::new(reason) });
+        }
+        let mut progress = Progress { order: unfinished, is_answered: false };
+        let issue = self.issue(name, replaced.and_then(identifier), over_tls, &mut progress);
+        let result = timeout(ORDER_LIMIT, issue).await;
+        self.challenges.send_if_modified(|challenges| challenges.remove(name).is_some());
+        let late = || OrderError {
+            is_outage: true,
+            ..OrderError::new("the authority did not finish the order within 5 minutes")
+        };
+        result.unwrap_or_else(|_| Err(late())).map_err(|error| OrderError {
+            // An order that has begun may count for the limits of the authority.
+            is_outage: error.is_outage && !progress.is_answered,
+            unfinished: progress.order,
+            ..error
+        })
+    }
+
+    /// Goes through all steps.
+    async fn issue(
+        &self,
+        name: &CertificateName,
+        replaces: Option<CertificateIdentifier<'static>>,
+        over_tls: bool,
+        progress: &mut Progress,
+    ) -> Result<Issued, OrderError> {
+        let mut patience = Patience::default();
+        let account = loop {
+            match self.account.get_or_try_init(|| self.open_account()).await {
+                Ok(account) => break account,
+                Err(error) => patience.bear(error).await?,
+            }
+        };
+        let earlier = match &progress.order {
+            Some(url) => resume(account, url, &mut patience).await?,
+            None => None,
+        };
+        let mut order = match earlier {
+            Some(order) => order,
+            None => begin(account, name, replaces, &mut patience).await?,
+        };
+        let url = order.url().to_owned();
+        *progress = Progress { order: Some(url.clone()), is_answered: true };
+        let result = self.finish(&mut order, name, account, over_tls).await;
+        // The checks of an order never change, so only a new order may offer the one for wildcards.
+        let lacks_check = result.as_ref().is_err_and(|error| error.todo == Some(Todo::UseFile));
+        if lacks_check || order.state().status == OrderStatus::Invalid {
+            progress.order = None;
+        }
+        Ok(Issued::new(&self.keys, name.clone(), url, result?))
+    }
+
+    async fn open_account(&self) -> Result<Account, Error> {
+        account::open(self.client.clone(), &self.directory, &self.keys, &self.old_keys, self.binding.as_ref()).await
+    }
+
+    /// Takes the step that the state of the order asks for, until there is a certificate. After an error the state is
+    /// read again: the step may have succeeded all the same.
+    async fn finish(
+        &self,
+        order: &mut Order,
+        name: &CertificateName,
+        account: &Account,
+        over_tls: bool,
+    ) -> Result<String, OrderError> {
+        let (mut has_answered, mut pause, mut patience) = (false, FIRST_PAUSE, Patience::default());
+        loop {
+            let step = match order.state().status {
+                OrderStatus::Pending if !has_answered => {
+                    has_answered = true;
+                    match name.wildcard_parent() {
+                        Some(domain) => {
+                            self.check_record(order, domain, account.id()).await?;
+                            answer(order, ChallengeType::Unknown(DNS_PERSIST_01.to_owned())).await
+                        }
+                        None if over_tls => self.answer_over_tls(order, name).await,
+                        None => answer(order, ChallengeType::Http01).await,
+                    }
+                }
+                OrderStatus::Pending | OrderStatus::Processing => {
+                    sleep(pause).await;
+                    pause = (pause + pause / 2).min(LAST_PAUSE);
+                    order.refresh().await.map(drop)
+                }
+                OrderStatus::Ready => {
+                    pause = FIRST_PAUSE;
+                    let request = self.request(order.url(), name)?;
+                    order.finalize_csr(&request).await
+                }
+                OrderStatus::Valid => match order.certificate().await {
+                    Ok(Some(pem)) => return Ok(pem),
+                    other => other.map(drop),
+                },
+                OrderStatus::Invalid => return Err(why_invalid(order).await),
+            };
+            let mut error = step.err();
+            if error.is_none() {
+                patience = Patience::default();
+            }
+            while let Some(last) = error {
+                patience.bear(last).await?;
+                has_answered = false;
+                error = order.refresh().await.err();
+            }
+        }
+    }
+
+    /// Publishes the answer to the challenge, and gives the other balancers time to fetch it.
+    async fn answer_over_tls(&self, order: &mut Order, name: &CertificateName) -> Result<(), Error> {
+        let mut authorizations = order.authorizations();
+        while let Some(authorization) = authorizations.next().await {
+            let mut authorization = authorization?;
+            if let Some(challenge) = authorization.challenge(ChallengeType::TlsAlpn01)
+                && let Ok(digest) = challenge.key_authorization().digest().as_ref().try_into()
+            {
+                self.challenges.send_modify(|challenges| {
+                    challenges.insert(name.clone(), digest);
+                });
+            }
+        }
+        sleep(SPREAD_TIME).await;
+        answer(order, ChallengeType::TlsAlpn01).await
+    }
+
+    /// Checks that the authority can find the record for a wildcard. It counts failed checks, so it must not look in vain.
+    async fn check_record(&self, order: &mut Order, domain: &Hostname, account: &str) -> Result<(), OrderError> {
+        let mut authorizations = order.authorizations();
+        while let Some(Ok(mut authorization)) = authorizations.next().await {
+            let is_pending = authorization.status == AuthorizationStatus::Pending;
+            if is_pending && authorization.challenge(ChallengeType::Unknown(DNS_PERSIST_01.to_owned())).is_none() {
+                return Err(OrderError::waits_for(Todo::UseFile));
+            }
+        }
+        let directory = self.client.get(&self.directory).await.unwrap_or_default();
+        let thumbprints = std::iter::once(&self.keys).chain(&self.old_keys).map(|keys| keys.thumbprint());
+        let record = Record::new(domain, &directory, account, thumbprints)
+            .ok_or_else(|| OrderError::new("the authority does not say which record a wildcard needs"))?;
+        if has_record(&record).await { Ok(()) } else { Err(OrderError::waits_for(Todo::AddRecord(Box::new(record)))) }
+    }
+
+    /// Builds the request for the certificate, signed with its derived key.
+    fn request(&self, order: &str, name: &CertificateName) -> Result<Vec<u8>, OrderError> {
+        let build = || {
+            let key = KeyPair::try_from(&self.keys.certificate(order))?;
+            let mut wanted = CertificateParams::new([name.to_string()])?;
+            wanted.distinguished_name = DistinguishedName::new();
+            wanted.serialize_request(&key).map(|request| request.der().to_vec())
+        };
+        build().map_err(|error: rcgen::Error| OrderError::new(format!("cannot build the request: {error}")))
+    }
+}
+
+/// Finds an order that was not finished. Returns `None` if it can no longer lead to a certificate.
+async fn resume(account: &Account, url: &str, patience: &mut Patience) -> Result<Option<Order>, OrderError> {
+    loop {
+        match account.order(url.to_owned()).await {
+            Ok(mut order) => return Ok((order.state().status != OrderStatus::Invalid).then_some(order)),
+            Err(error) if refused(&error).is_some_and(|refused| refused.status.is_client_error()) => return Ok(None),
+            Err(error) => patience.bear(error).await?,
+        }
+    }
+}
+
+/// Creates an order.
+async fn begin(
+    account: &Account,
+    name: &CertificateName,
+    mut replaces: Option<CertificateIdentifier<'static>>,
+    patience: &mut Patience,
+) -> Result<Order, OrderError> {
+    let address = name.address();
+    let identifiers = [address.map_or_else(|| Identifier::Dns(name.to_string()), Identifier::Ip)];
+    // Let's Encrypt issues certificates for addresses only if they live for six days.
+    let is_short = address.is_some() && account.profiles().any(|profile| profile.name == SHORT_LIVED);
+    loop {
+        let mut wanted = NewOrder::new(&identifiers);
+        if is_short {
+            wanted = wanted.profile(SHORT_LIVED);
+        }
+        // A renewal does not count against the authority's limits.
+        if let Some(replaces) = &replaces {
+            wanted = wanted.replaces(replaces.clone());
+        }
+        match account.new_order(&wanted).await {
+            Ok(order) => return Ok(order),
+            Err(error) if replaces.is_some() && is_about_renewal(&error) => replaces = None,
+            Err(error) => patience.bear(error).await?,
+        }
+    }
+}
+
+/// Tells the authority that it can ask for the answers to its challenges. Every balancer has them already.
+async fn answer(order: &mut Order, kind: ChallengeType) -> Result<(), Error> {
+    let mut authorizations = order.authorizations();
+    while let Some(authorization) = authorizations.next().await {
+        let mut authorization = authorization?;
+        if authorization.status != AuthorizationStatus::Pending {
+            continue;
+        }
+        let mut challenge =
+            authorization.challenge(kind.clone()).ok_or(Error::Unsupported("this kind of challenge"))?;
+        if challenge.status == ChallengeStatus::Pending {
+            challenge.set_ready().await?;
+        }
+    }
+    Ok(())
+}
+
+/// Asks the authority why it has refused an order.
+async fn why_invalid(order: &mut Order) -> OrderError {
+    let of_order = order.state().error.as_ref().map(describe);
+    let mut authorizations = order.authorizations();
+    while let Some(Ok(mut authorization)) = authorizations.next().await {
+        if let Ok(state) = authorization.refresh().await
+            && let Some(problem) = state.challenges.iter().find_map(|challenge| challenge.error.as_ref())
+        {
+            return OrderError::new(explain(&describe(problem)));
+        }
+    }
+    OrderError::new(of_order.unwrap_or_else(|| "the authority has refused the order without a reason".to_owned()))
+}
+
+/// Returns the name of a certificate for the authority (RFC 9773, 4.1).
+fn identifier(certificate: &CertificateDer<'_>) -> Option<CertificateIdentifier<'static>> {
+    let (key, serial) = issuer_key_and_serial(certificate)?;
+    Some(CertificateIdentifier::new(Der::from(key), Der::from(serial)).into_owned())
+}
+
+/// Whether the authority may accept the order if it is not called a renewal.
+fn is_about_renewal(error: &Error) -> bool {
+    match refused(error) {
+        Some(refused) => matches!(refused.status.as_u16(), 400 | 403 | 404 | 409),
+        None => matches!(error, Error::Unsupported(_)) || error.to_string().contains("replaces"),
+    }
+}
+
+/// Adds an explanation to a phrase of Let's Encrypt that few people understand.
+fn explain(detail: &str) -> String {
+    let is_remote = detail.to_ascii_lowercase().contains("secondary validation");
+    let hint = if is_remote { " (the authority asks from several countries: port 80 must be open to all)" } else { "" };
+    format!("the authority says: {detail}{hint}")
+}
+
+/// Counts the errors of one step that a repetition can mend.
+#[derive(Debug, Default)]
+struct Patience {
+    errors: u32,
+}
+
+impl Patience {
+    /// Waits a moment after an error. Fails if the authority has refused the order, or after too many errors.
+    async fn bear(&mut self, error: Error) -> Result<(), OrderError> {
+        let refused = refused(&error);
+        let retry_after = refused.and_then(|refused| refused.retry_after);
+        self.errors += 1;
+        if self.errors > ERRORS_MAX || refused.is_some_and(is_final) {
+            let is_outage = refused.is_none_or(|refused| refused.status.is_server_error());
+            let reason = format!("the authority fails: {error}");
+            return Err(OrderError { retry_after, is_outage, ..OrderError::new(reason) });
+        }
+        let pause = (FIRST_PAUSE * 2_u32.pow(self.errors)).min(LAST_PAUSE);
+        sleep(pause.max(retry_after.unwrap_or_default())).await;
+        Ok(())
+    }
+}
+
+/// Whether repeating the request now would be in vain. The state of an order can change between two requests, so errors
+/// about it are not final.
+fn is_final(refused: &Refused) -> bool {
+    let is_about_state = matches!(refused.kind.as_str(), "orderNotReady" | "malformed");
+    match refused.retry_after {
+        Some(wait) => wait > RETRY_AFTER_MAX,
+        None => refused.status.is_client_error() && !is_about_state,
+    }
+}

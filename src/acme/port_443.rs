@@ -1,0 +1,67 @@
+//! Finds out whether nginx or HAProxy can have port 443 for names that get certificates by themselves. The user's own sites
+//! or another program may have it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use scrimp_model::name::Port;
+use scrimp_proxy::{Visited, port_443_problem};
+use scrimp_report::ListenReport;
+use scrimp_sys::sock_diag;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+use tokio::time::{interval, timeout};
+use tracing::debug;
+
+const HTTP: u16 = 80;
+const HTTPS: Port = const { Port::new(443).unwrap() };
+/// Time between two looks at the clients of nginx. Connections of browsers stay open for a minute.
+const CLIENTS_INTERVAL: Duration = Duration::from_secs(5);
+/// Time until the next look, if another user of port 443 was found.
+const LOOK_AGAIN: Duration = Duration::from_secs(60);
+
+/// Looks for other users of port 443 as soon as a name needs it, after each reload, and while there is one. Publishes the
+/// result as a listen port. Runs until a sender is dropped.
+pub async fn watch(
+    mut needs_port: watch::Receiver<bool>,
+    mut settings: watch::Receiver<Option<scrimp_generate::Config>>,
+    ports: watch::Sender<Arc<Vec<ListenReport>>>,
+) {
+    while needs_port.wait_for(|needs_port| *needs_port).await.is_ok() {
+        let config = settings.get_and_update();
+        let error = match &config {
+            Some(config) => problem(config).await,
+            None => return,
+        };
+        let addresses = if error.is_none() { vec![SocketAddr::from(([0; 4], HTTPS.get()))] } else { Vec::new() };
+        let again = if error.is_some() { LOOK_AGAIN } else { Duration::MAX };
+        let report = ListenReport { port: HTTPS, transport: "http".to_owned(), addresses, error, optional: true };
+        ports.send_replace(Arc::new(vec![report]));
+        if let Ok(Err(_)) = timeout(again, settings.changed()).await {
+            return;
+        }
+    }
+}
+
+/// Returns why port 443 must be left alone, if so.
+async fn problem(config: &scrimp_generate::Config) -> Option<String> {
+    match scrimp_generate::check_port_443(config).await {
+        Ok(true) => None,
+        Ok(false) => port_443_problem(),
+        Err(reason) => Some(reason),
+    }
+}
+
+/// Notes at which addresses of this machine clients use nginx or HAProxy, which do not tell.
+pub async fn watch_clients(visited: Visited) {
+    let mut times = interval(CLIENTS_INTERVAL);
+    loop {
+        times.tick().await;
+        for port in [HTTP, HTTPS.get()] {
+            if let Err(error) = sock_diag::clients(port, |client, own| visited.note(client, own)) {
+                debug!("the kernel does not tell which clients use port {port}: {error}");
+            }
+        }
+    }
+}

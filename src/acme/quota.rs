@@ -1,0 +1,74 @@
+//! Counts the orders that the authority limits. A backend with many names delays only itself.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use scrimp_model::certificate::CertificateName;
+use scrimp_model::member::NodeId;
+
+/// Maximum number of orders within [`PERIOD`], by all balancers. Let's Encrypt allows 300, and some balancers may order at
+/// the same time.
+pub(super) const ORDERS_MAX: usize = 270;
+pub(super) const PERIOD: Duration = Duration::from_secs(3 * 3600);
+/// A backend can use this many times as many orders as remain: 203 of 270 if it is the only one, and 51 of the other 67 if
+/// it is the second.
+const SHARE: usize = 3;
+
+/// The orders within [`PERIOD`].
+#[derive(Debug, Default)]
+pub(super) struct Quota {
+    /// When each order was made, and which backend offers the name. The oldest ones come first.
+    orders: VecDeque<(Instant, CertificateName, NodeId)>,
+    counts: BTreeMap<NodeId, usize>,
+}
+
+impl Quota {
+    /// Adds an order. A name counts only once, because this balancer hears of its own orders again.
+    pub(super) fn add(&mut self, name: &CertificateName, backend: NodeId, now: Instant) {
+        if !self.orders.iter().any(|(_, known, _)| known == name) {
+            self.orders.push_back((now, name.clone(), backend));
+            *self.counts.entry(backend).or_default() += 1;
+        }
+    }
+
+    /// Forgets the orders that no longer count.
+    pub(super) fn expire(&mut self, now: Instant) {
+        while let Some((.., backend)) = self.orders.pop_front_if(|(at, ..)| now >= *at + PERIOD) {
+            let count = self.counts.entry(backend).or_default();
+            *count = count.saturating_sub(1);
+        }
+        self.counts.retain(|_, count| *count > 0);
+    }
+
+    /// Returns the number of orders for a backend.
+    pub(super) fn count(&self, backend: NodeId) -> usize {
+        self.counts.get(&backend).copied().unwrap_or(0)
+    }
+
+    /// Whether there can be another order for a backend.
+    pub(super) fn allows(&self, backend: NodeId) -> bool {
+        self.count(backend) < SHARE * ORDERS_MAX.saturating_sub(self.orders.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backend_that_comes_later_need_not_wait() {
+        let (mut quota, start) = (Quota::default(), Instant::now());
+        let mut fill = |backend: u64| {
+            let names = (0..1000).map(|number| format!("a{number}.b{backend}.de").parse().unwrap());
+            for name in names {
+                if quota.allows(NodeId(backend)) {
+                    quota.add(&name, NodeId(backend), start);
+                }
+            }
+            quota.count(NodeId(backend))
+        };
+        assert_eq!([1, 2, 3, 4].map(&mut fill), [203, 51, 12, 3]);
+        quota.expire(start + PERIOD);
+        assert_eq!((quota.count(NodeId(1)), quota.orders.len()), (0, 0));
+    }
+}

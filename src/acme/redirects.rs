@@ -1,0 +1,160 @@
+//! Decides for which names port 80 redirects clients to HTTPS. It does no input or output.
+//!
+//! A firewall may leave port 443 closed, and a CDN may speak plain HTTP to the balancers. A redirect would then lock out
+//! all clients. So each address of a name must first show the name's certificate on port 443.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use scrimp_model::certificate::CertificateName;
+use scrimp_report::CertificateReport;
+
+/// Maximum number of names that are checked at the same time. It is low, because new certificates come first.
+const CHECKS_MAX: usize = 2;
+/// Time between the first two checks of a name. It doubles after each check.
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+/// Maximum time between two checks until the first success.
+const LAST_PAUSE: Duration = Duration::from_secs(60);
+/// Time between two checks after a success: the DNS may lead to a CDN later.
+const RECHECK: Duration = Duration::from_secs(600);
+/// Number of failures in a row that end a success. A renewed certificate needs a moment to reach all balancers.
+const FAILURES_MIN: u32 = 3;
+
+/// The result of a check of all addresses of a name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum TlsFinding {
+    /// Each address shows the certificate.
+    Secure,
+    /// Nothing has answered at all, so the earlier result counts.
+    Silent,
+    /// Perhaps clients do not reach a balancer. The sentence says why.
+    Uncertain(String),
+    /// Clients reach port 80 but not port 443. The sentence names the address and a remedy.
+    Closed(String),
+}
+
+/// The names whose certificate every balancer has.
+#[derive(Debug, Default)]
+pub(super) struct Redirects {
+    names: BTreeMap<CertificateName, Check>,
+}
+
+#[derive(Debug)]
+struct Check {
+    /// The result that counts.
+    result: TlsFinding,
+    /// Number of checks since the last success.
+    failures: u32,
+    next_at: Instant,
+    is_running: bool,
+}
+
+impl Redirects {
+    /// Sets the names whose certificate every balancer has. Other names are kept while they have a certificate: a balancer
+    /// that has just started gets it soon.
+    pub(super) fn set_names(
+        &mut self,
+        everywhere: Vec<CertificateName>,
+        has_certificate: impl Fn(&CertificateName) -> bool,
+        now: Instant,
+    ) {
+        self.names.retain(|name, _| has_certificate(name));
+        // Browsers that are sent to an address would notice when its short-lived certificate ends.
+        for name in everywhere.into_iter().filter(|name| name.address().is_none()) {
+            let check = || Check { result: TlsFinding::Silent, failures: 0, next_at: now, is_running: false };
+            self.names.entry(name).or_insert_with(check);
+        }
+    }
+
+    /// Returns the names to check now.
+    pub(super) fn start(&mut self, now: Instant) -> Vec<CertificateName> {
+        let free = CHECKS_MAX.saturating_sub(self.names.values().filter(|check| check.is_running).count());
+        let due = self.names.iter_mut().filter(|(_, check)| !check.is_running && check.next_at <= now);
+        let start = |(name, check): (&CertificateName, &mut Check)| {
+            check.is_running = true;
+            name.clone()
+        };
+        due.take(free).map(start).collect()
+    }
+
+    /// Returns when [`Redirects::start`] must be called again at the latest.
+    pub(super) fn due(&self) -> Option<Instant> {
+        let is_full = self.names.values().filter(|check| check.is_running).count() >= CHECKS_MAX;
+        self.names.values().filter(|check| !check.is_running && !is_full).map(|check| check.next_at).min()
+    }
+
+    /// Records the result of a check.
+    pub(super) fn checked(&mut self, name: &CertificateName, result: TlsFinding, now: Instant) {
+        let Some(check) = self.names.get_mut(name) else { return };
+        check.is_running = false;
+        if result == TlsFinding::Secure {
+            (check.result, check.failures, check.next_at) = (result, 0, now + RECHECK);
+            return;
+        }
+        check.next_at = now + FIRST_PAUSE.saturating_mul(1 << check.failures.min(16)).min(LAST_PAUSE);
+        check.failures += 1;
+        if result != TlsFinding::Silent && (check.result != TlsFinding::Secure || check.failures >= FAILURES_MIN) {
+            check.result = result;
+        }
+    }
+
+    /// Checks all names again that were not secure.
+    pub(super) fn hurry(&mut self, now: Instant) {
+        for check in self.names.values_mut().filter(|check| check.result != TlsFinding::Secure) {
+            check.next_at = now;
+        }
+    }
+
+    /// Keeps those of `everywhere` whose clients may be redirected.
+    pub(super) fn filter(&self, everywhere: Vec<CertificateName>) -> Vec<CertificateName> {
+        let secure = self.names.iter().filter(|(_, check)| check.result == TlsFinding::Secure);
+        let secure: BTreeSet<&CertificateName> = secure.map(|(name, _)| name).collect();
+        everywhere.into_iter().filter(|name| secure.contains(name)).collect()
+    }
+
+    /// Adds to the report of a certificate why port 80 does not redirect.
+    pub(super) fn explain(&self, report: &mut CertificateReport) {
+        let name = report.names.first().and_then(|name| name.parse::<CertificateName>().ok());
+        match name.and_then(|name| self.names.get(&name)).map(|check| &check.result) {
+            Some(TlsFinding::Uncertain(reason)) => report.no_redirect = Some(reason.clone()),
+            Some(TlsFinding::Closed(reason)) => {
+                report.no_redirect = Some(reason.clone());
+                report.problem.get_or_insert_with(|| reason.clone());
+            }
+            Some(TlsFinding::Secure | TlsFinding::Silent) | None => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn name() -> CertificateName {
+        "shop.de".parse().unwrap()
+    }
+
+    #[test]
+    fn port_80_redirects_only_after_port_443_has_answered() {
+        let (mut redirects, mut now) = (Redirects::default(), Instant::now());
+        let redirected = |redirects: &Redirects| redirects.filter(vec![name()]).len();
+        redirects.set_names(vec![name()], |_| true, now);
+        let mut check = |redirects: &mut Redirects, result| {
+            now = now.max(redirects.due().unwrap());
+            assert_eq!(redirects.start(now), [name()]);
+            assert_eq!((redirects.start(now).len(), redirects.due()), (0, None), "one check at a time");
+            redirects.checked(&name(), result, now);
+            redirected(redirects)
+        };
+        let closed = || TlsFinding::Closed("open port 443".to_owned());
+        assert_eq!(redirected(&redirects), 0);
+        assert_eq!(check(&mut redirects, closed()), 0);
+        let mut report = CertificateReport { names: vec![name().to_string()], ..CertificateReport::default() };
+        redirects.explain(&mut report);
+        assert_eq!(report.problem.as_deref(), Some("open port 443"));
+        assert_eq!(check(&mut redirects, TlsFinding::Secure), 1);
+        assert_eq!(check(&mut redirects, closed()), 1, "one failure changes nothing");
+        assert_eq!(check(&mut redirects, TlsFinding::Silent), 1);
+        assert_eq!(check(&mut redirects, TlsFinding::Uncertain("a CDN".to_owned())), 0);
+    }
+}

@@ -1,0 +1,536 @@
+//! Decides what to do for each name and when. It does no input or output.
+//!
+//! ```text
+//!              leads here            certificate
+//!  elsewhere ─────────────► ordering ────────────► held
+//!      ▲  ▲                    │                     │
+//!      │  └─── failed ◄────────┘                     │
+//!      └─────────── time to renew ───────────────────┘
+//! ```
+//!
+//! A name without a valid certificate is looked up again and again, at first quickly, later each minute. An order needs
+//! a look that has just found that the name leads to this cluster. A renewal also needs a date from the authority: by a
+//! wrong clock, each new certificate could seem old.
+
+mod name;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use name::{Dates, Failure, Name, Task, hash, share_of};
+use scrimp_model::certificate::CertificateName;
+use scrimp_model::member::{MemberState, NodeId, Role, Roster};
+use scrimp_report::{CertificateReport, Remark};
+
+use super::clock::Now;
+use super::exchange::{Entry, Index, Others};
+use super::finding::Finding;
+use super::names::Names;
+use super::order::{OrderError, Todo, Window};
+use super::quota::{self, Quota};
+use crate::dns_record::Record;
+
+/// Maximum number of names that are looked up at the same time.
+const LOOKS_MAX: usize = 16;
+/// Maximum number of orders at the same time.
+const ORDERS_MAX: usize = 8;
+/// Authorities set the start of a certificate back by at most this much.
+const BACKDATE_MAX: Duration = minutes(60);
+/// Time between the first two looks. It doubles after each look.
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+/// Maximum time between two looks.
+const LAST_PAUSE: Duration = Duration::from_secs(60);
+/// Maximum time between two looks while the present certificate serves clients and all addresses answer.
+const RELAXED_PAUSE: Duration = minutes(10);
+/// Time after a failed order until the next one, by the number of failures.
+const RETRIES: [Duration; 4] = [minutes(1), minutes(10), minutes(100), minutes(24 * 60)];
+/// Longest time until the next order while an address of the name is silent: another try may reach another address. Near
+/// the end of a certificate, failed orders are also repeated this often.
+const RETRY_OFTEN: Duration = minutes(60);
+/// Time after the end of a certificate in which failed orders are still repeated every [`RETRY_OFTEN`]. Let's Encrypt
+/// blocks names that fail for months.
+const RETRY_AFTER_END: Duration = minutes(30 * 24 * 60);
+/// Time after an order that the authority did not answer until the next one, for any name. It doubles each time.
+const OUTAGE_FIRST: Duration = minutes(1);
+const OUTAGE_LAST: Duration = minutes(60);
+/// After the addresses of a name have changed, the next order may come this early. Let's Encrypt allows five failures an
+/// hour.
+const RETRY_AFTER_CHANGE: Duration = minutes(20);
+/// Time from a new certificate to the first question when it should be renewed.
+const ASK_FIRST: Duration = Duration::from_secs(5);
+/// Time between two questions when a certificate should be renewed.
+const ASK_INTERVAL: Duration = minutes(12 * 60);
+/// Average time between two certificates for the same name, if they live longer than 17 days. One more is allowed at any
+/// time. Let's Encrypt allows five a week.
+const ISSUE_INTERVAL: Duration = minutes(42 * 60);
+/// A balancer that has said nothing about its certificates for this long does not take part.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// Time after which another balancer tries to get a certificate that is missing or urgent.
+const TURN: Duration = minutes(60);
+/// How often the wall clock is read while nothing else happens. It may have been changed.
+const CLOCK_INTERVAL: Duration = minutes(60);
+/// Time after a question for the date that the authority did not answer. It doubles each time, up to an hour.
+const DATE_PAUSE: Duration = minutes(1);
+
+const fn minutes(count: u64) -> Duration {
+    Duration::from_secs(60 * count)
+}
+
+/// A task to start.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Check whether the name leads here.
+    Look(CertificateName),
+    /// Order a certificate.
+    Order(CertificateName),
+    /// Ask the authority for the date, and when the certificate should be renewed.
+    Ask(CertificateName),
+}
+
+/// An authority that does not answer. All names wait for it.
+#[derive(Debug, Clone, Copy)]
+struct Outage {
+    pause: Duration,
+    retry_at: Instant,
+}
+
+/// Returns what the other balancers say about their names.
+fn entries(others: &Others) -> impl Iterator<Item = &Entry> {
+    others.values().flat_map(|(_, index)| &index.entries)
+}
+
+/// The state of all names.
+#[derive(Debug)]
+pub(super) struct Core {
+    names: BTreeMap<CertificateName, Name>,
+    me: NodeId,
+    /// The active balancers, each with the moment since which this node knows it.
+    balancers: BTreeMap<NodeId, Instant>,
+    /// The balancers that get certificates, sorted. They share the names among themselves.
+    owners: Vec<NodeId>,
+    others: Arc<Others>,
+    /// Why this balancer cannot serve HTTPS, if it cannot.
+    no_https: Option<Remark>,
+    /// Whether the stores of certificates have been read.
+    may_order: bool,
+    /// The orders for new names, by any balancer.
+    quota: Quota,
+    outage: Option<Outage>,
+    /// When the authority was last asked for the date in vain, and the pause after it.
+    date_asked: Option<(Instant, Duration)>,
+}
+
+impl Core {
+    pub(super) fn new() -> Self {
+        Self {
+            names: BTreeMap::new(),
+            me: NodeId(0),
+            balancers: BTreeMap::new(),
+            owners: Vec::new(),
+            others: Arc::default(),
+            no_https: None,
+            may_order: false,
+            quota: Quota::default(),
+            outage: None,
+            date_asked: None,
+        }
+    }
+
+    /// Sets whether orders may begin.
+    pub(super) fn set_may_order(&mut self, may_order: bool) {
+        self.may_order = may_order;
+    }
+
+    /// Looks up all names again that wait to be ordered.
+    pub(super) fn look_again(&mut self, now: Now) {
+        for state in self.names.values_mut().filter(|state| state.held.is_none()) {
+            (state.is_ready, state.looks, state.look_at) = (false, 0, now.instant);
+        }
+    }
+
+    /// Sets why this balancer cannot serve HTTPS, if it cannot. [`Core::set_balancers`] must follow.
+    pub(super) fn set_no_https(&mut self, reason: Option<&str>) {
+        self.no_https = reason.map(|reason| reason.to_owned().into());
+    }
+
+    /// Returns why a balancer cannot serve HTTPS, if it has said so.
+    fn no_https(&self, node: NodeId) -> Option<&Remark> {
+        if node == self.me { self.no_https.as_ref() } else { self.others.get(&node)?.1.no_https.as_ref() }
+    }
+
+    /// Returns a balancer that cannot serve HTTPS although others can, and the reason. This balancer comes first.
+    pub(super) fn balancer_without_https(&self) -> Option<(NodeId, &Remark)> {
+        let mut balancers = std::iter::once(&self.me).chain(self.balancers.keys()).filter(|_| !self.owners.is_empty());
+        balancers.find_map(|node| Some((*node, self.no_https(*node)?)))
+    }
+
+    /// Sets the active balancers, and what the others have said about their certificates. A balancer that says nothing
+    /// for some seconds gets no certificates by itself, so it cannot own names. Neither can one that cannot serve HTTPS. A
+    /// suspected balancer keeps only the orders that it has begun: it is probably dead, but the gossip needs two more
+    /// seconds to be sure.
+    pub(super) fn set_balancers(&mut self, roster: &Roster, others: Arc<Others>, now: Now) {
+        let active = roster.members.iter().filter(|member| member.state.is_active());
+        // The role is unknown until the member's record has arrived.
+        let active = active.filter(|member| member.role != Some(Role::Backend)).map(|member| member.id);
+        let suspects = roster.members.iter().filter(|member| member.state == MemberState::Suspect);
+        let suspects: BTreeSet<NodeId> = suspects.map(|member| member.id).collect();
+        let since = |node: NodeId| self.balancers.get(&node).copied().unwrap_or(now.instant);
+        let balancers: BTreeMap<NodeId, Instant> = active.map(|node| (node, since(node))).collect();
+        let is_same = self.me == roster.me && *self.others == *others;
+        (self.me, self.balancers, self.others) = (roster.me, balancers, others);
+        let is_owner = |balancer: &(&NodeId, &Instant)| {
+            let node = balancer.0;
+            self.silent_until(*balancer).is_none_or(|end| now.instant < end)
+                && !suspects.contains(node)
+                && self.no_https(*node).is_none()
+        };
+        let owners: Vec<NodeId> = self.balancers.iter().filter(is_owner).map(|(node, _)| *node).collect();
+        if !is_same || self.owners != owners {
+            self.owners = owners;
+            self.share_names(|_| true, now);
+        }
+    }
+
+    /// Decides again which of these names this balancer orders. A name that another balancer is ordering stays there.
+    fn share_names(&mut self, is_affected: impl Fn(&Name) -> bool, now: Now) {
+        let entries = entries(&self.others);
+        let claimed: BTreeSet<&CertificateName> =
+            entries.filter(|entry| entry.is_ordering).map(|entry| &entry.name).collect();
+        for (name, state) in self.names.iter_mut().filter(|(_, state)| is_affected(state)) {
+            state.turn = state.turn(now);
+            let owner = owner(name, &self.owners, state.turn);
+            state.is_mine = owner.is_none_or(|it| it == self.me) && !claimed.contains(name);
+        }
+    }
+
+    /// Returns what this balancer tells the others about its names.
+    pub(super) fn index(&self) -> Index {
+        let entry = |(name, state): (&CertificateName, &Name)| Entry {
+            name: name.clone(),
+            certificate: None,
+            tls_challenge: None,
+            is_ordering: state.task == Some(Task::Order),
+            is_public: state.is_public(),
+            problem: state.reason(name).filter(|_| state.is_mine && state.backend.is_some()).map(Remark::from),
+        };
+        Index { entries: self.names.iter().map(entry).collect(), no_https: self.no_https.clone() }
+    }
+
+    /// Sets the names that are offered now. Certificates of other names stay in use until they end.
+    pub(super) fn set_names(&mut self, mut offered: Names, now: Now) {
+        for (name, state) in &mut self.names {
+            state.backend = offered.remove(name);
+        }
+        self.names.retain(|_, state| state.is_needed(now));
+        for (name, backend) in offered {
+            let is_mine = owner(&name, &self.owners, 0).is_none_or(|it| it == self.me);
+            self.names.insert(name, Name::new(Some(backend), is_mine, now.instant));
+        }
+        let entries = entries(&self.others);
+        for entry in entries.filter(|entry| entry.is_public) {
+            if let Some(state) = self.names.get_mut(&entry.name) {
+                state.was_public = true;
+            }
+        }
+    }
+
+    /// Sets all certificates that exist, each with the first and the last moment at which it is valid.
+    pub(super) fn set_certificates<'a>(
+        &mut self,
+        certificates: impl Iterator<Item = (&'a CertificateName, SystemTime, SystemTime, bool)>,
+        now: Now,
+    ) {
+        let mut removed: BTreeSet<CertificateName> =
+            self.names.iter().filter(|(_, state)| state.held.is_some()).map(|(name, _)| name.clone()).collect();
+        for (name, not_before, not_after, is_old) in certificates {
+            removed.remove(name);
+            let dates = Dates::new(name, not_before, not_after, is_old);
+            let is_mine = owner(name, &self.owners, 0).is_none_or(|it| it == self.me);
+            let state = self.names.entry(name.clone()).or_insert_with(|| Name::new(None, is_mine, now.instant));
+            if state.held != Some(dates) {
+                // Another balancer has ordered it.
+                if state.is_limited() && now.clock < not_before + BACKDATE_MAX + quota::PERIOD {
+                    self.quota.add(name, state.backend.unwrap_or(NodeId(0)), now.instant);
+                }
+                (state.held, state.suggested, state.ask_at) = (Some(dates), None, now.instant + ASK_FIRST);
+                (state.looks, state.is_ready, state.failure) = (0, false, None);
+            }
+        }
+        self.names.retain(|name, state| {
+            state.held = state.held.filter(|_| !removed.contains(name));
+            state.is_needed(now)
+        });
+    }
+
+    /// Returns the tasks to start now.
+    pub(super) fn start(&mut self, now: Now) -> Vec<Action> {
+        let mut actions = Vec::new();
+        if self.names.values().any(|state| state.turn(now) != state.turn) {
+            self.share_names(|state| state.turn(now) != state.turn, now);
+        }
+        while let Some(name) = self.next_look(now) {
+            actions.push(Action::Look(name));
+        }
+        actions.extend(self.next_question(now).map(Action::Ask));
+        self.quota.expire(now.instant);
+        while self.may_order
+            && self.has_heard_all(now)
+            && let Some(name) = self.next_order(now)
+        {
+            actions.push(Action::Order(name));
+        }
+        actions
+    }
+
+    /// Chooses a name to look up: the longest waiting name of the backend with the fewest lookups in progress.
+    fn next_look(&mut self, now: Now) -> Option<CertificateName> {
+        let looking: Vec<NodeId> = self.in_progress(Task::Look).collect();
+        let candidates = self.names.iter().filter(|(_, state)| state.look_due(now).is_some_and(|at| at <= now.instant));
+        let rank = |state: &Name| (looking.iter().filter(|node| state.backend == Some(**node)).count(), state.look_at);
+        let (name, _) = candidates.min_by_key(|(_, state)| rank(state)).filter(|_| looking.len() < LOOKS_MAX)?;
+        let name = name.clone();
+        self.names.get_mut(&name)?.task = Some(Task::Look);
+        Some(name)
+    }
+
+    /// Chooses a certificate about which the authority is asked. One question at a time is enough.
+    fn next_question(&mut self, now: Now) -> Option<CertificateName> {
+        let is_asking = self.in_progress(Task::Ask).next().is_some();
+        let date_at = self.date_due(now);
+        let is_due = |state: &Name| state.ask_due(date_at, now).is_some_and(|at| at <= now.instant);
+        let mut due = self.names.iter_mut().filter(|(_, state)| is_due(state));
+        let (name, state) = due.next().filter(|_| !is_asking)?;
+        state.task = Some(Task::Ask);
+        Some(name.clone())
+    }
+
+    /// Returns when the authority can be asked for the date again. `None` if this balancer knows it, or has not asked yet:
+    /// then the first question about a certificate comes soon.
+    fn date_due(&self, now: Now) -> Option<Instant> {
+        self.date_asked.filter(|_| !now.is_sure).map(|(at, pause)| at + pause)
+    }
+
+    /// Records when the authority wants a certificate to be renewed, if it has said so.
+    pub(super) fn asked(&mut self, name: &CertificateName, window: Option<Window>, now: Now) {
+        let last = self.date_asked.filter(|_| !now.is_sure).map(|(_, pause)| (pause * 2).min(CLOCK_INTERVAL));
+        self.date_asked = Some((now.instant, last.unwrap_or(DATE_PAUSE)));
+        let Some(state) = self.names.get_mut(name) else { return };
+        (state.task, state.ask_at) = (None, now.instant + ASK_INTERVAL);
+        if let (Some((start, end)), Some(held)) = (window, state.held) {
+            let length = end.duration_since(start).unwrap_or_default();
+            let latest = held.not_after - held.lifetime / 10;
+            state.suggested = Some((start + length.mul_f64(share_of(name))).min(latest));
+        }
+    }
+
+    /// Chooses a name to order: a renewal, or else a new name of the backend with the fewest orders.
+    fn next_order(&mut self, now: Now) -> Option<CertificateName> {
+        if self.in_progress(Task::Order).count() >= ORDERS_MAX {
+            return None;
+        }
+        // Renewals come first.
+        let limited = |state: &Name| state.backend.filter(|_| state.is_limited());
+        let candidates = self.names.iter().filter(|(_, state)| state.is_waiting());
+        let (name, _) = candidates
+            .filter(|(_, state)| limited(state).is_none_or(|backend| self.quota.allows(backend)))
+            .min_by_key(|(_, state)| limited(state).map(|backend| self.quota.count(backend)))?;
+        let name = name.clone();
+        let state = self.names.get_mut(&name)?;
+        (state.task, state.is_ready) = (Some(Task::Order), false);
+        if let Some(backend) = limited(state) {
+            self.quota.add(&name, backend, now.instant);
+        }
+        Some(name)
+    }
+
+    /// Whether all balancers have said which certificates they have. A balancer that has just started must not order those
+    /// again.
+    fn has_heard_all(&self, now: Now) -> bool {
+        self.balancers.iter().filter_map(|balancer| self.silent_until(balancer)).all(|end| now.instant >= end)
+    }
+
+    /// Returns until when a balancer's first index may still be missing. `None` if it has arrived.
+    fn silent_until(&self, (node, since): (&NodeId, &Instant)) -> Option<Instant> {
+        let has_spoken = *node == self.me || self.others.contains_key(node);
+        (!has_spoken).then(|| *since + SILENCE_MAX)
+    }
+
+    /// Returns the backends of the names with such a task.
+    fn in_progress(&self, task: Task) -> impl Iterator<Item = NodeId> {
+        self.names
+            .values()
+            .filter(move |state| state.task == Some(task))
+            .map(|state| state.backend.unwrap_or(NodeId(0)))
+    }
+
+    /// Whether there are orders in progress or about to begin.
+    pub(super) fn is_ordering(&self) -> bool {
+        self.names.values().any(|state| state.is_mine && state.is_ready || state.task == Some(Task::Order))
+    }
+
+    /// Returns when [`Core::start`] must be called again at the latest.
+    pub(super) fn due(&self, now: Now) -> Option<Instant> {
+        // Names that wait for a place get it when a task ends.
+        let is_full = self.in_progress(Task::Look).count() >= LOOKS_MAX;
+        let looks =
+            self.names.values().filter_map(|state| state.look_due(now)).filter(|at| !is_full || *at > now.instant);
+        // The orders of the last three hours may be too many for a name.
+        let is_full = self.may_order && self.names.values().any(Name::is_waiting);
+        let quota = is_full.then(|| now.instant + LAST_PAUSE);
+        let silent = self.balancers.iter().filter_map(|balancer| self.silent_until(balancer));
+        let silence = silent.filter(|end| *end > now.instant);
+        let is_asking = self.in_progress(Task::Ask).next().is_some();
+        let date_at = self.date_due(now);
+        let questions = self.names.values().filter_map(|state| state.ask_due(date_at, now)).filter(|_| !is_asking);
+        let turn = (!self.names.is_empty()).then(|| now.instant + TURN);
+        looks.chain(quota).chain(silence).chain(questions).chain(turn).min()
+    }
+
+    /// Whether the authority must check a name over TLS.
+    pub(super) fn needs_tls(&self, name: &CertificateName) -> bool {
+        self.names.get(name).and_then(|state| state.finding.as_ref()).is_some_and(Finding::needs_tls)
+    }
+
+    /// Returns the URL of an order for the name that may still lead to a certificate.
+    pub(super) fn unfinished(&self, name: &CertificateName) -> Option<String> {
+        self.names.get(name)?.failure.as_ref()?.unfinished.clone()
+    }
+
+    /// Returns the record that a name needs before the next order, as far as this balancer knows.
+    pub(super) fn missing_record(&self, name: &CertificateName) -> Option<Record> {
+        match self.names.get(name)?.failure.as_ref()?.todo.as_ref()? {
+            Todo::AddRecord(record) => Some(record.as_ref().clone()),
+            Todo::UseFile => None,
+        }
+    }
+
+    /// Returns the open challenges of the other balancers that are answered over TLS.
+    pub(super) fn challenges_of_others(&self) -> impl Iterator<Item = (&CertificateName, [u8; 32])> {
+        let entries = entries(&self.others);
+        entries.filter_map(|entry| Some((&entry.name, entry.tls_challenge?)))
+    }
+
+    /// Records the result of a look.
+    pub(super) fn looked(&mut self, name: &CertificateName, finding: Finding, now: Now) {
+        let outage = self.outage.filter(|outage| now.instant < outage.retry_at);
+        let Some(state) = self.names.get_mut(name) else { return };
+        let longest = if state.held.is_some() && !finding.has_silent() { RELAXED_PAUSE } else { LAST_PAUSE };
+        let pause = FIRST_PAUSE.saturating_mul(1 << state.looks.min(16)).min(longest);
+        // While the authority does not answer, a name that leads here needs no more looks.
+        let again_at = outage.filter(|_| finding.is_ready()).map_or(now.instant + pause, |outage| outage.retry_at);
+        (state.task, state.looks, state.look_at) = (None, state.looks + 1, again_at);
+        let may_order = state.failure.as_ref().is_none_or(|failure| {
+            let has_changed = failure.addresses != finding.addresses();
+            now.instant >= failure.retry_at || has_changed && now.instant >= failure.at + RETRY_AFTER_CHANGE
+        });
+        let is_wanted = state.until_renewal(now).is_none_or(|wait| wait.is_zero());
+        state.is_ready = is_wanted && finding.is_ready() && may_order && outage.is_none() && state.backend.is_some();
+        state.was_public |= finding.is_public();
+        state.finding = Some(finding);
+    }
+
+    /// Records that an order has led to a certificate.
+    pub(super) fn ordered(&mut self, name: &CertificateName, now: Now) {
+        self.outage = None;
+        if let Some(state) = self.names.get_mut(name) {
+            let interval = state.held.map_or(ISSUE_INTERVAL, |held| ISSUE_INTERVAL.min(held.lifetime / 10));
+            state.free_at = Some(state.free_at.map_or(now.instant, |last| (last + interval).max(now.instant)));
+            (state.task, state.failure, state.looks) = (None, None, 0);
+        }
+    }
+
+    /// Records that an order has failed.
+    pub(super) fn failed(&mut self, name: &CertificateName, error: OrderError, now: Now) {
+        self.note_outage(&error, now);
+        let Some(state) = self.names.get_mut(name) else { return };
+        // After another balancer has failed, this one tries less often from the start: the authority counts all failures.
+        let others = usize::try_from(state.turn).unwrap_or(usize::MAX).min(2);
+        let last = state.failure.as_ref().map_or(others, |last| last.count);
+        let finding = state.finding.as_ref();
+        // An outage is not the name's fault. A record that is missing is looked up in the DNS before the next order.
+        let (count, pause) = if error.is_outage || matches!(error.todo, Some(Todo::AddRecord(_))) {
+            (last, Duration::ZERO)
+        } else {
+            let pause = RETRIES[last.min(RETRIES.len() - 1)].min(state.longest_pause(now));
+            (last + 1, pause.max(error.retry_after.unwrap_or_default()))
+        };
+        state.task = None;
+        state.failure = Some(Failure {
+            count,
+            at: now.instant,
+            retry_at: now.instant + pause,
+            addresses: finding.map(Finding::addresses).unwrap_or_default(),
+            reason: error.reason,
+            unfinished: error.unfinished,
+            todo: error.todo,
+        });
+    }
+
+    /// Lets all names wait while the authority does not answer.
+    fn note_outage(&mut self, error: &OrderError, now: Now) {
+        if !error.is_outage {
+            self.outage = None;
+        } else if self.outage.is_none_or(|outage| now.instant >= outage.retry_at) {
+            let pause = self.outage.map_or(OUTAGE_FIRST, |outage| (outage.pause * 2).min(OUTAGE_LAST));
+            let retry_at = now.instant + pause.max(error.retry_after.unwrap_or_default());
+            self.outage = Some(Outage { pause, retry_at });
+            self.names.values_mut().for_each(|state| state.is_ready = false);
+        }
+    }
+
+    /// Returns the names that are offered and have no certificate. Names that lead nowhere on the internet are left out.
+    pub(super) fn pending(&self) -> Vec<CertificateName> {
+        let is_pending = |(_, state): &(&CertificateName, &Name)| {
+            state.was_public && state.backend.is_some() && state.held.is_none()
+        };
+        self.names.iter().filter(is_pending).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Returns the names whose certificate every active balancer has, and which has not expired.
+    pub(super) fn everywhere(&self, now: Now) -> Vec<CertificateName> {
+        let mut counts: BTreeMap<&CertificateName, usize> = BTreeMap::new();
+        for (node, (_, index)) in self.others.iter().filter(|(node, _)| self.balancers.contains_key(node)) {
+            debug_assert_ne!(*node, self.me);
+            for entry in index.entries.iter().filter(|entry| entry.certificate.is_some()) {
+                *counts.entry(&entry.name).or_default() += 1;
+            }
+        }
+        let others = self.balancers.keys().filter(|node| **node != self.me).count();
+        let is_everywhere = |(name, state): &(&CertificateName, &Name)| {
+            state.held.is_some_and(|held| held.not_after > now.clock)
+                && counts.get(name).copied().unwrap_or(0) == others
+        };
+        self.names.iter().filter(is_everywhere).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Describes the certificate of each name.
+    pub(super) fn report(&self, now: Now) -> Vec<CertificateReport> {
+        let elsewhere = entries(&self.others);
+        let elsewhere: BTreeMap<&CertificateName, String> =
+            elsewhere.filter_map(|entry| Some((&entry.name, entry.problem.as_ref()?.to_string()))).collect();
+        // The addresses of other balancers are their business, and so are expired certificates of names that are gone.
+        let is_known = |(name, state): &(&CertificateName, &Name)| {
+            let is_valid = state.held.is_some_and(|held| now.clock <= held.not_after);
+            state.backend.is_some() || is_valid && name.address().is_none()
+        };
+        let names = self.names.iter().filter(is_known);
+        names.map(|(name, state)| state.report(name, elsewhere.get(name), now)).collect()
+    }
+}
+
+/// Returns the balancer that orders a name. All balancers with the same roster agree on it. Addresses have no owner: each
+/// balancer orders a certificate for its own one.
+fn owner(name: &CertificateName, balancers: &[NodeId], turn: u64) -> Option<NodeId> {
+    if name.address().is_some() {
+        return None;
+    }
+    let mut balancers = balancers.to_vec();
+    balancers.sort_by_cached_key(|balancer| Reverse(hash(name, balancer.0)));
+    let count = balancers.len() as u64;
+    balancers.into_iter().nth(usize::try_from(turn.checked_rem(count)?).ok()?)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,251 @@
+//! The state of one name, and the times at which it needs something.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant, SystemTime};
+
+use aws_lc_rs::digest::{SHA256, digest};
+use scrimp_model::certificate::CertificateName;
+use scrimp_model::member::NodeId;
+use scrimp_report::CertificateReport;
+
+use super::{ASK_FIRST, CLOCK_INTERVAL, RETRY_AFTER_END, RETRY_OFTEN, TURN, minutes};
+use crate::clock::Now;
+use crate::finding::Finding;
+use crate::order::Todo;
+
+/// A task in progress.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Task {
+    Look,
+    Order,
+    Ask,
+}
+
+#[derive(Debug)]
+pub(super) struct Name {
+    /// A backend that offers the name, or `None` if none does any more.
+    pub(super) backend: Option<NodeId>,
+    /// Whether this balancer orders the certificate.
+    pub(super) is_mine: bool,
+    /// How many balancers have had their turn without success.
+    pub(super) turn: u64,
+    pub(super) since: Instant,
+    pub(super) task: Option<Task>,
+    /// The dates of the certificate.
+    pub(super) held: Option<Dates>,
+    /// When the authority wants the certificate to be renewed.
+    pub(super) suggested: Option<SystemTime>,
+    pub(super) ask_at: Instant,
+    /// When the name may get another certificate. `None` if this balancer has not ordered one yet.
+    pub(super) free_at: Option<Instant>,
+    /// The result of the last look.
+    pub(super) finding: Option<Finding>,
+    /// Whether any balancer has found an address of the name on the internet. This stays true if that balancer stops: the
+    /// others must go on answering the authority, which may be checking the name.
+    pub(super) was_public: bool,
+    /// Number of looks since the name was new or its certificate was to be renewed.
+    pub(super) looks: u32,
+    pub(super) look_at: Instant,
+    /// Whether the name leads here and waits for its turn to be ordered.
+    pub(super) is_ready: bool,
+    pub(super) failure: Option<Failure>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Dates {
+    pub(super) not_after: SystemTime,
+    pub(super) renew_at: SystemTime,
+    pub(super) lifetime: Duration,
+    /// Whether its key is derived from an old secret.
+    pub(super) is_old: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Failure {
+    pub(super) count: usize,
+    pub(super) at: Instant,
+    pub(super) retry_at: Instant,
+    /// The addresses of the name at that time.
+    pub(super) addresses: Vec<IpAddr>,
+    pub(super) reason: String,
+    /// The URL of the order, if it may still lead to a certificate.
+    pub(super) unfinished: Option<String>,
+    /// The step that a person must take before the next order.
+    pub(super) todo: Option<Todo>,
+}
+
+pub(super) fn hash(name: &CertificateName, salt: u64) -> u64 {
+    let digest = digest(&SHA256, &[&salt.to_be_bytes(), name.to_string().as_bytes()].concat());
+    digest.as_ref().iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte))
+}
+
+/// Returns a number between 0 and 1, which is always the same for a name.
+pub(super) fn share_of(name: &CertificateName) -> f64 {
+    (hash(name, 0) % 1000) as f64 / 1000.0
+}
+
+impl Dates {
+    /// Chooses the moment of the renewal: after 2/3 of the lifetime, or after half of a lifetime under 10 days. Names
+    /// differ by up to 2 % of the lifetime, so that they are not all renewed at once.
+    pub(super) fn new(name: &CertificateName, not_before: SystemTime, not_after: SystemTime, is_old: bool) -> Self {
+        const SHORT: Duration = minutes(10 * 24 * 60);
+        let lifetime = not_after.duration_since(not_before).unwrap_or_default();
+        let share = if lifetime < SHORT { 0.5 } else { 2.0 / 3.0 };
+        let spread = share_of(name) * 0.02 - 0.01;
+        // After a change of the secret, the certificate is renewed at once.
+        let used = if is_old { Duration::ZERO } else { lifetime.mul_f64(share + spread) };
+        Self { not_after, renew_at: not_before + used, lifetime, is_old }
+    }
+}
+
+impl Name {
+    pub(super) fn new(backend: Option<NodeId>, is_mine: bool, now: Instant) -> Self {
+        Self {
+            backend,
+            is_mine,
+            turn: 0,
+            since: now,
+            task: None,
+            held: None,
+            suggested: None,
+            ask_at: now + ASK_FIRST,
+            free_at: None,
+            finding: None,
+            was_public: false,
+            looks: 0,
+            look_at: now,
+            is_ready: false,
+            failure: None,
+        }
+    }
+
+    /// Whether a backend offers the name, there is a task or a certificate for it, or it has failed and must wait: a backend
+    /// that comes and goes must not cause an order each time.
+    pub(super) fn is_needed(&self, now: Now) -> bool {
+        let must_wait = self.failure.as_ref().is_some_and(|failure| now.instant < failure.retry_at);
+        self.backend.is_some() || self.task.is_some() || self.held.is_some() || must_wait
+    }
+
+    /// Returns how many balancers have had their turn to get a certificate. The authority may not answer one of them, or its
+    /// clock may be wrong. A turn is an hour, but for a renewal a tenth of the lifetime until the last tenth begins.
+    pub(super) fn turn(&self, now: Now) -> u64 {
+        let Some(held) = self.held else {
+            return now.instant.saturating_duration_since(self.since).as_secs() / TURN.as_secs();
+        };
+        let tenth = held.lifetime / 10;
+        match now.clock.duration_since(held.not_after - tenth) {
+            Ok(passed) => 10 + passed.as_secs() / TURN.as_secs(),
+            Err(_) => now.clock.duration_since(held.renew_at).unwrap_or_default().as_secs() / tenth.as_secs().max(1),
+        }
+    }
+
+    /// Whether the name waits to be ordered by this balancer.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.is_mine && self.is_ready && self.task.is_none()
+    }
+
+    /// Whether the authority limits the orders for the name. Renewals in time are exempt.
+    pub(super) fn is_limited(&self) -> bool {
+        self.held.is_none_or(|held| held.is_old)
+    }
+
+    /// Returns when the certificate should be renewed.
+    pub(super) fn renew_at(&self) -> Option<SystemTime> {
+        self.suggested.or_else(|| Some(self.held?.renew_at))
+    }
+
+    /// Returns the time until the certificate is renewed, or `None` if there is none.
+    pub(super) fn until_renewal(&self, now: Now) -> Option<Duration> {
+        let wait = self.renew_at()?.duration_since(now.clock).unwrap_or_default();
+        let until_free = self.free_at.map(|at| at.saturating_duration_since(now.instant)).unwrap_or_default();
+        Some(if now.is_sure { wait.max(until_free) } else { wait.max(CLOCK_INTERVAL) })
+    }
+
+    /// Returns the longest time until the next order after a failure. It is short near the end of the certificate.
+    pub(super) fn longest_pause(&self, now: Now) -> Duration {
+        let has_silent = self.finding.as_ref().is_some_and(Finding::has_silent);
+        match self.held.map(|held| held.not_after.duration_since(now.clock)) {
+            _ if has_silent => RETRY_OFTEN,
+            Some(Ok(left)) => (left / 4).max(RETRY_OFTEN),
+            Some(Err(over)) if over.duration() < RETRY_AFTER_END => RETRY_OFTEN,
+            Some(Err(_)) | None => Duration::MAX,
+        }
+    }
+
+    /// Returns when the authority is asked about the certificate, or for the date at `date_at`. `None` if there is no
+    /// certificate, or if this balancer does not ask.
+    pub(super) fn ask_due(&self, date_at: Option<Instant>, now: Now) -> Option<Instant> {
+        let is_due = self.backend.is_some() && self.task.is_none() && self.held.is_some() && !self.is_ready;
+        // Without the date, this balancer does not know when its turn comes.
+        (is_due && (self.is_mine || !now.is_sure)).then(|| date_at.map_or(self.ask_at, |at| at.min(self.ask_at)))
+    }
+
+    /// Returns when the name must be looked up next. `None` if another task or another balancer comes first.
+    pub(super) fn look_due(&self, now: Now) -> Option<Instant> {
+        if !self.is_mine || self.backend.is_none() || self.task.is_some() || self.is_ready {
+            return None;
+        }
+        match self.until_renewal(now) {
+            // A dead address also harms clients, so it is looked up until that is mended.
+            Some(wait) if !wait.is_zero() && self.finding.as_ref().is_some_and(Finding::has_silent) => {
+                Some(self.look_at.min(now.instant + wait))
+            }
+            Some(wait) if !wait.is_zero() => Some(now.instant + wait.min(CLOCK_INTERVAL)),
+            _ => Some(self.look_at),
+        }
+    }
+
+    /// Whether the name has an address on the internet, as far as this balancer has looked.
+    pub(super) fn is_public(&self) -> bool {
+        self.finding.as_ref().is_some_and(Finding::is_public)
+    }
+
+    /// Returns the reason why the certificate is missing or could not be renewed.
+    pub(super) fn reason(&self, name: &CertificateName) -> Option<String> {
+        let reason = self.failure.as_ref().map(|failure| failure.reason.clone());
+        reason.or_else(|| self.finding.as_ref()?.problem(name))
+    }
+
+    /// Describes the certificate. `elsewhere` is the problem of the balancer that orders it.
+    pub(super) fn report(&self, name: &CertificateName, elsewhere: Option<&String>, now: Now) -> CertificateReport {
+        let reason = || elsewhere.filter(|_| !self.is_mine).cloned().or_else(|| self.reason(name));
+        let mut report = CertificateReport { names: vec![name.to_string()], ..CertificateReport::default() };
+        match self.held {
+            None => {
+                // Another proxy may serve a name that leads only elsewhere. A wildcard may do without HTTPS, because it needs
+                // a step by a person. Both are not problems.
+                let is_partly_here = || self.finding.as_ref().is_some_and(Finding::reaches_us);
+                let is_problem = self.failure.as_ref().map_or_else(is_partly_here, |failure| failure.todo.is_none());
+                report.problem = self.reason(name).filter(|_| is_problem);
+                report.problem = report.problem.map(|reason| format!("{name} has no certificate: {reason}"));
+                report.waits = Some(reason().unwrap_or_else(|| "it is being ordered".to_owned()));
+            }
+            // No backend offers the name any more, so its certificate may end.
+            Some(held) if self.backend.is_none() => report.expires = Some(held.not_after.into()),
+            Some(held) => {
+                report.expires = Some(held.not_after.into());
+                let renew_at = self.renew_at().unwrap_or(held.renew_at);
+                report.renews = Some(renew_at.into());
+                report.needs_old_key = held.is_old;
+                let is_overdue = now.clock > renew_at + held.lifetime / 10;
+                if held.is_old && now.clock <= held.not_after {
+                    report.problem = Some(format!(
+                        "the certificate of {name} needs the old key: leave it in the key file until this message is gone"
+                    ));
+                } else if is_overdue {
+                    let state = if now.clock > held.not_after { "expired" } else { "expires" };
+                    let reason = reason().map(|reason| format!(": {reason}")).unwrap_or_default();
+                    report.problem = Some(format!(
+                        "the certificate of {name} {state} on {} and could not be renewed{reason}",
+                        humantime::format_rfc3339_seconds(held.not_after)
+                    ));
+                } else if self.is_mine {
+                    // Only the balancer that orders a name still looks it up.
+                    report.problem =
+                        self.finding.as_ref().filter(|last| last.has_silent()).and_then(|last| last.problem(name));
+                }
+            }
+        }
+        report
+    }
+}

@@ -1,0 +1,413 @@
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use scrimp_model::member::{Member, MemberState, Reach};
+
+use super::*;
+use crate::exchange::Entry;
+use crate::finding::Answer;
+
+const DAY: Duration = minutes(24 * 60);
+
+/// The indexes of balancers that have no certificates yet.
+fn others(balancers: &[u64]) -> Arc<Others> {
+    Arc::new(balancers[1..].iter().map(|id| (NodeId(*id), Default::default())).collect())
+}
+
+/// An authority, a clock and the tasks of one balancer, without a network.
+struct World {
+    core: Core,
+    now: Now,
+    lifetime: Duration,
+    certificates: BTreeMap<CertificateName, (SystemTime, SystemTime)>,
+    /// When orders came, and for which names.
+    orders: Vec<(Instant, CertificateName)>,
+    /// The number of orders that have led to a certificate.
+    issued: u64,
+    /// When the authority wants certificates to be renewed.
+    window: Option<Window>,
+    address: IpAddr,
+    leads_here: bool,
+    is_authority_up: bool,
+    /// Whether the authority is silent while it is down. Otherwise it refuses all orders.
+    is_outage: bool,
+    /// The step that a person must take before the authority issues a certificate.
+    todo: Option<Todo>,
+}
+
+fn name(text: &str) -> CertificateName {
+    text.parse().unwrap()
+}
+
+fn offers(names: &[&str]) -> Names {
+    names.iter().map(|text| (name(text), NodeId(1))).collect()
+}
+
+fn roster(balancers: &[u64]) -> Roster {
+    let member = |id: &u64| Member {
+        id: NodeId(*id),
+        name: None,
+        role: Some(Role::Balancer),
+        address: ([10, 0, 0, 1], 7377).into(),
+        state: MemberState::Alive,
+        since: SystemTime::UNIX_EPOCH,
+        reach: Reach::Unknown,
+        offer: None,
+    };
+    Roster {
+        cluster: "test".parse().unwrap(),
+        me: NodeId(balancers[0]),
+        members: balancers.iter().map(member).collect(),
+    }
+}
+
+impl World {
+    fn new(names: &Names) -> Self {
+        let clock = SystemTime::UNIX_EPOCH + 20_000 * DAY;
+        let now = Now { instant: Instant::now(), clock, is_sure: true };
+        let mut core = Core::new();
+        core.set_balancers(&roster(&[1]), Arc::default(), now);
+        core.set_names(names.clone(), now);
+        core.set_may_order(true);
+        Self {
+            core,
+            now,
+            lifetime: 45 * DAY,
+            certificates: BTreeMap::new(),
+            orders: Vec::new(),
+            issued: 0,
+            window: None,
+            address: [203, 0, 113, 1].into(),
+            leads_here: true,
+            is_authority_up: true,
+            is_outage: false,
+            todo: None,
+        }
+    }
+
+    fn pass(&mut self, time: Duration) {
+        self.now.instant += time;
+        self.now.clock += time;
+    }
+
+    /// Does all that is due within this time.
+    fn run(&mut self, time: Duration) {
+        let end = self.now.instant + time;
+        loop {
+            let actions = self.core.start(self.now);
+            if !actions.is_empty() {
+                actions.into_iter().for_each(|action| self.finish(action));
+                continue;
+            }
+            match self.core.due(self.now) {
+                Some(due) if due <= end => self.pass(due.saturating_duration_since(self.now.instant)),
+                _ => break,
+            }
+        }
+        self.pass(end - self.now.instant);
+    }
+
+    fn finish(&mut self, action: Action) {
+        match action {
+            Action::Ask(name) => self.core.asked(&name, self.window, self.now),
+            Action::Look(name) => {
+                let answer = if self.leads_here { Answer::Ours } else { Answer::Other(404) };
+                let lacks_record = self.todo.is_some() && self.core.missing_record(&name).is_some();
+                let finding = Finding { answers: vec![(self.address, answer)], lacks_record, ..Finding::default() };
+                self.core.looked(&name, finding, self.now);
+            }
+            Action::Order(name) => {
+                self.orders.push((self.now.instant, name.clone()));
+                if let Some(todo) = self.todo.clone() {
+                    self.core.failed(&name, OrderError::waits_for(todo), self.now);
+                } else if self.is_authority_up {
+                    self.issued += 1;
+                    let dates = (self.now.clock - minutes(60), self.now.clock - minutes(60) + self.lifetime);
+                    self.certificates.insert(name.clone(), dates);
+                    self.core.ordered(&name, self.now);
+                    let certificates =
+                        self.certificates.iter().map(|(name, (from, until))| (name, *from, *until, false));
+                    self.core.set_certificates(certificates, self.now);
+                } else {
+                    self.core.failed(
+                        &name,
+                        OrderError { is_outage: self.is_outage, ..OrderError::new("it is down") },
+                        self.now,
+                    );
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn name_that_leads_elsewhere_is_never_ordered() {
+    let mut world = World::new(&offers(&["shop.de"]));
+    world.leads_here = false;
+    world.run(DAY);
+    assert_eq!(world.orders, []);
+    let report = world.core.report(world.now);
+    assert!(report[0].waits.as_ref().unwrap().contains("leads to 203.0.113.1, which is no balancer"), "{report:?}");
+    world.leads_here = true;
+    world.run(LAST_PAUSE);
+    assert_eq!(world.orders.len(), 1, "it is ordered within a minute after the DNS has changed");
+}
+
+#[test]
+fn wildcard_is_ordered_again_only_when_its_record_is_in_the_dns() {
+    let directory = serde_json::json!({ "meta": { "caaIdentities": ["ca.example"] } });
+    let record = Record::new(&"shop.de".parse().unwrap(), &directory, "https://ca.example/1", std::iter::empty());
+    let mut world = World::new(&offers(&["*.shop.de"]));
+    world.todo = record.map(|record| Todo::AddRecord(record.into()));
+    world.run(10 * DAY);
+    assert_eq!(world.orders.len(), 1);
+    let report = &world.core.report(world.now)[0];
+    assert!(
+        report.waits.as_ref().unwrap().starts_with("set the TXT record _validation-persist.shop.de to ca.example;")
+    );
+    assert_eq!(report.problem, None, "a wildcard may do without HTTPS");
+    world.todo = None;
+    world.run(LAST_PAUSE);
+    assert_eq!(world.certificates.len(), 1);
+}
+
+#[test]
+fn authority_is_asked_daily_whether_it_can_check_wildcards() {
+    let mut world = World::new(&offers(&["*.shop.de"]));
+    world.todo = Some(Todo::UseFile);
+    world.run(10 * DAY);
+    assert!((9..=11).contains(&world.orders.len()), "{}", world.orders.len());
+    assert!(world.core.report(world.now)[0].waits.as_ref().unwrap().contains("[[lb.certificate]]"));
+}
+
+#[test]
+fn failed_orders_are_repeated_less_and_less_often() {
+    let mut world = World::new(&offers(&["shop.de"]));
+    world.is_authority_up = false;
+    world.run(10 * DAY);
+    assert!((10..=14).contains(&world.orders.len()), "{}", world.orders.len());
+    let problem = world.core.report(world.now)[0].problem.clone().unwrap();
+    assert_eq!(problem, "shop.de has no certificate: it is down");
+    // The limit of Let's Encrypt holds although the name changes its address again and again.
+    world.orders.clear();
+    for part in 0..24 * 6 {
+        world.address = [203, 0, 113, part].into();
+        world.run(minutes(10));
+    }
+    let within_an_hour =
+        |at: Instant| world.orders.iter().filter(|(other, _)| (at..at + minutes(60)).contains(other)).count();
+    assert!(world.orders.len() > 24, "a change of the DNS leads to a new try");
+    assert!(world.orders.iter().all(|(at, _)| within_an_hour(*at) <= 5));
+}
+
+#[test]
+fn authority_decides_when_it_is_asked_again() {
+    let mut world = World::new(&offers(&["shop.de"]));
+    let [look] = &world.core.start(world.now)[..] else { panic!("one look") };
+    world.finish(look.clone());
+    assert_eq!(world.core.start(world.now), [Action::Order(name("shop.de"))]);
+    let error = OrderError { retry_after: Some(DAY), ..OrderError::new("too many") };
+    world.core.failed(&name("shop.de"), error, world.now);
+    world.run(DAY - minutes(2));
+    assert_eq!(world.orders, []);
+    world.run(minutes(4));
+    assert_eq!(world.orders.len(), 1);
+}
+
+#[test]
+fn backend_with_many_names_delays_only_itself() {
+    let mut names: Names = (0..1000).map(|number| (name(&format!("a{number}.de")), NodeId(1))).collect();
+    let mut world = World::new(&names);
+    world.run(minutes(1));
+    let first = world.orders.len();
+    assert!((200..quota::ORDERS_MAX).contains(&first), "{first}");
+    names.insert(name("zzz.de"), NodeId(2));
+    world.core.set_names(names, world.now);
+    world.run(minutes(1));
+    assert!(world.certificates.contains_key(&name("zzz.de")), "another backend need not wait");
+    world.run(quota::PERIOD);
+    assert!(world.orders.len() > 2 * first - 10, "the next ones come after three hours");
+}
+
+#[test]
+fn orders_of_other_balancers_count_for_the_limit() {
+    let names: Names = (0..1000).map(|number| (name(&format!("a{number}.de")), NodeId(1))).collect();
+    let mut world = World::new(&names);
+    let dates = (world.now.clock - minutes(30), world.now.clock + 45 * DAY);
+    let ordered: Vec<CertificateName> = (0..180).map(|number| name(&format!("a{number}.de"))).collect();
+    let certificates = ordered.iter().map(|name| (name, dates.0, dates.1, false));
+    world.certificates = certificates.clone().map(|(name, from, until, _)| (name.clone(), (from, until))).collect();
+    world.core.set_certificates(certificates, world.now);
+    world.run(minutes(1));
+    assert!((1..30).contains(&world.orders.len()), "{}", world.orders.len());
+}
+
+#[test]
+fn silent_authority_gets_few_requests_and_delays_no_name_for_long() {
+    let names: Names = (0..100).map(|number| (name(&format!("a{number}.de")), NodeId(1))).collect();
+    let mut world = World::new(&names);
+    (world.is_authority_up, world.is_outage) = (false, true);
+    world.run(minutes(6 * 60));
+    assert!(world.orders.len() < 12 * ORDERS_MAX, "{} orders", world.orders.len());
+    world.is_authority_up = true;
+    world.run(OUTAGE_LAST + 2 * LAST_PAUSE);
+    assert_eq!(world.certificates.len(), 100);
+}
+
+#[test]
+fn backend_that_comes_and_goes_causes_no_more_orders() {
+    let mut world = World::new(&offers(&["shop.de"]));
+    world.is_authority_up = false;
+    for _ in 0..60 {
+        world.core.set_names(offers(&["shop.de"]), world.now);
+        world.run(minutes(1) / 2);
+        world.core.set_names(offers(&[]), world.now);
+        assert_eq!(world.core.report(world.now), []);
+        world.run(minutes(1) / 2);
+    }
+    assert!((2..=3).contains(&world.orders.len()), "{:?}", world.orders);
+}
+
+#[test]
+fn wrong_clock_causes_no_renewal() {
+    let mut world = World::new(&offers(&["shop.de"]));
+    world.run(minutes(1));
+    (world.now.clock, world.now.is_sure) = (world.now.clock + 40 * DAY, false);
+    world.run(DAY);
+    assert_eq!(world.issued, 1, "the authority must tell the date first");
+    world.now.is_sure = true;
+    world.run(minutes(61));
+    assert_eq!(world.issued, 2);
+}
+
+#[test]
+fn balancers_share_the_names_and_replace_each_other() {
+    let names: Vec<String> = (0..100).map(|number| format!("a{number}.de")).collect();
+    let offers: Names = names.iter().map(|text| (name(text), NodeId(9))).collect();
+    let mine = |balancers: &[u64]| {
+        let mut world = World::new(&offers);
+        world.core.set_balancers(&roster(balancers), others(balancers), world.now);
+        world.run(minutes(1));
+        world.orders.into_iter().map(|(_, name)| name).collect::<BTreeSet<_>>()
+    };
+    let (one, two, three) = (mine(&[1, 2, 3]), mine(&[2, 1, 3]), mine(&[3, 2, 1]));
+    assert!([&one, &two, &three].iter().all(|part| part.len() > 10));
+    assert_eq!((one.len() + two.len() + three.len(), one.union(&two).count()), (100, one.len() + two.len()));
+    let left = mine(&[1, 2]);
+    assert!(left.is_superset(&one) && left.len() > one.len(), "the names of the third one are taken over");
+
+    // Another program has port 443 of the second balancer.
+    let mut world = World::new(&offers);
+    let index = Index { no_https: Some("port 443 is taken".to_owned().into()), ..Index::default() };
+    let others = Arc::new(Others::from([(NodeId(2), ([0; 16], index.into()))]));
+    world.core.set_balancers(&roster(&[1, 2]), Arc::clone(&others), world.now);
+    assert_eq!(world.core.balancer_without_https().unwrap().0, NodeId(2));
+    world.run(minutes(1));
+    assert_eq!(world.orders.len(), 100, "the first one orders all certificates");
+    world.core.set_no_https(Some("port 443 is taken"));
+    world.core.set_balancers(&roster(&[1, 2]), others, world.now);
+    assert_eq!(world.core.balancer_without_https(), None, "no balancer serves HTTPS");
+}
+
+#[test]
+fn only_so_many_orders_run_at_once() {
+    let names: Names = (0..50).map(|number| (name(&format!("a{number}.de")), NodeId(1))).collect();
+    let mut world = World::new(&names);
+    let looks = world.core.start(world.now);
+    assert_eq!(looks.len(), LOOKS_MAX);
+    looks.into_iter().for_each(|look| world.finish(look));
+    let actions = world.core.start(world.now);
+    assert_eq!(actions.iter().filter(|action| matches!(action, Action::Order(_))).count(), ORDERS_MAX);
+}
+
+/// Returns what balancer 2 says about one name.
+fn says(name: CertificateName, is_ordering: bool) -> Arc<Others> {
+    let entry = Entry { name, certificate: None, tls_challenge: None, is_ordering, is_public: true, problem: None };
+    let index = Index { entries: vec![entry], no_https: None };
+    Arc::new(Others::from([(NodeId(2), ([u8::from(is_ordering); 16], index.into()))]))
+}
+
+#[test]
+fn balancer_orders_only_after_it_has_heard_the_others() {
+    let says = |is_ordering| says(name("shop.de"), is_ordering);
+    let mut world = World::new(&offers(&["shop.de"]));
+    world.core.set_balancers(&roster(&[1, 2]), Arc::default(), world.now);
+    world.run(SILENCE_MAX / 2);
+    assert_eq!(world.orders, [], "the other balancer may have the certificate");
+    world.core.set_balancers(&roster(&[1, 2]), says(true), world.now);
+    world.run(minutes(60));
+    assert_eq!(world.orders, [], "the other balancer orders it");
+    // The other balancer stops without a word.
+    world.core.set_balancers(&roster(&[1]), Arc::default(), world.now);
+    world.run(minutes(1));
+    assert_eq!(world.orders.len(), 1);
+    assert_eq!(world.core.everywhere(world.now), [name("shop.de")]);
+    world.core.set_balancers(&roster(&[1, 2]), says(false), world.now);
+    assert_eq!(world.core.everywhere(world.now), [], "the other balancer has no certificate");
+}
+
+#[test]
+fn suspected_balancer_keeps_only_the_orders_that_it_has_begun() {
+    let names: Vec<String> = (0..20).map(|number| format!("a{number}.de")).collect();
+    let offers: Names = names.iter().map(|text| (name(text), NodeId(9))).collect();
+    let mut world = World::new(&offers);
+    let begun = offers.keys().find(|name| owner(name, &[NodeId(1), NodeId(2)], 0) == Some(NodeId(2))).unwrap();
+    let says = says(begun.clone(), true);
+    let mut members = roster(&[1, 2]);
+    members.members[1].state = MemberState::Suspect;
+    world.core.set_balancers(&members, says, world.now);
+    world.core.set_names(offers.clone(), world.now);
+    world.run(minutes(1));
+    assert_eq!(world.orders.len(), 19);
+    assert!(world.orders.iter().all(|(_, name)| name != begun));
+    members.members[1].state = MemberState::Down;
+    world.core.set_balancers(&members, Arc::default(), world.now);
+    world.core.set_names(offers.clone(), world.now);
+    assert_eq!(world.core.pending(), std::slice::from_ref(begun), "the authority may be checking the name");
+    world.run(minutes(1));
+    assert_eq!(world.orders.len(), 20);
+}
+
+#[test]
+fn expired_certificate_is_reported_while_its_name_is_offered() {
+    let mut world = World::new(&offers(&["shop.de"]));
+    world.run(minutes(1));
+    assert_eq!(world.core.everywhere(world.now), [name("shop.de")]);
+    world.is_authority_up = false;
+    world.run(world.lifetime);
+    assert_eq!(world.core.everywhere(world.now), [], "port 80 does not redirect to an expired certificate");
+    let [report] = &world.core.report(world.now)[..] else { panic!() };
+    assert!(report.problem.as_ref().unwrap().contains("expired on") && report.renews.is_some(), "{report:?}");
+    world.core.set_names(offers(&[]), world.now);
+    assert_eq!(world.core.report(world.now), [], "no backend offers the name");
+}
+
+#[test]
+fn balancer_that_says_nothing_owns_no_names() {
+    let names: Vec<String> = (0..20).map(|number| format!("a{number}.de")).collect();
+    let mut world = World::new(&names.iter().map(|text| (name(text), NodeId(9))).collect());
+    world.core.set_balancers(&roster(&[1, 2]), Arc::default(), world.now);
+    world.pass(SILENCE_MAX);
+    world.core.set_balancers(&roster(&[1, 2]), Arc::default(), world.now);
+    world.run(minutes(1));
+    assert_eq!(world.certificates.len(), names.len());
+    assert_eq!(world.core.everywhere(world.now), []);
+}
+
+#[test]
+fn authority_can_ask_for_an_early_renewal_now_and_then() {
+    let mut world = World::new(&offers(&["shop.de"]));
+    world.run(minutes(1));
+    assert_eq!(world.issued, 1);
+    // The authority wants to revoke the certificate. It gives the same answer about the next ones.
+    world.window = Some((world.now.clock - minutes(2), world.now.clock - minutes(1)));
+    world.run(DAY);
+    assert_eq!(world.issued, 2);
+    world.run(6 * DAY - minutes(2));
+    assert_eq!(world.issued, 5, "Let's Encrypt allows five a week");
+    world.window = Some((world.now.clock + 40 * DAY, world.now.clock + 41 * DAY));
+    world.run(2 * DAY);
+    let renews = world.core.report(world.now)[0].renews.unwrap().get();
+    let now = world.now.clock;
+    assert!(renews > now + 37 * DAY && renews < now + 41 * DAY, "the authority can also ask for a later one");
+}

@@ -1,0 +1,71 @@
+//! Tells the pools which hosts have certificates, so that they are served on port 443.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use scrimp_model::certificate::{CertificateName, Managed};
+use scrimp_model::pool::{Rules, SecureHosts};
+use scrimp_report::CertificateReport;
+use scrimp_report::events::EventLog;
+use scrimp_sys::time::Time;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// Keeps [`Rules::secure_hosts`] up to date until `closed`, and adds renewed certificates to the events. `files` are the
+/// certificates in files.
+pub async fn watch(
+    mut managed: watch::Receiver<Arc<Managed>>,
+    mut files: watch::Receiver<Arc<Vec<CertificateReport>>>,
+    rules: watch::Sender<Rules>,
+    events: Arc<EventLog>,
+    closed: CancellationToken,
+) {
+    let mut known = ends(&managed.get(), &files.get());
+    loop {
+        let (mut hosts, ends) = {
+            let (managed, files) = (managed.get_and_update(), files.get_and_update());
+            (secure_hosts(&managed, &files), ends(&managed, &files))
+        };
+        for (name, end) in ends.iter().filter(|(name, end)| known.get(*name) != Some(*end)) {
+            let text = format!("{name} has a new certificate, valid until {:.10}", end.to_string());
+            events.add(SystemTime::now(), false, None, &text);
+        }
+        known = ends;
+        rules.send_if_modified(|rules| {
+            hosts.redirect = rules.secure_hosts.redirect;
+            let is_new = rules.secure_hosts != hosts;
+            if is_new {
+                rules.secure_hosts = hosts;
+            }
+            is_new
+        });
+        tokio::select! {
+            // A channel without a sender disables its branch.
+            Ok(()) = managed.changed() => {}
+            Ok(()) = files.changed() => {}
+            () = closed.cancelled() => return,
+        }
+    }
+}
+
+fn secure_hosts(managed: &Managed, files: &[CertificateReport]) -> SecureHosts {
+    let mut hosts = SecureHosts::default();
+    for name in managed.certificates.iter().map(|one| &one.name).chain(&managed.pending) {
+        match name {
+            CertificateName::Host(name) => drop(hosts.names.insert(name.to_string())),
+            CertificateName::Address(_) => hosts.has_address = true,
+        }
+    }
+    hosts.names.extend(files.iter().flat_map(|file| file.names.iter().cloned()));
+    hosts.everywhere.extend(managed.everywhere.iter().map(ToString::to_string));
+    hosts
+}
+
+/// Returns the end of each certificate, by its first name.
+fn ends(managed: &Managed, files: &[CertificateReport]) -> BTreeMap<String, Time> {
+    let managed = managed.certificates.iter().map(|one| (one.name.to_string(), one.not_after.into()));
+    let files = files.iter().filter_map(|file| Some((file.names.first()?.clone(), file.expires?)));
+    managed.chain(files).collect()
+}

@@ -1,0 +1,397 @@
+//! Simulates years of a cluster, its authority and its store. It uses the real decisions, certificates and messages, with
+//! time as an argument, so a year takes a second.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use rcgen::{CertificateParams, KeyPair};
+use scrimp_model::certificate::CertificateName;
+use scrimp_model::document::Documents;
+use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+
+use super::Secret;
+use super::chains::{Chains, Issued};
+use super::clock::{Heard, Now};
+use super::exchange::{Challenges, Inbox, Others, documents};
+use super::finding::{Answer, Finding};
+use super::keys::KeySource;
+use super::names::Names;
+use super::order::OrderError;
+use crate::schedule::{Action, Core};
+
+const HOUR: Duration = Duration::from_secs(3600);
+const DAY: Duration = Duration::from_secs(24 * 3600);
+/// A clock that is wrong by more than this refuses the authority's own certificate.
+const TLS_TOLERANCE: Duration = Duration::from_secs(20 * 24 * 3600);
+/// The time that scrimp may need for a renewal after everything works again.
+const GRACE: Duration = Duration::from_secs(4 * 3600);
+
+/// The real time. Simulated clocks differ from it.
+#[derive(Clone, Copy)]
+struct Moment {
+    instant: Instant,
+    date: SystemTime,
+}
+
+struct Balancer {
+    id: NodeId,
+    core: Core,
+    inbox: Inbox,
+    heard: Option<Heard>,
+    /// The difference of its clock from the date, in seconds.
+    error: i64,
+    /// The certificates that were last written to its disk.
+    written: Arc<Chains>,
+    disk: Vec<u8>,
+    /// The documents that other balancers can fetch.
+    offer: Documents,
+    due: Option<Instant>,
+}
+
+struct World {
+    random: fastrand::Rng,
+    now: Moment,
+    lifetime: Duration,
+    names: Names,
+    balancers: Vec<Balancer>,
+    store: BTreeMap<NodeId, Vec<u8>>,
+    is_store_up: bool,
+    is_authority_up: bool,
+    /// Whether the authority reaches the names.
+    is_reachable: bool,
+    /// How many of 256 orders are refused with `Retry-After`.
+    refusals: u8,
+    /// Whether a balancer has done anything since the last exchange.
+    has_changed: bool,
+    /// The moment since which nothing has prevented a renewal.
+    fine_since: Instant,
+    /// When each name got a certificate, and when the authority could not reach it.
+    issued: BTreeMap<CertificateName, Vec<Instant>>,
+    refused: BTreeMap<CertificateName, Vec<Instant>>,
+    expired: Vec<String>,
+}
+
+impl Balancer {
+    fn new(id: u64) -> Self {
+        let keys = KeySource { cluster: "test".parse().unwrap(), directory: "https://ca.example/dir".into() };
+        let inbox = Inbox {
+            chains: watch::Sender::new(Arc::new(Chains::new(keys.derive(&[Secret([7; 32])])))),
+            others: watch::Sender::new(Arc::<Others>::default()),
+            may_order: watch::Sender::new(true),
+            keys,
+        };
+        let written = inbox.chains.get();
+        Self {
+            id: NodeId(id),
+            core: Core::new(),
+            inbox,
+            heard: None,
+            error: 0,
+            written,
+            disk: Vec::new(),
+            offer: Documents::default(),
+            due: None,
+        }
+    }
+
+    fn clock(&self, now: Moment) -> SystemTime {
+        let shifted = |error: u64, is_ahead| if is_ahead { now.date + secs(error) } else { now.date - secs(error) };
+        shifted(self.error.unsigned_abs(), self.error > 0)
+    }
+
+    fn now(&self, now: Moment) -> Now {
+        Now::new(now.instant, self.clock(now), self.heard)
+    }
+
+    /// Notes the date of an answer of the authority.
+    fn hear(&mut self, now: Moment) {
+        self.heard = Some(Heard { date: now.date, instant: now.instant, clock: self.clock(now) });
+    }
+}
+
+fn secs(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+fn roster(me: NodeId, count: usize) -> Roster {
+    let member = |id: usize| Member {
+        id: NodeId(id as u64 + 1),
+        name: None,
+        role: Some(Role::Balancer),
+        address: ([10, 0, 0, 1], 7377).into(),
+        state: MemberState::Alive,
+        since: UNIX_EPOCH,
+        reach: Reach::Unknown,
+        offer: None,
+    };
+    Roster { cluster: "test".parse().unwrap(), me, members: (0..count).map(member).collect() }
+}
+
+impl World {
+    fn new(seed: u64, lifetime: Duration, balancers: u64) -> Self {
+        let now = Moment { instant: Instant::now(), date: UNIX_EPOCH + 20_000 * DAY };
+        Self {
+            random: fastrand::Rng::with_seed(seed),
+            now,
+            lifetime,
+            names: (0..4).map(|number| (format!("a{number}.de").parse().unwrap(), NodeId(9))).collect(),
+            balancers: (1..=balancers).map(Balancer::new).collect(),
+            store: BTreeMap::new(),
+            is_store_up: true,
+            is_authority_up: true,
+            is_reachable: true,
+            refusals: 0,
+            has_changed: false,
+            fine_since: now.instant,
+            issued: BTreeMap::new(),
+            refused: BTreeMap::new(),
+            expired: Vec::new(),
+        }
+    }
+
+    /// Does all that is due within this time.
+    fn run(&mut self, time: Duration) {
+        let end = self.now.instant + time;
+        loop {
+            for at in 0..self.balancers.len() {
+                if self.balancers[at].due.is_none_or(|due| due <= self.now.instant) {
+                    self.work(at);
+                }
+            }
+            if self.has_changed {
+                self.has_changed = false;
+                self.exchange();
+                continue;
+            }
+            self.check();
+            let due = self.balancers.iter().filter_map(|one| one.due).min();
+            let next = due.unwrap_or(end).min(end);
+            self.now.date += next.saturating_duration_since(self.now.instant);
+            self.now.instant = self.now.instant.max(next);
+            if next == end {
+                return;
+            }
+        }
+    }
+
+    /// Runs the decisions of one balancer until none is left.
+    fn work(&mut self, at: usize) {
+        let (now, count) = (self.now, self.balancers.len());
+        let one = &mut self.balancers[at];
+        let mut has_changed = one.due.is_none();
+        if has_changed {
+            let (time, others) = (one.now(now), one.inbox.others.get());
+            one.core.set_balancers(&roster(one.id, count), others, time);
+            one.core.set_names(self.names.clone(), time);
+            one.core.set_may_order(true);
+            one.core.set_certificates(one.inbox.chains.get().dates(), time);
+        }
+        loop {
+            let time = self.balancers[at].now(now);
+            let actions = self.balancers[at].core.start(time);
+            if actions.is_empty() {
+                break;
+            }
+            has_changed = true;
+            actions.into_iter().for_each(|action| self.finish(at, action));
+        }
+        let one = &mut self.balancers[at];
+        one.due = one.core.due(one.now(now));
+        if !has_changed {
+            return;
+        }
+        let offer = documents(&one.inbox.chains.get(), &Challenges::new(), one.core.index());
+        self.has_changed |= offer.index != one.offer.index;
+        one.offer = offer;
+    }
+
+    fn finish(&mut self, at: usize, action: Action) {
+        let (now, is_reachable) = (self.now, self.is_reachable);
+        let is_answered = self.is_authority_up && self.balancers[at].error.unsigned_abs() < TLS_TOLERANCE.as_secs();
+        if is_answered && !matches!(action, Action::Look(_)) {
+            self.balancers[at].hear(now);
+        }
+        let time = self.balancers[at].now(now);
+        let core = &mut self.balancers[at].core;
+        match action {
+            Action::Look(name) => {
+                let answers = vec![(IpAddr::from([203, 0, 113, 1]), Answer::Ours)];
+                core.looked(&name, Finding { answers, ..Finding::default() }, time);
+            }
+            Action::Ask(name) => core.asked(&name, None, time),
+            Action::Order(name) if !is_answered => {
+                core.failed(&name, OrderError { is_outage: true, ..OrderError::new("no answer") }, time);
+            }
+            Action::Order(name) if !is_reachable => {
+                core.failed(&name, OrderError::new("the authority does not reach the name"), time);
+                self.refused.entry(name).or_default().push(now.instant);
+            }
+            Action::Order(name) if self.random.u8(..) < self.refusals => {
+                let wait = secs(self.random.u64(1..3600));
+                core.failed(&name, OrderError { retry_after: Some(wait), ..OrderError::new("too many") }, time);
+                self.fine_since = now.instant + wait;
+            }
+            Action::Order(name) => {
+                let issued = self.issue(at, &name);
+                let one = &mut self.balancers[at];
+                one.inbox.chains.send_modify(|chains| assert!(Arc::make_mut(chains).add(&issued).is_ok()));
+                one.core.ordered(&name, time);
+                one.core.set_certificates(one.inbox.chains.get().dates(), time);
+                self.issued.entry(name).or_default().push(now.instant);
+            }
+        }
+    }
+
+    fn issue(&mut self, at: usize, name: &CertificateName) -> Issued {
+        let order = format!("https://ca.example/order/{}", self.random.u64(..));
+        let keys = Arc::clone(self.balancers[at].inbox.chains.get().keys().unwrap());
+        let mut wanted = CertificateParams::new([name.to_string()]).unwrap();
+        wanted.not_before = (self.now.date - HOUR).into();
+        wanted.not_after = (self.now.date - HOUR + self.lifetime).into();
+        let key = KeyPair::try_from(&keys.certificate(&order)).unwrap();
+        Issued::new(&keys, name.clone(), order, wanted.self_signed(&key).unwrap().pem())
+    }
+
+    /// Lets all balancers fetch what the others offer, and write their certificates.
+    fn exchange(&mut self) {
+        let offers: Vec<_> = self.balancers.iter().map(|one| (one.id, one.offer.clone())).collect();
+        let indexes = offers.iter().map(|(id, documents)| (*id, documents.index)).collect::<BTreeMap<_, _>>();
+        for one in &mut self.balancers {
+            let mut indexes = indexes.clone();
+            indexes.remove(&one.id);
+            for (node, digest) in one.inbox.outdated(&indexes) {
+                let (_, documents) = offers.iter().find(|(id, _)| *id == node).unwrap();
+                let (index, wanted) = one.inbox.read(&documents.all[&digest]).unwrap();
+                wanted.iter().for_each(|wanted| one.inbox.add(&documents.all[wanted]).unwrap());
+                one.inbox.note(node, digest, index);
+                one.due = None;
+            }
+            let chains = one.inbox.chains.get();
+            if !Arc::ptr_eq(&chains, &one.written) {
+                (one.disk, one.written) = (chains.object(), chains);
+            }
+            if self.is_store_up {
+                self.store.insert(one.id, one.disk.clone());
+            }
+        }
+    }
+
+    /// Notes each certificate that clients refuse although it could have been renewed.
+    fn check(&mut self) {
+        let is_fine = self.is_authority_up
+            && self.is_reachable
+            && self.balancers.iter().any(|one| one.error.unsigned_abs() < TLS_TOLERANCE.as_secs());
+        if !is_fine {
+            self.fine_since = self.fine_since.max(self.now.instant);
+        }
+        if self.now.instant < self.fine_since + GRACE {
+            return;
+        }
+        for one in &self.balancers {
+            let chains = one.inbox.chains.get();
+            for name in self.issued.keys() {
+                let dates = chains.dates().find(|(known, ..)| *known == name);
+                if !dates.is_some_and(|(_, from, until, _)| (from..until).contains(&self.now.date)) {
+                    self.expired.push(format!("{name} at {:?}: {:?}", one.id, one.core.report(one.now(self.now))));
+                }
+            }
+        }
+    }
+
+    /// Restarts a balancer. It has the certificates of its disk and of the store.
+    fn restart(&mut self, at: usize) {
+        let old = &self.balancers[at];
+        let mut new = Balancer::new(old.id.0);
+        (new.error, new.disk) = (old.error, old.disk.clone());
+        let stored = self.store.values().filter(|_| self.is_store_up);
+        for object in stored.chain([&old.disk]).filter(|object| !object.is_empty()) {
+            let _ = new.inbox.restore(object);
+        }
+        self.balancers[at] = new;
+        self.has_changed = true;
+    }
+
+    /// Returns the largest number of moments within `period`.
+    fn most(moments: &BTreeMap<CertificateName, Vec<Instant>>, period: Duration) -> usize {
+        let within =
+            |all: &Vec<Instant>, start: Instant| all.iter().filter(|at| (start..start + period).contains(*at)).count();
+        moments.values().flat_map(|all| all.iter().map(|start| within(all, *start))).max().unwrap_or(0)
+    }
+
+    /// Changes something with a small probability.
+    fn disturb(&mut self) {
+        let at = self.random.usize(..self.balancers.len());
+        match self.random.u16(..1000) {
+            0..4 => self.is_authority_up = false,
+            4..6 => self.is_reachable = false,
+            6..26 => (self.is_authority_up, self.is_reachable) = (true, true),
+            26..30 => self.is_store_up = !self.is_store_up,
+            30..34 => {
+                let days = self.random.i64(-60..60);
+                self.balancers[at].error = days * 86_400;
+            }
+            // The machine starts in 1970.
+            34..36 if self.is_reachable => {
+                self.balancers[at].error = -(20_000 * 86_400);
+                self.restart(at);
+            }
+            36..60 => self.balancers[at].error = 0,
+            // A balancer does not remember the failures of the last hour.
+            60..64 if self.is_reachable => self.restart(at),
+            _ => {}
+        }
+    }
+}
+
+/// Returns a random seed, or the one of an earlier run that is given at compile time.
+fn seed() -> u64 {
+    let seed = option_env!("SCRIMP_TEST_SEED").map_or_else(|| fastrand::u64(..), |seed| seed.parse().unwrap());
+    println!("SCRIMP_TEST_SEED={seed}");
+    seed
+}
+
+#[test]
+fn year_with_wrong_clocks_and_outages_has_no_avoidable_end() {
+    let seed = seed();
+    for lifetime in [45 * DAY, 160 * HOUR] {
+        let mut world = World::new(seed, lifetime, 3);
+        world.refusals = 50;
+        for _ in 0..365 * 24 {
+            world.disturb();
+            world.run(HOUR);
+        }
+        let (weekly, failed) = (World::most(&world.issued, 7 * DAY), World::most(&world.refused, HOUR));
+        let count: usize = world.issued.values().map(Vec::len).sum();
+        println!("{lifetime:?}: {count} certificates, at most {weekly} a week for a name, {failed} failures an hour");
+        assert_eq!(world.expired.first(), None, "{} times", world.expired.len());
+        // The limits of Let's Encrypt.
+        assert!(weekly <= 5 && failed <= 5, "{weekly} certificates a week, {failed} failures an hour");
+    }
+}
+
+#[test]
+fn month_without_authority_and_store_harms_nobody() {
+    for (lifetime, outage) in [(90 * DAY, 30 * DAY), (45 * DAY, 14 * DAY), (160 * HOUR, 3 * DAY)] {
+        let mut world = World::new(seed(), lifetime, 3);
+        // The outage begins at the worst moment: just before the renewals.
+        world.run(if lifetime < 10 * DAY { lifetime * 48 / 100 } else { lifetime * 65 / 100 });
+        assert_eq!(world.issued.values().map(Vec::len).sum::<usize>(), world.names.len());
+        (world.is_authority_up, world.is_store_up) = (false, false);
+        for at in 0..3 {
+            world.run(outage / 4);
+            world.restart(at);
+        }
+        world.run(outage / 4);
+        for one in &world.balancers {
+            let ends: Vec<SystemTime> = one.inbox.chains.get().dates().map(|(_, _, until, _)| until).collect();
+            assert!(ends.len() == world.names.len() && ends.iter().all(|end| *end > world.now.date), "{ends:?}");
+        }
+        (world.is_authority_up, world.is_store_up) = (true, true);
+        world.run(GRACE);
+        assert_eq!(world.issued.values().map(Vec::len).sum::<usize>(), 2 * world.names.len(), "all are renewed");
+    }
+}

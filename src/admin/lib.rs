@@ -1,0 +1,202 @@
+//! The admin API of a running node: HTTP on a unix socket or a TCP port.
+//!
+//! The node fills [`Sources`] with the receivers of all reports. `show` converts the reports to the types of [`view`].
+//! The server sends these as JSON. The commands (`scrimp status` and others) read them with [`client`] and print them
+//! with [`table`].
+
+mod address;
+mod bind;
+mod config_files;
+pub mod explain;
+mod history;
+mod metrics;
+mod page;
+mod request_totals;
+mod routes;
+mod seeds;
+mod serve;
+mod service;
+mod show;
+pub mod view;
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+pub use address::{AdminAddr, AdminAddrError};
+pub use bind::AdminError;
+pub use config_files::read_regular;
+pub use routes::is_this_machine;
+use scrimp_model::member::{Role, Roster};
+use scrimp_model::name::{DomainPattern, NodeName};
+use scrimp_model::pool::Pools;
+use scrimp_report::events::EventLog;
+use scrimp_report::{
+    CertificateReport, ConfigReport, GenerateCounters, GenerateReport, GossipCounters, HttpsCounters, JoinReport,
+    KeyReport, ListReport, ListenReport, LocalAppReport, NoticeReport, ProgramReport, ProxyCounters, SeedCounters,
+    SeedReport,
+};
+use scrimp_sys::inherited::PassedSocket;
+pub use seeds::{seed_stores, why_alone};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_util::sync::CancellationToken;
+
+/// The phase of a node's life.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lifecycle {
+    /// The node is not ready yet.
+    Starting,
+    /// The node is serving.
+    Ready,
+    /// The node finishes open requests before it exits.
+    Draining,
+}
+
+/// Facts about a node that do not change while it runs. Its id, address and cluster come from the roster.
+#[derive(Debug, Clone)]
+pub struct NodeInfo {
+    /// The node's name.
+    pub name: NodeName,
+    /// The node's role.
+    pub role: Role,
+    /// When the node was started.
+    pub started: SystemTime,
+}
+
+/// Receives the answer to `POST /v1/reload`: a sentence about the changes, or the reason why nothing was changed.
+pub type ReloadAnswer = oneshot::Sender<Result<String, String>>;
+
+/// A request that only a backend can fulfil.
+#[derive(Debug)]
+pub struct BackendRequest {
+    /// The change that it asks for.
+    pub action: BackendAction,
+    /// How long to wait for the balancers or the applications.
+    pub limit: Duration,
+    /// Receives a sentence about the result, or the reason why it took too long.
+    pub answer: ReloadAnswer,
+}
+
+/// A change of a backend that balancers must confirm.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BackendAction {
+    /// `POST /v1/drain`: take the applications out of use.
+    Drain,
+    /// `POST /v1/undrain`: offer them again.
+    Undrain,
+    /// `POST /v1/restart`: replace the program of the backend by a new one.
+    Restart,
+}
+
+/// A request for an invitation, which only a balancer can fulfil.
+#[derive(Debug)]
+pub struct InviteRequest {
+    /// How long the invitation is valid.
+    pub valid_for: Duration,
+    /// Receives the invitation, or the reason why there is none.
+    pub answer: oneshot::Sender<Result<String, String>>,
+}
+
+/// The sources of all answers of the admin API.
+#[derive(Debug, Clone)]
+pub struct Sources {
+    /// This node.
+    pub node: NodeInfo,
+    /// The phase of its life.
+    pub lifecycle: watch::Receiver<Lifecycle>,
+    /// The members of the cluster.
+    pub roster: watch::Receiver<Arc<Roster>>,
+    /// The pools, `None` on a backend.
+    pub pools: Option<watch::Receiver<Arc<Pools>>>,
+    /// Whether this node is alone, and why.
+    pub join: watch::Receiver<Arc<JoinReport>>,
+    /// The cluster keys of this node and of the other members.
+    pub keys: watch::Receiver<Arc<KeyReport>>,
+    /// The state of the seed stores.
+    pub seeds: watch::Receiver<Arc<SeedReport>>,
+    /// The state of the configuration files.
+    pub files: watch::Receiver<Arc<ConfigReport>>,
+    /// The notices that this machine stops.
+    pub notices: watch::Receiver<Arc<NoticeReport>>,
+    /// The listen ports of the proxy, if this node has one.
+    pub listeners: Option<watch::Receiver<Arc<Vec<ListenReport>>>>,
+    /// The state of the generated configuration, in generate mode.
+    pub generate: Option<watch::Receiver<Arc<GenerateReport>>>,
+    /// The certificates for clients, if this node is a balancer.
+    pub certificates: Option<watch::Receiver<Arc<Vec<CertificateReport>>>>,
+    /// The names for which this balancer gets certificates by itself, if it does.
+    pub https: Option<watch::Receiver<Arc<Vec<CertificateReport>>>>,
+    /// Counts the orders of certificates, if this balancer gets them by itself.
+    pub https_counters: Option<Arc<HttpsCounters>>,
+    /// The events of the last day.
+    pub events: Arc<EventLog>,
+    /// The applications of this machine that the node offers.
+    pub local_apps: Option<watch::Receiver<Arc<Vec<LocalAppReport>>>>,
+    /// The program that this node runs, if it is a backend with one.
+    pub program: Option<watch::Receiver<ProgramReport>>,
+    /// The lists of backends that run no scrimp, or the containers of a backend.
+    pub lists: Option<watch::Receiver<Arc<Vec<ListReport>>>>,
+    /// The counters of the gossip.
+    pub gossip_counters: Arc<GossipCounters>,
+    /// The counters of the seed stores.
+    pub seed_counters: Arc<SeedCounters>,
+    /// The counters of the proxy, if this node has one.
+    pub proxy_counters: Option<Arc<ProxyCounters>>,
+    /// The counters of generate mode, if this node uses it.
+    pub generate_counters: Option<Arc<GenerateCounters>>,
+    /// Receives requests to reload the configuration. If it is full, a reload is in progress.
+    pub reload: mpsc::Sender<ReloadAnswer>,
+    /// Receives requests to drain the applications of this machine and to restart their program.
+    pub backend: Option<mpsc::Sender<BackendRequest>>,
+    /// Receives requests for invitations, if this node is a balancer.
+    pub invitations: Option<mpsc::Sender<InviteRequest>>,
+}
+
+/// The server with its bound sockets. It accepts connections after [`Admin::serve`] is called.
+#[derive(Debug)]
+pub struct Admin {
+    listeners: Vec<bind::Listener>,
+    token: Option<Arc<str>>,
+    hosts: Vec<DomainPattern>,
+}
+
+impl Admin {
+    /// Binds all addresses. `POST` requests need `token` on TCP addresses that are not loopback ones. This can be
+    /// called outside of a tokio runtime. The socket files are removed when the value is dropped or [`Admin::serve`]
+    /// ends.
+    ///
+    /// # Errors
+    /// If an address cannot be bound. The error says what to do.
+    pub fn bind(addresses: &[AdminAddr], token: Option<String>) -> Result<Self, AdminError> {
+        let listeners = addresses.iter().map(bind::Listener::bind).collect::<Result<_, _>>()?;
+        let token = token.filter(|token| !token.is_empty()).map(Arc::from);
+        Ok(Self { listeners, token, hosts: Vec::new() })
+    }
+
+    /// Also allows these host names in requests to TCP addresses. IP addresses, localhost and the names of this machine
+    /// and of the node are always allowed.
+    #[must_use]
+    pub fn with_hosts(self, hosts: Vec<DomainPattern>) -> Self {
+        Self { hosts, ..self }
+    }
+
+    /// Returns the bound addresses. Port 0 is replaced by the port that the system has chosen.
+    #[must_use]
+    pub fn addresses(&self) -> Vec<AdminAddr> {
+        self.listeners.iter().map(|listener| listener.address().clone()).collect()
+    }
+
+    /// Returns copies of all sockets, for the process that replaces this one.
+    ///
+    /// # Errors
+    /// If all descriptors are in use.
+    pub fn sockets(&self) -> io::Result<Vec<PassedSocket>> {
+        self.listeners.iter().map(bind::Listener::copy).collect()
+    }
+
+    /// Answers requests until `shutdown`. Open requests then have one second to finish. Returns earlier only if an
+    /// address can no longer be served. Must be called in a tokio runtime.
+    pub async fn serve(self, sources: Sources, shutdown: CancellationToken) {
+        serve::run(self, sources, shutdown).await;
+    }
+}

@@ -1,0 +1,115 @@
+//! The commands that send a request to the running node.
+
+use std::time::SystemTime;
+
+use scrimp_config::{Sources, args};
+use serde::Serialize;
+
+use super::{End, environment, print};
+use crate::client::Client;
+use crate::table;
+
+pub(super) async fn status(args: &args::Show) -> Result<(), End> {
+    let nodes = nodes(&args.client).await?;
+    if args.json && nodes.len() > 1 {
+        let message = "two nodes run on this machine: choose one with --role lb or --role backend";
+        return Err(anyhow::anyhow!(message).into());
+    }
+    for (at, node) in nodes.iter().enumerate() {
+        let view = node.status().await.map_err(anyhow::Error::new)?;
+        let gap = if at > 0 { "\n" } else { "" };
+        show(args, &view, |view| gap.to_owned() + &table::status(view, SystemTime::now(), columns()))?;
+    }
+    Ok(())
+}
+
+pub(super) async fn members(args: &args::Show) -> Result<(), End> {
+    let view = client(&args.client).await?.members().await.map_err(anyhow::Error::new)?;
+    show(args, &view, |view| table::members(view, SystemTime::now(), columns()))
+}
+
+pub(super) async fn apps(args: &args::Show) -> Result<(), End> {
+    let view = client(&args.client).await?.apps().await.map_err(anyhow::Error::new)?;
+    show(args, &view, |view| table::apps(view, SystemTime::now(), columns()))
+}
+
+pub(super) async fn reload(args: &args::Client) -> Result<(), End> {
+    let nodes = nodes(args).await?;
+    let name = |node: &Client| if nodes.len() > 1 { format!("{}: ", node.address()) } else { String::new() };
+    let mut errors = Vec::new();
+    for node in &nodes {
+        match node.post("/v1/reload").await {
+            Ok(done) => print(&(name(node) + &done))?,
+            Err(error) => errors.push(format!("{}{error}", name(node))),
+        }
+    }
+    if errors.is_empty() { Ok(()) } else { Err(anyhow::anyhow!(errors.join("\n")).into()) }
+}
+
+/// Fails if a node on this machine is not ready. Containers use the exit status of this command.
+pub(super) async fn healthcheck(args: &args::Client) -> Result<(), End> {
+    for node in nodes(args).await? {
+        node.ready().await.map_err(anyhow::Error::new)?;
+    }
+    Ok(())
+}
+
+/// Returns the width for tables: that of the terminal, or [`table::FULL`] if the output goes elsewhere.
+pub(super) fn columns() -> usize {
+    match rustix::termios::tcgetwinsize(std::io::stdout()) {
+        Ok(size) if size.ws_col > 0 => usize::from(size.ws_col).max(40),
+        _ => table::FULL,
+    }
+}
+
+fn show<T: Serialize>(args: &args::Show, view: &T, table: impl FnOnce(&T) -> String) -> Result<(), End> {
+    if args.json {
+        print(&serde_json::to_string_pretty(view).map_err(anyhow::Error::new)?)
+    } else {
+        print(&table(view))
+    }
+}
+
+/// Returns the client for questions about the cluster. If a balancer and a backend run on this machine, this is the
+/// balancer, because only it counts the requests.
+pub(super) async fn client(args: &args::Client) -> Result<Client, End> {
+    Ok(nodes(args).await?.swap_remove(0))
+}
+
+/// Returns clients for the nodes that a command is for: the node whose admin address is configured, or else the nodes
+/// on this machine, the balancer first. The list is never empty.
+pub(super) async fn nodes(args: &args::Client) -> Result<Vec<Client>, End> {
+    let common = args::Common::from(args);
+    let mut admin = scrimp_config::admin(&Sources::new(&common, &environment))?;
+    if let Some(role) = args.role.filter(|_| admin.is_default) {
+        admin.listen = vec![scrimp_config::admin_socket(role)];
+    }
+    let token = admin.token.and_then(|path| std::fs::read_to_string(path).ok());
+    let token = token.and_then(|text| text.lines().next().map(|line| line.trim().to_owned()));
+    let mut nodes = Vec::new();
+    for address in &admin.listen {
+        let node = Client::new(address.clone(), token.clone());
+        // Configured addresses all belong to one node, so the first one is enough.
+        if !admin.is_default {
+            return Ok(vec![node]);
+        }
+        if node.is_running().await {
+            nodes.push(node);
+        }
+    }
+    if !nodes.is_empty() {
+        return Ok(nodes);
+    }
+    Err(match admin.listen.as_slice() {
+        [] => anyhow::anyhow!("admin.listen is empty, so the node has no admin address"),
+        sockets => {
+            let sockets: Vec<String> = sockets.iter().map(ToString::to_string).collect();
+            let sockets = sockets.join(" nor at ");
+            anyhow::anyhow!(
+                "no node runs on this machine: nothing answers at {sockets}. If it has another admin address, use \
+                 --admin"
+            )
+        }
+    }
+    .into())
+}

@@ -1,0 +1,106 @@
+//! `scrimp check`: checks the configuration. In generate mode, nginx also checks the file that would be written. If root
+//! runs it, it also checks that the user of the systemd unit can use the files.
+//!
+//! A balancer serves all applications in its configuration, except those with port `auto`: only a backend starts programs.
+//! Both can share one file if they run on one machine. So a file with `[lb]` and such an application is accepted if this
+//! machine has a backend, or with `--role`, which also serves to check a file for another machine.
+
+use std::sync::Arc;
+
+use scrimp_config::{AppConfig, Config, Mode, Purpose, Sources, args};
+use scrimp_generate::Generator;
+use scrimp_generate::workers::Program;
+use scrimp_model::member::Role;
+
+use super::service::Unit;
+use super::{End, environment, print, read_seed};
+use crate::client::Client;
+
+pub(super) async fn run(args: &args::Check) -> Result<(), End> {
+    let sources = Sources { apps: &args.apps, read_seed, ..Sources::new(&args.common, &environment) };
+    let config = scrimp_config::load(&sources, Purpose::Check(args.role))?;
+    if config.lb.mode == Mode::Proxy && config.role != Some(Role::Backend) {
+        scrimp_proxy::tls::check(&config.lb.proxy).map_err(|error| End::Invalid(format!("lb.certificate: {error}")))?;
+    }
+    if let (Mode::Generate, Some(generate)) = (config.lb.mode, &config.lb.generate) {
+        let generator = Generator::new(generate.clone(), Arc::default()).map_err(|error| invalid(&error))?;
+        generator.check().await.map_err(|error| invalid(&error))?;
+    }
+    let mut roles: Vec<Role> = config.role.into_iter().collect();
+    // Applications with a list are served by the balancer itself.
+    let offered = || config.apps.iter().filter(|app| app.backends.is_empty());
+    if let (None, Some(Role::Balancer)) = (args.role, config.role)
+        && (offered().next().is_some() || config.engine.is_some())
+    {
+        if has_backend().await {
+            roles.push(Role::Backend);
+        } else if let Some(engine) = &config.engine {
+            return Err(End::Invalid(format!("{engine}: {BALANCER_HAS_NO_CONTAINERS}")));
+        } else if let Some(app) = offered().find(|app| app.has_auto_port) {
+            return Err(End::Invalid(format!("{}: {BALANCER_STARTS_NOTHING}", app.app.name)));
+        }
+    }
+    for role in &roles {
+        if let Some(closed) = Unit::of(*role).and_then(|unit| unit.closed_files(&config, *role)) {
+            return Err(End::Invalid(closed));
+        }
+    }
+    print(&summary(&config, &roles))
+}
+
+const BALANCER_HAS_NO_CONTAINERS: &str = "only a backend offers the applications in containers: run `scrimp backend` on their \
+    machine. To check a file for another machine, use --role";
+const BALANCER_STARTS_NOTHING: &str = "a balancer starts no program, so it cannot choose the port of an application: write \
+    the port, or let a backend start the program: `scrimp backend ... -- ./server`. To check a file for another machine, \
+    use --role";
+
+/// Returns whether a backend runs on this machine or is a service that starts with it.
+async fn has_backend() -> bool {
+    Unit::is_chosen(Role::Backend) || Client::new(scrimp_config::admin_socket(Role::Backend), None).is_running().await
+}
+
+fn invalid(error: &scrimp_generate::Error) -> End {
+    End::Invalid(format!("lb.generate: {error}"))
+}
+
+fn summary(config: &Config, roles: &[Role]) -> String {
+    let read = match config.files.as_slice() {
+        [] => "no file; defaults, flags and environment".to_owned(),
+        files => files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(", "),
+    };
+    let role = match roles {
+        [] => "a node",
+        [Role::Balancer] => "a balancer",
+        [Role::Backend] => "a backend",
+        _ => "a balancer and a backend, both",
+    };
+    let seeds: Vec<&str> = config.cluster.seed_urls().collect();
+    let seeds = if seeds.is_empty() { "no seeds".to_owned() } else { seeds.join(", ") };
+    let mut text = format!(
+        "read: {read}\nvalid for {role} {} of cluster {}; seeds: {seeds}\n",
+        config.node.name, config.cluster.name
+    );
+    for AppConfig { app, backends, has_auto_port, .. } in &config.apps {
+        let is_ignored = roles == [Role::Balancer] && backends.is_empty() && *has_auto_port;
+        let ignored = if is_ignored { "; a balancer ignores it" } else { "" };
+        text += &format!(
+            "application {}: {} on port {}, served on port {}{ignored}\n",
+            app.name, app.protocol, app.port, app.listen
+        );
+        if let Some(note) = app.tls_note() {
+            text += &format!("note: {}: {note}\n", app.name);
+        }
+    }
+    if let Some(engine) = &config.engine {
+        let ignored = if roles == [Role::Balancer] { "; a balancer ignores them" } else { "" };
+        text += &format!("containers of {engine} with the label scrimp.app{ignored}\n");
+    }
+    for place in &config.obsolete {
+        text += &format!("note: {place}: this setting has no effect any more: remove it\n");
+    }
+    if let (Mode::Generate, Some(generate)) = (config.lb.mode, &config.lb.generate) {
+        let program = Program::of(generate).name();
+        text += &format!("the template renders, and {program} accepts the new {}\n", generate.target.display());
+    }
+    text
+}

@@ -1,0 +1,221 @@
+//! A client for the admin API of a running node.
+
+use std::time::Duration;
+use std::{fmt, io};
+
+use bytes::Bytes;
+use http::header::{AUTHORIZATION, CONNECTION, HOST};
+use http::{Method, Request, Response, StatusCode};
+use http_body_util::Full;
+use scrimp_admin::AdminAddr;
+use scrimp_admin::view::{AppsView, DoneView, ErrorView, MembersView, StatusView};
+use scrimp_sys::http_client;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::time::timeout;
+
+/// Timeout for connecting, and for a `GET` request.
+const LIMIT: Duration = Duration::from_secs(5);
+/// Timeout for a `POST` request. It is longer than the server's timeout for a reload.
+const POST_LIMIT: Duration = Duration::from_secs(60);
+/// Maximum size of a response body. For 100 nodes with 256 applications each it has about 10 MB.
+const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// A client for one admin address. Each request opens a new connection.
+#[derive(Debug, Clone)]
+pub struct Client {
+    address: AdminAddr,
+    token: Option<String>,
+}
+
+/// The request failed. The message is for the user of the command.
+#[derive(Debug, thiserror::Error)]
+pub enum ClientError {
+    /// No process listens at the address.
+    #[error("nothing answers at {0}: is scrimp running here? If it has another admin address, use --admin")]
+    NotRunning(AdminAddr),
+    /// This user has no permission to use the socket.
+    #[error("no permission to connect to {0}: run this as root, or as a member of the group scrimp")]
+    NotAllowed(AdminAddr),
+    /// The node did not respond in time.
+    #[error("{0} did not answer within {n} s", n = .1.as_secs())]
+    Timeout(AdminAddr, Duration),
+    /// The connection failed.
+    #[error("the connection to {0} failed: {1}")]
+    Connection(AdminAddr, String),
+    /// The node answered with an error.
+    #[error("{message}")]
+    Refused {
+        /// The status of the response.
+        status: StatusCode,
+        /// The error message.
+        message: String,
+    },
+    /// The response does not come from a scrimp node.
+    #[error("{0} answers, but not like scrimp ({1}): use --admin with scrimp's admin address")]
+    InvalidResponse(AdminAddr, String),
+}
+
+impl Client {
+    /// Returns a client for `address`. `POST` requests contain `token`.
+    #[must_use]
+    pub fn new(address: AdminAddr, token: Option<String>) -> Self {
+        Self { address, token }
+    }
+
+    /// Returns the address of the node.
+    #[must_use]
+    pub fn address(&self) -> &AdminAddr {
+        &self.address
+    }
+
+    /// Returns whether a node listens at the address. This is also true if this user has no permission to connect.
+    pub async fn is_running(&self) -> bool {
+        let connected = match &self.address {
+            AdminAddr::Unix(socket) => within(LIMIT, UnixStream::connect(socket)).await.map(drop),
+            AdminAddr::Tcp(address) => within(LIMIT, TcpStream::connect(address)).await.map(drop),
+        };
+        !connected.is_err_and(|error| matches!(self.connect_error(&error), ClientError::NotRunning(_)))
+    }
+
+    /// Requests `/v1/status`.
+    ///
+    /// # Errors
+    /// If the request fails.
+    pub async fn status(&self) -> Result<StatusView, ClientError> {
+        self.get("/v1/status").await
+    }
+
+    /// Requests `/v1/members`.
+    ///
+    /// # Errors
+    /// If the request fails.
+    pub async fn members(&self) -> Result<MembersView, ClientError> {
+        self.get("/v1/members").await
+    }
+
+    /// Requests `/v1/apps`.
+    ///
+    /// # Errors
+    /// If the request fails.
+    pub async fn apps(&self) -> Result<AppsView, ClientError> {
+        self.get("/v1/apps").await
+    }
+
+    /// Sends a `GET` request and parses the JSON response.
+    ///
+    /// # Errors
+    /// If the request fails.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
+        let response = self.fetch(path).await?;
+        self.read(response.status(), response.body())
+    }
+
+    /// Sends a `GET` request and returns the response, whatever its status.
+    ///
+    /// # Errors
+    /// If the node does not answer.
+    pub async fn fetch(&self, path: &str) -> Result<Response<Bytes>, ClientError> {
+        self.send(Method::GET, path, LIMIT).await
+    }
+
+    /// Checks that the node is ready.
+    ///
+    /// # Errors
+    /// If it is not ready, or if the request fails.
+    pub async fn ready(&self) -> Result<(), ClientError> {
+        let response = self.fetch("/readyz").await?;
+        let status = response.status();
+        if status.is_success() {
+            return Ok(());
+        }
+        let reason = String::from_utf8_lossy(response.body()).trim().chars().take(200).collect::<String>();
+        Err(ClientError::Refused { status, message: format!("the node is not ready: {reason}") })
+    }
+
+    /// Sends a `POST` request and returns the node's message about the result.
+    ///
+    /// # Errors
+    /// If the request fails.
+    pub async fn post(&self, path: &str) -> Result<String, ClientError> {
+        self.post_within(path, POST_LIMIT).await
+    }
+
+    /// Like [`Client::post`], with another timeout.
+    ///
+    /// # Errors
+    /// If the request fails.
+    pub async fn post_within(&self, path: &str, limit: Duration) -> Result<String, ClientError> {
+        let response = self.send(Method::POST, path, limit).await?;
+        self.read(response.status(), response.body()).map(|done: DoneView| done.message)
+    }
+
+    fn read<T: DeserializeOwned>(&self, status: StatusCode, body: &[u8]) -> Result<T, ClientError> {
+        if status.is_success() {
+            return serde_json::from_slice(body)
+                .map_err(|error| ClientError::InvalidResponse(self.address.clone(), error.to_string()));
+        }
+        Err(match serde_json::from_slice(body) {
+            Ok(ErrorView { error }) => ClientError::Refused { status, message: error },
+            Err(_) => ClientError::InvalidResponse(self.address.clone(), format!("status {status}")),
+        })
+    }
+
+    async fn send(&self, method: Method, path: &str, limit: Duration) -> Result<Response<Bytes>, ClientError> {
+        let exchange = async {
+            match &self.address {
+                AdminAddr::Unix(socket) => {
+                    let stream =
+                        within(LIMIT, UnixStream::connect(socket)).await.map_err(|e| self.connect_error(&e))?;
+                    self.exchange(stream, method, path).await
+                }
+                AdminAddr::Tcp(address) => {
+                    let stream =
+                        within(LIMIT, TcpStream::connect(address)).await.map_err(|e| self.connect_error(&e))?;
+                    self.exchange(stream, method, path).await
+                }
+            }
+        };
+        timeout(limit, exchange).await.unwrap_or_else(|_| Err(ClientError::Timeout(self.address.clone(), limit)))
+    }
+
+    async fn exchange(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        method: Method,
+        path: &str,
+    ) -> Result<Response<Bytes>, ClientError> {
+        let failed = |error: &dyn fmt::Display| ClientError::Connection(self.address.clone(), error.to_string());
+        let request = self.request(method, path).map_err(|error| failed(&error))?;
+        let response = http_client::send(stream, request).await.map_err(|error| failed(&error))?;
+        let (head, body) = response.into_parts();
+        Ok(Response::from_parts(head, body.read(BODY_BYTES_MAX).await.map_err(|error| failed(&error))?))
+    }
+
+    fn request(&self, method: Method, path: &str) -> http::Result<Request<Full<Bytes>>> {
+        let host = match &self.address {
+            AdminAddr::Unix(_) => "localhost".to_owned(),
+            AdminAddr::Tcp(address) => address.to_string(),
+        };
+        let mut request = Request::builder().uri(path).header(HOST, host).header(CONNECTION, "close");
+        if let Some(token) = self.token.as_ref().filter(|_| method == Method::POST) {
+            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+        }
+        request.method(method).body(Full::default())
+    }
+
+    fn connect_error(&self, error: &io::Error) -> ClientError {
+        let address = self.address.clone();
+        match error.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => ClientError::NotRunning(address),
+            io::ErrorKind::PermissionDenied => ClientError::NotAllowed(address),
+            io::ErrorKind::TimedOut => ClientError::Timeout(address, LIMIT),
+            _ => ClientError::Connection(address, error.to_string()),
+        }
+    }
+}
+
+async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(limit, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+}

@@ -1,0 +1,230 @@
+//! Starts and stops the demo's processes, which share a temporary folder.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::process::{Child, Command};
+
+use super::output::Memory;
+
+/// How long to wait for a process to end after SIGTERM, before it is killed.
+const END_LIMIT: Duration = Duration::from_secs(5);
+/// Number of lines of each log that are shown if a process does not start.
+const LOG_LINES: usize = 15;
+
+/// The balancer, the backends and their folder.
+pub(super) struct Processes {
+    folder: PathBuf,
+    /// The path of the running `scrimp` program.
+    program: PathBuf,
+    /// The address at which the balancer serves the application.
+    listen: SocketAddr,
+    /// Prevents that another demo chooses the same listen port: see [`reserve`].
+    _reservation: UdpSocket,
+    balancer: Option<Child>,
+    /// The running backends with their names, oldest first.
+    backends: Vec<(String, Child)>,
+    /// How many backends were started so far. Numbers their names.
+    started: usize,
+}
+
+impl Processes {
+    /// Creates the folder with the configuration. Starts no process yet.
+    pub(super) fn prepare() -> anyhow::Result<Self> {
+        let program = std::env::current_exe().context("cannot find the path of the running program")?;
+        let folder =
+            std::env::temp_dir().join(format!("scrimp-demo-{}-{:08x}", std::process::id(), rand::random::<u32>()));
+        fs::DirBuilder::new()
+            .mode(0o700)
+            .create(&folder)
+            .with_context(|| format!("cannot create the folder {}", folder.display()))?;
+        let (listen, reservation) = reserve(8080).or_else(|_| reserve(0))?;
+        let processes = Self {
+            listen,
+            _reservation: reservation,
+            folder,
+            program,
+            balancer: None,
+            backends: Vec::new(),
+            started: 0,
+        };
+        fs::create_dir(processes.folder.join("seeds")).context("cannot create the seed store")?;
+        processes.write("key", &scrimp_config::keygen())?;
+        processes.write("lb.toml", "[lb]\nbind = [\"127.0.0.1\"]\n")?;
+        Ok(processes)
+    }
+
+    fn write(&self, name: &str, content: &str) -> anyhow::Result<()> {
+        use std::io::Write as _;
+        let path = self.folder.join(name);
+        let file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
+        file.and_then(|mut file| writeln!(file, "{content}"))
+            .with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    /// Returns the address for the clients.
+    pub(super) fn target(&self) -> SocketAddr {
+        self.listen
+    }
+
+    pub(super) fn seed_url(&self) -> String {
+        format!("file://{}", self.folder.join("seeds").display())
+    }
+
+    pub(super) fn status_command(&self) -> String {
+        format!("{} status --admin unix:{}", self.program.display(), self.socket("lb").display())
+    }
+
+    fn socket(&self, name: &str) -> PathBuf {
+        self.folder.join(format!("{name}.sock"))
+    }
+
+    pub(super) fn start_balancer(&mut self) -> anyhow::Result<()> {
+        let config = self.folder.join("lb.toml");
+        let mut command = self.scrimp("lb", "lb")?;
+        command.arg("--config").arg(config);
+        self.balancer = Some(command.spawn().context("cannot start the balancer")?);
+        Ok(())
+    }
+
+    /// Starts one more backend with its application, and returns its name.
+    pub(super) fn start_backend(&mut self) -> anyhow::Result<String> {
+        self.started += 1;
+        let name = format!("web-{}", self.started);
+        let address = format!("127.0.0.1:{}", free_port()?);
+        let port = address.rsplit(':').next().unwrap_or_default();
+        let mut command = self.scrimp("backend", &name)?;
+        // An empty file, so that this machine's own configuration in /etc/scrimp is not read.
+        command.arg("--config").arg(self.empty_config()?);
+        command.arg("--app").arg(format!("web:{port},listen={},health=/", self.listen.port()));
+        command.arg("--").arg(&self.program).args(["demo-app", "--listen", &address, "--name", &name]);
+        self.backends.push((name.clone(), command.spawn().context("cannot start a backend")?));
+        Ok(name)
+    }
+
+    fn empty_config(&self) -> anyhow::Result<PathBuf> {
+        let path = self.folder.join("backend.toml");
+        if !path.exists() {
+            self.write("backend.toml", "")?;
+        }
+        Ok(path)
+    }
+
+    /// Prepares a `scrimp` command for a node of the demo's cluster. Its output goes to `NAME.log` in the folder.
+    fn scrimp(&self, role: &str, name: &str) -> anyhow::Result<Command> {
+        let log = fs::File::create(self.folder.join(format!("{name}.log"))).context("cannot create a log file")?;
+        let mut command = Command::new(&self.program);
+        for (variable, _) in std::env::vars_os().filter(|(variable, _)| is_scrimp_setting(variable)) {
+            command.env_remove(variable);
+        }
+        command
+            .env("SCRIMP_NOTICES", "off")
+            .arg(role)
+            .args(["--name", name, "--cluster", "demo", "--bind", "127.0.0.1:0", "--log", "info"])
+            .args(["--seed", &self.seed_url()])
+            .arg("--key")
+            .arg(self.folder.join("key"))
+            .arg("--admin")
+            .arg(format!("unix:{}", self.socket(name).display()))
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log)
+            .kill_on_drop(true);
+        Ok(command)
+    }
+
+    /// Kills the oldest backend without warning, like a power failure, and returns its name.
+    pub(super) fn kill_oldest_backend(&mut self) -> Option<String> {
+        if self.backends.is_empty() {
+            return None;
+        }
+        let (name, mut child) = self.backends.remove(0);
+        child.start_kill().ok()?;
+        Some(name)
+    }
+
+    /// Returns the resident memory of the balancer, and of the largest backend.
+    pub(super) fn memory(&self) -> Memory {
+        let resident = |child: &Child| child.id().and_then(resident_bytes).unwrap_or(0);
+        Memory {
+            balancer: self.balancer.as_ref().map_or(0, resident),
+            backend: self.backends.iter().map(|(_, child)| resident(child)).max().unwrap_or(0),
+        }
+    }
+
+    /// Returns the last lines of all logs.
+    pub(super) fn logs(&self) -> String {
+        let mut names: Vec<PathBuf> = fs::read_dir(&self.folder)
+            .map(|entries| entries.filter_map(|entry| Some(entry.ok()?.path())).collect())
+            .unwrap_or_default();
+        names.retain(|path| path.extension() == Some(OsStr::new("log")));
+        names.sort();
+        names.iter().map(|path| tail(path)).collect()
+    }
+
+    /// Ends all processes and removes the folder.
+    pub(super) async fn stop(&mut self) {
+        let children = self.backends.drain(..).map(|(_, child)| child).chain(self.balancer.take());
+        let mut children: Vec<Child> = children.collect();
+        for child in &children {
+            let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
+            pid.map(|pid| kill_process(pid, Signal::TERM));
+        }
+        for child in &mut children {
+            if tokio::time::timeout(END_LIMIT, child.wait()).await.is_err() {
+                let _ = child.kill().await;
+            }
+        }
+        let _ = fs::remove_dir_all(&self.folder);
+    }
+}
+
+impl Drop for Processes {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.folder);
+    }
+}
+
+/// Returns whether an environment variable could change the settings of the demo's nodes.
+fn is_scrimp_setting(variable: &OsStr) -> bool {
+    variable.to_string_lossy().starts_with("SCRIMP_")
+}
+
+/// Chooses a free TCP port of 127.0.0.1 for the balancer.
+///
+/// The balancer opens the port only after a backend has offered an application for it. Until then, the UDP port of the
+/// same number is the reservation: every demo binds it first, so that no two demos choose the same port.
+fn reserve(port: u16) -> anyhow::Result<(SocketAddr, UdpSocket)> {
+    let reservation = UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).context("no port is free on 127.0.0.1")?;
+    let address = reservation.local_addr()?;
+    TcpListener::bind(address).with_context(|| format!("{address} is already in use"))?;
+    Ok((address, reservation))
+}
+
+fn free_port() -> anyhow::Result<u16> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no port is free on 127.0.0.1")?;
+    Ok(listener.local_addr()?.port())
+}
+
+fn resident_bytes(pid: u32) -> Option<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let kib: u64 = line.trim().strip_suffix(" kB")?.trim().parse().ok()?;
+    Some(kib * 1024)
+}
+
+/// Returns the last lines of a log file, with a heading.
+fn tail(path: &Path) -> String {
+    let text = fs::read_to_string(path).unwrap_or_default();
+    let lines: Vec<&str> = text.lines().collect();
+    let end = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n  ");
+    let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+    format!("\nlast lines of the log of {name}:\n  {end}")
+}

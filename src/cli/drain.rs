@@ -1,0 +1,108 @@
+//! The commands `drain` and `undrain`, which take the applications of this machine out of use and back, and `restart`.
+
+use std::future::poll_fn;
+use std::task::Poll;
+use std::time::Duration;
+
+use scrimp_config::args;
+use scrimp_offer::process;
+use scrimp_report::log;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use super::ask::nodes;
+use super::{End, print};
+use crate::client::Client;
+
+/// Time that a node may take to answer after the deadline.
+const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+/// Time that a program may take to end.
+const END_LIMIT: Duration = Duration::from_secs(40);
+/// How long `undrain` waits for the applications.
+const UNDRAIN_LIMIT: Duration = Duration::from_secs(30);
+
+pub(super) async fn drain(args: args::Drain) -> Result<(), End> {
+    let node = backend(&args.client).await?;
+    if args.command.is_empty() {
+        return print(&post(&node, "drain", args.deadline).await?);
+    }
+    // From here on, a signal does not end this process before the applications are offered again. The command gets Ctrl-C
+    // too.
+    let mut signals = Signals::new()?;
+    let drained = tokio::select! {
+        drained = post(&node, "drain", args.deadline) => drained,
+        () = signals.next() => Err(anyhow::anyhow!("interrupted")),
+    };
+    if let Err(error) = drained {
+        // Do not run the command: it may restart the application and cut open requests.
+        let _ = post(&node, "undrain", Duration::ZERO).await;
+        return Err(error.context("the command was not run, and the applications are offered again").into());
+    }
+    let status = process::run(&args.command).await;
+    let offered = post(&node, "undrain", args.deadline.max(UNDRAIN_LIMIT)).await;
+    let status = status.unwrap_or_else(|error| {
+        log::complain(format_args!("scrimp: {error}"));
+        error.exit_status()
+    });
+    match (status, offered) {
+        (0, offered) => offered.map(drop).map_err(Into::into),
+        (status, offered) => {
+            if let Err(error) = offered {
+                log::complain(format_args!("scrimp: {error:#}"));
+            }
+            Err(End::Status(status))
+        }
+    }
+}
+
+/// The signals that would end this process. Those that `nohup` has turned off stay so, for the command too.
+struct Signals(Vec<Signal>);
+
+impl Signals {
+    fn new() -> anyhow::Result<Self> {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let ignored =
+            status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+        let is_ignored = |kind: &SignalKind| ignored.unwrap_or_default() >> (kind.as_raw_value() - 1) & 1 == 1;
+        let all = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
+        let streams = all.into_iter().filter(|kind| !is_ignored(kind)).map(signal);
+        Ok(Self(streams.collect::<std::io::Result<_>>()?))
+    }
+
+    async fn next(&mut self) {
+        poll_fn(|cx| match self.0.iter_mut().any(|signal| signal.poll_recv(cx).is_ready()) {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
+        })
+        .await;
+    }
+}
+
+pub(super) async fn undrain(args: &args::Client) -> Result<(), End> {
+    print(&post(&backend(args).await?, "undrain", UNDRAIN_LIMIT).await?)
+}
+
+/// Restarts the program of the backend.
+pub(super) async fn restart(args: args::Restart) -> Result<(), End> {
+    let node = backend(&args.client).await?;
+    // First the new program may take that long to answer, then the balancers to finish with the old one.
+    let limit = args.deadline.saturating_mul(2).saturating_add(END_LIMIT);
+    print(&post_within(&node, "restart", args.deadline, limit).await?)
+}
+
+/// Returns the client for the node that offers the applications of this machine: the backend, or else the balancer.
+async fn backend(args: &args::Client) -> Result<Client, End> {
+    let mut nodes = nodes(args).await?;
+    let last = nodes.len().saturating_sub(1);
+    Ok(nodes.swap_remove(last))
+}
+
+async fn post(node: &Client, action: &str, deadline: Duration) -> anyhow::Result<String> {
+    post_within(node, action, deadline, deadline).await
+}
+
+/// Sends a request with this deadline, and waits for the answer for up to `limit`.
+async fn post_within(node: &Client, action: &str, deadline: Duration, limit: Duration) -> anyhow::Result<String> {
+    let path = format!("/v1/{action}?deadline={}ms", deadline.as_millis());
+    let limit = limit.saturating_add(ANSWER_LIMIT);
+    node.post_within(&path, limit).await.map_err(anyhow::Error::new)
+}

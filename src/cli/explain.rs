@@ -1,0 +1,131 @@
+//! The commands `explain` and `events`.
+
+use std::fmt::Write as _;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, SystemTime};
+
+use scrimp_admin::view::{ExplainView, MembersView};
+use scrimp_config::args;
+use scrimp_model::member::Role;
+use scrimp_report::events::EventsView;
+use scrimp_sys::address;
+use tokio::net::lookup_host;
+use tokio::time::{sleep, timeout};
+
+use super::ask::{client, columns};
+use super::{End, print, write_out};
+use crate::client::{Client, ClientError};
+use crate::table;
+
+/// Time between two requests for new events.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Timeout for the DNS.
+const LOOKUP_LIMIT: Duration = Duration::from_secs(5);
+
+pub(super) async fn explain(args: &args::Explain) -> Result<(), End> {
+    let node = client(&args.show.client).await?;
+    let view = explain_url(&node, &args.url).await.map_err(anyhow::Error::new)?;
+    if args.show.json {
+        return print(&serde_json::to_string_pretty(&view).map_err(anyhow::Error::new)?);
+    }
+    print(&table::explain(&view, SystemTime::now(), columns()))
+}
+
+/// Explains what a request for a URL gets, and whether the DNS leads to this cluster.
+pub(super) async fn explain_url(node: &Client, url: &str) -> Result<ExplainView, ClientError> {
+    let mut view: ExplainView = node.get(&format!("/v1/explain?url={}", encode(url))).await?;
+    let members = node.members().await?;
+    view.notes.extend(resolve(&view, &members).await);
+    Ok(view)
+}
+
+/// Escapes a text for the query of a URL.
+fn encode(text: &str) -> String {
+    text.bytes().fold(String::new(), |mut all, byte| {
+        let _ = match byte {
+            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'.' | b'-' | b'_' => write!(all, "{}", char::from(byte)),
+            other => write!(all, "%{other:02X}"),
+        };
+        all
+    })
+}
+
+/// Says whether the DNS leads to a balancer of this cluster. Returns `None` if the URL has an address.
+async fn resolve(view: &ExplainView, members: &MembersView) -> Option<String> {
+    let host = &view.host;
+    if host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
+        return None;
+    }
+    let found = match timeout(LOOKUP_LIMIT, lookup_host((host.as_str(), view.port))).await {
+        Ok(Ok(found)) => found.map(|address| address.ip().to_canonical()).collect::<Vec<_>>(),
+        Ok(Err(error)) => return Some(format!("{host} cannot be resolved, so no client finds it: {error}")),
+        Err(_) => return Some(format!("{host} cannot be resolved: the DNS does not answer")),
+    };
+    let own: Vec<IpAddr> =
+        address::local_addresses().unwrap_or_default().into_iter().map(|local| local.ip.to_canonical()).collect();
+    let balancers = members.members.iter().filter(|member| member.role.as_deref() == Some(Role::Balancer.as_str()));
+    let balancers: Vec<(IpAddr, &str)> = balancers
+        .filter_map(|one| {
+            Some((one.address.parse::<SocketAddr>().ok()?.ip().to_canonical(), one.name.as_deref().unwrap_or(&one.id)))
+        })
+        .collect();
+    let describe = |ip: &IpAddr| match balancers.iter().find(|(address, _)| address == ip) {
+        Some((_, name)) => format!("{ip} ({name})"),
+        None if own.contains(ip) => format!("{ip} (this machine)"),
+        None => {
+            format!("{ip}, which no balancer has: that is right only if a router or a CDN in front passes on requests")
+        }
+    };
+    let mut places: Vec<String> = found.iter().map(describe).collect();
+    places.dedup();
+    Some(format!("{host} resolves to {}", places.join(", ")))
+}
+
+pub(super) async fn events(args: &args::Events) -> Result<(), End> {
+    let node = client(&args.show.client).await?;
+    let mut view = after(&node, 0).await?;
+    if let Some(begin) = args.since.and_then(|since| SystemTime::now().checked_sub(since)) {
+        view.events.retain(|event| event.at.get() >= begin);
+        view.since = view.since.max(begin.into());
+    }
+    if args.show.json && !args.follow {
+        return print(&serde_json::to_string_pretty(&view).map_err(anyhow::Error::new)?);
+    }
+    if !args.show.json {
+        print(&table::period(&view))?;
+    }
+    let mut last = 0;
+    loop {
+        for event in &view.events {
+            let line = if args.show.json {
+                serde_json::to_string(event).map_err(anyhow::Error::new)?
+            } else {
+                table::event(event)
+            };
+            // The reader may have closed the pipe, as `head` does.
+            if write_out(&line).is_err() {
+                return Ok(());
+            }
+            last = event.number;
+        }
+        if !args.follow {
+            return Ok(());
+        }
+        sleep(PAUSE).await;
+        view = after(&node, last).await?;
+    }
+}
+
+async fn after(node: &Client, number: u64) -> Result<EventsView, End> {
+    node.get(&format!("/v1/events?after={number}")).await.map_err(|error| anyhow::Error::new(error).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn url_is_escaped_for_a_query() {
+        assert_eq!(encode("https://a.b/c?d=é&e"), "https%3A%2F%2Fa.b%2Fc%3Fd%3D%C3%A9%26e");
+    }
+}

@@ -1,0 +1,43 @@
+//! `scrimp keygen`: creates a cluster key.
+
+use std::fs::{self, OpenOptions, Permissions};
+use std::io::{ErrorKind, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::Path;
+
+use anyhow::Context as _;
+use scrimp_config::args;
+use scrimp_sys::users;
+
+use super::{End, print};
+
+pub(super) fn run(args: &args::Keygen) -> Result<(), End> {
+    let key = scrimp_config::keygen();
+    let Some(file) = &args.file else { return print(&key) };
+    write(file, &key, 0o600)?;
+    users::share_with_group(file, 0o640);
+    print(&format!("wrote a new key to {}: copy this file to every node of the cluster", file.display()))
+}
+
+/// Writes a line to a new file with this mode. An existing file is never overwritten, because the cluster may use it.
+pub(super) fn write(file: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
+    let shown = file.display();
+    if let Some(folder) = file.parent() {
+        fs::create_dir_all(folder).with_context(|| format!("cannot create the folder {}", folder.display()))?;
+    }
+    let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(file);
+    let mut opened = opened.map_err(|error| match error.kind() {
+        ErrorKind::AlreadyExists => anyhow::anyhow!(
+            "{shown} exists, and was left as it is: copy it to the other nodes. To change the key of a cluster, see \
+             `scrimp keygen --help`"
+        ),
+        _ => anyhow::anyhow!("cannot write {shown}: {error}"),
+    })?;
+    let written = writeln!(opened, "{text}").and_then(|()| {
+        // The process may have a mask that removes permissions.
+        opened.set_permissions(Permissions::from_mode(mode))?;
+        opened.sync_all()
+    });
+    // Remove an incomplete file, so that the next attempt does not fail.
+    written.inspect_err(|_| drop(fs::remove_file(file))).with_context(|| format!("cannot write {shown}"))
+}

@@ -1,0 +1,153 @@
+//! The commands that print a result and exit, such as `scrimp check` and `scrimp status`.
+
+mod ask;
+mod check;
+pub mod client;
+pub mod demo;
+mod drain;
+mod explain;
+mod join;
+mod keygen;
+mod migrate;
+mod render;
+mod seeds;
+mod service;
+pub mod table;
+mod top;
+mod ui;
+
+use std::io::Write as _;
+use std::net::SocketAddr;
+
+use anyhow::Context as _;
+use clap::CommandFactory as _;
+use scrimp_config::args::{Cli, Command};
+use scrimp_config::{Config, Mistakes, Purpose, Sources, args};
+use scrimp_seed::SeedUrl;
+use scrimp_sys::address;
+use scrimp_sys::address::Advertise;
+
+/// The reason why a command failed. It decides the exit status.
+#[derive(Debug)]
+pub enum End {
+    /// An error at run time.
+    Failed(anyhow::Error),
+    /// The configuration has mistakes.
+    Mistakes(Mistakes),
+    /// A file that the configuration names is invalid, such as a certificate.
+    Invalid(String),
+    /// The command has already printed the reason.
+    Silent,
+    /// A program that the command has run ended with this status.
+    Status(u8),
+}
+
+impl From<anyhow::Error> for End {
+    fn from(error: anyhow::Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl From<Mistakes> for End {
+    fn from(mistakes: Mistakes) -> Self {
+        Self::Mistakes(mistakes)
+    }
+}
+
+/// Runs one of these commands.
+///
+/// # Errors
+/// If the command fails.
+pub async fn run(command: Command) -> Result<(), End> {
+    match command {
+        Command::Check(args) => check::run(&args).await,
+        Command::Status(args) => ask::status(&args).await,
+        Command::Members(args) => ask::members(&args).await,
+        Command::Apps(args) => ask::apps(&args).await,
+        Command::Ui(args) => ui::run(&args).await,
+        Command::Top(args) => top::run(&args).await,
+        Command::Explain(args) => explain::explain(&args).await,
+        Command::Events(args) => explain::events(&args).await,
+        Command::Reload(args) => ask::reload(&args).await,
+        Command::Drain(args) => drain::drain(args).await,
+        Command::Undrain(args) => drain::undrain(&args).await,
+        Command::Restart(args) => drain::restart(args).await,
+        Command::Healthcheck(args) => ask::healthcheck(&args).await,
+        Command::Render(args) => render::run(&args).await,
+        Command::Migrate(args) => migrate::run(&args),
+        Command::Seeds(args) => seeds::run(&args).await,
+        Command::Keygen(args) => keygen::run(&args),
+        Command::Invite(args) => join::invite(&args).await,
+        Command::Join(args) => join::join(&args).await,
+        Command::Addresses => addresses().await,
+        Command::Completions { shell } => completions(shell),
+        Command::Demo(_) | Command::DemoApp(_) | Command::Lb(_) | Command::Backend(_) => {
+            Err(anyhow::anyhow!("this command does not belong here").into())
+        }
+    }
+}
+
+/// Returns the value of an environment variable, for [`Sources::env`].
+#[must_use]
+pub fn environment(name: &str) -> Option<String> {
+    std::env::var(name).ok()
+}
+
+/// Checks the address of a seed and returns its normal spelling, for [`Sources::read_seed`].
+///
+/// # Errors
+/// If the address is invalid.
+pub fn read_seed(url: &str) -> Result<String, String> {
+    url.parse::<SeedUrl>().map(|url| url.to_string()).map_err(|error| error.to_string())
+}
+
+/// Reads the configuration for a command that uses some of its settings.
+fn inspect(common: &args::Common) -> Result<Config, Mistakes> {
+    let sources = Sources { read_seed, ..Sources::new(common, &environment) };
+    scrimp_config::load(&sources, Purpose::Inspect)
+}
+
+/// Writes text to standard output, with a line end.
+///
+/// # Errors
+/// If it cannot be written, because the reader has closed the pipe or the disk is full.
+pub fn write_out(text: &str) -> std::io::Result<()> {
+    let mut out = std::io::stdout().lock();
+    let end = if text.ends_with('\n') { "" } else { "\n" };
+    write!(out, "{text}{end}").and_then(|()| out.flush())
+}
+
+/// Prints the result of a command. If the reader has closed the pipe, as `head` does, this succeeds too.
+fn print(text: &str) -> Result<(), End> {
+    match write_out(text) {
+        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
+            Err(anyhow::Error::new(error).context("cannot write to standard output").into())
+        }
+        _ => Ok(()),
+    }
+}
+
+async fn addresses() -> Result<(), End> {
+    let local = address::local_addresses().context("cannot list the addresses of this machine")?;
+    let bind = SocketAddr::from((std::net::Ipv6Addr::UNSPECIFIED, scrimp_config::GOSSIP_PORT));
+    let auto = address::resolve(&Advertise::Auto, bind).await;
+    let width = local.iter().map(|address| address.interface.len()).max().unwrap_or(0);
+    let mut text = String::new();
+    for address in &local {
+        let is_auto = auto.as_ref().is_ok_and(|(chosen, _)| chosen.ip() == address.ip);
+        let mark = if is_auto { "  <- auto" } else { "" };
+        text += &format!("{:width$}  {}{mark}\n", address.interface, address.ip);
+    }
+    match auto {
+        Ok((chosen, reason)) => text += &format!("\nadvertise = \"auto\" chooses {}: {reason}\n", chosen.ip()),
+        Err(error) => text += &format!("\nadvertise = \"auto\" finds no address: {error}\n"),
+    }
+    text += "After a member has answered, auto uses the address at which the members see this node.\n";
+    print(&text)
+}
+
+fn completions(shell: clap_complete::Shell) -> Result<(), End> {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "scrimp", &mut script);
+    print(&String::from_utf8_lossy(&script))
+}

@@ -1,0 +1,61 @@
+//! `scrimp migrate`: prints the configuration that replaces that of nginx, Caddy or scrimplb.
+
+use std::fmt::Write as _;
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use scrimp_config::args;
+use scrimp_migrate::{Input, Notes, migrate};
+use scrimp_report::log;
+
+use super::{End, print};
+
+const BYTES_MAX: u64 = 16 << 20;
+
+pub(super) fn run(args: &args::Migrate) -> Result<(), End> {
+    let inputs = args.files.iter().map(|file| read(file)).collect::<Result<Vec<Input>, _>>()?;
+    let plan = migrate(&inputs).map_err(anyhow::Error::new)?;
+    if plan.is_empty() {
+        log::complain(notes(&plan.notes));
+        return Err(anyhow::anyhow!("found no application that scrimp could serve").into());
+    }
+    print(&plan.to_string())?;
+    log::complain(notes(&plan.notes));
+    Ok(())
+}
+
+/// Reads a file, or standard input if the path is `-`.
+fn read(path: &Path) -> anyhow::Result<Input> {
+    let is_input = path.as_os_str() == "-";
+    let name = if is_input { "standard input".to_owned() } else { path.display().to_string() };
+    let reader: Box<dyn Read> = if is_input {
+        Box::new(std::io::stdin())
+    } else {
+        Box::new(File::open(path).with_context(|| format!("cannot open {name}"))?)
+    };
+    let mut bytes = Vec::new();
+    reader.take(BYTES_MAX + 1).read_to_end(&mut bytes).with_context(|| format!("cannot read {name}"))?;
+    anyhow::ensure!(bytes.len() as u64 <= BYTES_MAX, "{name} has more than 16 MiB");
+    Ok((Arc::from(name), String::from_utf8_lossy(&bytes).into_owned()))
+}
+
+/// Returns the notes as text for the user.
+fn notes(notes: &Notes) -> String {
+    let mut text = String::new();
+    for (reason, settings) in &notes.unneeded {
+        let settings = settings.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+        writeln!(text, "not needed ({reason}): {settings}").unwrap_or_default();
+    }
+    if notes.findings.is_empty() {
+        return text + "everything else was taken over";
+    }
+    writeln!(text, "\nNot taken over, or not exactly:\n").unwrap_or_default();
+    for finding in &notes.findings {
+        writeln!(text, "{finding}").unwrap_or_default();
+    }
+    text.truncate(text.trim_end().len());
+    text
+}

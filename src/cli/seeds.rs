@@ -1,0 +1,94 @@
+//! `scrimp seeds`: lists the content of the seed stores, and removes dead balancers with `--prune`.
+
+use std::time::{Duration, SystemTime};
+
+use scrimp_config::args;
+use scrimp_model::name::NodeName;
+use scrimp_seed::{ListedObject, OBJECTS_MAX, PRUNED_MAX, SeedError, SeedStore, SeedUrl, StoreContent, read_all};
+
+use super::{End, inspect, print};
+
+/// An object that is older than this belongs to a dead balancer. A running one writes its object again every minute.
+const DEAD_AFTER: Duration = Duration::from_secs(600);
+
+/// Returns how long ago an object was written. The writer's clock and the store's may differ, so the smaller age counts:
+/// a live balancer whose clock is slow is not taken for a dead one.
+fn age(stored: &ListedObject, now: SystemTime) -> Duration {
+    stored.object.age(now).min(now.duration_since(stored.stored_at).unwrap_or_default())
+}
+
+pub(super) async fn run(args: &args::Seeds) -> Result<(), End> {
+    let config = inspect(&args.common)?;
+    let urls: Vec<SeedUrl> =
+        config.cluster.seed_urls().map(str::parse).collect::<Result<_, _>>().map_err(anyhow::Error::new)?;
+    if urls.is_empty() {
+        let message = "no seed store is configured: use --seed URL, or set cluster.seeds in the configuration file";
+        return Err(anyhow::anyhow!(message).into());
+    }
+    let now = SystemTime::now();
+    let (mut text, mut failed) = (String::new(), false);
+    if args.prune {
+        for url in &urls {
+            text += &prune(url, &config.cluster.name, now, &mut failed).await;
+        }
+    }
+    for content in read_all(&urls, &config.cluster.name).await {
+        failed |= content.result.is_err();
+        text += &describe(&content, now);
+    }
+    print(&text)?;
+    if failed { Err(End::Silent) } else { Ok(()) }
+}
+
+/// Removes the dead balancers from one store, and returns the text to print. Sets `failed` on an error.
+async fn prune(url: &SeedUrl, cluster: &scrimp_model::name::ClusterName, now: SystemTime, failed: &mut bool) -> String {
+    let store = SeedStore::open(url, cluster);
+    if !store.keeps_objects() {
+        return String::new();
+    }
+    let mut text = String::new();
+    // One pass removes a limited number of objects. The number of passes is limited too, so that this always ends.
+    for _ in 0..OBJECTS_MAX.div_ceil(PRUNED_MAX) {
+        match prune_once(&store, now).await {
+            Ok(removed) if removed.is_empty() => break,
+            Ok(removed) => text.extend(removed.iter().map(|node| format!("{url}: removed {node}\n"))),
+            Err(error) => {
+                *failed = true;
+                return text + &format!("{url}: cannot remove dead balancers: {error}\n");
+            }
+        }
+    }
+    if text.is_empty() { format!("{url}: no dead balancers\n") } else { text }
+}
+
+async fn prune_once(store: &SeedStore, now: SystemTime) -> Result<Vec<NodeName>, SeedError> {
+    let listing = store.list().await?;
+    store.prune(&listing, |stored| age(stored, now) > DEAD_AFTER).await
+}
+
+fn describe(content: &StoreContent, now: SystemTime) -> String {
+    let url = &content.url;
+    let listing = match &content.result {
+        Ok(listing) => listing,
+        Err(error) => return format!("{url}: {error}\n"),
+    };
+    if listing.is_empty() && listing.invalid.is_empty() {
+        return format!("{url}: empty\n");
+    }
+    let mut text = format!("{url}:\n");
+    for stored in &listing.objects {
+        let object = &stored.object;
+        let addresses: Vec<String> = object.addresses.iter().map(ToString::to_string).collect();
+        let age = age(stored, now);
+        let dead = if age > DEAD_AFTER { "  probably dead; `scrimp seeds --prune` removes it" } else { "" };
+        let age = humantime::format_duration(Duration::from_secs(age.as_secs()));
+        text += &format!("  {:24} {:40} written {age} ago{dead}\n", object.node, addresses.join(" "));
+    }
+    for address in &listing.fixed {
+        text += &format!("  {address}\n");
+    }
+    for object in &listing.invalid {
+        text += &format!("  {}: ignored: {}\n", object.name, object.problem);
+    }
+    text
+}

@@ -1,0 +1,148 @@
+//! The systemd units of scrimp on this machine, and what the user of such a unit can access.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::{fs, thread};
+
+use rustix::fs::{Access, access};
+use rustix::process::{Gid, Uid};
+use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
+use scrimp_config::{Config, Mode};
+use scrimp_generate::TemplateSource;
+use scrimp_model::member::Role;
+use scrimp_seed::SeedUrl;
+use scrimp_sys::users;
+
+/// The folders with units. A unit in an earlier one replaces those in later ones.
+const FOLDERS: [&str; 4] =
+    ["/etc/systemd/system", "/run/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
+
+/// An installed systemd unit.
+pub(super) struct Unit {
+    name: &'static str,
+    /// The lines of the unit and its drop-ins.
+    text: String,
+}
+
+impl Unit {
+    /// Returns whether the administrator installed the unit of a role by hand or enabled it. Packages install the units
+    /// of both roles on every machine, which says nothing about the roles that it has.
+    pub(super) fn is_chosen(role: Role) -> bool {
+        let name = name(role);
+        let folders = ["/etc/systemd/system", "/etc/systemd/system/multi-user.target.wants", "/run/systemd/system"];
+        folders.iter().any(|folder| fs::symlink_metadata(Path::new(folder).join(name)).is_ok())
+    }
+
+    /// Reads the unit of a role. Returns `None` if it is not installed.
+    pub(super) fn of(role: Role) -> Option<Self> {
+        let name = name(role);
+        let mut text = FOLDERS.iter().find_map(|folder| fs::read_to_string(Path::new(folder).join(name)).ok())?;
+        let mut drop_ins = BTreeMap::new();
+        for folder in FOLDERS.iter().rev() {
+            let entries = fs::read_dir(Path::new(folder).join(format!("{name}.d")));
+            drop_ins.extend(entries.into_iter().flatten().flatten().map(|entry| (entry.file_name(), entry.path())));
+        }
+        for file in drop_ins.values() {
+            text.push('\n');
+            text += &fs::read_to_string(file).unwrap_or_default();
+        }
+        Some(Self { name, text })
+    }
+
+    /// Returns all values of a setting.
+    fn values(&self, setting: &str) -> impl Iterator<Item = &str> {
+        self.text.lines().filter_map(move |line| Some(line.strip_prefix(setting)?.strip_prefix('=')?.trim()))
+    }
+
+    /// Returns a message with all files of the configuration that the unit's user cannot use. Returns `None` if there
+    /// are none, if the unit runs as root, and if this process is not root and cannot find out.
+    pub(super) fn closed_files(&self, config: &Config, role: Role) -> Option<String> {
+        let name = self.values("User").last().filter(|name| !name.is_empty())?;
+        let user = users::user(name).filter(|user| user.id != 0)?;
+        let named = ["Group", "SupplementaryGroups"].map(|setting| self.values(setting));
+        let named = named.into_iter().flatten().flat_map(str::split_whitespace).filter_map(users::group);
+        let groups: Vec<u32> = named.chain(users::groups_of(name)).collect();
+        let group = users::group(users::GROUP).filter(|id| *id == user.group || groups.contains(id));
+        let group = group.map_or(name, |_| users::GROUP);
+        let files = files(config, role);
+        let become_user = || {
+            // These calls change only this thread.
+            set_thread_groups(&groups.iter().map(|id| Gid::from_raw(*id)).collect::<Vec<_>>())?;
+            set_thread_gid(Gid::from_raw(user.group))?;
+            set_thread_uid(Uid::from_raw(user.id))
+        };
+        let check = || become_user().map(|()| files.iter().filter_map(|file| file.remedy(group)).collect());
+        let remedies: Vec<String> = thread::scope(|scope| scope.spawn(check).join()).ok()?.ok()?;
+        let unit = self.name;
+        (!remedies.is_empty())
+            .then(|| format!("{unit} runs as the user {name}, which cannot use these files:\n{}", remedies.join("\n")))
+    }
+}
+
+fn name(role: Role) -> &'static str {
+    match role {
+        Role::Balancer => "scrimp-lb.service",
+        Role::Backend => "scrimp-backend.service",
+    }
+}
+
+/// A file or folder that the configuration names.
+struct Named {
+    path: PathBuf,
+    /// The path without symbolic links. Both paths must be open for the user.
+    real: PathBuf,
+    needs: Access,
+}
+
+impl Named {
+    /// Returns the path and what to do if this thread's user cannot use it.
+    fn remedy(&self, group: &str) -> Option<String> {
+        let paths = [&self.path, &self.real];
+        let mut folders: Vec<&Path> = paths.into_iter().flat_map(|path| path.ancestors().skip(1)).collect();
+        // Begin with the topmost folder, because those in a closed one cannot be checked.
+        folders.sort_by_key(|folder| folder.components().count());
+        let is_closed = |folder: &&Path| !folder.as_os_str().is_empty() && access(*folder, Access::EXEC_OK).is_err();
+        let (path, rights) = match folders.into_iter().find(is_closed) {
+            Some(folder) => (folder, "x"),
+            None if access(&self.real, self.needs).is_ok() => return None,
+            None if self.needs.contains(Access::WRITE_OK) => (self.real.as_path(), "rwx"),
+            None => (self.real.as_path(), "r"),
+        };
+        let (file, path) = (self.path.display(), path.display());
+        Some(format!("  {file}: chgrp {group} {path}; chmod g+{rights} {path}"))
+    }
+}
+
+/// Returns the existing files and folders that a node of this role uses.
+fn files(config: &Config, role: Role) -> Vec<Named> {
+    let mut paths = config.files.clone();
+    paths.extend(config.cluster.key_path.clone());
+    paths.extend(config.admin.token.clone());
+    let mut stores = Vec::new();
+    for url in config.cluster.seed_urls().filter_map(|url| url.parse().ok()) {
+        match url {
+            SeedUrl::File(folder) => {
+                stores.push(folder.join("clusters").join(config.cluster.name.as_str()).join("seeds"));
+                stores.push(folder);
+            }
+            SeedUrl::S3(url) => paths.extend(url.credentials),
+            SeedUrl::Fixed(..) => {}
+        }
+    }
+    if role == Role::Balancer {
+        let lb = &config.lb;
+        paths.extend(lb.certificates.iter().flat_map(|one| [one.chain.clone(), one.key.clone()]));
+        paths.extend(lb.proxy.backend_tls.ca.clone());
+        paths.extend(lb.https.iter().flat_map(|https| https.files.clone()));
+        if let (Mode::Generate, Some(TemplateSource::File(template))) =
+            (lb.mode, lb.generate.as_ref().map(|generate| &generate.template))
+        {
+            paths.push(template.clone());
+        }
+    }
+    // Balancers write to a seed store, backends only read it.
+    let store = if role == Role::Balancer { Access::READ_OK | Access::WRITE_OK } else { Access::READ_OK };
+    let all = paths.into_iter().map(|path| (path, Access::READ_OK));
+    let all = all.chain(stores.into_iter().map(|folder| (folder, store | Access::EXEC_OK)));
+    all.filter_map(|(path, needs)| Some(Named { real: path.canonicalize().ok()?, path, needs })).collect()
+}

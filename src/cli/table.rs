@@ -1,0 +1,650 @@
+//! Formats the answers of `scrimp status`, `members` and `apps` as plain text.
+//!
+//! `width` is the number of columns of the terminal, or [`FULL`]. Long lists are shortened with the number of missing
+//! entries (`+3 more`). Long sentences and the rows of wide tables continue in the next line. Control characters are
+//! replaced, because names and messages can come from other nodes.
+
+mod overview;
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::time::SystemTime;
+
+pub use overview::{Choice, event, explain, period, top};
+use scrimp_admin::view::{AppView, AppsView, BackendView, KeyView, MemberView, MembersView, StatusView};
+use scrimp_report::{CertificateReport, ListReport, ListenReport, StoreReport};
+use scrimp_sys::time::Time;
+
+/// The width for output that does not go to a terminal: nothing is shortened or wrapped.
+pub const FULL: usize = usize::MAX;
+
+/// Formats the answer of `scrimp status`.
+#[must_use]
+pub fn status(view: &StatusView, now: SystemTime, width: usize) -> String {
+    let node = &view.node;
+    let mut text = format!("{}: {} of cluster {}, {}\n", node.name, node.role, view.cluster, view.state);
+    let mut fact = |label: &str, value: &str| text.push_str(&wrap(&format!("  {label:<13}"), value, width));
+    fact("address", node.address.as_deref().unwrap_or("not known yet"));
+    fact("id", &node.id);
+    fact("version", &format!("{}, up for {}", view.version, span(view.uptime_seconds)));
+    fact("members", &members_line(view));
+    for (at, key) in view.keys.iter().enumerate() {
+        fact(if at == 0 { "keys" } else { "" }, &key_line(key, at == 0, view.keys.len(), width));
+    }
+    if view.seeds.is_empty() {
+        fact("seeds", "no store");
+    }
+    for (at, store) in view.seeds.iter().enumerate() {
+        fact(if at == 0 { "seeds" } else { "" }, &store_line(store, now));
+    }
+    // The lists of an application follow each other.
+    let lists = view.lists.chunk_by(|one, next| one.subject() == next.subject());
+    for (at, lists) in lists.enumerate() {
+        fact(if at == 0 { "lists" } else { "" }, &lists_line(lists, now, width));
+    }
+    if let Some(routes) = view.routes {
+        fact("routes", &routes.to_string());
+    }
+    if let Some(listeners) = &view.listeners {
+        let open: Vec<_> = listeners.iter().filter(|port| !port.addresses.is_empty()).map(port_word).collect();
+        fact("ports", &shorten(&open, width.saturating_sub(15), "none open"));
+    }
+    for (at, certificate) in view.certificates.iter().flatten().enumerate() {
+        fact(if at == 0 { "certificates" } else { "" }, &certificate_line(certificate, now, width));
+    }
+    if let Some(generate) = &view.generate {
+        let last = generate
+            .last_ok
+            .map_or_else(|| "not yet in use".to_owned(), |last| format!("in use, checked {}", ago(last, now)));
+        fact("generates", &format!("{}, {last}", generate.target));
+    }
+    if let Some(program) = &view.program {
+        let state = program.pid.map_or_else(|| "not running".to_owned(), |pid| format!("process {pid}"));
+        fact("program", &format!("{}, {state}", program.name));
+    }
+    for (at, app) in view.local_apps.iter().flatten().enumerate() {
+        fact(if at == 0 { "apps" } else { "" }, &format!("{} on port {}, {}", app.name, app.port, app.state));
+    }
+    text.push_str(&problems(&view.problems, width));
+    clean(&text)
+}
+
+/// Formats the answer of `scrimp members`.
+#[must_use]
+pub fn members(view: &MembersView, now: SystemTime, width: usize) -> String {
+    let mut table = Table::default();
+    table.row(["NODE", "ROLE", "ADDRESS", "STATE", "SINCE", "APPS"]);
+    for member in &view.members {
+        let unknown = || format!("({})", member.id);
+        table.row([
+            &member.name.clone().unwrap_or_else(unknown),
+            member.role.as_deref().unwrap_or("unknown"),
+            &member.address,
+            &state(member),
+            &ago(member.since, now),
+            "",
+        ]);
+    }
+    table.shorten_names(width.saturating_sub(14));
+    // The applications get the rest of the line, or a line of their own.
+    let room = width.checked_sub(table.width()).filter(|room| *room >= 12).unwrap_or(40);
+    for (row, member) in table.rows.iter_mut().skip(1).zip(&view.members) {
+        row[5] = shorten(&member.apps, room, "-");
+    }
+    let text = if view.members.is_empty() { "no members\n".to_owned() } else { table.to_text(&[], width) };
+    clean(&(text + &keys_in_use(view, width)))
+}
+
+/// Returns a line for each cluster key with the members that encrypt with it, or nothing if all use the same key.
+fn keys_in_use(view: &MembersView, width: usize) -> String {
+    let mut users: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for member in &view.members {
+        if let Some(key) = &member.key {
+            users.entry(key).or_default().push(member.name.clone().unwrap_or_else(|| member.id.clone()));
+        }
+    }
+    if users.len() < 2 {
+        return String::new();
+    }
+    let room = width.saturating_sub(14);
+    let line = |(key, names): (&str, Vec<String>)| format!("key {key}: {}\n", shorten(&names, room, "-"));
+    users.into_iter().map(line).collect()
+}
+
+/// Describes the lists of one application: `web: 3 backends from 10.0.0.5, 10.0.0.6, file:///web.list, read 2 s ago`.
+fn lists_line(lists: &[ListReport], now: SystemTime, width: usize) -> String {
+    let subject = lists.first().map_or("", ListReport::subject);
+    let backends = number(lists.iter().map(|list| list.backends).sum(), "backend");
+    let places: Vec<String> = lists.iter().map(|list| list.place.clone()).collect();
+    let is_read = lists.iter().all(|list| list.read_at.is_some());
+    let oldest = lists.iter().filter_map(|list| list.read_at).min().filter(|_| is_read);
+    let read = oldest.map_or_else(|| "not read yet".to_owned(), |read| format!("read {}", ago(read, now)));
+    format!("{subject}: {backends} from {}, {read}", shorten(&places, width.saturating_sub(60), "-"))
+}
+
+/// Describes one of this node's cluster keys, and which members use it or do not have it.
+fn key_line(key: &KeyView, is_first: bool, count: usize, width: usize) -> String {
+    let room = width.saturating_sub(60);
+    let names = |names: &[String]| format!("{}: {}", names.len(), shorten(names, room, "-"));
+    let mut line = match (is_first, key.missing_at.as_slice()) {
+        (true, []) => format!("{} is in use", key.id),
+        (true, some) => format!("{} is in use, missing at {}", key.id, names(some)),
+        (false, _) if key.used_by.is_empty() && key.certificates > 0 => {
+            let renewed = if key.certificates == 1 { "it is renewed" } else { "they are renewed" };
+            format!("{} is accepted, needed by {} until {renewed}", key.id, number(key.certificates, "certificate"))
+        }
+        (false, []) if key.used_by.is_empty() => {
+            format!("{} is accepted, all members have it, none uses it: remove it or make it the first key", key.id)
+        }
+        (false, some) if key.used_by.is_empty() => {
+            format!("{} is accepted, none uses it, missing at {}", key.id, names(some))
+        }
+        (false, _) => format!("{} is accepted, needed by {}", key.id, names(&key.used_by)),
+    };
+    if count > 1 && !key.unheard.is_empty() {
+        let _ = write!(line, "; unknown for {}", names(&key.unheard));
+    }
+    line
+}
+
+/// Returns the member's state from the gossip, together with the result of this node's probes if the two disagree.
+fn state(member: &MemberView) -> String {
+    match (member.state.as_str(), member.reach.as_str()) {
+        (state @ ("alive" | "suspect"), reach @ "silent") | (state @ "down", reach @ "answers") => {
+            format!("{state}, {reach}")
+        }
+        (state, _) => state.to_owned(),
+    }
+}
+
+/// Formats the answer of `scrimp apps`.
+#[must_use]
+pub fn apps(view: &AppsView, now: SystemTime, width: usize) -> String {
+    if view.apps.is_empty() {
+        return "no applications\n".to_owned();
+    }
+    let texts: Vec<String> = view.apps.iter().map(|one| app(one, now, width)).collect();
+    clean(&texts.join("\n"))
+}
+
+fn app(app: &AppView, now: SystemTime, width: usize) -> String {
+    let ports = if app.https { format!("ports {} and 443", app.listen) } else { format!("port {}", app.listen) };
+    let mut head = format!("{}: {} on {ports}", app.name, app.protocol);
+    if matches!(app.protocol.as_str(), "http" | "https" | "h2c") {
+        let room = width.saturating_sub(head.len() + 8 + app.path.len()).max(24);
+        let _ = write!(head, " for {}", shorten(&app.domains, room, "any host"));
+    }
+    if app.path != "/" {
+        let _ = write!(head, ", path {}", app.path);
+    }
+    head.push('\n');
+    if app.backends.is_empty() {
+        return head + "  no backends: all nodes that offered this application are gone\n";
+    }
+    head + &backends(&app.backends, now, width)
+}
+
+/// Formats a table of backends, with the reasons for their states.
+fn backends(all: &[BackendView], now: SystemTime, width: usize) -> String {
+    let mut table = Table::indented("  ");
+    table.row(["NODE", "ADDRESS", "STATE", "FOR", "WEIGHT", "ACTIVE", "REQUESTS", "FAIL/MIN"]);
+    for backend in all {
+        let is_counted = backend.recent_failures.is_some();
+        let count = |count: u64| if is_counted { count.to_string() } else { "-".to_owned() };
+        table.row([
+            &backend.node,
+            &backend.address,
+            &backend.state,
+            &backend.since.map_or_else(|| "-".to_owned(), |since| age(since, now)),
+            &backend.weight.to_string(),
+            &count(backend.active.into()),
+            &count(backend.requests),
+            &count(backend.recent_failures.unwrap_or_default()),
+        ]);
+    }
+    if all.windows(2).all(|pair| pair[0].weight == pair[1].weight) {
+        // Weights say nothing if all are the same.
+        table.rows.iter_mut().for_each(|row| drop(row.remove(4)));
+    }
+    table.shorten_names(width);
+    table.to_text(&[4, 5, 6, 7], width) + &reasons(all, width)
+}
+
+/// Returns the reasons for the states of the backends, as lines below the table. A reason that several backends have is
+/// listed once, with the names of their nodes.
+fn reasons(backends: &[BackendView], width: usize) -> String {
+    let mut text = String::new();
+    let mut listed: Vec<&str> = Vec::new();
+    for reason in backends.iter().filter_map(|backend| backend.reason.as_deref()) {
+        if listed.contains(&reason) {
+            continue;
+        }
+        listed.push(reason);
+        let nodes = backends.iter().filter(|backend| backend.reason.as_deref() == Some(reason));
+        let nodes: Vec<_> = nodes.map(|backend| backend.node.clone()).collect();
+        text.push_str(&wrap("  - ", &format!("{}: {reason}", shorten(&nodes, width / 2, "")), width));
+    }
+    text
+}
+
+fn members_line(view: &StatusView) -> String {
+    let counts = &view.members;
+    let mut text = format!("{}, {}", number(counts.balancers, "balancer"), number(counts.backends, "backend"));
+    for (count, state) in [
+        (counts.unknown, "with unknown role"),
+        (counts.suspect, "suspected by other members"),
+        (counts.silent, "not answering this node"),
+        (counts.down, "down"),
+        (counts.left, "left"),
+    ] {
+        if count > 0 {
+            let _ = write!(text, ", {count} {state}");
+        }
+    }
+    text
+}
+
+fn store_line(store: &StoreReport, now: SystemTime) -> String {
+    let answered = || {
+        store.last_ok.map_or_else(|| "has not answered yet".to_owned(), |last| format!("answered {}", ago(last, now)))
+    };
+    let last = store.contact.clone().unwrap_or_else(answered);
+    let state = if store.error.is_some() { ", failing now" } else { "" };
+    format!("{}, {}, {last}{state}", store.url, number(store.seeds, "seed"))
+}
+
+/// Describes an open listen port.
+fn port_word(port: &ListenReport) -> String {
+    let only = if port.error.is_some() { format!(" only at {}", port.hosts()) } else { String::new() };
+    format!("{} {}{only}", port.port, port.transport)
+}
+
+/// Describes a certificate for clients.
+fn certificate_line(certificate: &CertificateReport, now: SystemTime, width: usize) -> String {
+    let names = shorten(&certificate.names, width.saturating_sub(50), "no names");
+    let left = |end: Time| end.get().duration_since(now).map(|left| number(left.as_secs() as usize / 86_400, "day"));
+    if let Some(reason) = &certificate.waits {
+        return format!("{names}: none yet: {reason}");
+    }
+    let end = certificate.expires.map_or_else(
+        || "may be read only by nginx".to_owned(),
+        |end| match left(end) {
+            Ok(left) => format!("{names} until {:.10}, {left} left", end.to_string()),
+            Err(_) => format!("{names}, expired on {:.10}", end.to_string()),
+        },
+    );
+    match certificate.renews {
+        Some(renews) => {
+            let renews = format!("{end}, renews {:.10}", renews.to_string());
+            let no_redirect = certificate.no_redirect.as_ref().filter(|_| certificate.problem.is_none());
+            match no_redirect {
+                Some(reason) => format!("{renews}; port 80 does not redirect: {reason}"),
+                None => renews,
+            }
+        }
+        None if certificate.file.is_empty() => format!("{end}, not renewed: no application has this domain"),
+        None => format!("{end}, {}", certificate.file),
+    }
+}
+
+fn problems(problems: &[String], width: usize) -> String {
+    if problems.is_empty() {
+        return "no problems\n".to_owned();
+    }
+    let lines: String = problems.iter().map(|problem| wrap("  - ", problem, width)).collect();
+    format!("{}:\n{lines}", number(problems.len(), "problem"))
+}
+
+fn number(count: usize, what: &str) -> String {
+    if count == 1 { format!("1 {what}") } else { format!("{count} {what}s") }
+}
+
+/// Joins as many of `words` as fit into `room` characters, but at least one, and appends the number of the others
+/// (`+3 more`). Returns `none` if there are no words.
+fn shorten(words: &[String], room: usize, none: &str) -> String {
+    let Some((first, rest)) = words.split_first() else {
+        return none.to_owned();
+    };
+    let mut text = first.clone();
+    for (at, word) in rest.iter().enumerate() {
+        let left = rest.len() - at - 1;
+        let more = if left > 0 { format!(" +{left} more").len() } else { 0 };
+        if text.len() + 2 + word.len() + more > room {
+            let _ = write!(text, " +{} more", left + 1);
+            return text;
+        }
+        text.push_str(", ");
+        text.push_str(word);
+    }
+    text
+}
+
+/// Writes `first` and a sentence, and wraps it at spaces. Further lines are indented by the length of `first`.
+fn wrap(first: &str, sentence: &str, width: usize) -> String {
+    let (mut text, mut column) = (first.to_owned(), first.len());
+    for word in sentence.split_whitespace() {
+        let length = word.chars().count();
+        if column > first.len() && column + length > width {
+            text.truncate(text.trim_end().len());
+            let _ = write!(text, "\n{:1$}", "", first.len());
+            column = first.len();
+        }
+        let _ = write!(text, "{word} ");
+        column += length + 1;
+    }
+    text.trim_end().to_owned() + "\n"
+}
+
+/// Returns how long ago a time was, such as `2 h 5 min ago`.
+fn ago(time: Time, now: SystemTime) -> String {
+    match now.duration_since(time.get()).unwrap_or_default().as_secs() {
+        0 => "just now".to_owned(),
+        seconds => span(seconds) + " ago",
+    }
+}
+
+/// Returns the time since `time` in its largest unit, such as `2 h`.
+fn age(time: Time, now: SystemTime) -> String {
+    let span = span(now.duration_since(time.get()).unwrap_or_default().as_secs());
+    span.split_inclusive(' ').take(2).collect::<String>().trim_end().to_owned()
+}
+
+/// Formats a duration with at most two units.
+fn span(seconds: u64) -> String {
+    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
+    let two = |big: u64, big_unit, small: u64, small_unit| match small {
+        0 => format!("{big} {big_unit}"),
+        small => format!("{big} {big_unit} {small} {small_unit}"),
+    };
+    match seconds {
+        0..60 => format!("{seconds} s"),
+        60..3600 => two(minutes, "min", seconds % 60, "s"),
+        3600..86_400 => two(hours, "h", minutes % 60, "min"),
+        _ => two(days, "d", hours % 24, "h"),
+    }
+}
+
+/// Replaces characters that control a terminal or change the direction of text by `?`: control characters other than
+/// line ends, and Unicode's direction marks.
+fn clean(text: &str) -> String {
+    let is_unsafe = |c: char| {
+        (c.is_control() && c != '\n')
+            || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+    };
+    text.chars().map(|c| if is_unsafe(c) { '?' } else { c }).collect()
+}
+
+/// A table whose columns are two spaces apart.
+#[derive(Default)]
+struct Table {
+    indent: &'static str,
+    rows: Vec<Vec<String>>,
+}
+
+impl Table {
+    fn indented(indent: &'static str) -> Self {
+        Self { indent, rows: Vec::new() }
+    }
+
+    fn row<const N: usize>(&mut self, cells: [&str; N]) {
+        // A line end in a cell would look like another row.
+        self.rows.push(cells.into_iter().map(|cell| cell.replace('\n', " ")).collect());
+    }
+
+    fn widths(&self) -> Vec<usize> {
+        let columns = self.rows.first().map_or(0, Vec::len);
+        let width = |at: usize| self.rows.iter().filter_map(|row| row.get(at)).map(|cell| cell.chars().count()).max();
+        (0..columns).map(|at| width(at).unwrap_or(0)).collect()
+    }
+
+    fn width(&self) -> usize {
+        self.widths().iter().map(|width| width + 2).sum()
+    }
+
+    /// Cuts the domains off the names in the first column, such as `ip-10-0-0-1.eu-central-1.compute.internal`, if the
+    /// table is wider than `width`. Names that would no longer be unique remain, and so do addresses.
+    fn shorten_names(&mut self, width: usize) {
+        fn host(name: &str) -> &str {
+            name.split('.').next().unwrap_or_default()
+        }
+        if self.width() + self.indent.len() - 2 <= width {
+            return;
+        }
+        let names: Vec<String> = self.rows.iter().map(|row| row[0].clone()).collect();
+        for name in self.rows.iter_mut().map(|row| &mut row[0]) {
+            let short = host(name);
+            let is_unique = !names.iter().any(|other| other != name && host(other) == short);
+            if is_unique && short.contains(|c: char| c.is_ascii_alphabetic()) {
+                *name = short.to_owned();
+            }
+        }
+    }
+
+    /// Formats the table. The columns with the indices `right` are aligned to the right, for numbers. Columns that do
+    /// not fit into `width` continue in the next line.
+    fn to_text(&self, right: &[usize], width: usize) -> String {
+        let widths = self.widths();
+        let mut text = String::new();
+        for row in &self.rows {
+            let mut line = self.indent.to_owned();
+            let mut column = line.len();
+            for (at, (cell, cell_width)) in row.iter().zip(&widths).enumerate() {
+                if at > 0 && column + cell_width > width {
+                    text.push_str(line.trim_end());
+                    line = format!("\n{}    ", self.indent);
+                    column = line.len() - 1;
+                }
+                let _ = match right.contains(&at) {
+                    true => write!(line, "{cell:>cell_width$}  "),
+                    false => write!(line, "{cell:<cell_width$}  "),
+                };
+                column += cell_width + 2;
+            }
+            text.push_str(line.trim_end());
+            text.push('\n');
+        }
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
+
+    use super::*;
+
+    fn now() -> SystemTime {
+        UNIX_EPOCH + Duration::from_secs(1_800_000_000)
+    }
+
+    #[test]
+    fn old_key_stays_until_no_certificate_needs_it() {
+        let mut key = KeyView { id: "01010101".into(), certificates: 2, ..KeyView::default() };
+        let needed = "01010101 is accepted, needed by 2 certificates until they are renewed";
+        assert_eq!(key_line(&key, false, 2, 100), needed);
+        key.certificates = 0;
+        assert!(key_line(&key, false, 2, 100).contains("none uses it: remove it"));
+    }
+
+    fn member(name: &str, apps: usize) -> MemberView {
+        MemberView {
+            id: "00000000000000aa".into(),
+            name: Some(name.into()),
+            role: Some("backend".into()),
+            address: "10.0.0.2:7377".into(),
+            state: "alive".into(),
+            reach: "answers".into(),
+            since: (now() - Duration::from_secs(7500)).into(),
+            key: None,
+            apps: (0..apps).map(|i| format!("app-{i}")).collect(),
+        }
+    }
+
+    fn backend(node: &str, reason: Option<&str>) -> BackendView {
+        BackendView {
+            node: node.into(),
+            address: "10.0.0.2:8080".into(),
+            state: "ready".into(),
+            reason: reason.map(Into::into),
+            since: Some((now() - Duration::from_secs(12)).into()),
+            weight: 100,
+            priority: 0,
+            policy: None,
+            active: 3,
+            requests: 12_034,
+            failures: 2,
+            recent_failures: Some(1),
+        }
+    }
+
+    #[test]
+    fn members_are_aligned_and_long_lists_shortened() {
+        let seen = |name: &str, state: &str, reach: &str| MemberView {
+            state: state.into(),
+            reach: reach.into(),
+            ..member(name, 0)
+        };
+        let mut view = MembersView { cluster: "default".into(), members: Vec::new() };
+        view.members = vec![seen("a", "suspect", "silent"), seen("b", "down", "answers"), seen("c", "down", "silent")];
+        insta::assert_snapshot!(members(&view, now(), 100), @"
+        NODE  ROLE     ADDRESS        STATE            SINCE          APPS
+        a     backend  10.0.0.2:7377  suspect, silent  2 h 5 min ago  -
+        b     backend  10.0.0.2:7377  down, answers    2 h 5 min ago  -
+        c     backend  10.0.0.2:7377  down             2 h 5 min ago  -
+        ");
+        view.members = vec![member("web-1", 2), member("web-10", 50)];
+        let text = members(&view, now(), 100);
+        assert!(text.ends_with("more\n"), "{text}");
+        insta::assert_snapshot!(text, @"
+        NODE    ROLE     ADDRESS        STATE  SINCE          APPS
+        web-1   backend  10.0.0.2:7377  alive  2 h 5 min ago  app-0, app-1
+        web-10  backend  10.0.0.2:7377  alive  2 h 5 min ago  app-0, app-1, app-2, app-3 +46 more
+        ");
+    }
+
+    #[test]
+    fn application_lists_backends_and_each_reason_once() {
+        let reason = Some("another member did not hear from its node; it still gets requests");
+        let since = Some((now() - Duration::from_secs(7500)).into());
+        let draining = BackendView { state: "draining".into(), since, ..backend("d", Some("it gets no new requests")) };
+        let view = AppsView {
+            apps: vec![AppView {
+                name: "web".into(),
+                protocol: "http".into(),
+                listen: 80,
+                https: true,
+                domains: (0..30).map(|i| format!("d{i}.example.com")).collect(),
+                path: "/api".into(),
+                backends: vec![backend("a", reason), backend("b", None), backend("c", reason), draining],
+            }],
+        };
+        let text = apps(&view, now(), 100);
+        assert!(text.ends_with("requests\n"), "{text}");
+        insta::assert_snapshot!(text, @"
+        web: http on ports 80 and 443 for d0.example.com, d1.example.com, d2.example.com +27 more, path /api
+          NODE  ADDRESS        STATE     FOR   ACTIVE  REQUESTS  FAIL/MIN
+          a     10.0.0.2:8080  ready     12 s       3     12034         1
+          b     10.0.0.2:8080  ready     12 s       3     12034         1
+          c     10.0.0.2:8080  ready     12 s       3     12034         1
+          d     10.0.0.2:8080  draining  2 h        3     12034         1
+          - a, c: another member did not hear from its node; it still gets requests
+          - d: it gets no new requests
+        ");
+    }
+
+    #[test]
+    fn cloud_host_names_and_ipv6_addresses_fit_80_columns() {
+        let name = |number: u8| format!("ip-10-0-12-{number}.eu-central-1.compute.internal");
+        let member = |number, address: &str| MemberView { address: address.into(), ..member(&name(number), 1) };
+        let long = "[2a05:d014:abc:de00:1234:5678:9abc:def0]:7377";
+        let mut view = MembersView { cluster: "default".into(), members: Vec::new() };
+        view.members = vec![member(1, "10.0.12.1:7377"), member(2, "10.0.12.2:7377")];
+        insta::assert_snapshot!(members(&view, now(), 80), @"
+        NODE          ROLE     ADDRESS         STATE  SINCE          APPS
+        ip-10-0-12-1  backend  10.0.12.1:7377  alive  2 h 5 min ago  app-0
+        ip-10-0-12-2  backend  10.0.12.2:7377  alive  2 h 5 min ago  app-0
+        ");
+        assert!(members(&view, now(), FULL).contains(&name(1)));
+        view.members.truncate(1);
+        view.members[0].address = long.into();
+        insta::assert_snapshot!(members(&view, now(), 80), @"
+        NODE          ROLE     ADDRESS                                        STATE
+            SINCE          APPS
+        ip-10-0-12-1  backend  [2a05:d014:abc:de00:1234:5678:9abc:def0]:7377  alive
+            2 h 5 min ago  app-0
+        ");
+
+        let backend = |node: &str, address: &str| BackendView { address: address.into(), ..backend(node, None) };
+        let app = |backends| AppView {
+            name: "web".into(),
+            protocol: "http".into(),
+            listen: 80,
+            https: false,
+            domains: Vec::new(),
+            path: "/".into(),
+            backends,
+        };
+        let uncounted =
+            BackendView { recent_failures: None, since: None, weight: 50, ..backend("web.example", "10.0.12.2:8080") };
+        let view = AppsView { apps: vec![app(vec![backend(&name(1), "10.0.12.1:8080"), uncounted])] };
+        insta::assert_snapshot!(apps(&view, now(), 80), @"
+        web: http on port 80 for any host
+          NODE          ADDRESS         STATE  FOR   WEIGHT  ACTIVE  REQUESTS  FAIL/MIN
+          ip-10-0-12-1  10.0.12.1:8080  ready  12 s     100       3     12034         1
+          web           10.0.12.2:8080  ready  -         50       -         -         -
+        ");
+        let view = AppsView { apps: vec![app(vec![backend(&name(1), long)])] };
+        let text = apps(&view, now(), 80);
+        assert!(text.lines().all(|line| line.len() <= 80) && text.contains(long) && text.contains("12034"), "{text}");
+    }
+
+    #[test]
+    fn control_characters_are_replaced() {
+        let mut evil = member("web-1", 0);
+        evil.state = "\u{1b}[2J\u{202e}x\ny".into();
+        let text = members(&MembersView { cluster: "c".into(), members: vec![evil] }, now(), 80);
+        assert!(text.contains("?[2J?x y"), "{text}");
+        assert_eq!(text.lines().count(), 2);
+    }
+
+    #[test]
+    fn durations_have_at_most_two_units() {
+        let of = |seconds| span(seconds);
+        assert_eq!([of(0), of(59), of(60), of(61)], ["0 s", "59 s", "1 min", "1 min 1 s"]);
+        assert_eq!([of(3600), of(7500), of(90_000)], ["1 h", "2 h 5 min", "1 d 1 h"]);
+        assert_eq!(ago((now() + Duration::from_secs(5)).into(), now()), "just now");
+    }
+
+    #[test]
+    fn wrapping_keeps_all_words() {
+        let sentence = "word ".repeat(60);
+        let text = wrap("  - ", &sentence, 80);
+        assert!(text.lines().count() > 2 && text.lines().all(|line| line.len() <= 80), "{text}");
+        assert_eq!(wrap("  - ", &sentence, FULL).lines().count(), 1);
+        assert_eq!(text.matches("word").count(), 60);
+    }
+
+    #[test]
+    fn lists_of_an_application_share_a_line() {
+        let list = |place: &str, backends, seconds: Option<u64>| ListReport {
+            app: Some("web".parse().unwrap()),
+            place: place.into(),
+            backends,
+            read_at: seconds.map(|seconds| (now() - Duration::from_secs(seconds)).into()),
+            problem: None,
+        };
+        let all = [list("10.0.0.5", 1, Some(180)), list("file:///a", 2, Some(60))];
+        assert_eq!(lists_line(&all, now(), FULL), "web: 3 backends from 10.0.0.5, file:///a, read 3 min ago");
+        let missing = [list("10.0.0.5", 1, Some(180)), list("file:///a", 0, None)];
+        assert_eq!(lists_line(&missing, now(), 70), "web: 1 backend from 10.0.0.5 +1 more, not read yet");
+    }
+
+    #[test]
+    fn shortened_list_counts_missing_words() {
+        let words: Vec<String> = (0..5).map(|i| format!("w{i}")).collect();
+        assert_eq!(shorten(&words, 100, "-"), "w0, w1, w2, w3, w4");
+        assert_eq!(shorten(&words, 17, "-"), "w0, w1 +3 more");
+        assert_eq!(shorten(&words, 1, "-"), "w0 +4 more");
+        assert_eq!(shorten(&[], 1, "-"), "-");
+    }
+}

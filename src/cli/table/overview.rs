@@ -1,0 +1,239 @@
+//! Formats the answers of `scrimp top`, `explain` and `events`.
+
+use std::fmt::Write;
+use std::time::SystemTime;
+
+use scrimp_admin::view::{AppView, BackendView, ExplainView, OverviewView, TrafficView};
+use scrimp_report::events::{EventView, EventsView};
+
+use super::{FULL, Table, backends, clean, number, wrap};
+
+/// The heights of a bar, from none to full.
+const BARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+/// Number of bars for the last minute.
+const BARS_MAX: usize = 15;
+
+/// The rows that `scrimp top` shows.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Choice {
+    /// Only rows whose application, node or state contains this text.
+    pub filter: String,
+    /// The number of the marked row, from 0. Without one, no row is marked.
+    pub row: Option<usize>,
+}
+
+impl Choice {
+    /// Returns the backends that have a row, each with its application.
+    #[must_use]
+    pub fn backends<'a>(&self, view: &'a OverviewView) -> Vec<(&'a AppView, &'a BackendView)> {
+        let wanted = self.filter.to_lowercase();
+        let has_text = |text: &String| text.to_lowercase().contains(&wanted);
+        let all = view.apps.iter().flat_map(|app| app.backends.iter().map(move |backend| (app, backend)));
+        all.filter(|(app, backend)| [&app.name, &backend.node, &backend.state].into_iter().any(has_text)).collect()
+    }
+}
+
+/// Formats the screen of `scrimp top`: at most `height` lines. The marked row is one of them.
+#[must_use]
+pub fn top(view: &OverviewView, choice: &Choice, width: usize, height: usize) -> String {
+    let totals = || view.traffic.iter().filter(|traffic| traffic.address.is_none());
+    let rate: f64 = totals().map(|traffic| traffic.rate).sum();
+    let slowest = totals().filter_map(|traffic| traffic.p99_ms).reduce(f64::max);
+    let mut head = format!("{}  {}  {}", view.cluster, view.node.name, number(view.machines, "machine"));
+    if !view.traffic.is_empty() {
+        let _ = write!(head, "  {rate:.0} req/s  p99 {}", millis(slowest));
+    }
+    let _ = write!(head, "  {}  {}", number(view.problems.len(), "problem"), view.now);
+    let mut lines = vec![head];
+    let problems: String = view.problems.iter().map(|problem| wrap("! ", problem, width)).collect();
+    lines.extend(problems.lines().take(height / 3).map(str::to_owned));
+    let table = rows(view, &choice.backends(view)).to_text(&[3, 4, 5, 6, 7], FULL);
+    let row_after_head = choice.row.map(|row| row + 1);
+    let mut rows = table.lines().enumerate().map(|(at, line)| match row_after_head {
+        None => line.to_owned(),
+        Some(marked) => format!("{} {line}", if at == marked { '>' } else { ' ' }),
+    });
+    lines.extend(rows.next());
+    let hidden = (lines.len() + row_after_head.unwrap_or(0)).saturating_sub(height);
+    lines.extend(rows.skip(hidden));
+    lines.truncate(height.max(1));
+    let cut = |line: &String| clean(line).chars().take(width).collect::<String>();
+    lines.iter().map(cut).collect::<Vec<_>>().join("\n")
+}
+
+fn rows(view: &OverviewView, backends: &[(&AppView, &BackendView)]) -> Table {
+    let mut table = Table::default();
+    table.row(["APP", "NODE", "STATE", "REQ/S", "ACTIVE", "P50", "P99", "FAIL/MIN", "LAST MINUTE"]);
+    let mut last: Option<&AppView> = None;
+    for (app, backend) in backends.iter().copied() {
+        let is_it = |one: &&TrafficView| one.app == app.name && one.address.as_ref() == Some(&backend.address);
+        let traffic = view.traffic.iter().find(is_it);
+        let number = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
+        let is_first = last.replace(app).is_none_or(|last| !std::ptr::eq(last, app));
+        table.row([
+            if is_first { &app.name } else { "" },
+            &backend.node,
+            &backend.state,
+            &number(traffic.map(|traffic| format!("{:.0}", traffic.rate))),
+            &backend.active.to_string(),
+            &number(traffic.map(|traffic| millis(traffic.p50_ms))),
+            &number(traffic.map(|traffic| millis(traffic.p99_ms))),
+            &number(backend.recent_failures.map(|failures| failures.to_string())),
+            &traffic.map(|traffic| bars(&traffic.requests)).unwrap_or_default(),
+        ]);
+    }
+    table
+}
+
+/// Formats a time in milliseconds.
+fn millis(time: Option<f64>) -> String {
+    match time {
+        None => "-".to_owned(),
+        Some(time) if time < 10.0 => format!("{time:.1} ms"),
+        Some(time) if time < 1000.0 => format!("{time:.0} ms"),
+        Some(time) => format!("{:.1} s", time / 1000.0),
+    }
+}
+
+/// Draws the last minute of a history, whose entries are 2 s apart. Each bar has two entries.
+fn bars(history: &[u32]) -> String {
+    let last = history.get(history.len().saturating_sub(2 * BARS_MAX)..).unwrap_or_default();
+    let sums: Vec<u64> = last.chunks(2).map(|pair| pair.iter().map(|count| u64::from(*count)).sum()).collect();
+    let most = sums.iter().max().copied().unwrap_or_default().max(1);
+    let bar = |sum: &u64| BARS.get((sum * 8).div_ceil(most) as usize).copied().unwrap_or('█');
+    sums.iter().map(bar).collect()
+}
+
+/// Formats the answer of `scrimp explain`.
+#[must_use]
+pub fn explain(view: &ExplainView, now: SystemTime, width: usize) -> String {
+    let mut text = wrap("", &view.answer, width);
+    if !view.backends.is_empty() {
+        text += &backends(&view.backends, now, width);
+    }
+    for note in &view.notes {
+        text += &wrap("", note, width);
+    }
+    clean(&text)
+}
+
+/// Formats the first line of `scrimp events`, which names the period.
+#[must_use]
+pub fn period(view: &EventsView) -> String {
+    let what = if view.events.is_empty() { "no events" } else { "events" };
+    format!("{what} since {}\n", view.since)
+}
+
+/// Formats one event as a line.
+#[must_use]
+pub fn event(event: &EventView) -> String {
+    let mark = if event.bad { '!' } else { ' ' };
+    clean(&format!("{} {mark} {}\n", event.at, event.text.replace('\n', " ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
+
+    use scrimp_admin::view::NodeView;
+
+    use super::*;
+
+    fn view() -> OverviewView {
+        let backend = |node: &str, port: u16| BackendView {
+            node: node.into(),
+            address: format!("10.0.0.2:{port}"),
+            state: "ready".into(),
+            reason: None,
+            since: None,
+            weight: 100,
+            priority: 0,
+            policy: None,
+            active: 2,
+            requests: 100,
+            failures: 0,
+            recent_failures: Some(0),
+        };
+        let traffic = |address: Option<&str>, most: u32| TrafficView {
+            app: "web".into(),
+            address: address.map(Into::into),
+            rate: f64::from(most) / 2.0,
+            p50_ms: Some(3.25),
+            p99_ms: Some(2_040.0),
+            requests: (0..60).map(|at| at * most / 59).collect(),
+            failures: vec![0; 60],
+            p99: vec![None; 60],
+        };
+        let now = (UNIX_EPOCH + Duration::from_secs(1_800_000_000)).into();
+        OverviewView {
+            node: NodeView { name: "lb-1".into(), id: "1".into(), role: "balancer".into(), address: None },
+            cluster: "shop".into(),
+            version: "0.1.0".into(),
+            now,
+            uptime_seconds: 60,
+            problems: vec!["web-3 does not answer this balancer's probes".into()],
+            apps: vec![AppView {
+                name: "web".into(),
+                protocol: "http".into(),
+                listen: 80,
+                https: false,
+                domains: Vec::new(),
+                path: "/".into(),
+                backends: vec![backend("web-1", 1), backend("web-2", 2)],
+            }],
+            members: Vec::new(),
+            machines: 0,
+            step_seconds: 2,
+            traffic: vec![traffic(None, 60), traffic(Some("10.0.0.2:1"), 60)],
+            events: EventsView { since: now, events: Vec::new() },
+        }
+    }
+
+    #[test]
+    fn top_begins_with_sums_and_problems() {
+        let text = top(&view(), &Choice::default(), 200, 40);
+        assert!(!text.ends_with('\n'), "{text}");
+        insta::assert_snapshot!(text, @"
+        shop  lb-1  0 machines  30 req/s  p99 2.0 s  1 problem  2027-01-15T08:00:00Z
+        ! web-3 does not answer this balancer's probes
+        APP  NODE   STATE  REQ/S  ACTIVE     P50    P99  FAIL/MIN  LAST MINUTE
+        web  web-1  ready     30       2  3.2 ms  2.0 s         0  ▅▅▅▅▆▆▆▇▇▇▇████
+             web-2  ready      -       2       -      -         0
+        ");
+    }
+
+    #[test]
+    fn top_never_exceeds_the_terminal() {
+        for (width, height) in [(1, 1), (20, 3), (80, 4)] {
+            let text = top(&view(), &marked("", 1), width, height);
+            assert!(text.lines().count() <= height && text.lines().all(|line| line.chars().count() <= width), "{text}");
+        }
+    }
+
+    fn marked(filter: &str, row: usize) -> Choice {
+        Choice { filter: filter.to_owned(), row: Some(row) }
+    }
+
+    #[test]
+    fn marked_row_is_always_visible() {
+        for height in 4..8 {
+            let text = top(&view(), &marked("", 1), 80, height);
+            assert!(text.lines().last().is_some_and(|line| line.starts_with(">      web-2")), "{text}");
+        }
+        assert!(top(&view(), &marked("", 0), 80, 24).contains("> web  web-1"));
+    }
+
+    #[test]
+    fn filter_keeps_rows_with_its_text() {
+        let text = top(&view(), &marked("WEB-2", 0), 80, 24);
+        assert!(text.contains("> web  web-2") && !text.contains("web-1"), "{text}");
+        let nothing = marked("x", 0);
+        assert!(nothing.backends(&view()).is_empty() && !top(&view(), &nothing, 80, 24).contains("web-2"));
+    }
+
+    #[test]
+    fn events_cannot_control_the_terminal() {
+        let one = EventView { number: 1, at: view().now, bad: true, node: None, text: "a\n\u{1b}[2Jb".into() };
+        assert_eq!(event(&one), "2027-01-15T08:00:00Z ! a ?[2Jb\n");
+    }
+}

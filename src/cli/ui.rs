@@ -1,0 +1,171 @@
+//! The command `ui`: opens the status page of a node in the browser, also of a node on another machine.
+
+pub(crate) mod forwarder;
+
+use std::ffi::OsString;
+use std::io::Write as _;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
+use scrimp_admin::AdminAddr;
+use scrimp_config::args;
+use scrimp_model::member::Role;
+use tokio::process::{Child, Command};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+
+use super::{End, ask, environment, print};
+use crate::client::Client;
+use crate::ui::forwarder::Window;
+
+/// Time between two attempts to reach the node through ssh, which may be asking for a password.
+const PAUSE: Duration = Duration::from_millis(200);
+
+pub(super) async fn run(args: &args::Ui) -> Result<(), End> {
+    // Without this, Ctrl-C or a closed terminal would leave the private folders behind.
+    let mut ends = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()].map(signal);
+    let [Ok(interrupt), Ok(terminate), Ok(hangup)] = &mut ends else {
+        return Err(anyhow!("cannot wait for signals").into());
+    };
+    tokio::select! {
+        ended = open(args) => ended,
+        _ = interrupt.recv() => Ok(()),
+        _ = terminate.recv() => Ok(()),
+        _ = hangup.recv() => Ok(()),
+    }
+}
+
+async fn open(args: &args::Ui) -> Result<(), End> {
+    let has_display = ["DISPLAY", "WAYLAND_DISPLAY", "BROWSER"].iter().any(|name| environment(name).is_some());
+    if let Some(host) = &args.host {
+        let mut tunnel = Tunnel::open(host, args.client.role)?;
+        let node = tunnel.node().await?;
+        return tokio::select! {
+            served = serve(args, node, has_display) => served,
+            _ = tunnel.ssh.wait() => Err(anyhow!("the connection to {host} has ended").into()),
+        };
+    }
+    let node = ask::client(&args.client).await?;
+    match node.address() {
+        AdminAddr::Unix(socket) if !has_display && args.listen.is_none() => {
+            let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
+            print(&format!(
+                "This machine has no display. Run this on yours, and open http://localhost:9377/:\n  \
+                 ssh -L 9377:{} root@{machine}",
+                socket.display()
+            ))
+        }
+        _ => serve(args, node, has_display).await,
+    }
+}
+
+/// Serves the page until Ctrl-C.
+async fn serve(args: &args::Ui, node: Client, has_display: bool) -> Result<(), End> {
+    let address = args.listen.unwrap_or_else(|| SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
+    if !address.ip().is_loopback() {
+        return Err(
+            anyhow!("--listen {address}: only an address of this machine alone is allowed, such as 127.0.0.1").into()
+        );
+    }
+    let window = Window::bind(address).await.with_context(|| format!("cannot listen at {address}"))?;
+    let url = window.url();
+    print(&format!("{url}\nCtrl-C ends this."))?;
+    // Kept until the end. Without a file or a browser, the person can still use the URL.
+    let _folder = if has_display && args.listen.is_none() { open_browser(&url).ok() } else { None };
+    window.serve(node).await.map_err(|error| anyhow::Error::new(error).into())
+}
+
+/// Opens a URL with a secret in the browser. All users of this machine can see the arguments of the browser, so these only
+/// have the path of a file that leads to the URL. Returns the folder of that file.
+fn open_browser(url: &str) -> std::io::Result<Folder> {
+    // Browsers from a snap can read the home folder, but not /tmp.
+    let home = environment("HOME").map(PathBuf::from).filter(|home| home.is_absolute());
+    let folder =
+        home.and_then(|home| Folder::new(&home).ok()).map_or_else(|| Folder::new(&std::env::temp_dir()), Ok)?;
+    let file = folder.0.join("open.html");
+    let mut opened = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&file)?;
+    write!(opened, "<!doctype html><title>scrimp</title><meta http-equiv=refresh content=\"0; url={url}\">")?;
+    let browser = environment("BROWSER").unwrap_or_else(|| "xdg-open".to_owned());
+    let mut browser = Command::new(browser);
+    browser.arg(file).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+    Ok(folder)
+}
+
+/// A connection of ssh that leads from two sockets in a private folder to those of the nodes on another machine.
+struct Tunnel {
+    ssh: Child,
+    host: String,
+    nodes: Vec<Client>,
+    /// Kept for its drop.
+    _folder: Folder,
+}
+
+/// A folder that only this user can enter. Removed on drop.
+struct Folder(PathBuf);
+
+impl Drop for Folder {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+impl Folder {
+    fn new(parent: &Path) -> std::io::Result<Self> {
+        let path = parent.join(format!("scrimp-ui-{:016x}", fastrand::u64(..)));
+        // Fails if the path exists.
+        std::fs::DirBuilder::new().mode(0o700).create(&path).map(|()| Self(path))
+    }
+}
+
+impl Tunnel {
+    fn open(host: &str, role: Option<Role>) -> anyhow::Result<Self> {
+        if host.starts_with('-') {
+            return Err(anyhow!("{host} is not the name of a machine"));
+        }
+        let folder = Folder::new(&std::env::temp_dir()).context("cannot create a folder for the connection")?;
+        let roles = role.map_or_else(|| vec![Role::Balancer, Role::Backend], |role| vec![role]);
+        let mut ssh = Command::new("ssh");
+        ssh.args(["-N", "-T", "-o", "ExitOnForwardFailure=yes"]);
+        let mut nodes = Vec::new();
+        for role in roles {
+            let AdminAddr::Unix(there) = scrimp_config::admin_socket(role) else { continue };
+            let here = folder.0.join(role.as_str());
+            let mut route = OsString::from(&here);
+            route.push(":");
+            route.push(there);
+            ssh.arg("-L").arg(route);
+            nodes.push(Client::new(AdminAddr::Unix(here), None));
+        }
+        // Errors of a socket that does not exist there would confuse: only one of the two nodes usually runs.
+        let ssh = ssh.args(["-o", "LogLevel=ERROR"]).arg(host).stdin(Stdio::null()).kill_on_drop(true).spawn();
+        let ssh = ssh.context("cannot run ssh")?;
+        Ok(Self { ssh, host: host.to_owned(), nodes, _folder: folder })
+    }
+
+    /// Waits until a node answers. The balancer is preferred.
+    async fn node(&mut self) -> anyhow::Result<Client> {
+        loop {
+            if let Some(status) = self.ssh.try_wait()? {
+                return Err(anyhow!("ssh to {} failed ({status})", self.host));
+            }
+            let is_open =
+                self.nodes.iter().all(|node| matches!(node.address(), AdminAddr::Unix(path) if path.exists()));
+            if is_open {
+                for node in &self.nodes {
+                    if node.fetch("/healthz").await.is_ok() {
+                        return Ok(node.clone());
+                    }
+                }
+                return Err(anyhow!(
+                    "no node answers on {}: does scrimp run there, and may this user use its socket?",
+                    self.host
+                ));
+            }
+            sleep(PAUSE).await;
+        }
+    }
+}

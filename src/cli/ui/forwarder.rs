@@ -1,0 +1,95 @@
+//! Serves the status page of a node on a loopback port of another machine, for `scrimp ui`.
+//!
+//! Every user of that machine can connect to the port. So the first URL has a secret, for which the browser gets a
+//! cookie.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, COOKIE, HOST, LOCATION, SET_COOKIE};
+use axum::http::{HeaderMap, Method, StatusCode};
+use axum::response::{IntoResponse, Response};
+use scrimp_admin::is_this_machine;
+use tokio::net::TcpListener;
+
+use crate::client::Client;
+
+/// A port for the browser, bound and not yet served.
+pub(crate) struct Window {
+    listener: TcpListener,
+    address: SocketAddr,
+    secret: String,
+}
+
+#[derive(Debug)]
+struct Shared {
+    node: Client,
+    /// `NAME=SECRET`. Cookies do not know ports, so the name has it.
+    cookie: String,
+    /// Path and query of the first URL.
+    entry: String,
+}
+
+impl Window {
+    /// Binds the port.
+    ///
+    /// # Errors
+    /// If the address cannot be bound.
+    pub(crate) async fn bind(address: SocketAddr) -> std::io::Result<Self> {
+        let listener = TcpListener::bind(address).await?;
+        let address = listener.local_addr()?;
+        let secret = format!("{:032x}", rand::random::<u128>());
+        Ok(Self { listener, address, secret })
+    }
+
+    /// Returns the URL for the browser.
+    #[must_use]
+    pub(crate) fn url(&self) -> String {
+        format!("http://{}/?{}", self.address, self.secret)
+    }
+
+    /// Passes on `GET` requests to `node`, until an error.
+    ///
+    /// # Errors
+    /// If the port cannot be served any more.
+    pub(crate) async fn serve(self, node: Client) -> std::io::Result<()> {
+        let cookie = format!("scrimp-{}={}", self.address.port(), self.secret);
+        let shared = Shared { node, cookie, entry: format!("/?{}", self.secret) };
+        axum::serve(self.listener, Router::new().fallback(forward).with_state(Arc::new(shared))).await
+    }
+}
+
+async fn forward(State(shared): State<Arc<Shared>>, request: Request) -> Response {
+    let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
+    let has_cookie = |headers: &HeaderMap| {
+        let cookies = headers.get_all(COOKIE).iter().filter_map(|cookies| cookies.to_str().ok());
+        cookies.flat_map(|cookies| cookies.split("; ")).any(|cookie| is_equal(cookie, &shared.cookie))
+    };
+    let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
+    if request.method() != Method::GET || !host.is_some_and(is_this_machine) {
+        (StatusCode::FORBIDDEN, "this request is not allowed\n").into_response()
+    } else if is_equal(path, &shared.entry) {
+        // `Strict` would not let a local file lead here. `Lax` is as safe for a page that only reads.
+        let cookie = format!("{}; HttpOnly; SameSite=Lax; Path=/", shared.cookie);
+        (StatusCode::SEE_OTHER, [(LOCATION, "/".to_owned()), (SET_COOKIE, cookie)]).into_response()
+    } else if !has_cookie(request.headers()) {
+        (StatusCode::FORBIDDEN, "open the URL that scrimp ui has printed\n").into_response()
+    } else {
+        match shared.node.fetch(path).await {
+            Ok(response) => {
+                let (mut head, body) = response.into_parts();
+                let kept = [CONTENT_TYPE, CONTENT_SECURITY_POLICY];
+                let kept = kept.map(|name| head.headers.remove(&name).map(|value| (name, value)));
+                (head.status, kept.into_iter().flatten().collect::<HeaderMap>(), body).into_response()
+            }
+            Err(error) => (StatusCode::BAD_GATEWAY, format!("{error}\n")).into_response(),
+        }
+    }
+}
+
+/// Compares secrets in constant time.
+fn is_equal(given: &str, wanted: &str) -> bool {
+    aws_lc_rs::constant_time::verify_slices_are_equal(given.as_bytes(), wanted.as_bytes()).is_ok()
+}

@@ -1,0 +1,619 @@
+//! The command line arguments and their help texts. [`crate`] checks the values.
+//!
+//! clap does not read the environment variables. [`crate::load`] does, so that it can report mistakes in them
+//! together with those in the file, each with its place.
+
+use std::ffi::{OsStr, OsString};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::builder::{PossibleValue, PossibleValuesParser, StringValueParser, TypedValueParser};
+use clap::{ArgGroup, Args, Parser, Subcommand, ValueHint};
+use scrimp_model::member::Role;
+
+/// The exit status for a wrong configuration (`EX_CONFIG` in sysexits.h). For wrong usage, clap exits with 2.
+pub const EXIT_CONFIG: u8 = 78;
+
+/// A load balancer that finds its backends by itself.
+#[derive(Debug, Clone, Parser)]
+#[command(name = "scrimp", version, arg_required_else_help = true, after_help = EXAMPLES)]
+pub struct Cli {
+    /// The command to run.
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+const EXAMPLES: &str = "\
+Start here:
+  scrimp demo                                  run a test cluster on this machine
+
+Then, on the machine that receives the requests:
+  scrimp keygen /etc/scrimp/cluster.key        create the key of the cluster
+  scrimp lb                                    run the balancer
+  scrimp invite                                print the line for the next machine
+
+And on each machine that runs the application, with that line:
+  scrimp join scrimp1-... --app web:8080,domain=example.com
+  scrimp status                                members, applications and problems
+
+Exit status: 0 success, 1 error at run time, 2 wrong usage, 78 wrong configuration.";
+
+/// The commands.
+#[derive(Debug, Clone, Subcommand)]
+pub enum Command {
+    /// Run a test cluster on this machine: a balancer and backends, one of which is killed and replaced
+    #[command(after_help = "\
+Examples:
+  scrimp demo                    until Ctrl-C
+  scrimp demo --for 20s          stops after 20 s; exit status 0 if no request failed
+  scrimp demo --backends 5 --for 20s --json")]
+    Demo(Demo),
+    /// Run a balancer in the foreground
+    #[command(after_help = "\
+Examples:
+  scrimp lb --seed s3://bucket/prefix --key /etc/scrimp/cluster.key
+  scrimp lb --bind 127.0.0.1:7377              only for this machine, needs no key
+  scrimp lb                                    all settings from /etc/scrimp/scrimp.toml
+  scrimp lb --app web:8080,backend=10.0.0.5,backend=10.0.0.6       for backends that run no scrimp
+
+The balancer opens a port when a backend offers an application for it, and closes it after the last one.
+On INT and TERM it finishes open requests and leaves the cluster. On HUP it reads the configuration again.")]
+    Lb(Balancer),
+    /// Run a backend: offer applications to the balancers
+    #[command(after_help = "\
+SPEC is NAME:PORT[/PROTOCOL][,key=value]...
+  PORT       where the application runs on this machine, or auto if scrimp starts its program
+  PROTOCOL   http (default), https (TLS to the backend), h2c, tcp, tls (TCP, TLS to the backend) or udp
+  listen     port at which the balancers serve it (default: 80; for tcp and udp the same as PORT)
+  domain     host name of the requests, such as example.com or *.example.com; repeatable (default: any host);
+             a tcp application with a domain gets only clients that begin with TLS
+  path       path of the requests, including all paths below it (default: /)
+  weight     share of the requests, 1 to 1000 (default: 100)
+  health     health check: a path for GET requests, or tcp to only connect (default: tcp);
+             for udp: dns to send a query, or none (default: a program has the port)
+  address    address for the health checks (default: 127.0.0.1)
+  proxy-protocol
+             v1 or v2: sends the client's address to a tcp application
+  policy     how balancers choose: round-robin, random, least-connections, two-choices or hash
+  compress   true: balancers compress text for clients that accept it
+
+Examples:
+  scrimp backend --seed s3://bucket/prefix --app web:8080
+  scrimp backend --app web:8080,domain=example.com,domain=www.example.com,health=/up
+  scrimp backend --app db:5432/tcp --app dns:5353/udp,listen=53
+  scrimp backend --app docker:       offers the containers on this machine that have a label, such as
+                                     scrimp.app=web:8080,domain=example.com
+  scrimp backend --app web:8080 -- ./server --port 8080
+                     starts ./server and offers it while it accepts connections;
+                     drains it before stopping it, and exits with its status
+  scrimp backend --restart on-failure --app web:auto -- ./server
+                     chooses a free port, which ./server finds in the variable PORT
+                     (with several such applications also PORT_WEB, PORT_API, ...)")]
+    Backend(Backend),
+    /// Check the configuration and list all mistakes
+    #[command(after_help = "\
+Examples:
+  scrimp check
+  scrimp check --config ./scrimp.toml --role backend
+
+Exit status: 0 if the configuration is valid, 78 if not.")]
+    Check(Check),
+    /// Show the state and the problems of the running node
+    Status(Show),
+    /// List the members of the cluster as the running node sees them
+    Members(Show),
+    /// List the applications, with their backends
+    Apps(Show),
+    /// Open the status page of a node in the browser
+    #[command(after_help = "\
+Examples:
+  scrimp ui root@10.0.0.1        from a laptop, through ssh; ends with Ctrl-C
+  scrimp ui                      for the node on this machine
+
+Without scrimp on the laptop, let ssh make the connection, and open http://localhost:9377/:
+  ssh -L 9377:/run/scrimp-lb/scrimp.sock root@10.0.0.1")]
+    Ui(Ui),
+    /// Show applications, requests and response times, and update them every 2 s
+    #[command(after_help = "\
+Keys: q ends, the arrows choose a row, / filters (Escape removes the filter),
+Enter explains what requests for the application get, d copies the command that drains the machine.")]
+    Top(Show),
+    /// Explain what a request for a URL gets: which application, which backends, and why
+    #[command(after_help = "\
+Examples:
+  scrimp explain https://example.com/api
+  scrimp explain example.com:8080")]
+    Explain(Explain),
+    /// List what happened in the last day: members that came and went, applications, ports, certificates
+    Events(Events),
+    /// Make the running node read its configuration again; if it is wrong, nothing changes
+    #[command(after_help = "If a balancer and a backend run on this machine, both reload.")]
+    Reload(Client),
+    /// Make the balancers send nothing new to this machine, and wait until they have finished what is open
+    #[command(after_help = "\
+Examples:
+  scrimp drain && sudo poweroff              when it succeeds, no balancer uses this machine any more
+  scrimp drain --deadline 5m                 for long downloads
+  scrimp drain -- systemctl restart web      restarts the application without a failed request: drains, runs the
+                                             command, waits until the application answers, and offers it again
+
+Exit status: 0 if no balancer uses this machine any more, 1 if some still do at the deadline. With a COMMAND, its
+status; at the deadline it is not run, and the applications are offered again.
+The applications stay drained until `scrimp undrain`, or until the backend is started again.")]
+    Drain(Drain),
+    /// Offer the applications of this machine again, as soon as they answer
+    Undrain(Client),
+    /// Replace the program that the backend runs by a new one, without a failed request
+    #[command(after_help = "\
+Examples:
+  scrimp restart                             after `scrimp backend --app web:auto -- ./server`
+  scrimp restart --deadline 2m               for a program that starts slowly, or for long downloads
+
+With port auto, a new program is started beside the old one. When it answers its health check, it gets all new
+requests. The old one gets the signal TERM when its last request has ended, or at the deadline. If the new program
+does not answer, nothing has changed. If it ends within 4 s, or if a balancer cannot connect to it, the old one takes
+over again.
+
+With a fixed port, both cannot run at the same time. The old program is drained and ended first. Meanwhile, other
+machines serve its requests. If there are none, the requests wait for up to 5 s.
+
+Exit status: 0 if the new program serves, 1 if not.")]
+    Restart(Restart),
+    /// Print the configuration that generate mode would write, without writing it
+    #[command(after_help = "\
+Examples:
+  scrimp render                          for the cluster as the running node sees it
+  scrimp render --roster roster.json     for a saved one: scrimp apps --json > roster.json")]
+    Render(Render),
+    /// Translate the configuration of nginx, Caddy or scrimplb into one for scrimp
+    #[command(after_help = "\
+Examples:
+  nginx -T | scrimp migrate - > scrimp.toml
+  caddy adapt --config /etc/caddy/Caddyfile | scrimp migrate - > scrimp.toml
+  scrimp migrate scrimp-backend.json applications/*.json > scrimp.toml
+
+The comments in the result say what to run on which machine. What could not be taken over is listed on standard error,
+each line with its place and what to do. Nothing is changed.
+
+Exit status: 0 if an application or a setting was found, 1 if not.")]
+    Migrate(Migrate),
+    /// List the content of the seed stores
+    Seeds(Seeds),
+    /// Create a cluster key, and print it or write it to a new file
+    #[command(after_help = "\
+Examples:
+  scrimp keygen /etc/scrimp/cluster.key        a new file that other users cannot read
+  scrimp keygen >> /etc/scrimp/cluster.key     adds a key, to replace the old one
+
+Every node of the cluster needs the same file. To replace the key, add the new one as second line on all
+nodes, then make it the first line on all nodes, then remove the old one.")]
+    Keygen(Keygen),
+    /// Print the line with which one new machine joins the cluster
+    #[command(after_help = "\
+Run it on a balancer. The line works once and for an hour, and a restart of the balancer ends it.
+
+Examples:
+  scrimp invite
+  scrimp invite --for 10m
+  $(ssh root@10.0.0.1 scrimp invite) --app web:8080      on the new machine, to copy nothing")]
+    Invite(Invite),
+    /// Join a cluster with a line from `scrimp invite`: get the key, write /etc/scrimp and start
+    #[command(after_help = "\
+Examples:
+  scrimp join scrimp1-... --app web:8080,domain=example.com,health=/up
+  scrimp join scrimp1-... --lb
+  scrimp join - --lb < line          keeps the invitation out of the process list and the shell's history
+
+SPEC is described in `scrimp backend --help`. Allow UDP and TCP port 7377 between the machines before.")]
+    Join(Join),
+    /// Exit with 0 if all nodes on this machine are ready, and with 1 otherwise
+    Healthcheck(Client),
+    /// List this machine's addresses, and the one that `advertise = "auto"` would choose
+    Addresses,
+    /// Print a completion script for a shell
+    Completions {
+        /// The shell
+        shell: clap_complete::Shell,
+    },
+    /// Serve a small page, as the application of `scrimp demo`
+    #[command(hide = true)]
+    DemoApp(DemoApp),
+}
+
+/// Arguments of `demo`.
+#[derive(Debug, Clone, Args)]
+pub struct Demo {
+    /// Number of backends
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=50))]
+    pub backends: u8,
+    /// Stop after this time, for example 10s
+    #[arg(long = "for", value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub duration: Option<Duration>,
+    /// Print the result as JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Arguments of the hidden `demo-app`.
+#[derive(Debug, Clone, Args)]
+pub struct DemoApp {
+    /// The address to listen at
+    #[arg(long, value_name = "ADDR")]
+    pub listen: SocketAddr,
+    /// The name in the answers
+    #[arg(long)]
+    pub name: String,
+}
+
+/// Arguments of `lb`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct Balancer {
+    /// An application whose backends run no scrimp, as for `scrimp backend`, with backend=ADDRESS; repeatable
+    #[arg(long = "app", value_name = "SPEC", value_hint = ValueHint::Other)]
+    pub apps: Vec<String>,
+    /// The arguments that all nodes have.
+    #[command(flatten)]
+    pub common: Common,
+}
+
+/// Arguments of `backend`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct Backend {
+    /// An application to offer; repeatable; see below [SCRIMP_APP, separated by spaces]
+    #[arg(long = "app", value_name = "SPEC", value_hint = ValueHint::Other)]
+    pub apps: Vec<String>,
+    /// Start the program again after it has failed: never or on-failure [SCRIMP_RESTART] [default: never]
+    #[arg(long, value_name = "WHEN", value_parser = Suggest(&["never", "on-failure"]), hide_possible_values = true)]
+    pub restart: Option<String>,
+    /// The application's program, which scrimp starts and stops
+    #[arg(last = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
+    pub command: Vec<OsString>,
+    /// The arguments that all nodes have.
+    #[command(flatten)]
+    pub common: Common,
+}
+
+/// Arguments of `drain`.
+#[derive(Debug, Clone, Args)]
+pub struct Drain {
+    /// How long to wait for the balancers, for example 5m
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
+    pub deadline: Duration,
+    /// A command to run while this machine is drained
+    #[arg(last = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
+    pub command: Vec<OsString>,
+    /// How to reach the running node.
+    #[command(flatten)]
+    pub client: Client,
+}
+
+/// Arguments of `restart`.
+#[derive(Debug, Clone, Args)]
+pub struct Restart {
+    /// How long the new program may take to answer, and then the balancers to finish open requests
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
+    pub deadline: Duration,
+    /// How to reach the running node.
+    #[command(flatten)]
+    pub client: Client,
+}
+
+/// Arguments of `check`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct Check {
+    /// The role to check for [default: lb if there is an [lb] section, backend if there are only applications]
+    #[arg(long, value_name = "lb|backend", value_parser = role(), hide_possible_values = true)]
+    pub role: Option<Role>,
+    /// An application, in the format of `scrimp backend`
+    #[arg(long = "app", value_name = "SPEC", value_hint = ValueHint::Other)]
+    pub apps: Vec<String>,
+    /// The arguments that all nodes have.
+    #[command(flatten)]
+    pub common: Common,
+}
+
+/// Arguments of `render`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct Render {
+    /// A file with the output of `scrimp apps --json`, instead of the running node
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub roster: Option<PathBuf>,
+    /// The arguments that all nodes have.
+    #[command(flatten)]
+    pub common: Common,
+}
+
+/// Arguments of `migrate`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct Migrate {
+    /// The files; - for standard input
+    #[arg(required = true, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub files: Vec<PathBuf>,
+}
+
+/// Arguments of `keygen`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct Keygen {
+    /// Write the key to this new file, with mode 0600; an existing file is never overwritten
+    #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub file: Option<PathBuf>,
+}
+
+/// Arguments of `invite`.
+#[derive(Debug, Clone, Args)]
+pub struct Invite {
+    /// How long the line is valid, at most 24h
+    #[arg(long = "for", value_name = "DURATION", default_value = "1h", value_parser = humantime::parse_duration)]
+    pub valid_for: Duration,
+    /// How to reach the running node.
+    #[command(flatten)]
+    pub client: Client,
+}
+
+/// Arguments of `join`.
+#[derive(Clone, Args)]
+#[command(group(ArgGroup::new("role").required(true).args(["apps", "lb"])))]
+pub struct Join {
+    /// The invitation, or - to read it from standard input
+    #[arg(value_name = "INVITATION", value_hint = ValueHint::Other)]
+    pub invitation: String,
+    /// An application that runs on this machine; repeatable
+    #[arg(long = "app", value_name = "SPEC", value_hint = ValueHint::Other)]
+    pub apps: Vec<String>,
+    /// Make this machine a balancer
+    #[arg(long)]
+    pub lb: bool,
+}
+
+impl std::fmt::Debug for Join {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        // The invitation is a secret.
+        f.debug_struct("Join").field("apps", &self.apps).field("lb", &self.lb).finish_non_exhaustive()
+    }
+}
+
+/// Arguments of `seeds`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct Seeds {
+    /// Remove the objects of dead balancers
+    #[arg(long)]
+    pub prune: bool,
+    /// The arguments that all nodes have.
+    #[command(flatten)]
+    pub common: Common,
+}
+
+/// Arguments of `ui`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct Ui {
+    /// The machine of the node, as for ssh [default: this machine]
+    #[arg(value_name = "USER@HOST", value_hint = ValueHint::Hostname)]
+    pub host: Option<String>,
+    /// Serve the page at this address instead of a free port of 127.0.0.1, and open no browser
+    #[arg(long, value_name = "IP:PORT")]
+    pub listen: Option<SocketAddr>,
+    /// How to reach the running node.
+    #[command(flatten)]
+    pub client: Client,
+}
+
+/// Arguments of `explain`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct Explain {
+    /// The URL of the request; without `https://`, it is http
+    #[arg(value_name = "URL", value_hint = ValueHint::Url)]
+    pub url: String,
+    /// The arguments of all commands that show something.
+    #[command(flatten)]
+    pub show: Show,
+}
+
+/// Arguments of `events`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct Events {
+    /// Go on with new events as they come
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Only events of this time, for example 10m
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub since: Option<Duration>,
+    /// The arguments of all commands that show something.
+    #[command(flatten)]
+    pub show: Show,
+}
+
+/// Arguments of `status`, `members` and `apps`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct Show {
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+    /// How to reach the running node.
+    #[command(flatten)]
+    pub client: Client,
+}
+
+/// How to reach the running node.
+#[derive(Debug, Clone, Default, Args)]
+pub struct Client {
+    /// Configuration file [SCRIMP_CONFIG] [default: /etc/scrimp/scrimp.toml, if it exists]
+    #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub config: Option<PathBuf>,
+    /// Admin address of the node: unix:PATH or IP:PORT [SCRIMP_ADMIN] [default: unix:/run/scrimp-lb/scrimp.sock and
+    /// unix:/run/scrimp-backend/scrimp.sock, the sockets of the nodes on this machine]
+    #[arg(long, value_name = "ADDR", value_hint = ValueHint::Other)]
+    pub admin: Vec<String>,
+    /// Choose a node, if a balancer and a backend run on this machine [default: both where that is possible]
+    #[arg(long, value_name = "lb|backend", value_parser = role(), hide_possible_values = true)]
+    pub role: Option<Role>,
+}
+
+/// The arguments that all nodes have. Each also has an environment variable. A flag beats the variable, and the
+/// variable beats the file.
+#[derive(Debug, Clone, Default, Args)]
+#[command(next_help_heading = "Options of every node (each also in the environment)")]
+pub struct Common {
+    /// Configuration file [SCRIMP_CONFIG] [default: /etc/scrimp/scrimp.toml, if it exists]
+    #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub config: Option<PathBuf>,
+    /// Seed at which nodes find each other: s3://BUCKET/PREFIX, file:///DIR or HOST:PORT; repeatable [SCRIMP_SEED,
+    /// separated by commas]
+    #[arg(long = "seed", value_name = "URL", value_hint = ValueHint::Other)]
+    pub seeds: Vec<String>,
+    /// File with the cluster key [SCRIMP_KEY] [default: /etc/scrimp/cluster.key, if it exists]
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub key: Option<String>,
+    /// Name of the cluster [SCRIMP_CLUSTER] [default: default]
+    #[arg(long, value_name = "NAME", value_hint = ValueHint::Other)]
+    pub cluster: Option<String>,
+    /// Name of this node [SCRIMP_NAME] [default: the host's name]
+    #[arg(long, value_name = "NAME", value_hint = ValueHint::Other)]
+    pub name: Option<String>,
+    /// Address to listen at for the gossip, UDP and TCP [SCRIMP_BIND] [default: [::]:7377, including IPv4]
+    #[arg(long, value_name = "ADDR", value_hint = ValueHint::Other)]
+    pub bind: Option<String>,
+    /// Address at which others reach this node: auto, IP, IP:PORT, interface:NAME, ipv6 or ec2 [SCRIMP_ADVERTISE]
+    /// [default: auto]
+    #[arg(long, value_name = "ADDR", value_parser = Suggest(&["auto", "ipv6", "ec2"]), hide_possible_values = true)]
+    pub advertise: Option<String>,
+    /// Address of the admin API, for `scrimp status` and others: unix:PATH or IP:PORT; repeatable
+    /// [SCRIMP_ADMIN, separated by commas] [default: unix:/run/scrimp-lb/scrimp.sock for a balancer,
+    /// unix:/run/scrimp-backend/scrimp.sock for a backend]
+    #[arg(long, value_name = "ADDR", value_hint = ValueHint::Other)]
+    pub admin: Vec<String>,
+    /// Format of the log: auto, text or json [SCRIMP_LOG_FORMAT] [default: auto]
+    #[arg(long, value_name = "FORMAT", value_parser = Suggest(&["auto", "text", "json"]), hide_possible_values = true)]
+    pub log_format: Option<String>,
+    /// Level of the log: error, warn, info, debug or trace, also per module: warn,scrimp::seed=debug [SCRIMP_LOG]
+    /// [default: info]
+    #[arg(long, value_name = "LEVEL", value_parser = Suggest(LEVELS), hide_possible_values = true)]
+    pub log: Option<String>,
+}
+
+impl From<&Client> for Common {
+    fn from(client: &Client) -> Self {
+        Self { config: client.config.clone(), admin: client.admin.clone(), ..Self::default() }
+    }
+}
+
+const LEVELS: &[&str] = &["error", "warn", "info", "debug", "trace"];
+
+fn role() -> impl TypedValueParser<Value = Role> {
+    PossibleValuesParser::new([PossibleValue::new("lb").alias("balancer"), PossibleValue::new("backend")])
+        .map(|word| if word == "backend" { Role::Backend } else { Role::Balancer })
+}
+
+/// Accepts any text, and offers these values in the completions of a shell. [`crate`] checks the text, because
+/// it can also come from the environment or a file.
+#[derive(Debug, Clone)]
+struct Suggest(&'static [&'static str]);
+
+impl TypedValueParser for Suggest {
+    type Value = String;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        argument: Option<&clap::Arg>,
+        value: &OsStr,
+    ) -> Result<String, clap::Error> {
+        StringValueParser::new().parse_ref(command, argument, value)
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        Some(Box::new(self.0.iter().map(PossibleValue::new)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+    use clap::error::ErrorKind;
+
+    use super::*;
+
+    fn parse(words: &str) -> Result<Cli, clap::Error> {
+        Cli::try_parse_from(words.split_whitespace())
+    }
+
+    #[test]
+    fn argument_definitions_are_consistent() {
+        Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn wrong_usage_exits_with_2_and_help_with_0() {
+        for (words, status) in [
+            ("scrimp", 2),
+            ("scrimp lbx", 2),
+            ("scrimp lb --sed x", 2),
+            ("scrimp lb --config", 2),
+            ("scrimp demo --backends 0", 2),
+            ("scrimp demo --for 10", 2),
+            ("scrimp join scrimp1-a", 2),
+            ("scrimp join scrimp1-a --lb --app web:8080", 2),
+            ("scrimp --help", 0),
+            ("scrimp -V", 0),
+            ("scrimp --version", 0),
+            ("scrimp backend --help", 0),
+        ] {
+            assert_eq!(parse(words).unwrap_err().exit_code(), status, "{words}");
+        }
+        let error = parse("scrimp join scrimp1-a").unwrap_err().to_string();
+        assert!(error.contains("--app <SPEC>|--lb"), "{error}");
+        assert_eq!(parse("scrimp").unwrap_err().kind(), ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand);
+    }
+
+    #[test]
+    fn arguments_after_two_dashes_belong_to_the_program() {
+        let cli = parse("scrimp backend --app a:1 --app b:2 -c x.toml -- ./server --app c:3 -c y").unwrap();
+        let Command::Backend(backend) = cli.command else { panic!("{cli:?}") };
+        assert_eq!(backend.apps, ["a:1", "b:2"]);
+        assert_eq!(backend.common.config, Some("x.toml".into()));
+        assert_eq!(backend.command, ["./server", "--app", "c:3", "-c", "y"]);
+    }
+
+    #[test]
+    fn documented_commands_are_accepted() {
+        for words in [
+            "scrimp demo --backends 3 --for 10s --json",
+            "scrimp lb --seed s3://b/p --seed 127.0.0.1:7377 --key k --cluster c --name n --bind b --advertise auto",
+            "scrimp lb --admin 127.0.0.1:9377 --log-format json --log debug",
+            "scrimp backend",
+            "scrimp check --role lb --config f",
+            "scrimp status --json",
+            "scrimp members --admin unix:/s",
+            "scrimp apps --config f",
+            "scrimp reload",
+            "scrimp drain --deadline 5s",
+            "scrimp drain -- systemctl restart web",
+            "scrimp undrain",
+            "scrimp restart --deadline 2m",
+            "scrimp render --roster f",
+            "scrimp migrate -",
+            "scrimp seeds --prune",
+            "scrimp keygen",
+            "scrimp keygen f",
+            "scrimp invite --for 10m",
+            "scrimp join scrimp1-a --app web:8080 --app db:5432/tcp",
+            "scrimp join - --lb",
+            "scrimp healthcheck",
+            "scrimp addresses",
+            "scrimp completions bash",
+            "scrimp demo-app --listen 127.0.0.1:0 --name a",
+        ] {
+            assert!(parse(words).is_ok(), "{words}: {}", parse(words).unwrap_err());
+        }
+    }
+
+    #[test]
+    fn help_has_examples() {
+        let help = Cli::command().render_help().to_string();
+        assert!(help.contains("scrimp demo ") && help.contains("keygen"), "{help}");
+        assert!(!help.contains("demo-app"), "{help}");
+        let mut cli = Cli::command();
+        let backend = cli.find_subcommand_mut("backend").unwrap().render_help().to_string();
+        assert!(backend.contains("NAME:PORT[/PROTOCOL]") && backend.contains("SCRIMP_SEED"), "{backend}");
+    }
+}

@@ -1,0 +1,271 @@
+//! Reads the configuration from flags, environment variables, files and defaults into one [`Config`].
+//!
+//! A flag beats an environment variable (`SCRIMP_…`), a variable beats the file, and the file beats the default. Lists
+//! (seeds, admin addresses, applications) are not merged: the first source that gives one replaces all others. The
+//! applications in the main file and in `apps.d/` beside it count as one source.
+//!
+//! Reading goes on after a mistake. [`Mistakes`] lists all of them, each with its place and a remedy. The environment
+//! is an argument, so that tests can replace it.
+
+mod admin;
+mod app;
+pub mod args;
+mod cluster;
+mod compose;
+mod https;
+mod key;
+mod lb;
+mod log;
+mod mistake;
+mod node;
+mod section;
+mod source;
+mod tree;
+mod value;
+
+use std::path::{Path, PathBuf};
+
+pub use admin::{AdminConfig, admin_socket};
+use app::Given;
+pub use app::{AppConfig, HEALTH_INTERVAL, Health, container_app};
+use cluster::KeysFor;
+pub use cluster::{ClusterConfig, Seed};
+pub use compose::compose;
+pub use key::{key_line, keygen};
+pub use lb::{LbConfig, Mode};
+pub use log::LogConfig;
+use mistake::MistakeCollector;
+pub use mistake::{Mistake, Mistakes, Place};
+pub use node::{GOSSIP_PORT, NodeConfig};
+use scrimp_discovery::Engine;
+use scrimp_model::member::Role;
+use section::Section;
+use source::specs_from_flag_or_env;
+use tree::Parsed;
+
+/// The folder of the default configuration files.
+pub const ETC: &str = "/etc/scrimp";
+/// Maximum number of elements in lists such as seeds and admin addresses.
+const LIST_MAX: usize = 64;
+
+/// The settings of a node, checked.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// The role that the configuration was checked for, or `None` if neither is configured.
+    pub role: Option<Role>,
+    /// The settings of `[node]`.
+    pub node: NodeConfig,
+    /// The settings of `[cluster]`.
+    pub cluster: ClusterConfig,
+    /// The settings of `[admin]`.
+    pub admin: AdminConfig,
+    /// The settings of `[lb]`.
+    pub lb: LbConfig,
+    /// The applications of a backend, in the order of the configuration.
+    pub apps: Vec<AppConfig>,
+    /// The container engine. A backend offers the applications in its containers.
+    pub engine: Option<Engine>,
+    /// The settings of `[log]`.
+    pub log: LogConfig,
+    /// The files that were read.
+    pub files: Vec<PathBuf>,
+    /// The places of settings that this version no longer has. They are ignored.
+    pub obsolete: Vec<Place>,
+}
+
+/// The purpose for which a configuration is read. Some checks depend on it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// To run a node. Everything is checked.
+    Run(Role),
+    /// To check everything as for a run. Without a role, the sections of the configuration decide which one it is for.
+    Check(Option<Role>),
+    /// To use some of the settings. Keys are not read, and settings that only a running node needs may be missing.
+    Inspect,
+}
+
+/// The sources of a configuration.
+#[derive(Clone, Copy)]
+pub struct Sources<'a> {
+    /// The command line flags.
+    pub flags: &'a args::Common,
+    /// The values of `--app`.
+    pub apps: &'a [String],
+    /// The value of `--restart`.
+    pub restart: Option<&'a str>,
+    /// Whether the backend starts a program, as in `scrimp backend -- COMMAND`. `true` if that is not known.
+    pub has_program: bool,
+    /// Returns the value of an environment variable. An empty value counts as not set.
+    pub env: &'a dyn Fn(&str) -> Option<String>,
+    /// The folder of the default files. It is [`ETC`], except in tests.
+    pub etc: &'a Path,
+    /// Checks the address of a seed and returns it in its normal spelling. The error is a sentence for the user.
+    pub read_seed: fn(&str) -> Result<String, String>,
+}
+
+impl<'a> Sources<'a> {
+    /// Returns sources without `--app`, with the default files in [`ETC`]. Seeds are not checked.
+    pub fn new(flags: &'a args::Common, env: &'a dyn Fn(&str) -> Option<String>) -> Self {
+        let read_seed = |url: &str| Ok(url.to_owned());
+        Self { flags, apps: &[], restart: None, has_program: true, env, etc: Path::new(ETC), read_seed }
+    }
+
+    /// Returns the path in `--config` or else in `SCRIMP_CONFIG`, with its place.
+    fn named(&self) -> Option<(Place, PathBuf)> {
+        let flag = self.flags.config.clone().map(|path| (Place::flag("--config"), path));
+        let variable = || (self.env)("SCRIMP_CONFIG").filter(|path| !path.trim().is_empty());
+        flag.or_else(|| variable().map(|path| (Place::variable("SCRIMP_CONFIG"), path.into())))
+    }
+}
+
+/// Reads a configuration.
+///
+/// # Errors
+/// If the configuration has mistakes. The error lists all of them.
+pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, Mistakes> {
+    let mistakes = MistakeCollector::default();
+    let env = sources.env;
+    let named = sources.named();
+    let files = source::locate(named.as_ref().map(|(_, path)| path.as_path()), sources.etc, &mistakes);
+    let parsed = source::read_main(files.main.as_deref(), named.map(|(place, _)| place), &mistakes);
+    let app_files = source::read_apps(&files.apps, &mistakes);
+    let read = files.main.iter().chain(app_files.iter().map(|(file, _)| file)).cloned().collect();
+
+    // If a file could not be parsed to its end, its settings can seem to be missing. Do not report them then.
+    let is_whole = parsed.is_whole && app_files.iter().all(|(_, parsed)| parsed.is_whole);
+    let mut root = Section::new(parsed.whole(), &mistakes);
+    let has_lb = root.has("lb");
+    let has_apps = (root.has("app") && !root.has_empty_list("app"))
+        || !app_files.is_empty()
+        || !specs_from_flag_or_env(sources.apps, env).is_empty();
+    let (apps, engine) = read_apps(sources, &mut root, app_files, &mistakes);
+    let role = match purpose {
+        Purpose::Run(role) | Purpose::Check(Some(role)) => Some(role),
+        _ if has_lb || apps.iter().any(|(_, app)| !app.backends.is_empty()) => Some(Role::Balancer),
+        _ => has_apps.then_some(Role::Backend),
+    };
+    let mut node = root.section("node");
+    let obsolete = node.take_obsolete("state-dir").into_iter().collect();
+    let (node, has_addresses) = node::read(node, sources, role);
+    let keys_for = match purpose {
+        Purpose::Inspect => KeysFor::None,
+        _ if has_addresses && is_whole => KeysFor::Node(&node),
+        _ => KeysFor::Unknown,
+    };
+    let cluster = cluster::read(root.section("cluster"), sources, keys_for);
+    let admin = admin::read(root.section("admin"), sources.flags, env, role, purpose != Purpose::Inspect);
+    let lb = LbConfig::read(root.section("lb"), env, role != Some(Role::Backend) && purpose != Purpose::Inspect);
+    let log = log::read(root.section("log"), sources.flags, env);
+    let has_only_lists = engine.is_none() && !apps.is_empty() && apps.iter().all(|(_, app)| !app.backends.is_empty());
+    if role == Some(Role::Backend) && purpose != Purpose::Inspect && (!has_apps || has_only_lists) && is_whole {
+        let remedy = "use --app NAME:PORT, or [[app]] with name and port in the configuration file";
+        mistakes.add(Place::nowhere(), format!("a backend without applications has nothing to offer: {remedy}"));
+    }
+    root.finish();
+    app::check_auto_ports(&apps, role != Some(Role::Backend) || sources.has_program, &mistakes);
+    app::check_conflicts(&apps, &mistakes);
+    // Backends do not offer applications with lists: balancers serve these.
+    let is_used = |app: &AppConfig| role != Some(Role::Backend) || app.backends.is_empty();
+    let apps = apps.into_iter().map(|(_, app)| app).filter(is_used).collect();
+    mistakes.into_result(Config { role, node, cluster, admin, lb, apps, engine, log, files: read, obsolete })
+}
+
+/// Reads only the settings of `[admin]`, for a client of the running node. Mistakes in other sections do not matter,
+/// and a default file that this user cannot read counts as missing.
+///
+/// # Errors
+/// If `[admin]` has mistakes, or if nothing in a file can be parsed.
+pub fn admin(sources: &Sources<'_>) -> Result<AdminConfig, Mistakes> {
+    let mistakes = MistakeCollector::default();
+    let elsewhere = MistakeCollector::default();
+    let named = sources.named();
+    let files = source::locate(named.as_ref().map(|(_, path)| path.as_path()), sources.etc, &elsewhere);
+    let is_closed = named.is_none() && files.main.as_deref().is_some_and(|file| std::fs::File::open(file).is_err());
+    let parsed = source::read_main(files.main.as_deref(), named.map(|(place, _)| place), &elsewhere);
+    let is_empty = parsed.is_empty() && !is_closed;
+    let mut root = Section::new(parsed.root, &elsewhere);
+    let section = root.section("admin").with_collector(&mistakes);
+    let admin = admin::read(section, sources.flags, sources.env, None, false);
+    if is_empty { elsewhere.into_result(admin) } else { mistakes.into_result(admin) }
+}
+
+impl Config {
+    /// Returns the settings of the gossip for a role.
+    #[must_use]
+    pub fn gossip(&self, role: Role) -> scrimp_gossip::Config {
+        scrimp_gossip::Config {
+            cluster: self.cluster.name.clone(),
+            keys: self.cluster.keys.clone(),
+            name: self.node.name.clone(),
+            role,
+            bind: self.node.bind,
+            is_auto: self.node.finds_address(),
+        }
+    }
+}
+
+/// Returns the names of the changed settings that only a restart applies.
+#[must_use]
+pub fn restart_needed(old: &Config, new: &Config) -> Vec<&'static str> {
+    [
+        ("node.name", old.node.name != new.node.name),
+        ("node.bind", old.node.bind != new.node.bind),
+        ("node.advertise", old.node.advertise != new.node.advertise),
+        ("node.notices", old.node.notices != new.node.notices),
+        ("app.backends", old.engine != new.engine),
+        ("node.restart", old.node.restarts_program != new.node.restarts_program),
+        ("cluster.name", old.cluster.name != new.cluster.name),
+        ("cluster.seeds", old.cluster.seed_urls().ne(new.cluster.seed_urls())),
+        ("admin.listen", old.admin.listen != new.admin.listen),
+        ("admin.hosts", old.admin.hosts != new.admin.hosts),
+        ("admin.token", old.admin.token_hash != new.admin.token_hash),
+        ("log.level", old.log.filter != new.log.filter),
+        ("log.format", old.log.format != new.log.format),
+        ("lb.mode", old.lb.mode != new.lb.mode),
+        ("lb.bind", old.lb.proxy.bind != new.lb.proxy.bind),
+        ("lb.workers", old.lb.proxy.workers != new.lb.proxy.workers),
+        ("lb.https", old.lb.https != new.lb.https),
+    ]
+    .into_iter()
+    .filter_map(|(name, differs)| differs.then_some(name))
+    .collect()
+}
+
+/// Returns the applications from `--app`, or else from `SCRIMP_APP`, or else from the files. Those in the files are
+/// checked in any case. Also returns the engine whose containers name further ones.
+fn read_apps(
+    sources: &Sources<'_>,
+    root: &mut Section<'_>,
+    files: Vec<(PathBuf, Parsed)>,
+    mistakes: &MistakeCollector,
+) -> (Vec<app::Placed>, Option<Engine>) {
+    let mut written: Vec<Given> = root.sections("app").into_iter().filter_map(app::read_given).collect();
+    for (_, parsed) in files.into_iter().filter(|(_, parsed)| parsed.is_whole) {
+        let section = Section::new(parsed.root, mistakes);
+        if section.has("app") {
+            let message = "write one application's settings at the top of its file, without [[app]]";
+            mistakes.add(section.own_place().clone(), message);
+            continue;
+        }
+        written.extend(app::read_given(section));
+    }
+    let specs = specs_from_flag_or_env(sources.apps, sources.env);
+    if !specs.is_empty() {
+        let read = |(place, spec): &(Place, String)| match spec.parse::<Engine>() {
+            Ok(engine) => Some(Given::Engine(place.clone(), engine)),
+            Err(_) => app::read(Section::new(app::spec_table(place, spec, mistakes)?, mistakes)).map(Given::App),
+        };
+        written = specs.iter().filter_map(read).collect();
+    }
+    let (mut apps, mut engines) = (Vec::new(), Vec::new());
+    for given in written {
+        match given {
+            Given::App(app) => apps.push(app),
+            Given::Engine(place, engine) => engines.push((place, engine)),
+        }
+    }
+    if let [_, (place, second), ..] = engines.as_slice() {
+        mistakes.add(place.clone(), format!("{second} is the second source of containers: remove one"));
+    }
+    (apps, engines.into_iter().next().map(|(_, engine)| engine))
+}

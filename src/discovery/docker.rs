@@ -1,0 +1,251 @@
+//! Containers of Docker or Podman that have the label `scrimp.app`.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::{Duration, Instant, SystemTime};
+
+use http::Request;
+use http::header::HOST;
+use scrimp_model::app::Transport;
+use scrimp_model::name::Port;
+use scrimp_sys::http_client::Body;
+use serde_json::Value;
+use tokio::net::UnixStream;
+
+use super::connection::{self, ANSWER_BYTES_MAX};
+use super::source::{Listing, READ_INTERVAL, Source, Work};
+
+/// The label whose value describes the applications of a container.
+const LABEL: &str = "scrimp.app";
+/// The socket of Docker. Podman has it too if `podman-docker` is installed.
+const SOCKET: &str = "/var/run/docker.sock";
+
+/// The containers with the label `scrimp.app`, without a version in the path: Docker 29 refuses old ones.
+const CONTAINERS: &str = "/containers/json?filters=%7B%22label%22%3A%5B%22scrimp.app%22%5D%7D";
+/// The events after which the list of containers may differ: `start`, `die` and `health_status`. Podman 4 says `died`, and knows no filter for
+/// labels.
+const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22start%22%2C%22die%22%2C%22died%22%2C%22health_status%22%5D%7D";
+
+/// Time after an event in which the list of containers may still be the old one: Docker says that a container has ended, and
+/// only then releases its network and changes the list.
+const SETTLED_AFTER: Duration = Duration::from_secs(3);
+/// Time between two reads during [`SETTLED_AFTER`].
+const UNSETTLED_INTERVAL: Duration = Duration::from_millis(300);
+
+/// A program that runs containers: `docker:` or `docker://SOCKET`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Engine {
+    socket: PathBuf,
+}
+
+impl FromStr for Engine {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let socket = match text.strip_prefix("docker:") {
+            Some("") => SOCKET,
+            Some(rest) => rest.strip_prefix("//").unwrap_or_default(),
+            None => "",
+        };
+        if socket.starts_with('/') {
+            Ok(Self { socket: socket.into() })
+        } else {
+            Err(format!("{text:?} is not docker: or docker:///PATH/OF/SOCKET"))
+        }
+    }
+}
+
+impl fmt::Display for Engine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.socket.as_os_str() == SOCKET {
+            return f.write_str("docker:");
+        }
+        write!(f, "docker://{}", self.socket.display())
+    }
+}
+
+/// Reads the containers of an engine. The text of a listing is the answer itself, for [`Container::read_all`].
+pub(super) struct Docker {
+    engine: Engine,
+    /// The events since the last read.
+    events: Option<Body>,
+    /// When the last event arrived.
+    event_at: Option<Instant>,
+}
+
+impl Docker {
+    pub(super) fn new(engine: Engine) -> Self {
+        Self { engine, events: None, event_at: None }
+    }
+
+    async fn get(socket: &Path, path: &str) -> Result<Body, String> {
+        let stream = UnixStream::connect(socket).await;
+        let stream = stream.map_err(|error| format!("cannot connect to {}: {error}", socket.display()))?;
+        let response = connection::send(Box::new(stream), Request::get(path).header(HOST, "docker"), "".into()).await?;
+        Ok(response.into_body())
+    }
+
+    async fn text(&mut self) -> Result<String, String> {
+        // Ask for the events first, so that no change between both is missed.
+        self.events = Some(Self::get(&self.engine.socket, EVENTS).await?);
+        let answer = Self::get(&self.engine.socket, CONTAINERS).await?.read(ANSWER_BYTES_MAX).await;
+        Ok(String::from_utf8_lossy(&answer.map_err(|error| error.to_string())?).into_owned())
+    }
+}
+
+impl Source for Docker {
+    fn read(&mut self) -> Work<'_, Listing> {
+        // The engine knows when all containers are gone.
+        Box::pin(async { Ok(Listing { text: self.text().await?, is_authoritative: true }) })
+    }
+
+    fn changed(&mut self) -> Work<'_, ()> {
+        Box::pin(async {
+            let events = self.events.as_mut().ok_or("there are no events")?;
+            let event = events.chunk().await.map_err(|error| error.to_string())?;
+            self.event_at = Some(Instant::now());
+            event.map(drop).ok_or_else(|| "the events have ended".to_owned())
+        })
+    }
+
+    fn interval(&self) -> Duration {
+        let is_settled = self.event_at.is_none_or(|at| at.elapsed() > SETTLED_AFTER);
+        if is_settled { READ_INTERVAL } else { UNSETTLED_INTERVAL }
+    }
+}
+
+/// The containers of an engine that have the label `scrimp.app`.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Containers {
+    /// The containers of the last answer.
+    pub all: Vec<Container>,
+    /// Why the engine cannot be read at present.
+    pub problem: Option<String>,
+    /// When the last answer arrived. `None` before the first one.
+    pub read_at: Option<SystemTime>,
+}
+
+/// A running container with the label `scrimp.app`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Container {
+    /// Its name.
+    pub name: String,
+    /// The value of the label: the applications, as `--app` describes them, with white space between them.
+    pub apps: String,
+    /// Whether its own health check, if it has one, says that it is well.
+    pub is_healthy: bool,
+    /// Whether it has no network of its own, so that its ports are those of this machine.
+    has_host_network: bool,
+    published: Vec<PublishedPort>,
+}
+
+/// A port of this machine that leads to one of a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct PublishedPort {
+    inside: u64,
+    outside: Port,
+    transport: String,
+    /// Whether only this machine can use it.
+    is_local: bool,
+}
+
+impl Container {
+    /// Reads the engine's answer.
+    ///
+    /// # Errors
+    /// If the answer is not a list of containers.
+    pub fn read_all(answer: &str) -> Result<Vec<Self>, String> {
+        let answer = connection::parse_json(answer.as_bytes())?;
+        let containers = answer.as_array().ok_or("the answer is not a list of containers")?;
+        Ok(containers.iter().filter_map(Self::read).collect())
+    }
+
+    fn read(container: &Value) -> Option<Self> {
+        let networks = &container["NetworkSettings"]["Networks"];
+        let status = container["Status"].as_str().unwrap_or_default();
+        Some(Self {
+            name: container["Names"][0].as_str().unwrap_or("?").trim_start_matches('/').to_owned(),
+            apps: container["Labels"][LABEL].as_str()?.to_owned(),
+            is_healthy: !["(unhealthy)", "(health: starting)"].iter().any(|state| status.contains(state)),
+            // Podman lists no networks then.
+            has_host_network: networks.is_null() || networks.get("host").is_some(),
+            published: container["Ports"].as_array().into_iter().flatten().filter_map(PublishedPort::read).collect(),
+        })
+    }
+
+    /// Returns the port of this machine that leads to a port of the container.
+    ///
+    /// # Errors
+    /// If other machines cannot reach the port. The text says what to do.
+    pub fn published_port(&self, port: Port, transport: Transport) -> Result<Port, String> {
+        if self.has_host_network {
+            return Ok(port);
+        }
+        let protocol = if transport == Transport::Udp { "udp" } else { "tcp" };
+        let is_it = |one: &&PublishedPort| one.inside == u64::from(port.get()) && one.transport == protocol;
+        // A port is listed twice if it is published for IPv4 and IPv6.
+        let mut all = self.published.iter().filter(is_it);
+        let suffix = if protocol == "udp" { "/udp" } else { "" };
+        match (all.clone().find(|one| !one.is_local), all.next()) {
+            (Some(one), _) => Ok(one.outside),
+            (None, Some(_)) => Err(format!(
+                "port {port} is published for this machine only, so balancers cannot reach it: publish it with \
+                 -p {port}{suffix}, without an address"
+            )),
+            (None, None) => Err(format!("port {port} is not published: start the container with -p {port}{suffix}")),
+        }
+    }
+}
+
+impl PublishedPort {
+    fn read(port: &Value) -> Option<Self> {
+        let outside = port["PublicPort"].as_u64().and_then(|port| Port::new(u16::try_from(port).ok()?))?;
+        Some(Self {
+            inside: port["PrivatePort"].as_u64()?,
+            outside,
+            transport: port["Type"].as_str()?.to_owned(),
+            // Podman leaves out the address if it is 0.0.0.0.
+            is_local: port["IP"].as_str().is_some_and(|ip| ip.starts_with("127.") || ip == "::1"),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The answer of Docker 20.10 about containers with a published port, with one for this machine only, with the network
+    /// of this machine, and with a health check that fails.
+    const DOCKER: &str = include_str!("../../tests/fixtures/docker-containers.json");
+    /// The answer of Podman 4.3 about the first three.
+    const PODMAN: &str = include_str!("../../tests/fixtures/podman-containers.json");
+
+    #[test]
+    fn published_ports_of_containers_are_found() {
+        for (answer, outside) in [(DOCKER, 32768), (PODMAN, 32897)] {
+            let containers = Container::read_all(answer).unwrap();
+            let port = |name: &str, port: u16, transport: Transport| {
+                let container = containers.iter().find(|container| container.name == name).unwrap();
+                assert!(container.is_healthy && container.apps == "web:8080,domain=example.com");
+                container.published_port(Port::new(port).unwrap(), transport).map(Port::get)
+            };
+            assert_eq!(port("published", 8080, Transport::Http), Ok(outside));
+            assert!(port("published", 8081, Transport::Http).unwrap_err().contains("-p 8081"));
+            assert!(port("published", 8080, Transport::Udp).unwrap_err().contains("-p 8080/udp"));
+            assert!(port("local", 8080, Transport::Tcp).unwrap_err().contains("this machine only"));
+            assert_eq!(port("host", 8080, Transport::Http), Ok(8080));
+        }
+        let containers = Container::read_all(DOCKER).unwrap();
+        assert_eq!(containers.iter().filter(|container| !container.is_healthy).count(), 1);
+        assert!(Container::read_all("{}").is_err());
+    }
+
+    #[test]
+    fn engine_is_a_socket() {
+        let engine = |text: &str| text.parse::<Engine>().map(|engine| engine.to_string());
+        assert_eq!(engine("docker:"), Ok("docker:".to_owned()));
+        assert_eq!(engine("docker:///run/podman/podman.sock"), Ok("docker:///run/podman/podman.sock".to_owned()));
+        assert!(engine("docker:8080").is_err() && engine("docker://host").is_err());
+    }
+}

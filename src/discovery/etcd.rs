@@ -1,0 +1,91 @@
+//! A list in etcd: the values of all keys with a prefix.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http::header::AUTHORIZATION;
+use http::{Request, Response};
+use scrimp_sys::http_client::Body;
+use serde_json::{Value, json};
+
+use super::answers;
+use super::connection::read_json;
+use super::source::{Listing, Source, Work};
+use crate::registry::Directory;
+
+pub(super) struct Etcd {
+    directory: Directory,
+    /// The revision that the last read has shown.
+    revision: u64,
+    /// The token of the last login. Empty without a password.
+    token: String,
+}
+
+impl Etcd {
+    pub(super) fn new(directory: Directory) -> Self {
+        Self { directory, revision: 0, token: String::new() }
+    }
+
+    async fn post(&self, path: &str, body: &Value) -> Result<Response<Body>, String> {
+        // With this header, a member that has lost the others answers with an error.
+        let mut headers = vec![("grpc-metadata-hasleader", "true")];
+        if !self.token.is_empty() {
+            headers.push((AUTHORIZATION.as_str(), self.token.as_str()));
+        }
+        self.directory.exchange(Request::post(path), &headers, Bytes::from(body.to_string())).await
+    }
+
+    async fn log_in(&mut self) -> Result<(), String> {
+        let Some(password) = self.directory.secret().await? else { return Ok(()) };
+        self.token.clear();
+        let login = json!({ "name": self.directory.user, "password": password });
+        let answer = read_json(self.post("/v3/auth/authenticate", &login).await?).await?;
+        answer["token"].as_str().ok_or("the answer to the login has no token")?.clone_into(&mut self.token);
+        Ok(())
+    }
+
+    async fn text(&mut self) -> Result<String, String> {
+        self.log_in().await?;
+        let answer = read_json(self.post("/v3/kv/range", &keys(&self.directory.key)).await?).await?;
+        let (list, revision) = answers::of_etcd(&answer)?;
+        self.revision = revision;
+        Ok(list)
+    }
+
+    async fn wait(&self) -> Result<(), String> {
+        let mut create = keys(&self.directory.key);
+        create["start_revision"] = (self.revision + 1).to_string().into();
+        let mut body = self.post("/v3/watch", &json!({ "create_request": create })).await?.into_body();
+        // The first line confirms the watch. Each further one is a change, or says that the watch has ended.
+        let mut is_confirmed = false;
+        while let Some(bytes) = body.chunk().await.map_err(|error| error.to_string())? {
+            for byte in bytes {
+                if is_confirmed && !byte.is_ascii_whitespace() {
+                    return Ok(());
+                }
+                is_confirmed |= byte == b'\n';
+            }
+        }
+        Err("the watch has ended".to_owned())
+    }
+}
+
+impl Source for Etcd {
+    fn read(&mut self) -> Work<'_, Listing> {
+        Box::pin(async { self.text().await.map(Into::into) })
+    }
+
+    fn changed(&mut self) -> Work<'_, ()> {
+        Box::pin(self.wait())
+    }
+}
+
+/// Returns the part of a request that names all keys with a prefix.
+fn keys(prefix: &str) -> Value {
+    // The range ends before the prefix whose last byte is greater by one. UTF-8 has no byte 255.
+    let mut end = prefix.as_bytes().to_vec();
+    if let Some(last) = end.last_mut() {
+        *last += 1;
+    }
+    json!({ "key": STANDARD.encode(prefix), "range_end": STANDARD.encode(end) })
+}

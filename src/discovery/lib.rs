@@ -1,0 +1,243 @@
+//! Lists of backends that run no scrimp. A list is in the configuration, in a file, in the DNS, in a directory such as etcd,
+//! or at a web address, or it comes from standard input or a command.
+//!
+//! [`follow`] reads one [`Place`] until it is told to stop, and publishes the newest [`Answer`]. The same rules hold for
+//! all places:
+//!
+//! - If a place cannot be read, its last list stays in use, and it is tried again after 0.1 s, later every 30 s.
+//! - Wrong lines are left out and reported. A list with wrong lines only counts as a place that cannot be read.
+//! - The whole list is read each time: when the place says that it may have changed, and every 30 s anyway. Two reads are at
+//!   least 0.1 s apart.
+//! - A read takes at most 5 s. A list has at most 1 MiB and 1,024 lines.
+//! - Host names in a list are resolved each time, and the list is then read every 5 s. A name that cannot be resolved keeps
+//!   its last addresses.
+//!
+//! Each kind of place has its own file, which implements [`source::Source`].
+
+mod answers;
+mod connection;
+mod consul;
+mod docker;
+mod etcd;
+mod file;
+mod fixed;
+mod kubernetes;
+mod line;
+pub mod location;
+mod names;
+mod redis;
+mod registry;
+mod source;
+mod srv;
+mod stream;
+mod web;
+mod zookeeper;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use docker::Docker;
+pub use docker::{Container, Containers, Engine};
+use line::List;
+pub use line::{Host, Line, LineError};
+use names::Names;
+use scrimp_sys::watch::Watched as _;
+use source::{Listing, Source};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+pub use web::WebAddress;
+
+pub use crate::location::{Place, PlaceError};
+pub use crate::registry::Directory;
+
+/// Shortest time between two reads.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Timeout of a read.
+const READ_LIMIT: Duration = Duration::from_secs(5);
+/// Time until the first retry. It doubles with each further failure.
+const RETRY_MIN: Duration = Duration::from_millis(100);
+/// Longest time until a retry.
+const RETRY_MAX: Duration = Duration::from_secs(30);
+/// Shortest time until a retry that follows a change of a place that could not be read.
+const RETRY_AFTER_CHANGE: Duration = Duration::from_secs(1);
+/// Time until the next read of a place that can be read but not watched.
+const UNWATCHED: Duration = Duration::from_secs(2);
+
+const TOO_LONG: &str = "the list has more than 1 MiB";
+const EMPTY: &str = "the list is empty";
+const ANSWERING_STAY: &str = "the earlier backends stay in use while they answer";
+const LIST_STAYS: &str = "the last good list stays in use";
+
+/// The newest list of a place.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Answer {
+    /// The backends of the last good list. If the newest list is empty, these are still the earlier ones.
+    pub lines: Vec<Line>,
+    /// Whether the newest list is empty. Backends that answer stay in use then, the others do not.
+    pub is_empty: bool,
+    /// The problem of the place or of its newest list.
+    pub problem: Option<String>,
+    /// When the last good list was read. `None` before the first one.
+    pub read_at: Option<SystemTime>,
+}
+
+/// The newest list of each place.
+pub type Answers = BTreeMap<Place, Arc<Answer>>;
+
+/// Reads `place` until `stop`, and publishes each new answer. If `answers` has one already, its list stays in use until the
+/// first good read.
+pub async fn follow(place: Place, answers: watch::Sender<Answers>, stop: CancellationToken) {
+    let mut answer = answers.get().get(&place).map(|answer| Answer::clone(answer)).unwrap_or_default();
+    let (mut reader, mut names) = (Reader::new(place.open()), Names::default());
+    let follow = async {
+        loop {
+            let read = reader.next().await;
+            let list = read.and_then(|Listing { text, is_authoritative }| Ok((List::read(&text)?, is_authoritative)));
+            match list {
+                Ok((list, is_authoritative)) => answer.update(names.resolve(list).await, is_authoritative),
+                Err(problem) => answer.fail(problem),
+            }
+            reader.interval = if names.is_empty() { Duration::MAX } else { names::INTERVAL };
+            answers.send_modify(|all| drop(all.insert(place.clone(), Arc::new(answer.clone()))));
+        }
+    };
+    stop.run_until_cancelled(follow).await;
+}
+
+/// Reads the containers of an engine until `stop`, and publishes each answer.
+pub async fn follow_containers(engine: Engine, containers: watch::Sender<Containers>, stop: CancellationToken) {
+    let mut reader = Reader::new(Box::new(Docker::new(engine)));
+    while let Some(read) = stop.run_until_cancelled(reader.next()).await {
+        match read.and_then(|listing| Container::read_all(&listing.text)) {
+            Ok(all) => {
+                containers.send_replace(Containers { all, problem: None, read_at: Some(SystemTime::now()) });
+            }
+            Err(problem) => containers.send_modify(|last| last.problem = Some(problem)),
+        }
+    }
+}
+
+/// Reads a source again and again.
+struct Reader {
+    source: Box<dyn Source>,
+    /// Whether the last read succeeded. `None` before the first one.
+    is_read: Option<bool>,
+    /// Time until the next retry.
+    retry: Duration,
+    /// Longest time until the next read, if it is shorter than that of the source.
+    interval: Duration,
+}
+
+impl Reader {
+    fn new(source: Box<dyn Source>) -> Self {
+        Self { source, is_read: None, retry: RETRY_MIN, interval: Duration::MAX }
+    }
+
+    /// Waits until the list may have changed, and reads it. The first call does not wait.
+    async fn next(&mut self) -> Result<Listing, String> {
+        match self.is_read {
+            None => {}
+            Some(true) => self.wait_for_change().await,
+            Some(false) => self.wait_for_retry().await,
+        }
+        let read = timeout(READ_LIMIT, self.source.read()).await;
+        let read = read.unwrap_or_else(|_| Err(format!("no answer within {READ_LIMIT:?}")));
+        self.is_read = Some(read.is_ok());
+        read
+    }
+
+    /// Waits until a place that was read may have another list.
+    async fn wait_for_change(&mut self) {
+        self.retry = RETRY_MIN;
+        let until = Instant::now() + self.source.interval().min(self.interval);
+        sleep(PAUSE).await;
+        if let Ok(Err(_)) = timeout_at(until, self.source.changed()).await {
+            sleep(UNWATCHED).await;
+        }
+    }
+
+    /// Waits until the next retry. If the place changes, the wait ends early.
+    async fn wait_for_retry(&mut self) {
+        let retry = self.retry.mul_f64(0.5 + fastrand::f64() / 2.0);
+        self.retry = (self.retry * 2).min(RETRY_MAX);
+        let until = Instant::now() + retry;
+        sleep(retry.min(RETRY_AFTER_CHANGE)).await;
+        if let Ok(Err(_)) = timeout_at(until, self.source.changed()).await {
+            sleep_until(until).await;
+        }
+    }
+}
+
+impl Answer {
+    /// Takes a list into use. If it is empty, the earlier backends stay, unless the place is authoritative.
+    fn update(&mut self, list: List, is_authoritative: bool) {
+        self.is_empty = list.lines.is_empty();
+        if !self.is_empty || is_authoritative {
+            self.lines = list.lines;
+        }
+        let empty = || if self.lines.is_empty() { EMPTY.to_owned() } else { format!("{EMPTY}: {ANSWERING_STAY}") };
+        self.problem = list.problem.or_else(|| self.is_empty.then(empty));
+        self.read_at = Some(SystemTime::now());
+    }
+
+    /// Records why the newest list is missing. The last one stays in use.
+    fn fail(&mut self, problem: String) {
+        self.problem = Some(if self.lines.is_empty() { problem } else { format!("{problem}; {LIST_STAYS}") });
+    }
+}
+
+/// The entry point for the fuzzer.
+#[cfg(feature = "testing")]
+pub mod testing {
+    use scrimp_model::app::Transport;
+    use scrimp_model::name::Port;
+
+    use super::line::List;
+    use super::{Container, answers, connection, redis, zookeeper};
+
+    /// Reads an answer of the directory that `kind` chooses, and then its list.
+    pub fn read_answer(kind: u8, bytes: &[u8]) {
+        let json = || connection::parse_json(bytes);
+        let list = match kind % 6 {
+            0 => json().and_then(|answer| answers::of_etcd(&answer)).map(|(list, _)| list),
+            1 => json().and_then(|answer| answers::of_consul(&answer)),
+            2 => json().and_then(|answer| answers::of_kubernetes(&answer)).map(|(list, _)| list),
+            3 => read_containers(&String::from_utf8_lossy(bytes)),
+            4 => read_replies(bytes),
+            _ => read_frames(bytes),
+        };
+        let _ = list.and_then(|list| List::read(&list));
+    }
+
+    fn read_containers(answer: &str) -> Result<String, String> {
+        for container in Container::read_all(answer)? {
+            let port = const { Port::new(8080).unwrap() };
+            let _ = container.published_port(port, Transport::Http);
+        }
+        Ok(String::new())
+    }
+
+    fn read_replies(mut bytes: &[u8]) -> Result<String, String> {
+        let mut list = Vec::new();
+        while let Some((reply, length)) = redis::parse_reply(bytes)? {
+            assert!((1..=bytes.len()).contains(&length));
+            bytes = &bytes[length..];
+            list.extend(reply.unwrap_or_default());
+        }
+        Ok(list.join("\n"))
+    }
+
+    fn read_frames(mut bytes: &[u8]) -> Result<String, String> {
+        let mut list = Vec::new();
+        while let Some((frame, length)) = zookeeper::parse_frame(bytes)? {
+            assert_eq!(length, frame.len() + 4);
+            bytes = &bytes[length..];
+            let _ = zookeeper::parse_head(&frame);
+            list.extend(zookeeper::parse_children(&frame).unwrap_or_default());
+            list.extend(zookeeper::parse_data(&frame));
+        }
+        Ok(list.join("\n"))
+    }
+}

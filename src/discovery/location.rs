@@ -1,0 +1,169 @@
+//! Places of lists, as the setting `backends` names them.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use scrimp_sys::dns::DNS_PORT;
+
+use super::consul::Consul;
+use super::etcd::Etcd;
+use super::file::File;
+use super::fixed::Fixed;
+use super::kubernetes::Kubernetes;
+use super::line::{Host, Line};
+use super::redis::Redis;
+use super::source::Source;
+use super::srv::Srv;
+use super::stream::{Input, Program};
+use super::web::{Web, WebAddress};
+use super::zookeeper::ZooKeeper;
+use crate::registry::{Directory, Kind};
+
+/// Where a list is.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Place {
+    /// One backend in the configuration itself, written like a line of a list.
+    Fixed(String),
+    /// A file: `file:///PATH`.
+    File(PathBuf),
+    /// Standard input: `-`. An empty line or the end completes a list.
+    Input,
+    /// The output of a program: `exec:PROGRAM ARGUMENT…`. An empty line or the end completes a list.
+    Command(Vec<String>),
+    /// A directory, such as etcd.
+    Directory(Directory),
+    /// A web address: `http://HOST/PATH` or `https://HOST/PATH`.
+    Web(WebAddress),
+    /// SRV records: `srv:NAME`, or `srv:NAME?server=IP[:PORT]` to ask another server than the system's.
+    Srv {
+        /// The name of the records, such as `_web._tcp.example.com`.
+        name: String,
+        /// The DNS server. `None`: those in `/etc/resolv.conf`.
+        server: Option<SocketAddr>,
+    },
+}
+
+impl Place {
+    /// Returns the source that reads this place. It begins with the first read.
+    pub(super) fn open(&self) -> Box<dyn Source> {
+        match self {
+            Self::Fixed(text) => Box::new(Fixed(text.clone())),
+            Self::File(path) => Box::new(File::new(path.clone())),
+            Self::Input => Box::new(Input::open()),
+            Self::Command(words) => Box::new(Program::new(words.clone())),
+            Self::Directory(directory) => {
+                let kind = directory.kind;
+                let directory = directory.clone();
+                match kind {
+                    Kind::Etcd => Box::new(Etcd::new(directory)),
+                    Kind::Consul => Box::new(Consul::new(directory)),
+                    Kind::Redis => Box::new(Redis::new(directory)),
+                    Kind::ZooKeeper => Box::new(ZooKeeper::new(directory)),
+                    Kind::Kubernetes => Box::new(Kubernetes::new(directory)),
+                }
+            }
+            Self::Web(address) => Box::new(Web::new(address.clone())),
+            Self::Srv { name, server } => Box::new(Srv::new(name.clone(), *server)),
+        }
+    }
+}
+
+/// Why a text is not a place.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct PlaceError(String);
+
+/// Returns the error for a text that may have been meant as any kind of place.
+fn unknown(problem: impl fmt::Display) -> PlaceError {
+    PlaceError(format!(
+        "{problem}: write HOST, HOST:PORT, srv:NAME, https://HOST/PATH, file:///PATH, exec:PROGRAM, etcd://…, or - for standard input"
+    ))
+}
+
+impl FromStr for Place {
+    type Err = PlaceError;
+
+    fn from_str(text: &str) -> Result<Self, PlaceError> {
+        // Plain backends come first: `redis:6379` is a host with a port, and no directory.
+        let Err(problem) = text.parse::<Line<Host>>() else { return Ok(Self::Fixed(text.to_owned())) };
+        if text == "-" {
+            return Ok(Self::Input);
+        }
+        if let Some(path) = text.strip_prefix("file://") {
+            let path = PathBuf::from(path);
+            return if path.is_absolute() {
+                Ok(Self::File(path))
+            } else {
+                Err(unknown(format_args!("{text} has no path from /")))
+            };
+        }
+        if let Some(command) = text.strip_prefix("exec:") {
+            let words: Vec<String> = command.split_whitespace().map(str::to_owned).collect();
+            return if words.is_empty() { Err(unknown("exec: names no program")) } else { Ok(Self::Command(words)) };
+        }
+        if text.starts_with("docker:") {
+            let form = "write `backends = \"docker:\"` in an [[app]] without other keys, on the backend that has them";
+            return Err(PlaceError(format!("containers name their applications themselves: {form}")));
+        }
+        if let Some(directory) = Directory::parse(text) {
+            return directory.map(Self::Directory).map_err(PlaceError);
+        }
+        if text.starts_with("http://") || text.starts_with("https://") {
+            return text.parse().map(Self::Web).map_err(|problem| unknown(format_args!("{text} {problem}")));
+        }
+        if let Some(rest) = text.strip_prefix("srv:") {
+            return srv(rest).ok_or_else(|| unknown(format_args!("{text} is not like srv:_web._tcp.example.com")));
+        }
+        Err(unknown(problem))
+    }
+}
+
+/// Reads `NAME[?server=IP[:PORT]]`.
+fn srv(text: &str) -> Option<Place> {
+    let (name, server) = text.split_once('?').map_or((text, None), |(name, server)| (name, Some(server)));
+    let name = name.strip_suffix('.').unwrap_or(name);
+    let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(is_letter);
+    let server = match server.map(|server| server.strip_prefix("server=")) {
+        None => None,
+        Some(server) => {
+            let (server, with_port) = (server?, |ip: IpAddr| SocketAddr::new(ip, DNS_PORT));
+            Some(server.parse::<SocketAddr>().or_else(|_| server.parse().map(with_port)).ok()?)
+        }
+    };
+    let is_name = name.len() <= 253 && name.split('.').all(is_label);
+    is_name.then(|| Place::Srv { name: name.to_owned(), server })
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Fixed(text) => f.write_str(text),
+            Self::File(path) => write!(f, "file://{}", path.display()),
+            Self::Input => f.write_str("standard input"),
+            // The arguments may have secrets.
+            Self::Command(words) => write!(f, "exec:{}", words.first().map_or("", String::as_str)),
+            Self::Directory(directory) => directory.fmt(f),
+            Self::Web(address) => write!(f, "{address}"),
+            Self::Srv { name, server: None } => write!(f, "srv:{name}"),
+            Self::Srv { name, server: Some(server) } => write!(f, "srv:{name}?server={server}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_may_have_the_name_of_a_directory() {
+        for text in ["redis:6379", "consul:8500", "srv:80", "docker:2375", "web,weight=5"] {
+            assert_eq!(text.parse(), Ok(Place::Fixed(text.to_owned())));
+        }
+        assert!(matches!("redis://host/web".parse(), Ok(Place::Directory(_))));
+        assert!(matches!("exec:cat list".parse(), Ok(Place::Command(_))));
+        assert!("redis:web".parse::<Place>().is_err());
+    }
+}

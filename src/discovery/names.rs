@@ -1,0 +1,102 @@
+//! Resolves the host names in a list with the system's resolver.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, ToSocketAddrs as _};
+use std::time::Duration;
+
+use scrimp_model::name::Hostname;
+use tokio::sync::Semaphore;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::timeout;
+
+use super::line::{Host, Line, List};
+
+/// Time between two reads of a list with host names.
+pub(super) const INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout for all names of a list.
+const LIMIT: Duration = Duration::from_secs(5);
+/// Maximum number of names that are looked up at the same time. The system's resolver blocks a thread for each.
+const LOOKUPS_MAX: usize = 16;
+
+/// The host names of one list with their last known addresses.
+#[derive(Debug, Default)]
+pub(super) struct Names {
+    known: BTreeMap<Hostname, Vec<IpAddr>>,
+}
+
+impl Names {
+    pub(super) fn is_empty(&self) -> bool {
+        self.known.is_empty()
+    }
+
+    /// Replaces each host name by its addresses. A name that cannot be resolved keeps its last ones. Sorts the lines, and
+    /// removes duplicates.
+    pub(super) async fn resolve(&mut self, list: List<Host>) -> List {
+        let name = |line: &Line<Host>| match &line.host {
+            Host::Name(name) => Some(name.clone()),
+            Host::Ip(_) => None,
+        };
+        let names: BTreeSet<Hostname> = list.lines.iter().filter_map(name).collect();
+        let mut failures = self.look_up(&names).await.into_iter();
+        let mut lines = Vec::new();
+        for Line { host, port, priority, weight } in list.lines {
+            let ips = match host {
+                Host::Ip(ip) => vec![ip],
+                Host::Name(name) => self.known.get(&name).cloned().unwrap_or_default(),
+            };
+            lines.extend(ips.into_iter().map(|host| Line { host, port, priority, weight }));
+        }
+        lines.sort_unstable();
+        lines.dedup_by_key(|line| (line.host, line.port));
+        let problem = failures.next().map(|first| match failures.len() {
+            0 => first,
+            more => format!("{first}; {more} more names"),
+        });
+        let problems: Vec<String> = list.problem.into_iter().chain(problem).collect();
+        List { lines, problem: Some(problems.join("; ")).filter(|problem| !problem.is_empty()) }
+    }
+
+    /// Looks up all names at once. Returns the failures.
+    async fn look_up(&mut self, names: &BTreeSet<Hostname>) -> Vec<String> {
+        self.known.retain(|name, _| names.contains(name));
+        let mut lookups = JoinSet::new();
+        for name in names {
+            self.known.entry(name.clone()).or_default();
+            lookups.spawn(look_up(name.clone()));
+        }
+        let late = |name: &Hostname| (name.clone(), format!("no answer within {LIMIT:?}"));
+        let mut failed: BTreeMap<Hostname, String> = names.iter().map(late).collect();
+        let all = async {
+            while let Some(done) = lookups.join_next().await {
+                match done {
+                    Ok((name, Ok(ips))) => {
+                        failed.remove(&name);
+                        self.known.insert(name, ips);
+                    }
+                    Ok((name, Err(error))) => drop(failed.insert(name, error)),
+                    Err(_) => {}
+                }
+            }
+        };
+        let _ = timeout(LIMIT, all).await;
+        failed.into_iter().map(|(name, error)| format!("cannot resolve {name}: {error}")).collect()
+    }
+}
+
+async fn look_up(name: Hostname) -> (Hostname, Result<Vec<IpAddr>, String>) {
+    static LOOKUPS: Semaphore = Semaphore::const_new(LOOKUPS_MAX);
+    let permit = LOOKUPS.acquire().await;
+    let host = name.clone();
+    let lookup = spawn_blocking(move || {
+        // The thread holds the permit, because it goes on if nothing waits for it any more.
+        let _permit = permit;
+        (host.as_str(), 0)
+            .to_socket_addrs()
+            .map(|all| all.map(|address| address.ip().to_canonical()).collect::<Vec<IpAddr>>())
+    });
+    let outcome = match lookup.await {
+        Ok(outcome) => outcome.map_err(|error| error.to_string()),
+        Err(error) => Err(error.to_string()),
+    };
+    (name, outcome)
+}

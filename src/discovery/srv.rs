@@ -1,0 +1,94 @@
+//! Lists in the DNS: the SRV records of a name (RFC 2782).
+
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use scrimp_sys::dns;
+use scrimp_sys::dns::Target;
+
+use super::source::{Listing, Source, Work};
+
+/// Shortest and longest time until the next question, whatever lifetime the records have.
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+const INTERVAL_MAX: Duration = Duration::from_secs(300);
+/// Time until the next question if there are no records.
+const INTERVAL_EMPTY: Duration = Duration::from_secs(5);
+
+/// Largest weight of a backend.
+const WEIGHT_MAX: u32 = 1000;
+
+pub(super) struct Srv {
+    name: String,
+    server: Option<SocketAddr>,
+    interval: Duration,
+}
+
+impl Srv {
+    pub(super) fn new(name: String, server: Option<SocketAddr>) -> Self {
+        Self { name, server, interval: INTERVAL_EMPTY }
+    }
+}
+
+impl Source for Srv {
+    fn read(&mut self) -> Work<'_, Listing> {
+        Box::pin(async {
+            let answer = dns::srv_records(&self.name, self.server).await?;
+            self.interval = answer.ttl.map_or(INTERVAL_EMPTY, |ttl| ttl.clamp(INTERVAL_MIN, INTERVAL_MAX));
+            Ok(Listing { text: lines(&answer.targets), is_authoritative: answer.is_unavailable })
+        })
+    }
+
+    fn interval(&self) -> Duration {
+        self.interval
+    }
+}
+
+/// Writes a line for each address of each target, or for its name if the server sent no address.
+fn lines(targets: &[Target]) -> String {
+    let mut text = String::new();
+    for target in targets {
+        let Target { priority, port, host, ips, .. } = target;
+        let weight = weight(target, targets);
+        let addresses = ips.iter().map(|ip| SocketAddr::new(*ip, *port).to_string());
+        let addresses = if ips.is_empty() { vec![format!("{host}:{port}")] } else { addresses.collect() };
+        for address in addresses {
+            let _ = writeln!(text, "{address},priority={priority},weight={weight}");
+        }
+    }
+    text
+}
+
+/// Returns the weight of a target from 1 to 1000. Weights are only compared within a priority, so those of one priority are
+/// scaled together if one is too large, or if one is 0: that means "almost never" beside others, and nothing else if all are 0.
+fn weight(target: &Target, all: &[Target]) -> u32 {
+    let class = || all.iter().filter(|other| other.priority == target.priority).map(|other| u32::from(other.weight));
+    let (least, most) = (class().min().unwrap_or(0), class().max().unwrap_or(0));
+    match (least, most) {
+        (_, 0) => 1,
+        (1.., ..=WEIGHT_MAX) => target.weight.into(),
+        _ => (u32::from(target.weight) * WEIGHT_MAX / most).max(1),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn weights(of: &[(u16, u16)]) -> Vec<u32> {
+        let target = |(priority, weight): &(u16, u16)| {
+            let (priority, weight) = (*priority, *weight);
+            Target { priority, weight, port: 80, host: "b.test".to_owned(), ips: Vec::new() }
+        };
+        let targets: Vec<Target> = of.iter().map(target).collect();
+        targets.iter().map(|target| weight(target, &targets)).collect()
+    }
+
+    #[test]
+    fn weights_are_scaled_within_their_priority() {
+        assert_eq!(weights(&[(1, 30), (1, 20), (10, 0)]), [30, 20, 1]);
+        assert_eq!(weights(&[(1, 0), (1, 0)]), [1, 1]);
+        assert_eq!(weights(&[(1, 0), (1, 1)]), [1, 1000]);
+        assert_eq!(weights(&[(1, 65_535), (1, 6_553), (2, 5)]), [1000, 99, 5]);
+    }
+}

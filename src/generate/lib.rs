@@ -1,0 +1,429 @@
+//! Generates a configuration for another balancer, such as nginx, and reloads it.
+//!
+//! A [`Model`] is made of the pools, and rendered with a template. [`apply`] checks the text, replaces the old file and
+//! reloads nginx. If a step fails, the old file stays unchanged and the report holds the reason. The next change starts
+//! a new attempt, and so does a timer with growing pauses.
+//!
+//! Changes within 0.1 s lead to one reload. Many changes in a row lead to about one reload in 2 s ([`reload_limiter`]).
+
+pub mod apply;
+pub mod certificate;
+pub mod haproxy;
+pub mod include;
+mod managed;
+pub mod nginx;
+pub mod omitted;
+pub mod paths;
+pub mod pools;
+pub mod program;
+pub mod reload_limiter;
+pub mod target;
+pub mod template;
+pub mod variables;
+pub mod workers;
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::net::{Ipv6Addr, TcpListener};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use apply::{Apply, Outcome};
+use certificate::CertificateNames;
+use managed::{Folder, Own};
+use reload_limiter::ReloadLimiter;
+use scrimp_model::app::AppState;
+use scrimp_model::certificate::Managed;
+pub use scrimp_model::certificate::{BackendTls, Certificate};
+use scrimp_model::pool::{Pools, Route};
+use scrimp_report::{GenerateCounters, GenerateReport};
+use scrimp_sys::time::sleep_until;
+use scrimp_sys::watch::Watched as _;
+pub use template::{Template, TemplateError};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::variables::Environment;
+pub use crate::variables::Model;
+
+/// Settings of generate mode (`[lb.generate]`, `[[lb.certificate]]` and `[lb.backend-tls]`).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Config {
+    /// The template.
+    pub template: TemplateSource,
+    /// The file to write.
+    pub target: PathBuf,
+    /// The command that checks the configuration after the new file is in place. If it contains `{candidate}`, it also
+    /// runs before that, with the path of the new file in this place. With `None`, the built-in templates have a
+    /// default, and other templates no check. An empty list turns the check off.
+    pub check: Option<Vec<String>>,
+    /// The command that reloads the configuration. With `None`, the default of the template applies: for HAProxy, a
+    /// signal to its master process. An empty list turns reloads off.
+    pub reload: Option<Vec<String>>,
+    /// Certificates, in order of preference. If there are any, all HTTP ports except 80 speak TLS.
+    pub certificates: Vec<Certificate>,
+    /// Settings for the verification of backends' certificates.
+    pub backend_tls: BackendTls,
+}
+
+/// The source of a template.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TemplateSource {
+    /// `nginx`: servers for HTTP applications, to be included in nginx's `http` block.
+    Nginx,
+    /// `nginx-stream`: servers for TCP and UDP applications, to be included in nginx's `stream` block.
+    NginxStream,
+    /// `haproxy`: frontends and backends for HTTP and TCP applications. HAProxy loads the file beside its main one.
+    Haproxy,
+    /// A Tera template from the user. The comment at the top of `templates/nginx.conf.tera` lists all variables.
+    File(PathBuf),
+}
+
+/// Errors of generate mode. Each message names the place and the remedy.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The template has an error.
+    #[error(transparent)]
+    Template(#[from] TemplateError),
+    /// There are too many routes.
+    #[error(transparent)]
+    Routes(#[from] variables::TooManyRoutes),
+    /// The file or its folder cannot be written.
+    #[error("{0}")]
+    Target(String),
+    /// A certificate cannot be used.
+    #[error("{0}")]
+    Certificate(String),
+    /// The check failed or could not run.
+    #[error("{0}")]
+    Check(String),
+    /// The reload failed.
+    #[error("{0}")]
+    Reload(String),
+    /// nginx does not run. It will load the new file when it starts.
+    #[error("{0}")]
+    NotRunning(String),
+}
+
+/// Maximum time after the start for which the file of an earlier run is kept while this run discovers the cluster.
+/// Without it, nginx would answer 503 after each restart of scrimp. Backends that lost their only balancer look for it
+/// every 15 s.
+const START_GRACE: Duration = Duration::from_secs(30);
+/// Time without changes after which the cluster counts as discovered. Members appear one by one.
+const START_QUIET: Duration = Duration::from_secs(1);
+/// Pause after the first failure. It doubles with each further one.
+const RETRY_MIN: Duration = Duration::from_secs(1);
+/// Maximum pause after a failure.
+const RETRY_MAX: Duration = Duration::from_secs(30);
+/// Pause after which the configuration in use is checked again: others may change the file, or reload or stop nginx.
+const RECHECK: Duration = Duration::from_secs(10);
+/// Pause while nginx does not run.
+const RETRY_NOT_RUNNING: Duration = Duration::from_secs(5);
+
+/// Renders the configuration for `pools`. Writes nothing, and needs neither the target's folder nor nginx.
+///
+/// # Errors
+/// The template or a certificate cannot be used.
+pub fn preview(config: &Config, pools: &Pools) -> Result<String, Error> {
+    Renderer::load(config)?.render(pools, &Own::default()).map(|rendered| rendered.text)
+}
+
+/// Checks whether nginx or HAProxy can serve more names on port 443 without harm to the user's own sites. Returns whether the
+/// generated file has the port already.
+///
+/// # Errors
+/// Other files have the port, or that cannot be found out. The message says what to do.
+pub async fn check_port_443(config: &Config) -> Result<bool, String> {
+    Apply::new(config, Arc::default()).map_err(|error| error.to_string())?.check_port_443().await
+}
+
+/// Generate mode, ready to run.
+#[derive(Debug)]
+pub struct Generator {
+    target: PathBuf,
+    renderer: Arc<Renderer>,
+    apply: Apply,
+    /// Has the certificates that the balancer gets by itself.
+    folder: Folder,
+    counters: Arc<GenerateCounters>,
+    /// A hash of the files that nginx reads beside the generated one: certificates, keys and authorities.
+    files_hash: u64,
+    /// Whether other members offered applications before this start, as far as is known. If not, lists name all backends.
+    pub expects_members: bool,
+}
+
+/// Renders pools. Separate from [`Generator`] so that it can run on another thread.
+#[derive(Debug)]
+struct Renderer {
+    source: TemplateSource,
+    template: Template,
+    environment: Environment,
+}
+
+impl Renderer {
+    fn load(config: &Config) -> Result<Self, Error> {
+        let template = Template::load(&config.template)?;
+        let backend_tls = match config.template {
+            TemplateSource::Nginx | TemplateSource::NginxStream | TemplateSource::Haproxy => {
+                certificate::for_openssl(&config.backend_tls)?
+            }
+            TemplateSource::File(_) => certificate::with_authorities(&config.backend_tls)?,
+        };
+        template.check_backend_tls(&config.backend_tls)?;
+        if config.template == TemplateSource::Haproxy {
+            config.certificates.iter().try_for_each(certificate::check_haproxy_key)?;
+        }
+        let environment = Environment {
+            ipv6: TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok(),
+            certificates: config.certificates.iter().map(CertificateNames::load).collect::<Result<_, _>>()?,
+            backend_tls,
+            ..Environment::default()
+        };
+        Ok(Self { source: config.template.clone(), template, environment })
+    }
+
+    fn render(&self, pools: &Pools, own: &Own) -> Result<Rendered, Error> {
+        let mut environment = self.environment.clone();
+        environment.certificates.extend_from_slice(&own.certificates);
+        (environment.thumbprint, environment.everywhere) = (own.thumbprint.clone(), own.everywhere.clone());
+        environment.challenged = own.challenged.clone();
+        let model = Model::new(pools, &environment)?;
+        Ok(Rendered { omitted: omitted::warnings(&self.source, &model), text: self.template.render(&model)? })
+    }
+}
+
+/// Returns a hash of the contents of certificates, keys and authorities. A file that only nginx can read counts as empty.
+fn hash_files(config: &Config) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    let certificates = config.certificates.iter().flat_map(|one| [&one.chain, &one.key]);
+    for file in certificates.chain(&config.backend_tls.ca) {
+        std::fs::read(file).unwrap_or_default().hash(&mut hasher);
+    }
+    hasher.finish()
+}
+
+/// A rendered configuration.
+struct Rendered {
+    text: String,
+    /// Warnings for the applications that the configuration does not serve.
+    omitted: Vec<String>,
+}
+
+impl Generator {
+    /// Loads the template and the names of the certificates. Changes nothing.
+    ///
+    /// # Errors
+    /// The template, a certificate or the target's folder cannot be used.
+    pub fn new(config: Config, counters: Arc<GenerateCounters>) -> Result<Self, Error> {
+        Ok(Self {
+            renderer: Arc::new(Renderer::load(&config)?),
+            apply: Apply::new(&config, Arc::clone(&counters))?,
+            folder: Folder::beside(&config.target),
+            counters,
+            files_hash: hash_files(&config),
+            expects_members: true,
+            target: config.target,
+        })
+    }
+
+    /// Returns a hash that changes with the files that nginx reads beside the generated one.
+    #[must_use]
+    pub fn files_hash(&self) -> u64 {
+        self.files_hash
+    }
+
+    /// Makes nginx load its configuration again even if the generated file does not change.
+    pub fn force_reload(&mut self) {
+        self.apply.force_reload();
+    }
+
+    /// Renders the configuration for `pools`.
+    ///
+    /// # Errors
+    /// The template fails for these pools.
+    pub fn render(&self, pools: &Pools) -> Result<String, Error> {
+        self.counters.renders.inc();
+        self.renderer.render(pools, &Own::default()).map(|rendered| rendered.text)
+    }
+
+    /// Checks an empty configuration together with nginx's present one. Changes nothing.
+    ///
+    /// # Errors
+    /// nginx would refuse it, or would not load the file.
+    pub async fn check(&self) -> Result<(), Error> {
+        let text = self.render(&Pools::default())?;
+        self.apply.check(&text).await
+    }
+
+    /// Writes a new configuration whenever the pools or the certificates change, until `shutdown`. Starts at once, even without backends.
+    /// Only a file from an earlier run stays until the cluster is discovered, for at most 30 s. Continues the `report`
+    /// of an earlier generator.
+    pub async fn run(
+        self,
+        pools: watch::Receiver<Arc<Pools>>,
+        managed: watch::Receiver<Arc<Managed>>,
+        report: watch::Sender<Arc<GenerateReport>>,
+        shutdown: CancellationToken,
+    ) {
+        Run::new(self, report).follow(pools, managed, shutdown).await;
+    }
+}
+
+/// State of [`Generator::run`].
+struct Run {
+    generator: Generator,
+    report: watch::Sender<Arc<GenerateReport>>,
+    limiter: ReloadLimiter,
+    /// Time of the next attempt, even without a change.
+    retry: Option<Instant>,
+    pause: Duration,
+    /// Time until which the file of an earlier run is kept if the cluster is not discovered.
+    hold_until: Option<Instant>,
+    changed_at: Instant,
+}
+
+impl Run {
+    fn new(mut generator: Generator, report: watch::Sender<Arc<GenerateReport>>) -> Self {
+        let last = report.get();
+        let is_first = last.last_ok.is_none() && last.error.is_none();
+        if last.error.is_some() {
+            generator.apply.force_reload();
+        }
+        let target = generator.target.display().to_string();
+        let last_ok = last.last_ok.filter(|_| last.target == target);
+        let ok = last_ok.is_some() && last.error.is_none();
+        let warnings = last.warnings.clone();
+        report.send_replace(Arc::new(GenerateReport { target, ok, last_ok, error: last.error.clone(), warnings }));
+        let now = Instant::now();
+        let hold_until = (is_first && generator.apply.has_file()).then(|| now + START_GRACE);
+        let limiter = ReloadLimiter::new(now);
+        Self { generator, report, limiter, retry: Some(now), pause: RETRY_MIN, hold_until, changed_at: now }
+    }
+
+    async fn follow(
+        mut self,
+        mut pools: watch::Receiver<Arc<Pools>>,
+        mut managed: watch::Receiver<Arc<Managed>>,
+        shutdown: CancellationToken,
+    ) {
+        if let Err(error) = self.generator.apply.recover().await {
+            self.report(Err(error), Vec::new());
+        }
+        loop {
+            let due = [self.limiter.due(), self.retry].into_iter().flatten().min();
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                changed = pools.changed() => match changed {
+                    Ok(()) => {
+                        self.changed_at = Instant::now();
+                        self.limiter.changed(self.changed_at);
+                    }
+                    Err(_) => return,
+                },
+                // A balancer that gets no certificates has no sender, which disables this branch.
+                Ok(()) = managed.changed() => self.limiter.changed(Instant::now()),
+                () = sleep_until(due) => {
+                    let newest = (pools.get_and_update(), managed.get_and_update());
+                    // `select!` never cancels a handler: an update always runs to its end.
+                    self.update(newest).await;
+                }
+            }
+        }
+    }
+
+    /// Applies the newest pools, unless the file of an earlier run must be kept.
+    async fn update(&mut self, (pools, managed): (Arc<Pools>, Arc<Managed>)) {
+        self.limiter.begin();
+        self.retry = self.hold_until(&pools).filter(|until| Instant::now() < *until);
+        if self.retry.is_none() {
+            self.hold_until = None;
+            self.apply(pools, managed).await;
+        }
+    }
+
+    /// Returns the time until which the file of an earlier run is kept, if these pools are the last change.
+    fn hold_until(&self, pools: &Pools) -> Option<Instant> {
+        let hold_until = self.hold_until?;
+        let is_discovered = self.is_discovered(pools);
+        Some(if is_discovered { hold_until.min(self.changed_at + START_QUIET) } else { hold_until })
+    }
+
+    /// Whether these pools can replace the file of an earlier run. Routes of applications in lists exist from the start, also
+    /// before a backend or another member is known.
+    fn is_discovered(&self, pools: &Pools) -> bool {
+        let is_listed = |route: &&Route| pools.listed.iter().any(|listed| listed.app.name == route.pool.app);
+        let (listed, others): (Vec<&Route>, Vec<&Route>) = pools.routes.iter().partition(is_listed);
+        let has_members = !others.is_empty() || !listed.is_empty() && !self.generator.expects_members;
+        has_members && listed.iter().all(|route| !route.pool.backends.is_empty())
+    }
+
+    /// Renders and applies the pools. Schedules the next attempt if that fails.
+    async fn apply(&mut self, pools: Arc<Pools>, managed: Arc<Managed>) {
+        let (renderer, rendered) = (Arc::clone(&self.generator.renderer), Arc::clone(&pools));
+        let folder = self.generator.folder.clone();
+        let render = move || {
+            let own = folder.write(&managed)?;
+            Ok::<_, Error>((renderer.render(&rendered, &own)?, own))
+        };
+        self.generator.counters.renders.inc();
+        // The loads tell which backends get no new requests. From here on, nginx may use those that are ready.
+        let ready = pools.endpoints.values().filter(|endpoint| endpoint.condition.app_state == AppState::Ready);
+        ready.for_each(|endpoint| endpoint.load.set_condition(&endpoint.condition));
+        let (outcome, mut warnings) = match apply::blocking(render).await {
+            Ok((Rendered { text, omitted }, own)) => {
+                let outcome = self.generator.apply.apply(&text).await;
+                if outcome.is_ok() {
+                    self.generator.folder.tidy(&own);
+                }
+                (outcome, omitted)
+            }
+            Err(error) => (Err(error), Vec::new()),
+        };
+        if outcome != Ok(Outcome::Unchanged) {
+            self.limiter.take_token(Instant::now());
+        }
+        if let Err(error) = &outcome {
+            self.generator.counters.failures.inc();
+            let pause = if matches!(error, Error::NotRunning(_)) { RETRY_NOT_RUNNING } else { self.pause };
+            self.retry = Some(Instant::now() + pause);
+            self.pause = (self.pause * 2).min(RETRY_MAX);
+        } else {
+            self.pause = RETRY_MIN;
+            self.retry = Some(Instant::now() + RECHECK);
+            warnings.extend_from_slice(self.generator.apply.warnings());
+        }
+        if matches!(outcome, Ok(_) | Err(Error::NotRunning(_))) {
+            // From here on, nginx does not use the others.
+            Pools::default().update_loads(&pools);
+        }
+        self.report(outcome, warnings);
+    }
+
+    /// Updates the report, and logs changes.
+    fn report(&self, outcome: Result<Outcome, Error>, warnings: Vec<String>) {
+        let last = self.report.get();
+        for warning in warnings.iter().filter(|warning| !last.warnings.contains(warning)) {
+            tracing::warn!("{warning}");
+        }
+        let mut next = GenerateReport { ok: outcome.is_ok(), error: None, warnings, ..GenerateReport::clone(&last) };
+        match outcome {
+            Ok(outcome) => {
+                next.last_ok = Some(SystemTime::now().into());
+                if outcome == Outcome::Applied || last.error.is_some() {
+                    tracing::info!(file = %next.target, "generated configuration is in use");
+                }
+            }
+            Err(error) => {
+                let reason = match &error {
+                    Error::NotRunning(reason) => reason.clone(),
+                    other => format!("{other}; the last good file stands"),
+                };
+                if last.error.as_ref() != Some(&reason) {
+                    tracing::warn!(file = %next.target, "generated configuration is not in use: {reason}");
+                }
+                next.error = Some(reason);
+            }
+        }
+        self.report.send_replace(Arc::new(next));
+    }
+}

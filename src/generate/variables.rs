@@ -1,0 +1,567 @@
+//! The variables of templates, computed from pools.
+//!
+//! All values are numbers, come from the balancer's own configuration, or were parsed into the types of `name` and
+//! `app`. So no value has white space, quotes, braces, semicolons or dollar signs. The same pools always give the same
+//! model, independent of the order of the members.
+//!
+//! The comment at the top of `templates/nginx.conf.tera` documents all fields.
+
+mod secure;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::path::Path;
+
+use scrimp_model::app::Transport;
+use scrimp_model::certificate::BackendTls;
+use scrimp_model::name::{DomainPattern, PathPrefix};
+use scrimp_model::pool::{Pools, Route};
+use secure::Secure;
+use serde::Serialize;
+
+use super::certificate::CertificateNames;
+use super::paths::{self, PathMap, PathRule};
+use super::pools::{PoolModel, PoolTable, Target, route_key};
+
+/// Facts about this machine that templates need.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Environment {
+    /// Whether sockets can be opened on `[::]`.
+    pub ipv6: bool,
+    /// The configured certificates with their names, in order of preference. Then those that the balancer gets by itself.
+    pub certificates: Vec<CertificateNames>,
+    /// Answers the challenges of the certificate authority. Empty if the balancer gets no certificates by itself.
+    pub thumbprint: String,
+    /// The names without a certificate whose challenges are answered.
+    pub challenged: BTreeSet<String>,
+    /// The names whose certificate every balancer has got by itself.
+    pub everywhere: BTreeSet<String>,
+    /// Settings for the verification of backends' certificates. If no `ca` is configured, it is this machine's file of
+    /// authorities.
+    pub backend_tls: BackendTls,
+}
+
+/// All top-level variables of a template.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Model {
+    /// Whether sockets can be opened on `[::]`.
+    pub ipv6: bool,
+    /// The pools that the ports below refer to. Each has at least one backend.
+    pub pools: Vec<PoolModel>,
+    /// The protocols of all pools, sorted.
+    pub protocols: BTreeSet<&'static str>,
+    /// Verification of the certificates of `https` and `tls` backends.
+    pub backend_tls: BackendTlsModel,
+    /// Ends the answer to a challenge of the certificate authority, which is `TOKEN.THUMBPRINT`. Empty if the balancer gets
+    /// no certificates by itself.
+    pub thumbprint: String,
+    /// The maps from requests to path rules, for hosts with several paths.
+    pub path_maps: Vec<PathMap>,
+    /// HTTP listen ports, in order.
+    pub http: Vec<HttpPort>,
+    /// TCP listen ports, in order.
+    pub tcp: Vec<StreamPort>,
+    /// UDP listen ports, in order.
+    pub udp: Vec<StreamPort>,
+    /// The hash bucket size that nginx needs for the longest server name, or 0 if its default is enough.
+    pub names_bucket_bytes: u32,
+    /// The hash bucket size for the longest host name of the TCP ports, or 0.
+    pub stream_names_bucket_bytes: u32,
+}
+
+/// Verification of the certificates of backends.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct BackendTlsModel {
+    /// Whether certificates are verified.
+    pub verify: bool,
+    /// The path of a PEM file with authorities. Empty if there is none.
+    pub ca: String,
+}
+
+/// One HTTP listen port.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct HttpPort {
+    /// The port.
+    pub listen: u16,
+    /// Whether clients use TLS. True for all ports except 80 if there are configured certificates, and for port 443 if there
+    /// is any. Without one, port 443 refuses all requests.
+    pub tls: bool,
+    /// The paths of all certificate chains, the default one first. Empty without TLS.
+    pub certificates: Vec<String>,
+    /// The servers. Hosts with the same locations share one. The last one is the default server for all other hosts.
+    pub servers: Vec<HttpServer>,
+    /// The hosts of all servers. The first one that matches a request decides.
+    pub hosts: Vec<HostRule>,
+}
+
+/// A host, or all hosts below one, and its server.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct HostRule {
+    /// The arguments of HAProxy's `-m`: `str example.com`, or `end .example.com` for a wildcard.
+    pub pattern: String,
+    /// The position of its server in the list of servers. The first one is 1.
+    pub server: usize,
+}
+
+/// The locations of some hosts of one port.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct HttpServer {
+    /// Whether it is the default server, for all hosts that no other server names.
+    pub default: bool,
+    /// The hosts, with wildcards as `*.example.com`. Empty for the default server.
+    pub names: Vec<String>,
+    /// The path of the certificate chain. Empty without TLS.
+    pub chain: String,
+    /// The path of the private key. Empty without TLS.
+    pub key: String,
+    /// Whether some location has a pool that speaks `http` or `https`.
+    pub proxies: bool,
+    /// Whether some location has a pool that speaks `https`.
+    pub https: bool,
+    /// Whether some location has a pool that speaks `h2c`.
+    pub grpc: bool,
+    /// The number of the path map. A location refuses requests for which the map gives another path. 0 means that the
+    /// server needs no map.
+    pub path_map: usize,
+    /// Whether it answers the challenges of the certificate authority.
+    pub challenges: bool,
+    /// Whether clients must use HTTPS, unless a proxy in front says that they do.
+    pub redirects: bool,
+    /// The locations, sorted by path.
+    pub locations: Vec<Location>,
+    /// The answer for paths without a location: `not-found`, `redirect` (to HTTPS), `unavailable` or `no-certificate`.
+    /// `pool` if all paths have one.
+    pub otherwise: &'static str,
+}
+
+/// The pool for one path prefix.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Location {
+    /// The prefix without a final slash, or `/`.
+    pub path: String,
+    /// The arguments for nginx's `location`. Together they match this prefix, only at whole segments.
+    pub matches: Vec<String>,
+    /// The application.
+    pub app: String,
+    /// The name of its pool. Empty if no backend is ready.
+    pub pool: String,
+    /// The protocol of the pool: `http`, `https` or `h2c`. Empty without a pool.
+    pub protocol: &'static str,
+    /// Whether text is compressed for clients that accept it.
+    pub compress: bool,
+    /// Bytes per second for each response. 0 means no limit.
+    pub connection_bandwidth: u64,
+}
+
+/// One TCP or UDP listen port.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct StreamPort {
+    /// The port.
+    pub listen: u16,
+    /// The application.
+    pub app: String,
+    /// The name of its pool. Empty if no backend is ready.
+    pub pool: String,
+    /// The protocol of the pool: `tcp`, `tls` or `udp`. Empty without a pool.
+    pub protocol: &'static str,
+    /// The version of the PROXY protocol header that its backends expect: `v1`, `v2`, or empty for none.
+    pub proxy_protocol: &'static str,
+    /// Bytes per second for each connection, in each direction. 0 means no limit.
+    pub connection_bandwidth: u64,
+    /// Pools for clients that send a server name in their TLS handshake. All others get `pool`. Only for TCP. The first
+    /// name that matches decides.
+    pub names: Vec<StreamName>,
+}
+
+/// The pool for clients of a TCP port that ask for one host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct StreamName {
+    /// The host, or a wildcard such as `*.example.com`.
+    pub name: String,
+    /// The arguments of HAProxy's `-m`, as in [`HostRule`].
+    pub pattern: String,
+    /// The application.
+    pub app: String,
+    /// The name of its pool. Empty if no backend is ready.
+    pub pool: String,
+    /// Bytes per second for each connection, in each direction. 0 means no limit.
+    pub connection_bandwidth: u64,
+}
+
+/// Maximum number of combinations of hosts and paths. It is far more than 16 MiB of text can hold, and takes little
+/// time.
+const STEPS_MAX: usize = 2_000_000;
+
+/// There are too many routes for a configuration file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the hosts and paths of all applications make {0} combinations, more than {STEPS_MAX}: \
+     use wildcards, or let lb.allow refuse what should not be claimed"
+)]
+pub struct TooManyRoutes(usize);
+
+impl Model {
+    /// Computes the model for `pools`.
+    ///
+    /// # Errors
+    /// There are too many routes.
+    pub fn new(pools: &Pools, environment: &Environment) -> Result<Self, TooManyRoutes> {
+        let mut routes: Vec<&Route> = pools.routes.iter().collect();
+        routes.sort_by_cached_key(|route| route_key(route));
+        let mut table = PoolTable::new(environment.backend_tls.server_name.as_ref());
+        let targets: Vec<Target> = routes.iter().map(|route| table.target(route)).collect();
+        let mut path_maps = PathMaps::default();
+        let http = http_ports(pools, &routes, &targets, environment, &mut path_maps)?;
+        let stream = |transport| stream_ports(&routes, &targets, transport);
+        let tcp = stream(Transport::Tcp);
+        Ok(Self {
+            ipv6: environment.ipv6,
+            names_bucket_bytes: names_bucket_bytes(&http),
+            stream_names_bucket_bytes: bucket_bytes(
+                tcp.iter().flat_map(|port| &port.names).map(|name| name.name.len()),
+            ),
+            http,
+            tcp,
+            udp: stream(Transport::Udp),
+            protocols: table.pools.iter().map(|pool| pool.protocol).collect(),
+            pools: table.pools,
+            backend_tls: BackendTlsModel {
+                verify: environment.backend_tls.verify,
+                ca: environment.backend_tls.ca.as_deref().map(path_text).unwrap_or_default(),
+            },
+            thumbprint: environment.thumbprint.clone(),
+            path_maps: path_maps.maps,
+        })
+    }
+}
+
+fn stream_ports(routes: &[&Route], targets: &[Target], transport: Transport) -> Vec<StreamPort> {
+    let mut ports: BTreeMap<u16, StreamPort> = BTreeMap::new();
+    for (route, target) in routes.iter().zip(targets).filter(|(route, _)| route.transport == transport) {
+        let listen = route.listen.get();
+        let port = ports.entry(listen).or_insert_with(|| StreamPort {
+            listen,
+            app: target.app.clone(),
+            pool: String::new(),
+            protocol: "",
+            proxy_protocol: "",
+            connection_bandwidth: 0,
+            names: Vec::new(),
+        });
+        let Target { app, pool, protocol, proxy_protocol, connection_bandwidth, compress: _ } = target.clone();
+        match &route.domain {
+            None => {
+                let names = std::mem::take(&mut port.names);
+                *port = StreamPort { app, pool, protocol, proxy_protocol, connection_bandwidth, names, listen };
+            }
+            Some(domain) => {
+                let name = domain.to_string();
+                let pattern = host_pattern(&name);
+                port.names.push(StreamName { pattern, name, app, pool, connection_bandwidth });
+            }
+        }
+    }
+    for port in ports.values_mut() {
+        port.names.sort_by_cached_key(|name| host_order(&name.name));
+    }
+    ports.into_values().collect()
+}
+
+/// Sorts hosts before wildcards, and longer wildcards before shorter ones, which match more.
+fn host_order(name: &str) -> (bool, Reverse<usize>, String) {
+    let is_wildcard = name.starts_with('*');
+    (is_wildcard, Reverse(if is_wildcard { name.len() } else { 0 }), name.to_owned())
+}
+
+fn host_pattern(name: &str) -> String {
+    match name.strip_prefix('*') {
+        Some(parent) => format!("end {parent}"),
+        None => format!("str {name}"),
+    }
+}
+
+/// The routes of one host, sorted by path.
+type Layer<'a> = Vec<(&'a PathPrefix, &'a Target)>;
+
+/// The routes of one HTTP port.
+#[derive(Default)]
+struct HttpTable<'a> {
+    hosts: BTreeMap<&'a DomainPattern, Layer<'a>>,
+    wildcards: HashMap<&'a str, Layer<'a>>,
+    any: Layer<'a>,
+}
+
+fn http_ports(
+    pools: &Pools,
+    routes: &[&Route],
+    targets: &[Target],
+    environment: &Environment,
+    path_maps: &mut PathMaps,
+) -> Result<Vec<HttpPort>, TooManyRoutes> {
+    let mut tables: BTreeMap<u16, HttpTable<'_>> = BTreeMap::new();
+    for (route, target) in routes.iter().zip(targets).filter(|(route, _)| route.transport == Transport::Http) {
+        let table = tables.entry(route.listen.get()).or_default();
+        match &route.domain {
+            None => table.any.push((&route.path, target)),
+            Some(domain) => {
+                table.hosts.entry(domain).or_default().push((&route.path, target));
+                if let DomainPattern::Wildcard(parent) = domain {
+                    table.wildcards.entry(parent.as_str()).or_default().push((&route.path, target));
+                }
+            }
+        }
+    }
+    let is_tcp = |listen| routes.iter().any(|r| r.listen.get() == listen && r.transport == Transport::Tcp);
+    let is_local = |listen| pools.local_ports.keys().any(|(port, is_udp)| port.get() == listen && !is_udp);
+    for listen in standing_ports(tables.is_empty(), environment) {
+        if !is_tcp(listen) && !is_local(listen) {
+            tables.entry(listen).or_default();
+        }
+    }
+    match tables.values().map(HttpTable::steps).sum() {
+        0..=STEPS_MAX => {
+            let secure = Secure::new(tables.get(&443), routes);
+            let port =
+                |(listen, table): (&u16, &HttpTable<'_>)| http_port(*listen, table, &secure, environment, path_maps);
+            Ok(tables.iter().map(port).collect())
+        }
+        steps => Err(TooManyRoutes(steps)),
+    }
+}
+
+/// Returns the ports that are open even if no application claims them.
+fn standing_ports(no_application: bool, environment: &Environment) -> Vec<u16> {
+    match (environment.certificates.is_empty(), no_application) {
+        (false, _) => vec![80, 443],
+        (true, true) => vec![80],
+        (true, false) => vec![],
+    }
+}
+
+/// All path maps. Servers with the same rules share one.
+#[derive(Default)]
+struct PathMaps {
+    maps: Vec<PathMap>,
+    numbers: HashMap<Vec<PathRule>, usize>,
+}
+
+impl PathMaps {
+    /// Returns the number of the map for a host, or 0 if it needs none. `layers` are its routes, as
+    /// [`HttpTable::layers`] returns them, and `locations` the result.
+    fn number(&mut self, layers: &[&Layer<'_>], locations: &[Location]) -> usize {
+        let rules = paths::rules(locations.iter().map(|location| location.path.as_str()), depth(layers));
+        if rules.is_empty() {
+            return 0;
+        }
+        let next = self.maps.len() + 1;
+        let number = *self.numbers.entry(rules.clone()).or_insert(next);
+        if number == next {
+            self.maps.push(PathMap { number, rules });
+        }
+        number
+    }
+}
+
+/// Returns how many segments of a path can decide about the application. Same as `HttpRoutes::depth`.
+fn depth(layers: &[&Layer<'_>]) -> usize {
+    let is_root = |(path, _): &(&PathPrefix, &Target)| path.segments().next().is_none();
+    let last = layers.iter().position(|layer| layer.iter().any(is_root)).map_or(layers.len(), |at| at + 1);
+    layers.iter().take(last).copied().flatten().map(|(path, _)| path.segments().count()).max().unwrap_or(0)
+}
+
+fn http_port(
+    listen: u16,
+    table: &HttpTable<'_>,
+    secure: &Secure<'_>,
+    environment: &Environment,
+    path_maps: &mut PathMaps,
+) -> HttpPort {
+    let certificates = &environment.certificates;
+    if listen == 443 && certificates.is_empty() {
+        let refusal = server(Vec::new(), Vec::new(), 0, false, environment);
+        let servers = vec![HttpServer { otherwise: "no-certificate", ..refusal }];
+        return HttpPort { listen, tls: false, certificates: Vec::new(), servers, hosts: Vec::new() };
+    }
+    let tls = listen == 443 || listen != 80 && environment.has_files();
+    let answers = [80, 443].contains(&listen) && !environment.thumbprint.is_empty();
+    // Domains that differ only by name share a server. The flags are `challenges` and `redirects`.
+    type Key = (usize, usize, [bool; 2], Vec<Location>);
+    let mut merged: BTreeMap<Key, Vec<String>> = BTreeMap::new();
+    for domain in table.hosts.keys() {
+        let covering = certificates.iter().position(|certificate| certificate.covers(domain)).unwrap_or(0);
+        let layers = table.layers(domain);
+        let locations = locations(&layers);
+        let redirects = listen == 80 && answers && secure.redirects(domain, &locations);
+        let flags = [answers && environment.is_managed(domain), redirects];
+        let key = (if tls { covering } else { 0 }, path_maps.number(&layers, &locations), flags, locations);
+        merged.entry(key).or_default().push(domain.to_string());
+    }
+    let mut servers: Vec<HttpServer> = merged
+        .into_iter()
+        .map(|((certificate, path_map, [challenges, redirects], locations), names)| HttpServer {
+            path_map,
+            challenges,
+            redirects,
+            ..server(names, locations, certificate, tls, environment)
+        })
+        .collect();
+    if listen == 80 {
+        servers.extend(secure.others(table, environment));
+    }
+    servers.sort_by(|a, b| a.names.cmp(&b.names));
+    let mut default = default_server(listen, table, tls, environment);
+    default.path_map = path_maps.number(&[&table.any], &default.locations);
+    // An application for any host may have an ACME client of its own.
+    default.challenges = answers && table.any.is_empty();
+    servers.push(default);
+    let certificates = certificates.iter().filter(|_| tls).map(|certificate| path_text(&certificate.files.chain));
+    HttpPort { listen, tls, certificates: certificates.collect(), hosts: host_rules(&servers), servers }
+}
+
+fn host_rules(servers: &[HttpServer]) -> Vec<HostRule> {
+    let mut hosts: Vec<(&str, usize)> = Vec::new();
+    for (number, server) in (1..).zip(servers) {
+        hosts.extend(server.names.iter().map(|name| (name.as_str(), number)));
+    }
+    hosts.sort_by_cached_key(|(name, _)| host_order(name));
+    hosts.into_iter().map(|(name, server)| HostRule { pattern: host_pattern(name), server }).collect()
+}
+
+fn server(
+    names: Vec<String>,
+    locations: Vec<Location>,
+    certificate: usize,
+    tls: bool,
+    environment: &Environment,
+) -> HttpServer {
+    let files = environment.certificates.get(certificate).filter(|_| tls);
+    let speaks = |words: &[&str]| locations.iter().any(|location| words.contains(&location.protocol));
+    HttpServer {
+        default: names.is_empty(),
+        names,
+        proxies: speaks(&["http", "https"]),
+        https: speaks(&["https"]),
+        grpc: speaks(&["h2c"]),
+        path_map: 0,
+        challenges: false,
+        redirects: false,
+        chain: files.map(|files| path_text(&files.files.chain)).unwrap_or_default(),
+        key: files.map(|files| path_text(&files.files.key)).unwrap_or_default(),
+        otherwise: if locations.iter().any(|location| location.path == "/") { "pool" } else { "not-found" },
+        locations,
+    }
+}
+
+fn path_text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}
+
+fn default_server(listen: u16, table: &HttpTable<'_>, tls: bool, environment: &Environment) -> HttpServer {
+    let mut server = server(Vec::new(), locations(&[&table.any]), 0, tls, environment);
+    if table.any.is_empty() {
+        server.otherwise = match (listen, table.hosts.is_empty()) {
+            (80, _) if environment.has_files() => "redirect",
+            (_, true) => "unavailable",
+            (_, false) => "not-found",
+        };
+    }
+    server
+}
+
+impl<'a> HttpTable<'a> {
+    fn steps(&self) -> usize {
+        self.hosts.keys().flat_map(|domain| self.layers(domain)).map(Vec::len).sum()
+    }
+
+    /// Returns the routes that apply to a host in order of precedence: its own, those of wildcards, those for any host.
+    fn layers(&self, domain: &DomainPattern) -> Vec<&Layer<'a>> {
+        let name = match domain {
+            DomainPattern::Exact(name) | DomainPattern::Wildcard(name) => name.as_str(),
+        };
+        let parents = std::iter::successors(name.split_once('.'), |(_, rest)| rest.split_once('.'));
+        let above = parents.filter_map(|(_, parent)| self.wildcards.get(parent));
+        self.hosts.get(domain).into_iter().chain(above).chain([&self.any]).collect()
+    }
+}
+
+/// Merges the layers of a host into one list. A path is left out if a layer with precedence covers it.
+fn locations(layers: &[&Layer<'_>]) -> Vec<Location> {
+    let mut covered: HashSet<&str> = HashSet::new();
+    let mut locations = Vec::new();
+    for layer in layers {
+        let mut here = HashSet::new();
+        for (path, target) in *layer {
+            let is_covered = prefixes(trimmed(path)).any(|prefix| covered.contains(prefix));
+            // `/a` and `/a/` are the same path.
+            if !is_covered && here.insert(trimmed(path)) {
+                locations.push(location(path, target));
+            }
+        }
+        covered.extend(here);
+    }
+    locations.sort();
+    locations
+}
+
+/// Returns a path and all its prefixes, the longest first: `/a/b`, `/a` and an empty one.
+fn prefixes(path: &str) -> impl Iterator<Item = &str> {
+    std::iter::successors(Some(path), |path| path.rsplit_once('/').map(|(above, _)| above))
+}
+
+/// Creates a location. nginx needs two entries for `/api`: one for exactly `/api`, one for all below `/api/`.
+fn location(path: &PathPrefix, target: &Target) -> Location {
+    let stem = trimmed(path);
+    let (path, matches) = match stem {
+        "" => ("/".to_owned(), vec!["/".to_owned()]),
+        stem => (stem.to_owned(), vec![format!("= {stem}"), format!("{stem}/")]),
+    };
+    let Target { app, pool, protocol, compress, connection_bandwidth, proxy_protocol: _ } = target.clone();
+    Location { path, matches, app, pool, protocol, compress, connection_bandwidth }
+}
+
+fn trimmed(path: &PathPrefix) -> &str {
+    path.as_str().trim_end_matches('/')
+}
+
+/// Returns the hash bucket size for the longest server name. A bucket must hold a pointer, the length, the name and a
+/// final pointer.
+fn names_bucket_bytes(ports: &[HttpPort]) -> u32 {
+    bucket_bytes(ports.iter().flat_map(|port| &port.servers).flat_map(|server| &server.names).map(String::len))
+}
+
+fn bucket_bytes(lengths: impl Iterator<Item = usize>) -> u32 {
+    let longest = lengths.max().unwrap_or(0);
+    let needed = (longest + 2).next_multiple_of(8) + 16;
+    match needed {
+        0..=64 => 0,
+        65..=128 => 128,
+        129..=256 => 256,
+        _ => 512,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefixes_start_with_the_longest() {
+        assert_eq!(prefixes("/a/b").collect::<Vec<_>>(), ["/a/b", "/a", ""]);
+        assert_eq!(prefixes("").collect::<Vec<_>>(), [""]);
+    }
+
+    #[test]
+    fn longer_name_needs_a_larger_bucket() {
+        let bucket = |length: usize| {
+            let server = server(vec!["x".repeat(length)], vec![], 0, false, &Environment::default());
+            names_bucket_bytes(&[HttpPort {
+                listen: 80,
+                tls: false,
+                certificates: vec![],
+                servers: vec![server],
+                hosts: vec![],
+            }])
+        };
+        assert_eq!([46, 47, 110, 111, 238, 239, 253].map(bucket), [0, 128, 128, 256, 256, 512, 512]);
+    }
+}

@@ -1,0 +1,417 @@
+//! Cluster membership through encrypted gossip: finds the members, detects failures and distributes offers.
+//!
+//! - `core` makes all decisions. It does no input or output.
+//! - `driver` owns the sockets, passes events to the core and carries out its effects.
+//! - `seal` encrypts messages and drops those that were not sealed with a cluster key (`cluster_key`).
+//! - `peer_keys` knows which keys each member accepts.
+//! - `stream` transfers offers that are too large for a datagram, and finds out why a seed does not answer.
+//! - `invitation` gives the cluster key to a new machine, through a handshake of `noise`.
+//!
+//! The rest of the program uses [`Gossip`]. The benchmark `gossip` measures the failure detection in a simulated
+//! network.
+//!
+//! ```text
+//!            datagram                message            effects
+//!  UDP ────────────────► seal ────────────────► core ────────────────► driver: seal and send, fetch, publish
+//!  TCP ◄───────────────► stream
+//! ```
+
+mod cluster_key;
+mod codec;
+mod core;
+mod driver;
+mod identity;
+mod invitation;
+mod message;
+mod noise;
+mod peer_keys;
+mod record;
+mod replay;
+mod seal;
+#[cfg(any(test, feature = "testing"))]
+pub mod simulation;
+mod stream;
+#[cfg(feature = "testing")]
+pub mod testing;
+
+use std::collections::HashMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+pub use invitation::{Invitation, Welcome};
+use scrimp_model::app::Offer;
+use scrimp_model::document::{DocumentDigest, Documents, Indexes};
+use scrimp_model::member::{NodeId, Role, Roster};
+use scrimp_model::name::{ClusterName, NodeName};
+use scrimp_report::{GossipCounters, JoinReport, KeyReport, OfferFeedback};
+use scrimp_sys::inherited;
+use scrimp_sys::inherited::PassedSocket;
+#[cfg(feature = "testing")]
+pub use seal::sealing;
+pub use seal::{ClusterKey, KEYS_MAX};
+use socket2::{Domain, Protocol, SockAddr, Socket, Type};
+pub use stream::accept;
+use tokio::sync::{mpsc, oneshot, watch};
+
+/// The settings of the gossip, from `[cluster]` and `[node]`.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// The cluster's name.
+    pub cluster: ClusterName,
+    /// The cluster keys. The first one seals messages, and all of them open messages. Without a key, only loopback
+    /// addresses are allowed.
+    pub keys: Vec<ClusterKey>,
+    /// This node's name.
+    pub name: NodeName,
+    /// This node's role.
+    pub role: Role,
+    /// The address to bind, for UDP and TCP. Port 0 chooses a port that is free for both.
+    pub bind: SocketAddr,
+    /// Whether the node finds its address by itself and may change it while it runs.
+    pub is_auto: bool,
+}
+
+/// The bound sockets of a gossip that is not running yet.
+#[derive(Debug)]
+pub struct Bound {
+    config: Config,
+    udp: UdpSocket,
+    tcp: TcpListener,
+    address: SocketAddr,
+}
+
+/// A handle to the running gossip.
+#[derive(Debug)]
+pub struct Gossip {
+    /// The id of this run of the node.
+    pub id: NodeId,
+    /// All members.
+    pub roster: watch::Receiver<Arc<Roster>>,
+    /// Whether this node is alone, and why.
+    pub join: watch::Receiver<Arc<JoinReport>>,
+    /// The cluster keys of this node and of the other members.
+    pub keys: watch::Receiver<Arc<KeyReport>>,
+    /// The documents of the other balancers, each by the digest of its index.
+    pub indexes: watch::Receiver<Arc<Indexes>>,
+    /// The counters for the metrics.
+    pub counters: Arc<GossipCounters>,
+    has_keys: bool,
+    commands: mpsc::Sender<Command>,
+}
+
+/// A call of a method of [`Gossip`], sent to the gossip thread. If the channel is full, the caller waits.
+#[derive(Debug)]
+enum Command {
+    Seeds(Vec<SocketAddr>),
+    Offer(Offer),
+    OfferFeedback(Arc<Roster>, HashMap<NodeId, OfferFeedback>),
+    WaitForFeedback(oneshot::Sender<JoinReport>),
+    Documents(Arc<Documents>),
+    Fetch(NodeId, Option<DocumentDigest>, oneshot::Sender<Result<Vec<u8>, String>>),
+    LocalAddresses(Vec<IpAddr>),
+    Advertise(SocketAddr),
+    Rekey(Vec<ClusterKey>, oneshot::Sender<()>),
+    Invite(Vec<String>, Duration, oneshot::Sender<Result<Invitation, String>>),
+    WaitForDelivery(oneshot::Sender<()>),
+    Sockets(oneshot::Sender<std::io::Result<Vec<PassedSocket>>>),
+    Pause(oneshot::Sender<()>, oneshot::Receiver<()>),
+    Leave(oneshot::Sender<()>),
+}
+
+/// A pause of the gossip, while another process uses its sockets. Dropping it ends the pause.
+#[derive(Debug)]
+pub struct Pause(Option<oneshot::Sender<()>>);
+
+impl Pause {
+    /// Ends the gossip without a word to the other members, because the other process is this node now.
+    pub fn end_gossip(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for Pause {
+    fn drop(&mut self) {
+        self.0.take().map(|resume| resume.send(()));
+    }
+}
+
+const NO_KEY_TO_GIVE: &str = "this cluster has no key yet: run `scrimp keygen /etc/scrimp/cluster.key`, copy the file to all \
+                              its machines, and restart scrimp there";
+
+/// Capacity of the channel for commands. The gossip thread handles each one within microseconds.
+const COMMANDS_MAX: usize = 64;
+
+impl Bound {
+    /// Binds the UDP and the TCP socket to the same port.
+    ///
+    /// # Errors
+    /// If the address cannot be bound, or if there is no key and the address is not a loopback one.
+    pub fn bind(config: Config) -> anyhow::Result<Self> {
+        anyhow::ensure!(
+            !config.keys.is_empty() || config.bind.ip().is_loopback(),
+            "there is no cluster key, and {} is not a loopback address: make a key with `scrimp keygen` and give it \
+             to every node (cluster.key), or bind to 127.0.0.1",
+            config.bind
+        );
+        anyhow::ensure!(
+            config.keys.len() <= KEYS_MAX,
+            "{} cluster keys, but at most {KEYS_MAX} are allowed",
+            config.keys.len()
+        );
+        // The first random bytes of a process take up to 0.3 s. They are needed before the first message, and an upgrade must
+        // not keep other nodes waiting for that.
+        let _ = aws_lc_rs::rand::fill(&mut [0]);
+        let config = Config { bind: without_missing_ipv6(config.bind), ..config };
+        let is_any_port = config.bind.port() == 0;
+        // A port that is free for UDP may be in use for TCP. Then try again with the next port that the system chooses.
+        for _ in 0..if is_any_port { 16 } else { 1 } {
+            let udp = bind_udp(config.bind).map_err(|error| bind_error("UDP", config.bind, &error))?;
+            let address = udp.local_addr()?;
+            match bind_tcp(address) {
+                Ok(tcp) => return Ok(Self { config, udp, tcp, address }),
+                Err(error) if !is_any_port => return Err(bind_error("TCP", address, &error)),
+                Err(_) => {}
+            }
+        }
+        anyhow::bail!("no port is free for both UDP and TCP on {}", config.bind.ip())
+    }
+
+    /// Returns the bound address.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Starts the gossip on its own thread. `advertise` is the address at which other nodes reach this one.
+    ///
+    /// # Errors
+    /// If other nodes cannot use `advertise`, if there is no key and `advertise` is not a loopback address, or if the
+    /// thread cannot be started.
+    pub fn start(self, advertise: SocketAddr, counters: Arc<GossipCounters>) -> anyhow::Result<Gossip> {
+        self.check_advertise(advertise)?;
+        let id = NodeId(rand::random());
+        let (commands, commands_rx) = mpsc::channel(COMMANDS_MAX);
+        let (outputs, published) = driver::Outputs::new(&self.config.cluster, id, Arc::clone(&counters));
+        let has_keys = !self.config.keys.is_empty();
+        let driver = driver::Driver { bound: self, id, advertise, commands: commands_rx, outputs };
+        std::thread::Builder::new()
+            .name("gossip".to_owned())
+            .spawn(move || driver.run())
+            .context("cannot start the gossip thread")?;
+        let driver::Published { roster, join, keys, indexes } = published;
+        Ok(Gossip { id, roster, join, keys, indexes, counters, has_keys, commands })
+    }
+
+    fn check_advertise(&self, advertise: SocketAddr) -> anyhow::Result<()> {
+        let ip = advertise.ip();
+        anyhow::ensure!(
+            !ip.is_unspecified() && !ip.is_multicast() && advertise.port() != 0,
+            "other nodes cannot reach {advertise}: set node.advertise to an address that they can reach \
+             (`scrimp addresses` lists this machine's)"
+        );
+        anyhow::ensure!(
+            !self.config.keys.is_empty() || ip.is_loopback(),
+            "there is no cluster key, and {advertise} is not a loopback address: make a key with `scrimp keygen`"
+        );
+        Ok(())
+    }
+}
+
+impl Gossip {
+    /// Passes on addresses of possible members, from the seed stores.
+    pub async fn seeds(&self, found: Vec<SocketAddr>) {
+        self.command(Command::Seeds(found)).await;
+    }
+
+    /// Replaces the offer of this node. The caller must have checked it with [`Offer::check`].
+    pub async fn offer(&self, offer: Offer) {
+        self.command(Command::Offer(offer)).await;
+    }
+
+    /// Replaces the cluster keys, and returns when the new ones are in use. The first one seals messages. No message is
+    /// lost, and members that share a key with this node can still open its messages.
+    ///
+    /// # Errors
+    /// If there are too many keys, or if this would change a node without a key to one with keys or the other way
+    /// round. The old keys stay in use.
+    pub async fn rekey(&self, keys: Vec<ClusterKey>) -> anyhow::Result<()> {
+        anyhow::ensure!(keys.len() <= KEYS_MAX, "{} cluster keys, but at most {KEYS_MAX} are allowed", keys.len());
+        match (self.has_keys, keys.is_empty()) {
+            (true, true) => anyhow::bail!("a node that runs with a cluster key needs a restart to run without one"),
+            (false, false) => anyhow::bail!("a node that runs without a cluster key needs a restart to use one"),
+            (false, true) => return Ok(()),
+            (true, false) => {}
+        }
+        let (done, finished) = oneshot::channel();
+        self.command(Command::Rekey(keys, done)).await;
+        let _ = finished.await;
+        Ok(())
+    }
+
+    /// Creates an invitation that one new machine can use within `valid_for`. It will get the cluster keys and these seeds.
+    ///
+    /// # Errors
+    /// If this node has no cluster key, or if too many invitations are open.
+    pub async fn invite(&self, seeds: Vec<String>, valid_for: Duration) -> Result<Invitation, String> {
+        if !self.has_keys {
+            return Err(NO_KEY_TO_GIVE.to_owned());
+        }
+        let (done, invitation) = oneshot::channel();
+        self.command(Command::Invite(seeds, valid_for, done)).await;
+        invitation.await.unwrap_or_else(|_| Err("the node is shutting down".to_owned()))
+    }
+
+    /// Waits until each member has confirmed the newest offer of this node or did not answer. Returns whether that
+    /// happened within `limit`.
+    pub async fn wait_for_delivery(&self, limit: Duration) -> bool {
+        let (done, finished) = oneshot::channel();
+        self.command(Command::WaitForDelivery(done)).await;
+        tokio::time::timeout(limit, finished).await.is_ok_and(|finished| finished.is_ok())
+    }
+
+    /// Tells each backend in `roster` the feedback of this balancer about its applications. A backend without an entry is
+    /// told that there are no problems.
+    pub async fn offer_feedback(&self, roster: Arc<Roster>, feedback: HashMap<NodeId, OfferFeedback>) {
+        self.command(Command::OfferFeedback(roster, feedback)).await;
+    }
+
+    /// Replaces the documents that other balancers can fetch from this one, and tells them the new index.
+    pub async fn offer_documents(&self, documents: Arc<Documents>) {
+        self.command(Command::Documents(documents)).await;
+    }
+
+    /// Fetches a document from another balancer. Without a digest, fetches its newest index, which may be newer than the
+    /// one in `indexes`.
+    ///
+    /// # Errors
+    /// If the balancer does not answer, or no longer has the document.
+    pub async fn fetch(&self, node: NodeId, digest: Option<DocumentDigest>) -> Result<Vec<u8>, String> {
+        let (done, fetched) = oneshot::channel();
+        self.command(Command::Fetch(node, digest, done)).await;
+        fetched.await.unwrap_or_else(|_| Err("the node is not a member".to_owned()))
+    }
+
+    /// Waits until all balancers have judged the newest offer of this backend, and returns a report with their problems.
+    /// Returns `None` if that takes longer than `limit`.
+    pub async fn wait_for_feedback(&self, limit: Duration) -> Option<JoinReport> {
+        let (done, feedback) = oneshot::channel();
+        self.command(Command::WaitForFeedback(done)).await;
+        tokio::time::timeout(limit, feedback).await.ok()?.ok()
+    }
+
+    /// Passes on the addresses of this machine that others may reach, the preferred one first.
+    pub async fn local_addresses(&self, addresses: Vec<IpAddr>) {
+        self.command(Command::LocalAddresses(addresses)).await;
+    }
+
+    /// Advertises another address of this node from now on.
+    pub async fn advertise(&self, address: SocketAddr) {
+        self.command(Command::Advertise(address)).await;
+    }
+
+    /// Returns copies of the sockets, for the process that replaces this one.
+    ///
+    /// # Errors
+    /// If all descriptors are in use, or the gossip has stopped.
+    pub async fn sockets(&self) -> std::io::Result<Vec<PassedSocket>> {
+        let (done, sockets) = oneshot::channel();
+        self.command(Command::Sockets(done)).await;
+        sockets.await.unwrap_or_else(|_| Err(std::io::Error::other("the gossip has stopped")))
+    }
+
+    /// Stops sending and receiving until the returned value is dropped. For the other members, that is like a pause of the
+    /// whole process.
+    pub async fn pause(&self) -> Pause {
+        let (resume, resumed) = oneshot::channel();
+        let (done, paused) = oneshot::channel();
+        self.command(Command::Pause(done, resumed)).await;
+        let _ = paused.await;
+        Pause(Some(resume))
+    }
+
+    /// Leaves the cluster and stops the gossip. Returns when the other members were told, after at most 2 s.
+    pub async fn leave(&self) {
+        let (done, finished) = oneshot::channel();
+        self.command(Command::Leave(done)).await;
+        let _ = tokio::time::timeout(Duration::from_secs(2), finished).await;
+    }
+
+    /// Returns a future that completes when the gossip has stopped: after [`Gossip::leave`], or because it failed.
+    pub fn stopped(&self) -> impl Future<Output = ()> + Send + use<> {
+        let commands = self.commands.clone();
+        async move { commands.closed().await }
+    }
+
+    async fn command(&self, command: Command) {
+        // This fails only after the gossip has stopped. Commands have no effect then.
+        let _ = self.commands.send(command).await;
+    }
+}
+
+/// Returns the address, but replaces `[::]` by `0.0.0.0` if the kernel has no IPv6.
+fn without_missing_ipv6(bind: SocketAddr) -> SocketAddr {
+    let is_missing = || Socket::new(Domain::IPV6, Type::DGRAM, Some(Protocol::UDP)).is_err();
+    if bind.ip() == Ipv6Addr::UNSPECIFIED && is_missing() {
+        SocketAddr::from((Ipv4Addr::UNSPECIFIED, bind.port()))
+    } else {
+        bind
+    }
+}
+
+/// Returns the socket for this address if it was open when this process started.
+fn take_inherited(kind: Type, address: SocketAddr) -> std::io::Result<Option<Socket>> {
+    let Some(given) = inherited::take(kind, &address.into()) else { return Ok(None) };
+    if address.ip() == Ipv6Addr::UNSPECIFIED && given.socket.only_v6()? {
+        return Err(std::io::Error::other("systemd has opened it without IPv4 (BindIPv6Only= in the .socket unit)"));
+    }
+    given.socket.set_nonblocking(true)?;
+    Ok(Some(given.socket))
+}
+
+fn bind_udp(address: SocketAddr) -> std::io::Result<UdpSocket> {
+    if let Some(given) = take_inherited(Type::DGRAM, address)? {
+        return Ok(given.into());
+    }
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    // A large buffer holds a burst of datagrams while the thread waits for the CPU. The gossip also works with a
+    // smaller one.
+    let _ = socket.set_recv_buffer_size(1 << 20);
+    socket.set_nonblocking(true)?;
+    socket.bind(&SockAddr::from(address))?;
+    Ok(socket.into())
+}
+
+fn bind_tcp(address: SocketAddr) -> std::io::Result<TcpListener> {
+    if let Some(given) = take_inherited(Type::STREAM, address)? {
+        return Ok(given.into());
+    }
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    socket.set_reuse_address(true)?;
+    socket.set_nonblocking(true)?;
+    socket.bind(&SockAddr::from(address))?;
+    socket.listen(64)?;
+    Ok(socket.into())
+}
+
+/// Explains why a socket cannot be bound, and what to do.
+fn bind_error(kind: &str, address: SocketAddr, error: &std::io::Error) -> anyhow::Error {
+    let remedy = match error.kind() {
+        std::io::ErrorKind::AddrInUse => {
+            "is another scrimp running here? Stop it, or set node.bind (--bind) to a free port"
+        }
+        std::io::ErrorKind::AddrNotAvailable => {
+            "this machine does not have that address: set node.bind (--bind) to one that it has (`scrimp addresses` \
+             lists them)"
+        }
+        _ => "set node.bind (--bind) to another address or port",
+    };
+    anyhow::anyhow!("cannot listen for gossip at {kind} {address}: {error}: {remedy}")
+}

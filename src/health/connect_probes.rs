@@ -1,0 +1,614 @@
+//! Finds out whether this balancer can connect to the applications, even without requests.
+//!
+//! [`Probes`] decides which endpoints to test, and which of them count as unreachable. [`run`] opens the connections.
+//!
+//! A stopped or stuck application accepts connections but answers nothing. If requests have waited for 0.7 s while the
+//! application sent no data, the test is a request (`OPTIONS *`, see `greeting`). The application must answer within
+//! 1.1 s if it usually answers within 1 s, and otherwise within 10 s. A stopped application is found after about 2 s.
+//! A slow application stays in use: while it answers any request it is not tested, and an application that needs 5 s for
+//! each answer has 10 s for the test.
+//!
+//! TCP applications get no request, since any byte could do harm. But nearly all of them close a connection
+//! whose client has ended it. So the test is a client that connects, sends nothing and ends the connection.
+//!
+//! Some healthy applications never answer such a test: servers of WebSockets alone, for example. So each application is
+//! tested when it is new, and then every [`LEARN_PAUSE`] until it answers. Before that it is never taken for silent.
+//!
+//! Two kinds of TCP applications need care. The clients of syslog never get an answer and always seem to wait: the pauses
+//! between the tests of such applications grow. MySQL speaks first, and may lock out a client that ends the connection.
+//! Such applications are tested only after a client's connect has failed.
+//!
+//! Whether requests to a TCP application wait, and in generate mode those of nginx, is known by the kernel
+//! ([`KernelSockets`]).
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use scrimp_model::app::{AppState, Protocol, ProxyProtocol, Transport};
+use scrimp_model::backend::{BackendHealth, CONNECT_LIMIT, ConnectFailure, HealthReason, Load};
+use scrimp_model::pool::{ConnectFailures, Endpoint, EndpointKey, Pools, Rules};
+use scrimp_report::changes;
+use scrimp_report::changes::{ChangeLog, Line};
+use scrimp_report::events::EventLog;
+use scrimp_sys::sock_diag::{KernelSockets, Traffic};
+use scrimp_sys::watch::Watched as _;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+/// How often the endpoints are looked at.
+const TICK: Duration = Duration::from_millis(250);
+/// An endpoint is tested when it has sent nothing for this long.
+const SILENCE: Duration = Duration::from_secs(4);
+/// Silence after which an endpoint with open requests is tested. A firewall may have cut their connections, or the
+/// application may be stuck.
+const SILENCE_IN_USE: Duration = Duration::from_millis(700);
+/// Pause until the next test for requests that go on waiting, perhaps for an event in hours.
+const PAUSE_WHILE_WAITING: Duration = Duration::from_secs(10);
+/// Pause until the next test request for an application that has never answered one.
+const LEARN_PAUSE: Duration = Duration::from_secs(120);
+/// First pause after a TCP application has reacted to a test request, but sends nothing to its clients. It doubles with
+/// each further test.
+const MUTE_PAUSE: Duration = Duration::from_secs(30);
+/// Time for the answer to a test request if the application usually answers within 1 s. A lost packet is sent again
+/// after 1 s.
+const ANSWER_LIMIT: Duration = Duration::from_millis(1100);
+/// Time for the answer of a slower application, and of an application that has already failed to answer.
+const SLOW_ANSWER_LIMIT: Duration = Duration::from_secs(10);
+/// Shortest pause between two tests of an endpoint.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// Longest pause between two tests of an endpoint that fails.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Maximum number of tests at the same time. Each takes one of the descriptors that clients cannot use.
+const PROBES_MAX: usize = 16;
+
+/// Tests the endpoints of `pools` until `closed`. Logs those to which this balancer cannot connect, and notes them in
+/// `rules`. `is_generating` means that nginx forwards the requests.
+pub async fn run(
+    mut pools: watch::Receiver<Arc<Pools>>,
+    rules: watch::Sender<Rules>,
+    is_generating: bool,
+    events: Arc<EventLog>,
+    closed: CancellationToken,
+) {
+    let mut probes = Probes { is_generating, ..Probes::default() };
+    let mut running = JoinSet::new();
+    let mut log = ChangeLog::default();
+    loop {
+        let current = pools.get_and_update();
+        changes::log(new_lines(&mut log, &current, Instant::now()), &events);
+        probes.ask_kernel(&current);
+        for (key, request) in probes.start_due(&current, PROBES_MAX - running.len(), Instant::now()) {
+            running.spawn(async move {
+                let result = match request {
+                    Some(request) => test_answer(key.1, request).await,
+                    None => test_connect(key.1).await,
+                };
+                (key, result)
+            });
+        }
+        rules.send_if_modified(|rules| {
+            let failures = probes.failures(&current, Instant::now());
+            let is_new = *rules.connect_failures != failures;
+            if is_new {
+                rules.connect_failures = Arc::new(failures);
+            }
+            is_new
+        });
+        tokio::select! {
+            Some(Ok((key, result))) = running.join_next() => probes.record(&key, result, &current, Instant::now()),
+            changed = pools.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(TICK) => {}
+            () = closed.cancelled() => return,
+        }
+    }
+}
+
+/// How an application has reacted to a test.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reaction {
+    Normal,
+    /// The application sends data before its client does.
+    SpeaksFirst,
+}
+
+/// The result of a test. `Err(None)` means that this machine could not test it.
+type TestResult = Result<Reaction, Option<ConnectFailure>>;
+
+async fn test_connect(address: SocketAddr) -> TestResult {
+    let result = timeout(CONNECT_LIMIT, crate::test_connect(address)).await;
+    let result = result.unwrap_or_else(|late| Err(late.into()));
+    result.map(|()| Reaction::Normal).map_err(|error| ConnectFailure::of(&error))
+}
+
+/// A request that shows whether an application answers anything.
+#[derive(Debug)]
+struct TestRequest {
+    bytes: Vec<u8>,
+    /// Whether to end the connection after the bytes. The application must close it.
+    ends: bool,
+    limit: Duration,
+}
+
+/// Sends a test request. Every answer counts, and so does the end of the connection: the application has reacted.
+async fn test_answer(address: SocketAddr, request: TestRequest) -> TestResult {
+    let deadline = tokio::time::Instant::now() + request.limit;
+    let connected = timeout(request.limit.min(CONNECT_LIMIT), TcpStream::connect(address)).await;
+    let connected = connected.unwrap_or_else(|late| Err(late.into()));
+    let mut stream = connected.map_err(|error| ConnectFailure::of(&error))?;
+    let answer = async {
+        if stream.write_all(&request.bytes).await.is_ok() && (!request.ends || stream.shutdown().await.is_ok()) {
+            let has_data = stream.read(&mut [0]).await.is_ok_and(|length| length > 0);
+            if request.ends && has_data {
+                return Reaction::SpeaksFirst;
+            }
+        }
+        Reaction::Normal
+    };
+    timeout_at(deadline, answer).await.map_err(|_| Some(ConnectFailure::Silent))
+}
+
+/// Returns the bytes to which every application with this protocol answers something. For TCP applications, that is only
+/// a PROXY protocol header, or nothing. `OPTIONS *` is meant as a ping (RFC 9110, 9.3.7). Where TLS is expected, it causes
+/// an alert.
+fn greeting(endpoint: &Endpoint) -> Vec<u8> {
+    let request: &[u8] = match endpoint.protocol {
+        Protocol::Http | Protocol::Https => {
+            b"OPTIONS * HTTP/1.1\r\nhost: localhost\r\nuser-agent: scrimp-health\r\nconnection: close\r\n\r\n"
+        }
+        // With empty settings.
+        Protocol::H2c => b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0",
+        Protocol::Tcp | Protocol::Tls | Protocol::Udp => b"",
+    };
+    // The header says that the connection is the proxy's own.
+    let header: &[u8] = match endpoint.proxy_protocol {
+        None => b"",
+        Some(ProxyProtocol::V1) => b"PROXY UNKNOWN\r\n",
+        Some(ProxyProtocol::V2) => b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0",
+    };
+    [header, request].concat()
+}
+
+/// Returns whether an endpoint is tested: its application is ready, uses TCP, and is on a node that answers.
+fn is_tested(endpoint: &Endpoint) -> bool {
+    let condition = endpoint.condition;
+    let is_up =
+        condition.health() == BackendHealth::Healthy || matches!(condition.reason, HealthReason::CannotConnect { .. });
+    is_up && condition.app_state == AppState::Ready && endpoint.protocol != Protocol::Udp
+}
+
+/// Returns the lines to log about endpoints that have become unreachable or reachable.
+fn new_lines(log: &mut ChangeLog<EndpointKey, Option<ConnectFailure>>, pools: &Pools, now: Instant) -> Vec<Line> {
+    let unreachable = pools.unreachable();
+    let find = |(app, address): &EndpointKey| unreachable.iter().find(|one| one.app == *app && one.address == *address);
+    let tested = pools.endpoints.iter().filter(|(_, endpoint)| is_tested(endpoint));
+    let states = tested.map(|(key, _)| (key.clone(), find(key).map(|one| one.failure))).collect();
+    let (lines, _) = log.update(states, now, |key, change| match (change.last, change.now?) {
+        (_, Some(_)) => Some(Line::bad(find(key)?.to_string())),
+        (Some(Some(_)), None) => {
+            let after = change.after.as_secs();
+            Some(Line::good(format!("can connect to {} at {} again, after {after} s", key.0, key.1)))
+        }
+        _ => None,
+    });
+    lines
+}
+
+fn is_http(endpoint: &Endpoint) -> bool {
+    endpoint.protocol.transport() == Transport::Http
+}
+
+/// Returns whether only the kernel knows if requests wait for an endpoint.
+fn is_by_kernel(endpoint: &Endpoint, is_generating: bool) -> bool {
+    is_generating || !is_http(endpoint)
+}
+
+/// The tests of all endpoints. The caller passes the time.
+#[derive(Debug, Default)]
+struct Probes {
+    all: HashMap<EndpointKey, Probe>,
+    /// Whether nginx forwards the requests, so that the loads of endpoints do not count them.
+    is_generating: bool,
+    sockets: KernelSockets,
+}
+
+#[derive(Debug, Default)]
+struct Probe {
+    /// When the test in progress began.
+    started: Option<Instant>,
+    /// When the last test ended.
+    ended: Option<Instant>,
+    /// When the first of the last failed tests began, and how the last one failed. `None` after a success.
+    failing: Option<(Instant, ConnectFailure)>,
+    /// The numbers of all requests and of failed ones when the last test began.
+    requests: (u64, u64),
+    /// Time since which requests have waited while the application sent no data.
+    waiting_since: Option<Instant>,
+    /// Whether requests have come since the last test.
+    has_new_requests: bool,
+    /// When the last test request was sent. `None` if all tests only connected.
+    asked_at: Option<Instant>,
+    /// When the application last answered a test request within [`ANSWER_LIMIT`].
+    quick_at: Option<Instant>,
+    /// When the application last answered a test request, but needed more than [`ANSWER_LIMIT`].
+    slow_at: Option<Instant>,
+    /// Whether the application speaks first.
+    speaks_first: bool,
+    /// When data last came from the application to a client.
+    heard: Option<Instant>,
+    /// How often a TCP application has reacted to a test request since `heard`, while clients seemed to wait.
+    mute_tests: u32,
+}
+
+/// Returns the number of all requests and that of failed ones.
+fn requests(load: &Load) -> (u64, u64) {
+    (load.requests.load(Ordering::Relaxed), load.failures.load(Ordering::Relaxed))
+}
+
+impl Probe {
+    /// Notes whether requests wait for the endpoint while nothing comes from it. `traffic` is set if only the kernel knows
+    /// that.
+    fn look(&mut self, load: &Load, traffic: Option<Traffic>, now: Instant) {
+        let last = load.since_success(now).and_then(|since| now.checked_sub(since));
+        let waiting_since = match traffic {
+            Some(traffic) => {
+                self.has_new_requests = traffic.newest_wait > self.asked_at;
+                traffic.oldest_wait
+            }
+            None => {
+                self.has_new_requests = requests(load).0 != self.requests.0;
+                let is_in_use = load.active.load(Ordering::Relaxed) > 0;
+                is_in_use.then(|| self.waiting_since.unwrap_or(now))
+            }
+        };
+        self.waiting_since = waiting_since.max(last.filter(|_| waiting_since.is_some()));
+        let heard = last.max(traffic.and_then(|traffic| traffic.heard));
+        if heard > self.heard.max(self.ended) {
+            self.mute_tests = 0;
+        }
+        self.heard = heard;
+    }
+
+    /// Returns whether requests have waited for [`SILENCE_IN_USE`] while nothing came from the endpoint.
+    fn is_awaited(&self, now: Instant) -> bool {
+        self.waiting_since.is_some_and(|since| now.saturating_duration_since(since) >= SILENCE_IN_USE)
+    }
+
+    /// Returns whether to test the endpoint now. A failed request may mean that connects fail.
+    fn is_due(&self, load: &Load, now: Instant) -> bool {
+        let Some(ended) = self.ended else { return true };
+        let pause = match self.failing {
+            Some((since, _)) => ((ended - since) / 2).clamp(PAUSE_MIN, PAUSE_MAX),
+            None if requests(load).1 != self.requests.1 => PAUSE_MIN,
+            None if self.speaks_first => return false,
+            None if self.mute_tests > 0 => MUTE_PAUSE * (1 << (self.mute_tests - 1).min(5)),
+            None if self.must_learn(now) => PAUSE_MIN,
+            None if self.is_awaited(now) && self.has_new_requests => PAUSE_MIN,
+            None if self.is_awaited(now) => PAUSE_WHILE_WAITING,
+            None if load.since_success(now).is_some_and(|since| since < SILENCE) => return false,
+            None => SILENCE,
+        };
+        now.saturating_duration_since(ended) >= pause
+    }
+
+    /// Returns the request for the next test, or `None` if a connect is enough. `is_by_kernel` means that only the kernel
+    /// knows the endpoint's requests.
+    fn test_request(&self, endpoint: &Endpoint, is_by_kernel: bool, now: Instant) -> Option<TestRequest> {
+        let has_failed = matches!(self.failing, Some((_, ConnectFailure::Silent)));
+        // A client may wait for an event in hours. If only the kernel sees it, one test is enough for it.
+        let is_needed = self.can_judge() && self.is_awaited(now) && (self.has_new_requests || !is_by_kernel);
+        if !has_failed && !is_needed && !self.must_learn(now) {
+            return None;
+        }
+        let quick_at = endpoint.load.since_quick(now).and_then(|since| now.checked_sub(since)).max(self.quick_at);
+        let is_quick = quick_at.is_some() && quick_at > self.slow_at;
+        let limit = if is_quick && !has_failed { ANSWER_LIMIT } else { SLOW_ANSWER_LIMIT };
+        Some(TestRequest { bytes: greeting(endpoint), ends: !is_http(endpoint), limit })
+    }
+
+    /// Returns whether the application is silent if it does not answer a test request: it has answered one before.
+    fn can_judge(&self) -> bool {
+        self.quick_at.max(self.slow_at).is_some()
+    }
+
+    /// Returns whether to find out now if the application answers test requests.
+    fn must_learn(&self, now: Instant) -> bool {
+        !self.can_judge() && self.asked_at.is_none_or(|at| now.saturating_duration_since(at) >= LEARN_PAUSE)
+    }
+
+    /// Returns why the endpoint is unreachable. Tests without an answer count at once. Other failures must have lasted
+    /// for [`CONNECT_LIMIT`], because an application may restart quickly.
+    fn failure(&self) -> Option<ConnectFailure> {
+        let (since, failure) = self.failing?;
+        let is_at_once = matches!(failure, ConnectFailure::NoAnswer | ConnectFailure::Silent);
+        (is_at_once || self.ended?.saturating_duration_since(since) >= CONNECT_LIMIT).then_some(failure)
+    }
+}
+
+impl Probes {
+    /// Asks the kernel about the requests that the proxy does not see.
+    fn ask_kernel(&mut self, pools: &Pools) {
+        let Self { sockets, is_generating, .. } = self;
+        let is_needed = |endpoint: &Endpoint| is_tested(endpoint) && is_by_kernel(endpoint, *is_generating);
+        let needed = pools.endpoints.iter().filter(|(_, endpoint)| is_needed(endpoint));
+        sockets.update(needed.map(|((_, address), _)| *address));
+        for ((_, address), endpoint) in pools.endpoints.iter().filter(|_| *is_generating) {
+            if let Some(heard) = sockets.to(*address).heard {
+                endpoint.load.record_success(heard);
+            }
+        }
+    }
+
+    /// Starts the tests that are due, the longest waiting first. Returns their endpoints, and the request to send if a
+    /// connect is not enough. Forgets endpoints that are gone, not ready, or on a node that does not answer.
+    fn start_due(&mut self, pools: &Pools, free: usize, now: Instant) -> Vec<(EndpointKey, Option<TestRequest>)> {
+        self.all.retain(|key, _| pools.endpoints.get(key).is_some_and(is_tested));
+        let mut due = Vec::new();
+        for (key, endpoint) in pools.endpoints.iter().filter(|(_, endpoint)| is_tested(endpoint)) {
+            let traffic = is_by_kernel(endpoint, self.is_generating).then(|| self.sockets.to(key.1));
+            let probe = self.all.entry(key.clone()).or_default();
+            probe.look(&endpoint.load, traffic, now);
+            if probe.started.is_none() && probe.is_due(&endpoint.load, now) {
+                due.push((probe.ended, key, endpoint));
+            }
+        }
+        due.sort_by_key(|(ended, ..)| *ended);
+        due.truncate(free);
+        let start = |(_, key, endpoint): (Option<Instant>, &EndpointKey, &Endpoint)| {
+            let is_by_kernel = is_by_kernel(endpoint, self.is_generating);
+            let probe = self.all.entry(key.clone()).or_default();
+            let request = probe.test_request(endpoint, is_by_kernel, now);
+            (probe.started, probe.requests) = (Some(now), requests(&endpoint.load));
+            probe.asked_at = request.as_ref().map(|_| now).or(probe.asked_at);
+            (key.clone(), request)
+        };
+        due.into_iter().map(start).collect()
+    }
+
+    /// Records the result of a test.
+    fn record(&mut self, key: &EndpointKey, result: TestResult, pools: &Pools, now: Instant) {
+        let (Some(probe), Some(endpoint)) = (self.all.get_mut(key), pools.endpoints.get(key)) else { return };
+        let Some(started) = probe.started.take() else { return };
+        probe.ended = Some(now);
+        let has_served = endpoint.load.since_success(now).is_some_and(|since| since < now - started);
+        match (result, probe.failing) {
+            (Err(Some(ConnectFailure::Silent)), _) if has_served || !probe.can_judge() => probe.failing = None,
+            (Ok(reaction), _) => {
+                probe.speaks_first |= reaction == Reaction::SpeaksFirst;
+                if probe.asked_at == Some(started) {
+                    probe.mute_tests += u32::from(!is_http(endpoint) && probe.is_awaited(started));
+                    let is_slow = now - started > ANSWER_LIMIT;
+                    *(if is_slow { &mut probe.slow_at } else { &mut probe.quick_at }) = Some(now);
+                }
+                probe.failing = None;
+            }
+            // The kernel accepts connections for a stopped application until its queue is full.
+            (Err(Some(ConnectFailure::NoAnswer)), Some((_, ConnectFailure::Silent))) | (Err(None), _) => {}
+            (Err(Some(failure)), failing) => {
+                probe.failing = Some((failing.map_or(started, |(since, _)| since), failure));
+                if !probe.can_judge() {
+                    probe.asked_at = None;
+                }
+            }
+        }
+    }
+
+    /// Returns the endpoints that are unreachable. UDP applications are not tested: the flows of clients tell.
+    fn failures(&self, pools: &Pools, now: Instant) -> ConnectFailures {
+        let tested = self.all.iter().filter_map(|(key, probe)| Some((key.clone(), probe.failure()?)));
+        let is_refused =
+            |endpoint: &Endpoint| endpoint.protocol == Protocol::Udp && endpoint.load.refusals.is_paused(now);
+        let refused = pools.endpoints.iter().filter(|(_, endpoint)| is_refused(endpoint));
+        tested.chain(refused.map(|(key, _)| (key.clone(), ConnectFailure::Refused))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use scrimp_model::member::{Reach, Roster};
+    use scrimp_model::name::Port;
+
+    use super::*;
+
+    /// A balancer with one endpoint, whose connects have a given result.
+    struct Bench {
+        probes: Probes,
+        pools: Pools,
+        now: Instant,
+    }
+
+    impl Bench {
+        fn new(protocol: Protocol, reach: Reach) -> Self {
+            let roster = Roster::of_one(([10, 0, 0, 1], 8080).into(), protocol, Port::new(8081).unwrap(), reach);
+            let now = Instant::now();
+            Self { probes: Probes::default(), pools: Pools::default().next(&roster, &Rules::default(), now), now }
+        }
+
+        /// Runs for some time, with a look at the endpoints every 100 ms. Each test fails or succeeds after `takes`.
+        /// Returns after how many milliseconds tests began.
+        fn run(&mut self, limit: Duration, takes: Duration, error: Option<io::ErrorKind>) -> Vec<u128> {
+            let (start, mut tests) = (self.now, Vec::new());
+            while self.now - start < limit {
+                for (key, _) in self.probes.start_due(&self.pools, PROBES_MAX, self.now) {
+                    tests.push((self.now - start).as_millis());
+                    self.now += takes;
+                    let result = error.map_or(OK, |kind| Err(ConnectFailure::of(&kind.into())));
+                    self.probes.record(&key, result, &self.pools, self.now);
+                }
+                self.now += Duration::from_millis(100);
+            }
+            tests
+        }
+
+        fn failure(&self) -> Option<ConnectFailure> {
+            self.probes.failures(&self.pools, self.now).into_values().next()
+        }
+    }
+
+    const OK: TestResult = Ok(Reaction::Normal);
+    const SECOND: Duration = Duration::from_secs(1);
+    const REFUSED: Option<io::ErrorKind> = Some(io::ErrorKind::ConnectionRefused);
+
+    #[test]
+    fn silent_endpoint_is_tested_at_once_and_again_and_again() {
+        let mut bench = Bench::new(Protocol::Http, Reach::Answers);
+        assert_eq!(bench.run(SECOND * 9, Duration::ZERO, None), [0, 4000, 8000]);
+        assert_eq!(bench.failure(), None);
+        // Requests that are answered make tests unnecessary.
+        bench.pools.loads().for_each(|load| load.record_success(bench.now + SECOND));
+        assert_eq!(bench.run(SECOND * 5, Duration::ZERO, None), Vec::<u128>::new());
+        // Requests that wait make one necessary.
+        bench.pools.loads().for_each(|load| {
+            load.record_success(bench.now);
+            load.active.fetch_add(1, Ordering::Relaxed);
+            load.requests.fetch_add(1, Ordering::Relaxed);
+        });
+        assert_eq!(bench.run(SECOND * 4, Duration::ZERO, None), [700]);
+        // So does a failed request.
+        bench.pools.loads().for_each(|load| {
+            load.record_success(bench.now);
+            load.failures.fetch_add(1, Ordering::Relaxed);
+        });
+        assert_eq!(bench.run(SECOND * 3, Duration::ZERO, None), [0]);
+    }
+
+    #[test]
+    fn endpoint_that_cannot_be_reached_for_two_seconds_is_reported() {
+        let mut bench = Bench::new(Protocol::Http, Reach::Answers);
+        bench.run(SECOND * 2, Duration::ZERO, REFUSED);
+        assert_eq!(bench.failure(), None, "the application may be restarting");
+        bench.run(SECOND, Duration::ZERO, REFUSED);
+        assert_eq!(bench.failure(), Some(ConnectFailure::Refused));
+        // The pauses grow.
+        assert_eq!(bench.run(SECOND * 60, Duration::ZERO, REFUSED).len(), 14);
+        bench.run(PAUSE_MAX, Duration::ZERO, None);
+        assert_eq!(bench.failure(), None);
+        // A dropped packet is sent again after 1 s, so that one test is enough.
+        let mut bench = Bench::new(Protocol::Http, Reach::Answers);
+        assert_eq!(bench.run(SECOND, CONNECT_LIMIT, Some(io::ErrorKind::TimedOut)), [0]);
+        assert_eq!(bench.failure(), Some(ConnectFailure::NoAnswer));
+    }
+
+    impl Bench {
+        /// Creates a balancer whose requests only the kernel sees. The first test has the result `first`.
+        fn by_kernel(protocol: Protocol, is_generating: bool, first: TestResult) -> Self {
+            let mut bench = Self::new(protocol, Reach::Answers);
+            bench.probes.is_generating = is_generating;
+            let (key, request) = bench.probes.start_due(&bench.pools, PROBES_MAX, bench.now).remove(0);
+            assert!(request.is_some(), "its reaction is learned when it is new");
+            bench.probes.record(&key, first, &bench.pools, bench.now);
+            bench
+        }
+
+        /// Lets a request wait from now on, for at most `limit`. Test requests get no answer. Returns how many there were,
+        /// and when the endpoint failed.
+        fn wait_in_vain(&mut self, limit: Duration) -> (usize, Option<Duration>) {
+            let (since, mut count) = (self.now, 0);
+            let address = self.pools.endpoints.keys().next().unwrap().1;
+            let wait = Some(since);
+            self.probes.sockets.set(address, Traffic { oldest_wait: wait, newest_wait: wait, heard: wait });
+            while self.now - since < limit && self.failure().is_none() {
+                for (key, request) in self.probes.start_due(&self.pools, PROBES_MAX, self.now) {
+                    count += usize::from(request.is_some());
+                    self.now += request.as_ref().map_or(Duration::ZERO, |request| request.limit);
+                    let result = request.map_or(OK, |_| Err(Some(ConnectFailure::Silent)));
+                    self.probes.record(&key, result, &self.pools, self.now);
+                }
+                self.now += if self.failure().is_none() { TICK } else { Duration::ZERO };
+            }
+            (count, self.failure().map(|_| self.now - since))
+        }
+    }
+
+    #[test]
+    fn stopped_application_is_found_by_its_waiting_connections() {
+        let found_after = |protocol, is_generating| {
+            let mut bench = Bench::by_kernel(protocol, is_generating, OK);
+            bench.now += SECOND * 7;
+            bench.wait_in_vain(SECOND * 60)
+        };
+        for (protocol, is_generating) in [(Protocol::Tcp, false), (Protocol::Tcp, true), (Protocol::Http, true)] {
+            let (count, after) = found_after(protocol, is_generating);
+            assert!(count == 1 && after.unwrap() <= PAUSE_MIN + TICK + ANSWER_LIMIT, "{protocol}: {after:?}");
+        }
+    }
+
+    #[test]
+    fn application_that_never_answered_a_test_is_not_judged() {
+        for (protocol, is_generating) in [(Protocol::Tcp, false), (Protocol::Http, true)] {
+            let mut bench = Bench::by_kernel(protocol, is_generating, Err(Some(ConnectFailure::Silent)));
+            assert_eq!(bench.wait_in_vain(SECOND * 60), (0, None));
+            assert_eq!(bench.wait_in_vain(LEARN_PAUSE), (1, None), "it may have been stuck at its first test");
+            // From its first answer on it is judged.
+            bench.now += LEARN_PAUSE;
+            let (key, request) = bench.probes.start_due(&bench.pools, PROBES_MAX, bench.now).remove(0);
+            assert!(request.is_some());
+            bench.probes.record(&key, OK, &bench.pools, bench.now);
+            bench.now += SECOND;
+            assert_eq!(bench.wait_in_vain(SECOND * 60).0, 1);
+            assert_eq!(bench.failure(), Some(ConnectFailure::Silent));
+        }
+    }
+
+    /// Returns how many tests a TCP application gets in an hour in which clients send it data every second, and it sends
+    /// them nothing. Its first test has the result `first`.
+    fn tests_in_a_mute_hour(first: TestResult) -> usize {
+        let mut bench = Bench::by_kernel(Protocol::Tcp, false, first);
+        let address = bench.pools.endpoints.keys().next().unwrap().1;
+        let oldest_wait = Some(bench.now);
+        let mut count = 0;
+        for _ in 0..3600 {
+            let newest_wait = Some(bench.now);
+            bench.probes.sockets.set(address, Traffic { oldest_wait, newest_wait, heard: None });
+            bench.now += SECOND;
+            for (key, _) in bench.probes.start_due(&bench.pools, PROBES_MAX, bench.now) {
+                count += 1;
+                bench.probes.record(&key, OK, &bench.pools, bench.now);
+            }
+        }
+        assert_eq!(bench.failure(), None);
+        count
+    }
+
+    #[test]
+    fn tcp_applications_that_never_answer_or_speak_first_get_few_tests() {
+        assert_eq!(tests_in_a_mute_hour(OK), 8);
+        assert_eq!(tests_in_a_mute_hour(Ok(Reaction::SpeaksFirst)), 0);
+    }
+
+    #[test]
+    fn connection_that_waits_for_hours_causes_one_test_request() {
+        let mut bench = Bench::by_kernel(Protocol::Tcp, false, OK);
+        let address = bench.pools.endpoints.keys().next().unwrap().1;
+        let wait = Some(bench.now + SECOND);
+        bench.probes.sockets.set(address, Traffic { oldest_wait: wait, newest_wait: wait, heard: None });
+        let mut requests = 0;
+        for _ in 0..4000 {
+            for (key, request) in bench.probes.start_due(&bench.pools, PROBES_MAX, bench.now) {
+                requests += usize::from(request.is_some());
+                bench.probes.record(&key, OK, &bench.pools, bench.now);
+            }
+            bench.now += TICK;
+        }
+        assert_eq!((requests, bench.failure()), (1, None));
+    }
+
+    #[test]
+    fn only_reachable_tcp_endpoints_are_tested() {
+        for (protocol, reach) in [(Protocol::Udp, Reach::Answers), (Protocol::Http, Reach::Silent)] {
+            assert_eq!(Bench::new(protocol, reach).run(SECOND * 9, Duration::ZERO, REFUSED), Vec::<u128>::new());
+        }
+        // An error of this machine says nothing about the backend.
+        let mut bench = Bench::new(Protocol::Http, Reach::Answers);
+        bench.run(SECOND * 9, Duration::ZERO, Some(io::ErrorKind::AddrNotAvailable));
+        assert_eq!(bench.failure(), None);
+    }
+}

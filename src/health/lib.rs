@@ -1,0 +1,708 @@
+//! Health checks of a backend's own applications.
+//!
+//! [`Health`] decides whether an application is up, and when to probe it again. It does no input or output. [`run`]
+//! sends the probes. An application is up after the first successful probe, and down after two failures in a row, so
+//! that a single lost probe does not take it out of service.
+//!
+//! Balancers connect to the address that this node advertises. An application that answers only at another address, such
+//! as 127.0.0.1, is therefore not up.
+
+pub mod connect_probes;
+mod udp;
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::header::{CONNECTION, HOST, USER_AGENT};
+use http::{Request, StatusCode};
+use http_body_util::Full;
+use scrimp_model::app::{App, AppState, Protocol};
+use scrimp_model::backend::ConnectFailure;
+use scrimp_model::name::{AppName, DomainPattern, Port};
+use scrimp_report::LocalAppReport;
+use scrimp_sys::local_address::is_local;
+use scrimp_sys::time::sleep_until;
+use scrimp_sys::watch::Watched as _;
+use scrimp_sys::{http_client, tls_client};
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::trace;
+
+/// An application of this node and its health check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Target {
+    /// The application. Probes go to its `port`.
+    pub app: App,
+    /// The address for the probes. `None` stands for the address to which balancers connect.
+    pub address: Option<IpAddr>,
+    /// The kind of probe.
+    pub check: Check,
+    /// The time between two probes while the application is up.
+    pub interval: Duration,
+}
+
+/// The kind of health check.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum Check {
+    /// No check: the application always counts as up.
+    None,
+    /// The application is up if it accepts a TCP connection.
+    Tcp,
+    /// The application is up if it answers a GET request for `path` with status 2xx or 3xx. For protocols other than
+    /// plain HTTP/1 this is the same as [`Check::Tcp`].
+    Http {
+        /// The path, optionally with a query.
+        path: String,
+    },
+    /// The application is up if a program on this machine has its UDP port.
+    Udp,
+    /// Like [`Check::Udp`], and the application must answer a DNS query.
+    Dns,
+}
+
+/// Maximum number of probes at the same time.
+const PROBES_MAX: usize = 32;
+/// Longest timeout of a probe. With a shorter interval, the interval is the timeout.
+const PROBE_LIMIT_MAX: Duration = Duration::from_secs(2);
+/// Shortest time between two probes.
+const RETRY_MIN: Duration = Duration::from_millis(100);
+/// Longest time between two probes of an application that is down.
+const RETRY_MAX: Duration = Duration::from_secs(2);
+/// Time until the next probe after the first failure of an application that is up. It gives the application time to
+/// recover from a short stall.
+const RECHECK_AFTER: Duration = Duration::from_millis(500);
+/// Number of failures in a row after which an application is down.
+const FAILURES_TO_DOWN: u32 = 2;
+
+/// The health of one application. The caller passes the current time.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Health {
+    interval: Duration,
+    /// When the application went down, `None` while it is up.
+    down_since: Option<Instant>,
+    failures: u32,
+    reason: Option<String>,
+    next: Instant,
+}
+
+impl Health {
+    /// Returns the state before the first probe: the application is down, and a probe is due.
+    #[must_use]
+    pub fn new(interval: Duration, now: Instant) -> Self {
+        Self { interval: interval.max(RETRY_MIN), down_since: Some(now), failures: 0, reason: None, next: now }
+    }
+
+    /// Records the result of a probe. When the application comes up, the next probe follows after `spread` (0 to 1) of
+    /// the interval. With different values, applications that start together are not always probed together.
+    pub fn record(&mut self, outcome: Result<(), String>, now: Instant, spread: f64) {
+        let wait = match (outcome, self.down_since) {
+            (Ok(()), down_since) => {
+                let came_up = down_since.is_some();
+                (self.down_since, self.failures, self.reason) = (None, 0, None);
+                if came_up { self.interval.mul_f64(spread.clamp(0.0, 1.0)).max(RETRY_MIN) } else { self.interval }
+            }
+            (Err(reason), Some(since)) => {
+                self.reason = Some(reason);
+                // Wait for a fifth of the time that the application has been down. So it is detected as up at most 20 %
+                // late.
+                (now.saturating_duration_since(since) / 5).clamp(RETRY_MIN, RETRY_MAX)
+            }
+            (Err(reason), None) => self.fail_while_up(reason, now),
+        };
+        self.next = now + wait;
+    }
+
+    fn fail_while_up(&mut self, reason: String, now: Instant) -> Duration {
+        self.failures += 1;
+        if self.failures < FAILURES_TO_DOWN {
+            return self.interval.min(RECHECK_AFTER);
+        }
+        (self.down_since, self.failures, self.reason) = (Some(now), 0, Some(reason));
+        RETRY_MIN
+    }
+
+    /// Returns whether the application is up.
+    #[must_use]
+    pub fn is_up(&self) -> bool {
+        self.down_since.is_none()
+    }
+
+    /// Returns why the application is down, `None` while it is up.
+    #[must_use]
+    pub fn reason(&self) -> Option<&str> {
+        self.reason.as_deref()
+    }
+
+    /// Returns when the next probe is due.
+    #[must_use]
+    pub fn next_probe(&self) -> Instant {
+        self.next
+    }
+
+    /// Returns the timeout of a probe.
+    #[must_use]
+    pub fn limit(&self) -> Duration {
+        self.interval.min(PROBE_LIMIT_MAX)
+    }
+}
+
+/// Probes all `targets`, which may change, until `shutdown`. Publishes their states in `out`, in the order of an offer.
+/// The first report comes before the first probe: it lists every application as `Starting`. `advertised` returns the
+/// address to which balancers connect at present.
+pub async fn run(
+    mut targets: watch::Receiver<Arc<Vec<Target>>>,
+    advertised: impl Fn() -> Option<IpAddr>,
+    out: watch::Sender<Arc<Vec<LocalAppReport>>>,
+    shutdown: CancellationToken,
+) {
+    let mut prober = Prober::default();
+    prober.retarget(&targets.get_and_update(), Instant::now());
+    let mut may_change = true;
+    loop {
+        prober.publish(&out);
+        let wake = prober.start_due(advertised(), Instant::now());
+        tokio::select! {
+            () = shutdown.cancelled() => return,
+            () = sleep_until(wake) => {}
+            Some(done) = prober.probes.join_next() => {
+                if let Ok((key, outcome)) = done {
+                    prober.record(&key, outcome, Instant::now());
+                }
+            }
+            changed = targets.changed(), if may_change => match changed {
+                Ok(()) => prober.retarget(&targets.get_and_update(), Instant::now()),
+                Err(_) => may_change = false,
+            },
+        }
+    }
+}
+
+/// Identifies an application across changes of the configuration. After a change of its domains or weight, it keeps its
+/// health.
+type Key = (AppName, Port, Option<IpAddr>, Check, Protocol);
+
+fn key(target: &Target) -> Key {
+    (target.app.name.clone(), target.app.port, target.address, target.check.clone(), target.app.protocol)
+}
+
+#[derive(Debug)]
+struct Watched {
+    target: Target,
+    health: Health,
+    is_probed: bool,
+    spread: f64,
+}
+
+#[derive(Debug, Default)]
+struct Prober {
+    watched: HashMap<Key, Watched>,
+    probes: JoinSet<(Key, Result<(), String>)>,
+}
+
+impl Prober {
+    fn retarget(&mut self, targets: &[Target], now: Instant) {
+        let mut last = std::mem::take(&mut self.watched);
+        let known: Vec<Option<Watched>> = targets.iter().map(|target| last.remove(&key(target))).collect();
+        for ((at, target), known) in targets.iter().enumerate().zip(known) {
+            let key = key(target);
+            let spread = (at + 1) as f64 / targets.len() as f64;
+            let (health, is_probed) = match known {
+                Some(known) if known.target.interval == target.interval => (known.health, known.is_probed),
+                Some(known) => {
+                    let interval = target.interval.max(RETRY_MIN);
+                    (Health { interval, next: now, ..known.health }, known.is_probed)
+                }
+                None => {
+                    let new = Health::new(target.interval, now);
+                    // An application that was up stays up while only its check is new.
+                    let is_same = |old: &Key| (&old.0, old.1, old.2, old.4) == (&key.0, key.1, key.2, key.4);
+                    let was_up = |(old, watched): (&Key, &Watched)| {
+                        is_same(old) && (old.3 == Check::None || watched.health.is_up())
+                    };
+                    let down_since = if last.iter().any(was_up) { None } else { new.down_since };
+                    (Health { down_since, ..new }, false)
+                }
+            };
+            self.watched.insert(key, Watched { target: target.clone(), health, is_probed, spread });
+        }
+    }
+
+    /// Starts the probes that are due, the most overdue first, up to [`PROBES_MAX`]. Returns when the next one is due,
+    /// or `None` if the limit is reached or there is nothing to probe.
+    fn start_due(&mut self, advertised: Option<IpAddr>, now: Instant) -> Option<Instant> {
+        let mut waiting: Vec<&mut Watched> = self
+            .watched
+            .values_mut()
+            .filter(|watched| !watched.is_probed && watched.target.check != Check::None)
+            .collect();
+        waiting.sort_by_key(|watched| watched.health.next_probe());
+        for watched in waiting {
+            if self.probes.len() >= PROBES_MAX {
+                return None;
+            }
+            if watched.health.next_probe() > now {
+                return Some(watched.health.next_probe());
+            }
+            watched.is_probed = true;
+            let (target, limit) = (watched.target.clone(), watched.health.limit());
+            self.probes.spawn(async move {
+                let key = key(&target);
+                // Run the probe in its own task, so that a panic counts as a failed probe.
+                let result = tokio::spawn(async move { probe(&target, advertised, limit).await });
+                (key, result.await.unwrap_or_else(|error| Err(format!("the health check panicked: {error}"))))
+            });
+        }
+        None
+    }
+
+    fn record(&mut self, key: &Key, outcome: Result<(), String>, now: Instant) {
+        if let Some(watched) = self.watched.get_mut(key) {
+            watched.is_probed = false;
+            watched.health.record(outcome, now, watched.spread);
+        }
+    }
+
+    fn publish(&self, out: &watch::Sender<Arc<Vec<LocalAppReport>>>) {
+        let mut reports: Vec<_> = self.watched.values().map(report).collect();
+        reports.sort_by(|one, other| one.app.cmp(&other.app));
+        out.send_if_modified(|last| {
+            let is_new = **last != reports;
+            if is_new {
+                *last = Arc::new(reports);
+            }
+            is_new
+        });
+    }
+}
+
+fn report(watched: &Watched) -> LocalAppReport {
+    let is_up = watched.target.check == Check::None || watched.health.is_up();
+    let (state, reason) = match is_up {
+        true => (AppState::Ready, None),
+        false => (AppState::Starting, watched.health.reason().map(str::to_owned)),
+    };
+    LocalAppReport { app: watched.target.app.clone(), address: watched.target.address, state, reason, since: None }
+}
+
+/// Checks an application once.
+///
+/// # Errors
+/// If it does not answer as it should. The text is for people.
+pub async fn probe(target: &Target, advertised: Option<IpAddr>, limit: Duration) -> Result<(), String> {
+    let at = |ip| SocketAddr::new(ip, target.app.port.get());
+    trace!("started: health check of {}", target.app.name);
+    if matches!(target.check, Check::Udp | Check::Dns) {
+        let address = target.address.or_else(|| advertised.filter(|ip| is_local(*ip)));
+        return probe_udp(at(address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))), target, limit).await;
+    }
+    let configured = at(target.address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)));
+    // If a router has the advertised address, or if the application runs in a container, this machine cannot test what
+    // balancers can reach.
+    let is_testable = |ip: &IpAddr| is_local(*ip) && is_local(configured.ip());
+    let advertised = advertised.filter(is_testable).map(at).filter(|advertised| *advertised != configured);
+    let mut address = configured;
+    let check = async {
+        if let Some(advertised) = advertised {
+            match timeout(limit / 2, test_connect(advertised)).await {
+                Ok(Ok(())) if target.address.is_none() => address = advertised,
+                Ok(Err(error)) if ConnectFailure::of(&error) == Some(ConnectFailure::Refused) => {
+                    return Err(explain_refusal(advertised, configured).await);
+                }
+                // On other errors, a firewall may forbid this machine to connect to itself, but not the balancers.
+                _ => {}
+            }
+        }
+        let failed = |error| format!("cannot connect to {address}: {error}");
+        match &target.check {
+            Check::Http { path } if matches!(target.app.protocol, Protocol::Http | Protocol::Https) => {
+                let stream = TcpStream::connect(address).await.map_err(failed)?;
+                if target.app.protocol != Protocol::Https {
+                    return get(stream, target, address, path).await;
+                }
+                let name = domain(&target.app).unwrap_or_else(|| address.ip().to_string());
+                let stream = tls_client::connect(stream, &name).await;
+                let failed = |error| format!("the TLS handshake with {address} failed: {error}");
+                get(stream.map_err(failed)?, target, address, path).await
+            }
+            _ => test_connect(address).await.map_err(failed),
+        }
+    };
+    let result = timeout(limit, check).await;
+    result.unwrap_or_else(|_| Err(format!("no answer from {address} within {} ms", limit.as_millis())))
+}
+
+async fn probe_udp(address: SocketAddr, target: &Target, limit: Duration) -> Result<(), String> {
+    let port = target.app.port;
+    // Another address belongs to a container, whose sockets this machine does not list.
+    if is_local(address.ip()) && !udp::is_bound(port).unwrap_or(true) {
+        return Err(format!(
+            "no program has UDP port {port}: does the application run? If a container has the port, set health = \"none\""
+        ));
+    }
+    if target.check == Check::Udp {
+        return Ok(());
+    }
+    let answer = timeout(limit, udp::ask_dns(address)).await;
+    let answer = answer.unwrap_or_else(|late| Err(late.into()));
+    answer.map_err(|error| format!("no answer to a DNS query at {address}: {error}"))
+}
+
+/// Explains why the application refuses connections at the advertised address. Many development servers listen only on
+/// a loopback address.
+async fn explain_refusal(advertised: SocketAddr, configured: SocketAddr) -> String {
+    let port = advertised.port();
+    let any: IpAddr = if advertised.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    for other in [configured, (Ipv4Addr::LOCALHOST, port).into(), (Ipv6Addr::LOCALHOST, port).into()] {
+        if test_connect(other).await.is_ok() {
+            return format!(
+                "answers at {other} but not at {advertised}, where balancers connect: make it listen on {any}"
+            );
+        }
+    }
+    format!("connection refused at {advertised}: does it run, and is its port {port}?")
+}
+
+/// Tests whether a connection to `address` can be opened. The application does not notice: the kernel resets the
+/// connection in place of the last packet of the handshake.
+///
+/// # Errors
+/// If the connection fails.
+pub async fn test_connect(address: SocketAddr) -> io::Result<()> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    // Delay the last packet of the handshake. Closing the socket then sends a reset instead.
+    SockRef::from(&socket).set_tcp_quickack(false)?;
+    socket.set_zero_linger()?;
+    let stream = socket.connect(address).await?;
+    // If the port is on this machine and closed, a socket can connect to itself.
+    if stream.local_addr()? == address { Err(io::ErrorKind::ConnectionRefused.into()) } else { Ok(()) }
+}
+
+async fn get(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    target: &Target,
+    address: SocketAddr,
+    path: &str,
+) -> Result<(), String> {
+    let request = Request::get(path)
+        .header(HOST, host(&target.app, address))
+        .header("x-forwarded-proto", "https")
+        .header(USER_AGENT, "scrimp-health")
+        .header(CONNECTION, "close")
+        .body(Full::default())
+        .map_err(|error| format!("the path {path:?} of the health check is not valid: {error}"))?;
+    let response = http_client::send(stream, request).await;
+    let response = response.map_err(|error| format!("GET {path} at {address} failed: {error}"))?;
+    check_status(response.status(), path, address)
+}
+
+fn check_status(status: StatusCode, path: &str, address: SocketAddr) -> Result<(), String> {
+    if status.is_success() || status.is_redirection() {
+        return Ok(());
+    }
+    Err(format!("GET {path} at {address} answers {}", status.as_u16()))
+}
+
+/// Returns the value for the `Host` header. Many applications answer only requests for their own domains.
+fn host(app: &App, address: SocketAddr) -> String {
+    domain(app).unwrap_or_else(|| address.to_string())
+}
+
+/// Returns a host for which the application answers, if it has domains. For a wildcard, it is one below it.
+fn domain(app: &App) -> Option<String> {
+    let exact = app.domains.iter().find(|domain| matches!(domain, DomainPattern::Exact(_)));
+    exact.or_else(|| app.domains.first()).map(|domain| match domain {
+        DomainPattern::Exact(name) => name.to_string(),
+        DomainPattern::Wildcard(name) => format!("scrimp-health.{name}"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const INTERVAL: Duration = Duration::from_secs(2);
+
+    fn fail() -> Result<(), String> {
+        Err("refused".to_owned())
+    }
+
+    fn up(now: Instant) -> Health {
+        let mut health = Health::new(INTERVAL, now);
+        health.record(Ok(()), now, 1.0);
+        health
+    }
+
+    #[test]
+    fn one_success_brings_up_two_failures_take_down() {
+        let now = Instant::now();
+        let mut health = Health::new(INTERVAL, now);
+        assert!(!health.is_up() && health.next_probe() == now);
+        health.record(Ok(()), now, 1.0);
+        assert!(health.is_up() && health.reason().is_none());
+        health.record(fail(), now, 1.0);
+        assert!(health.is_up(), "one failure does not take it down");
+        health.record(Ok(()), now, 1.0);
+        health.record(fail(), now, 1.0);
+        assert!(health.is_up(), "the success between them resets the count");
+        health.record(fail(), now, 1.0);
+        assert!(!health.is_up());
+        assert_eq!(health.reason(), Some("refused"));
+        health.record(Ok(()), now, 1.0);
+        assert!(health.is_up() && health.reason().is_none());
+    }
+
+    #[test]
+    fn an_application_that_starts_is_probed_often_and_then_less_often() {
+        let start = Instant::now();
+        let mut health = Health::new(INTERVAL, start);
+        let (mut now, mut probes) = (start, 0);
+        while now < start + Duration::from_secs(60) {
+            health.record(fail(), now, 1.0);
+            let wait = health.next_probe() - now;
+            assert!((RETRY_MIN..=RETRY_MAX).contains(&wait), "{wait:?}");
+            assert!(wait <= RETRY_MIN.max((now - start) / 5), "{wait:?} after {:?}", now - start);
+            (now, probes) = (health.next_probe(), probes + 1);
+        }
+        assert!((30..60).contains(&probes), "{probes}");
+    }
+
+    #[test]
+    fn failure_is_followed_by_a_quick_probe() {
+        let now = Instant::now();
+        let mut health = up(now);
+        health.record(fail(), now, 1.0);
+        assert_eq!(health.next_probe(), now + RECHECK_AFTER);
+        health.record(fail(), now, 1.0);
+        assert_eq!(health.next_probe(), now + RETRY_MIN);
+    }
+
+    #[test]
+    fn probes_spread_over_the_interval() {
+        let now = Instant::now();
+        let at = |spread| {
+            let mut health = Health::new(INTERVAL, now);
+            health.record(Ok(()), now, spread);
+            let first = health.next_probe() - now;
+            health.record(Ok(()), now + first, spread);
+            (first, health.next_probe() - now - first)
+        };
+        assert_eq!(at(0.25), (INTERVAL / 4, INTERVAL));
+        assert_eq!(at(0.5), (INTERVAL / 2, INTERVAL));
+        assert_eq!(at(0.0).0, RETRY_MIN);
+    }
+
+    fn target(name: &str, port: u16, check: Check) -> Target {
+        let app = App {
+            domains: vec!["*.example.com".parse().unwrap(), "www.example.com".parse().unwrap()],
+            ..App::new(name.parse().unwrap(), Protocol::Http, Port::new(port).unwrap(), Port::new(80).unwrap())
+        };
+        Target { app, address: None, check, interval: Duration::from_millis(200) }
+    }
+
+    fn http(path: &str) -> Check {
+        Check::Http { path: path.to_owned() }
+    }
+
+    /// Starts a server that answers every request with `status`, which may change. Returns its port and the requests.
+    async fn server(status: Arc<AtomicUsize>) -> (u16, Arc<Mutex<Vec<String>>>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let kept = Arc::clone(&requests);
+        tokio::spawn(async move {
+            loop {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                let mut bytes = vec![0; 4096];
+                let length = stream.read(&mut bytes).await.unwrap_or(0);
+                kept.lock().unwrap().push(String::from_utf8_lossy(&bytes[..length]).into_owned());
+                let status = status.load(Ordering::SeqCst);
+                let answer = format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\nset-cookie: a\r\n\r\n");
+                let _ = stream.write_all(answer.as_bytes()).await;
+            }
+        });
+        (port, requests)
+    }
+
+    type Reports = watch::Receiver<Arc<Vec<LocalAppReport>>>;
+
+    fn start(targets: Vec<Target>) -> (watch::Sender<Arc<Vec<Target>>>, Reports, CancellationToken) {
+        let (send_targets, targets) = watch::channel(Arc::new(targets));
+        let (send, reports) = watch::channel(Arc::default());
+        let shutdown = CancellationToken::new();
+        tokio::spawn(run(targets, || None, send, shutdown.clone()));
+        (send_targets, reports, shutdown)
+    }
+
+    async fn until(reports: &mut Reports, what: &str, wanted: impl Fn(&[LocalAppReport]) -> bool) {
+        let waiting = reports.wait_for(|reports| wanted(reports));
+        let found = timeout(Duration::from_secs(20), waiting).await.map(drop);
+        assert!(found.is_ok(), "{what}: {:?}", reports.get());
+    }
+
+    #[tokio::test]
+    async fn application_is_reported_up_and_down() {
+        let status = Arc::new(AtomicUsize::new(503));
+        let (port, requests) = server(Arc::clone(&status)).await;
+        let (_targets, mut reports, _) = start(vec![target("web", port, http("/up?x=1"))]);
+        let has_reason = |what: &'static str| {
+            move |reports: &[LocalAppReport]| {
+                reports[..].first().is_some_and(|report| report.reason.as_ref().is_some_and(|r| r.contains(what)))
+            }
+        };
+        until(&mut reports, "status 503 is the reason", has_reason("answers 503")).await;
+        status.store(302, Ordering::SeqCst);
+        until(&mut reports, "a redirect counts as up", |reports| reports[0].state == AppState::Ready).await;
+        let count = requests.lock().unwrap().len();
+        let start = Instant::now();
+        while requests.lock().unwrap().len() < count + 3 {
+            assert!(start.elapsed() < Duration::from_secs(20), "no further probes within 20 s");
+            sleep(Duration::from_millis(10)).await;
+        }
+        assert!(!reports.has_changed().unwrap(), "an unchanged report was published again");
+        status.store(404, Ordering::SeqCst);
+        until(&mut reports, "status 404 is the reason", has_reason("answers 404")).await;
+        assert_eq!(reports.get()[0].state, AppState::Starting);
+        let request = requests.lock().unwrap()[0].to_ascii_lowercase();
+        for line in
+            ["get /up?x=1 http/1.1", "host: www.example.com", "x-forwarded-proto: https", "user-agent: scrimp-health"]
+        {
+            assert!(request.contains(&format!("{line}\r\n")), "{request}");
+        }
+    }
+
+    #[tokio::test]
+    async fn failed_probe_names_its_reason() {
+        // A socket that does not listen refuses connections, and keeps other tests from taking its port.
+        let refusing = TcpSocket::new_v4().unwrap();
+        refusing.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let closed = refusing.local_addr().unwrap().port();
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let silent_port = silent.local_addr().unwrap().port();
+        let limit = Duration::from_secs(20);
+        let reason = |target: Target| async move { probe(&target, None, limit).await.unwrap_err() };
+        assert!(reason(target("a", closed, Check::Tcp)).await.contains("refused"));
+        let late = probe(&target("a", silent_port, http("/")), None, Duration::from_millis(200)).await;
+        assert!(late.unwrap_err().contains("no answer"));
+        assert!(reason(target("a", silent_port, http("no path"))).await.contains("not valid"));
+        assert_eq!(probe(&target("a", silent_port, Check::Tcp), None, limit).await, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn application_must_answer_at_the_advertised_address() {
+        let limit = Duration::from_secs(20);
+        let advertised = Some(IpAddr::from([127, 0, 0, 2]));
+        let local = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = local.local_addr().unwrap().port();
+        let target_of = |port| target("a", port, Check::Tcp);
+        let error = probe(&target_of(port), advertised, limit).await.unwrap_err();
+        let expected = format!("answers at 127.0.0.1:{port} but not at 127.0.0.2:{port}, where balancers connect");
+        assert!(error.starts_with(&expected) && error.ends_with("make it listen on 0.0.0.0"), "{error}");
+        // No machine has this address, so that only the configured one can be tested.
+        assert_eq!(probe(&target_of(port), Some(IpAddr::from([192, 0, 2, 1])), limit).await, Ok(()));
+        let other = TcpListener::bind("127.0.0.2:0").await.unwrap();
+        let port = other.local_addr().unwrap().port();
+        assert_eq!(probe(&target_of(port), advertised, limit).await, Ok(()));
+        // Unlike a drop, this also stops the copy in a child process that another test has just forked.
+        SockRef::from(&other).shutdown(std::net::Shutdown::Both).unwrap();
+        let error = probe(&target_of(port), advertised, limit).await.unwrap_err();
+        assert!(error.starts_with(&format!("connection refused at 127.0.0.2:{port}")), "{error}");
+    }
+
+    #[tokio::test]
+    async fn application_does_not_notice_a_connect_test() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        for _ in 0..10 {
+            test_connect(listener.local_addr().unwrap()).await.unwrap();
+        }
+        // A busy machine may close a connection later than the kernel's delayed acknowledgement.
+        let mut noticed = 0;
+        while timeout(Duration::from_millis(100), listener.accept()).await.is_ok() {
+            noticed += 1;
+        }
+        assert!(noticed < 5, "{noticed} of 10");
+    }
+
+    #[tokio::test]
+    async fn endless_response_head_is_refused() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\n").await;
+            while stream.write_all(b"x-filler: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa\r\n").await.is_ok() {}
+        });
+        let error = probe(&target("a", port, http("/")), None, Duration::from_secs(10)).await.unwrap_err();
+        assert!(error.contains("failed"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn health_survives_a_change_of_targets() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let (targets, mut reports, _) = start(vec![target("web", port, Check::Tcp)]);
+        until(&mut reports, "up", |reports| reports.first().is_some_and(|r| r.state == AppState::Ready)).await;
+        let mut changed = target("web", port, Check::Tcp);
+        changed.app.domains.clear();
+        let more = target("more", port, Check::None);
+        targets.send_replace(Arc::new(vec![changed.clone(), more]));
+        reports.changed().await.unwrap();
+        let now = reports.get_and_update();
+        assert_eq!(now.len(), 2);
+        assert_eq!(
+            (&now[0].app.name, now[0].state),
+            (&"more".parse().unwrap(), AppState::Ready),
+            "not sorted, or an unchecked application is not ready"
+        );
+        assert_eq!(
+            (&now[1].app, now[1].state),
+            (&changed.app, AppState::Ready),
+            "a change of domains took the application down"
+        );
+    }
+
+    #[tokio::test]
+    async fn number_of_concurrent_probes_is_limited() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let (open, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+        let (counted, peak) = (Arc::clone(&open), Arc::clone(&most));
+        tokio::spawn(async move {
+            loop {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                let open = Arc::clone(&counted);
+                peak.fetch_max(open.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+                tokio::spawn(async move {
+                    let _ = stream.read(&mut [0; 1024]).await;
+                    sleep(Duration::from_millis(20)).await;
+                    // Decrement before responding, because the next probe can start right after the response.
+                    open.fetch_sub(1, Ordering::SeqCst);
+                    let _ = stream.write_all(b"HTTP/1.1 204 X\r\n\r\n").await;
+                });
+            }
+        });
+        // A probe may take as long as the interval: long enough for a busy machine.
+        let slow = |target| Target { interval: Duration::from_secs(5), ..target };
+        let targets = (0..200).map(|i| slow(target(&format!("a{i}"), port, http("/")))).collect();
+        let (_targets, mut reports, _) = start(targets);
+        let all_up =
+            |reports: &[LocalAppReport]| reports.len() == 200 && reports.iter().all(|r| r.state == AppState::Ready);
+        until(&mut reports, "all applications are up", all_up).await;
+        let most = most.load(Ordering::SeqCst);
+        assert!((2..=32).contains(&most), "{most} probes at the same time");
+    }
+}

@@ -1,0 +1,457 @@
+//! Applications as backends advertise them ("offers"), and their limits.
+
+mod limits;
+
+use std::fmt;
+use std::str::FromStr;
+
+pub use limits::AppLimits;
+use serde::{Deserialize, Serialize};
+
+use crate::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
+
+/// Maximum number of applications that one node may offer.
+pub const APPS_MAX: usize = 256;
+/// Maximum number of domains that one node may name, over all its applications.
+pub const DOMAINS_MAX: usize = 1024;
+/// Maximum number of applications with [`AppLimits`] that one node may offer. Their limits fit into one datagram.
+pub const LIMITED_APPS_MAX: usize = 50;
+/// Maximum size of an encoded offer.
+pub const OFFER_BYTES_MAX: usize = 64 * 1024;
+
+/// The protocol that balancers speak to a backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Protocol {
+    /// HTTP/1.1 in clear text.
+    Http,
+    /// HTTP/1.1 over TLS.
+    Https,
+    /// HTTP/2 in clear text, with prior knowledge.
+    H2c,
+    /// TCP connections.
+    Tcp,
+    /// UDP datagrams.
+    Udp,
+    // Add new protocols at the end: nodes encode a protocol as its position in this list.
+    /// TCP connections inside TLS.
+    Tls,
+}
+
+/// The kind of listen port that a balancer opens. HTTP and TCP applications cannot share a port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Transport {
+    /// HTTP requests, routed by host and path.
+    Http,
+    /// TCP connections, routed by port and by the server name in the client's TLS handshake (SNI).
+    Tcp,
+    /// UDP flows, routed by port alone.
+    Udp,
+}
+
+impl Transport {
+    /// Returns the name used in tables and JSON.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Http => "http",
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+        }
+    }
+}
+
+impl Protocol {
+    /// All protocols, in the order in which messages and tables list them.
+    pub const ALL: [Self; 6] = [Self::Http, Self::Https, Self::H2c, Self::Tcp, Self::Tls, Self::Udp];
+
+    /// Returns the name used in configurations.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Http => "http",
+            Self::Https => "https",
+            Self::H2c => "h2c",
+            Self::Tcp => "tcp",
+            Self::Tls => "tls",
+            Self::Udp => "udp",
+        }
+    }
+
+    /// Whether the balancer connects to the backend with TLS.
+    #[must_use]
+    pub fn is_tls(self) -> bool {
+        matches!(self, Self::Https | Self::Tls)
+    }
+
+    /// Returns the kind of listen port that the balancer opens for this protocol.
+    #[must_use]
+    pub fn transport(self) -> Transport {
+        match self {
+            Self::Http | Self::Https | Self::H2c => Transport::Http,
+            Self::Tcp | Self::Tls => Transport::Tcp,
+            Self::Udp => Transport::Udp,
+        }
+    }
+}
+
+impl fmt::Display for Protocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+impl FromStr for Protocol {
+    type Err = String;
+    fn from_str(text: &str) -> Result<Self, String> {
+        Self::ALL
+            .into_iter()
+            .find(|protocol| protocol.as_str() == text)
+            .ok_or_else(|| format!("protocol {text:?} is not known: use http, https, h2c, tcp, tls or udp"))
+    }
+}
+
+/// How a balancer chooses among the backends of a pool.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PolicyName {
+    /// Each backend in turn, in proportion to its weight.
+    #[default]
+    RoundRobin,
+    /// A random backend, in proportion to its weight.
+    Random,
+    /// The backend with the fewest open requests or connections in relation to its weight. In pools of more than 64
+    /// backends, the best of 16 random ones.
+    LeastConnections,
+    /// The less loaded of two random backends.
+    TwoChoices,
+    /// Always the same backend for a client address, as long as that backend is available.
+    Hash,
+}
+
+impl PolicyName {
+    /// Returns the name used in configurations.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::RoundRobin => "round-robin",
+            Self::Random => "random",
+            Self::LeastConnections => "least-connections",
+            Self::TwoChoices => "two-choices",
+            Self::Hash => "hash",
+        }
+    }
+}
+
+/// Version of the PROXY protocol header with which a balancer tells a backend the client's address. The header comes
+/// before the client's first byte.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ProxyProtocol {
+    /// Version 1, a line of text.
+    V1,
+    /// Version 2, binary.
+    V2,
+}
+
+impl ProxyProtocol {
+    /// Returns the name in the configuration.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::V1 => "v1",
+            Self::V2 => "v2",
+        }
+    }
+}
+
+/// One application as its backend advertises it.
+///
+/// `Ord` and `Eq` compare all fields: applications with the same name but different settings are not equal.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(from = "EncodedApp", into = "EncodedApp")]
+pub struct App {
+    /// The name. A node offers an application twice while its old program drains, at two ports.
+    pub name: AppName,
+    /// The protocol that balancers speak to the backend.
+    pub protocol: Protocol,
+    /// The backend's port, at the node's advertised address.
+    pub port: Port,
+    /// The port that balancers open for clients.
+    pub listen: Port,
+    /// The hosts that the application serves, sorted and without duplicates; empty means any host. For `tcp`, they are
+    /// compared with the server name in the client's TLS handshake. Always empty for `tls` and `udp`.
+    pub domains: Vec<DomainPattern>,
+    /// The path prefix that the application serves. Always `/` for `tcp`, `tls` and `udp`.
+    pub path: PathPrefix,
+    /// The backend's share of requests, relative to the other backends of the pool.
+    pub weight: Weight,
+    /// How to choose among the application's backends. With `None`, the balancer's own default applies.
+    pub policy: Option<PolicyName>,
+    /// Which PROXY protocol header the backend expects, if any. Only for `tcp`.
+    pub proxy_protocol: Option<ProxyProtocol>,
+    /// Whether balancers compress its text for clients that accept it. Only for HTTP.
+    pub compress: bool,
+    /// The limits of the application. Always empty for `udp`. They are not part of the encoding: nodes send them apart.
+    pub limits: AppLimits,
+}
+
+/// An application as nodes encode it. It can have no further fields, because nodes of different versions share a cluster.
+#[derive(Serialize, Deserialize)]
+struct EncodedApp {
+    name: AppName,
+    protocol: Protocol,
+    port: Port,
+    listen: Port,
+    domains: Vec<DomainPattern>,
+    path: PathPrefix,
+    weight: Weight,
+    policy: Option<PolicyName>,
+    extra: Option<Extra>,
+}
+
+/// A setting that only applications of some protocols can have. Add new ones at the end. Older nodes refuse the offers in
+/// which they occur.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum Extra {
+    ProxyProtocol1,
+    ProxyProtocol2,
+    Compress,
+}
+
+impl From<App> for EncodedApp {
+    fn from(app: App) -> Self {
+        let App { name, protocol, port, listen, domains, path, weight, policy, proxy_protocol, compress, limits: _ } =
+            app;
+        let extra = match proxy_protocol {
+            Some(ProxyProtocol::V1) => Some(Extra::ProxyProtocol1),
+            Some(ProxyProtocol::V2) => Some(Extra::ProxyProtocol2),
+            None => compress.then_some(Extra::Compress),
+        };
+        Self { name, protocol, port, listen, domains, path, weight, policy, extra }
+    }
+}
+
+impl From<EncodedApp> for App {
+    fn from(app: EncodedApp) -> Self {
+        let EncodedApp { name, protocol, port, listen, domains, path, weight, policy, extra } = app;
+        let (proxy_protocol, compress) = match extra {
+            Some(Extra::ProxyProtocol1) => (Some(ProxyProtocol::V1), false),
+            Some(Extra::ProxyProtocol2) => (Some(ProxyProtocol::V2), false),
+            Some(Extra::Compress) => (None, true),
+            None => (None, false),
+        };
+        let limits = AppLimits::default();
+        Self { name, protocol, port, listen, domains, path, weight, policy, proxy_protocol, compress, limits }
+    }
+}
+
+/// Whether a backend can take requests for an application.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum AppState {
+    /// The application does not answer yet. It gets no requests.
+    Starting,
+    /// The application answers and gets requests.
+    Ready,
+    /// Open requests and connections may finish. New ones go to other backends.
+    Draining,
+}
+
+impl AppState {
+    /// Returns the name used in tables and JSON.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Ready => "ready",
+            Self::Draining => "draining",
+        }
+    }
+}
+
+/// All applications that one node offers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offer {
+    /// The applications and their states, sorted by application.
+    pub apps: Vec<(App, AppState)>,
+}
+
+/// The limit that an offer exceeds, or the rule that it breaks.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum OfferError {
+    /// More than [`APPS_MAX`] applications.
+    #[error("a node offers at most {APPS_MAX} applications, these are {0}: split them over two nodes")]
+    Apps(usize),
+    /// More than [`DOMAINS_MAX`] domains.
+    #[error("a node offers at most {DOMAINS_MAX} domains, these are {0}: use a wildcard or split them over two nodes")]
+    Domains(usize),
+    /// More than [`LIMITED_APPS_MAX`] applications with limits.
+    #[error(
+        "a node offers at most {LIMITED_APPS_MAX} applications with limits (connections, connection-bandwidth, bandwidth), \
+         these are {0}: split them over two nodes"
+    )]
+    LimitedApps(usize),
+    /// More than [`OFFER_BYTES_MAX`] bytes.
+    #[error("a node's offer takes at most {OFFER_BYTES_MAX} bytes, this one takes {0}: use fewer or shorter domains")]
+    Bytes(usize),
+    /// Two applications with the same name and port.
+    #[error("two applications are named {0}: give each application of a node its own name")]
+    SameName(AppName),
+}
+
+impl Offer {
+    /// Checks the limits for one node. Call it before advertising an offer, and for every offer that arrives.
+    ///
+    /// # Errors
+    /// Returns the first limit or rule that the offer breaks.
+    pub fn check(&self) -> Result<(), OfferError> {
+        let domains = self.apps.iter().map(|(app, _)| app.domains.len()).sum();
+        if self.apps.len() > APPS_MAX {
+            return Err(OfferError::Apps(self.apps.len()));
+        }
+        if domains > DOMAINS_MAX {
+            return Err(OfferError::Domains(domains));
+        }
+        let limited = self.apps.iter().filter(|(app, _)| app.limits != AppLimits::default()).count();
+        if limited > LIMITED_APPS_MAX {
+            return Err(OfferError::LimitedApps(limited));
+        }
+        let bytes = self.encode().len();
+        if bytes > OFFER_BYTES_MAX {
+            return Err(OfferError::Bytes(bytes));
+        }
+        let mut names: Vec<(&AppName, Port)> = self.apps.iter().map(|(app, _)| (&app.name, app.port)).collect();
+        names.sort_unstable();
+        match names.windows(2).find(|pair| pair[0] == pair[1]) {
+            Some(pair) => Err(OfferError::SameName(pair[0].0.clone())),
+            None => Ok(()),
+        }
+    }
+
+    /// Encodes the offer as gossip does, to measure its size.
+    fn encode(&self) -> Vec<u8> {
+        // An offer holds only vectors, strings and numbers, which postcard always encodes without an error.
+        postcard::to_allocvec(self).unwrap_or_default()
+    }
+}
+
+impl App {
+    /// Sorts the domains, removes duplicates, and clears the fields that have no meaning for the protocol.
+    pub fn normalize(&mut self) {
+        if self.has_domains() {
+            self.domains.sort_unstable();
+            self.domains.dedup();
+        } else {
+            self.domains.clear();
+        }
+        if self.protocol.transport() != Transport::Http {
+            self.path = PathPrefix::root();
+            self.compress = false;
+        }
+        if self.protocol != Protocol::Tcp {
+            self.proxy_protocol = None;
+        }
+        if self.protocol == Protocol::Udp {
+            self.limits = AppLimits::default();
+        }
+    }
+
+    /// Whether the application can be limited to certain domains: its clients send a host name.
+    #[must_use]
+    pub fn has_domains(&self) -> bool {
+        self.protocol == Protocol::Tcp || self.protocol.transport() == Transport::Http
+    }
+
+    /// Creates an application for all hosts and paths, with the usual settings.
+    #[must_use]
+    pub fn new(name: AppName, protocol: Protocol, port: Port, listen: Port) -> Self {
+        Self {
+            name,
+            protocol,
+            port,
+            listen,
+            domains: Vec::new(),
+            path: PathPrefix::root(),
+            weight: Weight::default(),
+            policy: None,
+            proxy_protocol: None,
+            compress: false,
+            limits: AppLimits::default(),
+        }
+    }
+
+    /// Returns a note if the application has domains that only TLS clients can name. Other clients are disconnected.
+    #[must_use]
+    pub fn tls_note(&self) -> Option<String> {
+        let is_only_for_tls = self.protocol == Protocol::Tcp && !self.domains.is_empty();
+        is_only_for_tls.then(|| {
+            "it has a domain, so it gets only clients that begin with TLS and ask for that name: remove the domain to serve \
+             all clients"
+                .to_owned()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn app(name: &str) -> App {
+        App {
+            domains: vec!["example.com".parse().unwrap()],
+            ..App::new(name.parse().unwrap(), Protocol::Http, Port::new(8080).unwrap(), Port::new(80).unwrap())
+        }
+    }
+
+    #[test]
+    fn encoding_never_changes() {
+        // Nodes of different versions share a cluster: a changed order or a new field in between would break it.
+        let numbers = |protocol: Protocol| postcard::to_allocvec(&protocol).unwrap();
+        let all = [Protocol::Http, Protocol::Https, Protocol::H2c, Protocol::Tcp, Protocol::Udp, Protocol::Tls];
+        assert_eq!(all.map(numbers), [[0], [1], [2], [3], [4], [5]]);
+        let golden = b"\x03web\x00\x90\x3f\x50\x01\x0bexample.com\x01/\x64\x00\x00";
+        assert_eq!(postcard::to_allocvec(&app("web")).unwrap(), golden);
+        let extras = [(Some(ProxyProtocol::V1), false, 0), (Some(ProxyProtocol::V2), false, 1), (None, true, 2)];
+        for (proxy_protocol, compress, number) in extras {
+            let app = App { proxy_protocol, compress, ..app("web") };
+            let bytes = postcard::to_allocvec(&app).unwrap();
+            assert_eq!(bytes, [&golden[..golden.len() - 1], &[1, number]].concat());
+            assert_eq!(postcard::from_bytes::<App>(&bytes).unwrap(), app);
+        }
+    }
+
+    #[test]
+    fn normalize_clears_fields_without_meaning() {
+        let normal = |protocol| {
+            let mut app = App { protocol, path: "/x".parse().unwrap(), ..app("a") };
+            app.normalize();
+            (app.domains.len(), app.path.to_string())
+        };
+        assert_eq!(normal(Protocol::Https), (1, "/x".to_owned()));
+        assert_eq!(normal(Protocol::Tcp), (1, "/".to_owned()));
+        assert_eq!(normal(Protocol::Tls), (0, "/".to_owned()));
+        assert_eq!(normal(Protocol::Udp), (0, "/".to_owned()));
+    }
+
+    #[test]
+    fn application_is_offered_twice_only_at_two_ports() {
+        let offer = |port| {
+            let other = App { port: Port::new(port).unwrap(), ..app("web") };
+            Offer { apps: vec![(app("web"), AppState::Draining), (other, AppState::Ready)] }.check()
+        };
+        assert_eq!([offer(8081), offer(8080)], [Ok(()), Err(OfferError::SameName("web".parse().unwrap()))]);
+    }
+
+    #[test]
+    fn offers_beyond_the_limits_are_refused() {
+        let many =
+            |count: usize| Offer { apps: (0..count).map(|i| (app(&format!("a{i}")), AppState::Ready)).collect() };
+        assert_eq!(many(APPS_MAX).check(), Ok(()));
+        assert_eq!(many(APPS_MAX + 1).check(), Err(OfferError::Apps(APPS_MAX + 1)));
+        let mut wide = app("wide");
+        wide.domains = (0..=DOMAINS_MAX).map(|i| format!("d{i}.example.com").parse().unwrap()).collect();
+        let offer = Offer { apps: vec![(wide, AppState::Ready)] };
+        assert_eq!(offer.check(), Err(OfferError::Domains(DOMAINS_MAX + 1)));
+    }
+}

@@ -1,0 +1,344 @@
+//! A backend of one application, and how much this balancer uses it.
+
+mod app_load;
+mod bandwidth;
+mod condition;
+mod refusals;
+mod responses;
+
+use std::cell::Cell;
+use std::fmt;
+use std::net::SocketAddr;
+use std::num::NonZeroU32;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+pub use app_load::AppLoad;
+pub use bandwidth::{Pace, Transfer, Way, piece_bytes};
+pub use condition::{BackendHealth, CONNECT_LIMIT, Condition, ConnectFailure, HealthReason};
+pub use refusals::Refusals;
+pub use responses::{BOUNDS_MS, ResponseCounts, Responses};
+use tokio_util::sync::CancellationToken;
+
+use crate::app::{AppLimits, AppState, Protocol, ProxyProtocol};
+use crate::member::NodeId;
+use crate::name::{AppName, Hostname, NodeName, Weight};
+
+/// Time between two attempts of held requests to connect to a backend that refuses connections.
+const CONNECT_PAUSE_MS: u64 = 100;
+
+/// Load of one application at one address, and the part of its [`Condition`] that open requests watch. Kept while a
+/// member offers the application there, also while the backend is suspected. When its node goes down, the address gets
+/// a new `Load`.
+#[derive(Debug, Default)]
+pub struct Load {
+    /// Open requests and connections.
+    pub active: AtomicU32,
+    /// Requests and connections since the start.
+    pub requests: AtomicU64,
+    /// Requests and connections that failed because of the backend.
+    pub failures: AtomicU64,
+    /// Failures by period of 10 s. Each number has the period in its upper 32 bits, and the count in the lower ones.
+    recent_failures: [AtomicU64; 6],
+    /// Cancelled by [`Load::mark_removed`]: no member offers the application at this address any more, or its node went
+    /// down.
+    pub removed: CancellationToken,
+    /// Copy of `removed` for frequent checks: the token takes a lock that all threads share.
+    is_removed: AtomicBool,
+    /// Whether the application is starting or draining.
+    is_unready: AtomicBool,
+    /// The load of the application at all its addresses. Shared by all its `Load`s.
+    app: Arc<AppLoad>,
+    /// A [`BackendHealth`] as a number.
+    health: AtomicU8,
+    /// Time of the last sign of life, in milliseconds as counted by [`clock_ms`]; 0 means never.
+    succeeded_ms: AtomicU64,
+    /// Refused datagrams of a UDP application.
+    pub refusals: Refusals,
+    /// Time of the last failed connect, counted in the same way; 0 if the backend has accepted a connection since.
+    refused_ms: AtomicU64,
+    /// Time of the last response that began within [`QUICK`], counted like `succeeded_ms`.
+    quick_ms: AtomicU64,
+    /// HTTP responses.
+    pub responses: Responses,
+}
+
+/// A backend that answers a request within this time also answers a test request quickly.
+pub const QUICK: Duration = Duration::from_secs(1);
+
+impl Load {
+    /// Creates a load that also counts into `app`, the load of the whole application.
+    #[must_use]
+    pub fn for_app(app: Arc<AppLoad>) -> Self {
+        Self { app, ..Self::default() }
+    }
+
+    /// Returns the load of the whole application. It includes addresses that get no new requests.
+    #[must_use]
+    pub fn app(&self) -> &Arc<AppLoad> {
+        &self.app
+    }
+
+    /// Shows a new condition of the backend to its open requests.
+    pub fn set_condition(&self, condition: &Condition) {
+        self.health.store(condition.health_for_open_requests() as u8, Ordering::SeqCst);
+        self.is_unready.store(condition.app_state != AppState::Ready, Ordering::Relaxed);
+    }
+
+    /// Returns the health of the backend for open requests.
+    #[must_use]
+    pub fn health(&self) -> BackendHealth {
+        match self.health.load(Ordering::SeqCst) {
+            0 => BackendHealth::Healthy,
+            1 => BackendHealth::Suspected,
+            _ => BackendHealth::Down,
+        }
+    }
+
+    /// Whether the application is starting or draining, as the backend reports itself.
+    #[must_use]
+    pub fn is_unready(&self) -> bool {
+        self.is_unready.load(Ordering::Relaxed)
+    }
+
+    /// Whether the backend was removed: see [`Load::removed`].
+    #[must_use]
+    pub fn is_removed(&self) -> bool {
+        self.is_removed.load(Ordering::Acquire)
+    }
+
+    /// Marks the backend as removed and wakes all tasks that wait for [`Load::removed`].
+    pub fn mark_removed(&self) {
+        self.is_removed.store(true, Ordering::Release);
+        self.removed.cancel();
+    }
+
+    /// Records a sign of life at `now`: a response began, or bytes arrived from the backend.
+    pub fn record_success(&self, now: Instant) {
+        self.succeeded_ms.store(clock_ms(now), Ordering::Relaxed);
+    }
+
+    /// Records whether the backend has accepted a connection.
+    pub fn record_connect(&self, is_accepted: bool, now: Instant) {
+        self.refused_ms.store(if is_accepted { 0 } else { clock_ms(now) }, Ordering::Relaxed);
+    }
+
+    /// Whether a held request may connect. While the backend refuses connections, this is true for one caller every
+    /// 100 ms.
+    #[must_use]
+    pub fn may_connect(&self, now: Instant) -> bool {
+        let (last, now) = (self.refused_ms.load(Ordering::Relaxed), clock_ms(now));
+        let claim = || self.refused_ms.compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed).is_ok();
+        last == 0 || now >= last + CONNECT_PAUSE_MS && claim()
+    }
+
+    /// Records an HTTP response that began at `now`, `wait` after the request was sent.
+    pub fn record_response(&self, status: u16, now: Instant, wait: Duration) {
+        self.responses.record(status, wait);
+        let now = clock_ms(now);
+        self.succeeded_ms.store(now, Ordering::Relaxed);
+        if wait < QUICK {
+            self.quick_ms.store(now, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the time since the last response that began within [`QUICK`], or `None` if there was none.
+    #[must_use]
+    pub fn since_quick(&self, now: Instant) -> Option<Duration> {
+        since(&self.quick_ms, now)
+    }
+
+    /// Counts a failure.
+    pub fn record_failure(&self, now: Instant) {
+        self.failures.fetch_add(1, Ordering::Relaxed);
+        let period = clock_ms(now) / 10_000;
+        let add = |old| Some(if old >> 32 == period { old + 1 } else { period << 32 | 1 });
+        let count = self.recent_failures.get((period % 6) as usize);
+        let _ = count.map(|count| count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add));
+    }
+
+    /// Returns the number of failures in the last minute: in this period of 10 s and the 5 before it.
+    #[must_use]
+    pub fn recent_failures(&self, now: Instant) -> u64 {
+        let period = clock_ms(now) / 10_000;
+        let counts = self.recent_failures.iter().map(|count| count.load(Ordering::Relaxed));
+        counts.filter(|count| (count >> 32) + 6 > period).map(|count| count & u64::from(u32::MAX)).sum()
+    }
+
+    /// Returns the time since the last sign of life, or `None` if there was none.
+    #[must_use]
+    pub fn since_success(&self, now: Instant) -> Option<Duration> {
+        since(&self.succeeded_ms, now)
+    }
+}
+
+/// Returns the time since `last`, a time as counted by [`clock_ms`], or `None` if that is 0.
+fn since(last: &AtomicU64, now: Instant) -> Option<Duration> {
+    let last = last.load(Ordering::Relaxed);
+    (last > 0).then(|| Duration::from_millis(clock_ms(now).saturating_sub(last)))
+}
+
+/// Returns the milliseconds since the first call, plus 1 so that 0 can mean "never".
+fn clock_ms(now: Instant) -> u64 {
+    static BASE: OnceLock<Instant> = OnceLock::new();
+    let since = now.saturating_duration_since(*BASE.get_or_init(|| now));
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX).saturating_add(1)
+}
+
+/// One application at one address. Pools hold these.
+#[derive(Debug, Clone)]
+pub struct Backend {
+    /// The application.
+    pub app: AppName,
+    /// The node that runs it.
+    pub node: NodeId,
+    /// The node's name.
+    pub node_name: NodeName,
+    /// The address at which the application answers.
+    pub address: SocketAddr,
+    /// The protocol that it speaks.
+    pub protocol: Protocol,
+    /// For protocols with TLS, the application's first exact domain: the backend's certificate may be issued for it.
+    pub domain: Option<Hostname>,
+    /// Whether the application has domains, so that clients reach it only with one of them.
+    pub has_domains: bool,
+    /// The PROXY protocol header that it expects, if any.
+    pub proxy_protocol: Option<ProxyProtocol>,
+    /// Whether this balancer compresses its text for clients that accept it.
+    pub compress: bool,
+    /// This balancer's part of the application's limits.
+    pub limits: AppLimits,
+    /// Its full share of requests, relative to the other backends of the pool.
+    pub weight: Weight,
+    /// Its priority. Backends with a larger number get requests only while none with a smaller one takes them.
+    pub priority: u16,
+    /// How many tenths of its full share it gets now. Less than [`FULL_SHARE`] while it is new in its pool.
+    pub tenths: u8,
+    /// How much this balancer uses it.
+    pub load: Arc<Load>,
+}
+
+/// All tenths of a backend's full share.
+pub const FULL_SHARE: u8 = 10;
+
+impl Backend {
+    /// Returns its present share of requests, relative to the other backends of the pool.
+    #[must_use]
+    pub fn share(&self) -> u16 {
+        self.weight.get().saturating_mul(self.tenths.into())
+    }
+
+    /// Whether it has fewer requests and connections open than [`AppLimits::connections`] allows.
+    #[must_use]
+    pub fn has_room(&self) -> bool {
+        self.limits.connections.is_none_or(|limit| self.load.active.load(Ordering::Relaxed) < limit.get())
+    }
+}
+
+/// Names the application, the node and the address.
+impl fmt::Display for Backend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {} at {}", self.app, self.node_name, self.address)
+    }
+}
+
+impl PartialEq for Backend {
+    fn eq(&self, other: &Self) -> bool {
+        (self.node, self.address, self.protocol, &self.domain, self.proxy_protocol, self.weight)
+            == (other.node, other.address, other.protocol, &other.domain, other.proxy_protocol, other.weight)
+            && (&self.app, self.has_domains, self.compress, self.limits, self.tenths, self.priority)
+                == (&other.app, other.has_domains, other.compress, other.limits, other.tenths, other.priority)
+            && Arc::ptr_eq(&self.load, &other.load)
+    }
+}
+
+/// One use of a backend by a request or connection. Counts as open until dropped.
+#[derive(Debug)]
+pub struct Lease {
+    backend: Arc<Backend>,
+    is_ended: Cell<bool>,
+}
+
+impl Lease {
+    /// Starts a use of `backend` and counts it.
+    #[must_use]
+    pub fn new(backend: Arc<Backend>) -> Self {
+        backend.load.active.fetch_add(1, Ordering::Relaxed);
+        Self::begin(backend)
+    }
+
+    /// Starts a use of `backend` if its limit of connections allows one more.
+    #[must_use]
+    pub fn within_limit(backend: &Arc<Backend>) -> Option<Self> {
+        let limit = backend.limits.connections.map_or(u32::MAX, NonZeroU32::get);
+        let add = |active| (active < limit).then(|| active + 1);
+        backend.load.active.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        Some(Self::begin(Arc::clone(backend)))
+    }
+
+    fn begin(backend: Arc<Backend>) -> Self {
+        backend.load.app.begin();
+        backend.load.requests.fetch_add(1, Ordering::Relaxed);
+        Self { backend, is_ended: Cell::new(false) }
+    }
+
+    /// Ends the use before this is dropped, because the backend has done its part.
+    pub fn end(&self) {
+        if !self.is_ended.replace(true) {
+            self.backend.load.active.fetch_sub(1, Ordering::Relaxed);
+            self.backend.load.app.end();
+            if self.backend.limits.connections.is_some() {
+                self.backend.load.app.room.notify_one();
+            }
+        }
+    }
+
+    /// Returns the backend in use.
+    #[must_use]
+    pub fn backend(&self) -> &Arc<Backend> {
+        &self.backend
+    }
+
+    /// Counts a failure that the backend caused.
+    pub fn record_failure(&self, now: Instant) {
+        self.backend.load.record_failure(now);
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusing_backend_is_tried_once_each_100_ms() {
+        let (load, start) = (Load::default(), Instant::now());
+        let after = |ms| start + Duration::from_millis(ms);
+        assert!(load.may_connect(start) && load.may_connect(start));
+        load.record_connect(false, start);
+        assert_eq!(
+            [50, 99, 100, 101, 199, 200].map(|ms| load.may_connect(after(ms))),
+            [false, false, true, false, false, true]
+        );
+        load.record_connect(true, after(201));
+        assert!(load.may_connect(after(201)) && load.may_connect(after(201)));
+    }
+
+    #[test]
+    fn recent_failures_are_those_of_the_last_minute() {
+        let (load, start) = (Load::default(), Instant::now());
+        let after = |seconds| start + Duration::from_secs(seconds);
+        assert_eq!(load.recent_failures(start), 0);
+        [0, 0, 30, 45].into_iter().for_each(|second| load.record_failure(after(second)));
+        let counts = [45, 49, 75, 94, 106, 1000].map(|second| load.recent_failures(after(second)));
+        assert_eq!(counts, [4, 4, 2, 1, 0, 0]);
+        load.record_failure(after(1000));
+        assert_eq!((load.recent_failures(after(1000)), load.failures.load(Ordering::Relaxed)), (1, 5));
+    }
+}

@@ -1,0 +1,264 @@
+//! Load balancing policies: choosing one backend of a pool. Each policy has its own file.
+//!
+//! Tables are built together with the pool, so that a choice takes about the same time for 3 and for 10,000 backends.
+
+mod hash;
+mod least_connections;
+mod random;
+mod round_robin;
+mod tried;
+mod two_choices;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use hash::Ring;
+use random::Random;
+use round_robin::RoundRobin;
+use tried::TriedAddresses;
+
+use crate::app::PolicyName;
+use crate::backend::Backend;
+
+/// How often a policy chooses again if its choice was already tried. After that, the next untried backend in order is
+/// taken.
+const DRAWS: usize = 4;
+
+/// A policy with its state for one list of backends.
+#[derive(Debug)]
+pub struct Balancer {
+    policy: Policy,
+}
+
+#[derive(Debug)]
+enum Policy {
+    RoundRobin(RoundRobin),
+    Random(Random),
+    LeastConnections(RoundRobin),
+    TwoChoices,
+    Hash(Ring),
+}
+
+impl Balancer {
+    /// Creates a policy with fresh state.
+    #[must_use]
+    pub fn new(policy: PolicyName, backends: &[Arc<Backend>]) -> Self {
+        let turns = || RoundRobin::new(&shares(backends));
+        Self {
+            policy: match policy {
+                PolicyName::RoundRobin => Policy::RoundRobin(turns()),
+                PolicyName::Random => Policy::Random(Random::new(&shares(backends))),
+                PolicyName::LeastConnections => Policy::LeastConnections(turns()),
+                PolicyName::TwoChoices => Policy::TwoChoices,
+                PolicyName::Hash => Policy::Hash(Ring::new(backends)),
+            },
+        }
+    }
+
+    /// Creates the policy for a changed list of backends. A round continues at the backend whose turn is next, if that
+    /// backend is still in the list.
+    #[must_use]
+    pub fn next(&self, policy: PolicyName, last: &[Arc<Backend>], backends: &[Arc<Backend>]) -> Self {
+        let next = Self::new(policy, backends);
+        if let (Policy::RoundRobin(old), Policy::RoundRobin(new))
+        | (Policy::LeastConnections(old), Policy::LeastConnections(new)) = (&self.policy, &next.policy)
+        {
+            let place = |at: usize| backends.binary_search_by_key(&last.get(at)?.address, |b| b.address).ok();
+            new.resume(old.upcoming().find_map(place));
+        }
+        next
+    }
+
+    /// Returns the policy's name.
+    #[must_use]
+    pub fn policy(&self) -> PolicyName {
+        match self.policy {
+            Policy::RoundRobin(_) => PolicyName::RoundRobin,
+            Policy::Random(_) => PolicyName::Random,
+            Policy::LeastConnections(_) => PolicyName::LeastConnections,
+            Policy::TwoChoices => PolicyName::TwoChoices,
+            Policy::Hash(_) => PolicyName::Hash,
+        }
+    }
+
+    /// Chooses a backend whose address is not in `tried` and returns its index, or `None` if all were tried.
+    pub fn pick(&self, backends: &[Arc<Backend>], client: SocketAddr, tried: &[SocketAddr]) -> Option<usize> {
+        let tried = TriedAddresses::new(tried);
+        let mut last = 0;
+        for _ in 0..DRAWS {
+            let chosen = match &self.policy {
+                Policy::RoundRobin(turns) => turns.take(),
+                Policy::Random(random) => random.draw(),
+                Policy::LeastConnections(turns) => least_connections::pick(backends, turns, &tried),
+                Policy::TwoChoices => two_choices::pick(backends),
+                Policy::Hash(ring) => ring.find(backends, client.ip(), &tried),
+            };
+            let Some(at) = chosen else { break };
+            let backend = backends.get(at)?;
+            if !tried.contains(&backend.address) {
+                return Some(at);
+            }
+            last = at;
+        }
+        (last..backends.len()).chain(0..last).find(|at| !tried.contains(&backends[*at].address))
+    }
+}
+
+fn shares(backends: &[Arc<Backend>]) -> Vec<u16> {
+    backends.iter().map(|backend| backend.share()).collect()
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::net::IpAddr;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::app::{AppLimits, Protocol};
+    use crate::backend::{FULL_SHARE, Lease};
+    use crate::member::NodeId;
+    use crate::name::Weight;
+
+    pub(crate) fn backend(last_octet: u8, weight: u16) -> Arc<Backend> {
+        Arc::new(Backend {
+            app: "web".parse().unwrap(),
+            node: NodeId(u64::from(last_octet)),
+            node_name: format!("n{last_octet}").parse().unwrap(),
+            address: SocketAddr::from(([127, 0, 0, last_octet], 80)),
+            protocol: Protocol::Http,
+            domain: None,
+            has_domains: false,
+            proxy_protocol: None,
+            compress: false,
+            limits: AppLimits::default(),
+            weight: Weight::try_from(weight).unwrap(),
+            priority: 0,
+            tenths: FULL_SHARE,
+            load: Arc::default(),
+        })
+    }
+
+    /// Creates `count` backends, sorted by address.
+    pub(crate) fn many(count: usize, weight: impl Fn(usize) -> u16) -> Vec<Arc<Backend>> {
+        let at_address = |at: usize| {
+            let [_, high, middle, low] = u32::try_from(at).unwrap().to_be_bytes();
+            let address = SocketAddr::from(([10, high, middle, low], 80));
+            Arc::new(Backend { address, ..Backend::clone(&backend(1, weight(at))) })
+        };
+        (0..count).map(at_address).collect()
+    }
+
+    fn client(port: u16) -> SocketAddr {
+        SocketAddr::from(([10, 0, (port >> 8) as u8, port as u8], port))
+    }
+
+    const ALL: [PolicyName; 5] = [
+        PolicyName::RoundRobin,
+        PolicyName::Random,
+        PolicyName::LeastConnections,
+        PolicyName::TwoChoices,
+        PolicyName::Hash,
+    ];
+
+    #[test]
+    fn empty_or_exhausted_pool_has_no_choice() {
+        let backends = [backend(1, 100), backend(2, 100)];
+        let all: Vec<SocketAddr> = backends.iter().map(|b| b.address).collect();
+        for policy in ALL {
+            assert_eq!(Balancer::new(policy, &[]).pick(&[], client(1), &[]), None, "{policy:?}");
+            let balancer = Balancer::new(policy, &backends);
+            assert_eq!(balancer.pick(&backends, client(1), &all), None, "{policy:?}");
+            for _ in 0..50 {
+                assert_eq!(balancer.pick(&backends, client(1), &all[..1]), Some(1), "{policy:?}");
+            }
+        }
+    }
+
+    /// Chooses backends until none is left, and returns their addresses, sorted.
+    fn all_chosen(balancer: &Balancer, backends: &[Arc<Backend>], mut tried: Vec<SocketAddr>) -> Vec<SocketAddr> {
+        let before = tried.len();
+        while let Some(at) = balancer.pick(backends, client(7), &tried) {
+            tried.push(backends[at].address);
+            assert!(tried.len() <= before + backends.len(), "a backend was chosen twice");
+        }
+        let mut chosen = tried.split_off(before);
+        chosen.sort_unstable();
+        chosen
+    }
+
+    #[test]
+    fn last_untried_of_ten_thousand_are_found() {
+        let backends = many(10_000, |at| if at == 4321 { 1000 } else { 100 });
+        let (left, tried): (Vec<SocketAddr>, Vec<SocketAddr>) =
+            backends.iter().map(|backend| backend.address).partition(
+                |address| matches!(address.ip(), IpAddr::V4(ip) if ip.octets()[3] == 77 && ip.octets()[2] % 10 == 1),
+            );
+        assert_eq!((left.len(), tried.len()), (4, 9996));
+        for policy in ALL {
+            assert_eq!(all_chosen(&Balancer::new(policy, &backends), &backends, tried.clone()), left, "{policy:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn every_untried_backend_is_chosen_once(
+            weights in proptest::collection::vec(1_u16..=1000, 0..100),
+            tried in proptest::collection::vec(0_usize..100, 0..100),
+        ) {
+            let backends = many(weights.len(), |at| weights[at]);
+            let tried: Vec<SocketAddr> = tried.iter().filter_map(|at| Some(backends.get(*at)?.address)).collect();
+            let left: Vec<SocketAddr> =
+                backends.iter().map(|backend| backend.address).filter(|address| !tried.contains(address)).collect();
+            for policy in ALL {
+                prop_assert_eq!(&all_chosen(&Balancer::new(policy, &backends), &backends, tried.clone()), &left);
+            }
+        }
+    }
+
+    /// Keeps 40 requests open, ends the oldest of them and sends new ones, and returns the share of the second backend.
+    fn share_of_second(balancer: &Balancer, backends: &[Arc<Backend>]) -> f64 {
+        let (mut open, mut count) = (std::collections::VecDeque::new(), 0);
+        for port in 0..8000 {
+            let at = balancer.pick(backends, client(port), &[]).unwrap();
+            count += at;
+            open.push_back(Lease::new(Arc::clone(&backends[at])));
+            if open.len() > 40 {
+                open.pop_front();
+            }
+        }
+        count as f64 / 8000.0
+    }
+
+    #[test]
+    fn new_backend_gets_its_present_share_with_each_policy() {
+        for tenths in [1, 5] {
+            let new = Backend { tenths, ..Backend::clone(&backend(2, 100)) };
+            let backends = [backend(1, 100), Arc::new(new)];
+            let due = f64::from(tenths) / f64::from(tenths + FULL_SHARE);
+            for policy in ALL {
+                let share = share_of_second(&Balancer::new(policy, &backends), &backends);
+                assert!((due * 0.7..due * 1.3).contains(&share), "{policy:?}: {share} instead of {due}");
+            }
+        }
+    }
+
+    #[test]
+    fn shares_follow_weights() {
+        let backends = [backend(1, 100), backend(2, 300)];
+        for policy in ALL {
+            let balancer = Balancer::new(policy, &backends);
+            let mut counts = [0_u32; 2];
+            for port in 0..8000 {
+                counts[balancer.pick(&backends, client(port), &[]).unwrap()] += 1;
+            }
+            let share = f64::from(counts[1]) / 8000.0;
+            match policy {
+                PolicyName::RoundRobin | PolicyName::LeastConnections => assert_eq!(counts, [2000, 6000], "{policy:?}"),
+                PolicyName::Random | PolicyName::Hash => assert!((0.70..0.80).contains(&share), "{policy:?} {share}"),
+                // Both backends are idle, so the one with the larger weight always wins.
+                PolicyName::TwoChoices => assert_eq!(counts, [0, 8000], "{policy:?}"),
+            }
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! The `random` policy: a random choice by weight, with an alias table (Walker 1977, built as in Vose 1991).
+//!
+//! A draw reads one slot, however many backends there are. Each backend has a slot, and each slot has as many tickets
+//! as the sum of all weights. Example: backends A and B with weights 1 and 3 have slots of 4 tickets. In A's slot, 2
+//! tickets belong to A and 2 to B; in B's slot, all belong to B. So A has 2 of 8 tickets, which is exactly its share.
+
+#[derive(Debug)]
+pub(super) struct Random {
+    /// One slot for each backend.
+    slots: Vec<Slot>,
+    /// The sum of the weights: the number of tickets of a slot.
+    total: u64,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Slot {
+    /// Tickets below this belong to the slot's own backend.
+    bound: u32,
+    /// The backend that has the other tickets.
+    alias: u32,
+}
+
+impl Random {
+    pub(super) fn new(weights: &[u16]) -> Self {
+        let total: u64 = weights.iter().map(|weight| u64::from(*weight)).sum();
+        let count = weights.len() as u64;
+        // Tickets that each backend still has to get: its weight times the number of slots.
+        let mut left: Vec<u64> = weights.iter().map(|weight| u64::from(*weight) * count).collect();
+        let mut slots: Vec<Slot> =
+            (0..weights.len()).map(|at| Slot { bound: to_u32(total), alias: to_u32(at as u64) }).collect();
+        let (mut small, mut large): (Vec<usize>, Vec<usize>) = (0..left.len()).partition(|at| left[*at] < total);
+        while let (Some(few), Some(many)) = (small.pop(), large.last().copied()) {
+            slots[few] = Slot { bound: to_u32(left[few]), alias: to_u32(many as u64) };
+            left[many] -= total - left[few];
+            if left[many] < total {
+                large.pop();
+                small.push(many);
+            }
+        }
+        Self { slots, total }
+    }
+
+    /// Draws the index of a backend, or returns `None` if there is none.
+    pub(super) fn draw(&self) -> Option<usize> {
+        if self.slots.is_empty() {
+            return None;
+        }
+        let at = fastrand::usize(0..self.slots.len());
+        let Slot { bound, alias } = self.slots[at];
+        let is_own = fastrand::u64(0..self.total.max(1)) < u64::from(bound);
+        Some(if is_own { at } else { alias as usize })
+    }
+}
+
+/// Converts a number of tickets or an index. Shares are at most 10,000, so that this only fails beyond 400,000 backends.
+fn to_u32(number: u64) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn tickets_match_weights_exactly(
+            weights in proptest::collection::vec(1_u16..=1000, 1..300),
+        ) {
+            let random = Random::new(&weights);
+            let mut tickets = vec![0_u64; weights.len()];
+            for (at, slot) in random.slots.iter().enumerate() {
+                tickets[at] += u64::from(slot.bound);
+                tickets[slot.alias as usize] += random.total - u64::from(slot.bound);
+            }
+            let due: Vec<u64> = weights.iter().map(|weight| u64::from(*weight) * weights.len() as u64).collect();
+            prop_assert_eq!(tickets, due);
+        }
+    }
+
+    #[test]
+    fn draws_follow_weights_of_ten_thousand() {
+        let seed = fastrand::u64(..);
+        println!("seed {seed}");
+        fastrand::seed(seed);
+        let weights: Vec<u16> = (0..10_000).map(|at| if at % 100 == 7 { 900 } else { 100 }).collect();
+        let random = Random::new(&weights);
+        let to_heavy = (0..100_000).filter(|_| random.draw().unwrap() % 100 == 7).count();
+        // The heavy backends have 900 of 10,800, which is 8.33 %. The range is seven standard deviations of 87 draws.
+        assert!((7730..8940).contains(&to_heavy), "{to_heavy}");
+    }
+}

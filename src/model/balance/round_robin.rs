@@ -1,0 +1,203 @@
+//! The `round-robin` policy: backends take turns, in proportion to their weights and evenly spread.
+//!
+//! The order of the turns is computed once for a list of backends. A choice is one atomic increment of a position that
+//! all workers share, however many backends there are.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Maximum length of a schedule; weights that need a longer one are rounded. The exact weights of 40 backends with the
+/// default weight of 100 and one with 77, for example, fit.
+const SCHEDULE_MAX: usize = 4096;
+/// In large pools, the maximum length for each backend. Rounding errors stay below a sixteenth of the average weight.
+const TURNS_MAX: usize = 8;
+/// Up to this many backends, [`smooth_schedule`] is used. Its time grows with the square of their number.
+const SMOOTH_MAX: usize = 256;
+
+#[derive(Debug)]
+pub(super) struct RoundRobin {
+    /// Indices of the backends in the order of their turns.
+    schedule: Vec<u32>,
+    at: AtomicUsize,
+}
+
+impl RoundRobin {
+    pub(super) fn new(weights: &[u16]) -> Self {
+        Self { schedule: schedule(weights), at: AtomicUsize::new(0) }
+    }
+
+    /// Returns the backend whose turn it is, and moves on to the next turn.
+    pub(super) fn take(&self) -> Option<usize> {
+        let length = self.schedule.len();
+        if length == 0 {
+            return None;
+        }
+        // The counter wraps after 2^64 choices, which makes one round uneven.
+        let at = self.at.fetch_add(1, Ordering::Relaxed) % length;
+        Some(self.schedule[at] as usize)
+    }
+
+    /// Returns the backends of the coming round in order, without moving on.
+    pub(super) fn upcoming(&self) -> impl Iterator<Item = usize> {
+        let length = self.schedule.len();
+        let at = self.at.load(Ordering::Relaxed);
+        (0..length).map(move |i| self.schedule[(at.wrapping_add(i)) % length] as usize)
+    }
+
+    /// Continues with the first turn of this backend.
+    pub(super) fn resume(&self, backend: Option<usize>) {
+        if let Some(at) = backend.and_then(|b| self.schedule.iter().position(|turn| *turn as usize == b)) {
+            self.at.store(at, Ordering::Relaxed);
+        }
+    }
+}
+
+fn schedule(weights: &[u16]) -> Vec<u32> {
+    let weights = reduce(weights);
+    if weights.iter().all(|weight| *weight == 1) {
+        (0..weights.len()).map(index).collect()
+    } else if weights.len() <= SMOOTH_MAX {
+        smooth_schedule(&weights)
+    } else {
+        sorted_schedule(&weights)
+    }
+}
+
+/// Smooth weighted round robin (nginx's algorithm, 2012). In each turn, every backend gains its weight as credit; the
+/// one with the most credit gets the turn and pays the sum of all weights.
+fn smooth_schedule(weights: &[u32]) -> Vec<u32> {
+    let total: i64 = weights.iter().map(|weight| i64::from(*weight)).sum();
+    let mut credits = vec![0_i64; weights.len()];
+    (0..total)
+        .map(|_| {
+            let mut best = 0;
+            for at in 0..credits.len() {
+                credits[at] += i64::from(weights[at]);
+                if credits[at] > credits[best] {
+                    best = at;
+                }
+            }
+            credits[best] -= total;
+            index(best)
+        })
+        .collect()
+}
+
+/// Makes a schedule that is as smooth, in the time of a sort. Each backend's turns have equal distances, and the first
+/// turns of all backends are spread over the round by multiples of the golden ratio.
+fn sorted_schedule(weights: &[u32]) -> Vec<u32> {
+    const ROUND: u64 = 1 << 32;
+    let mut turns: Vec<(u64, u32)> = Vec::new();
+    for (at, weight) in weights.iter().enumerate() {
+        let first = (at as u64).wrapping_mul(0x9e37_79b9) % ROUND;
+        let place = |turn: u32| (u64::from(turn) * ROUND + first) / u64::from((*weight).max(1));
+        turns.extend((0..*weight).map(|turn| (place(turn), index(at))));
+    }
+    turns.sort_unstable();
+    turns.into_iter().map(|(_, at)| at).collect()
+}
+
+fn index(at: usize) -> u32 {
+    u32::try_from(at).unwrap_or(u32::MAX)
+}
+
+/// Divides the weights by their greatest common divisor. If their sum still exceeds the maximum length, rounds them,
+/// but to at least 1.
+fn reduce(weights: &[u16]) -> Vec<u32> {
+    let common = weights.iter().fold(0, |a, b| gcd(a, *b)).max(1);
+    let weights: Vec<u32> = weights.iter().map(|weight| u32::from(weight / common)).collect();
+    let total: u64 = weights.iter().map(|weight| u64::from(*weight)).sum();
+    let max = SCHEDULE_MAX.max(TURNS_MAX * weights.len()) as u64;
+    if total <= max {
+        return weights;
+    }
+    let coarser = |weight: u32| u32::try_from((u64::from(weight) * max + total / 2) / total).unwrap_or(u32::MAX);
+    weights.into_iter().map(|weight| coarser(weight).max(1)).collect()
+}
+
+fn gcd(a: u16, b: u16) -> u16 {
+    if b == 0 { a } else { gcd(b, a % b) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use super::*;
+    use crate::app::PolicyName;
+    use crate::balance::Balancer;
+    use crate::balance::tests::backend;
+
+    fn take(turns: &RoundRobin, count: usize) -> Vec<usize> {
+        (0..count).map(|_| turns.take().unwrap()).collect()
+    }
+
+    #[test]
+    fn equal_weights_take_turns() {
+        assert_eq!(take(&RoundRobin::new(&[100, 100, 100]), 7), [0, 1, 2, 0, 1, 2, 0]);
+    }
+
+    #[test]
+    fn turns_of_a_heavy_backend_are_spread() {
+        assert_eq!(take(&RoundRobin::new(&[500, 100, 100]), 7), [0, 0, 1, 0, 2, 0, 0]);
+    }
+
+    #[test]
+    fn whole_rounds_are_fair_from_any_start() {
+        let turns = RoundRobin::new(&[30, 20, 40]);
+        for start in 0..20 {
+            let mut counts = [0; 3];
+            for at in take(&turns, 27) {
+                counts[at] += 1;
+            }
+            assert_eq!(counts, [9, 6, 12], "start {start}");
+            turns.take();
+        }
+    }
+
+    #[test]
+    fn schedule_length_is_bounded() {
+        let weights: Vec<u16> = (0..1000).map(|i| 997 - (i % 5)).collect();
+        let turns = RoundRobin::new(&weights);
+        assert!(turns.schedule.len() <= 9 * 1000);
+        assert!((0..1000).all(|at| turns.schedule.contains(&at)));
+        let few = RoundRobin::new(&[997, 991, 983, 977, 971]);
+        assert!(few.schedule.len() <= SCHEDULE_MAX + 5);
+    }
+
+    #[test]
+    fn turns_of_ten_thousand_backends_are_spread() {
+        let weights: Vec<u16> = (0..10_000).map(|at| if at % 10 == 3 { 399 } else { 100 + at % 2 }).collect();
+        let turns = RoundRobin::new(&weights);
+        let round = turns.schedule.len();
+        assert!(round <= 9 * 10_000, "{round}");
+        let mut at = vec![Vec::new(); weights.len()];
+        for (turn, backend) in turns.schedule.iter().enumerate() {
+            at[*backend as usize].push(turn);
+        }
+        let mean = 130.0 / 8.0;
+        for (turns, weight) in at.iter().zip(&weights) {
+            assert!((turns.len() as f64 - f64::from(*weight) / mean).abs() <= 1.0, "{} of {weight}", turns.len());
+            let even = round / turns.len();
+            let gaps = turns.iter().zip(turns.iter().cycle().skip(1)).map(|(one, next)| (next + round - one) % round);
+            assert!(gaps.clone().all(|gap| gap * 10 > even * 9 && gap * 10 < even * 11), "{gaps:?} for {even}");
+        }
+    }
+
+    #[test]
+    fn turn_continues_when_the_list_changes() {
+        let pick =
+            |balancer: &Balancer, set: &[_]| balancer.pick(set, SocketAddr::from(([1, 1, 1, 1], 1)), &[]).unwrap();
+        let (a, b, c, d) = (backend(1, 1), backend(2, 1), backend(3, 1), backend(4, 1));
+        let abd = [a.clone(), b.clone(), d.clone()];
+        let first = Balancer::new(PolicyName::RoundRobin, &abd);
+        assert_eq!(pick(&first, &abd), 0);
+        // The next turn is b's, also after a leaves and c joins.
+        let bcd = [b.clone(), c.clone(), d.clone()];
+        let second = first.next(PolicyName::RoundRobin, &abd, &bcd);
+        assert_eq!([pick(&second, &bcd), pick(&second, &bcd)], [0, 1]);
+        // The next turn is d's. It leaves, so the one after it is next.
+        let abc = [a, b, c];
+        let third = second.next(PolicyName::RoundRobin, &bcd, &abc);
+        assert_eq!(pick(&third, &abc), 1, "b follows d");
+    }
+}

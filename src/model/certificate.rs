@@ -1,0 +1,194 @@
+//! Certificates: their names and their time of validity.
+
+mod managed;
+mod self_signed;
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+pub use managed::{CertificateName, Managed, ManagedCertificate};
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+pub use self_signed::SelfSigned;
+use webpki::{EndEntityCert, KeyUsage};
+
+use crate::name::Hostname;
+
+/// A certificate chain and its key, as paths to PEM files.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Certificate {
+    /// The chain, the leaf first.
+    pub chain: PathBuf,
+    /// The leaf's private key.
+    pub key: PathBuf,
+}
+
+/// The certificates of a file, the leaf first.
+pub type Chain = Vec<CertificateDer<'static>>;
+
+/// Settings for the certificates of backends (`[lb.backend-tls]`).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackendTls {
+    /// Whether certificates are verified.
+    pub verify: bool,
+    /// A PEM file of authorities, or of the backends' own certificates. Without it, the authorities of this machine
+    /// count.
+    pub ca: Option<PathBuf>,
+    /// The name that all certificates must have. Without it, each must have its application's first domain, its node's
+    /// name or its node's address.
+    pub server_name: Option<Hostname>,
+}
+
+impl Default for BackendTls {
+    fn default() -> Self {
+        Self { verify: true, ca: None, server_name: None }
+    }
+}
+
+/// Reads all certificates of a PEM file, in their order. Returns `None` if there are none, or if one is invalid.
+#[must_use]
+pub fn read_chain(pem: &[u8]) -> Option<Chain> {
+    let chain: Vec<_> = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().ok()?;
+    (!chain.is_empty() && chain.iter().all(|certificate| EndEntityCert::try_from(certificate).is_ok())).then_some(chain)
+}
+
+/// Returns the DNS names of a certificate in lower case, wildcards as `*.example.com`.
+#[must_use]
+pub fn dns_names(certificate: &CertificateDer<'_>) -> Vec<String> {
+    let Ok(certificate) = EndEntityCert::try_from(certificate) else { return Vec::new() };
+    certificate.valid_dns_names().map(str::to_ascii_lowercase).collect()
+}
+
+/// Whether a certificate is for an IP address.
+#[must_use]
+pub fn is_for_address(certificate: &CertificateDer<'_>, address: IpAddr) -> bool {
+    let address = ServerName::from(address);
+    EndEntityCert::try_from(certificate)
+        .is_ok_and(|certificate| certificate.verify_is_valid_for_subject_name(&address).is_ok())
+}
+
+/// Whether a certificate has this public key, which is given as in its `subjectPublicKey`.
+#[must_use]
+pub fn has_public_key(certificate: &CertificateDer<'_>, key: &[u8]) -> bool {
+    EndEntityCert::try_from(certificate)
+        .is_ok_and(|certificate| !key.is_empty() && certificate.subject_public_key_info().ends_with(key))
+}
+
+/// Returns the identifier of the issuer's key and the serial number, which together identify a certificate. Returns `None`
+/// if the certificate has no such identifier.
+#[must_use]
+pub fn issuer_key_and_serial(certificate: &CertificateDer<'_>) -> Option<(Vec<u8>, Vec<u8>)> {
+    /// The object identifier of the extension `authorityKeyIdentifier` in DER (RFC 5280, 4.2.1.1).
+    const EXTENSION: [u8; 5] = [6, 3, 0x55, 0x1d, 0x23];
+    let serial = EndEntityCert::try_from(certificate).ok()?.serial().to_vec();
+    let start = certificate.windows(EXTENSION.len()).position(|bytes| bytes == EXTENSION)? + EXTENSION.len();
+    // An octet string with a sequence, whose first element is the identifier. All are shorter than 128 bytes.
+    let [4, _, 0x30, _, 0x80, length, rest @ ..] = &certificate[start..] else { return None };
+    Some((rest.get(..usize::from(*length))?.to_vec(), serial))
+}
+
+/// Returns the position of the first host certificate in a file of authorities that was signed neither by one of them
+/// nor by itself.
+#[must_use]
+pub fn position_without_issuer(authorities: &[CertificateDer<'_>]) -> Option<usize> {
+    let parsed: Vec<EndEntityCert<'_>> =
+        authorities.iter().map(EndEntityCert::try_from).collect::<Result<_, _>>().unwrap_or_default();
+    let is_signed = |one: &EndEntityCert<'_>| parsed.iter().any(|other| other.subject() == one.issuer());
+    parsed.iter().position(|one| one.valid_dns_names().next().is_some() && !is_signed(one))
+}
+
+/// Whether a certificate with this name covers `host`. If `host` is a wildcard, it must cover every host one label
+/// below it. Both are in lower case.
+#[must_use]
+pub fn covers(name: &str, host: &str) -> bool {
+    let parent = host.split_once('.').map(|(_, parent)| parent);
+    name == host || name.strip_prefix("*.").is_some_and(|below| Some(below) == parent)
+}
+
+/// Returns the first and the last moment at which a certificate is valid, or `None` if it has no such dates.
+#[must_use]
+pub fn validity(certificate: &CertificateDer<'_>) -> Option<(SystemTime, SystemTime)> {
+    let certificate = EndEntityCert::try_from(certificate).ok()?;
+    // webpki checks the time first, and its errors hold the dates. So verify the certificate once too early and once
+    // too late.
+    let verify = |at| {
+        let time = UnixTime::since_unix_epoch(at);
+        certificate.verify_for_usage(&[], &[], &[], time, KeyUsage::server_auth(), None, None).err()
+    };
+    let system = |time: UnixTime| UNIX_EPOCH + Duration::from_secs(time.as_secs());
+    match (verify(Duration::ZERO)?, verify(Duration::from_secs(u64::MAX))?) {
+        (webpki::Error::CertNotValidYet { not_before, .. }, webpki::Error::CertExpired { not_after, .. }) => {
+            Some((system(not_before), system(not_after)))
+        }
+        _ => None,
+    }
+}
+
+/// The remedy for a certificate that has expired or will soon.
+pub const RENEW: &str = "renew it, then scrimp reload";
+/// From this many days before its end on, a certificate is a problem.
+const WARNING_DAYS: u64 = 14;
+
+/// Returns why clients refuse the certificate in `path` at `now`, or `None` if it is valid.
+#[must_use]
+pub fn validity_error(
+    path: &Path,
+    (from, until): (SystemTime, SystemTime),
+    now: SystemTime,
+    remedy: &str,
+) -> Option<String> {
+    let (shown, date) = (path.display(), |time| humantime::format_rfc3339_seconds(time));
+    if now > until {
+        Some(format!("the certificate {shown} expired on {}: {remedy}", date(until)))
+    } else if now < from {
+        Some(format!(
+            "the certificate {shown} is not valid before {}: set this machine's clock, or use another certificate",
+            date(from)
+        ))
+    } else {
+        None
+    }
+}
+
+/// Returns a warning if the certificate in `path` expires within 14 days.
+#[must_use]
+pub fn expiry_warning(path: &Path, until: SystemTime, now: SystemTime, remedy: &str) -> Option<String> {
+    let days = until.duration_since(now).ok()?.as_secs() / (24 * 3600);
+    (days < WARNING_DAYS).then(|| format!("the certificate {} expires in {days} days: {remedy}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wildcard_name_covers_one_label() {
+        assert!(covers("example.com", "example.com") && covers("*.example.com", "www.example.com"));
+        assert!(covers("*.example.com", "*.example.com"));
+        assert!(!covers("*.example.com", "example.com") && !covers("*.example.com", "a.b.example.com"));
+        assert!(!covers("example.com", "www.example.com") && !covers("*.com", "com"));
+    }
+
+    #[test]
+    fn files_without_certificates_are_refused() {
+        let (begin, end) = ("-----BEGIN CERTIFICATE-----\n", "-----END CERTIFICATE-----\n");
+        assert_eq!(read_chain(b""), None);
+        assert_eq!(read_chain(b"hello"), None);
+        assert_eq!(read_chain(format!("{begin}AAAA\n{end}").as_bytes()), None);
+        assert_eq!(read_chain(format!("{begin}!!\n{end}").as_bytes()), None);
+    }
+
+    #[test]
+    fn names_and_validity_are_read() {
+        let key = rcgen::KeyPair::generate().unwrap();
+        let mut wanted =
+            rcgen::CertificateParams::new(["Shop.example".to_owned(), "*.shop.example".to_owned()]).unwrap();
+        wanted.not_before = rcgen::date_time_ymd(2020, 1, 1);
+        wanted.not_after = rcgen::date_time_ymd(2020, 1, 2);
+        let chain = read_chain(wanted.self_signed(&key).unwrap().pem().as_bytes()).unwrap();
+        assert_eq!(dns_names(&chain[0]), ["shop.example", "*.shop.example"]);
+        let day = |number: u64| UNIX_EPOCH + Duration::from_secs(number * 24 * 3600);
+        assert_eq!(validity(&chain[0]), Some((day(18262), day(18263))));
+    }
+}

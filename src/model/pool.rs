@@ -1,0 +1,357 @@
+//! Assigns backends to routes.
+//!
+//! A route is a listen port, a host and a path prefix. Its pool holds the backends that offer it. Backends of one
+//! application may offer different routes; each serves its own. If several applications claim one route, it belongs to
+//! the one that had it first, or else to the one with the smallest name. The others are listed in [`Pools::refused`].
+//!
+//! The [`Condition`] of an endpoint decides whether it gets requests:
+//!
+//! - A state that the backend reports itself (starting, draining, leaving) counts at once.
+//! - A backend is suspected while it does not answer this balancer's probes. It is down if gossip also takes its node
+//!   for down. Data that it sent within the last second ([`EVIDENCE`]) outweighs both.
+//! - A backend is also suspected while this balancer cannot connect to the application, or while the application
+//!   answers nothing.
+//! - If a route has no healthy backend left, the suspected ones serve it as a last resort, or else those that are down.
+//!
+//! Among these, the backends with the smallest priority number serve. The others are spares: a request goes to one of them
+//! if it cannot be sent to any of the first. Only lists name priorities.
+//!
+//! A backend that joins others gets its full share of requests only after 10 s (`slow_start`).
+//!
+//! An application whose backends run no scrimp is served like the others ([`ListedApp`]).
+//!
+//! An HTTP route of port 80 is copied to port 443 if there is a certificate for its host ([`SecureHosts`]).
+//!
+//! An HTTP route stays for a minute after its last backend has left, so that clients are not told that it never existed.
+//!
+//! Offers are also refused if they lead to an address that a balancer must not connect to (`destination`), if
+//! `lb.allow` forbids them, or if an application on the balancer's own machine has the listen port
+//! ([`Pools::local_ports`]).
+//!
+//! [`Pools`] is immutable. Values that connections change (counters, the position of round robin) are atomics behind
+//! `Arc`s. [`Pools::next`] carries them over.
+
+mod allow;
+mod claims;
+mod destination;
+mod endpoint;
+mod https;
+mod local_ports;
+mod offers;
+mod routes;
+mod slow_start;
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+pub use allow::{Allow, AllowRule};
+use claims::Assignment;
+use destination::ClusterMap;
+pub use destination::Machine;
+use endpoint::Endpoints;
+pub use endpoint::{ConnectFailures, EVIDENCE, Endpoint, EndpointKey, Unreachable};
+pub use https::{AutoHttps, SecureHosts};
+pub use local_ports::{LocalApp, LocalPorts, RESTART};
+use offers::Offers;
+pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
+
+use crate::app::{App, AppState, PolicyName};
+use crate::backend::{AppLoad, Backend, BackendHealth, HealthReason, Lease, Load};
+use crate::balance::Balancer;
+use crate::member::{Member, NodeId, Role, Roster};
+use crate::name::{AppName, Port};
+
+/// The balancer's own settings and observations for turning a roster into pools.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Rules {
+    /// The claims that backends may make.
+    pub allow: Allow,
+    /// The policy of applications that name none.
+    pub policy: PolicyName,
+    /// The machine on which this balancer runs.
+    pub machine: Machine,
+    /// The endpoints to which this balancer cannot connect. They get requests only as a last resort.
+    pub connect_failures: Arc<ConnectFailures>,
+    /// The hosts that are served on port 443 without a setting of their backends.
+    pub secure_hosts: SecureHosts,
+    /// The applications whose backends run no scrimp.
+    pub listed: Arc<Vec<ListedApp>>,
+}
+
+/// An application whose backends run no scrimp. This balancer has their addresses from a list.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedApp {
+    /// The application, with the port and the weight of backends for which the list has none.
+    pub app: App,
+    /// The backends.
+    pub backends: Vec<ListedBackend>,
+}
+
+/// A backend that runs no scrimp.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedBackend {
+    /// The backend as a member that offers only its application.
+    pub member: Member,
+    /// Its priority: see [`Backend::priority`].
+    pub priority: u16,
+}
+
+/// The backends of one route, and how to choose among them.
+#[derive(Debug)]
+pub struct Pool {
+    /// The application that the route belongs to.
+    pub app: AppName,
+    /// The backends that get new requests, sorted by address. May be empty.
+    pub backends: Vec<Arc<Backend>>,
+    /// The backends with larger priority numbers, the smallest first. They get the requests that none of `backends` takes.
+    pub spares: Vec<Arc<Backend>>,
+    /// Whether `backends` are suspected or down, and used only because the route has no healthy one.
+    pub is_last_resort: bool,
+    /// The policy and its state.
+    pub balancer: Balancer,
+}
+
+impl Pool {
+    /// Returns how many requests and connections of the application are open, at all its addresses.
+    #[must_use]
+    pub fn app_uses(&self) -> u32 {
+        self.backends.first().map_or(0, |backend| backend.load.app().open())
+    }
+
+    /// Chooses a backend that is not in `tried`. Returns `None` if no such backend is left, or if all have as many
+    /// connections as their limits allow. The policy `hash` goes by the address of `client`.
+    pub fn pick(&self, client: SocketAddr, tried: &[SocketAddr]) -> Option<Lease> {
+        let backend = self.choose(client, tried)?;
+        match backend.limits.connections {
+            None => Some(Lease::new(Arc::clone(backend))),
+            Some(_) => Lease::within_limit(backend).or_else(|| self.pick_with_room(client, tried, backend.address)),
+        }
+    }
+
+    fn choose(&self, client: SocketAddr, tried: &[SocketAddr]) -> Option<&Arc<Backend>> {
+        match self.balancer.pick(&self.backends, client, tried) {
+            Some(at) => self.backends.get(at),
+            None => self.choose_spare(tried),
+        }
+    }
+
+    fn choose_spare(&self, tried: &[SocketAddr]) -> Option<&Arc<Backend>> {
+        let untried = self.spares.iter().filter(|spare| !tried.contains(&spare.address));
+        untried.min_by_key(|spare| (spare.priority, spare.load.active.load(Ordering::Relaxed)))
+    }
+
+    /// Chooses another backend because `full` has reached its limit of connections.
+    #[cold]
+    fn pick_with_room(&self, client: SocketAddr, tried: &[SocketAddr], full: SocketAddr) -> Option<Lease> {
+        let mut tried = [tried, &[full]].concat();
+        while let Some(backend) = self.choose(client, &tried) {
+            let lease = Lease::within_limit(backend);
+            if lease.is_some() {
+                return lease;
+            }
+            tried.push(backend.address);
+        }
+        None
+    }
+
+    /// Returns the backends that [`Pool::pick`] can choose, with the spares.
+    pub fn all_backends(&self) -> impl Iterator<Item = &Arc<Backend>> {
+        self.backends.iter().chain(&self.spares)
+    }
+
+    /// Returns the application's load if a backend that is not in `tried` has a limit of connections. If [`Pool::pick`] has
+    /// found no backend, that limit is reached, and requests can wait for [`AppLoad::room`].
+    #[must_use]
+    pub fn limited_app(&self, tried: &[SocketAddr]) -> Option<&Arc<AppLoad>> {
+        let is_limited =
+            |backend: &&Arc<Backend>| backend.limits.connections.is_some() && !tried.contains(&backend.address);
+        self.all_backends().find(is_limited).map(|backend| backend.load.app())
+    }
+
+    /// Whether all backends have as many connections as their limits allow.
+    #[must_use]
+    pub fn are_backends_full(&self) -> bool {
+        self.all_backends().next().is_some() && !self.all_backends().any(|backend| backend.has_room())
+    }
+}
+
+/// An offer that this balancer does not serve, or not in full.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Refused {
+    /// The node that makes the offer.
+    pub node: NodeId,
+    /// The application.
+    pub app: AppName,
+    /// The reason, for people to read.
+    pub reason: String,
+    /// The remedy, for people to read.
+    pub remedy: &'static str,
+}
+
+/// All routes that this balancer can serve now, and all endpoints.
+#[derive(Debug, Default)]
+pub struct Pools {
+    /// The routes of each listen port. `true` stands for UDP, whose ports are independent of TCP ports.
+    pub ports: BTreeMap<(Port, bool), PortRoutes>,
+    /// All routes, sorted by port, host and path.
+    pub routes: Vec<Route>,
+    /// All refused offers, sorted.
+    pub refused: Vec<Refused>,
+    /// Ports of this machine that this balancer does not open, because an application here has them or had them until
+    /// [`RESTART`] ago.
+    pub local_ports: LocalPorts,
+    /// The address that this balancer advertises.
+    pub own_address: Option<IpAddr>,
+    /// All endpoints that members offer, also those that drain and those of nodes that are down.
+    pub endpoints: HashMap<EndpointKey, Endpoint>,
+    /// Earlier loads of endpoints whose node was gone or down, as long as they have open connections.
+    pub former_loads: HashMap<EndpointKey, Vec<Arc<Load>>>,
+    /// The applications whose backends run no scrimp.
+    pub listed: Arc<Vec<ListedApp>>,
+    /// See [`SecureHosts::redirect`].
+    pub https_redirect: bool,
+    /// Time at which the pools must be computed again even if the roster does not change: an endpoint that is healthy
+    /// only because of [`EVIDENCE`] may be suspected by then, a local port free, a route at its end, or the share of a new
+    /// backend grows.
+    pub recheck_at: Option<Instant>,
+}
+
+impl Pools {
+    /// Whether clients of the HTTP port `clear` must use HTTPS for this host and request target: the same application
+    /// answers them at `tls`, with a certificate that every balancer has.
+    #[must_use]
+    pub fn redirects(&self, clear: Port, tls: Port, host: &str, target: &str) -> bool {
+        let (Some(PortRoutes::Http(from)), Some(PortRoutes::Http(to))) = (self.stream(clear), self.stream(tls)) else {
+            return false;
+        };
+        let app = |routes: &HttpRoutes| Some(routes.route(host, target).ok()??.app.clone());
+        from.redirects(host) && app(from).is_some_and(|clear| app(to) == Some(clear))
+    }
+
+    /// Returns the routes of a listen port for HTTP or TCP.
+    #[must_use]
+    pub fn stream(&self, port: Port) -> Option<&PortRoutes> {
+        self.ports.get(&(port, false))
+    }
+
+    /// Computes the pools for a new roster. Takes over the state of everything that stays. Call [`Pools::update_loads`]
+    /// after publishing the result.
+    #[must_use]
+    pub fn next(&self, roster: &Roster, rules: &Rules, now: Instant) -> Self {
+        let map = ClusterMap::new(roster, &rules.machine);
+        let own_address = roster.this_node().map(|me| me.address.ip());
+        let local_ports = local_ports::find(&self.local_ports, roster, &map, now);
+        let endpoints = Endpoints::new(&self.endpoints, &rules.connect_failures, now);
+        let mut offers = Offers {
+            allow: &rules.allow,
+            map,
+            endpoints,
+            claims: BTreeMap::new(),
+            refused: Vec::new(),
+            balancers: roster.active(Role::Balancer),
+        };
+        offers.add_all(roster);
+        offers.add_listed(&rules.listed, roster.me);
+        let mut assignment = Assignment::new(self, rules.policy, offers.refused, now);
+        assignment.add_routes(offers.claims, &local_ports);
+        assignment.keep_routes(&local_ports);
+        let Assignment { mut routes, mut refused, recheck_at: grows_at, .. } = assignment;
+        rules.secure_hosts.add_copies(&mut routes, &local_ports);
+        refused.sort();
+        refused.dedup();
+        let (endpoints, recheck_at) = offers.endpoints.finish();
+        let former_loads = self.former_loads(&endpoints);
+        let route_ends = routes.iter().filter_map(|route| route.ends_at);
+        let times = local_ports.values().filter_map(LocalApp::free_at).chain(route_ends);
+        let recheck_at = times.chain(recheck_at).chain(grows_at).min();
+        let (ports, listed) = (routes::by_port(&routes), Arc::clone(&rules.listed));
+        let https_redirect = rules.secure_hosts.redirect;
+        Self {
+            ports,
+            routes,
+            refused,
+            local_ports,
+            own_address,
+            endpoints,
+            former_loads,
+            listed,
+            https_redirect,
+            recheck_at,
+        }
+    }
+
+    /// Returns the loads that `next` has not, and that still have open connections.
+    fn former_loads(&self, next: &HashMap<EndpointKey, Endpoint>) -> HashMap<EndpointKey, Vec<Arc<Load>>> {
+        let mut all = self.former_loads.clone();
+        for (key, Endpoint { load, .. }) in &self.endpoints {
+            if !next.get(key).is_some_and(|next| Arc::ptr_eq(&next.load, load)) {
+                all.entry(key.clone()).or_default().push(Arc::clone(load));
+            }
+        }
+        all.retain(|_, loads| {
+            loads.retain(|load| load.active.load(Ordering::SeqCst) > 0);
+            !loads.is_empty()
+        });
+        all
+    }
+
+    /// Returns the number of open requests and connections at each endpoint, also of those from before its node was gone for
+    /// a moment.
+    pub fn open(&self) -> impl Iterator<Item = (&EndpointKey, u32)> {
+        let present = self.endpoints.iter().map(|(key, endpoint)| (key, &endpoint.load));
+        let former = self.former_loads.iter().flat_map(|(key, loads)| loads.iter().map(move |load| (key, load)));
+        present.chain(former).map(|(key, load)| (key, load.active.load(Ordering::SeqCst)))
+    }
+
+    /// Returns the applications to which this balancer cannot connect, sorted.
+    #[must_use]
+    pub fn unreachable(&self) -> Vec<Unreachable> {
+        let Some(from) = self.own_address else { return Vec::new() };
+        let unreachable = |((app, address), endpoint): (&EndpointKey, &Endpoint)| match endpoint.condition.reason {
+            HealthReason::CannotConnect { failure, .. } if endpoint.condition.app_state == AppState::Ready => {
+                let (node, node_name) = (endpoint.node, endpoint.node_name.clone());
+                Some(Unreachable { app: app.clone(), address: *address, node, node_name, failure, from })
+            }
+            _ => None,
+        };
+        let mut all: Vec<Unreachable> = self.endpoints.iter().filter_map(unreachable).collect();
+        all.sort();
+        all
+    }
+
+    /// Tells open requests the conditions of their backends in `next`. Cancels [`Load::removed`] of each load that
+    /// `next` does not have: its endpoint is gone, or its node went down.
+    pub fn update_loads(&self, next: &Self) {
+        for (key, Endpoint { load, .. }) in &self.endpoints {
+            let new = next.endpoints.get(key);
+            if !new.is_some_and(|new| Arc::ptr_eq(&new.load, load)) {
+                // Before the removal: requests that are cut read the health to decide whether they can be repeated.
+                if let Some(new) = new.filter(|new| new.condition.health() == BackendHealth::Down) {
+                    load.set_condition(&new.condition);
+                }
+                load.mark_removed();
+            }
+        }
+        next.endpoints.values().for_each(|endpoint| endpoint.load.set_condition(&endpoint.condition));
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
+impl Pools {
+    /// For tests: returns the load of each endpoint.
+    pub fn loads(&self) -> impl Iterator<Item = &Arc<Load>> {
+        self.endpoints.values().map(|endpoint| &endpoint.load)
+    }
+
+    /// For tests: returns how many endpoints are suspected or down.
+    #[must_use]
+    pub fn unhealthy(&self) -> usize {
+        self.endpoints.values().filter(|endpoint| endpoint.condition.health() != BackendHealth::Healthy).count()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,50 @@
+//! Creates invitations for new machines.
+
+use std::sync::Arc;
+
+use scrimp_admin::InviteRequest;
+use scrimp_model::member::{Member, Role, Roster};
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::mpsc;
+
+use crate::Node;
+
+/// Number of requests that can wait.
+const REQUESTS_MAX: usize = 4;
+/// Maximum number of balancers whose addresses a new machine gets.
+const ADDRESSES_MAX: usize = 8;
+
+/// Starts to answer requests for invitations. Returns the channel for them.
+pub(crate) fn serve(node: &mut Node) -> mpsc::Sender<InviteRequest> {
+    let (requests, mut received) = mpsc::channel::<InviteRequest>(REQUESTS_MAX);
+    let (gossip, closed) = (Arc::clone(&node.gossip), node.closed.clone());
+    let configured: Vec<String> = node.config.cluster.seed_urls().map(str::to_owned).collect();
+    node.spawn(async move {
+        while let Some(Some(request)) = closed.run_until_cancelled(received.recv()).await {
+            let seeds = seeds(&gossip.roster.get(), &configured);
+            let invitation = gossip.invite(seeds, request.valid_for).await;
+            let _ = request.answer.send(invitation.map(|invitation| invitation.to_string()));
+        }
+        closed.cancelled().await;
+    });
+    requests
+}
+
+/// Returns the seeds for a new machine: the addresses of the balancers, this one first, and the seeds of this node. So the
+/// machine can join while it has no access to a seed store yet.
+fn seeds(roster: &Roster, configured: &[String]) -> Vec<String> {
+    let mut balancers: Vec<&Member> = roster.members.iter().filter(|member| is_used(member)).collect();
+    balancers.sort_by_key(|member| (member.id != roster.me, member.address));
+    let mut seeds: Vec<String> =
+        balancers.into_iter().take(ADDRESSES_MAX).map(|member| member.address.to_string()).collect();
+    for url in configured {
+        if !seeds.contains(url) {
+            seeds.push(url.clone());
+        }
+    }
+    seeds
+}
+
+fn is_used(member: &Member) -> bool {
+    member.role == Some(Role::Balancer) && member.state.is_active()
+}

@@ -1,0 +1,93 @@
+//! The sockets that systemd or an older process has opened for a balancer. Clients wait in their queues meanwhile.
+
+use std::collections::HashSet;
+use std::net::SocketAddr;
+use std::os::fd::RawFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use scrimp_config::Mode;
+use scrimp_gossip::Gossip;
+use scrimp_model::member::{Member, Role, Roster};
+use scrimp_sys::inherited;
+use tokio::time::{sleep, timeout};
+
+use super::takeover::Takeover;
+
+/// How long the first clients wait until all members have told their applications.
+const OFFERS_LIMIT: Duration = Duration::from_secs(3);
+/// How long it takes after that to use all sockets.
+const USE_LIMIT: Duration = Duration::from_secs(4);
+/// Pause between two looks at the unused sockets.
+const USE_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Takes the sockets that systemd (`LISTEN_FDS`) or an older process has opened for this process. Returns the connection to
+/// the older process, if there is one.
+pub(crate) fn take() -> anyhow::Result<Option<Takeover>> {
+    let take = || {
+        let numbers: Vec<RawFd> = sd_notify::listen_fds()?.collect();
+        inherited::add(inherited::own(&numbers)?, true)
+    };
+    take().context("cannot take the sockets that systemd has opened (LISTEN_FDS)")?;
+    Takeover::start()
+}
+
+/// Fails if systemd has opened ports that this balancer cannot serve. Clients would wait there without an answer.
+pub(crate) fn check_ports(mode: Mode) -> anyhow::Result<()> {
+    if let [address, ..] = inherited::dual_stack().as_slice() {
+        anyhow::bail!(
+            "systemd has opened {address} for IPv4 too: write BindIPv6Only=ipv6-only into the .socket unit, and give it a \
+             second ListenStream=0.0.0.0:{}",
+            address.port()
+        );
+    }
+    if let (Mode::Generate, [address, ..]) = (mode, inherited::unused_ports().as_slice()) {
+        anyhow::bail!(
+            "systemd has opened {address}, but nginx serves the clients (lb.mode = \"generate\"): run `systemctl disable \
+             --now scrimp-lb.socket`"
+        );
+    }
+    Ok(())
+}
+
+/// Waits until this node knows the applications of all members, for at most 3 s. Ports that are served before that would
+/// answer 404 for the others. `expected` are the addresses of members that the process before this one knew, if this one
+/// replaces it.
+pub(crate) async fn wait_for_offers(gossip: &Gossip, expected: Option<&[SocketAddr]>) {
+    let (mut join, mut roster) = (gossip.join.clone(), gossip.roster.clone());
+    let is_known = |member: &&Member| match member.role {
+        Some(Role::Balancer) => true,
+        Some(Role::Backend) => member.offer.is_some(),
+        None => false,
+    };
+    let all_known = |roster: &Arc<Roster>| {
+        let active = || roster.members.iter().filter(|one| one.state.is_active());
+        match expected {
+            None => roster.members.len() > 1 && active().all(|member| is_known(&member)),
+            Some(expected) => {
+                let known: HashSet<SocketAddr> = active().filter(is_known).map(|member| member.address).collect();
+                expected.iter().all(|address| known.contains(address))
+            }
+        }
+    };
+    let _ = timeout(OFFERS_LIMIT, async {
+        if expected.is_none() {
+            let _ = join.wait_for(|join| !join.alone).await;
+        }
+        let _ = roster.wait_for(all_known).await;
+    })
+    .await;
+}
+
+/// Waits until all sockets of the process before this one are in use, for at most 4 s. Closes those that this process does
+/// not need.
+pub(crate) async fn wait_until_used() {
+    let _ = timeout(USE_LIMIT, async {
+        while inherited::count_unused() > 0 {
+            sleep(USE_INTERVAL).await;
+        }
+    })
+    .await;
+    inherited::close_unused();
+}

@@ -1,0 +1,151 @@
+//! The side of a process that replaces an older one: takes its sockets and its place in the cluster. See [`super::link`].
+
+use std::collections::HashMap;
+use std::env;
+use std::io::{self, Write as _};
+use std::net::SocketAddr;
+use std::os::fd::AsFd as _;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, ExitCode};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use anyhow::Context as _;
+use scrimp_offer::feedback::OpenElsewhere;
+use scrimp_report::log;
+use scrimp_sys::inherited;
+use tokio::sync::watch;
+
+use super::link::{Link, VARIABLE};
+
+/// The first value of [`VARIABLE`]: the process must detach itself from the old one.
+pub(crate) const ATTACHED: &str = "attached";
+/// The value of [`VARIABLE`] after that.
+const DETACHED: &str = "detached";
+
+/// How long the old process takes for each step at most.
+const STEP_LIMIT: Duration = Duration::from_secs(10);
+
+/// The word for a node whose applications are drained, among the addresses of its members. Earlier versions ignore it.
+pub(crate) const DRAINED: &str = "drained";
+
+/// The connection to the old process, as long as this one may still fail.
+static OLD_PROCESS: Mutex<Option<UnixStream>> = Mutex::new(None);
+
+/// Starts the program again and ends, if an older process has started this one to be replaced. The second process is a
+/// child of systemd: systemd would not notice the end of a grandchild. Returns `None` if there is nothing to do.
+#[must_use]
+pub fn detach() -> Option<ExitCode> {
+    if env::var(VARIABLE).as_deref() != Ok(ATTACHED) {
+        return None;
+    }
+    let start = || {
+        let mut arguments = env::args_os();
+        let mut command = Command::new(env::current_exe()?);
+        command.arg0(arguments.next().unwrap_or_default()).args(arguments).env(VARIABLE, DETACHED).spawn()
+    };
+    Some(start().map_or_else(
+        |error| {
+            log::complain(format_args!("scrimp: cannot start again: {error}"));
+            ExitCode::FAILURE
+        },
+        |_| ExitCode::SUCCESS,
+    ))
+}
+
+/// Tells the old process why this one cannot replace it. Does nothing if this process replaces none.
+pub fn report_failure(reason: &str) {
+    let old = OLD_PROCESS.lock().unwrap_or_else(PoisonError::into_inner).take();
+    if let Some(mut old) = old {
+        // The old process also notices when this one ends.
+        let _ = old.write_all(format!("failed {}\n", reason.trim().replace('\n', "; ")).as_bytes());
+    }
+}
+
+/// Connects to the old process, which learns the id of this one, and why it fails. Does nothing if this process replaces none.
+pub fn connect() {
+    let connect = || {
+        let mut old: UnixStream = io::stdin().as_fd().try_clone_to_owned()?.into();
+        old.write_all(format!("process {}\n", std::process::id()).as_bytes())?;
+        io::Result::Ok(old)
+    };
+    if env::var(VARIABLE).as_deref() == Ok(DETACHED) {
+        *OLD_PROCESS.lock().unwrap_or_else(PoisonError::into_inner) = connect().ok();
+    }
+}
+
+/// The node as the old process knows it.
+pub(crate) struct OldNode {
+    /// The start of the first of all processes that have replaced each other.
+    pub(crate) started: SystemTime,
+    /// The addresses of the members whose applications it knows.
+    pub(crate) members: Vec<SocketAddr>,
+    /// Whether the applications of this machine are drained until `scrimp undrain`.
+    pub(crate) is_drained: bool,
+}
+
+/// A replacement in progress.
+pub(crate) struct Takeover(Link);
+
+impl Takeover {
+    /// Receives the sockets of the old process. Returns `None` if there is none.
+    pub(crate) fn start() -> anyhow::Result<Option<Self>> {
+        let old = OLD_PROCESS.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(old) = old.as_ref() else { return Ok(None) };
+        let receive = || {
+            old.set_read_timeout(Some(STEP_LIMIT))?;
+            inherited::set_predecessor(true);
+            inherited::receive_all(old)?;
+            Link::new(old.try_clone()?)
+        };
+        Ok(Some(Self(receive().context("cannot take the sockets of the old process")?)))
+    }
+
+    /// Waits until the old process has paused its gossip.
+    pub(crate) async fn begin(&mut self) -> anyhow::Result<OldNode> {
+        self.0.send("prepared", "").await.context(GONE)?;
+        let text = self.wait_for("begin").await?;
+        let (started, members) = text.split_once(' ').unwrap_or((&text, ""));
+        let started = started.parse().context("the old process does not say when it was started")?;
+        Ok(OldNode {
+            started: SystemTime::UNIX_EPOCH + Duration::from_millis(started),
+            members: members.split(' ').filter_map(|address| address.parse().ok()).collect(),
+            is_drained: members.split(' ').any(|word| word == DRAINED),
+        })
+    }
+
+    /// Takes the place of the old process, which finishes its connections from then on.
+    pub(crate) async fn finish(&mut self) -> anyhow::Result<()> {
+        self.0.send("ready", "").await.context(GONE)?;
+        self.wait_for("finish").await?;
+        inherited::set_predecessor(false);
+        OLD_PROCESS.lock().unwrap_or_else(PoisonError::into_inner).take();
+        Ok(())
+    }
+
+    /// Publishes how much the old process still has open, until it ends.
+    pub(crate) async fn follow(mut self, open: watch::Sender<OpenElsewhere>) {
+        while let Ok(Some((word, text))) = self.0.receive().await {
+            if word == "open" {
+                open.send_replace(Some(text.split(' ').filter_map(read_count).collect()));
+            }
+        }
+        open.send_replace(Some(HashMap::new()));
+    }
+
+    async fn wait_for(&mut self, expected: &str) -> anyhow::Result<String> {
+        match tokio::time::timeout(STEP_LIMIT, self.0.receive()).await.context("the old process does not answer")? {
+            Ok(Some((word, text))) if word == expected => Ok(text),
+            _ => anyhow::bail!(GONE),
+        }
+    }
+}
+
+/// Reads an address and a count from a text like `10.0.0.11:8080=3`.
+fn read_count(text: &str) -> Option<(SocketAddr, u32)> {
+    let (address, count) = text.split_once('=')?;
+    Some((address.parse().ok()?, count.parse().ok()?))
+}
+
+const GONE: &str = "the old process does not want to be replaced any more";

@@ -1,0 +1,162 @@
+//! Notices that this machine will soon be stopped, moved or paused.
+//!
+//! Clouds announce this in their metadata services. Elsewhere, a file can say it.
+//!
+//! ```text
+//!  metadata service or file ──watch──► Heard ──Notice──► Planner ──Reaction──► the node
+//! ```
+//!
+//! `answers` reads what the services say, and [`Planner`] decides what the node does. Only `watch` and `endpoint` touch
+//! the world.
+
+mod answers;
+mod endpoint;
+mod planner;
+mod watch;
+
+use std::fmt;
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+pub use endpoint::Endpoint;
+pub use planner::{Planner, has_stand_in};
+pub use watch::{Heard, watch};
+
+/// The setting `node.notices`, with the environment variables that affect it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Setting {
+    /// Watch nothing.
+    Off,
+    /// Watch the cloud that this machine's firmware names.
+    Auto {
+        /// Whether `AWS_EC2_METADATA_DISABLED` leaves Amazon's service on.
+        may_ask_aws: bool,
+    },
+    /// Watch this source.
+    From(Source),
+}
+
+/// Where notices about this machine come from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Source {
+    /// A cloud's metadata service.
+    Cloud(Cloud, Endpoint),
+    /// A metadata service whose cloud is found out by asking it.
+    AnyCloud(Endpoint),
+    /// A file. A notice stands while it exists.
+    File(PathBuf),
+}
+
+/// A cloud whose notices scrimp understands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cloud {
+    /// Amazon EC2.
+    Aws,
+    /// Google Compute Engine.
+    Gcp,
+    /// Microsoft Azure.
+    Azure,
+}
+
+impl Setting {
+    /// Returns the source to watch, or `None` if there is none. Reads the firmware's description of this machine, but
+    /// sends nothing.
+    #[must_use]
+    pub fn source(&self) -> Option<Source> {
+        match self {
+            Self::Off => None,
+            Self::From(source) => Some(source.clone()),
+            Self::Auto { may_ask_aws } => {
+                let cloud = answers::cloud_of_machine(watch::read_firmware)?;
+                (cloud != Cloud::Aws || *may_ask_aws).then(|| Source::Cloud(cloud, Endpoint::default()))
+            }
+        }
+    }
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Cloud(cloud, endpoint) => write!(f, "{} at {endpoint}", cloud.name()),
+            Self::AnyCloud(endpoint) => write!(f, "the metadata service at {endpoint}"),
+            Self::File(path) => path.display().fmt(f),
+        }
+    }
+}
+
+impl Cloud {
+    /// Returns the name that messages use.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Aws => "AWS",
+            Self::Gcp => "Google Cloud",
+            Self::Azure => "Azure",
+        }
+    }
+}
+
+/// A notice about this machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Notice {
+    /// The announced event.
+    pub event: Event,
+    /// The beginning of a sentence about it: `AWS stops this machine`.
+    pub text: String,
+    /// When it happens. `None`: soon, at a time that the source does not tell.
+    pub at: Option<SystemTime>,
+    /// The reason, for people to read. May be empty.
+    pub reason: String,
+}
+
+/// An event that a notice announces.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Event {
+    /// The machine stops, restarts or moves. Everything that runs on it ends.
+    Stop,
+    /// The machine pauses for some seconds, or is more likely to be stopped than others.
+    Disturbance,
+}
+
+impl Notice {
+    /// Returns a sentence without its final dot: `AWS stops this machine at 12:03:10 UTC (spot instance)`.
+    #[must_use]
+    pub fn sentence(&self, now: SystemTime) -> String {
+        let at = self.at.map_or_else(String::new, |at| format!(" at {}", clock(at, now)));
+        let reason = if self.reason.is_empty() { String::new() } else { format!(" ({})", self.reason) };
+        format!("{}{at}{reason}", self.text)
+    }
+}
+
+/// Formats a time. The date is included only if the time is more than 12 hours away.
+fn clock(at: SystemTime, now: SystemTime) -> String {
+    const HALF_A_DAY: std::time::Duration = std::time::Duration::from_hours(12);
+    let away = at.duration_since(now).unwrap_or_else(|error| error.duration());
+    // `Time` prints 2026-12-18T12:03:10Z.
+    let text = scrimp_sys::time::Time::from(at).to_string();
+    match text.trim_end_matches('Z').split_once('T') {
+        Some((_, clock)) if away < HALF_A_DAY => format!("{clock} UTC"),
+        Some((date, clock)) => format!("{clock} UTC on {date}"),
+        None => text,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
+
+    use super::*;
+
+    #[test]
+    fn sentence_has_time_and_reason() {
+        let at = UNIX_EPOCH + Duration::from_secs(1_800_000_000);
+        let text = "AWS stops this machine".to_owned();
+        let notice = Notice { event: Event::Stop, text, at: Some(at), reason: "spot instance".to_owned() };
+        let soon = notice.sentence(at - Duration::from_secs(120));
+        assert_eq!(soon, "AWS stops this machine at 08:00:00 UTC (spot instance)");
+        let later = notice.sentence(at - Duration::from_hours(48));
+        assert_eq!(later, "AWS stops this machine at 08:00:00 UTC on 2027-01-15 (spot instance)");
+        let vague = Notice { at: None, reason: String::new(), ..notice };
+        assert_eq!(vague.sentence(at), "AWS stops this machine");
+    }
+}

@@ -1,0 +1,12 @@
+//! The applications of this machine: runs the user's program, offers the applications to the cluster, and drains them.
+
+pub mod feedback;
+pub mod notices;
+pub mod offering;
+pub mod process;
+pub mod program;
+
+use std::time::Duration;
+
+/// Timeout for a node to finish open requests, and for a backend's program to exit.
+pub const DRAIN_LIMIT: Duration = Duration::from_secs(30);

@@ -1,0 +1,116 @@
+//! The rest of a response that a slow client has not read yet.
+//!
+//! The proxy receives it as fast as the backend sends, into a temporary file. So the application can answer other requests
+//! while the client still reads.
+
+use std::io;
+use std::task::{Context, Poll, ready};
+
+use crate::forward::attempt::{AttemptError, Downstream};
+use crate::http::body::Body;
+use crate::io::buffer::BUFFER_BYTES;
+use crate::limit::temporary_file::{Reader, TemporaryFile};
+use crate::upstream::http1_pool::Upstream;
+
+/// A client gets at least this many bytes at once.
+const PIECE_BYTES_MIN: usize = 1024;
+
+/// See the module.
+pub(crate) struct Backlog {
+    file: TemporaryFile,
+    reader: Reader,
+    /// Bytes that follow those in the file, and precede those of the backend.
+    held: Vec<u8>,
+    /// Whether a write has failed. Then the backend must wait until the client has read all that the file has.
+    has_failed: bool,
+}
+
+impl Backlog {
+    /// Creates a backlog that begins with the bytes in `held`.
+    pub(crate) fn new(file: TemporaryFile, held: Vec<u8>) -> Self {
+        Self { file, reader: Reader::freeing(), held, has_failed: false }
+    }
+
+    /// Receives the body. Ready when all of it was received. Pending too while the file has no room.
+    pub(crate) fn poll_receive(
+        &mut self,
+        cx: &mut Context<'_>,
+        upstream: &mut Upstream,
+        body: &mut Body,
+    ) -> Poll<Result<(), AttemptError>> {
+        while !self.has_failed {
+            if !self.held.is_empty() {
+                match ready!(self.file.poll_append(cx, &self.held)) {
+                    Ok(0) => break,
+                    Ok(count) if count == self.held.len() => self.held = Vec::new(),
+                    Ok(count) => drop(self.held.drain(..count)),
+                    Err(_) => self.has_failed = true,
+                }
+                continue;
+            }
+            let ready = body.ready(&mut upstream.input).map_err(AttemptError::InvalidResponse)?;
+            if ready > 0 {
+                let bytes = upstream.input.filled().get(..ready).unwrap_or_default();
+                if body.is_read() && ready <= BUFFER_BYTES && !self.file.is_writing() {
+                    // The last bytes need no file.
+                    self.held = bytes.to_vec();
+                    body.consume(&mut upstream.input, ready);
+                    return Poll::Ready(Ok(()));
+                }
+                match ready!(self.file.poll_append(cx, bytes)) {
+                    Ok(0) => break,
+                    Ok(count) => body.consume(&mut upstream.input, count),
+                    Err(_) => self.has_failed = true,
+                }
+                continue;
+            }
+            if body.is_done() {
+                return Poll::Ready(Ok(()));
+            }
+            if !self.file.has_room(body.unread().unwrap_or(u64::MAX)) {
+                break;
+            }
+            match ready!(upstream.input.poll_fill(cx, &mut upstream.stream)) {
+                Ok(1..) => {}
+                Ok(0) if body.finish() => {}
+                Ok(0) | Err(_) => return Poll::Ready(Err(AttemptError::ConnectionLost)),
+            }
+        }
+        upstream.input.shrink();
+        Poll::Pending
+    }
+
+    /// Sends some bytes to the client and returns their number. Returns 0 when the client has read everything.
+    pub(crate) fn poll_send<F: Downstream>(
+        &mut self,
+        cx: &mut Context<'_>,
+        client: &mut F,
+    ) -> Poll<Result<usize, AttemptError>> {
+        let gone = |_: io::Error| AttemptError::ClientGone;
+        let is_stored = !self.reader.is_at_end(&self.file);
+        if !is_stored && (self.held.is_empty() || self.file.is_writing()) {
+            ready!(client.poll_flush(cx)).map_err(gone)?;
+            // A piece that is being written follows soon.
+            return if self.file.is_writing() { Poll::Pending } else { Poll::Ready(Ok(0)) };
+        }
+        let Poll::Ready(room) = client.poll_room(cx) else {
+            self.reader.shrink();
+            return Poll::Pending;
+        };
+        let room = room.map_err(gone)?.max(PIECE_BYTES_MIN);
+        let bytes = match is_stored {
+            true => ready!(self.reader.poll_read(cx, &self.file, room)).map_err(|_| AttemptError::FileUnreadable)?,
+            false => self.held.get(..room).unwrap_or(&self.held),
+        };
+        let Poll::Ready(count) = client.poll_send(cx, bytes) else {
+            self.reader.shrink();
+            return Poll::Pending;
+        };
+        let count = count.map_err(gone)?;
+        match is_stored {
+            true => self.reader.consume(count),
+            false => drop(self.held.drain(..count)),
+        }
+        Poll::Ready(Ok(count))
+    }
+}

@@ -1,0 +1,396 @@
+//! Compresses responses of applications that ask for it (`compress = true`).
+//!
+//! Only text is compressed, and only if the backend has not done so and does not forbid it. Streams of events stay as they
+//! are.
+
+use std::cell::Cell;
+use std::io::{self, Write};
+use std::task::{Context, Poll, ready};
+
+use flate2::write::GzEncoder;
+use tokio::time::Instant;
+
+use crate::forward::attempt::{AttemptError, Downstream};
+use crate::http::chunked::Output;
+use crate::http::head::{Field, Length, ResponseHead};
+use crate::http::names::tokens;
+
+/// Shorter responses hardly shrink.
+const BYTES_MIN: u64 = 1000;
+/// Maximum number of bytes that are compressed at once, so that other connections need not wait long.
+const PIECE_BYTES: usize = 16 * 1024;
+/// Maximum number of responses that one thread compresses at the same time. Each takes about 0.3 MB. Further ones stay as
+/// they are.
+const ENCODERS_MAX: usize = 64;
+/// The levels of gzip and zstd: a good part of the gain for little time.
+const GZIP_LEVEL: u32 = 4;
+const ZSTD_LEVEL: i32 = 1;
+
+/// Compressed types besides `text/*`. The nginx template has the same list.
+const TYPES: [&str; 7] = [
+    "application/javascript",
+    "application/json",
+    "application/ld+json",
+    "application/manifest+json",
+    "application/rss+xml",
+    "application/xml",
+    "image/svg+xml",
+];
+
+/// A content coding that this proxy can produce.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Coding {
+    Gzip,
+    Zstd,
+}
+
+/// A client whose response may be compressed.
+pub(crate) struct Compressing<'a> {
+    downstream: &'a mut dyn Downstream,
+    /// Whether the application asks for compression.
+    is_wanted: bool,
+    /// The coding that the client accepts.
+    accepted: Option<Coding>,
+    /// `None` if the response stays as it is.
+    encoder: Option<Encoder>,
+}
+
+impl<'a> Compressing<'a> {
+    /// Wraps a client that accepts this coding. Unless `is_wanted`, the response stays as it is.
+    pub(crate) fn new(downstream: &'a mut dyn Downstream, is_wanted: bool, accepted: Option<Coding>) -> Self {
+        Self { downstream, is_wanted, accepted, encoder: None }
+    }
+
+    /// Ready when the client has taken all compressed bytes.
+    fn poll_output(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if let Some(encoder) = &mut self.encoder {
+            while let Some(bytes @ [_, ..]) = encoder.writer.output().get(encoder.sent..) {
+                encoder.sent += ready!(self.downstream.poll_send(cx, bytes))?;
+            }
+            encoder.writer.output().clear();
+            encoder.sent = 0;
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Downstream for Compressing<'_> {
+    fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<Result<&[u8], AttemptError>> {
+        self.downstream.poll_body(cx)
+    }
+
+    fn consume_body(&mut self, count: usize) {
+        self.downstream.consume_body(count);
+    }
+
+    fn is_body_done(&self) -> bool {
+        self.downstream.is_body_done()
+    }
+
+    fn awaits_continue(&self) -> bool {
+        self.downstream.awaits_continue()
+    }
+
+    fn head_sent(&mut self) -> bool {
+        self.downstream.head_sent()
+    }
+
+    fn poll_client_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.downstream.poll_client_gone(cx)
+    }
+
+    fn poll_client_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.downstream.poll_client_reset(cx)
+    }
+
+    fn send_interim(&mut self, head: &ResponseHead<'_, '_>) {
+        self.downstream.send_interim(head);
+    }
+
+    fn begin_response(&mut self, head: &ResponseHead<'_, '_>, length: Length) -> Output {
+        if !self.is_wanted || !is_compressible(head, length) {
+            return self.downstream.begin_response(head, length);
+        }
+        let mut weak_tag = b"W/".to_vec();
+        // Caches must keep the compressed response apart from the other one.
+        let mut fields = head.fields.to_vec();
+        fields.push(Field { name: "vary", value: b"accept-encoding" });
+        self.encoder = self.accepted.and_then(Encoder::new);
+        let Some(encoder) = &self.encoder else {
+            return self.downstream.begin_response(&ResponseHead { fields: &fields, ..*head }, length);
+        };
+        fields.push(Field { name: "content-encoding", value: encoder.coding.name() });
+        // Ranges and strong tags refer to the bytes of the uncompressed response.
+        fields.retain(|field| !field.name.eq_ignore_ascii_case("accept-ranges"));
+        if let Some(tag) = fields.iter_mut().find(|field| field.name.eq_ignore_ascii_case("etag"))
+            && !tag.value.starts_with(b"W/")
+        {
+            weak_tag.extend_from_slice(tag.value);
+            tag.value = &weak_tag;
+        }
+        let length = Length::UntilClose;
+        self.downstream.begin_response(&ResponseHead { fields: &fields, length, ..*head }, length);
+        Output::Plain
+    }
+
+    fn send_upgrade(&mut self, head: &ResponseHead<'_, '_>) {
+        self.downstream.send_upgrade(head);
+    }
+
+    fn head_room(&self) -> usize {
+        self.downstream.head_room()
+    }
+
+    fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        ready!(self.poll_output(cx))?;
+        self.downstream.poll_room(cx)
+    }
+
+    fn poll_send(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        ready!(self.poll_output(cx))?;
+        let Some(encoder) = &mut self.encoder else { return self.downstream.poll_send(cx, bytes) };
+        let piece = bytes.get(..PIECE_BYTES).unwrap_or(bytes);
+        encoder.writer.write_all(piece)?;
+        encoder.is_flushed = false;
+        // What the client does not take now is sent by the next call.
+        let _ = self.poll_output(cx)?;
+        Poll::Ready(Ok(piece.len()))
+    }
+
+    fn has_written(&mut self) -> bool {
+        self.downstream.has_written()
+    }
+
+    fn poll_socket(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<&tokio::net::TcpStream>>> {
+        if self.encoder.is_some() { Poll::Ready(Ok(None)) } else { self.downstream.poll_socket(cx) }
+    }
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if let Some(encoder) = &mut self.encoder {
+            encoder.flush()?;
+        }
+        ready!(self.poll_output(cx))?;
+        self.downstream.poll_flush(cx)
+    }
+
+    fn poll_finish(&mut self, cx: &mut Context<'_>, trailers: &[u8]) -> Poll<io::Result<()>> {
+        if let Some(encoder) = &mut self.encoder {
+            encoder.finish()?;
+        }
+        ready!(self.poll_output(cx))?;
+        self.downstream.poll_finish(cx, trailers)
+    }
+
+    fn poll_deadline(&mut self, cx: &mut Context<'_>, deadline: Instant) -> Poll<()> {
+        self.downstream.poll_deadline(cx, deadline)
+    }
+}
+
+/// Returns the best coding that a request accepts. `head` is its text.
+pub(crate) fn accepted_coding(head: &[u8]) -> Option<Coding> {
+    let lines = head.split(|byte| *byte == b'\n').skip(1).take_while(|line| line.len() > 1);
+    let fields = lines.filter_map(|line| line.split_at_checked(line.iter().position(|byte| *byte == b':')?));
+    let (mut gzip, mut zstd) = (false, false);
+    for (_, value) in fields.filter(|(name, _)| name.eq_ignore_ascii_case(b"accept-encoding")) {
+        for coding in tokens(value.get(1..).unwrap_or_default()) {
+            let mut parts = coding.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
+            let name = parts.next().unwrap_or_default();
+            // A quality of 0 means that the client refuses it.
+            let is_refused = parts.any(|part| {
+                let quality = part.strip_prefix(b"q=").or_else(|| part.strip_prefix(b"Q="));
+                quality.is_some_and(|quality| quality.iter().all(|byte| matches!(byte, b'0' | b'.')))
+            });
+            gzip |= name.eq_ignore_ascii_case(b"gzip") && !is_refused;
+            zstd |= name.eq_ignore_ascii_case(b"zstd") && !is_refused;
+        }
+    }
+    if zstd { Some(Coding::Zstd) } else { gzip.then_some(Coding::Gzip) }
+}
+
+/// Whether a response may be compressed for clients that accept it.
+fn is_compressible(head: &ResponseHead<'_, '_>, length: Length) -> bool {
+    let values = |name: &'static str| {
+        head.fields.iter().filter(move |field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value)
+    };
+    let is_short = matches!(length, Length::None | Length::Known(..BYTES_MIN));
+    let is_text = values("content-type").next().is_some_and(|value| {
+        let end = value.iter().position(|byte| *byte == b';').unwrap_or(value.len());
+        let kind = value.get(..end).unwrap_or_default().trim_ascii().to_ascii_lowercase();
+        (kind.starts_with(b"text/") && kind != b"text/event-stream")
+            || TYPES.iter().any(|other| other.as_bytes() == kind)
+    });
+    let is_fixed = values("cache-control").flat_map(tokens).any(|word| word.eq_ignore_ascii_case(b"no-transform"));
+    let is_encoded = values("content-encoding").next().is_some();
+    matches!(head.status, 200 | 403 | 404) && is_text && !is_short && !is_fixed && !is_encoded
+}
+
+/// Compresses one response.
+struct Encoder {
+    coding: Coding,
+    writer: Writer,
+    /// Number of compressed bytes that the client has taken.
+    sent: usize,
+    /// Whether the compressed bytes stand for all bytes so far.
+    is_flushed: bool,
+    is_finished: bool,
+    _slot: Slot,
+}
+
+/// The compressors. Each appends to a vector.
+enum Writer {
+    Gzip(GzEncoder<Vec<u8>>),
+    Zstd(zstd::stream::write::Encoder<'static, Vec<u8>>),
+}
+
+impl Coding {
+    fn name(self) -> &'static [u8] {
+        match self {
+            Self::Gzip => b"gzip",
+            Self::Zstd => b"zstd",
+        }
+    }
+}
+
+impl Encoder {
+    /// Returns `None` if this thread has no room for another one.
+    fn new(coding: Coding) -> Option<Self> {
+        let slot = Slot::take()?;
+        let writer = match coding {
+            Coding::Gzip => Writer::Gzip(GzEncoder::new(Vec::new(), flate2::Compression::new(GZIP_LEVEL))),
+            Coding::Zstd => {
+                let mut encoder = zstd::stream::write::Encoder::new(Vec::new(), ZSTD_LEVEL).ok()?;
+                // A window of 128 KiB keeps the memory small, for the client too.
+                encoder.window_log(17).ok()?;
+                Writer::Zstd(encoder)
+            }
+        };
+        Some(Self { coding, writer, sent: 0, is_flushed: true, is_finished: false, _slot: slot })
+    }
+
+    /// Makes the compressed bytes stand for all bytes so far.
+    fn flush(&mut self) -> io::Result<()> {
+        // After the end there is nothing to flush, and `GzEncoder` would panic.
+        if !self.is_flushed && !self.is_finished {
+            self.writer.flush()?;
+            self.is_flushed = true;
+        }
+        Ok(())
+    }
+
+    /// Ends the compressed bytes, if that has not happened yet.
+    fn finish(&mut self) -> io::Result<()> {
+        if !self.is_finished {
+            self.writer.finish()?;
+            self.is_finished = true;
+        }
+        Ok(())
+    }
+}
+
+impl Writer {
+    fn output(&mut self) -> &mut Vec<u8> {
+        match self {
+            Self::Gzip(encoder) => encoder.get_mut(),
+            Self::Zstd(encoder) => encoder.get_mut(),
+        }
+    }
+
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        match self {
+            Self::Gzip(encoder) => encoder.write_all(bytes),
+            Self::Zstd(encoder) => encoder.write_all(bytes),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        match self {
+            Self::Gzip(encoder) => encoder.flush(),
+            Self::Zstd(encoder) => encoder.flush(),
+        }
+    }
+
+    fn finish(&mut self) -> io::Result<()> {
+        match self {
+            Self::Gzip(encoder) => encoder.try_finish(),
+            Self::Zstd(encoder) => encoder.do_finish(),
+        }
+    }
+}
+
+thread_local! {
+    /// The number of encoders of this thread.
+    static ENCODERS: Cell<usize> = const { Cell::new(0) };
+}
+
+/// The right to have one encoder. Given back on drop.
+struct Slot;
+
+impl Slot {
+    fn take() -> Option<Self> {
+        let count = ENCODERS.get();
+        (count < ENCODERS_MAX).then(|| {
+            ENCODERS.set(count + 1);
+            Self
+        })
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        ENCODERS.set(ENCODERS.get().saturating_sub(1));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::mem::MaybeUninit;
+
+    use super::*;
+    use crate::http::head::parse_response;
+
+    #[test]
+    fn finished_encoder_can_be_flushed() {
+        for coding in [Coding::Gzip, Coding::Zstd] {
+            let mut encoder = Encoder::new(coding).unwrap();
+            encoder.writer.write_all(&[b'x'; 100_000]).unwrap();
+            encoder.is_flushed = false;
+            encoder.finish().unwrap();
+            let length = encoder.writer.output().len();
+            encoder.flush().unwrap();
+            encoder.finish().unwrap();
+            assert_eq!(encoder.writer.output().len(), length, "{coding:?}");
+        }
+    }
+
+    #[test]
+    fn best_accepted_coding_is_chosen() {
+        let choose = |value: &str| {
+            accepted_coding(format!("GET / HTTP/1.1\r\nA: b\r\nAccept-Encoding: {value}\r\n\r\nx: gzip").as_bytes())
+        };
+        assert_eq!(choose("gzip, deflate, br, zstd"), Some(Coding::Zstd));
+        assert_eq!(choose("deflate, GZIP;q=0.5"), Some(Coding::Gzip));
+        assert_eq!(choose("gzip, zstd; q=0.0"), Some(Coding::Gzip));
+        assert_eq!(choose("br, identity, gzip;q=0"), None);
+        assert_eq!(accepted_coding(b"GET / HTTP/1.1\r\n\r\nAccept-Encoding: gzip\r\n\r\n"), None, "this is the body");
+    }
+
+    #[test]
+    fn only_plain_text_is_compressed() {
+        let is_compressible = |status: u16, fields: &str| {
+            let mut room = [const { MaybeUninit::uninit() }; 100];
+            let text = format!("HTTP/1.1 {status} X\r\n{fields}\r\n\r\n");
+            let head = parse_response(text.as_bytes(), &mut room).unwrap();
+            is_compressible(&head, head.length)
+        };
+        let html = "Content-Type: Text/HTML; charset=utf-8";
+        assert!(is_compressible(200, html) && is_compressible(404, "Content-Type: application/json"));
+        assert!(is_compressible(200, &format!("{html}\r\nContent-Length: 1000\r\nCache-Control: private")));
+        assert!(!is_compressible(206, html) && !is_compressible(200, "Content-Length: 5000"));
+        for more in ["Content-Length: 999", "Content-Encoding: br", "Cache-Control: private, No-Transform"] {
+            assert!(!is_compressible(200, &format!("{html}\r\n{more}")), "{more}");
+        }
+        for kind in ["text/event-stream", "image/png", "application/grpc", "application/octet-stream"] {
+            assert!(!is_compressible(200, &format!("Content-Type: {kind}")), "{kind}");
+        }
+    }
+}

@@ -1,0 +1,604 @@
+//! Sends one request over an HTTP/1.1 connection to a backend and relays the response, both at the same time.
+
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::AsyncWrite;
+use tokio::time::Instant;
+
+use crate::forward::attempt::{Attempt, AttemptError, AttemptResult, Downstream};
+use crate::forward::backlog::Backlog;
+use crate::http::body::Body;
+use crate::http::body_timeout::BodyTimeout;
+use crate::http::chunked::Output;
+use crate::http::head::{FIELDS_INLINE, Length, ResponseHead, Scan, parse_response};
+use crate::io::splice::Pipe;
+use crate::limit::temporary_file::{Reader, is_slow};
+use crate::tcp::relay::TURN_BYTES;
+use crate::upstream::http1_pool::Upstream;
+
+/// Maximum length of a response head.
+const HEAD_BYTES_MAX: usize = 64 * 1024;
+/// How many pieces of a request body are sent before the next look for a response.
+const PIECES_MAX: usize = 4;
+/// Maximum number of interim responses (1xx).
+const INTERIM_MAX: usize = 16;
+/// If at least this much of a response body is left, it is spliced through a pipe.
+const LONG_BYTES: u64 = 128 * 1024;
+/// How long a response waits for its client before the backend is freed from it, if the client is slow.
+const SLOW_AFTER: Duration = Duration::from_millis(200);
+
+/// One request to a backend and its response.
+pub(crate) struct Exchange<'x, 'a, F> {
+    attempt: &'x mut Attempt<'a>,
+    downstream: &'x mut F,
+    /// `None` after the connection was handed on.
+    upstream: Option<Box<Upstream>>,
+    /// How much of `attempt.request` was sent: the head, and the beginning of the body that arrived with it.
+    sent: usize,
+    up: Up,
+    down: Down,
+    scan: Scan,
+    interims: usize,
+    /// Whether the backend's connection can be used for another request.
+    keeps_alive: bool,
+    /// Until the response begins: whether the proxy waits for the client to send more, not for the backend.
+    waits_for_client: bool,
+    body_timeout: BodyTimeout,
+    /// Time of the last progress. The timeouts count from here.
+    since: Instant,
+    /// Something made progress since `since` was set.
+    has_moved: bool,
+    /// Whether the client has accepted all of the response's body that the backend has sent.
+    waits_for_backend: bool,
+    /// The backend accepts no more of the request for now.
+    is_blocked: bool,
+    /// The pipe through which a long body is spliced.
+    pipe: Option<Pipe>,
+    /// No pipe is available, or the sockets cannot be spliced.
+    has_no_pipe: bool,
+    /// How much of the response's body the client has accepted.
+    accepted: u64,
+    /// When the response began to wait for the client, and the value of `accepted` at that time.
+    blocked: Option<(Instant, u64)>,
+    /// The rest of the response, if the client is slow. If `upstream` is `None`, the backend has sent all of it.
+    backlog: Option<Box<Backlog>>,
+    /// The error that ended the backend's part of the response. The client first gets the bytes that had arrived.
+    interrupted: Option<AttemptError>,
+    /// Reads the request's temporary file, if it has one.
+    upload: Reader,
+}
+
+/// Progress of the request, towards the backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Up {
+    Sending,
+    Done,
+    /// The backend accepts no more of the request, but may have answered it.
+    Broken,
+}
+
+/// Result of [`Exchange::poll_up`].
+enum Sent {
+    All,
+    /// Some pieces of the body. There may be more.
+    Pieces,
+}
+
+/// Progress of the response, towards the client.
+enum Down {
+    Head,
+    Body(Body),
+    Switched,
+}
+
+impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
+    pub(crate) fn new(
+        attempt: &'x mut Attempt<'a>,
+        upstream: Box<Upstream>,
+        downstream: &'x mut F,
+        now: Instant,
+    ) -> Self {
+        let body_timeout = BodyTimeout::new(attempt.request.is_upload(), attempt.client.config.timeouts.body_progress);
+        Self {
+            attempt,
+            downstream,
+            upstream: Some(upstream),
+            sent: 0,
+            up: Up::Sending,
+            down: Down::Head,
+            scan: Scan::default(),
+            interims: 0,
+            keeps_alive: false,
+            waits_for_client: false,
+            body_timeout,
+            since: now,
+            has_moved: false,
+            waits_for_backend: false,
+            is_blocked: false,
+            pipe: None,
+            has_no_pipe: false,
+            accepted: 0,
+            blocked: None,
+            backlog: None,
+            interrupted: None,
+            upload: Reader::default(),
+        }
+    }
+
+    /// Relays as much as possible. Returns an error only if no response has begun. Later errors are returned as
+    /// `AttemptResult::Interrupted`.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<AttemptResult, AttemptError>> {
+        let is_waiting = matches!(self.down, Down::Head);
+        let mut polled = match self.attempt.check_backend(cx, is_waiting) {
+            Some(error) if self.upstream.is_some() => Poll::Ready(Err(error)),
+            _ => self.poll_both(cx),
+        };
+        if polled.is_pending()
+            && let Poll::Ready(slow) = self.poll_slow(cx)
+        {
+            polled = match slow {
+                Ok(()) => self.poll_both(cx),
+                Err(error) => Poll::Ready(Err(error)),
+            };
+        }
+        if polled.is_pending() {
+            polled = self.poll_deadline(cx).map(Err);
+        }
+        match polled {
+            Poll::Ready(Err(error)) if !matches!(self.down, Down::Head) => {
+                // Forward the bytes that have arrived, as far as that is possible without waiting.
+                let _ = self.downstream.poll_flush(cx);
+                Poll::Ready(Ok(AttemptResult::Interrupted(error)))
+            }
+            polled => polled,
+        }
+    }
+
+    fn poll_both(&mut self, cx: &mut Context<'_>) -> Poll<Result<AttemptResult, AttemptError>> {
+        if self.backlog.is_some() {
+            match self.poll_backlog(cx) {
+                Poll::Ready(Ok(())) if self.upstream.is_none() => return Poll::Ready(Ok(AttemptResult::Complete)),
+                // The client has caught up with the backend.
+                Poll::Ready(Ok(())) => self.backlog = None,
+                // The fault of the backend counts, even if the client has left in the meantime.
+                Poll::Ready(Err(error)) => return Poll::Ready(Err(self.interrupted.unwrap_or(error))),
+                Poll::Pending => {
+                    let gone = self.interrupted.unwrap_or(AttemptError::ClientGone);
+                    return self.downstream.poll_client_gone(cx).map(|()| Err(gone));
+                }
+            }
+        }
+        let Some(mut upstream) = self.upstream.take() else {
+            return Poll::Ready(Err(AttemptError::ConnectionLost));
+        };
+        let mut polled = self.poll_directions(cx, &mut upstream);
+        if polled.is_pending() {
+            let gone = match self.up {
+                Up::Done => self.downstream.poll_client_gone(cx),
+                // The client's connection is being read, which shows whether it is still there.
+                Up::Sending if !self.is_blocked => Poll::Pending,
+                Up::Sending | Up::Broken => self.downstream.poll_client_reset(cx),
+            };
+            polled = gone.map(|()| Err(AttemptError::ClientGone));
+        }
+        match polled {
+            Poll::Pending => {
+                self.upstream = Some(upstream);
+                Poll::Pending
+            }
+            Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
+            Poll::Ready(Ok(())) if matches!(self.down, Down::Switched) => {
+                Poll::Ready(Ok(AttemptResult::Upgraded(upstream)))
+            }
+            Poll::Ready(Ok(())) => {
+                self.keep(upstream, self.since);
+                Poll::Ready(Ok(AttemptResult::Complete))
+            }
+        }
+    }
+
+    /// Keeps the connection to the backend for another request, if possible.
+    fn keep(&self, upstream: Box<Upstream>, now: Instant) {
+        // Unexpected bytes would be taken for the next response, and the rest of this request for the next one.
+        if self.keeps_alive && self.up == Up::Done && upstream.input.is_empty() {
+            let worker = &self.attempt.client.worker;
+            worker.upstreams.keep(&worker.shared.admission, self.attempt.lease.backend(), upstream, now);
+        }
+    }
+
+    /// Ready when the client is slow and the rest of the response goes to a temporary file.
+    fn poll_slow(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
+        let Down::Body(body) = &self.down else { return Poll::Pending };
+        if self.up != Up::Done || self.waits_for_backend || self.backlog.is_some() {
+            self.blocked = None;
+            return Poll::Pending;
+        }
+        loop {
+            let (since, before) = *self.blocked.get_or_insert_with(|| (Instant::now(), self.accepted));
+            ready!(self.downstream.poll_deadline(cx, since + SLOW_AFTER));
+            self.blocked = None;
+            if !is_slow(self.accepted - before, since.elapsed()) {
+                continue;
+            }
+            if let Some(file) = self.attempt.client.temporary_file(body.unread().unwrap_or(1)) {
+                let held = self.pipe.take().map_or_else(|| Ok(Vec::new()), Pipe::into_bytes);
+                let held = held.map_err(|_| AttemptError::FileUnreadable)?;
+                // Without a file, the rest must not take a pipe again.
+                self.has_no_pipe = true;
+                self.backlog = Some(Box::new(Backlog::new(file, held)));
+                return Poll::Ready(Ok(()));
+            }
+        }
+    }
+
+    /// Relays the rest of the response through a temporary file. Ready when the client has read everything that was received.
+    fn poll_backlog(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
+        let (Some(backlog), Down::Body(body)) = (&mut self.backlog, &mut self.down) else {
+            return Poll::Ready(Ok(()));
+        };
+        if let Some(upstream) = &mut self.upstream
+            && let Poll::Ready(received) = backlog.poll_receive(cx, upstream, body)
+            && let Some(upstream) = self.upstream.take()
+        {
+            self.attempt.free_backend();
+            match received {
+                Ok(()) => self.keep(upstream, Instant::now()),
+                Err(error) => self.interrupted = Some(error),
+            }
+        }
+        let (Some(backlog), Down::Body(body)) = (&mut self.backlog, &self.down) else {
+            return Poll::Ready(Ok(()));
+        };
+        while let count @ 1.. = ready!(backlog.poll_send(cx, self.downstream))? {
+            self.attempt.request.log(|entry| entry.add_bytes(count));
+            self.has_moved = true;
+        }
+        if let Some(error) = self.interrupted {
+            return Poll::Ready(Err(error));
+        }
+        if self.upstream.is_none() {
+            ready!(self.downstream.poll_finish(cx, body.trailers())).map_err(|_| AttemptError::ClientGone)?;
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Relays both directions, the response first: an early response is seen before more of the request is sent.
+    /// Nothing is read before the first byte is sent, since it could not belong to this request.
+    fn poll_directions(&mut self, cx: &mut Context<'_>, upstream: &mut Upstream) -> Poll<Result<(), AttemptError>> {
+        loop {
+            let was_sent = self.sent > 0;
+            if was_sent && let Poll::Ready(done) = self.poll_down(cx, upstream) {
+                return Poll::Ready(done);
+            }
+            match self.poll_up(cx, upstream)? {
+                Poll::Ready(Sent::Pieces) => {}
+                Poll::Ready(Sent::All) | Poll::Pending if was_sent || self.sent == 0 => return Poll::Pending,
+                Poll::Ready(Sent::All) | Poll::Pending => return self.poll_down(cx, upstream),
+            }
+        }
+    }
+
+    /// Ready when the client or the backend has made no progress for too long.
+    fn poll_deadline(&mut self, cx: &mut Context<'_>) -> Poll<AttemptError> {
+        let timeouts = &self.attempt.client.config.timeouts;
+        // Writing a response's last bytes may take a while and counts as progress. Writing interim responses does not.
+        let has_written = self.downstream.has_written() && !matches!(self.down, Down::Head);
+        if std::mem::take(&mut self.has_moved) || has_written {
+            let now = Instant::now();
+            self.body_timeout.begin_wait(now - self.since, self.waits_for_client);
+            self.since = now;
+        }
+        let (wait, error) = match self.down {
+            Down::Head if self.waits_for_client => (self.body_timeout.left(), AttemptError::ClientTimeout),
+            Down::Head => (timeouts.response, AttemptError::BackendTimeout),
+            // Events may be rare. TCP keepalive finds out whether both sides are still there.
+            Down::Body(_) if self.waits_for_backend && !self.is_upload_open() => {
+                (timeouts.response_pause, AttemptError::BackendTimeout)
+            }
+            Down::Body(_) | Down::Switched => (timeouts.body_progress, AttemptError::ClientTimeout),
+        };
+        self.downstream.poll_deadline(cx, self.since + wait).map(|()| error)
+    }
+
+    /// Whether an upload goes on after the response has begun.
+    fn is_upload_open(&self) -> bool {
+        self.up == Up::Sending && self.attempt.request.is_upload()
+    }
+
+    /// Sends the request. Ready when all of it was sent, or after [`PIECES_MAX`] pieces.
+    fn poll_up(&mut self, cx: &mut Context<'_>, upstream: &mut Upstream) -> Poll<Result<Sent, AttemptError>> {
+        let mut pieces = 0;
+        self.is_blocked = false;
+        while self.up == Up::Sending {
+            if pieces == PIECES_MAX {
+                return Poll::Ready(Ok(Sent::Pieces));
+            }
+            pieces += 1;
+            let request = &*self.attempt.request;
+            let head = request.bytes().get(self.sent..).unwrap_or_default();
+            let is_head = !head.is_empty();
+            let stored = match &request.file {
+                Some(file) if !is_head => {
+                    ready!(self.upload.poll_read(cx, file, usize::MAX)).map_err(|_| AttemptError::FileUnreadable)?
+                }
+                _ => &[],
+            };
+            let is_stored = !stored.is_empty();
+            let bytes = if is_head {
+                head
+            } else if is_stored {
+                stored
+            } else if self.downstream.is_body_done() {
+                &[]
+            } else {
+                match self.downstream.poll_body(cx)? {
+                    Poll::Ready(bytes) => bytes,
+                    Poll::Pending => {
+                        let waits_for_client = !self.downstream.awaits_continue();
+                        self.has_moved |= waits_for_client != self.waits_for_client;
+                        self.waits_for_client = waits_for_client;
+                        let _ = Pin::new(&mut upstream.stream).poll_flush(cx);
+                        return Poll::Pending;
+                    }
+                }
+            };
+            if bytes.is_empty() {
+                self.up = Up::Done;
+                self.has_moved |= std::mem::take(&mut self.waits_for_client);
+                break;
+            }
+            self.has_moved |= std::mem::take(&mut self.waits_for_client);
+            let Poll::Ready(written) = Pin::new(&mut upstream.stream).poll_write(cx, bytes) else {
+                self.is_blocked = true;
+                self.upload.shrink();
+                return Poll::Pending;
+            };
+            match written {
+                Ok(count @ 1..) if is_head => {
+                    self.sent += count;
+                    let request = &mut *self.attempt.request;
+                    let length = request.bytes().len();
+                    // An upload takes several writes. Each of them counts as progress.
+                    self.has_moved |= count < length;
+                    if self.sent == length {
+                        if !self.downstream.head_sent() {
+                            request.release();
+                        } else if !request.is_repeatable {
+                            request.release_upload();
+                        }
+                    }
+                }
+                Ok(count @ 1..) if is_stored => {
+                    self.upload.consume(count);
+                    self.has_moved = true;
+                }
+                Ok(count @ 1..) => {
+                    self.downstream.consume_body(count);
+                    self.body_timeout.add_bytes(count);
+                    self.has_moved = true;
+                }
+                Ok(_) | Err(_) if self.sent == 0 => return Poll::Ready(Err(AttemptError::NotSent)),
+                Ok(_) | Err(_) => self.up = Up::Broken,
+            }
+        }
+        if self.up == Up::Done && ready!(Pin::new(&mut upstream.stream).poll_flush(cx)).is_err() {
+            self.up = Up::Broken;
+        }
+        Poll::Ready(Ok(Sent::All))
+    }
+
+    /// Relays the response. Ready when all of it was sent, or when the backend has switched protocols.
+    fn poll_down(&mut self, cx: &mut Context<'_>, upstream: &mut Upstream) -> Poll<Result<(), AttemptError>> {
+        self.waits_for_backend = false;
+        let mut turn_bytes = 0;
+        loop {
+            ready!(self.poll_splice(cx, upstream))?;
+            match &mut self.down {
+                Down::Head => ready!(self.poll_head(cx, upstream))?,
+                Down::Switched => return self.downstream.poll_finish(cx, &[]).map_err(|_| AttemptError::ClientGone),
+                Down::Body(body) => {
+                    let ready = body.ready(&mut upstream.input).map_err(AttemptError::InvalidResponse)?;
+                    if ready > 0 {
+                        let bytes = upstream.input.filled().get(..ready).unwrap_or_default();
+                        let Poll::Ready(count) = self.downstream.poll_send(cx, bytes) else {
+                            upstream.input.shrink();
+                            return Poll::Pending;
+                        };
+                        let count = count.map_err(|_| AttemptError::ClientGone)?;
+                        self.attempt.request.log(|entry| entry.add_bytes(count));
+                        self.accepted += count as u64;
+                        body.consume(&mut upstream.input, count);
+                        self.has_moved = true;
+                        turn_bytes += count;
+                        if turn_bytes >= TURN_BYTES {
+                            // Compression and TLS take time, in which no other connection is served.
+                            cx.waker().wake_by_ref();
+                            self.waits_for_backend = true;
+                            return Poll::Pending;
+                        }
+                        continue;
+                    }
+                    if body.is_done() {
+                        let finished = ready!(self.downstream.poll_finish(cx, body.trailers()));
+                        return Poll::Ready(finished.map_err(|_| AttemptError::ClientGone));
+                    }
+                    // While the client accepts nothing, read nothing and hold no buffer.
+                    let Poll::Ready(room) = self.downstream.poll_room(cx) else {
+                        upstream.input.release();
+                        return Poll::Pending;
+                    };
+                    let room = room.map_err(|_| AttemptError::ClientGone)?;
+                    match upstream.input.poll_fill_some(cx, &mut upstream.stream, room) {
+                        Poll::Pending => {
+                            // Nothing more has arrived, so write the buffered bytes now.
+                            ready!(self.downstream.poll_flush(cx)).map_err(|_| AttemptError::ClientGone)?;
+                            self.waits_for_backend = true;
+                            return Poll::Pending;
+                        }
+                        Poll::Ready(Ok(1..)) => self.has_moved = true,
+                        Poll::Ready(Ok(0)) if body.finish() => {}
+                        Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Err(AttemptError::ConnectionLost)),
+                    }
+                }
+            }
+        }
+    }
+
+    /// Splices the rest of a long body: the kernel moves it from socket to socket. Ready when nothing is left, or when
+    /// the rest has to be copied.
+    fn poll_splice(&mut self, cx: &mut Context<'_>, upstream: &Upstream) -> Poll<Result<(), AttemptError>> {
+        let Self {
+            attempt,
+            downstream,
+            down: Down::Body(body),
+            pipe,
+            has_no_pipe,
+            has_moved,
+            accepted,
+            waits_for_backend,
+            ..
+        } = self
+        else {
+            return Poll::Ready(Ok(()));
+        };
+        let is_long = |body: &Body| body.left().is_some_and(|left| left >= LONG_BYTES);
+        // Bytes in the buffer must be sent first.
+        let can_splice = upstream.input.is_bulk() && upstream.input.is_empty() && !*has_no_pipe;
+        if pipe.is_none() && !(can_splice && is_long(body)) {
+            return Poll::Ready(Ok(()));
+        }
+        let socket = ready!(downstream.poll_socket(cx)).map_err(|_| AttemptError::ClientGone)?;
+        let (Some(from), Some(to)) = (upstream.stream.plain(), socket) else {
+            *has_no_pipe = true;
+            return Poll::Ready(Ok(()));
+        };
+        let mut turn_bytes = 0;
+        while let Some(left @ 1..) = body.left().map(|left| left + pipe.as_ref().map_or(0, Pipe::held) as u64) {
+            if pipe.is_none() {
+                *pipe = Pipe::take();
+            }
+            let Some(current) = pipe.as_mut() else {
+                *has_no_pipe = true;
+                return Poll::Ready(Ok(()));
+            };
+            if current.held() > 0 {
+                let count = ready!(current.poll_empty(cx, to)).map_err(|_| AttemptError::ClientGone)?;
+                attempt.request.log(|entry| entry.add_bytes(count));
+                *accepted += count as u64;
+                *has_moved = true;
+                continue;
+            }
+            if turn_bytes >= TURN_BYTES {
+                cx.waker().wake_by_ref();
+                // At least, it does not wait for the client.
+                *waits_for_backend = true;
+                return Poll::Pending;
+            }
+            let filled = current.poll_fill(cx, from, usize::try_from(left).unwrap_or(usize::MAX));
+            match filled {
+                Poll::Ready(Ok(count @ 1..)) => {
+                    body.skip(count);
+                    turn_bytes += count;
+                    *has_moved = true;
+                }
+                // Other connections can use the pipe while nothing arrives.
+                Poll::Pending => {
+                    *pipe = None;
+                    *waits_for_backend = true;
+                    return Poll::Pending;
+                }
+                // The end, an urgent byte, or a socket that cannot be spliced: a normal read tells which.
+                Poll::Ready(Ok(0) | Err(_)) => {
+                    (*pipe, *has_no_pipe) = (None, true);
+                    return Poll::Ready(Ok(()));
+                }
+            }
+        }
+        *pipe = None;
+        Poll::Ready(Ok(()))
+    }
+
+    /// Reads a response head and handles it.
+    fn poll_head(&mut self, cx: &mut Context<'_>, upstream: &mut Upstream) -> Poll<Result<(), AttemptError>> {
+        loop {
+            if self.interims > 0 {
+                // Interim responses are forwarded one at a time. They must not pile up for a client that does not read.
+                ready!(self.downstream.poll_flush(cx)).map_err(|_| AttemptError::ClientGone)?;
+            }
+            if let Some(end) =
+                self.scan.find_response(upstream.input.filled()).map_err(AttemptError::InvalidResponse)?
+            {
+                let scan = std::mem::take(&mut self.scan);
+                let bytes = scan.with_crlf(upstream.input.filled().get(..end).unwrap_or_default());
+                let mut room = [const { MaybeUninit::uninit() }; FIELDS_INLINE];
+                let head = parse_response(&bytes, &mut room).map_err(AttemptError::InvalidResponse)?;
+                let status = head.status;
+                let down = self.take_head(&head)?;
+                upstream.input.consume(end);
+                upstream.input.release();
+                if let Some(down) = down {
+                    if self.up == Up::Done {
+                        self.attempt.request.release_upload();
+                        self.attempt.request.file = None;
+                    }
+                    self.down = down;
+                    self.has_moved = false;
+                    let now = Instant::now();
+                    self.attempt.lease.backend().load.record_response(status, now.into(), now - self.since);
+                    self.attempt.request.log(|entry| entry.begin_response(status, now));
+                    self.since = now;
+                }
+                return Poll::Ready(Ok(()));
+            }
+            if upstream.input.is_full() {
+                if upstream.input.filled().len() >= HEAD_BYTES_MAX {
+                    return Poll::Ready(Err(AttemptError::InvalidResponse("its header has more than 64 KiB")));
+                }
+                upstream.input.grow(HEAD_BYTES_MAX);
+            }
+            match upstream.input.poll_fill_some(cx, &mut upstream.stream, self.downstream.head_room()) {
+                Poll::Pending => return Poll::Pending,
+                Poll::Ready(Ok(1..)) => {}
+                Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Err(AttemptError::ConnectionLost)),
+            }
+        }
+    }
+
+    /// Handles a response head. Returns the state that follows, or `None` after an interim response.
+    fn take_head(&mut self, head: &ResponseHead<'_, '_>) -> Result<Option<Down>, AttemptError> {
+        let request = &*self.attempt.request;
+        match head.status {
+            // Only if the client asked for it, and the request was sent whole: its rest would be taken for the new
+            // protocol.
+            101 if head.upgrade.is_some_and(|to| request.asked_for_protocols(to)) && self.up == Up::Done => {
+                self.downstream.send_upgrade(&ResponseHead { request_id: Some(request.id()), ..*head });
+                Ok(Some(Down::Switched))
+            }
+            101 => Err(AttemptError::InvalidResponse("it switches to a protocol that the client did not ask for")),
+            100..200 => {
+                self.interims += 1;
+                if self.interims > INTERIM_MAX {
+                    return Err(AttemptError::InvalidResponse("it has too many interim responses"));
+                }
+                self.downstream.send_interim(head);
+                Ok(None)
+            }
+            status => {
+                let has_no_body = request.is_head || status == 204 || status == 304;
+                let length = if has_no_body { Length::None } else { head.length };
+                let declares_body = status == 204 && !matches!(head.length, Length::Known(0) | Length::UntilClose);
+                // A backend that answers early may never read the rest of the request.
+                let is_early = self.up != Up::Done;
+                self.keeps_alive = head.keeps_alive
+                    && length != Length::UntilClose
+                    && !(declares_body || is_early || request.ends_connection);
+                let head = ResponseHead { request_id: Some(request.id()), ..*head };
+                let output: Output = self.downstream.begin_response(&head, length);
+                Ok(Some(Down::Body(Body::new(length, output))))
+            }
+        }
+    }
+}

@@ -1,0 +1,532 @@
+//! Sends one request over an HTTP/2 connection to a backend and relays the response, both at the same time.
+
+use std::future::poll_fn;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use h2::client::ResponseFuture;
+use h2::{Reason, RecvStream, SendStream};
+use http::header::CONTENT_LENGTH;
+use http::uri::PathAndQuery;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Uri};
+use tokio::time::Instant;
+
+use crate::forward::attempt::{Attempt, AttemptError, AttemptResult, Downstream};
+use crate::http::body_timeout::BodyTimeout;
+use crate::http::chunked::{Decoder, Output};
+use crate::http::head::{Field, Length, ResponseHead};
+use crate::http::names::may_trail;
+use crate::http::write::put_field;
+use crate::http2::frames::PIECE_BYTES;
+use crate::http2::incoming_body::IncomingBody;
+use crate::io::buffer::consume;
+use crate::upstream::http2_pool;
+use crate::upstream::http2_pool::StreamPermit;
+
+/// How many connections a request may be tried on before its backend counts as unreachable. All open ones may have been
+/// closed while they were idle, so there must be one more.
+const CONNECTIONS_MAX: usize = http2_pool::CONNECTIONS_PER_BACKEND + 1;
+/// Maximum number of header fields of a request as the proxy writes it: the client's, and a few of its own.
+const FIELDS_MAX: usize = 160;
+/// Maximum number of interim responses (1xx).
+const INTERIM_MAX: usize = 16;
+
+/// Sends the request of `attempt` to its backend and relays the response.
+pub(crate) async fn run<F: Downstream>(
+    attempt: &mut Attempt<'_>,
+    downstream: &mut F,
+) -> Result<AttemptResult, AttemptError> {
+    for _ in 0..CONNECTIONS_MAX {
+        let (worker, lease) = (&attempt.client.worker, attempt.lease);
+        let mut permit = worker
+            .http2_connections
+            .take(lease.backend(), attempt.request.is_repeatable, Box::pin(attempt.connect_shared()))
+            .await
+            .ok_or(AttemptError::NotSent)?;
+        if poll_fn(|cx| permit.sender.poll_ready(cx)).await.is_err() {
+            permit.connection.retire();
+            continue;
+        }
+        let (request, up) = Up::of(attempt.request.bytes()).ok_or(AttemptError::NotSent)?;
+        let is_whole = matches!(up.body, Coding::None);
+        let Ok((response, send)) = permit.sender.send_request(request, is_whole) else {
+            permit.connection.retire();
+            continue;
+        };
+        permit.connection.wire.with_meter(|meter| meter.count_sent(0));
+        if !downstream.head_sent() {
+            attempt.request.release();
+        }
+        let now = Instant::now();
+        let body_timeout = BodyTimeout::new(attempt.request.is_upload(), attempt.client.config.timeouts.body_progress);
+        let mut exchange = Exchange {
+            attempt,
+            downstream,
+            permit,
+            up,
+            send,
+            down: Down::Head(response),
+            interims: 0,
+            response_bytes: 0,
+            waits_for_client: false,
+            body_timeout,
+            began: now,
+            since: now,
+            has_moved: false,
+            waits_for_backend: false,
+            connection_ended: false,
+        };
+        match poll_fn(|cx| exchange.poll(cx)).await {
+            Err(error) if exchange.can_retry_on_new_connection(error) => exchange.permit.connection.retire(),
+            ended => return ended,
+        }
+    }
+    Err(AttemptError::NotSent)
+}
+
+struct Exchange<'x, 'a, F> {
+    attempt: &'x mut Attempt<'a>,
+    downstream: &'x mut F,
+    permit: StreamPermit,
+    up: Up,
+    send: SendStream<Bytes>,
+    down: Down,
+    interims: usize,
+    /// Length of the response's heads and trailers, uncompressed.
+    response_bytes: usize,
+    /// Until the response begins: whether the proxy waits for the client to send more, not for the backend.
+    waits_for_client: bool,
+    body_timeout: BodyTimeout,
+    began: Instant,
+    since: Instant,
+    has_moved: bool,
+    /// Whether the client has accepted all of the response's body that the backend has sent.
+    waits_for_backend: bool,
+    /// Whether the connection ended before a response began.
+    connection_ended: bool,
+}
+
+/// The request, on its way to the backend.
+struct Up {
+    body: Coding,
+    /// Bytes of the body that are not decoded yet. They are framed as in HTTP/1.1.
+    raw: Vec<u8>,
+    /// Decoded bytes of the body that wait to be sent.
+    ready: Bytes,
+    /// Whether some of the body was taken from `downstream`. It cannot be sent to another backend then.
+    has_taken: bool,
+    is_done: bool,
+}
+
+/// How the body from `downstream` is framed.
+enum Coding {
+    None,
+    Plain,
+    Chunks(Box<Decoder>),
+}
+
+/// The response, on its way to the client.
+enum Down {
+    Head(ResponseFuture),
+    Body { body: IncomingBody, piece: Bytes, trailers: Vec<u8>, is_read: bool },
+}
+
+impl Up {
+    /// Converts a request that was written for HTTP/1.1. Returns `None` if HTTP/2 cannot express it.
+    fn of(bytes: &[u8]) -> Option<(http::Request<()>, Self)> {
+        let mut room = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+        let mut head = httparse::Request::new(&mut []);
+        let Ok(httparse::Status::Complete(end)) = head.parse_with_uninit_headers(bytes, &mut room) else {
+            return None;
+        };
+        let mut request = http::Request::new(());
+        *request.method_mut() = Method::from_bytes(head.method?.as_bytes()).ok()?;
+        let (mut body, mut host) = (Coding::None, &b""[..]);
+        for field in head.headers.iter() {
+            match field.name {
+                "host" => host = field.value,
+                "transfer-encoding" => body = Coding::Chunks(Box::new(Decoder::new(Output::Plain))),
+                "connection" | "upgrade" => {}
+                name => {
+                    if name == "content-length" && field.value != b"0" {
+                        body = Coding::Plain;
+                    }
+                    let name = HeaderName::from_bytes(name.as_bytes()).ok()?;
+                    request.headers_mut().append(name, HeaderValue::from_bytes(field.value).ok()?);
+                }
+            }
+        }
+        let uri = Uri::builder().scheme("http").authority(host).path_and_query(target(head.path?)?);
+        *request.uri_mut() = uri.build().ok()?;
+        *request.version_mut() = http::Version::HTTP_2;
+        let raw = bytes.get(end..).unwrap_or_default().to_vec();
+        let is_done = matches!(body, Coding::None);
+        Some((request, Self { body, raw, ready: Bytes::new(), has_taken: false, is_done }))
+    }
+
+    /// Removes the framing from the bytes in `raw`.
+    fn decode(&mut self) -> Result<(), AttemptError> {
+        if self.raw.is_empty() || !self.ready.is_empty() {
+            return Ok(());
+        }
+        match &mut self.body {
+            Coding::None => self.raw.clear(),
+            Coding::Plain => self.ready = Bytes::from(std::mem::take(&mut self.raw)),
+            Coding::Chunks(decoder) => {
+                let step = decoder.step(&mut self.raw).map_err(AttemptError::InvalidRequestBody)?;
+                self.ready = Bytes::copy_from_slice(self.raw.get(..step.produced).unwrap_or_default());
+                self.raw.drain(..step.consumed.min(self.raw.len()));
+                if self.raw.is_empty() {
+                    self.raw = Vec::new();
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<F: Downstream> Exchange<'_, '_, F> {
+    /// Relays as much as possible. Returns an error only if no response has begun. Later errors are returned as
+    /// `AttemptResult::Interrupted`.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<AttemptResult, AttemptError>> {
+        let is_waiting = matches!(self.down, Down::Head(_));
+        let mut polled = match self.attempt.check_backend(cx, is_waiting) {
+            Some(error) => Poll::Ready(Err(error)),
+            None => self.poll_both(cx),
+        };
+        if polled.is_pending() {
+            polled = self.poll_deadline(cx).map(Err);
+        }
+        match polled {
+            Poll::Ready(Ok(())) => {
+                let bytes = self.attempt.request.bytes().len() + self.response_bytes;
+                self.permit.connection.wire.with_meter(|meter| meter.count_answered(bytes));
+                Poll::Ready(Ok(AttemptResult::Complete))
+            }
+            Poll::Ready(Err(error)) if matches!(self.down, Down::Head(_)) => {
+                // If nothing at all has arrived since the request was sent, the connection is probably dead. New
+                // requests must not use it.
+                let may_be_dead = matches!(error, AttemptError::BackendTimeout | AttemptError::BackendSuspected);
+                if may_be_dead && self.permit.connection.wire.last_read() < self.began {
+                    self.permit.connection.retire();
+                }
+                Poll::Ready(Err(error))
+            }
+            Poll::Ready(Err(error)) => {
+                let _ = self.downstream.poll_flush(cx);
+                Poll::Ready(Ok(AttemptResult::Interrupted(error)))
+            }
+            Poll::Pending => Poll::Pending,
+        }
+    }
+
+    fn poll_both(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
+        if let Poll::Ready(Err(error)) = self.poll_up(cx) {
+            return Poll::Ready(Err(error));
+        }
+        let polled = self.poll_down(cx);
+        if polled.is_pending() && self.up.is_done && self.downstream.poll_client_gone(cx).is_ready() {
+            return Poll::Ready(Err(AttemptError::ClientGone));
+        }
+        polled
+    }
+
+    fn poll_deadline(&mut self, cx: &mut Context<'_>) -> Poll<AttemptError> {
+        let timeouts = &self.attempt.client.config.timeouts;
+        let has_written = self.downstream.has_written() && !matches!(self.down, Down::Head(_));
+        if std::mem::take(&mut self.has_moved) || has_written {
+            let now = Instant::now();
+            self.body_timeout.begin_wait(now - self.since, self.waits_for_client);
+            self.since = now;
+        }
+        let (wait, error) = match self.down {
+            Down::Head(_) if self.waits_for_client && self.attempt.request.is_upload() => {
+                (self.body_timeout.left(), AttemptError::ClientTimeout)
+            }
+            // In a gRPC call, both sides may be silent for a long time.
+            Down::Head(_) if self.waits_for_client => (timeouts.response_pause, AttemptError::ClientTimeout),
+            Down::Head(_) => (timeouts.response, AttemptError::BackendTimeout),
+            Down::Body { .. } if self.waits_for_backend && (self.up.is_done || !self.attempt.request.is_upload()) => {
+                (timeouts.response_pause, AttemptError::BackendTimeout)
+            }
+            Down::Body { .. } => (timeouts.body_progress, AttemptError::ClientTimeout),
+        };
+        self.downstream.poll_deadline(cx, self.since + wait).map(|()| error)
+    }
+
+    /// Sends the request. Ready when all of it was sent.
+    fn poll_up(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
+        while !self.up.is_done {
+            self.up.decode()?;
+            if !self.up.ready.is_empty() {
+                let wanted = self.up.ready.len().min(PIECE_BYTES);
+                let mut room = self.send.capacity();
+                if room == 0 {
+                    self.send.reserve_capacity(wanted);
+                    room = match ready!(self.send.poll_capacity(cx)) {
+                        Some(Ok(room)) => room,
+                        // The backend accepts no more of the body, but may have answered.
+                        Some(Err(_)) | None => {
+                            self.up.is_done = true;
+                            break;
+                        }
+                    };
+                }
+                let piece = self.up.ready.split_to(room.min(wanted));
+                self.permit.connection.wire.with_meter(|meter| meter.count_sent(piece.len()));
+                self.up.is_done = self.send.send_data(piece, false).is_err();
+                self.has_moved = true;
+                continue;
+            }
+            let is_complete = match &self.up.body {
+                Coding::Chunks(decoder) => decoder.is_done(),
+                Coding::None | Coding::Plain => self.downstream.is_body_done(),
+            };
+            if is_complete {
+                self.permit.connection.wire.with_meter(|meter| meter.count_sent(0));
+                let sent = match &self.up.body {
+                    Coding::Chunks(decoder) if !decoder.trailers().is_empty() => {
+                        self.send.send_trailers(read_lines(decoder.trailers()))
+                    }
+                    _ => self.send.send_data(Bytes::new(), true),
+                };
+                let _ = sent;
+                self.up.is_done = true;
+                self.has_moved |= std::mem::take(&mut self.waits_for_client);
+                break;
+            }
+            match self.downstream.poll_body(cx)? {
+                Poll::Ready(bytes) => {
+                    let count = bytes.len().min(PIECE_BYTES);
+                    self.up.raw.extend_from_slice(bytes.get(..count).unwrap_or_default());
+                    self.up.has_taken |= count > 0;
+                    self.downstream.consume_body(count);
+                    self.body_timeout.add_bytes(count);
+                    self.has_moved |= std::mem::take(&mut self.waits_for_client);
+                    if count == 0 && !self.downstream.is_body_done() {
+                        return Poll::Ready(Err(AttemptError::ClientGone));
+                    }
+                }
+                Poll::Pending => {
+                    let waits_for_client = !self.downstream.awaits_continue();
+                    self.has_moved |= waits_for_client != self.waits_for_client;
+                    self.waits_for_client = waits_for_client;
+                    return Poll::Pending;
+                }
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Relays the response. Ready when all of it was sent.
+    fn poll_down(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
+        self.waits_for_backend = false;
+        loop {
+            match &mut self.down {
+                Down::Head(response) => {
+                    while let Poll::Ready(Some(Ok(interim))) = response.poll_informational(cx) {
+                        self.interims += 1;
+                        self.response_bytes += field_bytes(interim.headers());
+                        // The proxy never asks for another protocol.
+                        let is_switch = interim.status() == StatusCode::SWITCHING_PROTOCOLS;
+                        if is_switch || self.interims > INTERIM_MAX {
+                            return Poll::Ready(Err(AttemptError::InvalidResponse(
+                                "it has unexpected interim responses",
+                            )));
+                        }
+                        with_head(&interim, Length::None, |head| self.downstream.send_interim(head));
+                    }
+                    let response = match Pin::new(response).poll(cx) {
+                        Poll::Ready(Ok(response)) => response,
+                        Poll::Ready(Err(error)) => {
+                            let error = self.attempt_error(&error);
+                            return Poll::Ready(Err(error));
+                        }
+                        Poll::Pending => {
+                            if let Poll::Ready(Err(_)) = self.downstream.poll_flush(cx) {
+                                return Poll::Ready(Err(AttemptError::ClientGone));
+                            }
+                            return Poll::Pending;
+                        }
+                    };
+                    self.begin(response)?;
+                }
+                Down::Body { body, piece, trailers, is_read } => {
+                    // Needed even if the client is slow: see `incoming_body`.
+                    body.fill(cx);
+                    if !piece.is_empty() {
+                        let count =
+                            ready!(self.downstream.poll_send(cx, piece)).map_err(|_| AttemptError::ClientGone)?;
+                        self.attempt.request.log(|entry| entry.add_bytes(count));
+                        consume(piece, count);
+                        body.release_window(count);
+                        self.has_moved = true;
+                        continue;
+                    }
+                    if *is_read {
+                        return self.downstream.poll_finish(cx, trailers).map_err(|_| AttemptError::ClientGone);
+                    }
+                    // The end needs no room.
+                    if !body.is_over() {
+                        ready!(self.downstream.poll_room(cx)).map_err(|_| AttemptError::ClientGone)?;
+                    }
+                    match body.poll_piece(cx) {
+                        Poll::Ready(Ok(Some(bytes))) => {
+                            *piece = bytes;
+                            self.has_moved = true;
+                        }
+                        Poll::Ready(Err(_)) => return Poll::Ready(Err(AttemptError::ConnectionLost)),
+                        Poll::Ready(Ok(None)) => {
+                            if let Some(fields) =
+                                ready!(body.poll_trailers(cx)).map_err(|_| AttemptError::ConnectionLost)?
+                            {
+                                self.response_bytes += field_bytes(&fields);
+                                put_lines(&fields, trailers);
+                            }
+                            *is_read = true;
+                        }
+                        Poll::Pending => {
+                            ready!(self.downstream.poll_flush(cx)).map_err(|_| AttemptError::ClientGone)?;
+                            self.waits_for_backend = true;
+                            return Poll::Pending;
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Begins the response.
+    fn begin(&mut self, response: Response<RecvStream>) -> Result<(), AttemptError> {
+        let status = response.status().as_u16();
+        if status < 200 {
+            return Err(AttemptError::InvalidResponse("its status is below 200"));
+        }
+        self.response_bytes += field_bytes(response.headers());
+        let (parts, body) = response.into_parts();
+        let response = Response::from_parts(parts, ());
+        let has_no_body = self.attempt.request.is_head || status == 204 || status == 304;
+        let declared = response.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
+        // After HEAD, the length is that of the body a GET would have had. Otherwise `h2` has checked it.
+        let declared = declared.map_or(Length::UntilClose, Length::Known);
+        let length = match declared {
+            _ if has_no_body => Length::None,
+            Length::UntilClose if body.is_end_stream() => Length::Known(0),
+            declared => declared,
+        };
+        let (request_id, may_trail) = (Some(self.attempt.request.id()), !body.is_end_stream());
+        with_head(&response, declared, |head| {
+            self.downstream.begin_response(&ResponseHead { request_id, may_trail, ..*head }, length)
+        });
+        // The body of a response that must not have one is never read: a client would take it for the next response.
+        // Dropping the stream resets it.
+        let body = IncomingBody::new(body, &self.permit.connection.window);
+        self.down = Down::Body { body, piece: Bytes::new(), trailers: Vec::new(), is_read: has_no_body };
+        self.has_moved = false;
+        let now = Instant::now();
+        self.attempt.lease.backend().load.record_response(status, now.into(), now - self.since);
+        self.attempt.request.log(|entry| entry.begin_response(status, now));
+        self.since = now;
+        Ok(())
+    }
+
+    /// Converts an error that came instead of a response.
+    fn attempt_error(&mut self, error: &h2::Error) -> AttemptError {
+        // Two errors mean that the backend has not processed the request (RFC 9113, 8.7).
+        let is_refused = error.reason() == Some(Reason::REFUSED_STREAM) && error.is_reset();
+        let is_beyond = error.is_go_away() && error.is_remote() && error.reason() == Some(Reason::NO_ERROR);
+        self.connection_ended = !error.is_reset();
+        match is_refused || is_beyond {
+            true if self.up.has_taken => AttemptError::ConnectionLost,
+            // Without the head, only the client can send the request again.
+            true if self.attempt.request.bytes().is_empty() => AttemptError::Refused,
+            true => AttemptError::NotSent,
+            false => AttemptError::ConnectionLost,
+        }
+    }
+
+    /// Whether the request can be sent to the same backend over another connection. That is so if the backend has
+    /// announced the end of this one, or closed it just as the request was sent.
+    fn can_retry_on_new_connection(&self, error: AttemptError) -> bool {
+        match error {
+            _ if !self.connection_ended => false,
+            AttemptError::NotSent => true,
+            AttemptError::ConnectionLost => !self.permit.is_fresh && self.attempt.may_resend(),
+            _ => false,
+        }
+    }
+}
+
+/// Converts a request target. Clients of HTTP/1.1 send some characters that `http` does not accept; they are escaped.
+fn target(text: &str) -> Option<PathAndQuery> {
+    const ESCAPES: [(char, &str); 4] = [('`', "%60"), ('"', "%22"), ('<', "%3C"), ('>', "%3E")];
+    let escape = || ESCAPES.iter().fold(text.to_owned(), |text, (from, to)| text.replace(*from, to));
+    text.parse().or_else(|_| escape().parse()).ok()
+}
+
+/// Returns the length of all names and values, uncompressed.
+pub(crate) fn field_bytes(fields: &HeaderMap) -> usize {
+    fields.iter().map(|(name, value)| name.as_str().len() + value.len()).sum()
+}
+
+/// Calls `look` with a response head in the form that both versions of HTTP share.
+fn with_head<T>(response: &Response<()>, length: Length, look: impl FnOnce(&ResponseHead<'_, '_>) -> T) -> T {
+    let fields: Vec<Field<'_>> = response
+        .headers()
+        .iter()
+        .map(|(name, value)| Field { name: name.as_str(), value: value.as_bytes().trim_ascii() })
+        .collect();
+    look(&ResponseHead {
+        status: response.status().as_u16(),
+        reason: response.status().canonical_reason().unwrap_or_default().as_bytes(),
+        text: &[],
+        fields: &fields,
+        has_connection_options: true,
+        length,
+        may_trail: false,
+        keeps_alive: true,
+        upgrade: None,
+        request_id: None,
+    })
+}
+
+/// Appends those trailers that may be forwarded, as lines.
+fn put_lines(fields: &HeaderMap, lines: &mut Vec<u8>) {
+    for (name, value) in fields.iter().filter(|(name, _)| may_trail(name.as_str())) {
+        put_field(lines, name.as_str().as_bytes(), value.as_bytes());
+    }
+}
+
+/// Reads trailers from lines that were checked before.
+pub(crate) fn read_lines(lines: &[u8]) -> HeaderMap {
+    let mut trailers = HeaderMap::new();
+    for line in lines.split(|byte| *byte == b'\n') {
+        let Some(colon) = memchr::memchr(b':', line) else { continue };
+        let (name, value) = line.split_at(colon);
+        let value = value.get(1..).unwrap_or_default().trim_ascii();
+        if let (Ok(name), Ok(value)) = (HeaderName::from_bytes(name), HeaderValue::from_bytes(value)) {
+            trailers.append(name, value);
+        }
+    }
+    trailers
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_http1_target_can_be_converted() {
+        for byte in (b'!'..=b'~').filter(|byte| *byte != b'#') {
+            for text in [format!("/a{}b", char::from(byte)), format!("/?a{}b", char::from(byte))] {
+                let converted = target(&text).unwrap();
+                let escaped = text.replace(char::from(byte), &format!("%{byte:02X}"));
+                assert!(converted.as_str() == text || converted.as_str() == escaped, "{text}: {converted}");
+            }
+        }
+        assert_eq!(target("/\u{fc}?\u{fc}").unwrap(), "/\u{fc}?\u{fc}");
+        assert_eq!(target("*").unwrap(), "*");
+    }
+}

@@ -1,0 +1,108 @@
+//! Holds requests while no backend of their application can take them, for example because the only one restarts.
+//!
+//! A held request looks for a backend every 100 ms. While the backends refuse connections, only one of the held requests
+//! tries each of them again, every 100 ms. The others follow as soon as a connection was accepted.
+//!
+//! If all backends have as many requests open as their limits allow (`connections`), each that ends lets one held request
+//! go on, the first one first.
+
+use std::future::{pending, poll_fn};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+
+use scrimp_model::backend::Backend;
+use tokio::time::{Instant, sleep_until};
+
+use crate::forward::attempt::{Client, Downstream};
+use crate::http::request::Request;
+use crate::shared::Shared;
+
+/// Memory of all held requests. With short headers, this is enough for about 15,000 requests.
+const BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Memory of a held request and its task, in addition to its header and the part of its body that has arrived.
+const REQUEST_BYTES: usize = 4 * 1024;
+/// How often a held request looks for a backend, if at most [`REQUESTS_PER_PAUSE`] are held. With twice as many, each
+/// looks half as often.
+const PAUSE: Duration = Duration::from_millis(100);
+const REQUESTS_PER_PAUSE: usize = 2000;
+
+/// A held request. Its memory is counted until this is dropped.
+pub(crate) struct Hold {
+    shared: Arc<Shared>,
+    bytes: usize,
+    /// When the client gets an error instead.
+    until: Instant,
+}
+
+/// Why a request is not held any longer.
+pub(crate) enum HoldEnd {
+    /// A backend may be able to take it.
+    TryAgain,
+    TimedOut,
+    ClientGone,
+}
+
+impl Hold {
+    /// Begins to hold a request for `lb.hold`. Returns `None` if that is 0, or if the held requests take too much
+    /// memory already.
+    pub(crate) fn begin(client: &Client, request: &mut Request) -> Option<Self> {
+        if client.config.hold.is_zero() {
+            return None;
+        }
+        request.shrink();
+        let (shared, bytes) = (Arc::clone(&client.worker.shared), request.own_bytes() + REQUEST_BYTES);
+        let add = |held: usize| held.checked_add(bytes).filter(|held| *held <= BYTES_MAX);
+        shared.held_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        Some(Self { shared, bytes, until: Instant::now() + client.config.hold })
+    }
+
+    /// Waits until a backend may be able to take the request.
+    pub(crate) async fn wait<F: Downstream>(&self, client: &Client, request: &Request, downstream: &mut F) -> HoldEnd {
+        let full = client.current_pool(request).and_then(|pool| pool.limited_app(&[]).cloned());
+        let next_end = || async {
+            match &full {
+                Some(app) => app.room.notified().await,
+                None => pending().await,
+            }
+        };
+        let mut freed = pin!(next_end());
+        while Instant::now() < self.until {
+            let held = self.shared.held_bytes.load(Ordering::Relaxed) / REQUEST_BYTES;
+            let pause = PAUSE * u32::try_from(held / REQUESTS_PER_PAUSE + 1).unwrap_or(u32::MAX);
+            let mut sleep = pin!(sleep_until(self.until.min(Instant::now() + pause)));
+            let is_gone = poll_fn(|cx| {
+                let gone = match downstream.is_body_done() {
+                    true => downstream.poll_client_gone(cx),
+                    false => downstream.poll_client_reset(cx),
+                };
+                if gone.is_ready() {
+                    return Poll::Ready(true);
+                }
+                if freed.as_mut().poll(cx).is_ready() {
+                    freed.set(next_end());
+                    return Poll::Ready(false);
+                }
+                sleep.as_mut().poll(cx).map(|()| false)
+            });
+            if is_gone.await {
+                return HoldEnd::ClientGone;
+            }
+            let now = Instant::now().into();
+            let pool = client.current_pool(request);
+            let may_take = |backend: &Arc<Backend>| backend.has_room() && backend.load.may_connect(now);
+            if pool.is_some_and(|pool| pool.all_backends().any(may_take)) {
+                return HoldEnd::TryAgain;
+            }
+        }
+        HoldEnd::TimedOut
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        self.shared.held_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}

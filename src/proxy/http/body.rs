@@ -1,0 +1,120 @@
+//! A message body as it passes through a connection's read buffer.
+
+use crate::http::chunked::{Decoder, Output};
+use crate::http::head::Length;
+use crate::io::buffer::Input;
+
+/// Tracks how much of a body is left, and how many bytes at the start of the buffer can be forwarded.
+#[derive(Debug)]
+pub(crate) struct Body {
+    rest: Rest,
+    ready: usize,
+    /// Bytes of framing behind the ready ones. They are removed after the ready ones were sent.
+    gap: usize,
+}
+
+#[derive(Debug)]
+enum Rest {
+    Done,
+    Known(u64),
+    Chunked(Box<Decoder>),
+    UntilClose,
+}
+
+impl Body {
+    /// Creates a body of this length. If it is chunked, `output` is the form in which it is forwarded.
+    pub(crate) fn new(length: Length, output: Output) -> Self {
+        let rest = match length {
+            Length::None | Length::Known(0) => Rest::Done,
+            Length::Known(length) => Rest::Known(length),
+            Length::Chunked => Rest::Chunked(Box::new(Decoder::new(output))),
+            Length::UntilClose => Rest::UntilClose,
+        };
+        Self { rest, ready: 0, gap: 0 }
+    }
+
+    /// Returns how many bytes at the start of the buffer can be forwarded. If there were none, decodes newly read
+    /// bytes.
+    pub(crate) fn ready(&mut self, input: &mut Input) -> Result<usize, &'static str> {
+        if self.ready == 0 && !input.is_empty() {
+            let waiting = input.filled().len();
+            match &mut self.rest {
+                Rest::Done => {}
+                Rest::UntilClose => self.ready = waiting,
+                Rest::Known(left) => {
+                    self.ready = usize::try_from(*left).unwrap_or(usize::MAX).min(waiting);
+                    *left -= self.ready as u64;
+                }
+                Rest::Chunked(decoder) => {
+                    let step = decoder.step(input.filled_mut())?;
+                    (self.ready, self.gap) = (step.produced, step.consumed - step.produced);
+                }
+            }
+            self.consume(input, 0);
+        }
+        Ok(self.ready)
+    }
+
+    /// Removes the first `count` ready bytes, after they were sent.
+    pub(crate) fn consume(&mut self, input: &mut Input, count: usize) {
+        input.consume(count);
+        self.ready -= count.min(self.ready);
+        if self.ready == 0 {
+            input.consume(std::mem::take(&mut self.gap));
+        }
+    }
+
+    /// Returns how many more bytes must be read, if that is known and they can be forwarded unchanged.
+    pub(crate) fn left(&self) -> Option<u64> {
+        match self.rest {
+            Rest::Known(left) if self.ready == 0 => Some(left),
+            _ => None,
+        }
+    }
+
+    /// Returns how many more bytes the backend will send, if that is known.
+    pub(crate) fn unread(&self) -> Option<u64> {
+        match self.rest {
+            Rest::Done => Some(0),
+            Rest::Known(left) => Some(left),
+            Rest::Chunked(_) | Rest::UntilClose => None,
+        }
+    }
+
+    /// Subtracts bytes that were forwarded without the buffer.
+    pub(crate) fn skip(&mut self, count: usize) {
+        if let Rest::Known(left) = &mut self.rest {
+            *left = left.saturating_sub(count as u64);
+        }
+    }
+
+    /// Whether the whole body was read. Some of it may still wait to be sent.
+    pub(crate) fn is_read(&self) -> bool {
+        match &self.rest {
+            Rest::Done | Rest::Known(0) => true,
+            Rest::Known(_) | Rest::UntilClose => false,
+            Rest::Chunked(decoder) => decoder.is_done(),
+        }
+    }
+
+    /// Whether the whole body was read and sent.
+    pub(crate) fn is_done(&self) -> bool {
+        self.ready == 0 && self.is_read()
+    }
+
+    /// Handles the end of the connection. Returns whether the body is complete.
+    pub(crate) fn finish(&mut self) -> bool {
+        if matches!(self.rest, Rest::UntilClose) {
+            self.rest = Rest::Done;
+        }
+        self.is_read()
+    }
+
+    /// Returns the trailers as lines, if a chunked body is forwarded as plain bytes.
+    pub(crate) fn trailers(&self) -> &[u8] {
+        match &self.rest {
+            Rest::Chunked(decoder) => decoder.trailers(),
+            Rest::Done | Rest::Known(_) | Rest::UntilClose => &[],
+        }
+    }
+}

@@ -1,0 +1,433 @@
+//! Decodes chunked bodies strictly, and rewrites their framing in place.
+//!
+//! The output is never longer than the input: extensions, leading zeros of sizes and forbidden trailers are removed. So
+//! no second buffer is needed.
+
+use memchr::{memchr, memchr2};
+
+use crate::http::names::{is_token_byte, is_value_byte, may_trail};
+use crate::http::write::put_field;
+
+/// Maximum length of a chunk's size line with its extensions, which clients hardly ever send.
+const SIZE_LINE_MAX: usize = 256;
+/// Maximum number of digits of a chunk's size. The size itself has at most 63 bits, as in many other servers.
+const SIZE_DIGITS_MAX: usize = 16;
+/// Maximum length of all trailers together.
+const TRAILER_BYTES_MAX: usize = 8 * 1024;
+/// Maximum number of trailers.
+const TRAILERS_MAX: usize = 64;
+
+/// The form in which a decoded body is forwarded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Output {
+    /// Chunks with their sizes and trailers, as HTTP/1.1 sends them.
+    Framed,
+    /// Only the content. Trailers are available from [`Decoder::trailers`].
+    Plain,
+}
+
+/// Result of [`Decoder::step`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Step {
+    /// Number of input bytes that were processed.
+    pub(crate) consumed: usize,
+    /// Number of output bytes, which are at the start of the buffer.
+    pub(crate) produced: usize,
+}
+
+/// Appends `bytes` as a chunk. Without bytes, appends nothing: an empty chunk would end the body.
+pub(crate) fn put_chunk(out: &mut Vec<u8>, bytes: &[u8]) {
+    if bytes.is_empty() {
+        return;
+    }
+    let digits = (usize::BITS - bytes.len().leading_zeros()).div_ceil(4);
+    let digit = |at: u32| b"0123456789abcdef"[bytes.len() >> (4 * at) & 15];
+    out.extend((0..digits).rev().map(digit));
+    out.extend_from_slice(b"\r\n");
+    out.extend_from_slice(bytes);
+    out.extend_from_slice(b"\r\n");
+}
+
+/// Appends the last chunk and those trailers that may be forwarded.
+pub(crate) fn put_end<'t>(out: &mut Vec<u8>, trailers: impl IntoIterator<Item = (&'t str, &'t [u8])>) {
+    out.extend_from_slice(b"0\r\n");
+    for (name, value) in trailers {
+        if may_trail(name) {
+            put_field(out, name.as_bytes(), value);
+        }
+    }
+    out.extend_from_slice(b"\r\n");
+}
+
+/// Decodes one chunked body.
+#[derive(Debug)]
+pub(crate) struct Decoder {
+    state: State,
+    output: Output,
+    trailer_bytes: usize,
+    trailer_count: usize,
+    trailers: Vec<u8>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Size,
+    /// Inside a chunk, of which this many bytes are left.
+    Data(u64),
+    /// Before the line end that follows a chunk's data.
+    DataEnd,
+    Trailers,
+    Done,
+}
+
+impl Decoder {
+    pub(crate) fn new(output: Output) -> Self {
+        Self { state: State::Size, output, trailer_bytes: 0, trailer_count: 0, trailers: Vec::new() }
+    }
+
+    /// Whether the body has ended.
+    pub(crate) fn is_done(&self) -> bool {
+        self.state == State::Done
+    }
+
+    /// Returns the trailers that may be forwarded, as lines. Empty for [`Output::Framed`], whose output contains them.
+    pub(crate) fn trailers(&self) -> &[u8] {
+        &self.trailers
+    }
+
+    /// Decodes all complete lines and data in `bytes`, and writes the output to their start. The next call must begin
+    /// with the bytes that were not consumed.
+    pub(crate) fn step(&mut self, bytes: &mut [u8]) -> Result<Step, &'static str> {
+        let mut at = Step { consumed: 0, produced: 0 };
+        loop {
+            let rest = bytes.get(at.consumed..).unwrap_or_default();
+            match self.state {
+                State::Done => return Ok(at),
+                State::Data(left) => {
+                    let count = usize::try_from(left).unwrap_or(usize::MAX).min(rest.len());
+                    if count == 0 {
+                        return Ok(at);
+                    }
+                    at.pass(bytes, count);
+                    let left = left - count as u64;
+                    self.state = if left == 0 { State::DataEnd } else { State::Data(left) };
+                }
+                State::DataEnd => {
+                    match rest {
+                        [b'\r', b'\n', ..] => {}
+                        [] | [b'\r'] => return Ok(at),
+                        _ => return Err("a chunk is not followed by a line end"),
+                    }
+                    self.put(bytes, &mut at, 2, 2);
+                    self.state = State::Size;
+                }
+                State::Size => {
+                    let Some(line) = whole_line(rest, SIZE_LINE_MAX, "a chunk's size line is too long")? else {
+                        return Ok(at);
+                    };
+                    let (size, digits) = parse_size(line)?;
+                    let line_bytes = line.len() + 2;
+                    let zeros = line.iter().take(digits - 1).take_while(|byte| **byte == b'0').count();
+                    at.consumed += zeros;
+                    let line_end = at.consumed + digits - zeros;
+                    bytes[line_end..line_end + 2].copy_from_slice(b"\r\n");
+                    self.put(bytes, &mut at, digits - zeros + 2, line_bytes - zeros);
+                    self.state = if size == 0 { State::Trailers } else { State::Data(size) };
+                }
+                State::Trailers => {
+                    let Some(line) = whole_line(rest, TRAILER_BYTES_MAX, "trailers are too long")? else {
+                        return Ok(at);
+                    };
+                    let line_bytes = line.len() + 2;
+                    self.trailer_bytes += line_bytes;
+                    if line.is_empty() {
+                        self.put(bytes, &mut at, 2, 2);
+                        self.state = State::Done;
+                        return Ok(at);
+                    }
+                    self.trailer_count += 1;
+                    if self.trailer_bytes > TRAILER_BYTES_MAX || self.trailer_count > TRAILERS_MAX {
+                        return Err("trailers are too long");
+                    }
+                    let is_kept = check_trailer(line)?;
+                    match self.output {
+                        _ if !is_kept => at.consumed += line_bytes,
+                        Output::Framed => at.pass(bytes, line_bytes),
+                        Output::Plain => {
+                            self.trailers.extend_from_slice(&rest[..line_bytes]);
+                            at.consumed += line_bytes;
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Consumes `consumed` bytes of framing. If the output is framed, forwards the first `count` of them.
+    fn put(&self, bytes: &mut [u8], at: &mut Step, count: usize, consumed: usize) {
+        if self.output == Output::Framed {
+            at.pass(bytes, count);
+            at.consumed += consumed - count;
+        } else {
+            at.consumed += consumed;
+        }
+    }
+}
+
+impl Step {
+    /// Forwards the next `count` bytes unchanged.
+    fn pass(&mut self, bytes: &mut [u8], count: usize) {
+        if self.produced != self.consumed {
+            bytes.copy_within(self.consumed..self.consumed + count, self.produced);
+        }
+        self.consumed += count;
+        self.produced += count;
+    }
+}
+
+/// Returns the first line of `bytes` without its line end, or `None` if the line is not complete.
+fn whole_line<'b>(bytes: &'b [u8], max: usize, too_long: &'static str) -> Result<Option<&'b [u8]>, &'static str> {
+    let seen = &bytes[..bytes.len().min(max)];
+    let Some(end) = memchr2(b'\r', b'\n', seen) else {
+        return if seen.len() == max { Err(too_long) } else { Ok(None) };
+    };
+    match &bytes[end..] {
+        [b'\r', b'\n', ..] => Ok(Some(&bytes[..end])),
+        // The line feed may still come.
+        [b'\r'] => Ok(None),
+        [b'\r', ..] => Err("a carriage return within a line"),
+        _ => Err("a line ends without a carriage return"),
+    }
+}
+
+/// Reads a chunk's size line (RFC 9112, 7.1). Returns the size and its number of digits.
+fn parse_size(line: &[u8]) -> Result<(u64, usize), &'static str> {
+    let digits = line.iter().take_while(|byte| byte.is_ascii_hexdigit()).count();
+    let (number, extensions) = line.split_at(digits);
+    if !(1..=SIZE_DIGITS_MAX).contains(&digits) {
+        return Err("a chunk's size is not a number");
+    }
+    check_extensions(extensions)?;
+    let value = |byte: &u8| u64::from((*byte as char).to_digit(16).unwrap_or_default());
+    let size = number.iter().fold(0, |size, byte| size << 4 | value(byte));
+    if i64::try_from(size).is_err() {
+        return Err("a chunk's size is too large");
+    }
+    Ok((size, digits))
+}
+
+/// Checks the extensions of a chunk: any number of `;name`, `;name=value` and `;name="value"` (RFC 9112, 7.1.1).
+fn check_extensions(mut rest: &[u8]) -> Result<(), &'static str> {
+    const BAD: &str = "a chunk's extension is malformed";
+    while !rest.is_empty() {
+        rest = trim_blanks(trim_blanks(rest).strip_prefix(b";").ok_or(BAD)?);
+        let name = rest.iter().take_while(|byte| is_token_byte(**byte)).count();
+        if name == 0 {
+            return Err(BAD);
+        }
+        rest = &rest[name..];
+        let Some(value) = trim_blanks(rest).strip_prefix(b"=") else {
+            continue;
+        };
+        let value = trim_blanks(value);
+        let bytes = match value.strip_prefix(b"\"") {
+            Some(quoted) => 1 + quoted_bytes(quoted).ok_or(BAD)?,
+            None => {
+                Some(value.iter().take_while(|byte| is_token_byte(**byte)).count()).filter(|n| *n > 0).ok_or(BAD)?
+            }
+        };
+        rest = &value[bytes..];
+    }
+    Ok(())
+}
+
+/// Removes leading spaces and tabs. Lines contain no other white space.
+fn trim_blanks(text: &[u8]) -> &[u8] {
+    &text[text.iter().take_while(|byte| matches!(byte, b' ' | b'\t')).count()..]
+}
+
+/// Returns the length of a quoted string without its opening quote, or `None` if it has no end.
+fn quoted_bytes(text: &[u8]) -> Option<usize> {
+    let mut is_escaped = false;
+    for (at, byte) in text.iter().enumerate() {
+        match byte {
+            _ if !is_value_byte(*byte) => return None,
+            _ if is_escaped => is_escaped = false,
+            b'\\' => is_escaped = true,
+            b'"' => return Some(at + 1),
+            _ => {}
+        }
+    }
+    None
+}
+
+/// Whether a trailer may be forwarded. Returns an error if the line is not a header field.
+fn check_trailer(line: &[u8]) -> Result<bool, &'static str> {
+    let colon = memchr(b':', line).ok_or("a trailer without a colon")?;
+    let (name, value) = line.split_at(colon);
+    if name.is_empty() || !name.iter().copied().all(is_token_byte) || !value.iter().copied().all(is_value_byte) {
+        return Err("a trailer is malformed");
+    }
+    Ok(std::str::from_utf8(name).is_ok_and(may_trail))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Decodes a body that arrives in these pieces. Returns the output, the trailers, whether the body has ended, and
+    /// how many bytes are left over.
+    fn run(pieces: &[&[u8]], output: Output) -> Result<(String, String, bool, usize), &'static str> {
+        let mut decoder = Decoder::new(output);
+        let (mut waiting, mut out, mut left) = (Vec::new(), Vec::new(), 0);
+        for piece in pieces {
+            waiting.extend_from_slice(piece);
+            let step = decoder.step(&mut waiting)?;
+            assert!(step.produced <= step.consumed);
+            out.extend_from_slice(&waiting[..step.produced]);
+            waiting.drain(..step.consumed);
+            left = waiting.len();
+        }
+        let trailers = String::from_utf8_lossy(decoder.trailers()).into_owned();
+        Ok((String::from_utf8_lossy(&out).into_owned(), trailers, decoder.is_done(), left))
+    }
+
+    /// Decodes `text` whole, in every pair of pieces, and byte by byte. All must give the same result.
+    fn decode(text: &str, output: Output) -> Result<(String, String, bool, usize), &'static str> {
+        let bytes = text.as_bytes();
+        let whole = run(&[bytes], output);
+        for cut in 0..bytes.len() {
+            let (front, back) = bytes.split_at(cut);
+            assert_eq!(run(&[front, back], output), whole, "{text:?} cut at {cut}");
+        }
+        assert_eq!(run(&bytes.chunks(1).collect::<Vec<_>>(), output), whole, "{text:?} byte by byte");
+        whole
+    }
+
+    #[test]
+    fn body_is_forwarded_framed_or_plain() {
+        let text = "3\r\nabc\r\n000a;x=\"\\\"; y\" ; z = 1;w\r\n0123456789\r\n1F\r\n0123456789012345678901234567890\r\n\
+                    0000\r\nX-Sum: 7\r\nContent-Length: 3\r\nhost: x\r\ngrpc-status: 0\r\n\r\nGET /";
+        let framed = "3\r\nabc\r\na\r\n0123456789\r\n1F\r\n0123456789012345678901234567890\r\n\
+                      0\r\nX-Sum: 7\r\ngrpc-status: 0\r\n\r\n";
+        assert_eq!(decode(text, Output::Framed), Ok((framed.to_owned(), String::new(), true, 5)));
+        let plain = "abc01234567890123456789012345678901234567890";
+        let trailers = "X-Sum: 7\r\ngrpc-status: 0\r\n";
+        assert_eq!(decode(text, Output::Plain), Ok((plain.to_owned(), trailers.to_owned(), true, 5)));
+    }
+
+    #[test]
+    fn written_chunks_can_be_decoded() {
+        for size in [1, 15, 16, 255, 256, 4096, 70_000] {
+            let body = vec![b'x'; size];
+            let mut out = Vec::new();
+            put_chunk(&mut out, &body);
+            put_chunk(&mut out, b"");
+            put_end(&mut out, [("x-sum", &b"7"[..]), ("host", b"a"), ("grpc-status", b"0")]);
+            assert!(out.starts_with(format!("{size:x}\r\n").as_bytes()));
+            let (plain, trailers, is_done, left) = run(&[&out], Output::Plain).unwrap();
+            assert_eq!((plain.len(), is_done, left), (size, true, 0));
+            assert_eq!(trailers, "x-sum: 7\r\ngrpc-status: 0\r\n");
+        }
+    }
+
+    #[test]
+    fn malformed_chunks_are_refused() {
+        for text in [
+            "3\r\nabcd\r\n",
+            "3\r\nabc\n",
+            "3\r\nabc\rx",
+            "3\nabc\r\n",
+            "3\rabc\r\n",
+            "x\r\n",
+            "\r\n",
+            " 3\r\nabc\r\n",
+            "3 \r\nabc\r\n",
+            "-1\r\n",
+            "+3\r\nabc\r\n",
+            "0x3\r\nabc\r\n",
+            "3;\r\nabc\r\n",
+            "3;=x\r\nabc\r\n",
+            "3;x=\r\nabc\r\n",
+            "3;x=\"y\r\nabc\r\n",
+            "3;x=\"y\"z\r\nabc\r\n",
+            "3;x y\r\nabc\r\n",
+            "3;x\x01\r\nabc\r\n",
+            "3;x\ry\r\nabc\r\n",
+            "3;\rx\r\nabc\r\n",
+            "3\r;x\r\nabc\r\n",
+            "3;x\ny\r\nabc\r\n",
+            "3;x=\"\0\"\r\nabc\r\n",
+            "10000000000000000\r\n",
+            "8000000000000000\r\n",
+            "0\r\n\rX",
+            "3\rX",
+            "00000000000000003\r\nabc\r\n",
+            "0\r\nno colon\r\n\r\n",
+            "0\r\n folded\r\n\r\n",
+            "0\r\na : b\r\n\r\n",
+            "0\r\n: b\r\n\r\n",
+            "0\r\na: b\0\r\n\r\n",
+            "0\r\na: b\n\r\n",
+            "0\r\na: b\rc\r\n\r\n",
+            "0\r\n\n",
+            &format!("3;{}\r\n", "x".repeat(300)),
+            &format!("0\r\na: {}\r\n\r\n", "x".repeat(9000)),
+            &format!("0\r\n{}\r\n", "a: b\r\n".repeat(65)),
+        ] {
+            assert!(run(&[text.as_bytes()], Output::Framed).is_err(), "{text:?}");
+            assert!(run(&text.as_bytes().chunks(1).collect::<Vec<_>>(), Output::Plain).is_err(), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn truncated_body_is_not_done() {
+        let text = "3;x\r\nabc\r\n0\r\na: b\r\n\r\n";
+        for cut in 0..text.len() {
+            let (_, _, is_done, _) = decode(&text[..cut], Output::Framed).unwrap();
+            assert!(!is_done, "cut at {cut}");
+        }
+        assert!(decode(text, Output::Framed).unwrap().2);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn pieces_do_not_change_the_result(
+            bytes in proptest::collection::vec(proptest::sample::select(b"\r\n\r\n01a;=\" x:\0".to_vec()), 0..80),
+            cuts in proptest::collection::vec(0_usize..80, 0..5),
+        ) {
+            let mut cuts: Vec<usize> = cuts.into_iter().map(|cut| cut.min(bytes.len())).chain([0, bytes.len()]).collect();
+            cuts.sort_unstable();
+            let pieces: Vec<&[u8]> = cuts.windows(2).map(|pair| &bytes[pair[0]..pair[1]]).collect();
+            for output in [Output::Framed, Output::Plain] {
+                let once = run(&[&bytes], output);
+                proptest::prop_assert_eq!(&run(&pieces, output), &once);
+            }
+        }
+
+        #[test]
+        fn framed_output_has_the_same_content(
+            chunks in proptest::collection::vec(proptest::collection::vec(proptest::num::u8::ANY, 1..50), 0..5),
+            zeros in 0_usize..3,
+        ) {
+            let mut text = Vec::new();
+            for chunk in &chunks {
+                text.extend_from_slice(format!("{}{:x};a=b\r\n", "0".repeat(zeros), chunk.len()).as_bytes());
+                text.extend_from_slice(chunk);
+                text.extend_from_slice(b"\r\n");
+            }
+            text.extend_from_slice(b"0\r\n\r\n");
+            let step = |text: &[u8], output| {
+                let mut bytes = text.to_vec();
+                let mut decoder = Decoder::new(output);
+                let step = decoder.step(&mut bytes).unwrap();
+                assert!(decoder.is_done() && step.consumed == bytes.len());
+                bytes.truncate(step.produced);
+                bytes
+            };
+            let framed = step(&text, Output::Framed);
+            proptest::prop_assert_eq!(&step(&framed, Output::Framed), &framed);
+            proptest::prop_assert_eq!(step(&framed, Output::Plain), chunks.concat());
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! Heads of requests and responses, in a form that both versions of HTTP share.
+//!
+//! If two servers disagree about where a message ends, an attacker can hide a request in the body of another one. So a
+//! head is accepted only if it has exactly one meaning (RFC 9110, RFC 9112). `httparse` splits the head of an HTTP/1
+//! message into fields. `request` and `response` refuse what `httparse` still accepts: repeated lengths, invalid hosts, and
+//! in requests bare line feeds. Nothing is copied: a head points into the bytes from which it was read.
+
+pub(crate) mod checks;
+mod fields;
+mod host;
+mod request;
+mod response;
+
+use std::borrow::Cow;
+
+pub(crate) use fields::parse_decimal;
+pub(crate) use host::Host;
+use memchr::memchr2;
+pub(crate) use request::parse_request;
+pub(crate) use response::parse_response;
+
+/// One field of a head: its name, which is a valid token, and its value without surrounding white space.
+pub(crate) type Field<'b> = httparse::Header<'b>;
+
+/// Number of fields that are parsed without an allocation.
+pub(crate) const FIELDS_INLINE: usize = 128;
+
+/// Length of a body, as declared by the head.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Length {
+    /// There is no body, and no field that declares a length.
+    None,
+    /// `Content-Length`, in bytes.
+    Known(u64),
+    /// The body is sent in chunks. The last one marks its end.
+    Chunked,
+    /// The body ends when the connection does. Only responses can have this length.
+    UntilClose,
+}
+
+impl Length {
+    /// Whether there is a body that is not empty, as far as the head tells.
+    pub(crate) fn has_body(self) -> bool {
+        !matches!(self, Self::None | Self::Known(0))
+    }
+}
+
+/// The head of a request. Requests of both HTTP versions are routed and forwarded in this form.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RequestHead<'h, 'b> {
+    pub(crate) method: &'b str,
+    /// A path with an optional query, a query alone (for the path `/`), or `*`.
+    pub(crate) path: &'b str,
+    pub(crate) host: Host<'b>,
+    /// The text that contains the fields. Empty for HTTP/2, where fields are not text.
+    pub(crate) text: &'b [u8],
+    /// All fields, including `Host` and those that concern only the connection.
+    pub(crate) fields: &'h [Field<'b>],
+    /// Whether `Connection` may name further fields that must not be forwarded.
+    pub(crate) has_connection_options: bool,
+    pub(crate) length: Length,
+    /// Whether the client speaks HTTP/1.1 or later.
+    pub(crate) is_http11: bool,
+    /// Whether the client may send another request on this connection.
+    pub(crate) keeps_alive: bool,
+    /// The protocol to which the client wants to switch.
+    pub(crate) upgrade: Option<&'b [u8]>,
+    /// Whether the client waits for `100 Continue` before it sends the body.
+    pub(crate) expects_continue: bool,
+}
+
+impl RequestHead<'_, '_> {
+    /// Whether there is a body that a backend may ignore and take for the next request, because requests with this
+    /// method usually have none (RFC 9110, 9.3.1, 9.3.2 and 9.3.5). Some APIs need it, for example Elasticsearch's search.
+    pub(crate) fn has_unusual_body(&self) -> bool {
+        self.length.has_body() && matches!(self.method, "GET" | "HEAD" | "DELETE")
+    }
+}
+
+/// The head of a response.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ResponseHead<'h, 'b> {
+    /// The status code, from 100 to 999.
+    pub(crate) status: u16,
+    /// The reason phrase that follows the status code.
+    pub(crate) reason: &'b [u8],
+    /// The text that contains the fields. Empty for HTTP/2, where fields are not text.
+    pub(crate) text: &'b [u8],
+    pub(crate) fields: &'h [Field<'b>],
+    /// Whether `Connection` may name further fields that must not be forwarded.
+    pub(crate) has_connection_options: bool,
+    /// The length that the fields declare. The response to a HEAD request declares a length but has no body.
+    pub(crate) length: Length,
+    /// Whether trailers may follow a body of known length, as in HTTP/2.
+    pub(crate) may_trail: bool,
+    /// Whether the backend accepts another request on this connection.
+    pub(crate) keeps_alive: bool,
+    /// The protocol to which the backend switches.
+    pub(crate) upgrade: Option<&'b [u8]>,
+    /// The id that the client gets. It replaces that of the backend.
+    pub(crate) request_id: Option<&'b str>,
+}
+
+/// Finds the end of a head that arrives in pieces. Looks at each byte only once.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct Scan {
+    /// Number of bytes that were searched.
+    at: usize,
+    /// Start of the first incomplete line.
+    line: usize,
+    /// Whether a line has ended with a bare line feed, without a carriage return.
+    has_bare_feed: bool,
+}
+
+impl Scan {
+    /// Returns the length of the head with its final empty line, or `None` if that line has not arrived yet. Lines must
+    /// end with CR LF.
+    pub(crate) fn find(&mut self, bytes: &[u8]) -> Result<Option<usize>, &'static str> {
+        self.advance(bytes, false)
+    }
+
+    /// Like [`Scan::find`], but a line may also end with a bare line feed, as in the responses of old programs.
+    pub(crate) fn find_response(&mut self, bytes: &[u8]) -> Result<Option<usize>, &'static str> {
+        self.advance(bytes, true)
+    }
+
+    fn advance(&mut self, bytes: &[u8], accepts_bare_feeds: bool) -> Result<Option<usize>, &'static str> {
+        while let Some(found) = bytes.get(self.at..).and_then(|rest| memchr2(b'\r', b'\n', rest)) {
+            self.at += found;
+            let end_bytes = match bytes.get(self.at..) {
+                Some([b'\r', b'\n', ..]) => 2,
+                // The line feed may still come.
+                Some([b'\r']) => return Ok(None),
+                Some([b'\r', ..]) => return Err("a carriage return within a line"),
+                _ if accepts_bare_feeds => {
+                    self.has_bare_feed = true;
+                    1
+                }
+                _ => return Err("a line ends without a carriage return"),
+            };
+            let is_empty = self.at == self.line;
+            self.at += end_bytes;
+            self.line = self.at;
+            if is_empty {
+                return Ok(Some(self.at));
+            }
+        }
+        self.at = bytes.len();
+        Ok(None)
+    }
+
+    /// Returns a head that was found, with CR LF at the end of each line.
+    pub(crate) fn with_crlf<'b>(&self, head: &'b [u8]) -> Cow<'b, [u8]> {
+        if !self.has_bare_feed {
+            return Cow::Borrowed(head);
+        }
+        let lines = head.strip_suffix(b"\n").unwrap_or(head).split(|byte| *byte == b'\n');
+        let texts = lines.map(|line| line.strip_suffix(b"\r").unwrap_or(line));
+        Cow::Owned(texts.flat_map(|text| [text, b"\r\n"]).flatten().copied().collect())
+    }
+
+    /// Returns the length of all complete lines.
+    pub(crate) fn whole_lines(&self) -> usize {
+        self.line
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    proptest::proptest! {
+        #[test]
+        fn pieces_do_not_change_the_end_of_a_head(
+            bytes in proptest::collection::vec(proptest::sample::select(b"\r\n\r\n :aZ\0".to_vec()), 0..60),
+            cut in 0_usize..60,
+        ) {
+            for accepts_bare_feeds in [false, true] {
+                let (mut whole, mut pieces) = (Scan::default(), Scan::default());
+                let once = whole.advance(&bytes, accepts_bare_feeds);
+                let front = pieces.advance(&bytes[..cut.min(bytes.len())], accepts_bare_feeds);
+                let twice = if front == Ok(None) { pieces.advance(&bytes, accepts_bare_feeds) } else { front };
+                proptest::prop_assert_eq!(once, twice);
+            }
+        }
+    }
+}

@@ -1,0 +1,29 @@
+//! Rules for requests that are the same in both versions of HTTP.
+
+use crate::http::page::Page;
+use crate::settings::Limits;
+
+/// Maximum length of a method.
+pub(super) const METHOD_BYTES_MAX: usize = 32;
+
+/// Checks the method and the size of a request. `target` is a path or a URL.
+pub(crate) fn check_line(method: &str, target: &str, field_count: usize, limits: &Limits) -> Result<(), Page> {
+    match method {
+        _ if field_count > limits.header_fields => Err(Page::HeaderTooLarge),
+        _ if method.len() > METHOD_BYTES_MAX => Err(Page::NotImplemented),
+        "CONNECT" | "TRACE" => Err(Page::MethodNotAllowed),
+        _ if target.len() > limits.target_bytes => Err(Page::TargetTooLong),
+        _ => Ok(()),
+    }
+}
+
+/// Whether a target has no spaces and control characters. Some clients do not escape what URLs must not contain. Fragments
+/// (`#`) are never sent.
+pub(crate) fn is_url_text(target: &str) -> bool {
+    target.bytes().all(|byte| !matches!(byte, 0..=b' ' | b'#' | 0x7f))
+}
+
+/// Whether a target is a path, or the `*` of an OPTIONS request.
+pub(crate) fn is_path(target: &str, method: &str) -> bool {
+    target.starts_with('/') || (target == "*" && method == "OPTIONS")
+}

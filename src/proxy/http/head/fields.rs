@@ -1,0 +1,125 @@
+//! The fields of a head that concern the message's length and its connection.
+
+use crate::http::head::{Field, Length};
+use crate::http::names;
+use crate::http::names::{FieldKind, is_token_byte};
+
+/// Maximum number of names in `Connection`. Each of them is compared with each field.
+const CONNECTION_TOKENS_MAX: usize = 64;
+
+/// Values of the fields that concern the message's length and its connection.
+#[derive(Default)]
+pub(super) struct MessageFields<'b> {
+    pub(super) host: Option<&'b [u8]>,
+    length: Option<u64>,
+    is_chunked: bool,
+    connection_tokens: usize,
+    is_close: bool,
+    is_keep_alive: bool,
+    is_upgrade: bool,
+    pub(super) has_connection_options: bool,
+    upgrade: Option<&'b [u8]>,
+    has_more_upgrades: bool,
+    pub(super) expects_continue: bool,
+    pub(super) has_unknown_expectation: bool,
+}
+
+impl<'b> MessageFields<'b> {
+    /// Reads all fields. Returns an error if one of them is invalid or contradicts another one.
+    pub(super) fn read(fields: &[Field<'b>]) -> Result<Self, &'static str> {
+        let mut message = Self::default();
+        for field in fields {
+            message.add(field)?;
+        }
+        Ok(message)
+    }
+
+    fn add(&mut self, field: &Field<'b>) -> Result<(), &'static str> {
+        let value = field.value;
+        match names::field_kind(field.name) {
+            FieldKind::Host if self.host.replace(value).is_some() => {
+                return Err("the request has more than one Host field");
+            }
+            FieldKind::ContentLength => {
+                let length = parse_decimal(value).ok_or("Content-Length is not a number")?;
+                if self.length.replace(length).is_some() {
+                    return Err("there is more than one Content-Length field");
+                }
+            }
+            FieldKind::TransferEncoding => {
+                if self.is_chunked || !value.eq_ignore_ascii_case(b"chunked") {
+                    return Err("only the Transfer-Encoding `chunked` is supported");
+                }
+                self.is_chunked = true;
+            }
+            FieldKind::Connection => {
+                for token in names::tokens(value) {
+                    self.connection_tokens += 1;
+                    if self.connection_tokens > CONNECTION_TOKENS_MAX {
+                        return Err("Connection names too many fields");
+                    }
+                    match () {
+                        () if token.eq_ignore_ascii_case(b"close") => self.is_close = true,
+                        () if token.eq_ignore_ascii_case(b"keep-alive") => self.is_keep_alive = true,
+                        () if token.eq_ignore_ascii_case(b"upgrade") => self.is_upgrade = true,
+                        () => self.has_connection_options = true,
+                    }
+                }
+            }
+            FieldKind::Upgrade => self.has_more_upgrades |= self.upgrade.replace(value).is_some(),
+            FieldKind::Expect => {
+                let is_continue = value.eq_ignore_ascii_case(b"100-continue");
+                self.expects_continue |= is_continue;
+                self.has_unknown_expectation |= !is_continue;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Returns the length of the body, or `default` if no field declares one.
+    pub(super) fn length(&self, is_http11: bool, default: Length) -> Result<Length, &'static str> {
+        match (self.length, self.is_chunked) {
+            (Some(_), true) => Err("there are both Content-Length and Transfer-Encoding"),
+            (None, true) if !is_http11 => Err("HTTP/1.0 has no Transfer-Encoding"),
+            (None, true) => Ok(Length::Chunked),
+            (Some(length), false) => Ok(Length::Known(length)),
+            (None, false) => Ok(default),
+        }
+    }
+
+    /// Whether the sender accepts another message on the connection. HTTP/1.0 needs `keep-alive` for that.
+    pub(super) fn keeps_alive(&self, is_http11: bool) -> bool {
+        !self.is_close && (is_http11 || self.is_keep_alive)
+    }
+
+    /// Returns the protocol to which a client wants to switch, mostly WebSocket, if the proxy may forward that.
+    pub(super) fn requested_upgrade(&self) -> Option<&'b [u8]> {
+        self.upgrade().filter(|protocol| self.is_upgrade && may_switch_to(protocol))
+    }
+
+    /// Returns the value of `Upgrade`, or `None` if there is not exactly one such field.
+    pub(super) fn upgrade(&self) -> Option<&'b [u8]> {
+        self.upgrade.filter(|_| !self.has_more_upgrades)
+    }
+}
+
+/// Whether this is the name of one protocol, and no version of HTTP. After a switch to `h2c`, for example, the client could
+/// send requests that the proxy does not check.
+fn may_switch_to(protocol: &[u8]) -> bool {
+    const HTTP: [&[u8]; 4] = [b"h2", b"h3", b"http", b"tls"];
+    let begins_with =
+        |start: &&[u8]| protocol.get(..start.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(start));
+    !protocol.is_empty()
+        && protocol.iter().all(|byte| is_token_byte(*byte) || *byte == b'/')
+        && !HTTP.iter().any(begins_with)
+}
+
+/// Parses a number that consists only of digits, with leading zeros allowed. It may have 63 bits, which is the limit in
+/// many other servers.
+pub(crate) fn parse_decimal(text: &[u8]) -> Option<u64> {
+    let digit = |number: i64, byte: &u8| {
+        number.checked_mul(10)?.checked_add(i64::from(byte.is_ascii_digit().then(|| byte - b'0')?))
+    };
+    (!text.is_empty()).then(|| text.iter().try_fold(0, digit)).flatten().map(i64::unsigned_abs)
+}

@@ -1,0 +1,73 @@
+//! The host of a request.
+
+use std::net::Ipv6Addr;
+
+use memchr::memchr;
+
+use crate::http::head::fields::parse_decimal;
+
+/// Maximum length of a host name. Names have at most 253 bytes, IPv6 addresses in brackets fewer.
+const HOST_BYTES_MAX: usize = 255;
+
+/// The host of a request: `name`, `name:port`, or an IPv6 address in brackets.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Host<'b> {
+    field: &'b [u8],
+    name_bytes: usize,
+}
+
+impl<'b> Host<'b> {
+    /// The host of a client that names none, which HTTP/1.0 allows. Only applications without domains serve it.
+    pub(super) const UNNAMED: Self = Self { field: b"127.0.0.1", name_bytes: 9 };
+
+    /// Parses a host with an optional port. Returns `None` if it is invalid.
+    pub(crate) fn read(field: &'b [u8]) -> Option<Self> {
+        let is_address = field.first() == Some(&b'[');
+        let name_bytes = if is_address {
+            memchr(b']', field)? + 1
+        } else {
+            // A simple loop is faster than `memchr` here, since names are short.
+            field.iter().position(|byte| *byte == b':').unwrap_or(field.len())
+        };
+        let (name, port) = field.split_at_checked(name_bytes)?;
+        let is_port = match port {
+            [] | [b':'] => true,
+            [b':', digits @ ..] => parse_decimal(digits).is_some_and(|port| port <= u64::from(u16::MAX)),
+            _ => false,
+        };
+        let name = name.strip_suffix(b".").unwrap_or(name);
+        let is_name = if is_address { is_address_in_brackets(name) } else { is_host_name(name) };
+        (is_port && is_name && name.len() <= HOST_BYTES_MAX).then_some(Self { field, name_bytes: name.len() })
+    }
+
+    /// Returns the host as the client has sent it, including the port.
+    pub(crate) fn field(&self) -> &'b [u8] {
+        self.field
+    }
+
+    /// Returns the name in lower case.
+    pub(crate) fn name(&self) -> String {
+        String::from_utf8_lossy(&self.field[..self.name_bytes]).to_ascii_lowercase()
+    }
+
+    /// Returns the length of the name, with which [`Self::field`] begins. A final dot does not count.
+    pub(crate) fn name_bytes(&self) -> usize {
+        self.name_bytes
+    }
+}
+
+/// Whether a name consists of non-empty labels with letters, digits, `-` and `_`.
+fn is_host_name(name: &[u8]) -> bool {
+    let mut last = b'.';
+    let is_good = name.iter().all(|&byte| {
+        let before = std::mem::replace(&mut last, byte);
+        byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_') || (byte == b'.' && before != b'.')
+    });
+    is_good && last != b'.'
+}
+
+fn is_address_in_brackets(name: &[u8]) -> bool {
+    let address = name.strip_prefix(b"[").and_then(|rest| rest.strip_suffix(b"]"));
+    let address = address.and_then(|address| std::str::from_utf8(address).ok());
+    address.is_some_and(|address| address.parse::<Ipv6Addr>().is_ok())
+}

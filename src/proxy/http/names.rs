@@ -1,0 +1,252 @@
+//! Finds out from a header field's name how a proxy must treat the field.
+
+use memchr::memchr;
+
+/// How a proxy treats a header field.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FieldKind {
+    /// Lists the proxies that have forwarded a request (RFC 8586).
+    CdnLoop,
+    Connection,
+    ContentLength,
+    Date,
+    Expect,
+    Host,
+    Te,
+    TransferEncoding,
+    Upgrade,
+    XForwardedFor,
+    XForwardedHost,
+    XForwardedProto,
+    /// The id of a request. Both sides get the proxy's.
+    XRequestId,
+    /// Concerns a single connection and is never forwarded, even if `Connection` does not name it (RFC 9110, 7.6.1).
+    HopByHop,
+    /// Another field from which some programs read the address of the original client. A client could forge it.
+    Forwarded,
+    /// Looks like `Content-Length` or `Transfer-Encoding` to some backends, for example `Content_Length` behind CGI.
+    Lookalike,
+    /// Is forwarded even if `Connection` names it: a client must not be able to remove it.
+    Protected,
+    Other,
+}
+
+/// The name of a field that needs special treatment.
+struct Name {
+    key: (u64, u64),
+    name: &'static [u8],
+    kind: FieldKind,
+}
+
+impl Name {
+    const fn new(name: &'static [u8], kind: FieldKind) -> Self {
+        Self { key: key(name), name, kind }
+    }
+}
+
+/// Returns the first and the last 8 bytes of a name without the bit that distinguishes upper and lower case. Comparing
+/// keys is faster than comparing names byte by byte.
+///
+/// Equal keys mean equal names for names of the same length with at most [`KEY_BYTES`] bytes. There are two exceptions,
+/// which no name in [`NAMES`] has: names of three bytes, and names with `^` or `~`, which only that bit distinguishes.
+const fn key(name: &[u8]) -> (u64, u64) {
+    const CASE: u64 = 0x2020_2020_2020_2020;
+    let (first, last) = if let (Some(first), Some(last)) = (name.first_chunk::<8>(), name.last_chunk::<8>()) {
+        (u64::from_le_bytes(*first), u64::from_le_bytes(*last))
+    } else if let (Some(first), Some(last)) = (name.first_chunk::<4>(), name.last_chunk::<4>()) {
+        (u32::from_le_bytes(*first) as u64, u32::from_le_bytes(*last) as u64)
+    } else if let [first, .., last] = name {
+        (*first as u64, *last as u64)
+    } else {
+        (0, 0)
+    };
+    (first | CASE, last | CASE)
+}
+
+/// Names up to this length are compared by their key alone.
+const KEY_BYTES: usize = 16;
+
+/// The names, grouped by length: the index is the length.
+static NAMES: [&[Name]; 20] = [
+    &[],
+    &[],
+    &[Name::new(b"te", FieldKind::Te)],
+    &[],
+    &[Name::new(b"host", FieldKind::Host), Name::new(b"date", FieldKind::Date)],
+    // CGI programs receive it as `HTTP_PROXY`, and send their own requests to that proxy.
+    &[Name::new(b"proxy", FieldKind::HopByHop)],
+    &[Name::new(b"expect", FieldKind::Expect), Name::new(b"cookie", FieldKind::Protected)],
+    &[Name::new(b"upgrade", FieldKind::Upgrade)],
+    &[Name::new(b"cdn-loop", FieldKind::CdnLoop)],
+    &[
+        Name::new(b"forwarded", FieldKind::Forwarded),
+        Name::new(b"x-real-ip", FieldKind::Forwarded),
+        Name::new(b"x_real_ip", FieldKind::Forwarded),
+    ],
+    &[
+        Name::new(b"connection", FieldKind::Connection),
+        Name::new(b"keep-alive", FieldKind::HopByHop),
+        Name::new(b"set-cookie", FieldKind::Protected),
+    ],
+    &[],
+    &[
+        Name::new(b"content-type", FieldKind::Protected),
+        Name::new(b"x-request-id", FieldKind::XRequestId),
+        Name::new(b"x_request_id", FieldKind::Forwarded),
+    ],
+    &[Name::new(b"authorization", FieldKind::Protected)],
+    &[Name::new(b"content-length", FieldKind::ContentLength)],
+    &[Name::new(b"x-forwarded-for", FieldKind::XForwardedFor)],
+    &[Name::new(b"x-forwarded-host", FieldKind::XForwardedHost), Name::new(b"proxy-connection", FieldKind::HopByHop)],
+    &[
+        Name::new(b"x-forwarded-proto", FieldKind::XForwardedProto),
+        Name::new(b"transfer-encoding", FieldKind::TransferEncoding),
+    ],
+    &[Name::new(b"proxy-authenticate", FieldKind::HopByHop)],
+    &[Name::new(b"proxy-authorization", FieldKind::HopByHop)],
+];
+
+/// Returns how the field with this name must be treated. The name must be a valid token.
+pub(crate) fn field_kind(name: &str) -> FieldKind {
+    let name = name.as_bytes();
+    let key = key(name);
+    for other in NAMES.get(name.len()).copied().unwrap_or_default() {
+        if other.key == key && (name.len() <= KEY_BYTES || name.eq_ignore_ascii_case(other.name)) {
+            return other.kind;
+        }
+    }
+    match name.first().map_or(0, u8::to_ascii_lowercase) {
+        _ if name.len() < 12 => FieldKind::Other,
+        b'x' if is_forwarded(name) => FieldKind::Forwarded,
+        b'a' | b'b' | b'd'..=b's' | b'u'..=b'z' => FieldKind::Other,
+        _ if name.len() > 12 && is_lookalike(name) => FieldKind::Lookalike,
+        _ => FieldKind::Other,
+    }
+}
+
+/// Whether a name begins with `X-Forwarded-`. CGI and WSGI do not distinguish `-` and `_`.
+fn is_forwarded(name: &[u8]) -> bool {
+    let is_same = |byte: u8, wanted: u8| byte.eq_ignore_ascii_case(&wanted) || (byte == b'_' && wanted == b'-');
+    const BEGINNING: &[u8; 12] = b"x-forwarded-";
+    name.len() >= BEGINNING.len() && name.iter().zip(BEGINNING).all(|(byte, wanted)| is_same(*byte, *wanted))
+}
+
+/// Whether some backends could take a name for `Content-Length` or `Transfer-Encoding`. Examples are `Content_Length`,
+/// `Transfer--Encoding`, `TransferXEncoding`, `-Content-Length` and `Content-Lengt#`: a careless parser may ignore
+/// everything except letters and digits, or the byte between the two words, or accept a symbol in place of a letter.
+fn is_lookalike(name: &[u8]) -> bool {
+    let marks = name.iter().take_while(|byte| !byte.is_ascii_alphanumeric()).count();
+    let name = name.get(marks..).unwrap_or_default();
+    match name.first() {
+        Some(b'c' | b'C') => is_like(name, b"content", b"length"),
+        Some(b't' | b'T') => is_like(name, b"transfer", b"encoding"),
+        _ => false,
+    }
+}
+
+/// Whether a name that begins with a letter looks like `first-second`.
+fn is_like(name: &[u8], first: &[u8], second: &[u8]) -> bool {
+    let letters = name.iter().filter(|byte| byte.is_ascii_alphanumeric()).map(u8::to_ascii_lowercase);
+    if letters.eq(first.iter().chain(second).copied()) {
+        return true;
+    }
+    let mut rest = skip_common(name, first);
+    if rest.len() + first.len() == name.len() {
+        let between = 1 + rest.iter().skip(1).take_while(|byte| !byte.is_ascii_alphanumeric()).count();
+        rest = skip_common(rest.get(between..).unwrap_or_default(), second);
+    }
+    !rest.iter().any(u8::is_ascii_alphanumeric)
+}
+
+/// Returns `name` without the letters that it has in common with the beginning of `word`.
+fn skip_common<'a>(name: &'a [u8], word: &[u8]) -> &'a [u8] {
+    let same = name.iter().zip(word).take_while(|(byte, wanted)| byte.eq_ignore_ascii_case(wanted)).count();
+    name.get(same..).unwrap_or_default()
+}
+
+/// Whether a byte may appear in a token, such as a method or the name of a field (RFC 9110, 5.6.2).
+pub(crate) fn is_token_byte(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
+}
+
+/// Whether a byte may appear in the value of a field (RFC 9110, 5.5).
+pub(crate) fn is_value_byte(byte: u8) -> bool {
+    byte == b'\t' || (byte >= b' ' && byte != 0x7f)
+}
+
+/// Iterates over the members of a comma-separated list. Skips empty ones.
+pub(crate) fn tokens(mut list: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        while !list.is_empty() {
+            let (member, rest) = list.split_at(memchr(b',', list).unwrap_or(list.len()));
+            list = rest.get(1..).unwrap_or_default();
+            if !member.trim_ascii().is_empty() {
+                return Some(member.trim_ascii());
+            }
+        }
+        None
+    })
+}
+
+/// Whether a field may appear in trailers. Fields that frame, route or authorize a message may not, nor fields that a
+/// receiver needs before it reads the body (RFC 9110, 6.5.1).
+pub(crate) fn may_trail(name: &str) -> bool {
+    const NEVER: [&str; 28] = [
+        "age",
+        "allow",
+        "cache-control",
+        "content-encoding",
+        "content-location",
+        "content-range",
+        "content-type",
+        "expires",
+        "if-match",
+        "if-modified-since",
+        "if-none-match",
+        "if-range",
+        "if-unmodified-since",
+        "location",
+        "max-forwards",
+        "pragma",
+        "proxy-authentication-info",
+        "range",
+        "referer",
+        "retry-after",
+        "trailer",
+        "vary",
+        "via",
+        "warning",
+        "www-authenticate",
+        "authentication-info",
+        "alt-svc",
+        "content-disposition",
+    ];
+    field_kind(name) == FieldKind::Other && !NEVER.iter().any(|never| name.eq_ignore_ascii_case(never))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_name_is_found_by_its_length_and_key() {
+        for (length, names) in NAMES.iter().enumerate() {
+            for Name { name, kind, .. } in *names {
+                let name = std::str::from_utf8(name).unwrap();
+                assert_eq!((name.len(), field_kind(&name.to_uppercase())), (length, *kind), "{name}");
+                for at in 0..length {
+                    let other = format!("{}j{}", &name[..at], &name[at + 1..]);
+                    assert_ne!(field_kind(&other), *kind, "{other}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn empty_list_members_are_skipped() {
+        let read =
+            |list: &'static str| tokens(list.as_bytes()).map(|it| std::str::from_utf8(it).unwrap()).collect::<Vec<_>>();
+        assert_eq!(read(" a ,, b\t,c,"), ["a", "b", "c"]);
+        assert!(read(" , ,").is_empty() && read("").is_empty());
+    }
+}

@@ -1,0 +1,106 @@
+//! The proxy's own responses, mostly errors. Each has one line of text, which reveals nothing about the backends.
+
+use http::StatusCode;
+
+/// A response that the proxy generates itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Page {
+    /// The answer to a certificate authority that checks a name.
+    Challenge,
+    /// The request is malformed or ambiguous, for this reason.
+    BadRequest(&'static str),
+    /// Redirects a GET or HEAD request to HTTPS.
+    MovedPermanently,
+    /// Redirects another request to HTTPS. The client must keep its method and body.
+    PermanentRedirect,
+    NoRoute,
+    /// The TLS connection was opened for another host, whose certificate is not valid for the requested one.
+    Misdirected,
+    MethodNotAllowed,
+    RequestTimeout,
+    TargetTooLong,
+    HeaderTooLarge,
+    /// The method is too long to exist.
+    NotImplemented,
+    VersionNotSupported,
+    ExpectationFailed,
+    BadGateway,
+    NoBackend,
+    /// The application has reached its limit of requests in progress.
+    Busy,
+    GatewayTimeout,
+    /// Too many balancers have forwarded the request, probably in a loop.
+    Loop,
+}
+
+impl Page {
+    pub(crate) fn status(self) -> u16 {
+        match self {
+            Self::Challenge => 200,
+            Self::BadRequest(_) => 400,
+            Self::MovedPermanently => 301,
+            Self::PermanentRedirect => 308,
+            Self::NoRoute => 404,
+            Self::Misdirected => 421,
+            Self::MethodNotAllowed => 405,
+            Self::RequestTimeout => 408,
+            Self::TargetTooLong => 414,
+            Self::ExpectationFailed => 417,
+            Self::HeaderTooLarge => 431,
+            Self::NotImplemented => 501,
+            Self::BadGateway => 502,
+            Self::NoBackend | Self::Busy => 503,
+            Self::GatewayTimeout => 504,
+            Self::VersionNotSupported => 505,
+            Self::Loop => 508,
+        }
+    }
+
+    /// Returns the reason phrase of the status.
+    pub(crate) fn reason(self) -> &'static str {
+        StatusCode::from_u16(self.status()).ok().and_then(|status| status.canonical_reason()).unwrap_or_default()
+    }
+
+    /// Returns the explanation for users.
+    pub(crate) fn text(self) -> &'static str {
+        match self {
+            Self::Challenge => "",
+            Self::BadRequest(reason) => reason,
+            Self::NoRoute => "no application is served for this host and path",
+            Self::MovedPermanently | Self::PermanentRedirect => "this host is served over HTTPS",
+            Self::Misdirected => "this connection was opened for another host; open a new one for this host",
+            Self::MethodNotAllowed => "this method is not allowed here",
+            Self::RequestTimeout => "the request body stopped arriving",
+            Self::TargetTooLong => "the request target is too long",
+            Self::HeaderTooLarge => "the request header is too large or has too many fields",
+            Self::NotImplemented => "this method is not supported",
+            Self::VersionNotSupported => "this HTTP version is not supported",
+            Self::ExpectationFailed => "the only supported expectation is 100-continue",
+            Self::BadGateway => "The application behind this site could not answer.",
+            Self::NoBackend => "The application behind this site is not available at the moment.",
+            Self::Busy => "The application behind this site has too many requests at the moment.",
+            Self::GatewayTimeout => "The application behind this site took too long to answer.",
+            Self::Loop => "the request runs in a loop: a backend of this application leads back to its balancer",
+        }
+    }
+
+    /// Whether the application has failed, and not the client.
+    pub(crate) fn is_application_failure(self) -> bool {
+        matches!(self, Self::BadGateway | Self::NoBackend | Self::Busy | Self::GatewayTimeout)
+    }
+
+    /// Returns an additional header field, if the page has one.
+    pub(crate) fn field(self) -> Option<(&'static str, &'static str)> {
+        match self {
+            Self::MethodNotAllowed => Some(("allow", "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS")),
+            Self::NoBackend | Self::Busy => Some(("retry-after", "1")),
+            _ => None,
+        }
+    }
+
+    /// Whether an HTTP/1 connection must be closed after this page, because it is unclear where the next request would
+    /// begin.
+    pub(crate) fn closes_connection(self) -> bool {
+        matches!(self, Self::BadRequest(_) | Self::RequestTimeout)
+    }
+}

@@ -1,0 +1,464 @@
+//! Writes the heads that backends and HTTP/1 clients receive: selects the fields to forward and adds the proxy's own.
+
+use std::ops::Range;
+use std::ptr;
+
+use crate::http::head::{Field, Length, RequestHead, ResponseHead};
+use crate::http::names::{FieldKind, field_kind, tokens};
+use crate::http::request_id::REQUEST_ID;
+use crate::io::decimal::put_decimal;
+
+/// Facts about the client that are sent to backends.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ClientInfo<'a> {
+    pub(crate) address: &'a str,
+    /// Whether the client is a trusted proxy. Its `X-Forwarded-…` fields are kept and extended.
+    pub(crate) is_trusted: bool,
+    pub(crate) is_tls: bool,
+}
+
+/// Maximum length of a forwarded `X-Forwarded-For`: enough for about 30 proxies in a row.
+const FORWARDED_FOR_BYTES_MAX: usize = 1024;
+
+/// The `X-Forwarded-…` fields that a trusted proxy has sent.
+#[derive(Default)]
+struct ForwardedHeaders<'b> {
+    /// Addresses from `X-Forwarded-For`, comma-separated. Empty if there are none.
+    addresses: Vec<u8>,
+    proto: Option<&'b [u8]>,
+    host: Option<&'b [u8]>,
+}
+
+impl<'b> ForwardedHeaders<'b> {
+    fn of(fields: &[Field<'b>]) -> Self {
+        // Returns the value of a field that occurs exactly once.
+        let only = |kind| {
+            let mut values = fields.iter().filter(|field| field_kind(field.name) == kind).map(|field| field.value);
+            values.next().filter(|_| values.next().is_none())
+        };
+        let addresses = fields.iter().filter(|field| field_kind(field.name) == FieldKind::XForwardedFor);
+        let addresses = addresses.map(|field| field.value).filter(|list| !list.is_empty());
+        let addresses = addresses.collect::<Vec<_>>().join(&b", "[..]);
+        Self {
+            addresses: if addresses.len() > FORWARDED_FOR_BYTES_MAX { Vec::new() } else { addresses },
+            proto: only(FieldKind::XForwardedProto).filter(|proto| *proto == b"http" || *proto == b"https"),
+            host: only(FieldKind::XForwardedHost),
+        }
+    }
+
+    /// Returns the address from which the trusted proxy got the request.
+    fn client(&self) -> Option<&[u8]> {
+        tokens(&self.addresses).last()
+    }
+}
+
+/// The name of this program in `CDN-Loop`.
+const SCRIMP: &[u8] = b"scrimp";
+
+/// Counts how often a value of `CDN-Loop` names this program. Each name may have parameters.
+fn count_passes(value: &[u8]) -> usize {
+    let is_scrimp = |proxy: &&[u8]| {
+        let name = proxy.split(|byte| *byte == b';').next();
+        name.is_some_and(|name| name.trim_ascii().eq_ignore_ascii_case(SCRIMP))
+    };
+    tokens(value).filter(is_scrimp).count()
+}
+
+/// Whether a proxy tells more about a request with this field, such as `X-Forwarded-Prefix`. Programs that do not distinguish
+/// `-` and `_` would take `X_Forwarded_For` for the proxy's own field.
+fn is_extra_of_proxy(name: &str) -> bool {
+    let beginning = name.get(..12).unwrap_or_default();
+    beginning.eq_ignore_ascii_case("x-forwarded-") && !name.contains('_')
+}
+
+/// Result of [`write_request`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Written {
+    /// Position of the path with its query.
+    pub(crate) path: (usize, usize),
+    /// Position of the host without port and final dot.
+    pub(crate) host: (usize, usize),
+    /// Position of the client's address. If a trusted proxy forwards the request, it is that of the proxy's client.
+    pub(crate) client: (usize, usize),
+    /// How often another scrimp has already forwarded the request.
+    pub(crate) passes: usize,
+}
+
+/// Appends a request head for a backend. `id` is the request's id.
+pub(crate) fn write_request(
+    head: &RequestHead<'_, '_>,
+    client: &ClientInfo<'_>,
+    id: &str,
+    out: &mut Vec<u8>,
+) -> Written {
+    let forwarded = if client.is_trusted { ForwardedHeaders::of(head.fields) } else { ForwardedHeaders::default() };
+    put(out, &[head.method.as_bytes(), b" "]);
+    let path_from = out.len();
+    let root: &[u8] = if head.path.starts_with('?') { b"/" } else { b"" };
+    put(out, &[root, head.path.as_bytes()]);
+    let path = (path_from, out.len());
+    put(out, &[b" HTTP/1.1\r\nhost: "]);
+    let host = (out.len(), out.len() + head.host.name_bytes());
+    put(out, &[head.host.field(), b"\r\n"]);
+    let options = ConnectionOptions::of(head.fields, head.has_connection_options);
+    let (mut accepts_trailers, mut has_cdn_loop, mut passes) = (false, false, 0);
+    let mut lines = FieldWriter::new(head.text, out);
+    for field in head.fields {
+        match field_kind(field.name) {
+            FieldKind::Other if options.contains(field.name) => {}
+            FieldKind::Other | FieldKind::Protected | FieldKind::Date => lines.put(field),
+            FieldKind::Forwarded if client.is_trusted && is_extra_of_proxy(field.name) => lines.put(field),
+            FieldKind::CdnLoop => {
+                has_cdn_loop = true;
+                passes += count_passes(field.value);
+            }
+            FieldKind::Te => {
+                accepts_trailers |= tokens(field.value).any(|coding| coding.eq_ignore_ascii_case(b"trailers"));
+            }
+            _ => {}
+        }
+    }
+    lines.flush();
+    put_length(out, head.length);
+    put(out, &[b"x-forwarded-for: "]);
+    if !forwarded.addresses.is_empty() {
+        put(out, &[&forwarded.addresses, b", "]);
+    }
+    let proto = forwarded.proto.unwrap_or(if client.is_tls { b"https" } else { b"http" });
+    let forwarded_host = forwarded.host.unwrap_or_else(|| head.host.field());
+    put(out, &[client.address.as_bytes(), b"\r\nx-forwarded-proto: ", proto]);
+    let real_ip = forwarded.client().unwrap_or(client.address.as_bytes());
+    put(out, &[b"\r\nx-forwarded-host: ", forwarded_host, b"\r\nx-real-ip: ", real_ip]);
+    let client = (out.len() - real_ip.len(), out.len());
+    put(out, &[b"\r\ncdn-loop: "]);
+    if has_cdn_loop {
+        let is_cdn_loop = |field: &&Field<'_>| field_kind(field.name) == FieldKind::CdnLoop && !field.value.is_empty();
+        head.fields.iter().filter(is_cdn_loop).for_each(|field| put(out, &[field.value, b", "]));
+    }
+    put(out, &[SCRIMP, b"\r\n"]);
+    put_field(out, REQUEST_ID.as_bytes(), id.as_bytes());
+    if accepts_trailers {
+        put(out, &[b"te: trailers\r\n"]);
+    }
+    if head.expects_continue {
+        put(out, &[b"expect: 100-continue\r\n"]);
+    }
+    if head.has_unusual_body() {
+        // A backend that ignores the body then closes the connection, and does not read it as the next request.
+        put(out, &[b"connection: close\r\n"]);
+    }
+    if let Some(protocol) = head.upgrade {
+        put(out, &[b"connection: upgrade\r\nupgrade: ", protocol, b"\r\n"]);
+    }
+    put(out, &[b"\r\n"]);
+    Written { path, host, client, passes }
+}
+
+/// The `Connection` field of a response to a client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ConnectionField {
+    /// No field: connections of HTTP/1.1 stay open by default.
+    None,
+    /// The connection stays open, which clients of HTTP/1.0 do not expect.
+    KeepAlive,
+    Close,
+    /// The connection switches to another protocol.
+    Upgrade,
+}
+
+/// Tells browsers to use only HTTPS for a host. If there are two such fields, browsers use the first (RFC 6797, 8.1).
+pub(crate) const HSTS: &str = "strict-transport-security";
+
+/// Appends a response head for an HTTP/1 client. `length` is the length of the body as the client receives it. `hsts`
+/// replaces the backend's own field. `date` is called if the response has no date.
+pub(crate) fn write_response(
+    head: &ResponseHead<'_, '_>,
+    length: Length,
+    connection: ConnectionField,
+    hsts: Option<&str>,
+    date: impl FnOnce(&mut Vec<u8>),
+    out: &mut Vec<u8>,
+) {
+    let status =
+        [b'0' + (head.status / 100 % 10) as u8, b'0' + (head.status / 10 % 10) as u8, b'0' + (head.status % 10) as u8];
+    put(out, &[b"HTTP/1.1 ", &status, b" ", head.reason, b"\r\n"]);
+    let mut lines = FieldWriter::new(head.text, out);
+    let has_date = put_response_fields(head, |field| {
+        if hsts.is_none() || !field.name.eq_ignore_ascii_case(HSTS) {
+            lines.put(field);
+        }
+    });
+    lines.flush();
+    if let Some(hsts) = hsts {
+        put_field(out, HSTS.as_bytes(), hsts.as_bytes());
+    }
+    put_length(out, length);
+    if head.status >= 200 && !has_date {
+        date(out);
+    }
+    match connection {
+        ConnectionField::None => {}
+        ConnectionField::KeepAlive => put(out, &[b"connection: keep-alive\r\n"]),
+        ConnectionField::Close => put(out, &[b"connection: close\r\n"]),
+        ConnectionField::Upgrade => {
+            put(out, &[b"connection: upgrade\r\nupgrade: ", head.upgrade.unwrap_or_default(), b"\r\n"]);
+        }
+    }
+    put(out, &[b"\r\n"]);
+}
+
+/// Calls `put` for each field of a response that is forwarded to clients of either version. `Content-Length` is not
+/// among them. The request's id comes last. Returns whether there is a date.
+pub(crate) fn put_response_fields(head: &ResponseHead<'_, '_>, mut put: impl FnMut(&Field<'_>)) -> bool {
+    let options = ConnectionOptions::of(head.fields, head.has_connection_options);
+    let mut has_date = false;
+    for field in head.fields {
+        match field_kind(field.name) {
+            FieldKind::Other | FieldKind::Forwarded | FieldKind::Lookalike if options.contains(field.name) => {}
+            FieldKind::Connection
+            | FieldKind::ContentLength
+            | FieldKind::HopByHop
+            | FieldKind::Te
+            | FieldKind::TransferEncoding
+            | FieldKind::Upgrade => {}
+            FieldKind::XRequestId if head.request_id.is_some() => {}
+            kind => {
+                has_date |= kind == FieldKind::Date;
+                put(field);
+            }
+        }
+    }
+    if let Some(id) = head.request_id {
+        put(&Field { name: REQUEST_ID, value: id.as_bytes() });
+    }
+    has_date
+}
+
+/// Appends fields. If adjacent fields already have the form `name: value` in the text, copies all of them at once.
+struct FieldWriter<'o, 'b> {
+    text: &'b [u8],
+    out: &'o mut Vec<u8>,
+    /// The part of the text that must be copied next.
+    run: Range<usize>,
+}
+
+impl<'o, 'b> FieldWriter<'o, 'b> {
+    fn new(text: &'b [u8], out: &'o mut Vec<u8>) -> Self {
+        Self { text, out, run: 0..0 }
+    }
+
+    fn put(&mut self, field: &Field<'_>) {
+        match self.line_of(field) {
+            Some(line) if line.start == self.run.end => self.run.end = line.end,
+            Some(line) => {
+                self.flush();
+                self.run = line;
+            }
+            None => {
+                self.flush();
+                put_field(self.out, field.name.as_bytes(), field.value);
+            }
+        }
+    }
+
+    /// Returns the position of the field's line in the text, or `None` if it does not have the form `name: value`.
+    fn line_of(&self, field: &Field<'_>) -> Option<Range<usize>> {
+        let (name, value) = (field.name.as_bytes(), field.value);
+        let start = name.as_ptr().addr().checked_sub(self.text.as_ptr().addr())?;
+        let line = self.text.get(start..start + name.len() + value.len() + 4)?;
+        let (before, rest) = line.split_at(name.len() + 2);
+        let is_normal = before.ends_with(b": ") && ptr::eq(rest.as_ptr(), value.as_ptr()) && rest.ends_with(b"\r\n");
+        is_normal.then_some(start..start + line.len())
+    }
+
+    /// Copies the remaining part of the text.
+    fn flush(&mut self) {
+        let run = std::mem::take(&mut self.run);
+        self.out.extend_from_slice(self.text.get(run).unwrap_or_default());
+    }
+}
+
+/// Appends the line `name: value`.
+pub(crate) fn put_field(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
+    put(out, &[name, b": ", value, b"\r\n"]);
+}
+
+fn put(out: &mut Vec<u8>, pieces: &[&[u8]]) {
+    for piece in pieces {
+        out.extend_from_slice(piece);
+    }
+}
+
+/// Appends the field that declares a body's length. The number is formatted anew, since another parser might read the
+/// sender's digits differently.
+fn put_length(out: &mut Vec<u8>, length: Length) {
+    match length {
+        Length::None | Length::UntilClose => {}
+        Length::Known(length) => {
+            put(out, &[b"content-length: "]);
+            put_decimal(out, length);
+            put(out, &[b"\r\n"]);
+        }
+        Length::Chunked => put(out, &[b"transfer-encoding: chunked\r\n"]),
+    }
+}
+
+/// Names of fields that `Connection` declares as not to be forwarded.
+struct ConnectionOptions<'b>(Vec<&'b [u8]>);
+
+impl<'b> ConnectionOptions<'b> {
+    /// Collects the names. `has_some` is false if there are certainly none.
+    fn of(fields: &[Field<'b>], has_some: bool) -> Self {
+        const USUAL: [&[u8]; 3] = [b"keep-alive", b"close", b"upgrade"];
+        let mut names = Vec::new();
+        if !has_some {
+            return Self(names);
+        }
+        for field in fields.iter().filter(|field| field_kind(field.name) == FieldKind::Connection) {
+            let unusual = |token: &&[u8]| !USUAL.iter().any(|usual| token.eq_ignore_ascii_case(usual));
+            names.extend(tokens(field.value).filter(unusual));
+        }
+        Self(names)
+    }
+
+    fn contains(&self, name: &str) -> bool {
+        self.0.iter().any(|token| token.eq_ignore_ascii_case(name.as_bytes()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::mem::MaybeUninit;
+
+    use super::*;
+    use crate::http::head::{parse_request, parse_response};
+    use crate::settings::Limits;
+
+    /// Returns the lines that follow `host` in the head for a backend.
+    fn written(fields: &str, is_trusted: bool) -> String {
+        let limits = Limits { header_bytes: 8000, target_bytes: 100, ..Limits::default() };
+        let text = format!("POST http://a?q HTTP/1.1\r\nHost: a\r\n{fields}\r\n\r\n");
+        let mut room = [const { MaybeUninit::uninit() }; 100];
+        let head = parse_request(text.as_bytes(), &mut room, &limits, false).unwrap();
+        let mut out = Vec::new();
+        let positions =
+            write_request(&head, &ClientInfo { address: "10.0.0.2", is_trusted, is_tls: false }, "1f", &mut out);
+        assert_eq!(&out[positions.path.0..positions.path.1], b"/?q");
+        assert_eq!(&out[positions.host.0..positions.host.1], b"a");
+        let text = String::from_utf8(out).unwrap();
+        text.strip_prefix("POST /?q HTTP/1.1\r\nhost: a\r\n").unwrap().to_owned()
+    }
+
+    fn rewritten(fields: &str, is_trusted: bool) -> String {
+        let text = written(fields, is_trusted).to_ascii_lowercase();
+        let mut lines: Vec<&str> = text.lines().filter(|line| !line.is_empty()).collect();
+        lines.sort_unstable();
+        lines.join("|")
+    }
+
+    #[test]
+    fn connection_cannot_remove_protected_fields() {
+        let forwarded = rewritten(
+            "Connection: close, X-Secret, authorization, host, x-forwarded-for, cookie, content-length, te\r\n\
+             X-Secret: 1\r\nAuthorization: 2\r\nCookie: 3\r\nTE: gzip, trailers\r\nX_Forwarded_For: 4\r\n\
+             X-Forwarded-Server: 5\r\nForwarded: 6\r\nX-Real-IP: 7\r\nProxy: 8\r\nKeep-Alive: 9\r\n\
+             Proxy-Connection: 10\r\nContent-Length: 0011\r\nContent_Length: 3\r\nTransfer_Encoding: chunked\r\n\
+             Content.Length: 3\r\nTransfer--Encoding: chunked\r\nTransfer-Encodings: x\r\n\
+             TransferXEncoding: chunked\r\nContent5Length: 3\r\nContent-Lengt`: 3\r\n-Content-Length: 3\r\n\
+             Transfer-Encoding---------------------: chunked\r\nTransfer-_-encoding!: chunked\r\n\
+             c#############: 3\r\n\
+             X-Forwarded: 12\r\nXyForwarded-By: 13",
+            false,
+        );
+        let expected = "authorization: 2|cdn-loop: scrimp|content-length: 11|cookie: 3|te: trailers|transfer-encodings: x|\
+                        x-forwarded-for: 10.0.0.2|x-forwarded-host: a|x-forwarded-proto: http|x-forwarded: 12|\
+                        x-real-ip: 10.0.0.2|x-request-id: 1f|xyforwarded-by: 13";
+        assert_eq!(forwarded, expected);
+    }
+
+    #[test]
+    fn fields_of_trusted_proxies_are_extended() {
+        let fields = "X-Forwarded-For: 1.2.3.4\r\nx-forwarded-for: 5.6.7.8, 10.0.0.1\r\nX-Forwarded-Proto: https\r\n\
+                      X-Forwarded-Host: shop.example\r\nX-Real-IP: 7.7.7.7";
+        assert_eq!(
+            rewritten(fields, true),
+            "cdn-loop: scrimp|x-forwarded-for: 1.2.3.4, 5.6.7.8, 10.0.0.1, 10.0.0.2|x-forwarded-host: shop.example|\
+             x-forwarded-proto: https|x-real-ip: 10.0.0.1|x-request-id: 1f"
+        );
+        let own = "cdn-loop: scrimp|x-forwarded-for: 10.0.0.2|x-forwarded-host: a|x-forwarded-proto: http|\
+                   x-real-ip: 10.0.0.2|x-request-id: 1f";
+        assert_eq!(rewritten(fields, false), own);
+        assert_eq!(rewritten(&format!("X-Forwarded-For: {}", "1.1.1.1, ".repeat(200)), true), own);
+        assert_eq!(rewritten("X-Forwarded-Proto: gopher", true), own);
+    }
+
+    #[test]
+    fn request_declares_its_framing_and_upgrade() {
+        let framing = |fields| {
+            let text = rewritten(fields, false);
+            text.split("|x-forwarded-for").next().unwrap().strip_prefix("cdn-loop: scrimp|").unwrap().to_owned()
+        };
+        assert_eq!(framing("Transfer-Encoding: CHUNKED"), "transfer-encoding: chunked");
+        assert_eq!(framing("Expect: 100-Continue\r\nContent-Length: 1"), "content-length: 1|expect: 100-continue");
+        assert_eq!(framing("Connection: x, upgrade\r\nUpgrade: websocket"), "connection: upgrade|upgrade: websocket");
+    }
+
+    #[test]
+    fn cdn_loop_is_extended_and_counted() {
+        let chain = |fields: &str| {
+            let text = rewritten(fields, false);
+            text.split('|').find_map(|line| line.strip_prefix("cdn-loop: ")).unwrap().to_owned()
+        };
+        assert_eq!(chain("A: b"), "scrimp");
+        // Naming the field in `Connection` does not remove it.
+        let fields = "Connection: cdn-loop\r\nCDN-Loop: a.example; x=\"y\", scrimp\r\nB: c\r\ncdn-loop:\r\ncdn-loop: d";
+        assert_eq!(chain(fields), "a.example; x=\"y\", scrimp, d, scrimp");
+        for (value, passes) in
+            [("", 0), ("scrimp", 1), ("scrimp.example, a; scrimp, my-scrimp", 0), (" Scrimp ;trace=1,, a, scrimp", 2)]
+        {
+            assert_eq!(count_passes(value.as_bytes()), passes, "{value}");
+        }
+    }
+
+    fn response(head: &str, length: Length, connection: ConnectionField) -> String {
+        let mut room = [const { MaybeUninit::uninit() }; 100];
+        let head = parse_response(head.as_bytes(), &mut room).unwrap();
+        let mut out = Vec::new();
+        write_response(&head, length, connection, None, |out| out.extend_from_slice(b"date: now\r\n"), &mut out);
+        String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn connection_fields_of_backends_are_not_forwarded() {
+        let head = "HTTP/1.0 200 Fine\r\nContent-Length: 02\r\nConnection: x-hop, set-cookie\r\nX-Hop: 1\r\n\
+                    Keep-Alive: timeout=5\r\nProxy-Authenticate: x\r\nUpgrade: h2c\r\nDate: then\r\nSet-Cookie: a\r\n\
+                    Set-Cookie: b\r\nTE: x\r\n\r\n";
+        assert_eq!(
+            response(head, Length::Known(2), ConnectionField::None),
+            "HTTP/1.1 200 Fine\r\nDate: then\r\nSet-Cookie: a\r\nSet-Cookie: b\r\ncontent-length: 2\r\n\r\n"
+        );
+        assert_eq!(
+            response("HTTP/1.1 404\r\n\r\n", Length::Chunked, ConnectionField::Close),
+            "HTTP/1.1 404 \r\ntransfer-encoding: chunked\r\ndate: now\r\nconnection: close\r\n\r\n"
+        );
+        assert_eq!(
+            response(
+                "HTTP/1.1 101 Go\r\nUpgrade: x\r\nConnection: upgrade\r\n\r\n",
+                Length::None,
+                ConnectionField::Upgrade
+            ),
+            "HTTP/1.1 101 Go\r\nconnection: upgrade\r\nupgrade: x\r\n\r\n"
+        );
+    }
+
+    #[test]
+    fn forwarded_fields_have_a_uniform_format() {
+        let forwarded = |fields: &str| written(fields, false).split("x-forwarded-for").next().unwrap().to_owned();
+        let plain = "A: b\r\nC-D: e  f\r\nSet-Cookie: g";
+        assert_eq!(forwarded(plain), format!("{plain}\r\n"));
+        let other =
+            "A:b\r\nB: \t c\t \r\nC:\r\nD: \r\nConnection: x, y\r\nX: 1\r\nE: f\r\nY: 2\r\nTE: gzip\r\nG: h\r\nI:j";
+        let lines = ["A: b", "B: c", "C: ", "D: ", "E: f", "G: h", "I: j"];
+        assert_eq!(forwarded(other), format!("{}\r\n", lines.join("\r\n")));
+    }
+}

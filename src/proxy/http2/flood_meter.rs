@@ -1,0 +1,258 @@
+//! Ends connections whose peer causes useless work, as in a flood of PINGs.
+//!
+//! Every frame costs credit, and more if it must be answered. Useful work earns credit: answered requests, and bytes
+//! sent or received. `h2` has limits of its own, but it does not count streams that it has handed over. A stream that
+//! is opened and reset at once, however, has already caused work at a backend.
+
+use std::time::{Duration, Instant};
+
+use h2::Reason;
+
+use crate::http2::frames::{
+    CONTINUATION, DATA, FrameHead, HEADERS, PING, PRIORITY, RST_STREAM, SETTINGS, WINDOW_UPDATE,
+};
+
+/// Maximum credit, which is also the initial one: enough for 500 PINGs or 2,000 useless window updates in a row.
+const CREDIT_MAX: u32 = 2000;
+/// Credit earned each second: enough for a peer that checks the connection with two PINGs a second.
+const CREDIT_A_SECOND: u32 = 10;
+/// Number of bytes, sent or received, that earn one credit. A download in full frames earns 60 times as much as its
+/// window updates cost, one in single bytes next to nothing.
+const BYTES_A_CREDIT: u32 = 128;
+/// Maximum credit that valid requests can earn back: the cost of the header blocks that may arrive before they are read.
+const HEADER_COST_MAX: u32 = 256;
+/// How many requests a peer may cancel in a row; other servers allow similar bursts. Each answered request allows one
+/// more.
+const RESETS_MAX: u32 = 200;
+/// Cancelled requests that are forgiven each second, for clients whose deadlines expire for minutes.
+const RESETS_A_SECOND: u32 = 20;
+
+/// The credit of one peer.
+#[derive(Debug)]
+pub(crate) struct Meter {
+    credit: u32,
+    /// How many more requests may be cancelled.
+    resets: u32,
+    /// Whether the peer is a client. Resets by a client cancel requests; resets by a backend only refuse them.
+    is_client: bool,
+    /// Bytes that do not make a whole credit yet.
+    rest: u32,
+    /// Credit that long header blocks have cost lately. Valid requests earn it back.
+    header_cost: u32,
+    /// Whether the next PING, and the next window update of the connection, cost nothing. Sending a frame allows one of
+    /// each: peers that measure the bandwidth, as gRPC does, send them in every round trip in which data arrived.
+    has_free_ping: bool,
+    has_free_window: bool,
+    /// How many window updates of streams cost nothing. Some clients send one for each DATA frame.
+    free_updates: u32,
+    refilled: Instant,
+}
+
+impl Meter {
+    pub(crate) fn new(is_client: bool, now: Instant) -> Self {
+        Self {
+            credit: CREDIT_MAX,
+            resets: RESETS_MAX,
+            is_client,
+            rest: 0,
+            header_cost: 0,
+            has_free_ping: false,
+            has_free_window: false,
+            free_updates: 0,
+            refilled: now,
+        }
+    }
+
+    /// Counts a frame that has arrived.
+    ///
+    /// # Errors
+    /// When the peer has no credit left for it.
+    pub(crate) fn count_frame(&mut self, head: &FrameHead, now: Instant) -> Result<(), Reason> {
+        let cost = match head.kind {
+            DATA if head.length > 0 => {
+                self.earn_bytes(head.length);
+                return Ok(());
+            }
+            DATA if head.is_end() => return Ok(()),
+            DATA | PRIORITY => 2,
+            // A small header block can stand for large headers.
+            HEADERS | CONTINUATION => {
+                let cost = head.length / 256;
+                self.header_cost = (self.header_cost + cost).min(HEADER_COST_MAX);
+                1 + cost
+            }
+            RST_STREAM if self.is_client => return self.count_cancelled(now),
+            SETTINGS => 8,
+            PING if std::mem::take(&mut self.has_free_ping) => 0,
+            PING => 4,
+            WINDOW_UPDATE if head.is_of_connection() && std::mem::take(&mut self.has_free_window) => 0,
+            WINDOW_UPDATE if !head.is_of_connection() && self.free_updates > 0 => {
+                self.free_updates -= 1;
+                0
+            }
+            WINDOW_UPDATE | RST_STREAM => 1,
+            _ => 2 + head.length / 256,
+        };
+        self.refill(now);
+        self.credit = self.credit.checked_sub(cost).ok_or(Reason::ENHANCE_YOUR_CALM)?;
+        Ok(())
+    }
+
+    /// Counts a cancelled stream: cancelled by the peer, or by the proxy because of what the peer has sent.
+    ///
+    /// # Errors
+    /// When there were too many.
+    pub(crate) fn count_cancelled(&mut self, now: Instant) -> Result<(), Reason> {
+        self.refill(now);
+        self.resets = self.resets.checked_sub(1).ok_or(Reason::ENHANCE_YOUR_CALM)?;
+        Ok(())
+    }
+
+    /// Counts a valid request, whose long header was not useless. `header_bytes` is its uncompressed length.
+    pub(crate) fn count_accepted(&mut self, header_bytes: usize) {
+        let earned = self.header_cost.min(u32::try_from(header_bytes / 256).unwrap_or(HEADER_COST_MAX));
+        self.header_cost -= earned;
+        self.earn(earned);
+    }
+
+    /// Counts an answered request. `header_bytes` is the length of the headers that the peer has sent for it.
+    pub(crate) fn count_answered(&mut self, header_bytes: usize) {
+        self.resets = (self.resets + 1).min(RESETS_MAX);
+        self.earn(8 + u32::try_from(header_bytes / 128).unwrap_or(CREDIT_MAX));
+    }
+
+    /// Counts a frame that was sent, with this many bytes of a body.
+    pub(crate) fn count_sent(&mut self, bytes: usize) {
+        (self.has_free_ping, self.has_free_window) = (true, true);
+        self.earn_bytes(u32::try_from(bytes).unwrap_or(u32::MAX));
+    }
+
+    /// Allows a window update of a stream, after a DATA frame that the peer's window has not cut short. An attacker's window
+    /// of one byte would.
+    pub(crate) fn allow_window_update(&mut self) {
+        self.free_updates = (self.free_updates + 1).min(CREDIT_MAX);
+    }
+
+    fn earn_bytes(&mut self, bytes: u32) {
+        let bytes = self.rest.saturating_add(bytes);
+        self.rest = bytes % BYTES_A_CREDIT;
+        self.earn(bytes / BYTES_A_CREDIT);
+    }
+
+    fn earn(&mut self, credit: u32) {
+        self.credit = self.credit.saturating_add(credit).min(CREDIT_MAX);
+    }
+
+    fn refill(&mut self, now: Instant) {
+        let seconds = u32::try_from(now.saturating_duration_since(self.refilled).as_secs()).unwrap_or(u32::MAX);
+        if seconds > 0 {
+            self.refilled += Duration::from_secs(u64::from(seconds));
+            self.earn(seconds.saturating_mul(CREDIT_A_SECOND));
+            self.resets = self.resets.saturating_add(seconds.saturating_mul(RESETS_A_SECOND)).min(RESETS_MAX);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http2::frames::FrameReader;
+
+    fn head(length: usize, kind: u8, flags: u8) -> FrameHead {
+        head_on(1, length, kind, flags)
+    }
+
+    fn head_on(stream: u8, length: usize, kind: u8, flags: u8) -> FrameHead {
+        let mut bytes = vec![0, 0, 0, SETTINGS, 0, 0, 0, 0, 0];
+        bytes.extend_from_slice(&(length as u32).to_be_bytes()[1..]);
+        bytes.extend_from_slice(&[kind, flags, 0, 0, 0, stream]);
+        let mut last = None;
+        let _ = FrameReader::new(false).read(&bytes, |head| {
+            last = Some(*head);
+            Ok(())
+        });
+        last.unwrap()
+    }
+
+    /// Returns how many of these frames a peer can send.
+    fn flood(length: usize, kind: u8, flags: u8, useful: impl Fn(&mut Meter)) -> usize {
+        let now = Instant::now();
+        let (mut meter, head) = (Meter::new(true, now), head(length, kind, flags));
+        (0..20_000)
+            .find(|_| {
+                useful(&mut meter);
+                meter.count_frame(&head, now).is_err()
+            })
+            .unwrap_or(usize::MAX)
+    }
+
+    #[test]
+    fn useless_frames_use_up_the_credit() {
+        for (length, kind, frames_max) in [
+            (8, PING, 500),
+            (0, SETTINGS, 250),
+            (0, DATA, 1000),
+            (5, PRIORITY, 1000),
+            (4, WINDOW_UPDATE, 2000),
+            (4, RST_STREAM, 200),
+            (16384, HEADERS, 31),
+            (16384, 0xee, 31),
+            (0, 0xee, 1000),
+        ] {
+            let count = flood(length, kind, 0, |_| {});
+            assert!(count <= frames_max, "{kind}: {count}");
+            assert!(count * (length + 9) <= 1 << 20, "{kind}: {count}");
+        }
+        // Single bytes earn next to nothing.
+        assert!(flood(4, WINDOW_UPDATE, 0, |meter| meter.count_sent(1)) < 2100);
+    }
+
+    #[test]
+    fn useful_frames_are_unlimited() {
+        assert_eq!(flood(1, DATA, 0, |_| {}), usize::MAX);
+        assert_eq!(flood(0, DATA, 1, |_| {}), usize::MAX);
+        assert_eq!(flood(4, WINDOW_UPDATE, 0, |meter| meter.count_sent(128)), usize::MAX);
+        assert_eq!(flood(8000, HEADERS, 4, |meter| meter.count_answered(8000)), usize::MAX);
+        assert!(flood(16_000, HEADERS, 4, |meter| meter.count_accepted(16_000)) > 1000, "unanswered requests");
+        assert_eq!(flood(4, RST_STREAM, 0, |meter| meter.count_answered(0)), usize::MAX);
+    }
+
+    #[test]
+    fn bandwidth_probes_are_free() {
+        let now = Instant::now();
+        for is_client in [true, false] {
+            let mut meter = Meter::new(is_client, now);
+            let (ping, window) = (head_on(0, 8, PING, 0), head_on(0, 4, WINDOW_UPDATE, 0));
+            for _ in 0..20_000 {
+                meter.count_sent(5);
+                meter.count_frame(&window, now).unwrap();
+                meter.count_frame(&ping, now).unwrap();
+            }
+            // Only one PING is free for each frame.
+            let count = (0..20_000).take_while(|_| {
+                meter.count_sent(5);
+                meter.count_frame(&ping, now).is_ok() && meter.count_frame(&ping, now).is_ok()
+            });
+            assert!(count.count() <= 550);
+        }
+    }
+
+    #[test]
+    fn each_small_message_allows_a_window_update() {
+        assert_eq!(flood(4, WINDOW_UPDATE, 0, Meter::allow_window_update), usize::MAX);
+    }
+
+    #[test]
+    fn credit_returns_with_time() {
+        let mut now = Instant::now();
+        let mut meter = Meter::new(true, now);
+        for _ in 0..10_000 {
+            now += Duration::from_millis(500);
+            meter.count_frame(&head(8, PING, 0), now).unwrap();
+        }
+        while meter.count_cancelled(now).is_ok() {}
+        now += Duration::from_secs(1);
+        let more = (0..1000).take_while(|_| meter.count_cancelled(now).is_ok()).count();
+        assert_eq!(more, RESETS_A_SECOND as usize);
+    }
+}

@@ -1,0 +1,227 @@
+//! Flow-control windows that grow with the distance to the peer.
+//!
+//! A peer can send one window in each round trip. 64 KiB are enough in a local network, but allow only 1.3 MB a second
+//! if a round trip takes 50 ms. So windows grow while bodies are passed on as quickly as they arrive. They shrink when
+//! bodies pile up, or when memory is short: a peer may fill its window at any time, so each byte of a larger window is
+//! reserved.
+//!
+//! The stream windows of a client never shrink. Chromium confirms a smaller window before it sends the DATA frames that it
+//! has already queued, and `h2` then resets the upload with FLOW_CONTROL_ERROR. If memory is short, only the window of the
+//! client's connection shrinks, which limits all its streams.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::limit::body_memory::BodyMemory;
+
+/// How many bytes a peer may always send on one stream before they were forwarded.
+pub(crate) const STREAM_BYTES_MIN: u32 = 64 * 1024;
+/// The largest window of a stream: about 120 MB a second at a round trip of 50 ms.
+const STREAM_BYTES_MAX: u32 = 8 << 20;
+/// A window that is used up faster does not slow down its sender.
+const FAST: Duration = Duration::from_millis(1);
+/// A window that lasts longer than this is large enough for any distance.
+const SLOW: Duration = Duration::from_millis(250);
+
+/// The windows of one connection.
+pub(crate) struct ReceiveWindow {
+    memory: Arc<BodyMemory>,
+    /// Window of the connection while those of its streams are small.
+    connection_bytes: u32,
+    /// How many streams may fill a large window while the others still have room.
+    large_streams: u32,
+    /// For a client, the largest stream window that it was told. `None` for a backend, whose stream windows may shrink.
+    stream_floor: Option<Cell<u32>>,
+    /// Window of each stream.
+    stream_bytes: Cell<u32>,
+    /// The value of `stream_bytes` at the last announcement.
+    announced: Cell<u32>,
+    /// Bytes reserved for large windows.
+    reserved: Cell<usize>,
+    /// Bytes that were received but not forwarded yet.
+    held: Cell<usize>,
+    /// Bytes forwarded since `since`.
+    forwarded: Cell<usize>,
+    since: Cell<Instant>,
+}
+
+impl ReceiveWindow {
+    pub(crate) fn new(memory: &Arc<BodyMemory>, connection_bytes: u32, large_streams: u32) -> Self {
+        Self {
+            memory: Arc::clone(memory),
+            connection_bytes,
+            large_streams,
+            stream_floor: None,
+            stream_bytes: Cell::new(STREAM_BYTES_MIN),
+            announced: Cell::new(STREAM_BYTES_MIN),
+            reserved: Cell::new(0),
+            held: Cell::new(0),
+            forwarded: Cell::new(0),
+            since: Cell::new(Instant::now()),
+        }
+    }
+
+    /// Creates the windows of a client, which have room for one large upload.
+    pub(crate) fn of_client(memory: &Arc<BodyMemory>, connection_bytes: u32) -> Self {
+        let mut window = Self::new(memory, connection_bytes, 1);
+        window.stream_floor = Some(Cell::new(STREAM_BYTES_MIN));
+        window
+    }
+
+    /// Counts received bytes of a body.
+    pub(crate) fn add_held(&self, count: usize) {
+        self.held.set(self.held.get() + count);
+    }
+
+    /// Subtracts bytes that were forwarded or dropped.
+    pub(crate) fn remove_held(&self, count: usize) {
+        self.held.set(self.held.get() - count);
+        let forwarded = self.forwarded.get() + count;
+        self.forwarded.set(forwarded);
+        // A peer may still use the rest of its old window after the window has shrunk.
+        let (reserved, needed) = (self.reserved.get(), self.extra_bytes(self.stream_bytes.get()));
+        self.reserve(reserved.saturating_sub(count).max(needed));
+        if forwarded >= self.stream_bytes.get() as usize {
+            let now = Instant::now();
+            self.resize(self.better_size(now - self.since.get()));
+            self.since.set(now);
+            self.forwarded.set(0);
+        }
+    }
+
+    /// Returns the right size for streams after a whole window was forwarded in this time.
+    fn better_size(&self, time: Duration) -> u32 {
+        let (size, held) = (self.stream_bytes.get(), self.held.get());
+        // If only the connection's window shrank, a body that piles up would fill it and block the other streams.
+        let piles_up = self.stream_floor.is_none() && held > size as usize / 4 * 3;
+        if self.memory.receiving.is_short() || piles_up {
+            (size / 4).max(STREAM_BYTES_MIN)
+        } else if (FAST..SLOW).contains(&time) && held <= size as usize / 2 {
+            (8 * size).min(STREAM_BYTES_MAX)
+        } else {
+            size
+        }
+    }
+
+    /// Changes the windows. Larger ones leave at least half of the free memory to others.
+    fn resize(&self, mut size: u32) {
+        let reserved = self.reserved.get();
+        let available = reserved + self.memory.receiving.free() / 2;
+        while self.extra_bytes(size) > available && size > self.stream_bytes.get() {
+            size = (size / 2).max(self.stream_bytes.get());
+        }
+        self.stream_bytes.set(size);
+        self.reserve(reserved.max(self.extra_bytes(size)));
+    }
+
+    /// Returns by how much the connection's window must be larger than the smallest one if streams have this size.
+    fn extra_bytes(&self, size: u32) -> usize {
+        if size > STREAM_BYTES_MIN { (self.large_streams * size) as usize } else { 0 }
+    }
+
+    fn reserve(&self, bytes: usize) {
+        self.memory.receiving.update(self.reserved.replace(bytes), bytes);
+    }
+
+    /// Whether the peer may have a large window.
+    pub(crate) fn is_large(&self) -> bool {
+        self.reserved.get() > 0
+    }
+
+    /// Makes the windows small again. Only for a connection without streams, on which the peer cannot send anything.
+    pub(crate) fn reset(&self) {
+        self.stream_bytes.set(STREAM_BYTES_MIN);
+        self.reserve(0);
+    }
+
+    /// Announces changed windows. `open` streams share the connection; if they are more than the large windows are for,
+    /// the windows become small. `set_stream` returns false while the peer has not confirmed an earlier change.
+    pub(crate) fn announce(&self, open: usize, set_stream: impl FnOnce(u32) -> bool) -> Option<u32> {
+        if open > self.large_streams as usize {
+            self.resize(STREAM_BYTES_MIN);
+        }
+        let size = self.stream_bytes.get();
+        if size == self.announced.get() {
+            return None;
+        }
+        if self.stream_floor.as_ref().is_none_or(|floor| size > floor.get()) {
+            if !set_stream(size) {
+                return None;
+            }
+            self.stream_floor.iter().for_each(|floor| floor.set(size));
+        }
+        self.announced.set(size);
+        Some(self.connection_bytes + self.extra_bytes(size) as u32)
+    }
+}
+
+impl Drop for ReceiveWindow {
+    fn drop(&mut self) {
+        self.reserve(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Forwards one window of a stream within this time. Returns the next size of the window in KiB.
+    fn forward(window: &ReceiveWindow, time: Duration) -> u32 {
+        let bytes = window.stream_bytes.get() as usize;
+        window.since.set(Instant::now() - time);
+        window.add_held(bytes);
+        window.remove_held(bytes);
+        window.stream_bytes.get() / 1024
+    }
+
+    #[test]
+    fn windows_grow_with_the_distance() {
+        let window = ReceiveWindow::new(&Arc::default(), 1000, 1);
+        let after = |millis| forward(&window, Duration::from_millis(millis));
+        assert_eq!(window.better_size(Duration::from_micros(900)), STREAM_BYTES_MIN, "a local network");
+        assert_eq!([50, 300, 50, 50, 50].map(after), [512, 512, 4096, 8192, 8192]);
+        assert_eq!(window.announce(0, |_| false), None, "an earlier change is not confirmed");
+        assert_eq!(window.announce(0, |size| size == 8 << 20), Some((8 << 20) + 1000));
+        assert_eq!(window.announce(0, |_| true), None);
+        // Bodies pile up.
+        window.add_held(7 << 20);
+        assert_eq!(after(50), 2048);
+        assert_eq!(window.announce(0, |_| true), Some((2 << 20) + 1000));
+        // Too many streams share the connection.
+        assert_eq!(window.announce(2, |_| true), Some(1000));
+    }
+
+    #[test]
+    fn stream_windows_of_a_client_never_shrink() {
+        let memory = Arc::<BodyMemory>::default();
+        let window = ReceiveWindow::of_client(&memory, 1000);
+        let next = || forward(&window, Duration::from_millis(50));
+        assert_eq!([next(), next()], [512, 4096]);
+        assert_eq!(window.announce(0, |size| size == 4 << 20), Some((4 << 20) + 1000));
+        // Bodies pile up.
+        window.add_held(4 << 20);
+        assert_eq!(next(), 4096);
+        // Others take all memory.
+        memory.receiving.update(0, memory.receiving.free());
+        assert_eq!(next(), 1024);
+        assert_eq!(window.announce(0, |size| panic!("stream windows shrink to {size}")), Some((1 << 20) + 1000));
+    }
+
+    #[test]
+    fn windows_share_the_memory() {
+        let memory = Arc::<BodyMemory>::default();
+        let all = memory.receiving.free();
+        let windows: Vec<ReceiveWindow> = (0..100).map(|_| ReceiveWindow::new(&memory, 0, 1)).collect();
+        for _ in 0..10 {
+            let sizes: Vec<u32> = windows.iter().map(|window| forward(window, Duration::from_millis(50))).collect();
+            assert!(sizes.iter().any(|size| *size > 64), "{sizes:?}");
+            let reserved: usize = windows.iter().map(|window| window.reserved.get()).sum();
+            assert_eq!(reserved + memory.receiving.free(), all);
+        }
+        drop(windows);
+        assert_eq!(memory.receiving.free(), all);
+    }
+}

@@ -1,0 +1,203 @@
+//! A connection that watches the frames of its peer.
+
+use std::cell::{Cell, RefCell};
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use h2::Reason;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
+
+use crate::http2::flood_meter::Meter;
+use crate::http2::frames::FrameReader;
+use crate::io::buffer::consume;
+use crate::io::stream::Stream;
+use crate::limit::admission::BackendSlot;
+use crate::upstream::http1_pool::Upstream;
+
+/// How many bytes are read before other tasks get their turn.
+const TURN_BYTES: usize = 16 * 1024;
+/// Limit of `h2` for small DATA frames that wait to be taken, each of which counts 256 bytes. The tasks of their streams take
+/// them between two turns, so this is enough for two turns of frames with one byte.
+pub(crate) const SMALL_FRAMES_BUDGET: usize = 2 * 256 * (TURN_BYTES / 10);
+
+/// A connection that is given to `h2`. Clones refer to the same connection, so its state can still be observed.
+#[derive(Clone)]
+pub(crate) struct Wire(Rc<State>);
+
+struct State {
+    stream: RefCell<Stream>,
+    /// Declared after the stream, so that the slot is released after the stream was closed. `None` for clients.
+    _slot: Option<BackendSlot>,
+    /// Bytes that were read before `h2` got the connection.
+    ahead: RefCell<Bytes>,
+    reader: RefCell<FrameReader>,
+    meter: RefCell<Meter>,
+    /// Why the connection must be ended. Nothing is read after that.
+    violation: Cell<Option<Reason>>,
+    /// Time of the last read.
+    last_read: Cell<Instant>,
+    /// Start of an incomplete header block.
+    header_block_since: Cell<Option<Instant>>,
+    /// How many bytes may still be read in this turn.
+    turn: Cell<usize>,
+    /// Whether nothing may be read at the moment.
+    is_paused: Cell<bool>,
+}
+
+impl Wire {
+    /// Wraps the connection to a client. `ahead` contains the bytes that were already read.
+    pub(crate) fn to_client(stream: Stream, ahead: Bytes) -> Self {
+        Self::new(stream, None, ahead, true)
+    }
+
+    /// Wraps the connection to a backend.
+    pub(crate) fn to_backend(Upstream { stream, slot, .. }: Upstream) -> Self {
+        Self::new(stream, slot, Bytes::new(), false)
+    }
+
+    fn new(stream: Stream, slot: Option<BackendSlot>, ahead: Bytes, is_client: bool) -> Self {
+        Self(Rc::new(State {
+            stream: RefCell::new(stream),
+            _slot: slot,
+            ahead: RefCell::new(ahead),
+            reader: RefCell::new(FrameReader::new(is_client)),
+            meter: RefCell::new(Meter::new(is_client, Instant::now().into())),
+            violation: Cell::new(None),
+            last_read: Cell::new(Instant::now()),
+            header_block_since: Cell::new(None),
+            turn: Cell::new(TURN_BYTES),
+            is_paused: Cell::new(false),
+        }))
+    }
+
+    /// Allows another [`TURN_BYTES`] to be read.
+    pub(crate) fn begin_turn(&self) {
+        self.0.turn.set(TURN_BYTES);
+    }
+
+    /// Stops or resumes reading. After resuming, `h2` must be polled.
+    pub(crate) fn set_paused(&self, is_paused: bool) {
+        self.0.is_paused.set(is_paused);
+        if is_paused {
+            // The peer cannot end a header block in the meantime. Its timeout begins again with the next read.
+            self.0.header_block_since.set(None);
+        }
+    }
+
+    /// Returns why the connection must be ended, if the peer has sent forbidden or too many useless frames.
+    pub(crate) fn violation(&self) -> Option<Reason> {
+        self.0.violation.get()
+    }
+
+    /// Whether the target of the request on this stream has a fragment (`#`), which `h2` removes. Call it once.
+    pub(crate) fn take_fragment(&self, stream: u32) -> bool {
+        self.0.reader.borrow_mut().take_fragment(stream)
+    }
+
+    /// Whether the peer has sent its settings.
+    pub(crate) fn has_settings(&self) -> bool {
+        self.0.reader.borrow().has_settings()
+    }
+
+    /// Returns the time of the last read.
+    pub(crate) fn last_read(&self) -> Instant {
+        self.0.last_read.get()
+    }
+
+    /// Returns when an incomplete header block began, if there is one.
+    pub(crate) fn header_block_since(&self) -> Option<Instant> {
+        self.0.header_block_since.get()
+    }
+
+    /// Lets `count` record useful work, which earns the peer credit.
+    pub(crate) fn with_meter(&self, count: impl FnOnce(&mut Meter)) {
+        count(&mut self.0.meter.borrow_mut());
+    }
+
+    /// Counts a stream that the proxy has reset because of what the peer has sent on it.
+    pub(crate) fn count_cancelled(&self) {
+        let counted = self.0.meter.borrow_mut().count_cancelled(Instant::now().into());
+        if let Err(reason) = counted {
+            self.0.violation.set(self.0.violation.get().or(Some(reason)));
+        }
+    }
+
+    /// Gives access to the stream. Only for the time after `h2` has finished with it.
+    pub(crate) fn with_stream<T>(&self, look: impl FnOnce(&mut Stream) -> T) -> T {
+        look(&mut self.0.stream.borrow_mut())
+    }
+}
+
+impl State {
+    fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.violation.get().is_some() || self.is_paused.get() {
+            // The task that runs `h2` checks both whenever `h2` waits.
+            return Poll::Pending;
+        }
+        if self.turn.get() == 0 {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let before = buffer.filled().len();
+        let mut ahead = self.ahead.borrow_mut();
+        if ahead.is_empty() {
+            ready!(Pin::new(&mut *self.stream.borrow_mut()).poll_read(cx, buffer))?;
+        } else {
+            let count = ahead.len().min(buffer.remaining());
+            buffer.put_slice(&ahead[..count]);
+            consume(&mut ahead, count);
+        }
+        let bytes = buffer.filled().get(before..).unwrap_or_default();
+        let count = bytes.len();
+        self.turn.set(self.turn.get().saturating_sub(count));
+        let now = Instant::now();
+        self.last_read.set(now);
+        let mut reader = self.reader.borrow_mut();
+        let mut meter = self.meter.borrow_mut();
+        if let Err((valid, reason)) = reader.read(bytes, |head| meter.count_frame(head, now.into())) {
+            self.violation.set(Some(reason));
+            buffer.set_filled(before + valid);
+            // A read of 0 bytes would mean the end of the connection.
+            return if valid == 0 { Poll::Pending } else { Poll::Ready(Ok(())) };
+        }
+        let header_block_since = reader.is_in_block().then(|| self.header_block_since.get().unwrap_or(now));
+        self.header_block_since.set(header_block_since);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncRead for Wire {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.0.poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for Wire {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *self.0.stream.borrow_mut()).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *self.0.stream.borrow_mut()).poll_write_vectored(cx, pieces)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.0.stream.borrow().is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.0.stream.borrow_mut()).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.0.stream.borrow_mut()).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,402 @@
+//! Buffers, pooled by each worker. A connection takes a buffer when bytes arrive and returns it when it is empty, so
+//! that idle connections hold none.
+
+use std::cell::RefCell;
+use std::io;
+use std::ops::{Deref, DerefMut};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, Bytes};
+use tokio::io::AsyncWrite;
+
+use crate::io::stream::Stream;
+
+/// Size of a read buffer.
+pub(crate) const BUFFER_BYTES: usize = 16 * 1024;
+/// Size of a read buffer while reads fill the normal one, as in long bodies.
+const BULK_BYTES: usize = 64 * 1024;
+/// Sizes of read buffers for smaller limits, see [`Input::poll_fill_some`].
+const SMALL_BYTES: [usize; 2] = [4 * 1024, 1024];
+/// Initial capacity of a [`Scratch`].
+const SCRATCH_BYTES: usize = 4 * 1024;
+/// How many unused buffers of each kind a worker keeps.
+const KEPT_MAX: usize = 64;
+/// How many unused buffers of [`BULK_BYTES`] a worker keeps.
+const BULK_KEPT_MAX: usize = 16;
+
+thread_local! {
+    static READ_POOL: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
+    static BULK_POOL: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
+    static SCRATCH_POOL: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
+}
+
+type Pool = std::thread::LocalKey<RefCell<Vec<Vec<u8>>>>;
+
+fn take(pool: &'static Pool) -> Option<Vec<u8>> {
+    pool.with_borrow_mut(Vec::pop)
+}
+
+fn give_back(pool: &'static Pool, max: usize, bytes: Vec<u8>) {
+    // The pool is gone if the thread is ending.
+    let _ = pool.try_with(|kept| {
+        let mut kept = kept.borrow_mut();
+        if kept.len() < max {
+            kept.push(bytes);
+        }
+    });
+}
+
+/// Takes a buffer for one read; return it with [`return_read_buffer`]. According to the measurements of other proxies,
+/// larger buffers gain little for bytes that are forwarded at once.
+pub(crate) fn take_read_buffer() -> Vec<u8> {
+    take(&READ_POOL).unwrap_or_else(|| vec![0; BUFFER_BYTES])
+}
+
+/// Returns a buffer from [`take_read_buffer`] to its pool. Buffers of another size are freed.
+pub(crate) fn return_read_buffer(bytes: Option<Vec<u8>>) {
+    if let Some(bytes) = bytes.filter(|bytes| bytes.len() == BUFFER_BYTES) {
+        give_back(&READ_POOL, KEPT_MAX, bytes);
+    }
+}
+
+/// Frees three quarters of the unused buffers. Called regularly, so that memory shrinks soon after a burst of clients.
+pub(crate) fn sweep() {
+    for pool in [&READ_POOL, &BULK_POOL, &SCRATCH_POOL] {
+        pool.with_borrow_mut(|kept| {
+            kept.truncate(kept.len() / 4);
+            kept.shrink_to_fit();
+        });
+    }
+}
+
+/// Removes the first `count` bytes. When none are left, frees their memory, which an empty `Bytes` would still hold.
+pub(crate) fn consume(bytes: &mut Bytes, count: usize) {
+    bytes.advance(count.min(bytes.len()));
+    if bytes.is_empty() {
+        *bytes = Bytes::new();
+    }
+}
+
+/// Bytes that were read but not used yet, at `start..end`.
+pub(crate) struct Buffer {
+    bytes: Vec<u8>,
+    start: usize,
+    end: usize,
+}
+
+impl Buffer {
+    fn new(size: usize) -> Self {
+        let kept = match size {
+            BULK_BYTES => take(&BULK_POOL),
+            BUFFER_BYTES => take(&READ_POOL),
+            _ => None,
+        };
+        Self { bytes: kept.unwrap_or_else(|| vec![0; size]), start: 0, end: 0 }
+    }
+
+    pub(crate) fn filled(&self) -> &[u8] {
+        &self.bytes[self.start..self.end]
+    }
+
+    pub(crate) fn filled_mut(&mut self) -> &mut [u8] {
+        &mut self.bytes[self.start..self.end]
+    }
+
+    /// Whether the buffer has no room for more bytes.
+    pub(crate) fn is_full(&self) -> bool {
+        self.end - self.start == self.bytes.len()
+    }
+
+    /// Removes the first `count` bytes.
+    pub(crate) fn consume(&mut self, count: usize) {
+        self.start = (self.start + count).min(self.end);
+        if self.start == self.end {
+            (self.start, self.end) = (0, 0);
+        }
+    }
+
+    /// Enlarges the buffer to `bytes` in all, if it is smaller.
+    pub(crate) fn grow(&mut self, bytes: usize) {
+        if bytes > self.bytes.len() {
+            self.bytes.resize(bytes, 0);
+        }
+    }
+
+    /// Reads once, at most `limit` bytes or 1 KiB, whichever is more. `None` means that nothing was there after all.
+    fn poll_fill(
+        &mut self,
+        cx: &mut Context<'_>,
+        stream: &mut Stream,
+        limit: usize,
+    ) -> Poll<io::Result<Option<usize>>> {
+        if self.start > 0 {
+            self.bytes.copy_within(self.start..self.end, 0);
+            (self.start, self.end) = (0, self.end - self.start);
+        }
+        if self.end == self.bytes.len() {
+            // A read without room would return 0, which means the connection's end.
+            return Poll::Ready(Err(io::ErrorKind::StorageFull.into()));
+        }
+        let most = self.bytes.len().min(self.end.saturating_add(limit.max(SMALL_BYTES[1])));
+        let count = ready!(stream.poll_receive(cx, &mut self.bytes[self.end..most]))?;
+        self.end += count.unwrap_or(0);
+        Poll::Ready(Ok(count))
+    }
+}
+
+impl Drop for Buffer {
+    fn drop(&mut self) {
+        // Buffers that had to grow are freed.
+        match self.bytes.len() {
+            BUFFER_BYTES => give_back(&READ_POOL, KEPT_MAX, std::mem::take(&mut self.bytes)),
+            BULK_BYTES => give_back(&BULK_POOL, BULK_KEPT_MAX, std::mem::take(&mut self.bytes)),
+            _ => {}
+        }
+    }
+}
+
+/// Bytes that were read ahead from one connection. Holds a buffer only while there are any.
+#[derive(Default)]
+pub(crate) struct Input {
+    buffer: Option<Buffer>,
+    /// The last read brought more than a normal buffer holds.
+    is_bulk: bool,
+}
+
+impl Input {
+    pub(crate) fn filled(&self) -> &[u8] {
+        self.buffer.as_ref().map_or(&[], Buffer::filled)
+    }
+
+    pub(crate) fn filled_mut(&mut self) -> &mut [u8] {
+        self.buffer.as_mut().map_or(&mut [], Buffer::filled_mut)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.filled().is_empty()
+    }
+
+    /// Whether the last read was large: more of a long body is probably coming.
+    pub(crate) fn is_bulk(&self) -> bool {
+        self.is_bulk
+    }
+
+    /// Whether no more bytes fit in unless the buffer is [enlarged](Self::grow).
+    pub(crate) fn is_full(&self) -> bool {
+        self.buffer.as_ref().is_some_and(|buffer| buffer.is_full() && buffer.bytes.len() >= BUFFER_BYTES)
+    }
+
+    pub(crate) fn grow(&mut self, bytes: usize) {
+        if let Some(buffer) = &mut self.buffer {
+            buffer.grow(bytes);
+        }
+    }
+
+    pub(crate) fn consume(&mut self, count: usize) {
+        if let Some(buffer) = &mut self.buffer {
+            buffer.consume(count);
+        }
+    }
+
+    /// Reads available bytes; 0 means the connection's end. Holds no buffer while there are none.
+    pub(crate) fn poll_fill(&mut self, cx: &mut Context<'_>, stream: &mut Stream) -> Poll<io::Result<usize>> {
+        self.poll_fill_some(cx, stream, usize::MAX)
+    }
+
+    /// Like [`Self::poll_fill`], but reads at most `limit` bytes, or at most 1 KiB if `limit` is lower. Takes a
+    /// [small](SMALL_BYTES) buffer for a low limit. If a line does not fit in, the buffer grows.
+    pub(crate) fn poll_fill_some(
+        &mut self,
+        cx: &mut Context<'_>,
+        stream: &mut Stream,
+        limit: usize,
+    ) -> Poll<io::Result<usize>> {
+        loop {
+            // Most of the time nothing has arrived. That can be checked without a buffer.
+            let Poll::Ready(readable) = stream.poll_readable(cx) else {
+                self.release();
+                return Poll::Pending;
+            };
+            readable?;
+            let size = match if self.is_bulk { BULK_BYTES } else { BUFFER_BYTES } {
+                size if size <= limit => size,
+                _ if BUFFER_BYTES <= limit => BUFFER_BYTES,
+                _ => SMALL_BYTES[usize::from(limit < SMALL_BYTES[0])],
+            };
+            self.buffer.take_if(|buffer| buffer.filled().is_empty() && buffer.bytes.len() != size);
+            let buffer = self.buffer.get_or_insert_with(|| Buffer::new(size));
+            if buffer.is_full() && buffer.bytes.len() < BUFFER_BYTES {
+                buffer.grow(size.max(4 * buffer.bytes.len()));
+            }
+            let filled = buffer.poll_fill(cx, stream, limit);
+            if matches!(filled, Poll::Ready(Ok(Some(_)))) {
+                // Continue with large buffers while a read brings more than a normal one holds.
+                self.is_bulk = buffer.filled().len() >= BUFFER_BYTES;
+            }
+            self.release();
+            if let Some(count) = ready!(filled)? {
+                return Poll::Ready(Ok(count));
+            }
+        }
+    }
+
+    /// Moves the bytes to a smaller buffer if they fill less than half of theirs. For bytes that have to wait.
+    pub(crate) fn shrink(&mut self) {
+        if let Some(buffer) = &mut self.buffer
+            && 2 * buffer.filled().len() < buffer.bytes.len()
+        {
+            let bytes = buffer.filled().to_vec();
+            *buffer = Buffer { start: 0, end: bytes.len(), bytes };
+        }
+        self.release();
+    }
+
+    /// Returns the buffer to the pool if it is empty.
+    pub(crate) fn release(&mut self) {
+        self.buffer.take_if(|buffer| buffer.filled().is_empty());
+    }
+}
+
+/// Pooled memory for a message that is written in one piece.
+#[derive(Default)]
+pub(crate) struct Scratch(Vec<u8>);
+
+impl Scratch {
+    pub(crate) fn new() -> Self {
+        Self(take(&SCRATCH_POOL).unwrap_or_else(|| Vec::with_capacity(SCRATCH_BYTES)))
+    }
+
+    /// Frees unused capacity, for a message that is kept for some time.
+    pub(crate) fn shrink(&mut self) {
+        *self = Self(self.0.as_slice().to_vec());
+    }
+}
+
+impl Deref for Scratch {
+    type Target = Vec<u8>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl DerefMut for Scratch {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        if (SCRATCH_BYTES..=2 * BUFFER_BYTES).contains(&self.0.capacity()) {
+            self.0.clear();
+            give_back(&SCRATCH_POOL, KEPT_MAX, std::mem::take(&mut self.0));
+        }
+    }
+}
+
+/// Bytes that wait to be written to one connection.
+#[derive(Default)]
+pub(crate) struct WriteQueue {
+    bytes: Option<Scratch>,
+    written: usize,
+    has_written: bool,
+}
+
+impl WriteQueue {
+    /// Returns the buffer, to append bytes to it.
+    pub(crate) fn bytes(&mut self) -> &mut Vec<u8> {
+        self.bytes.get_or_insert_with(Scratch::new)
+    }
+
+    /// Returns the number of bytes that wait.
+    pub(crate) fn len(&self) -> usize {
+        self.bytes.as_ref().map_or(0, |bytes| bytes.len() - self.written)
+    }
+
+    /// Whether something was written since the last call.
+    pub(crate) fn has_written(&mut self) -> bool {
+        std::mem::take(&mut self.has_written)
+    }
+
+    /// Writes all waiting bytes. Ready when the connection has accepted them.
+    pub(crate) fn poll_write(&mut self, cx: &mut Context<'_>, stream: &mut Stream) -> Poll<io::Result<()>> {
+        while let Some(waiting) = self.bytes.as_deref().and_then(|bytes| bytes.get(self.written..)) {
+            if waiting.is_empty() {
+                self.bytes = None;
+                self.written = 0;
+                break;
+            }
+            match ready!(Pin::new(&mut *stream).poll_write(cx, waiting))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                count => {
+                    self.written += count;
+                    self.has_written = true;
+                }
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn connection_without_bytes_holds_no_buffer() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut peer = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut stream = Stream::from(listener.accept().await.unwrap().0);
+        let mut input = Input::default();
+        let mut cx = Context::from_waker(Waker::noop());
+        assert!(input.poll_fill(&mut cx, &mut stream).is_pending() && input.buffer.is_none());
+        peer.write_all(b"hello").await.unwrap();
+        let count = std::future::poll_fn(|cx| input.poll_fill(cx, &mut stream)).await.unwrap();
+        assert_eq!((count, input.filled()), (5, &b"hello"[..]));
+        input.consume(3);
+        assert!(input.poll_fill(&mut cx, &mut stream).is_pending());
+        assert_eq!(input.filled(), b"lo");
+        input.consume(2);
+        assert!(input.poll_fill(&mut cx, &mut stream).is_pending() && input.buffer.is_none());
+        assert_eq!(READ_POOL.with_borrow(Vec::len), 1, "the buffer is back in the pool");
+        // A long body is read in larger pieces.
+        let sending = tokio::spawn(async move { peer.write_all(&[7; 300_000]).await.map(|()| peer) });
+        let (mut read, mut largest) = (0, 0);
+        while read < 300_000 {
+            let count = std::future::poll_fn(|cx| input.poll_fill(cx, &mut stream)).await.unwrap();
+            input.consume(count);
+            (read, largest) = (read + count, largest.max(count));
+        }
+        assert!(largest > BUFFER_BYTES && largest <= BULK_BYTES, "{largest}");
+        let mut peer = sending.await.unwrap().unwrap();
+        // A low limit takes a small buffer, which grows for a long line.
+        peer.write_all(&[7; 20_000]).await.unwrap();
+        for (limit, bytes) in [(5000, 4096), (4095, 1024), (0, 1024)] {
+            let count = std::future::poll_fn(|cx| input.poll_fill_some(cx, &mut stream, limit)).await.unwrap();
+            assert_eq!(count, bytes);
+            input.consume(count);
+        }
+        let mut line = 0;
+        while line < 10_000 {
+            assert!(!input.is_full());
+            line += std::future::poll_fn(|cx| input.poll_fill_some(cx, &mut stream, 0)).await.unwrap();
+        }
+        input.consume(line - 10);
+        input.shrink();
+        assert_eq!(input.buffer.as_ref().unwrap().bytes.len(), 10);
+        peer.write_all(b"more").await.unwrap();
+        let count = std::future::poll_fn(|cx| input.poll_fill(cx, &mut stream)).await.unwrap();
+        assert!(input.filled().ends_with(b"more") && input.buffer.as_ref().unwrap().bytes.len() == BUFFER_BYTES);
+        input.consume(10 + count);
+        drop(peer);
+        let _ = std::future::poll_fn(|cx| input.poll_fill(cx, &mut stream)).await.unwrap();
+        assert!(input.buffer.is_none() && READ_POOL.with_borrow(Vec::len) > 0 && BULK_POOL.with_borrow(Vec::len) > 0);
+    }
+}

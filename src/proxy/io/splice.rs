@@ -1,0 +1,288 @@
+//! Moves bytes from one socket to another through a pipe in the kernel (splice), without copying them.
+//!
+//! A pipe is filled only when it is empty. Otherwise, the kernel's answer "would block" could mean a full pipe as well
+//! as an empty socket, and the end of a connection could be seen before all its bytes are written. A pipe only holds
+//! bytes on their way. After that, it returns to its worker for the next connection.
+
+use std::cell::RefCell;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::task::{Context, Poll, ready};
+
+use rustix::io::Errno;
+use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with, splice};
+use tokio::io::Interest;
+use tokio::net::TcpStream;
+
+/// Requested size of a pipe: 64 slots, each for a packet or more. The kernel's default of 16 slots is full with 23 KiB
+/// from a network card.
+const PIPE_BYTES: usize = 256 * 1024;
+/// Smaller pipes are not worth their descriptors. This is the kernel's default size.
+const PIPE_BYTES_MIN: usize = 64 * 1024;
+/// How many empty pipes a worker keeps.
+const PIPES_KEPT: usize = 16;
+/// A direction is bulk when this many bytes have arrived in consecutive pieces of [`LARGE_BYTES`] or more.
+const BULK_BYTES: usize = 64 * 1024;
+/// Smaller pieces are copied faster than spliced.
+const LARGE_BYTES: usize = 8 * 1024;
+/// After this many small pieces in a row, a direction is no longer bulk.
+const SMALL_MAX: u8 = 4;
+
+thread_local! {
+    static PIPES: RefCell<Pipes> = const { RefCell::new(Pipes { kept: Vec::new(), open: 0, limit: 16 }) };
+}
+
+/// The pipes of one worker.
+struct Pipes {
+    kept: Vec<Ends>,
+    open: usize,
+    limit: usize,
+}
+
+struct Ends {
+    reader: OwnedFd,
+    writer: OwnedFd,
+}
+
+/// Sets how many pipes this thread may have. Each takes two descriptors.
+pub(crate) fn set_pipe_limit(limit: usize) {
+    PIPES.with_borrow_mut(|pipes| pipes.limit = limit);
+}
+
+/// A pipe with the number of bytes in it.
+pub(crate) struct Pipe {
+    ends: Option<Ends>,
+    held: usize,
+}
+
+impl Pipe {
+    /// Takes an empty pipe. Returns `None` if the worker has too many, or if there are no descriptors or memory left.
+    pub(crate) fn take() -> Option<Self> {
+        PIPES.with_borrow_mut(|pipes| {
+            if let Some(ends) = pipes.kept.pop() {
+                return Some(Self { ends: Some(ends), held: 0 });
+            }
+            if pipes.open >= pipes.limit {
+                return None;
+            }
+            let (reader, writer) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).ok()?;
+            // The kernel limits the pipes of unprivileged users by their total size. Beyond that, new ones are tiny: so
+            // this worker opens no more.
+            let is_large = || fcntl_getpipe_size(&writer).is_ok_and(|bytes| bytes >= PIPE_BYTES_MIN);
+            if fcntl_setpipe_size(&writer, PIPE_BYTES).is_err() && !is_large() {
+                pipes.limit = pipes.open;
+                return None;
+            }
+            pipes.open += 1;
+            Some(Self { ends: Some(Ends { reader, writer }), held: 0 })
+        })
+    }
+
+    /// Returns the number of bytes in the pipe.
+    pub(crate) fn held(&self) -> usize {
+        self.held
+    }
+
+    /// Returns the bytes in the pipe.
+    pub(crate) fn into_bytes(mut self) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; self.held];
+        while let (Some(ends), 1..) = (&self.ends, self.held) {
+            let at = bytes.len() - self.held;
+            match rustix::io::read(&ends.reader, &mut bytes[at..]) {
+                Err(Errno::INTR) => {}
+                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                read => self.held -= read?,
+            }
+        }
+        Ok(bytes)
+    }
+
+    /// Moves at most `limit` available bytes from a socket into the pipe, which must be empty. Returns 0 at the
+    /// connection's end.
+    pub(crate) fn fill(&mut self, from: impl AsFd, limit: usize) -> io::Result<usize> {
+        let Some(ends) = self.ends.as_ref().filter(|_| self.held == 0) else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
+        self.held = retry(|| splice(&from, None, &ends.writer, None, limit.min(PIPE_BYTES), flags()))?;
+        Ok(self.held)
+    }
+
+    /// Like [`Self::fill`], but waits until the socket is readable.
+    pub(crate) fn poll_fill(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: &TcpStream,
+        limit: usize,
+    ) -> Poll<io::Result<usize>> {
+        loop {
+            ready!(from.poll_read_ready(cx))?;
+            match from.try_io(Interest::READABLE, || self.fill(from, limit)) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                done => return Poll::Ready(done),
+            }
+        }
+    }
+
+    /// Moves bytes from the pipe to a socket. Ready when some were moved.
+    pub(crate) fn poll_empty(&mut self, cx: &mut Context<'_>, to: &TcpStream) -> Poll<io::Result<usize>> {
+        loop {
+            ready!(to.poll_write_ready(cx))?;
+            match to.try_io(Interest::WRITABLE, || self.empty(to)) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                done => return Poll::Ready(done),
+            }
+        }
+    }
+
+    /// Moves bytes from the pipe to a socket, and returns how many.
+    fn empty(&mut self, to: impl AsFd) -> io::Result<usize> {
+        let Some(ends) = &self.ends else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
+        let count = retry(|| splice(&ends.reader, None, &to, None, self.held, flags()))?;
+        if count == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        self.held = self.held.saturating_sub(count);
+        Ok(count)
+    }
+}
+
+/// Leaves out `MORE`: with it, the kernel would hold back the last bytes until others follow.
+fn flags() -> SpliceFlags {
+    SpliceFlags::MOVE | SpliceFlags::NONBLOCK
+}
+
+fn retry(mut splice: impl FnMut() -> rustix::io::Result<usize>) -> io::Result<usize> {
+    loop {
+        match splice() {
+            Err(Errno::INTR) => {}
+            other => return Ok(other?),
+        }
+    }
+}
+
+impl Drop for Pipe {
+    fn drop(&mut self) {
+        let (Some(ends), is_empty) = (self.ends.take(), self.held == 0) else {
+            return;
+        };
+        // The worker's pipes are gone if the thread is ending.
+        let _ = PIPES.try_with(|pipes| {
+            let mut pipes = pipes.borrow_mut();
+            if is_empty && pipes.kept.len() < PIPES_KEPT {
+                pipes.kept.push(ends);
+            } else {
+                pipes.open -= 1;
+            }
+        });
+    }
+}
+
+/// Detects directions with so much data that splicing pays off.
+#[derive(Debug, Default)]
+pub(crate) struct Bulk {
+    bytes: usize,
+    small: u8,
+    is_never: bool,
+}
+
+impl Bulk {
+    pub(crate) fn is_active(&self) -> bool {
+        self.bytes >= BULK_BYTES && !self.is_never
+    }
+
+    /// Never splices this direction: its socket does not support it.
+    pub(crate) fn disable(&mut self) {
+        self.is_never = true;
+    }
+
+    /// Counts a piece that was read.
+    pub(crate) fn record(&mut self, bytes: usize) {
+        if bytes >= LARGE_BYTES {
+            self.bytes = self.bytes.saturating_add(bytes);
+            self.small = 0;
+        } else if !self.is_active() || self.small + 1 >= SMALL_MAX {
+            (self.bytes, self.small) = (0, 0);
+        } else {
+            self.small += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    fn pair() -> (TcpStream, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let one = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        (one, listener.accept().unwrap().0)
+    }
+
+    #[test]
+    fn large_pieces_make_bulk_and_small_ones_end_it() {
+        let mut bulk = Bulk::default();
+        for _ in 0..1000 {
+            bulk.record(LARGE_BYTES - 1);
+        }
+        assert!(!bulk.is_active(), "small pieces are never bulk");
+        (0..7).for_each(|_| bulk.record(LARGE_BYTES));
+        assert!(!bulk.is_active());
+        bulk.record(1);
+        (0..7).for_each(|_| bulk.record(LARGE_BYTES));
+        assert!(!bulk.is_active(), "a small piece restarts the count");
+        bulk.record(LARGE_BYTES);
+        assert!(bulk.is_active());
+        for _ in 0..10 {
+            (1..SMALL_MAX).for_each(|_| bulk.record(1));
+            bulk.record(LARGE_BYTES);
+        }
+        assert!(bulk.is_active());
+        (0..SMALL_MAX).for_each(|_| bulk.record(1));
+        assert!(!bulk.is_active());
+    }
+
+    #[test]
+    fn pipes_are_limited_and_reused_when_empty() {
+        set_pipe_limit(2);
+        let (mut far, near) = pair();
+        let (one, mut two) = (Pipe::take().unwrap(), Pipe::take().unwrap());
+        assert!(Pipe::take().is_none());
+        drop(one);
+        let one = Pipe::take().unwrap();
+        far.write_all(b"left behind").unwrap();
+        assert_eq!(two.fill(&near, usize::MAX).unwrap(), 11);
+        assert!(two.fill(&near, usize::MAX).is_err(), "the pipe is not empty");
+        drop((one, two));
+        let pipes = [Pipe::take().unwrap(), Pipe::take().unwrap()];
+        assert!(Pipe::take().is_none());
+        let (mut other, to) = pair();
+        for mut pipe in pipes {
+            far.write_all(b"new").unwrap();
+            assert_eq!((pipe.fill(&near, usize::MAX).unwrap(), pipe.empty(&to).unwrap(), pipe.held()), (3, 3, 0));
+            let mut read = [0; 3];
+            other.read_exact(&mut read).unwrap();
+            assert_eq!(&read, b"new", "no bytes of an earlier connection");
+        }
+    }
+
+    #[test]
+    fn end_is_seen_when_the_pipe_is_empty() {
+        let (mut far, near) = pair();
+        far.write_all(b"the last").unwrap();
+        drop(far);
+        let mut pipe = Pipe::take().unwrap();
+        assert_eq!(pipe.fill(&near, usize::MAX).unwrap(), 8);
+        let (mut other, to) = pair();
+        assert_eq!(pipe.empty(&to).unwrap(), 8);
+        assert_eq!(pipe.fill(&near, usize::MAX).unwrap(), 0);
+        drop(to);
+        let mut read = String::new();
+        other.read_to_string(&mut read).unwrap();
+        assert_eq!(read, "the last");
+    }
+}

@@ -1,0 +1,332 @@
+//! A connection to a client or a backend, with or without TLS.
+
+use std::io::{self, IoSlice};
+use std::net::Shutdown;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use rustix::io::{Errno, retry_on_intr};
+use rustix::net::{RecvFlags, SendFlags};
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::task::coop::has_budget_remaining;
+use tokio_rustls::TlsStream;
+
+/// The name of HTTP/2 in TLS handshakes.
+pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
+
+/// A connection.
+#[derive(Debug)]
+pub(crate) enum Stream {
+    /// Without TLS.
+    Plain(TcpStream),
+    /// With TLS. Boxed, since it is much larger than a plain connection.
+    Tls(Box<TlsStream<TcpStream>>),
+}
+
+impl Stream {
+    /// Returns the TCP connection, for its options, its addresses and the way in which it closes. Do not read or write
+    /// it directly if it carries TLS.
+    pub(crate) fn tcp(&self) -> &TcpStream {
+        match self {
+            Self::Plain(tcp) => tcp,
+            Self::Tls(tls) => tls.get_ref().0,
+        }
+    }
+
+    /// Returns the TCP connection, or `None` if it carries TLS.
+    pub(crate) fn plain(&self) -> Option<&TcpStream> {
+        match self {
+            Self::Plain(tcp) => Some(tcp),
+            Self::Tls(_) => None,
+        }
+    }
+
+    /// Returns the protocol on which both sides agreed during the TLS handshake, if any.
+    pub(crate) fn alpn(&self) -> Option<&[u8]> {
+        match self {
+            Self::Plain(_) => None,
+            Self::Tls(tls) => tls.get_ref().1.alpn_protocol(),
+        }
+    }
+
+    /// Pending if there is surely no input. With TLS it is always ready, since the TLS layer may hold some.
+    pub(crate) fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        poll_readable(self.plain(), cx)
+    }
+
+    /// Reads after [`Self::poll_readable`] was ready. Returns `None` if there was no input after all: then ask that
+    /// again.
+    pub(crate) fn poll_receive(&mut self, cx: &mut Context<'_>, room: &mut [u8]) -> Poll<io::Result<Option<usize>>> {
+        StreamRef::of(self).poll_receive(cx, room)
+    }
+
+    /// Whether the connection carries TLS.
+    pub(crate) fn is_tls(&self) -> bool {
+        matches!(self, Self::Tls(_))
+    }
+}
+
+impl From<TcpStream> for Stream {
+    fn from(tcp: TcpStream) -> Self {
+        Self::Plain(tcp)
+    }
+}
+
+impl From<TlsStream<TcpStream>> for Stream {
+    fn from(tls: TlsStream<TcpStream>) -> Self {
+        Self::Tls(Box::new(tls))
+    }
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(tcp) => loop {
+                ready!(tcp.poll_read_ready(cx))?;
+                if let Some(count) = receive(tcp, buffer.initialize_unfilled())? {
+                    buffer.advance(count);
+                    return Poll::Ready(Ok(()));
+                }
+            },
+            Self::Tls(tls) => read_tls(Pin::new(tls), cx, buffer),
+        }
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        StreamRef::of(self.get_mut()).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::Plain(tcp) => Pin::new(tcp).poll_write_vectored(cx, pieces),
+            Self::Tls(tls) => Pin::new(tls).poll_write_vectored(cx, pieces),
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        StreamRef::of(self.get_mut()).poll_flush(cx)
+    }
+
+    /// Ends the direction towards the peer. With TLS, sends `close_notify` first.
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(tcp) => Pin::new(tcp).poll_shutdown(cx),
+            Self::Tls(tls) => Pin::new(tls).poll_shutdown(cx),
+        }
+    }
+}
+
+/// A connection that both directions of a relay use.
+pub(crate) enum StreamRef<'a> {
+    Plain(&'a TcpStream),
+    Tls(Pin<&'a mut TlsStream<TcpStream>>),
+}
+
+impl<'a> StreamRef<'a> {
+    pub(crate) fn of(stream: &'a mut Stream) -> Self {
+        match stream {
+            Stream::Plain(tcp) => Self::Plain(tcp),
+            Stream::Tls(tls) => Self::Tls(Pin::new(tls)),
+        }
+    }
+
+    /// Returns the TCP connection, or `None` if it carries TLS.
+    pub(crate) fn plain(&self) -> Option<&'a TcpStream> {
+        match self {
+            Self::Plain(tcp) => Some(tcp),
+            Self::Tls(_) => None,
+        }
+    }
+
+    pub(crate) fn tcp(&self) -> &TcpStream {
+        match self {
+            Self::Plain(tcp) => tcp,
+            Self::Tls(tls) => tls.get_ref().0,
+        }
+    }
+
+    /// See [`Stream::poll_readable`].
+    pub(crate) fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        poll_readable(self.plain(), cx)
+    }
+
+    /// See [`Stream::poll_receive`].
+    pub(crate) fn poll_receive(&mut self, cx: &mut Context<'_>, room: &mut [u8]) -> Poll<io::Result<Option<usize>>> {
+        match self {
+            Self::Plain(tcp) => Poll::Ready(receive(tcp, room)),
+            Self::Tls(tls) => {
+                let mut room = ReadBuf::new(room);
+                read_tls(tls.as_mut(), cx, &mut room).map_ok(|()| Some(room.filled().len()))
+            }
+        }
+    }
+
+    /// Reads available bytes. Returns 0 at the connection's end.
+    pub(crate) fn poll_read(&mut self, cx: &mut Context<'_>, room: &mut [u8]) -> Poll<io::Result<usize>> {
+        loop {
+            ready!(self.poll_readable(cx))?;
+            if let Some(count) = ready!(self.poll_receive(cx, room))? {
+                return Poll::Ready(Ok(count));
+            }
+        }
+    }
+
+    pub(crate) fn poll_write(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_send(cx, bytes, SendFlags::empty())
+    }
+
+    /// Like [`Self::poll_write`], for bytes after which the direction ends at once: the kernel may send both in one
+    /// packet.
+    pub(crate) fn poll_write_last(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_send(cx, bytes, SendFlags::MORE)
+    }
+
+    fn poll_send(&mut self, cx: &mut Context<'_>, bytes: &[u8], flags: SendFlags) -> Poll<io::Result<usize>> {
+        match self {
+            Self::Plain(tcp) => poll_transmit(tcp, cx, bytes, flags),
+            Self::Tls(tls) => tls.as_mut().poll_write(cx, bytes),
+        }
+    }
+
+    /// Ready when the TLS layer has written everything that it held.
+    pub(crate) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self {
+            Self::Plain(_) => Poll::Ready(Ok(())),
+            Self::Tls(tls) => tls.as_mut().poll_flush(cx),
+        }
+    }
+
+    /// Ends the direction towards the peer.
+    pub(crate) fn poll_close_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self {
+            Self::Plain(tcp) => Poll::Ready(SockRef::from(*tcp).shutdown(Shutdown::Write)),
+            Self::Tls(tls) => tls.as_mut().poll_shutdown(cx),
+        }
+    }
+}
+
+/// Reads from a TLS connection. Also sends what the TLS layer answers itself, such as the alert that refuses a renegotiation:
+/// otherwise the peer would wait for it until the next response.
+///
+/// Some programs close the connection without the message that TLS has for that. This counts as its end, as with nginx: the
+/// length of a response tells whether it is complete.
+fn read_tls(
+    mut tls: Pin<&mut TlsStream<TcpStream>>,
+    cx: &mut Context<'_>,
+    buffer: &mut ReadBuf<'_>,
+) -> Poll<io::Result<()>> {
+    let result = tls.as_mut().poll_read(cx, buffer);
+    if result.is_pending() && tls.get_ref().1.wants_write() {
+        // If the socket is full, the next write sends it.
+        let _ = tls.as_mut().poll_flush(cx)?;
+    }
+    match result {
+        Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+        result => result,
+    }
+}
+
+/// Whether there may be input. Takes no lock, and does not register the task.
+pub(crate) fn is_readable(tcp: &TcpStream) -> bool {
+    tcp.try_io(Interest::READABLE, || Ok(())).is_ok()
+}
+
+/// Whether bytes, a close or an error have arrived. Asks the kernel, so it is never late.
+pub(crate) fn has_input(tcp: &TcpStream) -> bool {
+    !matches!(rustix::net::recv(tcp, &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT), Err(Errno::AGAIN))
+}
+
+/// Whether a poll that just returned `Pending` has registered the task. It has not if the task's budget is used up:
+/// then the runtime polls the task again soon.
+pub(crate) fn is_registered() -> bool {
+    has_budget_remaining()
+}
+
+fn poll_readable(plain: Option<&TcpStream>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    plain.map_or(Poll::Ready(Ok(())), |tcp| tcp.poll_read_ready(cx))
+}
+
+/// Reads available bytes, or returns `None` if there are none. Bypasses the C library's wrapper, which costs time for
+/// thread cancellation. If the buffer is not filled, the socket counts as empty until the kernel reports more. The
+/// runtime remembers the end of a connection all the same.
+pub(crate) fn receive(tcp: &TcpStream, buffer: &mut [u8]) -> io::Result<Option<usize>> {
+    call_if_ready(tcp, Interest::READABLE, buffer.len(), || {
+        rustix::net::recv(tcp, &mut *buffer, RecvFlags::empty()).map(|(_, count)| count)
+    })
+}
+
+/// Writes as many bytes as fit in, or returns `None` if none do. If not all fit in, the socket counts as full until the
+/// kernel reports room.
+pub(crate) fn transmit(tcp: &TcpStream, bytes: &[u8], flags: SendFlags) -> io::Result<Option<usize>> {
+    call_if_ready(tcp, Interest::WRITABLE, bytes.len(), || rustix::net::send(tcp, bytes, flags | SendFlags::NOSIGNAL))
+}
+
+fn poll_transmit(tcp: &TcpStream, cx: &mut Context<'_>, bytes: &[u8], flags: SendFlags) -> Poll<io::Result<usize>> {
+    loop {
+        if let Some(count) = transmit(tcp, bytes, flags)? {
+            return Poll::Ready(Ok(count));
+        }
+        ready!(tcp.poll_write_ready(cx))?;
+    }
+}
+
+/// Calls `call` if the socket is ready. Returns `None` if nothing could be moved. If less than `wanted` was moved,
+/// tells the runtime that the socket is not ready any more, which saves the next call.
+fn call_if_ready(
+    tcp: &TcpStream,
+    interest: Interest,
+    wanted: usize,
+    mut call: impl FnMut() -> rustix::io::Result<usize>,
+) -> io::Result<Option<usize>> {
+    let mut moved = None;
+    let result = tcp.try_io(interest, || {
+        let count = retry_on_intr(&mut call)?;
+        moved = Some(count);
+        if (1..wanted).contains(&count) { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+    });
+    match result {
+        Err(error) if moved.is_none() && error.kind() != io::ErrorKind::WouldBlock => Err(error),
+        _ => Ok(moved),
+    }
+}
+
+/// Makes the close of a connection a reset, so that its peer does not take it for an orderly end.
+pub(crate) fn reset_on_close(stream: &TcpStream) {
+    let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
+}
+
+/// Makes the close of a connection orderly again, after [`reset_on_close`].
+pub(crate) fn end_on_close(stream: &TcpStream) {
+    let _ = SockRef::from(stream).set_linger(None);
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn closed_connection_has_input_at_once() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (backend, _) = listener.accept().await.unwrap();
+        assert!(!has_input(&tcp));
+        drop(backend);
+        // The runtime has had no chance to hear of it.
+        assert!(has_input(&tcp) && !is_readable(&tcp));
+    }
+}

@@ -1,0 +1,219 @@
+//! The proxy: accepts clients, and forwards their connections and requests to backends.
+//!
+//! The manager opens and closes listen ports, and publishes pools and ports to the workers. Each worker is a thread
+//! with its own runtime. A connection stays on the worker that has accepted it. Workers share only listening sockets,
+//! counters, limits and the pools. The protocols are in `tcp`, `http1`, `http2` and `udp`; `http::forward` finds a
+//! backend for a request.
+
+mod forward;
+mod http;
+mod http2;
+mod io;
+mod limit;
+mod listen;
+mod log;
+mod server;
+mod settings;
+mod shared;
+mod tcp;
+pub mod tls;
+mod udp;
+mod upstream;
+mod worker;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::thread::{JoinHandle, available_parallelism};
+use std::time::Duration;
+
+use anyhow::Context;
+use arc_swap::ArcSwap;
+#[cfg(feature = "testing")]
+pub use http::testing;
+pub use listen::port_443_problem;
+use scrimp_model::certificate::Managed;
+use scrimp_model::pool::Pools;
+use scrimp_report::{ListenReport, ProxyCounters};
+use scrimp_sys::inherited::PassedSocket;
+use scrimp_sys::watch::Watched as _;
+pub use settings::{Config, Https, Limits, OnRemoval, RequestLog, RequestLogFormat, TemporaryFiles, Timeouts};
+use shared::Shared;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+
+#[cfg(feature = "testing")]
+pub use crate::io::proxy_protocol::check as check_proxy_protocol;
+use crate::limit::admission::Admission;
+use crate::listen::manager;
+pub use crate::listen::visited::Visited;
+use crate::log::failures::FailureLog;
+use crate::log::requests;
+use crate::server::memory;
+
+/// How long a draining proxy accepts new clients at least.
+const ACCEPT_MIN: Duration = Duration::from_secs(1);
+/// How long the last clients of a draining proxy have at least.
+const LATE_MIN: Duration = Duration::from_secs(5);
+/// Maximum time for writing the last lines of the request log.
+const LOG_MAX: Duration = Duration::from_secs(1);
+
+/// The running proxy. Dropping it ends all connections at once; [`Proxy::drain`] lets them finish first.
+#[derive(Debug)]
+pub struct Proxy {
+    shared: Arc<Shared>,
+    listeners: watch::Receiver<Arc<Vec<ListenReport>>>,
+    sockets: watch::Receiver<listen::Sockets>,
+    workers: Vec<JoinHandle<()>>,
+    /// Writes the request log until the workers have ended.
+    request_log: tokio::task::JoinHandle<()>,
+}
+
+impl Proxy {
+    /// Starts the workers and the task that follows the pools. Must be called inside a tokio runtime.
+    ///
+    /// # Errors
+    /// When a certificate is invalid, or the thread or runtime of a worker cannot be created.
+    pub fn start(
+        config: Config,
+        pools: watch::Receiver<Arc<Pools>>,
+        managed: watch::Receiver<Arc<Managed>>,
+        counters: Arc<ProxyCounters>,
+    ) -> anyhow::Result<Self> {
+        let worker_count = match config.workers {
+            0 => available_parallelism().map_or(1, NonZeroUsize::get),
+            some => some,
+        };
+        let shared = Arc::new(Shared {
+            tls: tls::Tls::new(&config)?,
+            visited: Visited::default(),
+            failures: FailureLog::default(),
+            reconfigured: Notify::new(),
+            admission: Arc::new(Admission::new(&config.limits, worker_count)),
+            body_memory: Arc::default(),
+            temporary_files: Arc::default(),
+            held_bytes: AtomicUsize::new(0),
+            config: ArcSwap::from_pointee(config),
+            counters,
+            listening: ArcSwap::default(),
+            listening_udp: ArcSwap::default(),
+            loads_updated: watch::Sender::new(()),
+            draining: CancellationToken::new(),
+            closing: CancellationToken::new(),
+            stop: CancellationToken::new(),
+            stopped: CancellationToken::new(),
+        });
+        let (manager, output) = manager::Manager::new(Arc::clone(&shared), worker_count, pools, managed);
+        let (queue, batches) = requests::queue();
+        let workers = (0..worker_count)
+            .map(|index| server::spawn(index, &shared, output.pools.clone(), output.sockets.clone(), queue.clone()))
+            .collect::<anyhow::Result<Vec<_>>>()
+            .context("the proxy's workers do not start")
+            .inspect_err(|_| shared.stop.cancel())?;
+        shared.spawn(manager.run());
+        shared.spawn(memory::run(Arc::clone(&shared)));
+        let logging = Arc::clone(&shared);
+        shared.spawn(async move { logging.failures.run(logging.stop.clone()).await });
+        let request_log = shared.spawn(requests::write_all(batches, Arc::clone(&shared.counters)));
+        Ok(Self { shared, listeners: output.reports, sockets: output.sockets, workers, request_log })
+    }
+
+    /// Returns a watch of all listen ports: where they are open, and why not.
+    #[must_use]
+    pub fn listeners(&self) -> watch::Receiver<Arc<Vec<ListenReport>>> {
+        self.listeners.clone()
+    }
+
+    /// Returns a watch of the addresses of this machine at which clients from other networks have used HTTP or HTTPS.
+    #[must_use]
+    pub fn visited(&self) -> watch::Receiver<Arc<BTreeSet<SocketAddr>>> {
+        self.shared.visited.watch()
+    }
+
+    /// Returns a future that is ready when a worker or another part of the proxy has ended. Unless the proxy was
+    /// drained or dropped, that means a panic, and that some clients are not served any more.
+    pub fn stopped(&self) -> WaitForCancellationFutureOwned {
+        self.shared.stopped.clone().cancelled_owned()
+    }
+
+    /// Loads the certificates in `config`, both those for clients and the authorities for backends. They apply to new
+    /// handshakes; open connections are not affected.
+    ///
+    /// # Errors
+    /// When a certificate is invalid. The present ones stay in use then.
+    pub fn reload_certificates(&self, config: &Config) -> Result<(), tls::TlsError> {
+        self.shared.tls.reload(config)?;
+        self.shared.reconfigured.notify_one();
+        Ok(())
+    }
+
+    /// Applies settings while running. Open connections and requests may keep the timeouts with which they began.
+    /// Changes of the addresses to bind and the number of workers are ignored.
+    pub fn reconfigure(&self, config: Config) {
+        let old = self.shared.config.load_full();
+        self.shared.admission.set_limits(&config.limits);
+        self.shared.config.store(Arc::new(Config { bind: old.bind.clone(), workers: old.workers, ..config }));
+        self.shared.reconfigured.notify_one();
+    }
+
+    /// Returns copies of all listening sockets, for the process that replaces this one.
+    ///
+    /// # Errors
+    /// If all descriptors are in use.
+    pub fn sockets(&self) -> std::io::Result<Vec<PassedSocket>> {
+        let sockets = self.sockets.get();
+        let copies: Vec<Vec<PassedSocket>> =
+            sockets.iter().map(|one| one.socket.copy()).collect::<std::io::Result<_>>()?;
+        Ok(copies.into_iter().flatten().collect())
+    }
+
+    /// Ends the proxy while another process accepts clients from the same sockets. Each connection ends after its next
+    /// response. Returns how many connections were still open at `deadline`, and are cut.
+    pub async fn finish(mut self, deadline: Duration) -> usize {
+        self.shared.draining.cancel();
+        self.shared.closing.cancel();
+        // Until then, the workers have noticed that they must accept nothing more.
+        sleep(ACCEPT_MIN).await;
+        let _ = timeout(deadline, self.shared.admission.all_closed()).await;
+        let cut = self.shared.admission.open();
+        self.end_workers().await;
+        cut
+    }
+
+    /// Ends the proxy without losing requests. Each connection ends after its next response, and new ones are still
+    /// accepted, until all that were open at first have ended: for 1 s at least, so that others notice that this balancer
+    /// leaves, and until `deadline` at most. Then the listen ports close. Connections that were accepted in the meantime
+    /// have until `deadline` too, but at least 5 s. A UDP flow is finished when it has its answer, or has waited 1 s for
+    /// it. Returns how many connections were cut.
+    pub async fn drain(mut self, deadline: Duration) -> usize {
+        let (admission, began) = (&self.shared.admission, Instant::now());
+        admission.begin_drain();
+        self.shared.draining.cancel();
+        let _ = timeout(deadline, async { tokio::join!(admission.early_closed(), sleep(ACCEPT_MIN)) }).await;
+        self.shared.closing.cancel();
+        let _ = self.listeners.wait_for(|reports| reports.is_empty()).await;
+        let left = deadline.saturating_sub(began.elapsed()).max(LATE_MIN);
+        let _ = timeout(left, admission.late_closed()).await;
+        let cut = admission.open();
+        self.end_workers().await;
+        cut
+    }
+
+    /// Ends the workers, and waits for the last lines of the request log.
+    async fn end_workers(&mut self) {
+        self.shared.stop.cancel();
+        let workers = std::mem::take(&mut self.workers);
+        // The threads end soon, but joining them would block this runtime.
+        let _ = tokio::task::spawn_blocking(move || workers.into_iter().for_each(|worker| drop(worker.join()))).await;
+        let _ = timeout(LOG_MAX, &mut self.request_log).await;
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        self.shared.stop.cancel();
+    }
+}

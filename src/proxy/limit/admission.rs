@@ -1,0 +1,455 @@
+//! Limits for connections and flows. Every file descriptor that clients can make the proxy open takes a place.
+//!
+//! Some descriptors are reserved for seed stores, gossip, health checks, the admin API and logs. Of the others,
+//! listening sockets take theirs first. UDP flows may take most of the rest, but connections and flows always leave
+//! each other some. A client connection takes two places, its own and one for a connection to a backend, so that every
+//! accepted client can be served. Further backend connections take one place each: for parallel requests of one HTTP/2
+//! client, for unused connections that are kept, for connections that many clients share, and for temporary files.
+//!
+//! When places for clients run out, idle clients are closed, and then clients of the address with the most connections
+//! (see `clients`). When places for further backend connections run out, HTTP/2 clients with many open requests wait
+//! first.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use scrimp_report::ProxyCounters;
+use tokio::sync::Notify;
+use tracing::warn;
+
+use crate::limit::clients::Clients;
+use crate::settings::Limits;
+
+/// How often a drain checks whether connections have ended.
+const DRAIN_INTERVAL: Duration = Duration::from_millis(20);
+
+/// One in 8 descriptors is reserved, but at least 64 and at most 512.
+const RESERVE_PART: u64 = 8;
+const RESERVE: (u64, u64) = (64, 512);
+
+/// Number of descriptors of one worker's event queue.
+const DESCRIPTORS_PER_WORKER: u64 = 4;
+
+/// There may be one pipe for every 64 descriptors. A pipe takes two.
+const DESCRIPTORS_PER_PIPE: u64 = 64;
+
+/// Maximum number of pipes of all workers. The kernel allows one user no more of their size.
+const PIPES_MAX: u64 = 256;
+
+/// One in 32 descriptors is for clients that wait for a place, but at most as many as the kernel's queue holds.
+const WAITING_PART: u64 = 32;
+const WAITING_MAX: u64 = 4096;
+
+/// Listening sockets leave one in 4 descriptors to clients.
+const SHARE_OF_CLIENTS: usize = 4;
+
+/// One in 4 places is for connections, however many flows there are.
+const SHARE_OF_CONNECTIONS: usize = 4;
+
+/// One in 16 places is for flows, however many connections there are.
+const SHARE_OF_FLOWS: usize = 16;
+
+/// One in 8 places is for further backend connections, however many clients there are.
+const SHARE_OF_FURTHER: usize = 8;
+
+/// Counts open connections and flows, and limits their number.
+#[derive(Debug)]
+pub(crate) struct Admission {
+    /// Number of open client connections.
+    pub(crate) open: AtomicUsize,
+    /// Whether the proxy drains.
+    is_draining: AtomicBool,
+    /// How many of the open client connections were accepted since the proxy began to drain.
+    late: AtomicUsize,
+    /// Highest value of `open` or `flows` since the last call of [`Self::take_peak`].
+    pub(crate) peak: AtomicUsize,
+    /// Number of client connections that wait for a place.
+    waiting: AtomicUsize,
+    /// Number of backend connections with a place of their own.
+    further: AtomicUsize,
+    pub(crate) flows: AtomicUsize,
+    /// Number of descriptors of listening sockets.
+    listening: AtomicUsize,
+    /// Limit of client connections in the settings, or 0 for none.
+    pub(crate) limit: AtomicUsize,
+    pub(crate) flows_limit: AtomicUsize,
+    /// Descriptor limit of this process, for messages.
+    descriptors_max: u64,
+    /// Number of descriptors for listening sockets, connections and flows.
+    pub(crate) descriptors: usize,
+    /// How many client connections may wait, and how many may exceed the limit because they replace a connection that
+    /// is still closing.
+    waiting_max: usize,
+    /// Maximum number of pipes of one worker.
+    pub(crate) pipes: usize,
+    pub(crate) clients: Clients,
+    /// Notified when a place becomes free.
+    pub(crate) room: Notify,
+    /// Notified when a client waits for a place and its worker has no idle client to close.
+    pub(crate) room_requested: Notify,
+}
+
+impl Admission {
+    /// Derives the limits from the settings and the descriptor limit.
+    pub(crate) fn new(limits: &Limits, workers: usize) -> Self {
+        let descriptors_max = raise_descriptor_limit();
+        let workers = workers.max(1) as u64;
+        let pipes = (descriptors_max / DESCRIPTORS_PER_PIPE).min(PIPES_MAX) / workers;
+        let reserve = (descriptors_max / RESERVE_PART).clamp(RESERVE.0, RESERVE.1);
+        let reserve = reserve + (DESCRIPTORS_PER_WORKER + 2 * pipes) * workers;
+        // Twice, for waiting clients and for those that replace a connection that is still closing.
+        let waiting = (descriptors_max / WAITING_PART).clamp(1, WAITING_MAX);
+        let descriptors = descriptors_max.saturating_sub(reserve + 2 * waiting).max(2);
+        let admission = Self {
+            open: AtomicUsize::new(0),
+            is_draining: AtomicBool::new(false),
+            late: AtomicUsize::new(0),
+            peak: AtomicUsize::new(0),
+            waiting: AtomicUsize::new(0),
+            further: AtomicUsize::new(0),
+            flows: AtomicUsize::new(0),
+            listening: AtomicUsize::new(0),
+            limit: AtomicUsize::new(0),
+            flows_limit: AtomicUsize::new(0),
+            descriptors_max,
+            descriptors: usize::try_from(descriptors).unwrap_or(usize::MAX),
+            waiting_max: usize::try_from(waiting).unwrap_or(1),
+            pipes: usize::try_from(pipes).unwrap_or(0),
+            clients: Clients::default(),
+            room: Notify::new(),
+            room_requested: Notify::new(),
+        };
+        admission.set_limits(limits);
+        admission
+    }
+
+    pub(crate) fn set_limits(&self, limits: &Limits) {
+        self.flows_limit.store(limits.udp_flows as usize, Ordering::Relaxed);
+        let connections = limits.connections.map_or(0, |some| some as usize);
+        let (before, allowed) = (self.limit.swap(connections, Ordering::Relaxed), self.allowed_connections());
+        if connections > allowed && connections != before {
+            warn!(
+                target: "scrimp_proxy::accept",
+                "lb.limits.connections is {connections}, but the descriptor limit allows {allowed}: raise that \
+                 (LimitNOFILE= in a systemd unit)"
+            );
+        }
+        self.room.notify_waiters();
+    }
+
+    /// Returns the maximum number of pipes of one worker.
+    pub(crate) fn pipes(&self) -> usize {
+        self.pipes
+    }
+
+    /// Records how many descriptors the listening sockets take. Clients get the others.
+    pub(crate) fn set_listening(&self, descriptors: usize) {
+        self.listening.store(descriptors, Ordering::Relaxed);
+    }
+
+    /// Checks whether listening sockets may take this many descriptors.
+    ///
+    /// # Errors
+    /// The reason and a remedy, as a message for users.
+    pub(crate) fn check_listening(&self, descriptors: usize) -> Result<(), String> {
+        if descriptors <= self.descriptors - self.descriptors / SHARE_OF_CLIENTS {
+            return Ok(());
+        }
+        Err(format!(
+            "there are too few file descriptors: with this port, listening sockets would take {descriptors} of {}, and \
+             clients need the others; raise the limit (LimitNOFILE= in a systemd unit), or lower lb.workers",
+            self.descriptors_max
+        ))
+    }
+
+    /// Returns the number of places for connections and flows.
+    fn places(&self) -> usize {
+        self.descriptors.saturating_sub(self.listening.load(Ordering::Relaxed))
+    }
+
+    /// Returns the number of places for connections.
+    fn connections(&self) -> usize {
+        let places = self.places();
+        let kept_for_flows = self.flows_limit.load(Ordering::Relaxed).min(places / SHARE_OF_FLOWS);
+        places.saturating_sub(self.flows.load(Ordering::Relaxed).max(kept_for_flows))
+    }
+
+    /// Returns how many client connections the descriptors allow.
+    fn allowed_connections(&self) -> usize {
+        let all = self.connections();
+        all.saturating_sub(self.further.load(Ordering::Relaxed).max(all / SHARE_OF_FURTHER)) / 2
+    }
+
+    /// Returns the limit of client connections.
+    pub(crate) fn limit(&self) -> usize {
+        match self.limit.load(Ordering::Relaxed) {
+            0 => self.allowed_connections(),
+            some => some.min(self.allowed_connections()),
+        }
+    }
+
+    /// Makes every worker close an idle client.
+    pub(crate) fn request_room(&self) {
+        self.room_requested.notify_waiters();
+    }
+
+    /// Waits until an idle client should be closed.
+    pub(crate) async fn room_requested(&self) {
+        self.room_requested.notified().await;
+    }
+
+    /// Returns the highest number of open connections or flows since the last call.
+    pub(crate) fn take_peak(&self) -> usize {
+        self.peak.swap(0, Ordering::Relaxed)
+    }
+
+    /// Returns the number of open client connections.
+    pub(crate) fn open(&self) -> usize {
+        self.open.load(Ordering::Acquire)
+    }
+
+    /// Begins to count new connections as late.
+    pub(crate) fn begin_drain(&self) {
+        self.is_draining.store(true, Ordering::Release);
+    }
+
+    /// Waits until all connections have ended that were open when the drain began.
+    pub(crate) async fn early_closed(&self) {
+        while self.open() > self.late.load(Ordering::Acquire) {
+            tokio::time::sleep(DRAIN_INTERVAL).await;
+        }
+    }
+
+    /// Waits until all late connections and all flows have ended.
+    pub(crate) async fn late_closed(&self) {
+        while self.late.load(Ordering::Acquire) > 0 || self.flows.load(Ordering::Acquire) > 0 {
+            tokio::time::sleep(DRAIN_INTERVAL).await;
+        }
+    }
+
+    /// Waits until all connections and all flows have ended.
+    pub(crate) async fn all_closed(&self) {
+        while self.open() > 0 || self.flows.load(Ordering::Acquire) > 0 {
+            tokio::time::sleep(DRAIN_INTERVAL).await;
+        }
+    }
+
+    pub(crate) fn enter_flow(&self) -> bool {
+        let places = self.places().saturating_sub(self.further.load(Ordering::Relaxed));
+        let left = places.saturating_sub(self.open.load(Ordering::Relaxed).saturating_mul(2));
+        // Some places stay free for connections.
+        let connections = match self.limit.load(Ordering::Relaxed) {
+            0 => usize::MAX,
+            some => some.saturating_mul(2),
+        };
+        let most = places - connections.min(places / SHARE_OF_CONNECTIONS);
+        enter(&self.flows, self.flows_limit.load(Ordering::Relaxed).min(most).min(left))
+    }
+
+    /// Returns the limit of further backend connections for a client with `others` other open requests. With 1 other
+    /// request, the client may fill 3/4 of the places, with 2 others 2/3, and with 99 others half. So clients with few
+    /// requests still find places.
+    fn further_limit(&self, others: usize) -> usize {
+        let all = self.connections();
+        let half = all.saturating_sub(self.open.load(Ordering::Relaxed).saturating_mul(2)).min(all / 2) / 2;
+        half + half / (others + 1)
+    }
+
+    pub(crate) fn leave(&self, count: &AtomicUsize) {
+        let before = count.fetch_sub(1, Ordering::AcqRel);
+        self.peak.fetch_max(before, Ordering::Relaxed);
+        self.room.notify_one();
+    }
+}
+
+fn enter(count: &AtomicUsize, limit: usize) -> bool {
+    count.fetch_update(Ordering::AcqRel, Ordering::Acquire, |open| (open < limit).then_some(open + 1)).is_ok()
+}
+
+/// The place of one client connection. Dropping it frees the place.
+#[derive(Debug)]
+pub(crate) struct Slot {
+    admission: Arc<Admission>,
+    /// The position of the connection in `Admission::clients`.
+    at: u32,
+    /// Whether the proxy was draining when the client was accepted.
+    is_late: bool,
+}
+
+impl Slot {
+    /// Takes a free place for a client at `address`, which is `None` for a trusted proxy, since that forwards many
+    /// clients.
+    pub(crate) fn take(admission: &Arc<Admission>, address: Option<IpAddr>) -> Option<Self> {
+        Self::take_below(admission, address, admission.limit())
+    }
+
+    /// Takes the place of a connection that was told to close, before it is closed.
+    pub(crate) fn take_over(admission: &Arc<Admission>, address: Option<IpAddr>) -> Option<Self> {
+        Self::take_below(admission, address, admission.limit() + admission.waiting_max)
+    }
+
+    fn take_below(admission: &Arc<Admission>, address: Option<IpAddr>, limit: usize) -> Option<Self> {
+        enter(&admission.open, limit).then(|| {
+            let is_late = admission.is_draining.load(Ordering::Acquire);
+            if is_late {
+                admission.late.fetch_add(1, Ordering::AcqRel);
+            }
+            Self { admission: Arc::clone(admission), at: admission.clients.add(address), is_late }
+        })
+    }
+
+    /// Counts the connection for `address`, which a trusted proxy has sent.
+    pub(crate) fn set_address(&self, address: IpAddr) {
+        self.admission.clients.set_address(self.at, address);
+    }
+
+    /// Returns the position of the connection in `Admission::clients`.
+    pub(crate) fn at(&self) -> u32 {
+        self.at
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.admission.clients.remove(self.at);
+        if self.is_late {
+            self.admission.late.fetch_sub(1, Ordering::AcqRel);
+        }
+        self.admission.leave(&self.admission.open);
+    }
+}
+
+/// A client connection that waits for a place. It is counted until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Waiting(Arc<Admission>);
+
+impl Waiting {
+    /// Counts one more waiting connection. Returns `None` if too many wait already.
+    pub(crate) fn take(admission: &Arc<Admission>) -> Option<Self> {
+        enter(&admission.waiting, admission.waiting_max).then(|| Self(Arc::clone(admission)))
+    }
+}
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        self.0.waiting.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// The place of one further backend connection or temporary file. Dropping it frees the place.
+#[derive(Debug)]
+pub(crate) struct BackendSlot(Arc<Admission>);
+
+impl BackendSlot {
+    /// Takes a place for a request of a client with `others` other open requests.
+    pub(crate) fn take(admission: &Arc<Admission>, others: usize) -> Option<Self> {
+        enter(&admission.further, admission.further_limit(others)).then(|| Self(Arc::clone(admission)))
+    }
+}
+
+impl Drop for BackendSlot {
+    fn drop(&mut self) {
+        self.0.further.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// The place of one UDP flow. Dropping it frees the place.
+#[derive(Debug)]
+pub(crate) struct FlowSlot {
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) counters: Arc<ProxyCounters>,
+}
+
+impl FlowSlot {
+    pub(crate) fn take(admission: &Arc<Admission>, counters: &Arc<ProxyCounters>) -> Option<Self> {
+        admission.enter_flow().then(|| {
+            counters.udp_flows.inc();
+            Self { admission: Arc::clone(admission), counters: Arc::clone(counters) }
+        })
+    }
+}
+
+impl Drop for FlowSlot {
+    fn drop(&mut self) {
+        self.counters.udp_flows_closed.inc();
+        self.admission.leave(&self.admission.flows);
+    }
+}
+
+/// Raises the descriptor limit as far as the system allows, and returns it.
+fn raise_descriptor_limit() -> u64 {
+    let now = getrlimit(Resource::Nofile);
+    let most = Rlimit { current: now.maximum, maximum: now.maximum };
+    let limit = if now.current != now.maximum && setrlimit(Resource::Nofile, most).is_ok() { most } else { now };
+    limit.current.unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_places(places: usize, connections: Option<u32>, udp_flows: u32) -> Arc<Admission> {
+        let admission = Admission { descriptors: places, ..Admission::new(&Limits::default(), 1) };
+        admission.set_limits(&Limits { connections, udp_flows, ..Limits::default() });
+        Arc::new(admission)
+    }
+
+    /// Lets in as many flows as possible, then client connections.
+    fn enter_all(admission: &Arc<Admission>) -> (usize, usize) {
+        let flows = (0..1000).take_while(|_| admission.enter_flow()).count();
+        let clients: Vec<Slot> = (0..1000).map_while(|_| Slot::take(admission, None)).collect();
+        (flows, clients.len())
+    }
+
+    #[test]
+    fn places_are_shared_between_connections_and_flows() {
+        assert_eq!(enter_all(&with_places(400, None, 100)), (100, 131));
+        assert_eq!(enter_all(&with_places(400, None, 1000)), (300, 44), "flows leave connections a quarter");
+        assert_eq!(
+            enter_all(&with_places(400, Some(10), 1000)),
+            (380, 9),
+            "or the limit of connections, if that is lower"
+        );
+        assert_eq!(enter_all(&with_places(400, Some(1000), 0)), (0, 175), "no more than the descriptors allow");
+    }
+
+    #[test]
+    fn connections_leave_flows_some_places() {
+        let admission = with_places(400, None, 1000);
+        let clients: Vec<Slot> = (0..1000).map_while(|_| Slot::take(&admission, None)).collect();
+        assert_eq!((clients.len(), enter_all(&admission).0), (164, 72));
+    }
+
+    #[test]
+    fn listen_sockets_come_first() {
+        let admission = with_places(400, None, 0);
+        assert_eq!(admission.check_listening(300), Ok(()));
+        admission.set_listening(300);
+        assert_eq!(enter_all(&admission), (0, 44));
+        assert!(admission.check_listening(301).unwrap_err().contains("LimitNOFILE"));
+    }
+
+    #[test]
+    fn client_with_many_requests_leaves_places_to_others() {
+        let admission = with_places(400, None, 0);
+        let mut further = Vec::new();
+        let mut open = |others| {
+            further.extend((0..1000).map_while(|_| BackendSlot::take(&admission, others)));
+            further.len()
+        };
+        assert_eq!([99, 2, 1, 0].map(&mut open), [101, 133, 150, 200]);
+        // Each client connection takes another place for a connection to a backend.
+        assert_eq!(enter_all(&admission), (0, 100));
+    }
+
+    #[test]
+    fn crowd_of_clients_leaves_places_for_further_connections() {
+        let admission = with_places(400, None, 0);
+        let clients: Vec<Slot> = (0..1000).map_while(|_| Slot::take(&admission, None)).collect();
+        let further: Vec<BackendSlot> = (0..1000).map_while(|_| BackendSlot::take(&admission, 0)).collect();
+        assert_eq!((clients.len(), further.len()), (175, 50));
+    }
+}

@@ -1,0 +1,152 @@
+//! The client connections of all workers. When places run out, the address with the most connections loses one.
+
+use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use tokio::task::AbortHandle;
+
+use crate::limit::hosts::Hosts;
+
+/// How many random connections are compared to find one of the address with the most. They miss an address with a
+/// quarter of all connections once in a hundred million times, and the cost does not grow with the number of
+/// connections.
+const DRAWS: usize = 64;
+
+/// All open client connections. The lock is taken when a connection is opened or closed, and never for a request.
+#[derive(Debug, Default)]
+pub(crate) struct Clients(Mutex<Table>);
+
+#[derive(Debug, Default)]
+struct Table {
+    places: Vec<Option<Client>>,
+    free: Vec<u32>,
+    hosts: Hosts,
+}
+
+#[derive(Debug)]
+struct Client {
+    /// `None` for a trusted proxy, which forwards many clients, and for a connection that was ended.
+    address: Option<IpAddr>,
+    /// The task that serves the connection.
+    task: Option<AbortHandle>,
+    is_ended: bool,
+}
+
+impl Clients {
+    /// Adds a connection of `address` and returns its position in the table.
+    pub(crate) fn add(&self, address: Option<IpAddr>) -> u32 {
+        let mut table = self.lock();
+        address.into_iter().for_each(|address| table.hosts.add(address));
+        let client = Some(Client { address, task: None, is_ended: false });
+        if let Some(at) = table.free.pop() {
+            table.places[at as usize] = client;
+            return at;
+        }
+        table.places.push(client);
+        u32::try_from(table.places.len() - 1).unwrap_or(u32::MAX)
+    }
+
+    /// Counts a connection for `address` from now on: a trusted proxy has sent the client's address.
+    pub(crate) fn set_address(&self, at: u32, address: IpAddr) {
+        let mut table = self.lock();
+        let Some(client) = table.client(at).filter(|client| !client.is_ended) else { return };
+        let before = client.address.replace(address);
+        before.into_iter().for_each(|before| table.hosts.remove(before));
+        table.hosts.add(address);
+    }
+
+    /// Remembers the task that serves a connection from now on, so that it can be ended.
+    pub(crate) fn set_task(&self, at: u32, task: AbortHandle) {
+        let before = match self.lock().client(at) {
+            Some(client) if !client.is_ended => client.task.replace(task),
+            _ => Some(task).inspect(AbortHandle::abort),
+        };
+        // Outside of the lock: it may be the last handle of a task.
+        drop(before);
+    }
+
+    /// Removes a connection that is closed.
+    pub(crate) fn remove(&self, at: u32) {
+        let mut table = self.lock();
+        let client = table.places.get_mut(at as usize).and_then(Option::take);
+        table.free.push(at);
+        if let Some(address) = client.as_ref().and_then(|client| client.address) {
+            table.hosts.remove(address);
+        }
+        if table.free.len() == table.places.len() {
+            // Frees the memory that many connections have needed.
+            (table.places, table.free) = (Vec::new(), Vec::new());
+        }
+        drop(table);
+        drop(client);
+    }
+
+    /// Returns the number of connections that `address` has.
+    pub(crate) fn count(&self, address: IpAddr) -> usize {
+        self.lock().hosts.count(address)
+    }
+
+    /// Ends a connection of the address with the most, if the newcomer has fewer. Returns whether one was ended.
+    pub(crate) fn end_one_of_busiest(&self, newcomer: Option<IpAddr>) -> bool {
+        let ended = self.lock().take_one_of_busiest(newcomer);
+        ended.inspect(AbortHandle::abort).is_some()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Table {
+    fn client(&mut self, at: u32) -> Option<&mut Client> {
+        self.places.get_mut(at as usize)?.as_mut()
+    }
+
+    fn take_one_of_busiest(&mut self, newcomer: Option<IpAddr>) -> Option<AbortHandle> {
+        let length = self.places.len();
+        let draw = |number| if length <= DRAWS { number } else { fastrand::usize(..length) };
+        let drawn = (0..length.min(DRAWS)).map(draw).filter_map(|at| {
+            let client = self.places[at].as_ref().filter(|client| client.task.is_some())?;
+            Some((self.hosts.count(client.address?), at))
+        });
+        let (most, at) = drawn.max()?;
+        let newcomer = newcomer.map_or(0, |address| self.hosts.count(address));
+        if !Hosts::is_evictable(most, length - self.free.len(), newcomer) {
+            return None;
+        }
+        let client = self.places[at].as_mut()?;
+        client.is_ended = true;
+        let (address, task) = (client.address.take(), client.task.take());
+        // It closes soon, and does not count any more.
+        address.into_iter().for_each(|address| self.hosts.remove(address));
+        task
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn address_with_most_connections_loses_one() {
+        let clients = Clients::default();
+        let open = |address: &str| {
+            let (at, task) = (clients.add(address.parse().ok()), tokio::spawn(std::future::pending::<()>()));
+            clients.set_task(at, task.abort_handle());
+            task
+        };
+        let newcomer = |address: &str| clients.end_one_of_busiest(address.parse().ok());
+        let few = [open("192.0.2.1"), open("192.0.2.2"), open("192.0.2.2")];
+        // Addresses of one network count together.
+        let many: Vec<_> = (1..=4).map(|last| open(&format!("2001:db8::{last}"))).collect();
+        assert!(!newcomer("2001:db8::5"), "an address does not push out its own connections");
+        for left in [3, 2, 1] {
+            assert!(newcomer("192.0.2.9"));
+            tokio::task::yield_now().await;
+            assert_eq!(many.iter().filter(|task| !task.is_finished()).count(), left);
+        }
+        assert!(newcomer("192.0.2.9"), "the next address has two");
+        assert!(!newcomer("192.0.2.9"), "each address has one");
+        drop(few);
+    }
+}

@@ -1,0 +1,193 @@
+//! The idle clients of one worker. They are closed to make room for other clients.
+
+use std::cell::RefCell;
+use std::cmp::Reverse;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::io::lru::{List, Table};
+
+/// Clients that have been idle for less time are not closed: they may be about to send another request.
+pub(crate) const IDLE_MIN: Duration = Duration::from_secs(1);
+/// How many of the clients that have been idle longest are compared.
+const COMPARED: usize = 32;
+
+/// The idle clients. Lives on one thread.
+#[derive(Default)]
+pub(crate) struct IdleClients {
+    inner: RefCell<Inner>,
+}
+
+#[derive(Default)]
+struct Inner {
+    /// All clients that have been idle at least once.
+    clients: Table<Client>,
+    idle: List,
+}
+
+struct Client {
+    address: IpAddr,
+    waker: Option<Waker>,
+    state: State,
+    idle_since: Instant,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Busy,
+    Idle,
+    /// Its task was woken to close the connection.
+    Closing,
+}
+
+impl IdleClients {
+    /// Whether no client is idle.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.inner.borrow().idle.len() == 0
+    }
+
+    /// Wakes the tasks of all idle clients.
+    pub(crate) fn wake(&self) {
+        let inner = self.inner.borrow();
+        inner.clients.iter(&inner.idle).filter_map(|(_, client)| client.waker.as_ref()).for_each(Waker::wake_by_ref);
+    }
+
+    /// Closes an idle client. The clients that have been idle longest are compared, and the address with the most
+    /// `connections` loses one. Returns false if no client has been idle for long enough.
+    pub(crate) fn close_one(&self, now: Instant, connections: impl Fn(IpAddr) -> usize) -> bool {
+        let mut inner = self.inner.borrow_mut();
+        let found = inner
+            .clients
+            .iter(&inner.idle)
+            .take(COMPARED)
+            .take_while(|(_, client)| now.saturating_duration_since(client.idle_since) >= IDLE_MIN)
+            .min_by_key(|(_, client)| Reverse(connections(client.address)));
+        let Some((at, client)) = found else { return false };
+        client.waker.iter().for_each(Waker::wake_by_ref);
+        inner.end_idle(at, State::Closing);
+        true
+    }
+}
+
+impl Inner {
+    /// Sets another state than `Idle`.
+    fn end_idle(&mut self, at: u32, state: State) {
+        let Some(client) = self.clients.get_mut(at) else { return };
+        if std::mem::replace(&mut client.state, state) == State::Idle {
+            self.clients.unlink(&mut self.idle, at);
+        }
+    }
+}
+
+/// One client, idle or not.
+pub(crate) struct IdleClient {
+    idle_clients: Rc<IdleClients>,
+    address: IpAddr,
+    /// Its position in the table, once it has been idle.
+    at: Option<u32>,
+}
+
+impl IdleClient {
+    pub(crate) fn new(idle_clients: &Rc<IdleClients>, address: IpAddr) -> Self {
+        Self { idle_clients: Rc::clone(idle_clients), address, at: None }
+    }
+
+    /// Marks the client as idle since `idle_since`. The task of `cx` is woken when it must close.
+    pub(crate) fn set_idle(&mut self, cx: &Context<'_>, idle_since: Instant) {
+        let mut inner = self.idle_clients.inner.borrow_mut();
+        let Inner { clients, idle } = &mut *inner;
+        let address = self.address;
+        let at = *self
+            .at
+            .get_or_insert_with(|| clients.insert(Client { address, waker: None, state: State::Busy, idle_since }));
+        let Some(client) = clients.get_mut(at) else { return };
+        if !client.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
+            client.waker = Some(cx.waker().clone());
+        }
+        if client.state == State::Busy {
+            (client.state, client.idle_since) = (State::Idle, idle_since);
+            clients.link(idle, at);
+        }
+    }
+
+    /// Marks the client as busy: it has sent something.
+    pub(crate) fn set_busy(&mut self) {
+        if let Some(at) = self.at {
+            self.idle_clients.inner.borrow_mut().end_idle(at, State::Busy);
+        }
+    }
+
+    /// Whether the client was chosen to close, and has sent nothing since.
+    pub(crate) fn must_close(&self) -> bool {
+        let inner = self.idle_clients.inner.borrow();
+        self.at.and_then(|at| inner.clients.get(at)).is_some_and(|client| client.state == State::Closing)
+    }
+}
+
+impl Drop for IdleClient {
+    fn drop(&mut self) {
+        let Some(at) = self.at else { return };
+        let mut inner = self.idle_clients.inner.borrow_mut();
+        inner.end_idle(at, State::Busy);
+        let client = inner.clients.remove(at);
+        // The borrow must end first: the waker may be the last owner of its task.
+        drop(inner);
+        drop(client);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_idle_longest_is_closed_first() {
+        let idle_clients = Rc::new(IdleClients::default());
+        let cx = Context::from_waker(Waker::noop());
+        let now = Instant::now();
+        let mut all = [0, 1, 2, 3].map(|_| IdleClient::new(&idle_clients, [192, 0, 2, 1].into()));
+        all.iter_mut().for_each(|idle_client| idle_client.set_idle(&cx, now));
+        // The first client has sent another request, and the last one has left.
+        all[0].set_busy();
+        all[0].set_idle(&cx, now + IDLE_MIN);
+        let [first, second, third, last] = all;
+        drop(last);
+        assert!(!idle_clients.close_one(now, |_| 1), "none has been idle for long enough");
+        let later = now + IDLE_MIN;
+        for (is_found, closing) in
+            [(true, [false, true, false]), (true, [false, true, true]), (false, [false, true, true])]
+        {
+            assert_eq!(idle_clients.close_one(later, |_| 1), is_found);
+            assert_eq!([&first, &second, &third].map(IdleClient::must_close), closing);
+        }
+        assert!(idle_clients.close_one(later + IDLE_MIN, |_| 1) && first.must_close());
+        let mut again = second;
+        again.set_busy();
+        assert!(!again.must_close(), "it has sent another request");
+        drop((first, again, third));
+        assert_eq!(idle_clients.inner.borrow().clients.positions(), 0);
+    }
+
+    #[test]
+    fn address_with_most_connections_is_closed_first() {
+        let idle_clients = Rc::new(IdleClients::default());
+        let now = Instant::now();
+        let mut all = [1, 3, 2, 3].map(|last| IdleClient::new(&idle_clients, [192, 0, 2, last].into()));
+        all.iter_mut().for_each(|idle_client| idle_client.set_idle(&Context::from_waker(Waker::noop()), now));
+        let closing = || {
+            assert!(idle_clients.close_one(now + IDLE_MIN, |address| if address == IpAddr::from([192, 0, 2, 3]) {
+                2
+            } else {
+                1
+            }));
+            all.each_ref().map(IdleClient::must_close)
+        };
+        assert_eq!(closing(), [false, true, false, false]);
+        assert_eq!(closing(), [false, true, false, true]);
+        assert_eq!(closing(), [true, true, false, true]);
+    }
+}

@@ -1,0 +1,77 @@
+//! Keeps one direction of a connection or request within the bandwidth that its application allows.
+
+use std::net::IpAddr;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use scrimp_model::backend::{Backend, Pace, Transfer, Way, piece_bytes};
+use tokio::time::{Instant, Sleep};
+
+use crate::io::alarm::Alarm;
+
+/// Permits the bytes of one direction piece by piece.
+pub(crate) struct Throttle {
+    /// The limit of the client's connection.
+    connection: Option<(NonZeroU64, Arc<Pace>)>,
+    /// The limit of the whole application.
+    app: Option<(NonZeroU64, Transfer)>,
+    /// The size of the next piece, and when it may be sent.
+    reserved: Option<(Instant, usize)>,
+    /// How many bytes may be sent now.
+    permitted: usize,
+    alarm: Alarm<Box<Sleep>>,
+}
+
+impl Throttle {
+    /// Creates the throttle for a transfer with `backend`. `connection` is the pace of the client's connection. Transfers
+    /// with the same `client` share one part of the application's bandwidth.
+    pub(crate) fn new(backend: &Backend, way: Way, client: Option<IpAddr>, connection: Arc<Pace>) -> Self {
+        let limits = &backend.limits;
+        Self {
+            connection: limits.connection_bandwidth.map(|rate| (rate, connection)),
+            app: limits.bandwidth.map(|rate| (rate, Transfer::new(backend.load.app(), way, client))),
+            reserved: None,
+            permitted: 0,
+            alarm: Alarm::boxed(Instant::now()),
+        }
+    }
+
+    /// Ready when bytes may be sent. Returns how many, at most `wanted`. Call [`Self::record`] after that.
+    pub(crate) fn poll_permit(&mut self, cx: &mut Context<'_>, wanted: usize) -> Poll<usize> {
+        if self.permitted == 0 {
+            let (due, bytes) = self.reserved.unwrap_or_else(|| self.reserve(wanted));
+            self.reserved = Some((due, bytes));
+            if due > Instant::now() {
+                ready!(self.alarm.poll(cx, due));
+            }
+            self.reserved = None;
+            self.permitted = bytes;
+        }
+        Poll::Ready(self.permitted.min(wanted))
+    }
+
+    /// Notes that `count` bytes were sent.
+    pub(crate) fn record(&mut self, count: usize) {
+        self.permitted = self.permitted.saturating_sub(count);
+        if let (0, Some((_, transfer))) = (self.permitted, &mut self.app) {
+            transfer.finish_piece();
+        }
+    }
+
+    fn reserve(&mut self, wanted: usize) -> (Instant, usize) {
+        let now = Instant::now();
+        let (mut due, mut bytes) = (now, wanted);
+        if let Some((rate, _)) = &self.connection {
+            bytes = bytes.min(piece_bytes(*rate));
+        }
+        if let Some((rate, transfer)) = &mut self.app {
+            let (begins, piece) = transfer.reserve(bytes, *rate, now.into());
+            (due, bytes) = (due.max(begins.into()), piece);
+        }
+        if let Some((rate, pace)) = &self.connection {
+            due = due.max(pace.reserve(bytes, *rate, now.into()).into());
+        }
+        (due, bytes)
+    }
+}

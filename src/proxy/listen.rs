@@ -1,0 +1,351 @@
+//! Opens listen ports.
+
+pub(crate) mod manager;
+pub(crate) mod port_owner;
+pub(crate) mod visited;
+
+use std::io;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::num::NonZeroU32;
+use std::sync::Arc;
+
+use nix::sys::socket::{setsockopt, sockopt};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use scrimp_model::name::Port;
+use scrimp_sys::inherited;
+use scrimp_sys::inherited::PassedSocket;
+use socket2::{Domain, Protocol, SockFilter, SockRef, Socket, Type};
+
+use crate::listen::port_owner::{Holder, Sign, Signed};
+use crate::upstream::connect::{keep_alive, set_options};
+
+/// How many clients may wait to be accepted. The kernel lowers it to net.core.somaxconn (4,096 on Linux).
+const BACKLOG: i32 = 4096;
+
+/// Advice if another program has port 443 and no application asks for it.
+pub(super) const LEAVE_HTTPS: &str = "let it serve HTTPS and pass requests on to port 80";
+
+/// An open listen port at one address.
+#[derive(Debug, Clone)]
+pub(super) struct ListenSocket {
+    pub(super) port: Port,
+    pub(super) socket: Listening,
+}
+
+/// The sockets of a listen port.
+#[derive(Debug, Clone)]
+pub(super) enum Listening {
+    /// One socket for all workers.
+    Tcp(Arc<Signed<TcpListener>>),
+    /// One socket for each worker.
+    Udp(Arc<Signed<Vec<Arc<UdpSocket>>>>),
+}
+
+/// Returns how many descriptors a listen port takes at each address. With TCP, that is one and another one for each
+/// worker; with UDP, one for each worker. The sign (see `holder`) takes one more.
+pub(super) fn descriptors(is_udp: bool, workers: usize) -> usize {
+    workers + if is_udp { 1 } else { 2 }
+}
+
+impl Listening {
+    /// Identifies the sockets by their address in memory.
+    pub(super) fn key(&self) -> usize {
+        match self {
+            Self::Tcp(socket) => Arc::as_ptr(socket) as usize,
+            Self::Udp(sockets) => Arc::as_ptr(sockets) as usize,
+        }
+    }
+
+    /// Copies the descriptors of the port, for the process that replaces this one.
+    pub(super) fn copy(&self) -> io::Result<Vec<PassedSocket>> {
+        let (mut copies, sign) = match self {
+            Self::Tcp(socket) => (vec![PassedSocket::copy(&socket.sockets, socket.is_kept)?], &socket.sign),
+            Self::Udp(all) => {
+                let copies = all.iter().map(|socket| PassedSocket::copy(socket, all.is_kept));
+                (copies.collect::<io::Result<_>>()?, &all.sign)
+            }
+        };
+        copies.extend(sign.as_deref().map(Sign::copy).transpose()?);
+        Ok(copies)
+    }
+
+    /// Whether systemd keeps the sockets open too. Such a port cannot be closed.
+    pub(super) fn is_kept(&self) -> bool {
+        match self {
+            Self::Tcp(socket) => socket.is_kept,
+            Self::Udp(sockets) => sockets.is_kept,
+        }
+    }
+}
+
+/// All open listen ports.
+pub(super) type Sockets = Arc<Vec<ListenSocket>>;
+
+/// Why a port is not open.
+#[derive(Debug)]
+pub(super) enum ListenError {
+    /// This machine does not support IPv4 or IPv6, which is fine.
+    NoSuchFamily,
+    /// A program has the port. Holds the reason and a remedy, to which another can be added.
+    Taken(String),
+    /// Holds the reason and a remedy.
+    Failed(String),
+}
+
+/// Opens a port for TCP. An IPv6 socket accepts only IPv6, since IPv4 has its own address in `lb.bind`.
+pub(super) fn open(address: SocketAddr) -> Result<Signed<TcpListener>, ListenError> {
+    let given = inherited::take(Type::STREAM, &address.into());
+    let is_kept = given.as_ref().is_some_and(|given| given.is_kept);
+    let listener = given.map_or_else(|| bind(address), |given| Ok(given.socket)).and_then(listen);
+    let listener = listener.map_err(|error| explain(address, &error, false))?;
+    Ok(Signed { sign: Sign::create(&listener), sockets: listener, is_kept })
+}
+
+/// Opens a port for UDP.
+pub(super) fn open_udp(address: SocketAddr, workers: usize) -> Result<Signed<Vec<Arc<UdpSocket>>>, ListenError> {
+    let given: Vec<PassedSocket> =
+        std::iter::from_fn(|| inherited::take(Type::DGRAM, &address.into())).take(workers).collect();
+    let is_kept = given.iter().any(|given| given.is_kept);
+    let given = given.into_iter().map(|given| given.socket).collect();
+    let sockets = open_shared(address, workers, given).map_err(|error| explain(address, &error, true))?;
+    Ok(Signed { sign: sockets.first().and_then(Sign::create), sockets, is_kept })
+}
+
+fn bind(address: SocketAddr) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    if address.is_ipv6() {
+        socket.set_only_v6(true)?;
+    }
+    // Connections of an earlier process that are still closing must not block the port.
+    socket.set_reuse_address(true)?;
+    socket.bind(&address.into())?;
+    Ok(socket)
+}
+
+fn listen(socket: Socket) -> io::Result<TcpListener> {
+    socket.set_nonblocking(true)?;
+    set_options(&socket);
+    keep_alive(&socket);
+    socket.listen(BACKLOG)?;
+    Ok(socket.into())
+}
+
+/// Makes the kernel ignore or refuse further clients of a port. Clients that have already begun to connect can still be
+/// accepted.
+pub(super) fn refuse_new_clients(listener: &TcpListener) -> io::Result<()> {
+    // New kernels allow a filter on a TCP socket only with CAP_NET_ADMIN.
+    drop_syn_packets(listener).or_else(|_| bind_to_missing_interface(listener))
+}
+
+/// Returns whether clients wait to be accepted.
+pub(super) fn has_queued_clients(listener: &TcpListener) -> bool {
+    poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+}
+
+/// Makes the kernel refuse new clients, as if the port were closed. This needs no capability since Linux 5.7.
+fn bind_to_missing_interface(listener: &TcpListener) -> io::Result<()> {
+    // The option is SO_BINDTOIFINDEX, which applies to IPv6 too.
+    SockRef::from(listener).bind_device_by_index_v4(NonZeroU32::new(i32::MAX.unsigned_abs()))
+}
+
+/// Makes the kernel ignore new clients. They try again after 1 s, and may then reach the next process.
+fn drop_syn_packets(listener: &TcpListener) -> io::Result<()> {
+    // A packet filter: drops each packet with the flag SYN, and accepts all others. It reads the flags at byte 13 of the
+    // TCP header.
+    const LOAD_BYTE: u16 = 0x30;
+    const JUMP_IF_SET: u16 = 0x45;
+    const RETURN: u16 = 0x06;
+    const SYN: u32 = 2;
+    SockRef::from(listener).attach_filter(&[
+        SockFilter::new(LOAD_BYTE, 0, 0, 13),
+        SockFilter::new(JUMP_IF_SET, 0, 1, SYN),
+        SockFilter::new(RETURN, 0, 0, 0),
+        SockFilter::new(RETURN, 0, 0, u32::MAX),
+    ])
+}
+
+/// Requested size of the receive buffer of a UDP socket, enough for a burst of some thousand small datagrams. The
+/// kernel lowers it to net.core.rmem_max (208 KiB on Linux).
+const RECEIVE_BUFFER_BYTES: usize = 1024 * 1024;
+
+/// Opens a UDP port with one socket for each worker. The kernel gives all datagrams of one client to the same socket,
+/// as long as the number of sockets does not change. `given` are sockets that are bound to the port already.
+pub(super) fn open_shared(
+    address: SocketAddr,
+    workers: usize,
+    mut sockets: Vec<Socket>,
+) -> io::Result<Vec<Arc<UdpSocket>>> {
+    let is_given = !sockets.is_empty();
+    if !is_given {
+        // The first socket does not share the port: otherwise another program's sockets could take a part of the
+        // datagrams.
+        sockets.push(bind_shared(address, false)?);
+    }
+    sockets
+        .iter()
+        .try_for_each(|socket| socket.set_reuse_port(true).and_then(|()| set_udp_options(socket, address)))?;
+    // Tests let the kernel choose the port.
+    let address = sockets[0].local_addr()?.as_socket().unwrap_or(address);
+    while sockets.len() < workers {
+        match bind_shared(address, true) {
+            Ok(socket) => sockets.push(socket),
+            // Another user, such as systemd's, has opened the port. Then one worker receives everything.
+            Err(_) if is_given => break,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(sockets.into_iter().map(|socket| Arc::new(socket.into())).collect())
+}
+
+fn bind_shared(address: SocketAddr, is_shared: bool) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
+    if address.is_ipv6() {
+        socket.set_only_v6(true)?;
+    }
+    socket.set_reuse_port(is_shared)?;
+    set_udp_options(&socket, address)?;
+    socket.bind(&address.into())?;
+    Ok(socket)
+}
+
+fn set_udp_options(socket: &Socket, address: SocketAddr) -> io::Result<()> {
+    socket.set_nonblocking(true)?;
+    if address.ip().is_unspecified() {
+        // Reports the address to which a datagram was sent, so that the answer can come from there.
+        match address {
+            SocketAddr::V4(_) => setsockopt(socket, sockopt::Ipv4PacketInfo, &true)?,
+            SocketAddr::V6(_) => setsockopt(socket, sockopt::Ipv6RecvPacketInfo, &true)?,
+        }
+    }
+    let _ = socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES);
+    Ok(())
+}
+
+/// Returns why port 443 cannot be opened at all addresses, if a program has it. Opens nothing.
+#[must_use]
+pub fn port_443_problem() -> Option<String> {
+    let mut addresses = [SocketAddr::from(([0; 4], 443)), SocketAddr::from(([0_u16; 8], 443))].into_iter();
+    let address = addresses.find(|address| Holder::of(*address, false) != Holder::Nobody)?;
+    Some(format!("{}, or {LEAVE_HTTPS}", taken(address, false)))
+}
+
+fn taken(address: SocketAddr, is_udp: bool) -> String {
+    let (port, ip, kind) = (address.port(), address.ip(), if is_udp { 'u' } else { 't' });
+    let program = match port_owner::process(address, is_udp) {
+        // A port for applications would have a sign.
+        Some(process) if process.is_scrimp() && Holder::of(address, is_udp) == Holder::Other => {
+            return format!(
+                "port {port} is taken at {ip} by {process}, for its gossip or its admin API: change node.bind or admin.listen"
+            );
+        }
+        Some(process) => format!("{process}, which has it,"),
+        None => format!("the program that has it (ss -l{kind}np 'sport = :{port}')"),
+    };
+    format!("port {port} is taken at {ip}: stop {program} and run `scrimp reload`")
+}
+
+/// Explains an error.
+fn explain(address: SocketAddr, error: &io::Error, is_udp: bool) -> ListenError {
+    use rustix::io::Errno;
+    let code = error.raw_os_error();
+    let is = |errno: Errno| code == Some(errno.raw_os_error());
+    let unspecified_v6 = address.is_ipv6() && address.ip().is_unspecified();
+    if is(Errno::AFNOSUPPORT) || (unspecified_v6 && is(Errno::ADDRNOTAVAIL)) {
+        return ListenError::NoSuchFamily;
+    }
+    let port = address.port();
+    if error.kind() == io::ErrorKind::AddrInUse {
+        return ListenError::Taken(taken(address, is_udp));
+    }
+    ListenError::Failed(match error.kind() {
+        io::ErrorKind::PermissionDenied => format!(
+            "port {port} may not be opened at {}: ports below 1024 need the capability CAP_NET_BIND_SERVICE \
+             (AmbientCapabilities=CAP_NET_BIND_SERVICE in a systemd unit), or use a higher listen port",
+            address.ip()
+        ),
+        io::ErrorKind::AddrNotAvailable => {
+            format!("port {port} cannot be opened at {}: this machine does not have that address", address.ip())
+        }
+        _ => format!("port {port} cannot be opened at {}: {error}", address.ip()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn closing_port_keeps_queued_clients_and_takes_no_new_ones() {
+        use std::io::{Read as _, Write as _};
+        use std::net::TcpStream;
+
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut client = TcpStream::connect(address).unwrap();
+        refuse_new_clients(&listener).unwrap();
+        assert!(TcpStream::connect_timeout(&address, std::time::Duration::from_millis(100)).is_err());
+        assert!(has_queued_clients(&listener));
+        let (mut accepted, _) = listener.accept().unwrap();
+        assert!(!has_queued_clients(&listener));
+        client.write_all(b"?").unwrap();
+        accepted.read_exact(&mut [0]).unwrap();
+        accepted.write_all(b"!").unwrap();
+        client.read_exact(&mut [0]).unwrap();
+    }
+
+    #[test]
+    fn listen_errors_name_the_remedy() {
+        let address: SocketAddr = "0.0.0.0:1".parse().unwrap();
+        let reason = |errno: rustix::io::Errno| match explain(address, &errno.into(), false) {
+            ListenError::Failed(reason) | ListenError::Taken(reason) => reason,
+            ListenError::NoSuchFamily => panic!("{errno:?}"),
+        };
+        assert!(reason(rustix::io::Errno::ADDRINUSE).contains("ss -ltnp 'sport = :1'"));
+        assert!(reason(rustix::io::Errno::ACCESS).contains("CAP_NET_BIND_SERVICE"));
+        assert!(reason(rustix::io::Errno::ADDRNOTAVAIL).contains("does not have that address"));
+        let nothing = explain("[::]:80".parse().unwrap(), &rustix::io::Errno::AFNOSUPPORT.into(), false);
+        assert!(matches!(nothing, ListenError::NoSuchFamily));
+    }
+
+    #[test]
+    fn port_of_the_gossip_needs_no_stop_of_scrimp() {
+        let gossip = TcpListener::bind("127.0.0.1:0").unwrap();
+        match open(gossip.local_addr().unwrap()) {
+            Err(ListenError::Taken(reason)) => {
+                assert!(reason.ends_with("its admin API: change node.bind or admin.listen"), "{reason}");
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn accepted_connections_inherit_socket_options() {
+        let listener = open("127.0.0.1:0".parse().unwrap()).unwrap();
+        let _client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        listener.set_nonblocking(false).unwrap();
+        let accepted = Socket::from(listener.accept().unwrap().0);
+        assert!(accepted.tcp_nodelay().unwrap() && accepted.keepalive().unwrap());
+        assert!(accepted.out_of_band_inline().unwrap());
+        assert_eq!(accepted.tcp_keepalive_time().unwrap(), std::time::Duration::from_secs(60));
+        assert_eq!(accepted.tcp_keepalive_retries().unwrap(), 4);
+    }
+
+    #[test]
+    fn ipv4_and_ipv6_open_the_same_port() {
+        let v4 = open("0.0.0.0:0".parse().unwrap()).unwrap();
+        let port = v4.local_addr().unwrap().port();
+        match open(SocketAddr::from(([0_u16; 8], port))) {
+            Ok(_) | Err(ListenError::NoSuchFamily) => {}
+            Err(ListenError::Failed(reason) | ListenError::Taken(reason)) => panic!("{reason}"),
+        }
+        assert!(matches!(open(SocketAddr::from(([0, 0, 0, 0], port))), Err(ListenError::Taken(_))));
+    }
+
+    #[test]
+    fn udp_port_is_shared_by_workers_only() {
+        let sockets = open_shared("127.0.0.1:0".parse().unwrap(), 3, Vec::new()).unwrap();
+        let address = sockets[0].local_addr().unwrap();
+        assert!(sockets.iter().all(|socket| socket.local_addr().unwrap() == address));
+        assert_eq!(open_shared(address, 1, Vec::new()).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+    }
+}

@@ -1,0 +1,393 @@
+//! Opens and closes listen ports as the pools need them, and publishes pools and ports to the workers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use scrimp_model::app::Transport;
+use scrimp_model::certificate::Managed;
+use scrimp_model::name::Port;
+use scrimp_model::pool::{AutoHttps, Pools, PortRoutes, RESTART};
+use scrimp_report::ListenReport;
+use scrimp_sys::inherited;
+use scrimp_sys::time::sleep_until;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::listen;
+use crate::listen::port_owner::Holder;
+use crate::listen::{ListenError, ListenSocket, Listening, Sockets};
+use crate::shared::Shared;
+
+/// First wait after a port could not be opened. Each further wait is twice as long. It is short, because the old
+/// sockets of a port that is closed and wanted again close only when the last worker drops them.
+const RETRY_MIN: Duration = Duration::from_millis(10);
+/// Longest wait.
+const RETRY_MAX: Duration = Duration::from_secs(5);
+/// How often a port of another program is checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long clients of a port that systemd has opened wait for the first application there. After that they get an
+/// error, as if the port were served.
+const UNUSED_AFTER: Duration = Duration::from_secs(5);
+
+/// How long the last clients of a port that closes have to complete their TCP handshake.
+const ACCEPT_REST: Duration = Duration::from_millis(100);
+/// How long busy workers have to accept these clients.
+const ACCEPT_REST_MAX: Duration = Duration::from_secs(3);
+
+/// The data that the manager publishes.
+pub(crate) struct ManagerOutput {
+    pub(crate) pools: watch::Receiver<Arc<Pools>>,
+    pub(crate) sockets: watch::Receiver<Sockets>,
+    pub(crate) reports: watch::Receiver<Arc<Vec<ListenReport>>>,
+}
+
+pub(crate) struct Manager {
+    shared: Arc<Shared>,
+    source: watch::Receiver<Arc<Pools>>,
+    managed: watch::Receiver<Arc<Managed>>,
+    pools: watch::Sender<Arc<Pools>>,
+    sockets: watch::Sender<Sockets>,
+    reports: watch::Sender<Arc<Vec<ListenReport>>>,
+    worker_count: usize,
+    /// When to open the ports from systemd that no application uses. `None` if they are open.
+    open_unused_at: Option<Instant>,
+    /// The state of each listen port, by port number, whether it is UDP, and address.
+    ports: BTreeMap<(Port, bool, SocketAddr), PortState>,
+}
+
+/// The state of one listen port at one address.
+enum PortState {
+    Open(Listening),
+    /// This machine does not support IPv4 or IPv6.
+    Skipped,
+    Failed {
+        reason: String,
+        retry_at: Instant,
+        wait: Duration,
+    },
+    /// Another program has the port, or had it a moment ago and may only be restarting.
+    Yielded {
+        /// Why the port could not be opened.
+        reason: String,
+        check_at: Instant,
+        free_since: Option<Instant>,
+    },
+}
+
+impl PortState {
+    /// A port that is opened at the next opportunity.
+    fn new() -> Self {
+        Self::Failed { reason: String::new(), retry_at: Instant::now(), wait: RETRY_MIN }
+    }
+
+    fn failed(reason: String, now: Instant, wait: Duration) -> Self {
+        Self::Failed { reason, retry_at: now + wait, wait: (wait * 2).min(RETRY_MAX) }
+    }
+
+    /// Returns when to try or check this port next.
+    fn due(&self) -> Option<Instant> {
+        match self {
+            Self::Open(_) | Self::Skipped => None,
+            Self::Failed { retry_at, .. } => Some(*retry_at),
+            Self::Yielded { check_at, .. } => Some(*check_at),
+        }
+    }
+
+    /// Checks whether to try a port that another program has or had. It must have been free for long enough, unless
+    /// another balancer has it, which may be about to end. An optional port stays with the other program.
+    fn may_open(&mut self, address: SocketAddr, is_udp: bool, is_optional: bool, now: Instant) -> bool {
+        let Self::Yielded { check_at, free_since, .. } = self else {
+            return true;
+        };
+        *check_at = now + CHECK_INTERVAL;
+        match Holder::of(address, is_udp) {
+            Holder::Balancer => true,
+            Holder::Nobody => now.duration_since(*free_since.get_or_insert(now)) >= RESTART && !is_optional,
+            Holder::Other => {
+                *free_since = None;
+                false
+            }
+        }
+    }
+}
+
+impl Manager {
+    pub(crate) fn new(
+        shared: Arc<Shared>,
+        worker_count: usize,
+        mut source: watch::Receiver<Arc<Pools>>,
+        mut managed: watch::Receiver<Arc<Managed>>,
+    ) -> (Self, ManagerOutput) {
+        let first = source.get_and_update();
+        source.mark_changed();
+        managed.mark_changed();
+        let (pools, pools_out) = watch::channel(first);
+        let (sockets, sockets_out) = watch::channel(Sockets::default());
+        let (reports, reports_out) = watch::channel(Arc::default());
+        let open_unused_at = Some(Instant::now() + UNUSED_AFTER);
+        let ports = BTreeMap::new();
+        let manager = Self { shared, source, managed, pools, sockets, reports, worker_count, open_unused_at, ports };
+        (manager, ManagerOutput { pools: pools_out, sockets: sockets_out, reports: reports_out })
+    }
+
+    /// Runs until the ports close or the proxy stops.
+    pub(crate) async fn run(mut self) {
+        let (closing, stop) = (self.shared.closing.clone(), self.shared.stop.clone());
+        tracing::trace!("started: proxy manager");
+        loop {
+            let due = self.next_due();
+            tokio::select! {
+                () = closing.cancelled() => break,
+                () = stop.cancelled() => break,
+                () = changed(&mut self.source) => self.publish_pools(),
+                () = changed(&mut self.managed) => {
+                    self.take_managed();
+                    self.update_wanted_ports();
+                }
+                () = self.shared.reconfigured.notified() => self.reconfigure(),
+                () = sleep_until(due) => {}
+            }
+            if self.open_unused_at.is_some_and(|at| at <= Instant::now()) {
+                self.open_unused_at = None;
+                self.update_wanted_ports();
+            }
+            self.open_ports();
+            self.publish_ports();
+        }
+        if !stop.is_cancelled() {
+            self.refuse_new_clients().await;
+        }
+        self.ports.clear();
+        self.publish_ports();
+    }
+
+    /// Stops new connections, and waits until the workers have accepted those that the kernel has already opened.
+    /// Closing a port resets them, except if systemd or the next process has it open too: there, they wait.
+    async fn refuse_new_clients(&self) {
+        if inherited::has_successor() {
+            return;
+        }
+        let mut closing = Vec::new();
+        for state in self.ports.values() {
+            if let PortState::Open(Listening::Tcp(socket)) = state
+                && !socket.is_kept
+                && listen::refuse_new_clients(socket).is_ok()
+            {
+                closing.push(socket);
+            }
+        }
+        let deadline = Instant::now() + ACCEPT_REST_MAX;
+        while !closing.is_empty() && Instant::now() < deadline {
+            tokio::time::sleep(ACCEPT_REST).await;
+            closing.retain(|socket| listen::has_queued_clients(socket));
+        }
+    }
+
+    fn take_managed(&mut self) {
+        self.shared.tls.replace_managed(self.managed.get_and_update());
+    }
+
+    /// Publishes new pools before it updates the loads. So a worker that has picked a removed backend from the old
+    /// pools finds its token cancelled or the backend suspected, and no worker picks it later.
+    fn publish_pools(&mut self) {
+        // The pools may have a port 443 that needs the newest certificates.
+        if self.managed.has_changed().unwrap_or(false) {
+            self.take_managed();
+        }
+        let next = self.source.get_and_update();
+        let last = self.pools.send_replace(Arc::clone(&next));
+        last.update_loads(&next);
+        self.shared.loads_updated.send_replace(());
+        self.update_wanted_ports();
+    }
+
+    /// Applies new settings, and tries all ports again at once: with `scrimp reload`, users give the balancer a port
+    /// that another program had.
+    fn reconfigure(&mut self) {
+        self.ports.retain(|_, state| matches!(state, PortState::Open(_) | PortState::Skipped));
+        self.update_wanted_ports();
+    }
+
+    /// Adds an entry for each wanted port and address, and removes the others, except those that systemd keeps open.
+    fn update_wanted_ports(&mut self) {
+        let pools = self.pools.get();
+        let config = self.shared.config.load_full();
+        let extra_port = self.shared.tls.extra_port(&config, &pools).map(|port| (port, false));
+        let wanted: BTreeSet<(Port, bool)> = pools.ports.keys().copied().chain(extra_port).collect();
+        let is_kept = |state: &PortState| matches!(state, PortState::Open(listening) if listening.is_kept());
+        self.ports.retain(|(port, is_udp, _), state| wanted.contains(&(*port, *is_udp)) || is_kept(state));
+        for (port, is_udp) in &wanted {
+            for ip in &config.bind {
+                let key = (*port, *is_udp, SocketAddr::new(*ip, port.get()));
+                self.ports.entry(key).or_insert_with(PortState::new);
+            }
+        }
+        let unused = if self.open_unused_at.is_none() { inherited::unused_ports() } else { Vec::new() };
+        for (address, port) in unused.into_iter().filter_map(|address| Some((address, Port::new(address.port())?))) {
+            self.ports.entry((port, false, address)).or_insert_with(PortState::new);
+        }
+    }
+
+    fn next_due(&self) -> Option<Instant> {
+        self.ports.values().filter_map(PortState::due).chain(self.open_unused_at).min()
+    }
+
+    /// Tries to open every port that is due.
+    fn open_ports(&mut self) {
+        let now = Instant::now();
+        let mut descriptors = self.descriptors();
+        let optional = self.optional_port();
+        for ((port, is_udp, address), state) in &mut self.ports {
+            let is_optional = !*is_udp && optional == Some(*port);
+            if state.due().is_none_or(|due| due > now) || !state.may_open(*address, *is_udp, is_optional, now) {
+                continue;
+            }
+            let wait = if let PortState::Failed { wait, .. } = state { *wait } else { RETRY_MIN };
+            let more = listen::descriptors(*is_udp, self.worker_count);
+            let opened = if let Err(reason) = self.shared.admission.check_listening(descriptors + more) {
+                Err(ListenError::Failed(format!("port {port} is not opened at {}: {reason}", address.ip())))
+            } else if *is_udp {
+                listen::open_udp(*address, self.worker_count).map(|sockets| Listening::Udp(Arc::new(sockets)))
+            } else {
+                listen::open(*address).map(|socket| Listening::Tcp(Arc::new(socket)))
+            };
+            *state = match opened {
+                Ok(listening) => {
+                    descriptors += more;
+                    PortState::Open(listening)
+                }
+                Err(ListenError::NoSuchFamily) => PortState::Skipped,
+                Err(ListenError::Taken(reason)) => {
+                    let other = match is_optional {
+                        true => listen::LEAVE_HTTPS,
+                        false => "give the application another listen port",
+                    };
+                    let reason = format!("{reason}, or {other}");
+                    match Holder::of(*address, *is_udp) {
+                        Holder::Other => {
+                            PortState::Yielded { reason, check_at: now + CHECK_INTERVAL, free_since: None }
+                        }
+                        Holder::Balancer | Holder::Nobody => PortState::failed(reason, now, wait),
+                    }
+                }
+                Err(ListenError::Failed(reason)) => PortState::failed(reason, now, wait),
+            };
+        }
+    }
+
+    /// Returns port 443 for TCP if no application and no certificate in a file asks for it. A program that ends TLS in front of
+    /// this balancer may need it again, even after a long time.
+    fn optional_port(&self) -> Option<Port> {
+        let (pools, port) = (self.pools.get(), self.shared.config.load().https.tls_port);
+        let mut routes = pools.routes.iter().filter(|route| route.listen == port && route.transport != Transport::Udp);
+        (routes.all(|route| route.https == AutoHttps::Copy) && !self.shared.tls.has_files()).then_some(port)
+    }
+
+    /// Returns how many descriptors the open listen ports take.
+    fn descriptors(&self) -> usize {
+        let open = self.ports.iter().filter(|(_, state)| matches!(state, PortState::Open(_)));
+        open.map(|((_, is_udp, _), _)| listen::descriptors(*is_udp, self.worker_count)).sum()
+    }
+
+    fn publish_ports(&self) {
+        self.shared.admission.set_listening(self.descriptors());
+        let sockets: Vec<ListenSocket> = self
+            .ports
+            .iter()
+            .filter_map(|((port, _, _), state)| match state {
+                PortState::Open(socket) => Some(ListenSocket { port: *port, socket: socket.clone() }),
+                PortState::Skipped | PortState::Failed { .. } | PortState::Yielded { .. } => None,
+            })
+            .collect();
+        let open = self.ports.iter().filter(|(_, state)| matches!(state, PortState::Open(_)));
+        let (udp, tcp): (Vec<_>, Vec<_>) = open.map(|(key, _)| key).partition(|(_, is_udp, _)| *is_udp);
+        for (listening, keys) in [(&self.shared.listening, tcp), (&self.shared.listening_udp, udp)] {
+            listening.store(Arc::new(keys.into_iter().map(|key: &(Port, bool, SocketAddr)| key.2).collect()));
+        }
+        self.sockets.send_if_modified(|old| {
+            let is_same = old.len() == sockets.len()
+                && old.iter().zip(&sockets).all(|(old, new)| old.socket.key() == new.socket.key());
+            if !is_same {
+                *old = Arc::new(sockets);
+            }
+            !is_same
+        });
+        let reports = Arc::new(self.make_reports());
+        self.reports.send_if_modified(|old| {
+            let is_same = *old == reports;
+            *old = reports;
+            !is_same
+        });
+    }
+
+    fn make_reports(&self) -> Vec<ListenReport> {
+        if self.shared.closing.is_cancelled() {
+            return Vec::new();
+        }
+        let (optional, pools) = (self.optional_port(), self.pools.get());
+        let claimed = pools.ports.iter().map(|((port, _), routes)| (*port, transport(routes)));
+        let extra_port = self.shared.tls.extra_port(&self.shared.config.load(), &pools);
+        let all = claimed.chain(extra_port.map(|port| (port, Transport::Http)));
+        let is_optional = |port, transport| transport != Transport::Udp && optional == Some(port);
+        let mut reports: Vec<ListenReport> =
+            all.map(|(port, transport)| self.report(port, transport, is_optional(port, transport))).collect();
+        reports.sort_by_key(|report| report.port);
+        reports
+    }
+
+    fn report(&self, port: Port, transport: Transport, is_optional: bool) -> ListenReport {
+        let is_udp = transport == Transport::Udp;
+        let mut addresses = Vec::new();
+        let mut reasons = Vec::new();
+        let first = (port, is_udp, SocketAddr::from(([0, 0, 0, 0], 0)));
+        let is_same = |at: &(Port, bool, SocketAddr)| (at.0, at.1) == (port, is_udp);
+        for ((_, _, address), state) in self.ports.range(first..).take_while(|(at, _)| is_same(at)) {
+            match state {
+                PortState::Open(_) => addresses.push(*address),
+                PortState::Yielded { free_since: Some(_), .. } => {
+                    reasons.push(explain_yielded(*address, is_optional));
+                }
+                PortState::Failed { reason, .. } | PortState::Yielded { reason, .. } => reasons.push(reason.clone()),
+                PortState::Skipped => {}
+            }
+        }
+        if addresses.is_empty() && reasons.is_empty() {
+            reasons.push("this machine supports none of the addresses in lb.bind".to_owned());
+        }
+        let error = (!reasons.is_empty()).then(|| reasons.join("; "));
+        ListenReport { port, transport: transport.as_str().to_owned(), addresses, error, optional: is_optional }
+    }
+}
+
+/// Waits for a new value. Never returns if the sender is gone.
+async fn changed<T>(source: &mut watch::Receiver<T>) {
+    if source.changed().await.is_err() {
+        pending::<()>().await;
+    }
+}
+
+/// Explains why a free port is not open yet.
+fn explain_yielded(address: SocketAddr, is_optional: bool) -> String {
+    let (port, ip) = (address.port(), address.ip());
+    if is_optional {
+        return format!("port {port} at {ip} is left to the program that had it: run `scrimp reload` to open it");
+    }
+    format!(
+        "port {port} at {ip} is left to the program that had it until it has been free for {} s: run `scrimp reload` to \
+         open it at once",
+        RESTART.as_secs()
+    )
+}
+
+fn transport(routes: &PortRoutes) -> Transport {
+    match routes {
+        PortRoutes::Http(_) => Transport::Http,
+        PortRoutes::Tcp(_) => Transport::Tcp,
+        PortRoutes::Udp(_) => Transport::Udp,
+    }
+}

@@ -1,0 +1,276 @@
+//! Finds out which program has a port that could not be opened.
+//!
+//! A balancer leaves a port to a program that had it before, because that program may only be restarting. Another
+//! balancer is the exception: it may be the old process of a restart or an upgrade, whose ports the new one takes over
+//! at once.
+//!
+//! To mark its ports, a balancer creates a [`Sign`] for each listening socket. That is a unix socket in the abstract
+//! namespace whose name holds the inode number of the listening socket. The kernel removes both with the process, and
+//! shows both in one network namespace: containers that share the host's network see each other's.
+
+use std::fmt;
+use std::fs::{self, File};
+use std::io::{self, BufRead as _, BufReader};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::ops::Deref;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr as UnixAddr, UnixDatagram};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use scrimp_sys::inherited;
+use scrimp_sys::inherited::PassedSocket;
+use socket2::{SockAddr, Type};
+
+/// The program that has a port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Holder {
+    /// No program listens there, or none can be seen.
+    Nobody,
+    /// A balancer: this process or another.
+    Balancer,
+    /// Any other program.
+    Other,
+}
+
+impl Holder {
+    /// Returns which program keeps `address` from being opened. Binds nothing.
+    pub(crate) fn of(address: SocketAddr, is_udp: bool) -> Self {
+        let sockets = listening(address, is_udp);
+        // All sockets of one address belong to one process, which has a sign for one of them.
+        let is_signed = |socket: &Listener| sockets.iter().any(|other| other.ip == socket.ip && has_sign(other.inode));
+        let (balancers, others): (Vec<Listener>, Vec<Listener>) = sockets.iter().partition(|socket| is_signed(socket));
+        // A socket may have been closed since it was listed, and its sign with it.
+        if !others.is_empty() && listening(address, is_udp).iter().any(|socket| others.contains(socket)) {
+            return Self::Other;
+        }
+        // IPv6 sockets of balancers take IPv6 alone.
+        let is_in_the_way = |socket: &Listener| socket.ip.is_ipv4() == address.is_ipv4();
+        if balancers.iter().any(is_in_the_way) { Self::Balancer } else { Self::Nobody }
+    }
+}
+
+/// A process that has a port.
+#[derive(Debug)]
+pub(crate) struct Process {
+    name: String,
+    id: u32,
+}
+
+impl Process {
+    /// Whether this process or another one of scrimp has the port.
+    pub(crate) fn is_scrimp(&self) -> bool {
+        self.id == std::process::id() || self.name == "scrimp"
+    }
+}
+
+impl fmt::Display for Process {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} (process {})", self.name, self.id)
+    }
+}
+
+/// Returns the process that keeps `address` from being opened. Returns `None` if this process may not see that: only root
+/// may look into the processes of other users.
+pub(crate) fn process(address: SocketAddr, is_udp: bool) -> Option<Process> {
+    let sockets: Vec<PathBuf> =
+        listening(address, is_udp).iter().map(|socket| format!("socket:[{}]", socket.inode).into()).collect();
+    let files = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let has_socket = |process: &Path| {
+        files(&process.join("fd")).any(|file| fs::read_link(file).is_ok_and(|target| sockets.contains(&target)))
+    };
+    let id = |process: &Path| process.file_name()?.to_str()?.parse::<u32>().ok();
+    let process = files(Path::new("/proc")).find(|process| id(process).is_some() && has_socket(process))?;
+    let name = fs::read_to_string(process.join("comm")).ok()?;
+    Some(Process { name: name.trim_end().to_owned(), id: id(&process)? })
+}
+
+/// Marks a listening socket as a balancer's.
+#[derive(Debug)]
+pub(crate) struct Sign {
+    /// Other processes look for its name. Nothing is sent to it.
+    socket: UnixDatagram,
+}
+
+impl Sign {
+    /// Creates the sign of a listening socket. On `None`, another balancer waits for the port as it would for any
+    /// program's.
+    pub(crate) fn create(listening: impl AsFd) -> Option<Arc<Self>> {
+        let inode = rustix::fs::fstat(listening).ok()?.st_ino;
+        // The process before this one may have marked the socket already.
+        let given = inherited::take(Type::DGRAM, &SockAddr::unix(format!("\0{}", name(inode))).ok()?);
+        let socket = match given {
+            Some(given) => OwnedFd::from(given.socket).into(),
+            None => UnixDatagram::bind_addr(&address(inode).ok()?).ok()?,
+        };
+        Some(Arc::new(Self { socket }))
+    }
+
+    /// Copies the descriptor, for the process that replaces this one.
+    ///
+    /// # Errors
+    /// If all descriptors are in use.
+    pub(crate) fn copy(&self) -> io::Result<PassedSocket> {
+        PassedSocket::copy(&self.socket, false)
+    }
+}
+
+fn name(inode: u64) -> String {
+    format!("scrimp/listens/{inode}")
+}
+
+fn address(inode: u64) -> io::Result<UnixAddr> {
+    UnixAddr::from_abstract_name(name(inode))
+}
+
+fn has_sign(inode: u64) -> bool {
+    let ask = || UnixDatagram::unbound()?.connect_addr(&address(inode)?);
+    ask().is_ok()
+}
+
+/// Listening sockets with their sign. The sockets are declared first, so that they close first: the sign must exist as
+/// long as the port is taken.
+#[derive(Debug)]
+pub(crate) struct Signed<T> {
+    pub(crate) sockets: T,
+    /// `None` if it could not be created.
+    pub(crate) sign: Option<Arc<Sign>>,
+    /// Whether systemd keeps the sockets open too: see [`scrimp_sys::inherited`].
+    pub(crate) is_kept: bool,
+}
+
+impl<T> Deref for Signed<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.sockets
+    }
+}
+
+/// A listening socket in the list of the kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Listener {
+    ip: IpAddr,
+    inode: u64,
+}
+
+/// Lists the sockets that keep `address` from being opened.
+fn listening(address: SocketAddr, is_udp: bool) -> Vec<Listener> {
+    let files: &[&str] = match (is_udp, address.is_ipv4()) {
+        // An IPv6 socket may take IPv4 as well.
+        (false, true) => &["tcp", "tcp6"],
+        (false, false) => &["tcp6"],
+        (true, true) => &["udp", "udp6"],
+        (true, false) => &["udp6"],
+    };
+    let mut found = Vec::new();
+    for file in files {
+        // Without the file, no holder is found.
+        let Ok(file) = File::open(format!("/proc/self/net/{file}")) else { continue };
+        for line in BufReader::new(file).lines().skip(1).map_while(Result::ok) {
+            let Some((at, state, inode)) = read_line(&line) else { continue };
+            if state != if is_udp { UDP_UNCONNECTED } else { TCP_LISTEN } {
+                if is_udp {
+                    continue;
+                }
+                // Listening sockets come first, and a busy balancer has thousands of others.
+                break;
+            }
+            if at.port() == address.port() && overlap(address.ip(), at.ip()) {
+                found.push(Listener { ip: at.ip(), inode });
+            }
+        }
+    }
+    found
+}
+
+const TCP_LISTEN: u8 = 0x0a;
+const UDP_UNCONNECTED: u8 = 0x07;
+
+/// Whether a socket at `other` may block `wanted`: an IPv6 socket for all addresses may take IPv4 as well.
+fn overlap(wanted: IpAddr, other: IpAddr) -> bool {
+    let plain = other.to_canonical();
+    other.is_unspecified() || wanted == plain || (wanted.is_unspecified() && wanted.is_ipv4() == plain.is_ipv4())
+}
+
+/// Reads a line of `/proc/net/tcp` or a similar file: local address, state, inode.
+fn read_line(line: &str) -> Option<(SocketAddr, u8, u64)> {
+    let mut words = line.split_ascii_whitespace();
+    let (ip, port) = words.nth(1)?.split_once(':')?;
+    let state = u8::from_str_radix(words.nth(1)?, 16).ok()?;
+    let inode = words.nth(5)?.parse().ok()?;
+    // Addresses are written as 32-bit numbers in the byte order of this machine.
+    let word = |at: usize| u32::from_str_radix(ip.get(at * 8..at * 8 + 8)?, 16).ok().map(u32::to_ne_bytes);
+    let ip = if ip.len() == 8 {
+        IpAddr::V4(Ipv4Addr::from(word(0)?))
+    } else {
+        let bytes = [word(0)?, word(1)?, word(2)?, word(3)?];
+        IpAddr::V6(Ipv6Addr::from(u128::from_be_bytes(*bytes.as_flattened().first_chunk()?)))
+    };
+    Some((SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?), state, inode))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, UdpSocket};
+
+    use super::*;
+
+    #[test]
+    fn kernel_lists_are_read() {
+        let v4 = "   1: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000  1000        0 4711 1 0";
+        let v6 = "   0: 00000000000000000000000001000000:0050 00000000000000000000000000000000:0000 0A \
+                  00000000:00000000 00:00000000 00000000     0        0 4712 1 0";
+        if cfg!(target_endian = "little") {
+            assert_eq!(read_line(v4), Some(("127.0.0.1:8080".parse().unwrap(), TCP_LISTEN, 4711)));
+            assert_eq!(read_line(v6), Some(("[::1]:80".parse().unwrap(), TCP_LISTEN, 4712)));
+        }
+        for line in ["", "  sl  local_address rem_address   st", "0: x:y z 0A 0 0 0 0 0 1", "0: 01:50 0 0A 0 0 0 0 0 1"]
+        {
+            assert_eq!(read_line(line), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn balancers_are_recognized_by_their_sign() {
+        // No other test uses this address, so none takes the port.
+        let program = TcpListener::bind("127.0.0.71:0").unwrap();
+        let address = program.local_addr().unwrap();
+        assert_eq!(Holder::of(address, false), Holder::Other);
+        let process = process(address, false).unwrap().to_string();
+        assert!(process.ends_with(&format!("(process {})", std::process::id())), "{process}");
+        assert_eq!(Holder::of(address, true), Holder::Nobody, "UDP has its own ports");
+        assert_eq!(Holder::of(([0, 0, 0, 0], address.port()).into(), false), Holder::Other);
+        assert_eq!(Holder::of(([127, 0, 0, 2], address.port()).into(), false), Holder::Nobody);
+        let sign = Sign::create(&program).unwrap();
+        assert_eq!(Holder::of(address, false), Holder::Balancer);
+        drop(sign);
+        assert_eq!(Holder::of(address, false), Holder::Other);
+        drop(program);
+        assert_eq!(Holder::of(address, false), Holder::Nobody);
+    }
+
+    #[test]
+    fn udp_clients_hold_no_port_but_servers_do() {
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let address = socket.local_addr().unwrap();
+        assert_eq!(Holder::of(address, true), Holder::Other);
+        socket.connect("127.0.0.1:9").unwrap();
+        assert_eq!(Holder::of(address, true), Holder::Nobody);
+    }
+
+    #[test]
+    #[ignore = "needs IPv6"]
+    fn own_ipv6_socket_does_not_hold_the_ipv4_port() {
+        let socket = socket2::Socket::new(socket2::Domain::IPV6, Type::STREAM, None).unwrap();
+        socket.set_only_v6(true).unwrap();
+        let any = SocketAddr::from(([0_u16; 8], 0));
+        socket.bind(&any.into()).unwrap();
+        socket.listen(1).unwrap();
+        let port = socket.local_addr().unwrap().as_socket().unwrap().port();
+        let _sign = Sign::create(&socket).unwrap();
+        assert_eq!(Holder::of(([0, 0, 0, 0], port).into(), false), Holder::Nobody);
+        assert_eq!(Holder::of(([0_u16; 8], port).into(), false), Holder::Balancer);
+    }
+}

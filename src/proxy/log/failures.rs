@@ -1,0 +1,200 @@
+//! Logs requests, connections and datagrams of clients that failed because of a backend, with a limit on the number of
+//! lines.
+//!
+//! Failures are collected in a [`Batch`], and each batch is logged at once: the first failure after a quiet time
+//! immediately, later ones once per second. A batch describes at most [`DESCRIBED_MAX`] failures and counts the others.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use scrimp_model::name::AppName;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+/// Interval between two batches.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of failures that one batch describes. With the line that counts the others, and one for a panic, the
+/// log gets at most 10 lines per second.
+const DESCRIBED_MAX: usize = 8;
+/// Maximum number of applications whose failures are counted separately.
+const APPS_MAX: usize = 64;
+/// Maximum number of applications that the last line of a batch names.
+const APPS_NAMED: usize = 5;
+
+/// The log of failures. All workers share it.
+#[derive(Debug, Default)]
+pub(crate) struct FailureLog {
+    batch: Mutex<Batch>,
+    /// Notified at the first failure of a batch.
+    has_failed: Notify,
+}
+
+impl FailureLog {
+    /// Records a failure of an application. `describe` returns the line for the log. It is called only if the batch has
+    /// room for that line, so that thousands of failures per second cost little.
+    pub(crate) fn record(&self, app: &AppName, describe: impl FnOnce() -> String) {
+        let mut batch = self.lock();
+        if batch.apps.is_empty() {
+            self.has_failed.notify_one();
+        }
+        if batch.count(app) {
+            let line = describe();
+            batch.lines.push((app.clone(), line));
+        }
+    }
+
+    /// Logs the failures until `stop`.
+    pub(crate) async fn run(&self, stop: CancellationToken) {
+        while stop.run_until_cancelled(self.has_failed.notified()).await.is_some() {
+            self.write();
+            let _ = stop.run_until_cancelled(tokio::time::sleep(INTERVAL)).await;
+        }
+        self.write();
+    }
+
+    fn write(&self) {
+        let batch = std::mem::take(&mut *self.lock());
+        for line in batch.into_lines() {
+            tracing::warn!(target: "scrimp_proxy", "{line}");
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Batch> {
+        self.batch.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The failures since the last batch was logged.
+#[derive(Debug, Default)]
+struct Batch {
+    /// Descriptions of some failures, the oldest first.
+    lines: Vec<(AppName, String)>,
+    apps: HashMap<AppName, AppFailures>,
+    /// Number of failures of applications that are not in `apps`.
+    others: usize,
+}
+
+#[derive(Debug, Default)]
+struct AppFailures {
+    count: usize,
+    /// How many of them are described.
+    described: usize,
+}
+
+impl Batch {
+    /// Counts a failure. Returns whether the caller must add its description to `lines`.
+    ///
+    /// If there is no room, a description of the application with the most descriptions makes way, so that in the end
+    /// no application has two fewer than another with as many failures.
+    fn count(&mut self, app: &AppName) -> bool {
+        let apps = self.apps.len();
+        let failures = match self.apps.get_mut(app) {
+            Some(failures) => failures,
+            None if apps < APPS_MAX => self.apps.entry(app.clone()).or_default(),
+            None => {
+                self.others += 1;
+                return false;
+            }
+        };
+        failures.count += 1;
+        let described = failures.described;
+        if self.lines.len() >= DESCRIBED_MAX && !self.make_room(described) {
+            return false;
+        }
+        if let Some(failures) = self.apps.get_mut(app) {
+            failures.described += 1;
+        }
+        true
+    }
+
+    /// Removes the last description of the application with the most, if an application with `described` descriptions
+    /// has at least two fewer. Returns whether it did.
+    fn make_room(&mut self, described: usize) -> bool {
+        // The fast path for a flood of failures: this application has its share.
+        if described * self.apps.len() >= DESCRIBED_MAX {
+            return false;
+        }
+        let busiest = self.apps.iter_mut().max_by_key(|(app, failures)| (failures.described, failures.count, *app));
+        let Some((app, failures)) = busiest else {
+            return false;
+        };
+        if failures.described < described + 2 {
+            return false;
+        }
+        failures.described -= 1;
+        if let Some(at) = self.lines.iter().rposition(|(other, _)| other == app) {
+            self.lines.remove(at);
+        }
+        true
+    }
+
+    /// Returns the lines for the log. The last one counts the failures that are not described.
+    fn into_lines(self) -> Vec<String> {
+        let mut lines: Vec<String> = self.lines.into_iter().map(|(_, line)| line).collect();
+        let left_out = self.apps.into_iter().map(|(app, failures)| (failures.count - failures.described, app));
+        let mut left_out: Vec<(usize, AppName)> = left_out.filter(|(count, _)| *count > 0).collect();
+        left_out.sort_unstable_by(|one, other| other.0.cmp(&one.0).then_with(|| one.1.cmp(&other.1)));
+        let total = left_out.iter().map(|(count, _)| count).sum::<usize>() + self.others;
+        if total > 0 {
+            let mut named: Vec<String> =
+                left_out.iter().take(APPS_NAMED).map(|(count, app)| format!("{count} of {app}")).collect();
+            let others = total - left_out.iter().take(APPS_NAMED).map(|(count, _)| count).sum::<usize>();
+            if others > 0 {
+                named.push(format!("{others} of other applications"));
+            }
+            lines.push(format!("and {total} more failures in the last second: {}", named.join(", ")));
+        }
+        lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the lines after these failures. The description of a failure is its application.
+    fn lines(failures: impl IntoIterator<Item = String>) -> Vec<String> {
+        let mut batch = Batch::default();
+        for failed in failures {
+            let app: AppName = failed.parse().unwrap();
+            if batch.count(&app) {
+                batch.lines.push((app, failed));
+            }
+            assert!(batch.lines.len() <= DESCRIBED_MAX && batch.apps.len() <= APPS_MAX);
+        }
+        batch.into_lines()
+    }
+
+    fn repeat(app: &str, count: usize) -> impl Iterator<Item = String> {
+        std::iter::repeat_n(app.to_owned(), count)
+    }
+
+    #[test]
+    fn few_failures_are_all_described() {
+        assert_eq!(lines([]), [""; 0]);
+        assert_eq!(
+            lines(repeat("web", 5).chain(repeat("api", 3))),
+            ["web", "web", "web", "web", "web", "api", "api", "api"]
+        );
+    }
+
+    #[test]
+    fn flood_of_one_application_leaves_room_for_others() {
+        let described = lines(repeat("web", 10_000).chain(repeat("api", 90)).chain(repeat("db", 1)));
+        let count = |app: &str| described.iter().filter(|line| *line == app).count();
+        assert_eq!((count("web"), count("api"), count("db")), (3, 4, 1));
+        assert_eq!(described[8..], ["and 10083 more failures in the last second: 9997 of web, 86 of api"]);
+    }
+
+    #[test]
+    fn many_applications_get_one_line_each() {
+        let apps = (0..2000).map(|at| format!("app-{}", at / 2));
+        let described = lines(apps);
+        assert_eq!(described.len(), DESCRIBED_MAX + 1);
+        assert!((0..DESCRIBED_MAX).all(|at| described[at] == format!("app-{at}")), "{described:?}");
+        let rest = "and 1992 more failures in the last second: 2 of app-10, 2 of app-11, 2 of app-12, 2 of app-13, \
+                    2 of app-14, 1982 of other applications";
+        assert_eq!(described[DESCRIBED_MAX], rest);
+    }
+}

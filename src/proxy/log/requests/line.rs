@@ -1,0 +1,269 @@
+//! Formats the lines of the request log. Text of clients is shortened, and escaped so that it cannot forge lines.
+
+use std::cell::RefCell;
+use std::fmt;
+use std::io::Write as _;
+use std::ops::Range;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use scrimp_model::backend::Backend;
+use scrimp_sys::time::Time;
+
+use crate::io::decimal::{put_decimal, put_three_digits};
+use crate::settings::{RequestLog, RequestLogFormat};
+
+/// Maximum length of a text of the client, before it is escaped.
+const TEXT_BYTES_MAX: usize = 1024;
+
+/// Facts about a request that are known when it arrives.
+pub(crate) struct Facts<'a> {
+    /// The address of the client. If a trusted proxy forwards the request, that of the proxy's client.
+    pub(crate) client: &'a [u8],
+    pub(crate) method: &'a str,
+    pub(crate) host: &'a str,
+    /// The path with its query.
+    pub(crate) target: &'a str,
+    /// The protocol version, such as `HTTP/1.1`.
+    pub(crate) protocol: &'a str,
+    pub(crate) user_agent: &'a [u8],
+    pub(crate) referer: &'a [u8],
+    pub(crate) id: &'a str,
+}
+
+/// The outcome of a request.
+pub(super) struct Outcome<'a> {
+    pub(super) status: u16,
+    /// Length of the response's body.
+    pub(super) bytes: u64,
+    pub(super) duration: Duration,
+    /// Time until the response began.
+    pub(super) first_byte: Option<Duration>,
+    /// The last backend that was tried.
+    pub(super) backend: Option<&'a Backend>,
+    pub(super) attempts: u32,
+    pub(super) is_incomplete: bool,
+}
+
+/// Formats the line of a request that arrived at `now`, without its outcome. Also returns where that belongs.
+pub(super) fn begin(config: &RequestLog, facts: &Facts<'_>, now: SystemTime) -> (Vec<u8>, usize) {
+    let path = if config.query { facts.target } else { facts.target.split('?').next().unwrap_or_default() };
+    let mut out = Vec::with_capacity(512);
+    match config.format {
+        RequestLogFormat::Json => {
+            out.extend_from_slice(b"{\"time\":\"");
+            put_time(&mut out, config.format, now);
+            let millis = now.duration_since(UNIX_EPOCH).unwrap_or_default().subsec_millis();
+            out.push(b'.');
+            put_three_digits(&mut out, millis);
+            out.extend_from_slice(b"Z\"");
+            for (name, text) in [
+                ("request_id", facts.id.as_bytes()),
+                ("client", facts.client),
+                ("protocol", facts.protocol.as_bytes()),
+                ("method", facts.method.as_bytes()),
+                ("host", facts.host.as_bytes()),
+                ("path", path.as_bytes()),
+                ("user_agent", facts.user_agent),
+            ] {
+                put_text(&mut out, name, text);
+            }
+            let outcome_at = out.len();
+            out.extend_from_slice(b"}\n");
+            (out, outcome_at)
+        }
+        RequestLogFormat::Combined => {
+            put_escaped(&mut out, facts.client);
+            out.extend_from_slice(b" - - [");
+            put_time(&mut out, config.format, now);
+            out.extend_from_slice(b"] \"");
+            put_escaped(&mut out, facts.method.as_bytes());
+            out.push(b' ');
+            put_escaped(&mut out, path.as_bytes());
+            out.push(b' ');
+            out.extend_from_slice(facts.protocol.as_bytes());
+            out.extend_from_slice(b"\" ");
+            let outcome_at = out.len();
+            for text in [facts.referer, facts.user_agent] {
+                out.extend_from_slice(b" \"");
+                put_escaped(&mut out, if text.is_empty() { b"-" } else { text });
+                out.push(b'"');
+            }
+            out.push(b'\n');
+            (out, outcome_at)
+        }
+    }
+}
+
+/// Appends the outcome of a request.
+pub(super) fn put_outcome(format: RequestLogFormat, outcome: &Outcome<'_>, out: &mut Vec<u8>) {
+    let Outcome { status, bytes, attempts, .. } = *outcome;
+    if format == RequestLogFormat::Combined {
+        put_decimal(out, status.into());
+        out.push(b' ');
+        return put_decimal(out, bytes);
+    }
+    if let Some(backend) = outcome.backend {
+        put_text(out, "app", backend.app.as_str().as_bytes());
+        put_text(out, "backend", backend.node_name.as_str().as_bytes());
+    }
+    for (name, number) in [("status", status.into()), ("bytes", bytes), ("attempts", attempts.into())] {
+        put_name(out, name);
+        put_decimal(out, number);
+    }
+    for (name, time) in [("duration_ms", Some(outcome.duration)), ("first_byte_ms", outcome.first_byte)] {
+        if let Some(time) = time {
+            put_name(out, name);
+            put_decimal(out, time.as_secs() * 1000 + u64::from(time.subsec_millis()));
+            out.push(b'.');
+            put_three_digits(out, time.subsec_micros() % 1000);
+        }
+    }
+    if outcome.is_incomplete {
+        out.extend_from_slice(b",\"incomplete\":true");
+    }
+}
+
+/// Appends the beginning of a further member of a JSON object.
+fn put_name(out: &mut Vec<u8>, name: &str) {
+    for piece in [",\"", name, "\":"] {
+        out.extend_from_slice(piece.as_bytes());
+    }
+}
+
+fn put(out: &mut Vec<u8>, text: fmt::Arguments<'_>) {
+    // Writing to memory cannot fail.
+    let _ = out.write_fmt(text);
+}
+
+/// Whether no byte must be escaped. Looks at all bytes, because the processor can then compare many at once.
+fn is_plain(text: &[u8]) -> bool {
+    let must_escape = |byte: u8| !(b' '..=b'~').contains(&byte) | (byte == b'"') | (byte == b'\\');
+    !text.iter().fold(false, |found, byte| found | must_escape(*byte))
+}
+
+/// Appends a member of a JSON object, unless it is empty.
+fn put_text(out: &mut Vec<u8>, name: &str, text: &[u8]) {
+    if text.is_empty() {
+        return;
+    }
+    put_name(out, name);
+    out.push(b'"');
+    let text = text.get(..TEXT_BYTES_MAX).unwrap_or(text);
+    if is_plain(text) {
+        out.extend_from_slice(text);
+    } else {
+        for c in String::from_utf8_lossy(text).chars() {
+            match c {
+                '"' | '\\' => put(out, format_args!("\\{c}")),
+                _ if c.is_control() => put(out, format_args!("\\u{:04x}", u32::from(c))),
+                _ => put(out, format_args!("{c}")),
+            }
+        }
+    }
+    out.push(b'"');
+}
+
+/// Appends a text as nginx does: quotes, backslashes and everything except printable ASCII become `\xHH`.
+fn put_escaped(out: &mut Vec<u8>, text: &[u8]) {
+    let text = text.get(..TEXT_BYTES_MAX).unwrap_or(text);
+    if is_plain(text) {
+        return out.extend_from_slice(text);
+    }
+    for byte in text {
+        match byte {
+            b'"' | b'\\' | ..b' ' | 0x7f.. => put(out, format_args!("\\x{byte:02X}")),
+            _ => out.push(*byte),
+        }
+    }
+}
+
+/// Appends a time without fractions of a second. Its text is made once per second and thread.
+fn put_time(out: &mut Vec<u8>, format: RequestLogFormat, time: SystemTime) {
+    thread_local! {
+        static LAST: RefCell<Option<(RequestLogFormat, Time, String)>> = const { RefCell::new(None) };
+    }
+    let time = Time::from(time);
+    LAST.with_borrow_mut(|last| {
+        last.take_if(|last| (last.0, last.1) != (format, time));
+        let (_, _, text) = last.get_or_insert_with(|| (format, time, format_time(format, time)));
+        out.extend_from_slice(text.as_bytes());
+    });
+}
+
+/// Formats a time like `2026-12-18T12:03:10` or `18/Dec/2026:12:03:10 +0000`.
+fn format_time(format: RequestLogFormat, time: Time) -> String {
+    const MONTHS: [&str; 12] = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
+    // 2026-12-18T12:03:10Z
+    let text = time.to_string();
+    let part = |range: Range<usize>| text.get(range).unwrap_or_default();
+    if format == RequestLogFormat::Json {
+        return part(0..19).to_owned();
+    }
+    let month = part(5..7).parse::<usize>().ok().and_then(|month| MONTHS.get(month.checked_sub(1)?));
+    format!("{}/{}/{}:{} +0000", part(8..10), month.unwrap_or(&""), part(0..4), part(11..19))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn line(format: RequestLogFormat, query: bool, facts: &Facts<'_>) -> String {
+        let config = RequestLog { file: None, format, sample: 1.0, query, size_max: 0 };
+        let now = UNIX_EPOCH + Duration::from_millis(1_800_000_000_123);
+        let (text, at) = begin(&config, facts, now);
+        let (before, after) = text.split_at(at);
+        let mut out = before.to_vec();
+        let outcome = Outcome {
+            status: 200,
+            bytes: 12,
+            duration: Duration::from_micros(1500),
+            first_byte: Some(Duration::from_millis(1)),
+            backend: None,
+            attempts: 1,
+            is_incomplete: false,
+        };
+        put_outcome(format, &outcome, &mut out);
+        out.extend_from_slice(after);
+        String::from_utf8(out).unwrap()
+    }
+
+    const FACTS: Facts<'_> = Facts {
+        client: b"10.0.0.1",
+        method: "GET",
+        host: "a.example",
+        target: "/x?secret",
+        protocol: "HTTP/1.1",
+        user_agent: b"curl \"8\"\n\xff",
+        referer: b"",
+        id: "1f",
+    };
+
+    #[test]
+    fn json_line_has_all_facts() {
+        assert_eq!(
+            line(RequestLogFormat::Json, false, &FACTS),
+            "{\"time\":\"2027-01-15T08:00:00.123Z\",\"request_id\":\"1f\",\"client\":\"10.0.0.1\",\
+             \"protocol\":\"HTTP/1.1\",\"method\":\"GET\",\"host\":\"a.example\",\"path\":\"/x\",\
+             \"user_agent\":\"curl \\\"8\\\"\\u000a\u{fffd}\",\"status\":200,\"bytes\":12,\"attempts\":1,\
+             \"duration_ms\":1.500,\"first_byte_ms\":1.000}\n"
+        );
+    }
+
+    #[test]
+    fn combined_line_is_that_of_nginx() {
+        assert_eq!(
+            line(RequestLogFormat::Combined, true, &FACTS),
+            "10.0.0.1 - - [15/Jan/2027:08:00:00 +0000] \"GET /x?secret HTTP/1.1\" 200 12 \"-\" \
+             \"curl \\x228\\x22\\x0A\\xFF\"\n"
+        );
+    }
+
+    #[test]
+    fn long_texts_are_shortened() {
+        let long = "/ü".repeat(5000);
+        for format in [RequestLogFormat::Json, RequestLogFormat::Combined] {
+            let line = line(format, false, &Facts { target: &long, ..FACTS });
+            assert!(line.len() < 4500 && line.lines().count() == 1, "{}", line.len());
+        }
+    }
+}

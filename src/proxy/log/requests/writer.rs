@@ -1,0 +1,118 @@
+//! Writes the request log to a file of limited size, or to standard output.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use scrimp_report::ProxyCounters;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tracing::{info, warn};
+
+use crate::log::requests::Batch;
+
+/// Time after which the log says that a write hangs.
+const HANGS_AFTER: Duration = Duration::from_secs(5);
+
+/// Writes batches until all workers have ended.
+pub(crate) async fn run(mut batches: mpsc::Receiver<Batch>, counters: Arc<ProxyCounters>) {
+    let mut writer = Writer::default();
+    while let Some(batch) = batches.recv().await {
+        let lines = batch.lines;
+        if !writer.write(batch).await {
+            counters.request_log_lost.add(lines);
+        }
+    }
+}
+
+#[derive(Default)]
+struct Writer {
+    file: Option<Open>,
+    /// Whether the log of this process says that the last lines could not be written.
+    has_failed: bool,
+}
+
+impl Writer {
+    /// Writes a batch and returns whether that succeeded. Logs the first failure and the next success.
+    async fn write(&mut self, Batch { config, text, .. }: Batch) -> bool {
+        let name = |path: &PathBuf| path.to_string_lossy().into_owned();
+        let place = config.file.as_ref().map_or_else(|| "standard output".to_owned(), name);
+        let mut file = self.file.take();
+        // A disk or a reader may hang.
+        let mut writing = tokio::task::spawn_blocking(move || {
+            let outcome = match &config.file {
+                Some(path) => write_to_file(&mut file, path, config.size_max / 2, &text),
+                None => write_to_stdout(&text),
+            };
+            outcome.map(|()| file)
+        });
+        let outcome = match timeout(HANGS_AFTER, &mut writing).await {
+            Ok(outcome) => outcome,
+            Err(_) => {
+                warn!("the request log hangs while writing to {place}: further lines are dropped");
+                self.has_failed = true;
+                writing.await
+            }
+        };
+        let failure = match outcome {
+            Ok(Ok(file)) => {
+                self.file = file;
+                None
+            }
+            Ok(Err(error)) => Some(error.to_string()),
+            Err(error) => Some(error.to_string()),
+        };
+        match &failure {
+            Some(error) if !self.has_failed => warn!("cannot write the request log to {place}: {error}"),
+            None if self.has_failed => info!("the request log is written to {place} again"),
+            _ => {}
+        }
+        self.has_failed = failure.is_some();
+        failure.is_none()
+    }
+}
+
+fn write_to_stdout(text: &[u8]) -> io::Result<()> {
+    let mut out = io::stdout().lock();
+    out.write_all(text)?;
+    out.flush()
+}
+
+/// An open log file.
+struct Open {
+    file: File,
+    /// The device and the inode.
+    id: (u64, u64),
+}
+
+/// Appends to a file. If it would grow beyond `size_max`, it is renamed first, and replaces the older one.
+fn write_to_file(open: &mut Option<Open>, path: &Path, size_max: u64, text: &[u8]) -> io::Result<()> {
+    // Another program may have moved or deleted the file.
+    let is_current = |open: &Open| path.metadata().is_ok_and(|now| (now.dev(), now.ino()) == open.id);
+    let mut current = open.take().filter(is_current).map_or_else(|| Open::new(path), Ok)?;
+    if current.file.metadata()?.len() + text.len() as u64 > size_max {
+        fs::rename(path, older(path))?;
+        current = Open::new(path)?;
+    }
+    let file = &mut open.insert(current).file;
+    file.write_all(text)
+}
+
+impl Open {
+    fn new(path: &Path) -> io::Result<Self> {
+        // The log has addresses of clients.
+        let file = OpenOptions::new().create(true).append(true).mode(0o640).open(path)?;
+        let now = file.metadata()?;
+        Ok(Self { id: (now.dev(), now.ino()), file })
+    }
+}
+
+/// Returns the path of the older file: the same with `.1` at its end.
+fn older(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(".1");
+    name.into()
+}

@@ -1,0 +1,469 @@
+//! The threads of the proxy. Each one accepts clients and hands them to their protocol.
+
+pub(crate) mod http1;
+pub(crate) mod http2;
+pub(crate) mod memory;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{HashMap, HashSet};
+use std::io;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use anyhow::Context;
+use scrimp_model::name::Port;
+use scrimp_model::pool::{Pools, PortRoutes};
+use scrimp_sys::heartbeat;
+use scrimp_sys::watch::Watched as _;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
+use tokio::sync::{Mutex, mpsc, watch};
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, timeout};
+use tracing::trace;
+
+use crate::io::proxy_protocol::Parsed;
+use crate::io::stream::reset_on_close;
+use crate::io::{buffer, proxy_protocol, splice};
+use crate::limit::admission::{Slot, Waiting};
+use crate::listen::{ListenSocket, Listening, Sockets};
+use crate::log::requests::{Batch, Lines};
+use crate::shared::Shared;
+use crate::udp::flow::Udp;
+use crate::upstream::connect::is_out_of_descriptors;
+use crate::upstream::http1_pool::UpstreamPool;
+use crate::upstream::http2_pool::Connections;
+use crate::worker::{ConnectionGuard, CurrentPools, Settings, Worker};
+use crate::{tcp, udp};
+
+/// How often unused backend connections and buffers are freed.
+const SWEEP: Duration = Duration::from_secs(5);
+
+/// Starts worker `index`, which runs until the proxy stops.
+pub(super) fn spawn(
+    index: usize,
+    shared: &Arc<Shared>,
+    pools: watch::Receiver<Arc<Pools>>,
+    sockets: watch::Receiver<Sockets>,
+    request_log: mpsc::Sender<Batch>,
+) -> anyhow::Result<JoinHandle<()>> {
+    let shared = Arc::clone(shared);
+    let (started, has_started) = std::sync::mpsc::channel();
+    let thread = std::thread::Builder::new().name(format!("proxy-{index}")).spawn(move || {
+        let _guard = shared.stopped.clone().drop_guard();
+        // This kind of runtime cannot move to another thread, so it is created here.
+        match runtime() {
+            Ok(runtime) => {
+                let _ = started.send(Ok(()));
+                runtime.block_on(run(index, shared, pools, sockets, request_log));
+                // Do not wait for a disk that hangs.
+                runtime.shutdown_background();
+            }
+            Err(error) => drop(started.send(Err(error))),
+        }
+    });
+    let thread = thread.context("no thread can be started")?;
+    has_started.recv().context("a worker ended at its start")?.context("no event queue can be made")?;
+    Ok(thread)
+}
+
+fn runtime() -> io::Result<LocalRuntime> {
+    // Only temporary files need further threads.
+    Builder::new_current_thread().enable_all().max_blocking_threads(4).build_local(LocalOptions::default())
+}
+
+async fn run(
+    index: usize,
+    shared: Arc<Shared>,
+    pools: watch::Receiver<Arc<Pools>>,
+    mut sockets: watch::Receiver<Sockets>,
+    request_log: mpsc::Sender<Batch>,
+) {
+    let mut loads_updated = shared.loads_updated.subscribe();
+    let first = pools.get();
+    splice::set_pipe_limit(shared.admission.pipes());
+    let request_lines = Lines::new(request_log, Arc::clone(&shared.counters));
+    tokio::task::spawn_local(Rc::clone(&request_lines).run());
+    let worker = Rc::new(Worker {
+        shared: Arc::clone(&shared),
+        upstreams: UpstreamPool::default(),
+        http2_connections: Connections::new(&shared.body_memory),
+        changes: Rc::default(),
+        drain_started: Rc::default(),
+        idle_clients: Rc::default(),
+        next: Mutex::default(),
+        draining_since: Cell::default(),
+        udp: Udp::default(),
+        request_lines,
+        index,
+        pools: RefCell::new(CurrentPools { source: pools, pools: first }),
+        config: RefCell::new(Rc::new(Settings(shared.config.load_full()))),
+    });
+    trace!("started: proxy worker {index}");
+    tokio::task::spawn_local(heartbeat::beat());
+    let mut sweeping = tokio::task::spawn_local(udp::sweep(Rc::clone(&worker)));
+    let mut accepting = HashMap::new();
+    let mut sweep = tokio::time::interval(SWEEP);
+    loop {
+        tokio::select! {
+            () = shared.stop.cancelled() => break,
+            // The sweep has panicked. Without it, UDP flows would never end.
+            _ = &mut sweeping => break,
+            () = shared.draining.cancelled(), if !worker.is_draining() => {
+                worker.draining_since.set(Some(Instant::now()));
+                worker.drain_started.notify_waiters();
+                worker.idle_clients.wake();
+            }
+            () = shared.admission.room_requested() => {
+                worker.close_idle();
+            }
+            Ok(()) = loads_updated.changed() => {
+                worker.changes.notify_waiters();
+                worker.upstreams.sweep();
+            }
+            // An error means that the manager has ended, and that all ports are closed. It disables this branch.
+            Ok(()) = sockets.changed() => {}
+            _ = sweep.tick() => {
+                worker.upstreams.sweep();
+                worker.http2_connections.sweep();
+                buffer::sweep();
+            }
+        }
+        worker.update_sockets(&sockets.get_and_update(), &mut accepting);
+    }
+    // The runtime is dropped next, and every connection with it.
+}
+
+/// The protocol of a listen port.
+enum PortProtocol {
+    Tcp {
+        /// Whether the server name in a client's first TLS message selects the application.
+        is_by_name: bool,
+    },
+    /// Every request selects its own route.
+    Http,
+    /// UDP has no connections.
+    None,
+}
+
+impl PortProtocol {
+    fn of(routes: Option<&PortRoutes>) -> Self {
+        match routes {
+            Some(PortRoutes::Tcp(routes)) => Self::Tcp { is_by_name: routes.is_by_name() },
+            // A port without routes redirects clients to HTTPS, or has just lost its last route.
+            Some(PortRoutes::Http(_)) | None => Self::Http,
+            Some(PortRoutes::Udp(_)) => Self::None,
+        }
+    }
+}
+
+impl Worker {
+    /// Accepts clients on all `sockets`, and on no others.
+    fn update_sockets(self: &Rc<Self>, sockets: &Sockets, accepting: &mut HashMap<usize, AbortHandle>) {
+        let wanted: HashSet<usize> = sockets.iter().map(|socket| socket.socket.key()).collect();
+        accepting.retain(|at, task| {
+            let stays = wanted.contains(at) && !task.is_finished();
+            if !stays {
+                task.abort();
+            }
+            stays
+        });
+        for socket in sockets.iter() {
+            accepting.entry(socket.socket.key()).or_insert_with(|| {
+                let (worker, socket) = (Rc::clone(self), socket.clone());
+                tokio::task::spawn_local(worker.accept(socket)).abort_handle()
+            });
+        }
+    }
+
+    async fn accept(self: Rc<Self>, ListenSocket { port, socket: listening }: ListenSocket) {
+        let ended = match &listening {
+            // All workers accept from one socket, so that no client waits for a busy worker while another one is free.
+            Listening::Tcp(socket) => match socket.try_clone().and_then(TcpListener::from_std) {
+                Ok(listener) => {
+                    self.accept_all(port, &listener).await;
+                    Ok(())
+                }
+                Err(error) => Err(error),
+            },
+            Listening::Udp(sockets) => match sockets.get(self.index) {
+                Some(socket) => udp::serve(Rc::clone(&self), port, Arc::clone(socket), sockets.sign.clone()).await,
+                None => Ok(()),
+            },
+        };
+        // There was no descriptor left. `update_sockets` tries again soon.
+        if ended.is_err() {
+            self.shared.counters.accept_failures.inc();
+        }
+        drop(listening);
+    }
+
+    /// Accepts clients until the port is closed. Counts errors, and pauses after each.
+    async fn accept_all(self: &Rc<Self>, port: Port, listener: &TcpListener) {
+        let mut pause = PAUSE_MIN;
+        loop {
+            match listener.accept().await {
+                Ok((client, peer)) => {
+                    pause = PAUSE_MIN;
+                    self.admit(port, client, peer);
+                }
+                Err(error) => {
+                    self.shared.counters.accept_failures.inc();
+                    if is_out_of_descriptors(&error) {
+                        self.upstreams.clear();
+                    }
+                    tokio::time::sleep(pause).await;
+                    pause = (pause * 2).min(PAUSE_MAX);
+                }
+            }
+        }
+    }
+
+    /// Serves a new client as soon as there is a place for it.
+    fn admit(self: &Rc<Self>, port: Port, client: TcpStream, peer: SocketAddr) {
+        // A trusted proxy forwards connections of many clients, so it does not count as one address.
+        let address = (!self.config().trusts(peer.ip())).then(|| peer.ip());
+        if let Some(slot) = self.find_place(address, false) {
+            return self.serve(port, client, peer, slot);
+        }
+        let Some(waiting) = Waiting::take(&self.shared.admission) else {
+            self.shared.counters.connections_refused.inc();
+            return reset_on_close(&client);
+        };
+        let worker = Rc::clone(self);
+        tokio::task::spawn_local(async move {
+            let slot = worker.wait_for_place(address).await;
+            drop(waiting);
+            if let Some(slot) = slot {
+                worker.serve(port, client, peer, slot);
+            }
+        });
+    }
+
+    /// Reads the PROXY protocol header of a trusted proxy, and returns the client's address. `None` means that no valid
+    /// header has come in time.
+    async fn source(&self, client: &TcpStream, peer: SocketAddr) -> Option<SocketAddr> {
+        match timeout(self.config().timeouts.first_byte, read_proxy_header(client)).await {
+            Ok(Ok(source)) => Some(source.unwrap_or(peer)),
+            Ok(Err(_)) | Err(_) => {
+                self.shared.counters.proxy_header_failures.inc();
+                None
+            }
+        }
+    }
+
+    /// Starts a task for a client. If it panics, only this connection ends.
+    fn serve(self: &Rc<Self>, port: Port, client: TcpStream, peer: SocketAddr, slot: Slot) {
+        self.shared.counters.connections.inc();
+        let guard = ConnectionGuard { shared: Arc::clone(&self.shared), slot };
+        let since = Instant::now();
+        let config = self.config();
+        if !config.proxy_protocol.contains(&port) || !config.trusts(peer.ip()) {
+            return self.start_task(port, client, peer, since, guard);
+        }
+        let worker = Rc::clone(self);
+        self.spawn(guard.slot.at(), async move {
+            match worker.source(&client, peer).await {
+                Some(source) => {
+                    if source != peer {
+                        guard.slot.set_address(source.ip());
+                    }
+                    worker.start_task(port, client, source, since, guard);
+                }
+                None => reset_on_close(&client),
+            }
+        });
+    }
+
+    /// Runs a task for the connection at position `at`. It is aborted if the connection must make room for another.
+    fn spawn(&self, at: u32, task: impl Future<Output = ()> + 'static) {
+        self.shared.admission.clients.set_task(at, tokio::task::spawn_local(task).abort_handle());
+    }
+
+    /// Starts the task that serves the protocol. Earlier steps have their own tasks, so that a connection does not hold
+    /// their memory for its whole life.
+    fn start_task(
+        self: &Rc<Self>,
+        port: Port,
+        client: TcpStream,
+        peer: SocketAddr,
+        since: Instant,
+        guard: ConnectionGuard,
+    ) {
+        let (worker, at) = (Rc::clone(self), guard.slot.at());
+        // Holds no reference to the pools: a connection may outlive them by hours.
+        match self.with_pools(|pools| PortProtocol::of(pools.stream(port))) {
+            PortProtocol::Tcp { is_by_name } => {
+                self.spawn(at, tcp::serve(worker, client, peer, port, is_by_name, since, guard));
+            }
+            PortProtocol::Http if self.shared.tls.is_tls_port(port, &self.shared.config.load()) => {
+                self.spawn(at, async move {
+                    let shared = &worker.shared;
+                    let (timeouts, limit) =
+                        (&shared.config.load_full().timeouts, (shared.admission.limit() / 2).max(1));
+                    let local = client.local_addr();
+                    if let Some(client) =
+                        shared.tls.accept(&shared.counters, timeouts, limit, client, port, since).await
+                    {
+                        local.into_iter().for_each(|local| shared.visited.note(peer, local));
+                        // The time for the handshake does not count for the first request.
+                        let serving = http1::serve(Rc::clone(&worker), client, peer, port, Instant::now(), guard);
+                        worker.spawn(at, serving);
+                    }
+                });
+            }
+            PortProtocol::Http => {
+                if port == self.shared.config.load().https.clear_port {
+                    client.local_addr().into_iter().for_each(|local| self.shared.visited.note(peer, local));
+                }
+                self.spawn(at, http1::serve(worker, client.into(), peer, port, since, guard));
+            }
+            PortProtocol::None => {}
+        }
+    }
+}
+
+/// First pause after a failed accept. Each further one is twice as long.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+
+/// Longest pause.
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+
+/// Reads a PROXY protocol header, and no byte behind it. Returns the client's address, or `None` if the connection is
+/// the proxy's own or the proxy does not know the client.
+pub(super) async fn read_proxy_header(stream: &TcpStream) -> io::Result<Option<SocketAddr>> {
+    let (mut header, mut peeked) = (Vec::new(), vec![0; proxy_protocol::V2_BYTES_MAX]);
+    loop {
+        let count = stream.peek(&mut peeked).await?;
+        if count == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let before = header.len();
+        header.extend_from_slice(&peeked[..count]);
+        let parsed = proxy_protocol::parse(&header);
+        let header_bytes = match parsed {
+            Parsed::Whole { length, .. } => length - before,
+            Parsed::Partial => count,
+            Parsed::Invalid => return Err(io::ErrorKind::InvalidData.into()),
+        };
+        // These bytes were peeked, so they can be read at once.
+        if stream.try_read(&mut peeked[..header_bytes])? != header_bytes {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if let Parsed::Whole { source, .. } = parsed {
+            return Ok(source);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fmt::Debug;
+    use std::sync::Mutex;
+    use std::time::Duration;
+
+    use scrimp_model::app::Protocol;
+    use scrimp_model::certificate::Managed;
+    use scrimp_model::member::{Reach, Roster};
+    use scrimp_model::pool::Rules;
+    use scrimp_report::ProxyCounters;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tracing::field::Field;
+    use tracing::span::{Attributes, Id, Record};
+    use tracing::{Event, Metadata, Subscriber};
+
+    use super::*;
+    use crate::forward::PANIC_PATH;
+    use crate::{Config, Proxy};
+
+    /// Returns the pools for one application at `listen` whose backend refuses connections.
+    fn pools(listen: Port) -> Pools {
+        let roster = Roster::of_one(([127, 0, 0, 1], 9).into(), Protocol::Http, listen, Reach::Unknown);
+        Pools::default().next(&roster, &Rules::default(), std::time::Instant::now())
+    }
+
+    async fn until(what: &str, is_so: impl Fn() -> bool) {
+        let start = Instant::now();
+        while !is_so() {
+            assert!(start.elapsed() < Duration::from_secs(10), "{what}");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    async fn ask(client: &mut TcpStream, path: &str) -> String {
+        client.write_all(format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n").as_bytes()).await.unwrap();
+        let mut answer = [0; 1024];
+        let count = client.read(&mut answer).await.unwrap_or(0);
+        String::from_utf8_lossy(&answer[..count]).into_owned()
+    }
+
+    async fn ask_http2(sender: &h2::client::SendRequest<bytes::Bytes>, path: &str) -> Result<u16, h2::Error> {
+        let mut sender = sender.clone().ready().await?;
+        let request = http::Request::builder().uri(format!("http://a{path}")).body(()).unwrap();
+        Ok(sender.send_request(request, true)?.0.await?.status().as_u16())
+    }
+
+    /// The log of this process.
+    static LOG: Mutex<String> = Mutex::new(String::new());
+
+    struct Logger;
+
+    impl Subscriber for Logger {
+        fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+            *metadata.level() <= tracing::Level::WARN
+        }
+        fn new_span(&self, _: &Attributes<'_>) -> Id {
+            Id::from_u64(1)
+        }
+        fn record(&self, _: &Id, _: &Record<'_>) {}
+        fn record_follows_from(&self, _: &Id, _: &Id) {}
+        fn event(&self, event: &Event<'_>) {
+            let mut log = LOG.lock().unwrap();
+            event.record(&mut |_: &Field, value: &dyn Debug| log.push_str(&format!("{value:?}\n")));
+        }
+        fn enter(&self, _: &Id) {}
+        fn exit(&self, _: &Id) {}
+    }
+
+    #[tokio::test]
+    async fn panic_ends_only_its_connection_or_stream() {
+        tracing::subscriber::set_global_default(Logger).unwrap();
+        let _sockets = scrimp_sys::inherited::TEST_LOCK.lock().await;
+        // No other test uses this address, so the port stays free.
+        let ip = [127, 0, 0, 72].into();
+        let listen = Port::new(std::net::TcpListener::bind((ip, 0)).unwrap().local_addr().unwrap().port()).unwrap();
+        let counters = Arc::new(ProxyCounters::default());
+        let config = Config { bind: vec![ip], workers: 1, hold: Duration::ZERO, ..Config::default() };
+        let (_pools, source) = watch::channel(Arc::new(pools(listen)));
+        let proxy = Proxy::start(config, source, Managed::none(), Arc::clone(&counters)).unwrap();
+        let listeners = proxy.listeners();
+        until("the port opens", || listeners.get().iter().any(|report| !report.addresses.is_empty())).await;
+
+        let address = SocketAddr::new(ip, listen.get());
+        let mut other = TcpStream::connect(address).await.unwrap();
+        assert!(ask(&mut other, "/").await.starts_with("HTTP/1.1 502 "));
+        for panics in 1..=3 {
+            let mut client = TcpStream::connect(address).await.unwrap();
+            assert_eq!(ask(&mut client, PANIC_PATH).await, "", "the connection ends");
+            until("the panic is counted", || {
+                (counters.panics.get(), counters.connections_closed.get()) == (panics, panics)
+            })
+            .await;
+        }
+        let (sender, connection) = h2::client::handshake(TcpStream::connect(address).await.unwrap()).await.unwrap();
+        let connection = tokio::spawn(connection);
+        for panics in 4..=6 {
+            let (broken, fine) = tokio::join!(ask_http2(&sender, PANIC_PATH), ask_http2(&sender, "/"));
+            assert!(broken.unwrap_err().is_reset());
+            assert_eq!((fine.unwrap(), counters.panics.get()), (502, panics));
+        }
+        assert!(ask(&mut other, "/").await.starts_with("HTTP/1.1 502 "), "other connections are not affected");
+        assert_eq!((counters.connections.get(), counters.connections_closed.get()), (5, 3));
+        let line = format!("GET a{PANIC_PATH} for 127.0.0.1: the proxy panicked");
+        until("the request is logged", || LOG.lock().unwrap().contains(&line)).await;
+        connection.abort();
+    }
+}

@@ -1,0 +1,596 @@
+//! Serves a client's connection: reads one request after another and answers each.
+
+use std::future::poll_fn;
+use std::io;
+use std::mem::MaybeUninit;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use scrimp_model::name::Port;
+use tokio::io::AsyncWrite;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep};
+
+use crate::forward;
+use crate::forward::Outcome;
+use crate::forward::attempt::{AttemptError, Client, Downstream};
+use crate::http::body::Body;
+use crate::http::chunked::{Output, put_chunk};
+use crate::http::date::put_date;
+use crate::http::head::{FIELDS_INLINE, Length, ResponseHead, Scan, parse_request};
+use crate::http::page::Page;
+use crate::http::page_body::PageBody;
+use crate::http::request::Request;
+use crate::http::request_id::REQUEST_ID;
+use crate::http::write::{ConnectionField, HSTS, put_field, write_response};
+use crate::http2::frames::PREFACE;
+use crate::io::alarm::Alarm;
+use crate::io::buffer::{BUFFER_BYTES, Input, WriteQueue};
+use crate::io::decimal::put_decimal;
+use crate::io::discard::{UPLOAD_PAUSE_MAX, discard};
+use crate::io::stream::{ALPN_HTTP2, Stream, end_on_close, has_input, reset_on_close};
+use crate::limit::idle::IdleClient;
+use crate::server::http2;
+use crate::tcp::upgrade::Tunnel;
+use crate::worker::{ConnectionGuard, Worker};
+
+/// Maximum number of empty lines before a request. They are ignored (RFC 9112, 2.2).
+const EMPTY_LINES_MAX: u8 = 4;
+/// How long a client may take to accept the end of its connection, or to end it after a complete request.
+const CLOSE_MAX: Duration = Duration::from_secs(1);
+/// How often the proxy checks whether a connection is broken while it cannot read from it.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Serves a client's connection until it ends. The timeout for its first byte counts from `since`.
+pub(crate) async fn serve(
+    worker: Rc<Worker>,
+    stream: Stream,
+    peer: SocketAddr,
+    port: Port,
+    since: Instant,
+    _guard: ConnectionGuard,
+) {
+    let client = Rc::new(Client::new(worker, &stream, peer, port));
+    let mut connection = Connection::new(client, stream, since);
+    let action = loop {
+        let action = match poll_fn(|cx| connection.poll_next(cx)).await {
+            Next::Closed => return,
+            Next::Http2 => {
+                let (client, stream, ahead) = connection.into_http2();
+                return Box::pin(http2::serve(client, stream, ahead)).await;
+            }
+            Next::Refused(page) => Box::pin(connection.refuse(page)).await,
+            // In a box, so that an idle connection needs no memory for it.
+            Next::Request(request) => Box::pin(connection.respond(request)).await,
+        };
+        if action != ConnectionAction::Keep {
+            break action;
+        }
+    };
+    match action {
+        ConnectionAction::Keep | ConnectionAction::Close => {}
+        ConnectionAction::Linger => Box::pin(connection.linger()).await,
+        ConnectionAction::Reset => reset_on_close(connection.stream.tcp()),
+    }
+}
+
+/// The next event on a connection.
+enum Next {
+    Request(Request),
+    Refused(Page),
+    /// The connection begins with the preface of HTTP/2.
+    Http2,
+    Closed,
+}
+
+/// Action for a connection after a response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ConnectionAction {
+    /// Wait for the next request.
+    Keep,
+    Close,
+    /// Read what the client still sends, then close. An immediate close could cause a reset, and the client could lose
+    /// the response.
+    Linger,
+    /// Reset the connection, since the response is incomplete. The client could take a normal close for its end.
+    Reset,
+}
+
+struct Connection {
+    client: Rc<Client>,
+    stream: Stream,
+    alarm: Alarm<Box<Sleep>>,
+    idle_client: IdleClient,
+    /// When the wait for the next request began, or when its first byte arrived. For the first request on the
+    /// connection, always the former.
+    since: Instant,
+    /// Whether the next request is the connection's first one.
+    is_first: bool,
+    /// Bytes that were read but not processed yet.
+    input: Input,
+    scan: Scan,
+    empty_lines: u8,
+    /// Whether the connection may still turn out to be HTTP/2.
+    may_be_http2: bool,
+    /// Whether client and proxy have agreed on HTTP/2 during the TLS handshake.
+    must_be_http2: bool,
+    /// Whether a part of the next request has arrived.
+    has_begun: bool,
+    /// The body of the request being served.
+    body: Body,
+    awaits_continue: bool,
+    is_http11: bool,
+    /// Whether the client wants the connection to be closed after the response.
+    wants_close: bool,
+    /// Whether the connection stays open after the response.
+    keeps_alive: bool,
+    /// When to check again whether the connection is broken, while nothing is read from it.
+    check_at: Option<Instant>,
+    /// Bytes that wait to be written.
+    output: WriteQueue,
+    framing: Framing,
+}
+
+/// How the body of a response is framed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Framing {
+    /// Bytes are sent unchanged.
+    Unchanged,
+    /// The proxy sends the bytes in chunks.
+    Chunks,
+    /// Bytes are sent unchanged, and the body ends when the connection does.
+    UntilClose,
+}
+
+impl Connection {
+    fn new(client: Rc<Client>, stream: Stream, since: Instant) -> Self {
+        Self {
+            alarm: Alarm::boxed(since + client.config.timeouts.first_byte),
+            idle_client: IdleClient::new(&client.worker.idle_clients, client.peer.ip()),
+            since,
+            is_first: true,
+            input: Input::default(),
+            scan: Scan::default(),
+            empty_lines: 0,
+            // The agreement is binding (RFC 9113, 3.4). Without one, the client's first bytes decide.
+            may_be_http2: stream.alpn().is_none_or(|protocol| protocol == ALPN_HTTP2),
+            must_be_http2: stream.alpn() == Some(ALPN_HTTP2),
+            has_begun: false,
+            body: Body::new(Length::None, Output::Framed),
+            awaits_continue: false,
+            is_http11: true,
+            wants_close: false,
+            keeps_alive: true,
+            check_at: None,
+            output: WriteQueue::default(),
+            framing: Framing::Unchanged,
+            client,
+            stream,
+        }
+    }
+
+    /// Returns what HTTP/2 needs, including the bytes that were already read, and frees everything else.
+    fn into_http2(self) -> (Rc<Client>, Stream, Bytes) {
+        let ahead = Bytes::copy_from_slice(self.input.filled());
+        (self.client, self.stream, ahead)
+    }
+
+    /// Ready when a whole request head has arrived, or when no request will follow.
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Next> {
+        loop {
+            if let Some(is_whole) = self.read_preface() {
+                if is_whole {
+                    return Poll::Ready(Next::Http2);
+                }
+            } else if self.must_be_http2 && !self.input.is_empty() {
+                return Poll::Ready(Next::Closed);
+            } else {
+                match self.read_head() {
+                    Ok(Some(request)) => return Poll::Ready(Next::Request(request)),
+                    Err(page) => return Poll::Ready(Next::Refused(page)),
+                    Ok(None) => {}
+                }
+            }
+            match self.input.poll_fill(cx, &mut self.stream) {
+                Poll::Ready(Ok(1..)) => self.idle_client.set_busy(),
+                Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Next::Closed),
+                Poll::Pending => {
+                    if self.input.is_empty() {
+                        // The socket may have a request of which tokio has not told this task yet.
+                        if self.idle_client.must_close() && !has_input(self.stream.tcp()) {
+                            return Poll::Ready(Next::Closed);
+                        }
+                        self.idle_client.set_idle(cx, self.since);
+                    }
+                    if !self.has_begun && (self.empty_lines > 0 || !self.input.is_empty()) {
+                        // There is one deadline for the whole head.
+                        self.has_begun = true;
+                        if !self.is_first {
+                            self.since = Instant::now();
+                        }
+                    }
+                    return self.alarm.poll(cx, self.deadline()).map(|()| Next::Closed);
+                }
+            }
+        }
+    }
+
+    /// Returns when the connection is closed if no complete head has arrived.
+    fn deadline(&self) -> Instant {
+        let timeouts = &self.client.config.timeouts;
+        let deadline = self.since
+            + match (self.is_first, self.has_begun) {
+                (true, false) => timeouts.first_byte,
+                (true, true) => timeouts.first_byte.max(timeouts.header),
+                (false, false) => timeouts.idle,
+                (false, true) => timeouts.header,
+            };
+        let drain_deadline = if self.has_begun { None } else { self.client.worker.drain_deadline(self.since) };
+        drain_deadline.map_or(deadline, |end| end.min(deadline))
+    }
+
+    /// Begins to wait for the next request.
+    fn keep(&mut self) -> ConnectionAction {
+        self.since = Instant::now();
+        self.is_first = false;
+        ConnectionAction::Keep
+    }
+
+    /// Checks whether the connection begins with the preface of HTTP/2. Returns true if all of it has arrived, false if
+    /// only a part has, and `None` if the client speaks HTTP/1.
+    fn read_preface(&mut self) -> Option<bool> {
+        if !self.may_be_http2 {
+            return None;
+        }
+        let bytes = self.input.filled();
+        let count = bytes.len().min(PREFACE.len());
+        self.may_be_http2 = bytes[..count] == PREFACE[..count];
+        (self.may_be_http2 && count > 0).then_some(count == PREFACE.len())
+    }
+
+    /// Returns the next request, or `None` if its head is incomplete.
+    fn read_head(&mut self) -> Result<Option<Request>, Page> {
+        while let [b'\r', b'\n', ..] = self.input.filled()
+            && self.scan.whole_lines() == 0
+        {
+            self.empty_lines += 1;
+            if self.empty_lines > EMPTY_LINES_MAX {
+                return Err(Page::BadRequest("there are empty lines before the request"));
+            }
+            self.input.consume(2);
+            self.scan = Scan::default();
+        }
+        let bytes = self.input.filled();
+        if bytes.is_empty() {
+            return Ok(None);
+        }
+        let limits = &self.client.config.limits;
+        let Some(end) = self.scan.find_request(bytes, limits)? else {
+            if self.input.is_full() {
+                self.input.grow(limits.header_bytes.saturating_add(BUFFER_BYTES));
+            }
+            return Ok(None);
+        };
+        self.client.worker.shared.counters.requests.inc();
+        let bytes = bytes.get(..end).unwrap_or_default();
+        let (mut inline, mut more);
+        let room = if limits.header_fields <= FIELDS_INLINE {
+            inline = [const { MaybeUninit::uninit() }; FIELDS_INLINE];
+            &mut inline[..]
+        } else {
+            more = vec![MaybeUninit::uninit(); limits.header_fields];
+            &mut more[..]
+        };
+        let head = parse_request(bytes, room, limits, self.stream.is_tls())?;
+        let mut request = self.client.write_request(head);
+        self.is_http11 = head.is_http11;
+        self.keeps_alive = head.keeps_alive;
+        self.wants_close = !head.keeps_alive;
+        self.awaits_continue = head.expects_continue && head.length.has_body();
+        self.body = Body::new(head.length, Output::Framed);
+        self.has_begun = false;
+        self.empty_lines = 0;
+        self.scan = Scan::default();
+        self.input.consume(end);
+        // Refuse a malformed body before a backend gets the request.
+        let ready = self.body.ready(&mut self.input).map_err(Page::BadRequest)?;
+        if ready > 0 {
+            request.push_body(self.input.filled().get(..ready).unwrap_or_default());
+            self.body.consume(&mut self.input, ready);
+            self.awaits_continue = false;
+            if self.body.is_done() {
+                request.finish_body();
+            }
+        }
+        self.input.release();
+        Ok(Some(request))
+    }
+
+    /// Answers a request with the response of a backend or with a page.
+    async fn respond(&mut self, mut request: Request) -> ConnectionAction {
+        let client = Rc::clone(&self.client);
+        match forward::answer(&client, None, self, &mut request).await {
+            Ok(Outcome::Complete) if self.keeps_alive && self.body.is_done() => self.keep(),
+            // The client sends nothing more, so closing causes no reset.
+            Ok(Outcome::Complete) if self.wants_close && self.body.is_done() && !self.stream.is_tls() => {
+                ConnectionAction::Close
+            }
+            Ok(Outcome::Complete) => Box::pin(self.close()).await,
+            Ok(Outcome::Interrupted(
+                AttemptError::ClientTimeout | AttemptError::BackendTimeout | AttemptError::BackendRemoved,
+            )) => ConnectionAction::Reset,
+            Ok(Outcome::Interrupted(_)) if self.framing == Framing::UntilClose => ConnectionAction::Reset,
+            Ok(Outcome::Interrupted(_) | Outcome::ClientGone | Outcome::Refused) => ConnectionAction::Close,
+            Ok(Outcome::Upgraded(switched)) => {
+                let (backend, lease) = *switched;
+                let ahead = Bytes::copy_from_slice(self.input.filled());
+                self.input = Input::default();
+                let (tunnel, shared) = (Tunnel { backend, lease }, &client.worker.shared);
+                Box::pin(tunnel.run(shared, client.peer, &mut self.stream, ahead)).await;
+                ConnectionAction::Close
+            }
+            Err(page) => {
+                let (page, location) = client.redirect(page, &request);
+                let body = client.page_body(page, Some(&request));
+                request.log(|entry| entry.set_page(page.status(), body.text.len()));
+                // In a box, since pages are rare and their futures are large.
+                Box::pin(self.send_page(page, body, location.as_deref(), request.is_head)).await
+            }
+        }
+    }
+
+    /// Answers a malformed request, then closes the connection: it is unclear where the next request would begin.
+    async fn refuse(&mut self, page: Page) -> ConnectionAction {
+        self.keeps_alive = false;
+        let is_head = self.input.filled().starts_with(b"HEAD ");
+        self.send_page(page, self.client.page_body(page, None), None, is_head).await
+    }
+
+    /// Sends a page. `location` is the target of a redirect.
+    async fn send_page(
+        &mut self,
+        page: Page,
+        body: PageBody,
+        location: Option<&str>,
+        is_head: bool,
+    ) -> ConnectionAction {
+        self.client.worker.count(page);
+        self.keeps_alive &= self.body.is_done() && !page.closes_connection() && !self.client.worker.is_draining();
+        let connection = self.connection_field();
+        self.client.count_response(page.status());
+        let fields = [("location", location), (HSTS, self.client.hsts()), (REQUEST_ID, body.request_id.as_deref())];
+        page.write(&body, is_head, connection, &fields, self.output.bytes());
+        let deadline = Instant::now() + self.client.config.timeouts.body_progress;
+        let flushed = poll_fn(|cx| match self.poll_flush(cx) {
+            Poll::Pending => self.alarm.poll(cx, deadline).map(|()| false),
+            Poll::Ready(flushed) => Poll::Ready(flushed.is_ok()),
+        });
+        if !flushed.await {
+            return ConnectionAction::Close;
+        }
+        if self.keeps_alive {
+            return self.keep();
+        }
+        self.close().await
+    }
+
+    /// Tells the client that nothing more follows.
+    async fn close(&mut self) -> ConnectionAction {
+        let closing = poll_fn(|cx| Pin::new(&mut self.stream).poll_shutdown(cx));
+        match tokio::time::timeout(CLOSE_MAX, closing).await {
+            Ok(Ok(())) => ConnectionAction::Linger,
+            _ => ConnectionAction::Close,
+        }
+    }
+
+    /// Reads what the client still sends before the connection is closed. See [`ConnectionAction::Linger`].
+    async fn linger(&mut self) {
+        let pause_max = if self.body.is_done() { CLOSE_MAX } else { UPLOAD_PAUSE_MAX };
+        discard(pause_max, |cx| {
+            self.input.consume(self.input.filled().len());
+            self.input.poll_fill(cx, &mut self.stream).map(|read| read.unwrap_or(0))
+        })
+        .await;
+    }
+
+    /// Returns the `Connection` field of the response.
+    fn connection_field(&self) -> ConnectionField {
+        match (self.keeps_alive, self.is_http11) {
+            (false, _) => ConnectionField::Close,
+            (true, true) => ConnectionField::None,
+            (true, false) => ConnectionField::KeepAlive,
+        }
+    }
+}
+
+/// Whether the connection has failed, for example by a reset. Does not notice a client that has only stopped sending.
+fn is_broken(stream: &Stream) -> bool {
+    let mut sockets = [PollFd::new(stream.tcp(), PollFlags::empty())];
+    poll(&mut sockets, Some(&Timespec::default())).is_ok_and(|found| found > 0)
+}
+
+impl Downstream for Connection {
+    fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<Result<&[u8], AttemptError>> {
+        let ready = loop {
+            let ready = self.body.ready(&mut self.input).map_err(AttemptError::InvalidRequestBody)?;
+            if ready > 0 || self.body.is_done() {
+                break ready;
+            }
+            match ready!(self.input.poll_fill(cx, &mut self.stream)) {
+                Ok(1..) => self.awaits_continue = false,
+                Ok(0) | Err(_) => return Poll::Ready(Err(AttemptError::ClientGone)),
+            }
+        };
+        Poll::Ready(Ok(self.input.filled().get(..ready).unwrap_or_default()))
+    }
+
+    fn consume_body(&mut self, count: usize) {
+        self.body.consume(&mut self.input, count);
+        self.input.release();
+    }
+
+    fn is_body_done(&self) -> bool {
+        self.body.is_done()
+    }
+
+    fn awaits_continue(&self) -> bool {
+        self.awaits_continue
+    }
+
+    fn poll_client_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        // Further requests that arrive in the meantime are kept, as far as the buffer has room.
+        while !self.input.is_full() {
+            if let Ok(0) | Err(_) = ready!(self.input.poll_fill(cx, &mut self.stream)) {
+                return Poll::Ready(());
+            }
+        }
+        self.poll_client_reset(cx)
+    }
+
+    fn poll_client_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        loop {
+            let check_at = *self.check_at.get_or_insert_with(|| Instant::now() + CHECK_INTERVAL);
+            ready!(self.alarm.poll(cx, check_at));
+            self.check_at = None;
+            if is_broken(&self.stream) {
+                return Poll::Ready(());
+            }
+        }
+    }
+
+    fn send_interim(&mut self, head: &ResponseHead<'_, '_>) {
+        // HTTP/1.0 has no interim responses.
+        if self.is_http11 {
+            self.awaits_continue &= head.status != 100;
+            write_response(head, Length::None, ConnectionField::None, None, |_| {}, self.output.bytes());
+        }
+    }
+
+    fn begin_response(&mut self, head: &ResponseHead<'_, '_>, length: Length) -> Output {
+        self.client.count_response(head.status);
+        let is_http11 = self.is_http11;
+        let (declared, framing, output) = match (length, head.length) {
+            // Responses to HEAD, and those with status 304, declare the length of another response.
+            (Length::None, Length::Known(_)) if head.status != 204 => (head.length, Framing::Unchanged, Output::Plain),
+            (Length::None, _) => (Length::None, Framing::Unchanged, Output::Plain),
+            (Length::Known(_), _) => (length, Framing::Unchanged, Output::Plain),
+            (Length::Chunked, _) if is_http11 => (length, Framing::Unchanged, Output::Framed),
+            (Length::UntilClose, _) if is_http11 => (Length::Chunked, Framing::Chunks, Output::Plain),
+            (Length::Chunked | Length::UntilClose, _) => (Length::None, Framing::UntilClose, Output::Plain),
+        };
+        self.framing = framing;
+        if framing == Framing::UntilClose {
+            // If the connection ends too early, the client must not take that for the end of the body.
+            reset_on_close(self.stream.tcp());
+        }
+        // If the request's body is incomplete, its rest may never arrive.
+        let can_keep = self.body.is_done() && framing != Framing::UntilClose && !self.client.worker.is_draining();
+        self.keeps_alive &= can_keep;
+        let connection = self.connection_field();
+        write_response(head, declared, connection, self.client.hsts(), put_date, self.output.bytes());
+        output
+    }
+
+    fn send_upgrade(&mut self, head: &ResponseHead<'_, '_>) {
+        self.client.count_response(head.status);
+        self.framing = Framing::Unchanged;
+        write_response(head, Length::None, ConnectionField::Upgrade, None, |_| {}, self.output.bytes());
+    }
+
+    fn poll_send(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let room = BUFFER_BYTES.saturating_sub(self.output.len());
+        if self.framing == Framing::Chunks {
+            if room == 0 {
+                ready!(self.poll_flush(cx))?;
+            }
+            put_chunk(self.output.bytes(), bytes);
+            let _ = self.poll_flush(cx)?;
+            return Poll::Ready(Ok(bytes.len()));
+        }
+        if self.output.len() == 0 {
+            return Pin::new(&mut self.stream).poll_write(cx, bytes);
+        }
+        // Append to the head, so that both are written at once.
+        let count = bytes.len().min(room);
+        if count == 0 {
+            ready!(self.poll_flush(cx))?;
+            return Pin::new(&mut self.stream).poll_write(cx, bytes);
+        }
+        self.output.bytes().extend_from_slice(&bytes[..count]);
+        let _ = self.poll_flush(cx)?;
+        Poll::Ready(Ok(count))
+    }
+
+    fn poll_socket(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<&TcpStream>>> {
+        if self.framing == Framing::Chunks || self.stream.plain().is_none() {
+            return Poll::Ready(Ok(None));
+        }
+        ready!(self.poll_flush(cx))?;
+        Poll::Ready(Ok(self.stream.plain()))
+    }
+
+    fn has_written(&mut self) -> bool {
+        self.output.has_written()
+    }
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.output.poll_write(cx, &mut self.stream))?;
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_finish(&mut self, cx: &mut Context<'_>, trailers: &[u8]) -> Poll<io::Result<()>> {
+        if self.framing == Framing::Chunks {
+            // `trailers` are valid lines.
+            let out = self.output.bytes();
+            out.extend_from_slice(b"0\r\n");
+            out.extend_from_slice(trailers);
+            out.extend_from_slice(b"\r\n");
+            self.framing = Framing::Unchanged;
+        }
+        ready!(self.poll_flush(cx))?;
+        if self.framing == Framing::UntilClose {
+            end_on_close(self.stream.tcp());
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_deadline(&mut self, cx: &mut Context<'_>, deadline: Instant) -> Poll<()> {
+        self.alarm.poll(cx, deadline)
+    }
+}
+
+impl Page {
+    /// Appends the page as a response. Those of `fields` that have a value are added to its own.
+    fn write(
+        self,
+        body: &PageBody,
+        is_head: bool,
+        connection: ConnectionField,
+        fields: &[(&str, Option<&str>)],
+        out: &mut Vec<u8>,
+    ) {
+        out.extend_from_slice(format!("HTTP/1.1 {} {}\r\n", self.status(), self.reason()).as_bytes());
+        put_field(out, b"content-type", body.content_type.as_bytes());
+        out.extend_from_slice(b"content-length: ");
+        put_decimal(out, body.text.len() as u64);
+        out.extend_from_slice(b"\r\n");
+        put_date(out);
+        for (name, value) in fields.iter().filter_map(|(name, value)| Some((*name, (*value)?))).chain(self.field()) {
+            put_field(out, name.as_bytes(), value.as_bytes());
+        }
+        match connection {
+            ConnectionField::None | ConnectionField::Upgrade => {}
+            ConnectionField::KeepAlive => put_field(out, b"connection", b"keep-alive"),
+            ConnectionField::Close => put_field(out, b"connection", b"close"),
+        }
+        out.extend_from_slice(b"\r\n");
+        if !is_head {
+            out.extend_from_slice(body.text.as_bytes());
+        }
+    }
+}

@@ -1,0 +1,298 @@
+//! Serves a client's connection. Each request is a task of its own.
+
+pub(crate) mod send_budget;
+pub(crate) mod session;
+pub(crate) mod stream;
+pub(crate) mod validate;
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use h2::server::{Builder, Connection, SendResponse};
+use h2::{Reason, RecvStream};
+use http::Request;
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::time::{Instant, Sleep};
+
+use crate::forward::attempt::Client;
+use crate::forward::http2::field_bytes;
+use crate::http2::frames::FRAME_BYTES_MAX;
+use crate::http2::receive_window::STREAM_BYTES_MIN;
+use crate::http2::wire::{SMALL_FRAMES_BUDGET, Wire};
+use crate::io::alarm::Alarm;
+use crate::io::notify::Notified;
+use crate::io::stream::{Stream, reset_on_close};
+use crate::limit::idle::IdleClient;
+use crate::server::http2::send_budget::Piece;
+use crate::server::http2::session::{OpenRequest, Session, WINDOW_BYTES};
+use crate::server::http2::stream::Exchange;
+use crate::server::http2::validate::Refusal;
+use crate::settings::Config;
+
+/// Maximum number of requests in progress.
+const STREAMS_MAX: u32 = 100;
+/// Maximum number of bytes that wait to be sent on one stream.
+const SEND_BUFFER_BYTES: usize = 64 * 1024;
+/// Maximum number of streams that the client has reset before the proxy has accepted them. A browser cancels all requests
+/// of a page at once when its user moves on. `Meter` counts them too.
+const EARLY_RESETS_MAX: usize = 200;
+/// How often the proxy checks whether the large window of an idle client takes memory that others need.
+const WINDOW_CHECK: Duration = Duration::from_secs(1);
+/// Maximum number of streams that `h2` has reset because the client broke the protocol on them.
+const LOCAL_RESETS_MAX: usize = 200;
+/// How long, and how many bytes, the proxy reads from a client that still sends when its connection is to be closed.
+const LINGER: (Duration, usize) = (Duration::from_secs(1), 64 * 1024);
+
+/// Serves a client's connection until it ends. `ahead` contains the bytes that were already read, beginning with the
+/// preface.
+pub(crate) async fn serve(client: Rc<Client>, stream: Stream, ahead: Bytes) {
+    let wire = Wire::to_client(stream, ahead);
+    let session = Rc::new(Session::new(client, wire.clone()));
+    let limit = session.client.config.timeouts.header;
+    let handshake = builder(&session.client.config).handshake::<_, Piece>(wire.clone());
+    let end = match tokio::time::timeout(limit, handshake).await {
+        Ok(Ok(connection)) => Box::pin(drive(connection, &session)).await,
+        Ok(Err(_)) => ConnectionEnd::Finished,
+        Err(_) => return,
+    };
+    match end {
+        ConnectionEnd::Finished => linger(&wire).await,
+        ConnectionEnd::ClientGone => {}
+        ConnectionEnd::TimedOut => wire.with_stream(|stream| reset_on_close(stream.tcp())),
+    }
+}
+
+fn builder(config: &Config) -> Builder {
+    let mut builder = Builder::new();
+    builder
+        .initial_window_size(STREAM_BYTES_MIN)
+        .initial_connection_window_size(WINDOW_BYTES)
+        .max_frame_size(FRAME_BYTES_MAX)
+        .data_frame_budget(SMALL_FRAMES_BUDGET)
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_header_list_size(u32::try_from(config.limits.header_bytes).unwrap_or(u32::MAX))
+        .max_send_buffer_size(SEND_BUFFER_BYTES)
+        .max_pending_accept_reset_streams(EARLY_RESETS_MAX)
+        .max_local_error_reset_streams(Some(LOCAL_RESETS_MAX));
+    builder
+}
+
+/// How a connection ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ConnectionEnd {
+    /// The protocol was ended in order.
+    Finished,
+    /// The client has closed or reset the connection.
+    ClientGone,
+    /// The client did not react to the end of the protocol in time.
+    TimedOut,
+}
+
+/// Runs a connection: accepts requests, enforces timeouts, and tells the client when the proxy is draining.
+async fn drive(connection: Connection<Wire, Piece>, session: &Rc<Session>) -> ConnectionEnd {
+    let mut driver = Driver {
+        connection,
+        session: Rc::clone(session),
+        draining: Notified::new(&session.client.worker.drain_started),
+        idle_client: IdleClient::new(&session.client.worker.idle_clients, session.client.peer.ip()),
+        draining_since: None,
+        has_accepted: false,
+        since: Instant::now(),
+        shut_down_at: None,
+        alarm: Alarm::boxed(Instant::now() + session.client.config.timeouts.header),
+    };
+    poll_fn(|cx| driver.poll(cx)).await
+}
+
+struct Driver {
+    connection: Connection<Wire, Piece>,
+    session: Rc<Session>,
+    draining: Notified,
+    idle_client: IdleClient,
+    /// When the client was told that the proxy drains.
+    draining_since: Option<Instant>,
+    /// Whether the client has sent a request.
+    has_accepted: bool,
+    since: Instant,
+    /// When the proxy has sent `GOAWAY` because it ends the connection.
+    shut_down_at: Option<Instant>,
+    alarm: Alarm<Box<Sleep>>,
+}
+
+impl Driver {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<ConnectionEnd> {
+        self.draining.register(cx);
+        self.session.wire.begin_turn();
+        let announce = |size| self.connection.set_initial_window_size(size).is_ok();
+        if let Some(size) = self.session.window.announce(0, announce) {
+            self.connection.set_target_window_size(size);
+        }
+        loop {
+            if let Poll::Ready(end) = self.poll_connection(cx) {
+                return Poll::Ready(end);
+            }
+            if self.must_announce_drain() {
+                self.draining_since = Some(Instant::now());
+                self.connection.graceful_shutdown();
+                continue;
+            }
+            if let (Some(reason), None) = (self.session.wire.violation(), self.shut_down_at) {
+                self.shut_down(reason);
+                continue;
+            }
+            if self.must_make_way(cx) || self.must_free_memory() {
+                self.shut_down(Reason::NO_ERROR);
+                continue;
+            }
+            let (deadline, check_at) = (self.deadline(), Instant::now() + WINDOW_CHECK);
+            let has_check = self.holds_idle_memory() && check_at < deadline;
+            ready!(self.alarm.poll(cx, if has_check { check_at } else { deadline }));
+            if has_check {
+                continue;
+            }
+            if self.shut_down_at.is_some() {
+                return Poll::Ready(ConnectionEnd::TimedOut);
+            }
+            let is_idle = self.session.open.get() == 0;
+            self.shut_down(if is_idle { Reason::NO_ERROR } else { Reason::ENHANCE_YOUR_CALM });
+        }
+    }
+
+    /// Whether memory is reserved for uploads although the client has no request in progress.
+    fn holds_idle_memory(&self) -> bool {
+        let session = &self.session;
+        self.shut_down_at.is_none() && session.window.is_large() && session.open.get() == 0 && session.budget.is_empty()
+    }
+
+    /// Whether to close the connection because the memory for its large window is short. The window of a connection cannot be
+    /// taken back, and an idle client can connect again.
+    fn must_free_memory(&self) -> bool {
+        self.holds_idle_memory()
+            && self.session.idle_since.get().elapsed() >= WINDOW_CHECK
+            && self.session.client.worker.shared.body_memory.receiving.is_short()
+    }
+
+    /// Whether to tell the client that the proxy drains. A client that has connected since gets an answer to its first
+    /// request before: it would otherwise connect again and again.
+    fn must_announce_drain(&self) -> bool {
+        let began = self.session.client.worker.draining_since.get();
+        self.draining_since.is_none() && began.is_some_and(|began| self.has_accepted || self.since < began)
+    }
+
+    /// Whether to close the connection to make room for another client. It must have no request in progress.
+    fn must_make_way(&mut self, cx: &Context<'_>) -> bool {
+        if self.shut_down_at.is_some() || self.session.open.get() > 0 || !self.session.budget.is_empty() {
+            self.idle_client.set_busy();
+            return false;
+        }
+        let must_close = self.idle_client.must_close();
+        if !must_close {
+            self.idle_client.set_idle(cx, self.session.idle_since.get());
+        }
+        must_close
+    }
+
+    fn shut_down(&mut self, reason: Reason) {
+        self.shut_down_at = Some(Instant::now());
+        self.connection.abrupt_shutdown(reason);
+    }
+
+    /// Lets `h2` read and write, and accepts requests. Ready when the connection has ended.
+    fn poll_connection(&mut self, cx: &mut Context<'_>) -> Poll<ConnectionEnd> {
+        let end = |result: Result<(), h2::Error>| match result {
+            Err(error) if error.is_io() => ConnectionEnd::ClientGone,
+            Ok(()) | Err(_) => ConnectionEnd::Finished,
+        };
+        if self.shut_down_at.is_some() {
+            return self.connection.poll_closed(cx).map(end);
+        }
+        loop {
+            let has_room = self.session.poll_room(cx).is_ready();
+            self.session.wire.set_paused(!has_room);
+            if !has_room {
+                // Requests that have already arrived wait in `h2`.
+                return self.connection.poll_closed(cx).map(end);
+            }
+            match ready!(self.connection.poll_accept(cx)) {
+                Some(Ok((request, respond))) => {
+                    self.has_accepted = true;
+                    accept(&self.session, request, respond);
+                }
+                Some(Err(error)) => return Poll::Ready(end(Err(error))),
+                None => return Poll::Ready(end(Ok(()))),
+            }
+        }
+    }
+
+    /// Returns when to end the connection, or when to reset it if the client was already told that it ends.
+    fn deadline(&self) -> Instant {
+        let timeouts = &self.session.client.config.timeouts;
+        if let Some(shut_down_at) = self.shut_down_at {
+            return shut_down_at + LINGER.0;
+        }
+        let budget = &self.session.budget;
+        let written = budget.last_progress().unwrap_or(self.since);
+        let idle_since = self.session.idle_since.get().max(written);
+        let mut deadline = match self.session.open.get() {
+            // Parts of responses still wait to be written.
+            _ if !budget.is_empty() => written + timeouts.body_progress,
+            0 => idle_since + timeouts.idle,
+            // Requests have their own timeouts. Look again later.
+            _ => Instant::now() + timeouts.idle,
+        };
+        if let (Some(end), 0, true) =
+            (self.session.client.worker.drain_deadline(idle_since), self.session.open.get(), budget.is_empty())
+        {
+            deadline = deadline.min(end);
+        }
+        if !self.session.wire.has_settings() {
+            deadline = deadline.min(self.since + timeouts.header);
+        }
+        if let Some(since) = self.session.wire.header_block_since() {
+            deadline = deadline.min(since + timeouts.header);
+        }
+        deadline
+    }
+}
+
+/// Starts the task for a request.
+fn accept(session: &Rc<Session>, request: Request<RecvStream>, respond: SendResponse<Piece>) {
+    session.client.worker.shared.counters.requests.inc();
+    let (parts, body) = request.into_parts();
+    let host_bytes = parts.uri.authority().map_or(0, |host| host.as_str().len());
+    let target_bytes = parts.uri.path_and_query().map_or(0, |target| target.as_str().len());
+    let bytes = field_bytes(&parts.headers) + host_bytes + target_bytes;
+    match Exchange::new(OpenRequest::new(session, bytes), &parts, body, respond) {
+        Ok((exchange, request)) => {
+            session.wire.with_meter(|meter| meter.count_accepted(bytes));
+            drop(tokio::task::spawn_local(stream::run(exchange, request)));
+        }
+        Err(Refusal::Malformed) => session.wire.count_cancelled(),
+        // Answered, like a request that a backend refuses.
+        Err(Refusal::Page(_)) => session.wire.with_meter(|meter| meter.count_answered(bytes)),
+    }
+}
+
+/// Reads a little more from the client before the connection is closed. If the client is still sending, an immediate
+/// close causes a reset, and the client could lose the last responses.
+async fn linger(wire: &Wire) {
+    let (time, bytes_max) = LINGER;
+    let mut left = bytes_max;
+    let reading = pin!(poll_fn(|cx| {
+        let mut room = [0; 4096];
+        loop {
+            let mut room = ReadBuf::new(&mut room);
+            let read = wire.with_stream(|stream| Pin::new(stream).poll_read(cx, &mut room));
+            let count = room.filled().len();
+            match ready!(read) {
+                Ok(()) if count > 0 && count < left => left -= count,
+                _ => return Poll::Ready(()),
+            }
+        }
+    }));
+    let _ = tokio::time::timeout(time, reading).await;
+}

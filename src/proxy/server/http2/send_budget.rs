@@ -1,0 +1,216 @@
+//! Limits how many bytes of responses are buffered for one client connection, all streams together.
+//!
+//! Otherwise, a client could request a hundred long bodies over one connection, read none of them, and cost as much
+//! memory as many connections.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use bytes::{Buf, Bytes};
+use tokio::time::Instant;
+
+use crate::limit::body_memory::BodyMemory;
+
+/// Maximum number of bytes that `h2` holds for writing: enough to keep a fast client busy.
+const SEND_BYTES_MAX: usize = 192 * 1024;
+/// Limit for bytes that were read for streams which cannot send. The closer their number comes, the less is read at
+/// once.
+const HELD_BYTES_MAX: usize = 256 * 1024;
+/// How many bytes of both kinds a connection may always hold.
+const BYTES_MIN: usize = 8 * 1024;
+/// Each connection may hold this part of the memory that is free for bodies.
+const MEMORY_PART: usize = 32;
+
+/// Counts the bytes that `h2` holds for writing, and the bytes that were read for streams which cannot send now.
+pub(crate) struct SendBudget {
+    memory: Arc<BodyMemory>,
+    /// Bytes beyond [`BYTES_MIN`].
+    reserved: Cell<usize>,
+    bytes: Cell<usize>,
+    held: Cell<usize>,
+    /// When bytes were last handed to `h2` or written.
+    moved: Cell<Option<Instant>>,
+    waiting: RefCell<Vec<Waker>>,
+}
+
+impl SendBudget {
+    pub(crate) fn new(memory: &Arc<BodyMemory>) -> Self {
+        Self {
+            memory: Arc::clone(memory),
+            reserved: Cell::new(0),
+            bytes: Cell::new(0),
+            held: Cell::new(0),
+            moved: Cell::new(None),
+            waiting: RefCell::default(),
+        }
+    }
+
+    /// Returns the present limit for bytes that `h2` holds.
+    fn limit(&self) -> usize {
+        (self.memory.sending.free() / MEMORY_PART).clamp(BYTES_MIN, SEND_BYTES_MAX)
+    }
+
+    /// Sets one of the two counters.
+    fn set(&self, counter: &Cell<usize>, bytes: usize) {
+        counter.set(bytes);
+        let needed = (self.bytes.get() + self.held.get()).saturating_sub(BYTES_MIN);
+        self.memory.sending.update(self.reserved.replace(needed), needed);
+    }
+
+    /// Ready when more bytes may be handed to `h2`.
+    pub(crate) fn poll_room(&self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.bytes.get() < self.limit() {
+            return Poll::Ready(());
+        }
+        let mut waiting = self.waiting.borrow_mut();
+        if !waiting.iter().any(|waker| waker.will_wake(cx.waker())) {
+            waiting.push(cx.waker().clone());
+        }
+        Poll::Pending
+    }
+
+    /// Returns how much of a body may be read at once, after [`Self::poll_room`] was ready: a quarter of the rest, so
+    /// that a dozen blocked streams still leave full reads to others.
+    pub(crate) fn room(&self) -> usize {
+        (HELD_BYTES_MAX.saturating_sub(self.held.get()) / 4).min(self.limit())
+    }
+
+    /// Like [`Self::room`], for the read of a response's head. That takes place even without room, and brings the
+    /// beginning of the body along, so the result is lower.
+    pub(crate) fn head_room(&self) -> usize {
+        self.limit().saturating_sub(self.bytes.get() + self.held.get()) / 2
+    }
+
+    /// Whether everything was written.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.bytes.get() == 0
+    }
+
+    /// Returns when bytes were last handed to `h2` or written, if ever.
+    pub(crate) fn last_progress(&self) -> Option<Instant> {
+        self.moved.get()
+    }
+
+    fn give_back(&self, bytes: usize) {
+        let left = self.bytes.get().saturating_sub(bytes);
+        self.set(&self.bytes, left);
+        if left < self.limit() / 2 {
+            self.waiting.take().into_iter().for_each(Waker::wake);
+        }
+    }
+}
+
+/// Bytes that were read for one stream and cannot be sent yet. They limit how much other streams read, not how much
+/// they send.
+pub(crate) struct BlockedBytes {
+    bytes: usize,
+    budget: Rc<SendBudget>,
+}
+
+impl BlockedBytes {
+    pub(crate) fn new(budget: &Rc<SendBudget>) -> Self {
+        Self { bytes: 0, budget: Rc::clone(budget) }
+    }
+
+    /// Updates the number of bytes.
+    pub(crate) fn set(&mut self, bytes: usize) {
+        let others = self.budget.held.get() - std::mem::replace(&mut self.bytes, bytes);
+        self.budget.set(&self.budget.held, others + bytes);
+    }
+}
+
+impl Drop for BlockedBytes {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// A piece of a body that was handed to `h2`. It counts until it was written or dropped.
+pub(crate) struct Piece {
+    bytes: Bytes,
+    counted: usize,
+    budget: Rc<SendBudget>,
+}
+
+impl Piece {
+    pub(crate) fn new(bytes: Bytes, budget: &Rc<SendBudget>) -> Self {
+        let counted = bytes.len();
+        budget.set(&budget.bytes, budget.bytes.get() + counted);
+        budget.moved.set(Some(Instant::now()));
+        Self { bytes, counted, budget: Rc::clone(budget) }
+    }
+}
+
+impl Buf for Piece {
+    fn remaining(&self) -> usize {
+        self.bytes.remaining()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        self.bytes.chunk()
+    }
+
+    fn advance(&mut self, count: usize) {
+        self.bytes.advance(count);
+        self.budget.moved.set(Some(Instant::now()));
+    }
+}
+
+impl Drop for Piece {
+    fn drop(&mut self) {
+        self.budget.give_back(self.counted);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn written_bytes_make_room() {
+        let memory = Arc::default();
+        let budget = Rc::new(SendBudget::new(&memory));
+        let mut cx = Context::from_waker(Waker::noop());
+        let pieces: Vec<Piece> = (0..)
+            .map_while(|_| {
+                budget.poll_room(&mut cx).is_ready().then(|| Piece::new(Bytes::from_static(&[0; 16384]), &budget))
+            })
+            .collect();
+        assert_eq!(pieces.len(), 12);
+        assert_eq!((budget.room(), budget.head_room()), (HELD_BYTES_MAX / 4, 0));
+        drop(pieces);
+        // Each stream may hold a quarter of the rest, and none of them keeps the others from sending.
+        assert_eq!(budget.head_room(), SEND_BYTES_MAX / 2);
+        let mut held: Vec<BlockedBytes> = (0..3).map(|_| BlockedBytes::new(&budget)).collect();
+        let rooms = held.iter_mut().map(|held| {
+            let room = budget.room();
+            held.set(room);
+            room
+        });
+        assert_eq!(rooms.collect::<Vec<_>>(), [65_536, 49_152, 36_864]);
+        assert!(budget.poll_room(&mut cx).is_ready());
+        held[1].set(10);
+        drop(held);
+        assert_eq!(budget.room(), HELD_BYTES_MAX / 4);
+        assert!(budget.poll_room(&mut cx).is_ready() && budget.bytes.get() == 0 && budget.waiting.borrow().is_empty());
+    }
+
+    #[test]
+    fn connections_hold_less_while_memory_is_short() {
+        let memory = Arc::<BodyMemory>::default();
+        let mut cx = Context::from_waker(Waker::noop());
+        let all_memory = memory.sending.free();
+        let fill = |budget: Rc<SendBudget>| {
+            let piece = || Piece::new(Bytes::from_static(&[0; 16384]).slice(..budget.room().min(16384)), &budget);
+            (0..).map_while(|_| budget.poll_room(&mut cx).is_ready().then(piece)).collect::<Vec<Piece>>()
+        };
+        let pieces: Vec<Vec<Piece>> = (0..1000).map(|_| Rc::new(SendBudget::new(&memory))).map(fill).collect();
+        assert_eq!((pieces[0].len(), pieces[999].len()), (12, 1));
+        let bytes: usize = pieces.iter().flatten().map(Piece::remaining).sum();
+        assert!(bytes <= all_memory + 1000 * BYTES_MIN, "{bytes}");
+        drop(pieces);
+        assert_eq!(memory.sending.free(), all_memory);
+    }
+}

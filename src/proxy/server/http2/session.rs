@@ -1,0 +1,146 @@
+//! State that all streams of a client's connection share.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use crate::forward::attempt::Client;
+use crate::http2::receive_window::ReceiveWindow;
+use crate::http2::wire::Wire;
+use crate::server::http2::send_budget::SendBudget;
+
+/// How many bytes a client may send, on all streams together, before they were forwarded.
+pub(crate) const WINDOW_BYTES: u32 = 512 * 1024;
+/// Length of all heads that wait for a backend at which nothing more is read from the client. These heads can be sent without
+/// the client's help, so the connection cannot get stuck. Heads whose body is received first do not count.
+const WAITING_BYTES_MAX: usize = 256 * 1024;
+/// Length of all heads that may always be kept after a backend got them, in case another backend must get them too. More
+/// are kept while there is memory.
+const KEPT_BYTES_MIN: usize = 256 * 1024;
+
+/// A client's connection.
+pub(crate) struct Session {
+    pub(crate) client: Rc<Client>,
+    pub(crate) wire: Wire,
+    pub(crate) budget: Rc<SendBudget>,
+    pub(crate) window: Rc<ReceiveWindow>,
+    /// Number of requests in progress.
+    pub(crate) open: Cell<usize>,
+    pub(crate) idle_since: Cell<Instant>,
+    /// Length of all heads that no backend has yet.
+    waiting_bytes: Cell<usize>,
+    /// Length of all heads that are kept for another attempt.
+    kept_bytes: Cell<usize>,
+    /// Wakes the task that reads from the client.
+    reader: RefCell<Option<Waker>>,
+    /// Lets one request at a time connect to a backend while connections are short.
+    pub(crate) turn: Semaphore,
+}
+
+impl Session {
+    pub(crate) fn new(client: Rc<Client>, wire: Wire) -> Self {
+        let memory = &client.worker.shared.body_memory;
+        Self {
+            budget: Rc::new(SendBudget::new(memory)),
+            window: Rc::new(ReceiveWindow::of_client(memory, WINDOW_BYTES)),
+            client,
+            wire,
+            open: Cell::new(0),
+            idle_since: Cell::new(Instant::now()),
+            waiting_bytes: Cell::new(0),
+            kept_bytes: Cell::new(0),
+            reader: RefCell::new(None),
+            turn: Semaphore::new(1),
+        }
+    }
+
+    /// Ready when another request may be accepted.
+    pub(crate) fn poll_room(&self, cx: &Context<'_>) -> Poll<()> {
+        if self.waiting_bytes.get() < WAITING_BYTES_MAX {
+            return Poll::Ready(());
+        }
+        *self.reader.borrow_mut() = Some(cx.waker().clone());
+        Poll::Pending
+    }
+
+    fn set_kept_bytes(&self, bytes: usize) {
+        let before = self.kept_bytes.replace(bytes);
+        let reserved = |kept: usize| kept.saturating_sub(KEPT_BYTES_MIN);
+        self.client.worker.shared.body_memory.receiving.update(reserved(before), reserved(bytes));
+    }
+}
+
+/// Where the head of a request is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Head {
+    /// No backend has it yet.
+    Waiting,
+    /// A backend has it, and the proxy keeps it for another attempt.
+    Kept,
+    Freed,
+}
+
+/// A request in progress. It counts until it is dropped.
+pub(crate) struct OpenRequest {
+    pub(crate) session: Rc<Session>,
+    /// Length of its head.
+    pub(crate) header_bytes: usize,
+    head: Head,
+    /// How many other requests were in progress when this one arrived.
+    pub(crate) others: usize,
+}
+
+impl OpenRequest {
+    pub(crate) fn new(session: &Rc<Session>, header_bytes: usize) -> Self {
+        let others = session.open.get();
+        session.open.set(others + 1);
+        session.waiting_bytes.set(session.waiting_bytes.get() + header_bytes);
+        Self { session: Rc::clone(session), header_bytes, head: Head::Waiting, others }
+    }
+
+    /// Records that a backend has the head. Returns whether it may be kept for another attempt.
+    pub(crate) fn head_sent(&mut self) -> bool {
+        if self.head == Head::Waiting {
+            self.head_freed();
+            let session = &self.session;
+            let kept = session.kept_bytes.get() + self.header_bytes;
+            if kept <= KEPT_BYTES_MIN
+                || self.header_bytes <= session.client.worker.shared.body_memory.receiving.free() / 2
+            {
+                session.set_kept_bytes(kept);
+                self.head = Head::Kept;
+            }
+        }
+        self.head == Head::Kept
+    }
+
+    /// Records that the proxy does not have the head any more.
+    pub(crate) fn head_freed(&mut self) {
+        let session = &self.session;
+        match std::mem::replace(&mut self.head, Head::Freed) {
+            Head::Waiting => {
+                session.waiting_bytes.set(session.waiting_bytes.get() - self.header_bytes);
+                if let Some(reader) = session.reader.take() {
+                    reader.wake();
+                }
+            }
+            Head::Kept => session.set_kept_bytes(session.kept_bytes.get() - self.header_bytes),
+            Head::Freed => {}
+        }
+    }
+}
+
+impl Drop for OpenRequest {
+    fn drop(&mut self) {
+        self.head_freed();
+        let session = &self.session;
+        session.open.set(session.open.get() - 1);
+        session.idle_since.set(Instant::now());
+        if std::thread::panicking() {
+            session.client.worker.shared.counters.panics.inc();
+        }
+    }
+}

@@ -1,0 +1,476 @@
+//! Serves one request of a client.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::io;
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use h2::server::SendResponse;
+use h2::{Reason, RecvStream, SendStream};
+use http::header::{CONTENT_LENGTH, DATE};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, request};
+use tokio::time::{Instant, Sleep};
+
+use crate::forward;
+use crate::forward::Outcome;
+use crate::forward::attempt::{AttemptError, Downstream, OtherRequests};
+use crate::forward::http2::read_lines;
+use crate::http::chunked::{Output, put_chunk, put_end};
+use crate::http::date::put_date;
+use crate::http::head::{Length, ResponseHead};
+use crate::http::page::Page;
+use crate::http::page_body::PageBody;
+use crate::http::request::Request;
+use crate::http::request_id::REQUEST_ID;
+use crate::http::write::{HSTS, put_response_fields};
+use crate::http2::frames::PIECE_BYTES;
+use crate::http2::incoming_body::IncomingBody;
+use crate::io::alarm::Alarm;
+use crate::io::buffer::consume;
+use crate::io::discard::{UPLOAD_PAUSE_MAX, discard};
+use crate::server::http2::send_budget::{BlockedBytes, Piece};
+use crate::server::http2::session::{OpenRequest, Session};
+use crate::server::http2::validate;
+use crate::server::http2::validate::Refusal;
+
+/// Maximum length of trailers, as for HTTP/1.1.
+const TRAILER_BYTES_MAX: usize = 8 * 1024;
+
+/// Answers a request with the response of a backend or with a page.
+pub(crate) async fn run(mut exchange: Exchange, mut request: Box<Request>) {
+    let session = Rc::clone(&exchange.open.session);
+    // The client has already cancelled the request.
+    if poll_fn(|cx| Poll::Ready(exchange.poll_reset(cx).is_ready())).await {
+        return;
+    }
+    if exchange.may_have_body && exchange.wait_for_body(&mut request).await.is_err() {
+        return;
+    }
+    let others = Some(OtherRequests { count: exchange.open.others, turn: &session.turn });
+    let body = Rc::clone(&exchange.body);
+    let answered = {
+        // Always receive the body, even while connecting to a backend: see `incoming_body`.
+        let mut answering = pin!(forward::answer(&session.client, others, &mut exchange, &mut request));
+        poll_fn(|cx| {
+            body.borrow_mut().fill(cx);
+            answering.as_mut().poll(cx)
+        })
+        .await
+    };
+    match answered {
+        Ok(Outcome::Complete) => {}
+        Ok(Outcome::Interrupted(AttemptError::InvalidRequestBody(_))) => return exchange.reset(Reason::PROTOCOL_ERROR),
+        Ok(Outcome::Interrupted(AttemptError::ClientGone) | Outcome::ClientGone) => return,
+        Ok(Outcome::Refused) => return exchange.reset(Reason::REFUSED_STREAM),
+        // An upgrade is impossible, since HTTP/2 requests never ask for one.
+        Ok(Outcome::Interrupted(_) | Outcome::Upgraded(_)) => exchange.reset(Reason::INTERNAL_ERROR),
+        Err(page) => {
+            let (page, location) = session.client.redirect(page, &request);
+            let body = session.client.page_body(page, Some(&request));
+            request.log(|entry| entry.set_page(page.status(), body.text.len()));
+            exchange.send_page(page, body, location.as_deref());
+        }
+    }
+    let bytes = exchange.open.header_bytes;
+    session.wire.with_meter(|meter| meter.count_answered(bytes));
+    drop(request);
+    exchange.discard_body().await;
+}
+
+/// The request and the response of one stream.
+pub(crate) struct Exchange {
+    open: OpenRequest,
+    body: Rc<RefCell<IncomingBody>>,
+    is_body_read: bool,
+    /// Whether the request declares no body, but the client has not ended the stream yet.
+    may_have_body: bool,
+    is_head: bool,
+    /// Whether the body has no known length, so that it is forwarded in chunks.
+    is_chunked: bool,
+    /// How much of a request body with known length is missing.
+    unread: u64,
+    /// The last piece of a body with known length. It is held back until the stream ends, so that a backend never gets
+    /// a complete request if the client sends too much.
+    held_back: Bytes,
+    /// The piece that is being forwarded.
+    piece: Bytes,
+    /// How many more bytes the client may send after `piece` was forwarded.
+    unreleased: usize,
+    awaits_continue: bool,
+    respond: SendResponse<Piece>,
+    /// `None` until the response has begun.
+    send: Option<SendStream<Piece>>,
+    held: BlockedBytes,
+    /// How much of a response body with known length was not sent yet.
+    left: Option<u64>,
+    /// Whether trailers may follow the body although its length is known.
+    may_trail: bool,
+    /// Whether the last frame of the response was sent.
+    is_ended: bool,
+    alarm: Option<Alarm<Box<Sleep>>>,
+}
+
+impl Exchange {
+    /// Checks a request. If it is refused, answers it with a page or a reset, and returns the reason.
+    pub(crate) fn new(
+        open: OpenRequest,
+        parts: &request::Parts,
+        body: RecvStream,
+        mut respond: SendResponse<Piece>,
+    ) -> Result<(Self, Box<Request>), Refusal> {
+        let session = &open.session;
+        let is_whole = body.is_end_stream();
+        let cookies = validate::join_cookies(&parts.headers);
+        let fields = validate::fields(&parts.headers, cookies.as_ref());
+        let has_fragment = session.wire.take_fragment(body.stream_id().as_u32());
+        let head = match validate::request(parts, &fields, is_whole, has_fragment, &session.client.config.limits) {
+            Ok(head) => head,
+            Err(refusal) => {
+                match refusal {
+                    Refusal::Malformed => respond.send_reset(Refusal::REASON),
+                    Refusal::Page(page) => {
+                        let page_body = session.client.page_body(page, None);
+                        send_page(session, &mut respond, page, page_body, None, parts.method == http::Method::HEAD);
+                        let body = RefCell::new(IncomingBody::new(body, &session.window));
+                        tokio::task::spawn_local(async move { discard_body(&body).await });
+                    }
+                }
+                return Err(refusal);
+            }
+        };
+        let mut request = Box::new(session.client.write_request(head));
+        request.shrink();
+        let exchange = Self {
+            is_body_read: is_whole,
+            may_have_body: !is_whole && !head.length.has_body(),
+            is_head: request.is_head,
+            is_chunked: head.length == Length::Chunked,
+            unread: if let Length::Known(length) = head.length { length } else { 0 },
+            held_back: Bytes::new(),
+            piece: Bytes::new(),
+            unreleased: 0,
+            awaits_continue: head.expects_continue,
+            body: Rc::new(RefCell::new(IncomingBody::new(body, &session.window))),
+            respond,
+            send: None,
+            held: BlockedBytes::new(&open.session.budget),
+            left: None,
+            may_trail: false,
+            is_ended: false,
+            alarm: None,
+            open,
+        };
+        Ok((exchange, request))
+    }
+
+    /// Waits until it is known whether there is a body, and declares it in the request. Returns an error if the request
+    /// has failed.
+    async fn wait_for_body(&mut self, request: &mut Request) -> Result<(), ()> {
+        self.is_chunked = true;
+        let deadline = Instant::now() + self.open.session.client.config.timeouts.header;
+        let reading = poll_fn(|cx| self.poll_piece(cx));
+        match tokio::time::timeout_at(deadline, reading).await {
+            Ok(Ok(())) => {
+                if self.is_body_read {
+                    self.is_chunked = false;
+                    self.piece = Bytes::new();
+                } else {
+                    request.declare_chunks();
+                }
+                Ok(())
+            }
+            Ok(Err(_)) => Err(()),
+            Err(_) => {
+                self.reset(Reason::CANCEL);
+                Err(())
+            }
+        }
+    }
+
+    /// Ready when `piece` contains a framed piece of the body, or when the body has ended.
+    fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
+        while self.piece.is_empty() && !self.is_body_read {
+            let mut body = self.body.borrow_mut();
+            match ready!(body.poll_piece(cx)).map_err(|_| AttemptError::ClientGone)? {
+                Some(bytes) => {
+                    self.awaits_continue = false;
+                    self.unreleased = bytes.len();
+                    if self.is_chunked {
+                        let mut chunk = Vec::with_capacity(bytes.len() + 12);
+                        put_chunk(&mut chunk, &bytes);
+                        self.piece = Bytes::from(chunk);
+                        continue;
+                    }
+                    self.unread = self.unread.saturating_sub(bytes.len() as u64);
+                    let is_last = self.unread == 0 && !body.is_end();
+                    *(if is_last { &mut self.held_back } else { &mut self.piece }) = bytes;
+                }
+                None => {
+                    let trailers = ready!(body.poll_trailers(cx)).map_err(|_| AttemptError::ClientGone)?;
+                    self.is_body_read = true;
+                    self.piece = match self.is_chunked {
+                        true => last_chunk(trailers.as_ref()).map_err(AttemptError::InvalidRequestBody)?,
+                        false => std::mem::take(&mut self.held_back),
+                    };
+                }
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Receives and drops the rest of the body, after the response has ended.
+    async fn discard_body(&mut self) {
+        if !self.is_body_read {
+            self.open.head_freed();
+            self.piece = Bytes::new();
+            self.body.borrow_mut().release_window(self.unreleased);
+            Box::pin(discard_body(&self.body)).await;
+        }
+    }
+
+    fn reset(&mut self, reason: Reason) {
+        match &mut self.send {
+            Some(send) => send.send_reset(reason),
+            None => self.respond.send_reset(reason),
+        }
+    }
+
+    fn send_page(&mut self, page: Page, body: PageBody, location: Option<&str>) {
+        send_page(&self.open.session, &mut self.respond, page, body, location, self.is_head);
+    }
+
+    /// Ready when the client has cancelled the request or closed the connection.
+    fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.is_ended {
+            return Poll::Pending;
+        }
+        match &mut self.send {
+            Some(send) => send.poll_reset(cx).map(drop),
+            None => self.respond.poll_reset(cx).map(drop),
+        }
+    }
+}
+
+impl Downstream for Exchange {
+    fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<Result<&[u8], AttemptError>> {
+        ready!(self.poll_piece(cx))?;
+        Poll::Ready(Ok(&self.piece))
+    }
+
+    fn consume_body(&mut self, count: usize) {
+        consume(&mut self.piece, count);
+        if self.piece.is_empty() {
+            self.body.borrow_mut().release_window(std::mem::take(&mut self.unreleased));
+        }
+    }
+
+    fn is_body_done(&self) -> bool {
+        self.is_body_read && self.piece.is_empty()
+    }
+
+    fn awaits_continue(&self) -> bool {
+        self.awaits_continue
+    }
+
+    fn head_sent(&mut self) -> bool {
+        self.open.head_sent()
+    }
+
+    fn poll_client_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.poll_reset(cx)
+    }
+
+    fn poll_client_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.poll_reset(cx)
+    }
+
+    fn send_interim(&mut self, head: &ResponseHead<'_, '_>) {
+        self.awaits_continue &= head.status != 100;
+        if let Ok(status) = StatusCode::from_u16(head.status) {
+            let mut response = Response::new(());
+            *response.status_mut() = status;
+            put_fields(head, response.headers_mut());
+            let _ = self.respond.send_informational(response);
+        }
+    }
+
+    fn begin_response(&mut self, head: &ResponseHead<'_, '_>, length: Length) -> Output {
+        let mut response = Response::new(());
+        *response.status_mut() = StatusCode::from_u16(head.status).unwrap_or(StatusCode::BAD_GATEWAY);
+        if !put_fields(head, response.headers_mut()) {
+            put_our_date(response.headers_mut());
+        }
+        if let Some(hsts) = self.open.session.client.hsts().and_then(|hsts| HeaderValue::from_str(hsts).ok()) {
+            response.headers_mut().insert(HeaderName::from_static(HSTS), hsts);
+        }
+        if let (Length::Known(declared), true) = (head.length, head.status != 204) {
+            response.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(declared));
+        }
+        self.open.session.client.count_response(head.status);
+        self.open.session.wire.with_meter(|meter| meter.count_sent(0));
+        self.may_trail = head.may_trail;
+        self.is_ended = length == Length::None || length == Length::Known(0) && !self.may_trail;
+        self.left = if let Length::Known(left) = length { Some(left) } else { None };
+        // An error occurs again when the body is sent.
+        self.send = self.respond.send_response(response, self.is_ended).ok();
+        Output::Plain
+    }
+
+    fn send_upgrade(&mut self, _head: &ResponseHead<'_, '_>) {}
+
+    fn head_room(&self) -> usize {
+        self.open.session.budget.head_room()
+    }
+
+    fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let budget = &self.open.session.budget;
+        ready!(budget.poll_room(cx));
+        match &mut self.send {
+            // Reserve only one byte of the connection's window, since the backend may be slow.
+            Some(send) if !self.is_ended => poll_capacity(send, 1, cx).map_ok(|_| budget.room()),
+            _ => Poll::Ready(Ok(budget.room())),
+        }
+    }
+
+    fn poll_send(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let send = self.send.as_mut().ok_or(io::ErrorKind::BrokenPipe)?;
+        // If the stream is blocked, all of these bytes stay in memory.
+        self.held.set(bytes.len());
+        let wanted = bytes.len().min(PIECE_BYTES);
+        let count = ready!(poll_capacity(send, wanted, cx))?.min(wanted);
+        self.held.set(bytes.len() - count);
+        let piece =
+            Piece::new(Bytes::copy_from_slice(bytes.get(..count).unwrap_or_default()), &self.open.session.budget);
+        if let Some(left) = &mut self.left {
+            *left = left.saturating_sub(count as u64);
+            self.is_ended = *left == 0 && !self.may_trail;
+        }
+        send.send_data(piece, self.is_ended).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        self.open.session.wire.with_meter(|meter| {
+            meter.count_sent(count);
+            if count == wanted {
+                meter.allow_window_update();
+            }
+        });
+        Poll::Ready(Ok(count))
+    }
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // `h2` writes on its own. Only check whether the client still wants the response.
+        match self.poll_reset(cx) {
+            Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
+            Poll::Pending => Poll::Ready(Ok(())),
+        }
+    }
+
+    fn poll_finish(&mut self, _cx: &mut Context<'_>, trailers: &[u8]) -> Poll<io::Result<()>> {
+        if !std::mem::replace(&mut self.is_ended, true) {
+            let send = self.send.as_mut().ok_or(io::ErrorKind::BrokenPipe)?;
+            let trailers = read_lines(trailers);
+            let sent = if trailers.is_empty() {
+                send.send_data(Piece::new(Bytes::new(), &self.open.session.budget), true)
+            } else {
+                send.send_trailers(trailers)
+            };
+            sent.map_err(|_| io::ErrorKind::BrokenPipe)?;
+            self.open.session.wire.with_meter(|meter| meter.count_sent(0));
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_deadline(&mut self, cx: &mut Context<'_>, deadline: Instant) -> Poll<()> {
+        self.alarm.get_or_insert_with(|| Alarm::boxed(deadline)).poll(cx, deadline)
+    }
+}
+
+/// Receives and drops a body until it ends. After the limits of [`discard`], the drop of the body resets the stream.
+async fn discard_body(body: &RefCell<IncomingBody>) {
+    discard(UPLOAD_PAUSE_MAX, |cx| {
+        let mut body = body.borrow_mut();
+        let count = ready!(body.poll_piece(cx)).ok().flatten().map_or(0, |piece| piece.len());
+        body.release_window(count);
+        Poll::Ready(count)
+    })
+    .await;
+}
+
+/// Ready when at least one byte can be sent. Returns how many can be, which may be more or less than `wanted`.
+fn poll_capacity(send: &mut SendStream<Piece>, wanted: usize, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+    send.reserve_capacity(wanted);
+    match send.capacity() {
+        0 => match ready!(send.poll_capacity(cx)) {
+            Some(Ok(room)) => Poll::Ready(Ok(room)),
+            Some(Err(_)) | None => Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
+        },
+        room => Poll::Ready(Ok(room)),
+    }
+}
+
+/// Sends a page. `location` is the target of a redirect.
+fn send_page(
+    session: &Session,
+    respond: &mut SendResponse<Piece>,
+    page: Page,
+    body: PageBody,
+    location: Option<&str>,
+    is_head: bool,
+) {
+    session.client.worker.count(page);
+    session.client.count_response(page.status());
+    let text = Bytes::from(body.text);
+    let mut response = Response::new(());
+    *response.status_mut() = StatusCode::from_u16(page.status()).unwrap_or_default();
+    let fields = response.headers_mut();
+    fields.insert(http::header::CONTENT_TYPE, HeaderValue::from_static(body.content_type));
+    fields.insert(CONTENT_LENGTH, HeaderValue::from(text.len()));
+    put_our_date(fields);
+    if let Some((name, value)) = page.field() {
+        fields.insert(HeaderName::from_static(name), HeaderValue::from_static(value));
+    }
+    let more = [("location", location), (HSTS, session.client.hsts()), (REQUEST_ID, body.request_id.as_deref())];
+    for (name, value) in more {
+        if let Some(value) = value.and_then(|value| HeaderValue::from_str(value).ok()) {
+            fields.insert(HeaderName::from_static(name), value);
+        }
+    }
+    // An error means that the client is gone.
+    if let Ok(mut send) = respond.send_response(response, is_head)
+        && !is_head
+    {
+        let _ = send.send_data(Piece::new(text, &session.budget), true);
+    }
+}
+
+fn put_our_date(fields: &mut HeaderMap) {
+    let mut line = Vec::new();
+    put_date(&mut line);
+    if let Some(date) = line.strip_prefix(b"date: ").and_then(|line| line.strip_suffix(b"\r\n"))
+        && let Ok(date) = HeaderValue::from_bytes(date)
+    {
+        fields.insert(DATE, date);
+    }
+}
+
+/// Copies the fields of a backend's response that are forwarded. Returns whether there is a date.
+fn put_fields(head: &ResponseHead<'_, '_>, fields: &mut HeaderMap) -> bool {
+    put_response_fields(head, |field| {
+        let (name, value) = (HeaderName::from_bytes(field.name.as_bytes()), HeaderValue::from_bytes(field.value));
+        if let (Ok(name), Ok(value)) = (name, value) {
+            fields.append(name, value);
+        }
+    })
+}
+
+/// Returns the last chunk of a body, with those trailers that may be forwarded.
+fn last_chunk(trailers: Option<&HeaderMap>) -> Result<Bytes, &'static str> {
+    let fields = || trailers.into_iter().flatten();
+    if !fields().all(|(_, value)| validate::is_value(value)) {
+        return Err("a trailer has white space around it");
+    }
+    let mut chunk = Vec::new();
+    put_end(&mut chunk, fields().map(|(name, value)| (name.as_str(), value.as_bytes())));
+    if chunk.len() > TRAILER_BYTES_MAX { Err("trailers are too long") } else { Ok(Bytes::from(chunk)) }
+}

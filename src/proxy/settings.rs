@@ -1,0 +1,225 @@
+//! The settings of the proxy: `[lb]`, `[lb.timeouts]`, `[lb.limits]` and `[lb.backend-tls]`.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use scrimp_model::certificate::{BackendTls, Certificate};
+use scrimp_model::name::{AppName, Port};
+
+/// Settings of the proxy.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// Addresses on which listen ports open.
+    pub bind: Vec<IpAddr>,
+    /// Number of worker threads. With 0, there is one for each core.
+    pub workers: usize,
+    /// Whether open connections of a removed backend may finish.
+    pub on_removal: OnRemoval,
+    /// How long a request waits while no backend can take it. With 0, the client gets an error at once.
+    pub hold: Duration,
+    /// Proxies in front of this one. Their `X-Forwarded-…` fields are kept and extended; those of other clients are
+    /// replaced.
+    pub trusted_proxies: Vec<IpNet>,
+    /// Certificates for clients, in order of preference. If there are any, all HTTP ports except [`Https::clear_port`]
+    /// use TLS. Without one, only [`Https::tls_port`] does, and refuses all clients.
+    pub certificates: Vec<Certificate>,
+    /// Behaviour of HTTP ports if there are certificates.
+    pub https: Https,
+    /// How certificates of backends are verified.
+    pub backend_tls: BackendTls,
+    /// Listen ports where trusted proxies must send the client's address in a PROXY protocol header. Other clients of
+    /// these ports send none.
+    pub proxy_protocol: Vec<Port>,
+    /// HTML pages for browsers if an application cannot answer, each for one application or, without a name, for all
+    /// others. `{status}`, `{message}` and `{request-id}` in them are replaced.
+    pub error_pages: Vec<(Option<AppName>, Arc<str>)>,
+    /// Where to log each request. `None`: nowhere.
+    pub request_log: Option<Arc<RequestLog>>,
+    /// Where bodies wait for slow clients.
+    pub temporary_files: Arc<TemporaryFiles>,
+    /// Deadlines.
+    pub timeouts: Timeouts,
+    /// Bounds.
+    pub limits: Limits,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            bind: vec![IpAddr::from([0, 0, 0, 0]), IpAddr::from([0_u16; 8])],
+            workers: 0,
+            on_removal: OnRemoval::default(),
+            hold: Duration::from_secs(5),
+            trusted_proxies: Vec::new(),
+            certificates: Vec::new(),
+            https: Https::default(),
+            backend_tls: BackendTls::default(),
+            proxy_protocol: Vec::new(),
+            error_pages: Vec::new(),
+            request_log: None,
+            temporary_files: Arc::default(),
+            timeouts: Timeouts::default(),
+            limits: Limits::default(),
+        }
+    }
+}
+
+/// Behaviour of HTTP ports if there are certificates.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Https {
+    /// Whether requests at `clear_port` without a route there are redirected to `tls_port`.
+    pub redirect: bool,
+    /// Value of `Strict-Transport-Security` in responses over TLS. Without it, the field is not sent.
+    pub hsts: Option<String>,
+    /// The HTTP port that never uses TLS. Always 80, except in tests.
+    pub clear_port: Port,
+    /// The HTTP port that always uses TLS, and the target of redirects. Always 443, except in tests.
+    pub tls_port: Port,
+}
+
+impl Default for Https {
+    fn default() -> Self {
+        let [clear_port, tls_port] = const { [Port::new(80).unwrap(), Port::new(443).unwrap()] };
+        Self { redirect: true, hsts: None, clear_port, tls_port }
+    }
+}
+
+impl Config {
+    /// Returns the operator's page for an application that cannot answer.
+    pub(super) fn error_page(&self, app: Option<&AppName>) -> Option<&str> {
+        let page_of = |wanted: Option<&AppName>| self.error_pages.iter().find(|(app, _)| app.as_ref() == wanted);
+        page_of(app).or_else(|| page_of(None)).map(|(_, page)| &**page)
+    }
+
+    /// Whether `peer` is a trusted proxy.
+    pub(super) fn trusts(&self, peer: IpAddr) -> bool {
+        self.trusted_proxies.iter().any(|net| net.contains(&peer.to_canonical()))
+    }
+}
+
+/// The log of requests (`[lb.request-log]`).
+#[derive(Debug, Clone, PartialEq)]
+pub struct RequestLog {
+    /// The file. `None` stands for standard output, which leads to the journal under systemd.
+    pub file: Option<PathBuf>,
+    /// The format of its lines.
+    pub format: RequestLogFormat,
+    /// The share of successful requests that are logged, from 0 to 1. Failed ones always are.
+    pub sample: f64,
+    /// Whether paths are logged with their query, which may contain secrets.
+    pub query: bool,
+    /// Maximum size of the file and of the older one beside it, in bytes.
+    pub size_max: u64,
+}
+
+/// The format of the request log.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum RequestLogFormat {
+    /// One JSON object per line.
+    #[default]
+    Json,
+    /// The format of Apache and nginx that most tools can read.
+    Combined,
+}
+
+/// Temporary files for bodies that slow clients send or receive (`[lb.temporary-files]`).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TemporaryFiles {
+    /// The folder for the files.
+    pub folder: PathBuf,
+    /// Maximum size of all files together, in bytes. With 0, there are none.
+    pub size_max: u64,
+}
+
+impl Default for TemporaryFiles {
+    fn default() -> Self {
+        // /tmp is in memory on many machines.
+        Self { folder: PathBuf::from("/var/tmp"), size_max: 1 << 30 }
+    }
+}
+
+/// Treatment of open connections whose backend is removed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum OnRemoval {
+    /// Connections may finish.
+    #[default]
+    Drain,
+    /// Connections are cut.
+    Kill,
+}
+
+/// Timeouts (`[lb.timeouts]`).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Timeouts {
+    /// For a backend to accept a connection.
+    pub connect: Duration,
+    /// For a client to send its first byte after it was accepted.
+    pub first_byte: Duration,
+    /// For a client to send a complete request header.
+    pub header: Duration,
+    /// For a client to send the next piece of a request's body, and for either side to accept the next piece of a body.
+    /// An upload with a `Content-Length` must also average 128 bytes per second; it may fall behind by this time.
+    pub body_progress: Duration,
+    /// For a client to send its next request.
+    pub idle: Duration,
+    /// For a backend to send the response header after it has received the whole request.
+    pub response: Duration,
+    /// For a backend to send the next piece of a response's body. Server-Sent Events may pause for a long time.
+    pub response_pause: Duration,
+    /// For a TCP connection without any traffic.
+    pub tcp_idle: Duration,
+    /// For a UDP flow without any traffic.
+    pub udp_idle: Duration,
+}
+
+impl Default for Timeouts {
+    fn default() -> Self {
+        Self {
+            connect: Duration::from_secs(2),
+            first_byte: Duration::from_secs(10),
+            header: Duration::from_secs(10),
+            body_progress: Duration::from_secs(30),
+            idle: Duration::from_secs(75),
+            response: Duration::from_secs(60),
+            response_pause: Duration::from_secs(3600),
+            tcp_idle: Duration::from_secs(3600),
+            udp_idle: Duration::from_secs(30),
+        }
+    }
+}
+
+/// Limits (`[lb.limits]`).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Limits {
+    /// Maximum number of client connections. Without it, the limit follows from the number of file descriptors, which
+    /// is the upper bound in any case.
+    pub connections: Option<u32>,
+    /// Maximum number of client connections and UDP flows for each application.
+    pub app_connections: Option<u32>,
+    /// Maximum number of UDP flows. There may be fewer if there are not enough file descriptors.
+    pub udp_flows: u32,
+    /// Maximum length of a request's header in bytes.
+    pub header_bytes: usize,
+    /// Maximum number of fields in a request's header.
+    pub header_fields: usize,
+    /// Maximum length of a request's target in bytes.
+    pub target_bytes: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            connections: None,
+            app_connections: None,
+            // About 40 MB of memory, most of it the kernel's.
+            udp_flows: 10_000,
+            header_bytes: 32 * 1024,
+            header_fields: 100,
+            target_bytes: 8 * 1024,
+        }
+    }
+}

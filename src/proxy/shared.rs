@@ -1,0 +1,61 @@
+//! State shared by the manager and all workers.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+
+use arc_swap::ArcSwap;
+use scrimp_report::ProxyCounters;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use crate::limit::admission::Admission;
+use crate::limit::body_memory::BodyMemory;
+use crate::limit::temporary_file::Usage;
+use crate::listen::visited::Visited;
+use crate::log::failures::FailureLog;
+use crate::settings::Config;
+use crate::tls;
+
+/// The state that the manager and all workers share.
+#[derive(Debug)]
+pub(super) struct Shared {
+    pub(super) config: ArcSwap<Config>,
+    pub(super) counters: Arc<ProxyCounters>,
+    pub(super) tls: tls::Tls,
+    pub(super) visited: Visited,
+    pub(super) failures: FailureLog,
+    /// Notified when the settings have changed.
+    pub(super) reconfigured: Notify,
+    pub(super) admission: Arc<Admission>,
+    pub(super) body_memory: Arc<BodyMemory>,
+    pub(super) temporary_files: Arc<Usage>,
+    /// Memory of the requests that wait for a backend.
+    pub(super) held_bytes: AtomicUsize,
+    /// Addresses of the open TCP listen ports.
+    pub(super) listening: ArcSwap<Vec<SocketAddr>>,
+    /// Addresses of the open UDP listen ports.
+    pub(super) listening_udp: ArcSwap<Vec<SocketAddr>>,
+    /// Changes when new pools are published and the loads of their backends are updated.
+    pub(super) loads_updated: watch::Sender<()>,
+    /// Cancelled when the proxy begins to drain: each connection ends after its next response. New ones are accepted.
+    pub(super) draining: CancellationToken,
+    /// Cancelled when the listen ports close.
+    pub(super) closing: CancellationToken,
+    /// Cancelled when everything must end at once.
+    pub(super) stop: CancellationToken,
+    /// Cancelled when a worker or another part of the proxy has ended, since each holds a drop guard of this token.
+    pub(super) stopped: CancellationToken,
+}
+
+impl Shared {
+    /// Starts a task that the proxy needs for as long as it runs.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+        let guard = self.stopped.clone().drop_guard();
+        tokio::spawn(async move {
+            task.await;
+            drop(guard);
+        })
+    }
+}

@@ -1,0 +1,241 @@
+//! TCP applications: each client connection gets one backend connection.
+
+pub(super) mod relay;
+pub(crate) mod upgrade;
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use scrimp_model::backend::Lease;
+use scrimp_model::name::{Hostname, Port};
+use scrimp_model::pool::{Pool, PortRoutes};
+use tokio::io::Interest;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep};
+
+use crate::forward::attempt::{AttemptError, FailedAttempt};
+use crate::io::proxy_protocol;
+use crate::io::stream::{Stream, reset_on_close};
+use crate::tcp::relay::Endpoint;
+use crate::tls;
+use crate::upstream::connect;
+use crate::upstream::connect::is_local_error;
+use crate::upstream::removal::run_until_removed;
+use crate::upstream::retries::Attempts;
+use crate::worker::{ConnectionGuard, Worker, is_full};
+
+/// How often a client that waits for a connection to end looks for a new backend.
+const ROOM_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Serves one client until its connection ends. With `is_by_name`, the server name in its first TLS message selects the
+/// application.
+///
+/// This is no `async fn`, since that reserves space for its arguments twice, and the future lives as long as the
+/// connection.
+pub(super) fn serve(
+    worker: Rc<Worker>,
+    client: TcpStream,
+    peer: SocketAddr,
+    port: Port,
+    is_by_name: bool,
+    since: Instant,
+    guard: ConnectionGuard,
+) -> impl Future<Output = ()> {
+    // On the heap, since its memory is needed only until the backend is connected.
+    let connecting = Box::pin(connect(Rc::clone(&worker), client, peer, port, is_by_name, since));
+    async move {
+        let _guard = guard;
+        let Some(Connected { mut client, peer, mut backend, ahead, lease }) = connecting.await else {
+            return;
+        };
+        let shared = &worker.shared;
+        let counters = &shared.counters;
+        let idle = shared.config.load().timeouts.tcp_idle;
+        let client_end = Endpoint { stream: &mut client, ahead, sent: Some(&counters.bytes_in) };
+        let backend_end = Endpoint { stream: &mut backend, ahead: Bytes::new(), sent: Some(&counters.bytes_out) };
+        relay::run(shared, &lease, peer, client_end, backend_end, idle).await;
+    }
+}
+
+/// A client with its backend.
+struct Connected {
+    client: Stream,
+    peer: SocketAddr,
+    backend: Stream,
+    /// Bytes that the backend gets before the client's next ones.
+    ahead: Bytes,
+    lease: Lease,
+}
+
+/// Connects to a backend. On `None`, the failure is already counted and logged, and the client is closed.
+fn connect(
+    worker: Rc<Worker>,
+    client: TcpStream,
+    peer: SocketAddr,
+    port: Port,
+    is_by_name: bool,
+    since: Instant,
+) -> impl Future<Output = Option<Connected>> {
+    let config = worker.shared.config.load_full();
+    async move {
+        let shared = &worker.shared;
+        let mut ahead = Bytes::new();
+        let mut name = None;
+        if is_by_name {
+            let has_any = worker.with_pools(
+                |pools| matches!(pools.stream(port), Some(PortRoutes::Tcp(routes)) if routes.any.is_some()),
+            );
+            match Box::pin(tls::read_name(&client, since, &config.timeouts, has_any)).await {
+                Some(found) => (ahead, name) = found,
+                None => {
+                    // In some protocols, such as MySQL's, the client waits for the server's first message.
+                    if since.elapsed() >= config.timeouts.first_byte {
+                        log_unserved(&worker, peer, port, None);
+                    }
+                    reset_on_close(&client);
+                    return None;
+                }
+            }
+        }
+        let current = || current_pool(&worker, port, name.as_ref());
+        // The pools may have changed while the client was slow to send its name.
+        let Some(mut pool) = current() else {
+            shared.counters.empty_pool.inc();
+            log_unserved(&worker, peer, port, name.as_ref());
+            reset_on_close(&client);
+            return None;
+        };
+        let log = |pool: &Pool, reason: &dyn fmt::Display| {
+            let client = peer.ip().to_canonical();
+            shared.failures.record(&pool.app, || format!("TCP port {port} for {client}: {reason}"));
+        };
+        if is_full(&pool, config.limits.app_connections) {
+            log(&pool, &format_args!("{} has as many connections as lb.limits.app-connections allows", pool.app));
+            reset_on_close(&client);
+            return None;
+        }
+        let mut failed = None;
+        let mut attempts = Attempts::default();
+        while attempts.allows_another() {
+            let lease = tokio::select! {
+                biased;
+                lease = pick(&mut pool, &current, peer, attempts.addresses(), config.hold) => lease,
+                // The client has reset its connection and needs no backend any more.
+                _ = client.ready(Interest::ERROR) => return None,
+            };
+            let Some(lease) = lease else { break };
+            if !attempts.is_empty() {
+                shared.counters.retries.inc();
+            }
+            let connected = {
+                let connecting = pin!(connect::backend(shared, &lease, None, config.timeouts.connect));
+                tokio::select! {
+                    biased;
+                    connected = run_until_removed(shared, &lease, connecting) => connected,
+                    _ = client.ready(Interest::ERROR) => return None,
+                }
+            };
+            match connected {
+                Some(Ok(backend)) => {
+                    // The PROXY protocol header comes before the client's bytes.
+                    let version = lease.backend().proxy_protocol;
+                    let header = version.and_then(|version| Some((version, client.local_addr().ok()?)));
+                    let ahead = match header {
+                        Some((version, local)) => {
+                            [proxy_protocol::header(version, peer, local), ahead.into()].concat().into()
+                        }
+                        None => ahead,
+                    };
+                    return Some(Connected { client: client.into(), peer, backend, ahead, lease });
+                }
+                ended => {
+                    let connect_error = ended.and_then(Result::err);
+                    let is_local = connect_error.as_ref().is_some_and(is_local_error);
+                    let error =
+                        if connect_error.is_some() { AttemptError::NotSent } else { AttemptError::BackendRemoved };
+                    failed = Some(FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error });
+                    // With other backends, this machine would fail in the same way.
+                    if is_local {
+                        break;
+                    }
+                }
+            }
+            // No bytes were sent yet, so another backend can be tried.
+            attempts.record_failure(lease.backend().address, false, config.timeouts.connect, Instant::now());
+            pool = current().unwrap_or(pool);
+        }
+        shared.counters.empty_pool.inc();
+        match failed {
+            Some(failed) => log(&pool, &failed),
+            None if pool.are_backends_full() => {
+                log(&pool, &format_args!("{} has as many connections as its limit `connections` allows", pool.app));
+            }
+            None => log(&pool, &format_args!("{} has no backend that is ready", pool.app)),
+        }
+        None
+    }
+}
+
+/// Chooses a backend that is not in `tried`. If all have as many connections as their limits allow, waits until one has
+/// ended, for at most `hold`. Then `pool` is the newest one. Returns `None` without a backend.
+async fn pick(
+    pool: &mut Arc<Pool>,
+    current: &impl Fn() -> Option<Arc<Pool>>,
+    peer: SocketAddr,
+    tried: &[SocketAddr],
+    hold: Duration,
+) -> Option<Lease> {
+    let mut until = None;
+    loop {
+        if let Some(lease) = pool.pick(peer, tried) {
+            return Some(lease);
+        }
+        let app = Arc::clone(pool.limited_app(tried)?);
+        let until = *until.get_or_insert_with(|| Instant::now() + hold);
+        tokio::select! {
+            () = app.room.notified() => {}
+            // A new backend may have room.
+            () = sleep(ROOM_INTERVAL) => {}
+        }
+        if Instant::now() >= until {
+            return None;
+        }
+        *pool = current()?;
+    }
+}
+
+/// Returns the present pool for a client that asks for this name.
+fn current_pool(worker: &Worker, port: Port, name: Option<&Hostname>) -> Option<Arc<Pool>> {
+    worker.with_pools(|pools| match pools.stream(port) {
+        Some(PortRoutes::Tcp(routes)) => routes.find(name.map(Hostname::as_str)).cloned(),
+        _ => None,
+    })
+}
+
+/// Logs that no application on this port is for the client. `name` is the host that it has asked for with TLS.
+fn log_unserved(worker: &Worker, peer: SocketAddr, port: Port, name: Option<&Hostname>) {
+    let app = worker.with_pools(|pools| match pools.stream(port) {
+        Some(PortRoutes::Tcp(routes)) => {
+            Some(routes.exact.values().chain(routes.wildcard.values()).next()?.app.clone())
+        }
+        _ => None,
+    });
+    // Without an application, the port is about to close.
+    let Some(app) = app else { return };
+    worker.shared.failures.record(&app, || {
+        let client = peer.ip().to_canonical();
+        let reason = match name {
+            Some(name) => format!("no application has the domain {name}"),
+            None => format!(
+                "the client does not begin with TLS and a host name, so no application with a domain can serve it: offer \
+                 {app} without a domain to serve all clients"
+            ),
+        };
+        format!("TCP port {port} for {client}: {reason}")
+    });
+}

@@ -1,0 +1,623 @@
+//! Relays bytes in both directions between two connections. Each direction ends on its own.
+//!
+//! Small pieces are copied through a buffer. Bulk data between two connections without TLS is moved through a pipe in
+//! the kernel ([`crate::io::splice`]). The size of its pieces decides which way a direction takes.
+
+use std::future::poll_fn;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use rustix::net::SendFlags;
+use scrimp_model::backend::{Backend, BackendHealth, Lease, Load, Way};
+use scrimp_report::Counter;
+use socket2::SockRef;
+use tokio::io::Interest;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep};
+
+use crate::io::alarm::Alarm;
+use crate::io::buffer;
+use crate::io::buffer::BUFFER_BYTES;
+use crate::io::splice::{Bulk, Pipe};
+use crate::io::stream::{Stream, StreamRef, is_readable, is_registered, receive, reset_on_close, transmit};
+use crate::limit::throttle::Throttle;
+use crate::shared::Shared;
+use crate::upstream::connect::{KEEPALIVE, keep_alive};
+use crate::upstream::removal::RemovalWatch;
+
+/// After a connection has failed: how long the input of the other one is read and discarded. A close with unread input
+/// would cause a reset, which destroys bytes that the peer has not received yet. Later, the kernel must deliver them.
+const LINGER_MAX: Duration = Duration::from_secs(30);
+/// After this many bytes, a direction lets other tasks run.
+pub(crate) const TURN_BYTES: usize = 1024 * 1024;
+
+/// One side of a relay.
+pub(crate) struct Endpoint<'a> {
+    pub(crate) stream: &'a mut Stream,
+    /// Bytes that were read from this side before the relay began.
+    pub(crate) ahead: Bytes,
+    /// Counts the bytes that this side sends.
+    pub(crate) sent: Option<&'a Counter>,
+}
+
+/// Why a relay ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    /// Both sides have ended their direction.
+    Finished,
+    /// No bytes moved for the idle timeout.
+    Idle,
+    /// The client's connection failed.
+    ClientBroke,
+    /// The backend's connection failed.
+    BackendBroke,
+    /// The backend was removed, and its connections are cut.
+    Removed,
+}
+
+/// How long the machine of a backend may leave bytes unacknowledged after it was found to be down.
+const SILENCE_MAX: Duration = Duration::from_secs(20);
+
+/// Relays bytes until both directions have ended, a connection fails, no bytes move for `idle`, or the backend of
+/// `lease` is removed and its connections are cut. Counts the outcome. `peer` is the address of the client.
+///
+/// If one connection fails, the other one is reset, so that its peer sees a failure too. The exception is a connection
+/// that fails after its side has sent everything: then the relay counts as finished.
+///
+/// With thousands of connections, a small piece costs mostly the time to load this state from memory. So the future is
+/// small and hardly nested. (An `async fn` reserves space for its arguments twice.)
+pub(crate) fn run<'a>(
+    shared: &'a Shared,
+    lease: &'a Lease,
+    peer: SocketAddr,
+    client: Endpoint<'a>,
+    backend: Endpoint<'a>,
+    idle: Duration,
+) -> impl Future<Output = ()> + 'a {
+    let load = &lease.backend().load;
+    let mut relay = Relay::new(client, backend, load, idle);
+    if lease.backend().limits.has_bandwidth() {
+        relay.limit(shared, lease.backend(), peer.ip().to_canonical());
+    }
+    async move {
+        let outcome = {
+            let cancelled = pin!(load.removed.cancelled());
+            let mut removal = RemovalWatch::new(shared, load, cancelled);
+            let timer = pin!(tokio::time::sleep(relay.timeout()));
+            let mut alarm = Alarm::new(timer);
+            let outcome = poll_fn(|cx| match removal.poll(cx) {
+                Poll::Ready(()) => Poll::Ready(Outcome::Removed),
+                Poll::Pending => {
+                    relay.limit_silence();
+                    relay.poll(cx, &mut alarm)
+                }
+            });
+            outcome.await
+        };
+        // If one side had sent everything before its connection failed, the other side still gets all of it: a reset,
+        // or a close with unread input, would destroy bytes that wait in the kernel.
+        relay.is_finished = match outcome {
+            Outcome::Finished => true,
+            Outcome::BackendBroke => relay.down.is_done,
+            Outcome::ClientBroke => relay.up.is_done,
+            Outcome::Idle | Outcome::Removed => false,
+        };
+        match outcome {
+            Outcome::BackendBroke if relay.is_finished => Box::pin(linger(&mut relay.client, idle)).await,
+            Outcome::ClientBroke if relay.is_finished => Box::pin(linger(&mut relay.backend, idle)).await,
+            Outcome::BackendBroke => {
+                shared.counters.broken.inc();
+                lease.record_failure(Instant::now().into());
+                let backend = lease.backend();
+                shared.failures.record(&backend.app, || {
+                    let client = relay
+                        .client
+                        .tcp()
+                        .peer_addr()
+                        .map_or_else(|_| "a client".to_owned(), |client| client.ip().to_canonical().to_string());
+                    format!("connection for {client}: {backend} broke it off")
+                });
+            }
+            Outcome::Removed => shared.counters.killed.inc(),
+            Outcome::Finished | Outcome::Idle | Outcome::ClientBroke => {}
+        }
+    }
+}
+
+/// The state of a relay.
+struct Relay<'a> {
+    up: Direction<'a>,
+    down: Direction<'a>,
+    client: StreamRef<'a>,
+    backend: StreamRef<'a>,
+    /// The load of the backend, which records when bytes arrive from it.
+    load: &'a Load,
+    idle: Duration,
+    moved_at: Instant,
+    /// Whether TCP keepalive is on for the backend's connection. It is switched on after the first 60 s of silence,
+    /// since most connections end earlier, and not at all if `idle` is shorter. A client's connection inherits it from
+    /// the listening socket.
+    has_keepalive: bool,
+    /// Whether the machine of the backend is down.
+    is_backend_down: bool,
+    /// Detects a reset by a backend that has ended its direction. Nothing is read from it any more.
+    backend_reset: Option<Pin<Box<dyn Future<Output = ()> + 'a>>>,
+    /// Detects a reset by a client that is not being read, so that its backend does not work in vain. Otherwise a read
+    /// detects it. Backends are read until they have sent everything, and need no such future.
+    client_reset: Option<Pin<Box<dyn Future<Output = ()> + 'a>>>,
+    /// Whether one side received everything that the other one sent.
+    is_finished: bool,
+}
+
+impl Drop for Relay<'_> {
+    /// Resets connections that are cut because their backend was removed, or to make room for another client. Otherwise
+    /// their peers would take the close for an orderly end.
+    fn drop(&mut self) {
+        if !self.is_finished {
+            reset_on_close(self.client.tcp());
+            reset_on_close(self.backend.tcp());
+        }
+    }
+}
+
+impl<'a> Relay<'a> {
+    fn new(client: Endpoint<'a>, backend: Endpoint<'a>, load: &'a Load, idle: Duration) -> Self {
+        Self {
+            up: Direction::new(client.ahead, client.sent),
+            down: Direction::new(backend.ahead, backend.sent),
+            client: StreamRef::of(client.stream),
+            backend: StreamRef::of(backend.stream),
+            load,
+            idle,
+            moved_at: Instant::now(),
+            has_keepalive: idle <= KEEPALIVE.0,
+            is_backend_down: false,
+            backend_reset: None,
+            client_reset: None,
+            is_finished: false,
+        }
+    }
+
+    /// Keeps both directions within the bandwidth that the application allows.
+    fn limit(&mut self, shared: &Shared, backend: &Backend, client: IpAddr) {
+        // A trusted proxy forwards connections of many clients.
+        let client = Some(client).filter(|client| !shared.config.load().trusts(*client));
+        for (direction, way) in [(&mut self.up, Way::Up), (&mut self.down, Way::Down)] {
+            direction.bulk.disable();
+            direction.throttle = Some(Box::new(Throttle::new(backend, way, client, Arc::default())));
+        }
+    }
+
+    /// Ends the connection to a machine that is down if it does not acknowledge bytes for 20 s. The kernel would try for a
+    /// quarter of an hour.
+    fn limit_silence(&mut self) {
+        if !self.is_backend_down && self.load.is_removed() && self.load.health() == BackendHealth::Down {
+            self.is_backend_down = true;
+            let _ = SockRef::from(self.backend.tcp()).set_tcp_user_timeout(Some(SILENCE_MAX));
+        }
+    }
+
+    /// Returns how long no bytes may move before keepalive is switched on or, if it is on, before the relay ends.
+    fn timeout(&self) -> Duration {
+        if self.has_keepalive { self.idle } else { KEEPALIVE.0 }
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>, alarm: &mut Alarm<&mut Sleep>) -> Poll<Outcome> {
+        let before = self.up.moved + self.down.moved;
+        let up = self.up.poll(cx, &mut self.client, &mut self.backend, self.down.is_done);
+        let down = self.down.poll(cx, &mut self.backend, &mut self.client, self.up.is_done);
+        match (up, down) {
+            (Poll::Ready(Err(broke)), _) => {
+                return Poll::Ready(broke.select(Outcome::ClientBroke, Outcome::BackendBroke));
+            }
+            (_, Poll::Ready(Err(broke))) => {
+                return Poll::Ready(broke.select(Outcome::BackendBroke, Outcome::ClientBroke));
+            }
+            (Poll::Ready(Ok(())), Poll::Ready(Ok(()))) => return Poll::Ready(Outcome::Finished),
+            _ => {}
+        }
+        let has_moved = self.up.moved + self.down.moved != before;
+        // The client is not being read: it has ended its direction, or the backend accepts no more bytes. If bytes have
+        // just moved, skip the check, which would take a lock for every piece.
+        let is_watched = has_moved && self.client_reset.is_some();
+        if let Some(client) = self.client.plain()
+            && !(self.up.awaits_data() || is_watched)
+            && self.client_reset.get_or_insert_with(|| Box::pin(broken(client))).as_mut().poll(cx).is_ready()
+        {
+            return Poll::Ready(Outcome::ClientBroke);
+        }
+        if let Some(backend) = self.backend.plain()
+            && self.down.is_done
+            && self.backend_reset.get_or_insert_with(|| Box::pin(broken(backend))).as_mut().poll(cx).is_ready()
+        {
+            return Poll::Ready(Outcome::BackendBroke);
+        }
+        if has_moved {
+            self.moved_at = Instant::now();
+            if std::mem::take(&mut self.down.has_arrived) {
+                self.load.record_success(self.moved_at.into());
+            }
+        }
+        while alarm.poll(cx, self.moved_at + self.timeout()).is_ready() {
+            if self.has_keepalive {
+                return Poll::Ready(Outcome::Idle);
+            }
+            self.has_keepalive = true;
+            keep_alive(self.backend.tcp());
+        }
+        Poll::Pending
+    }
+}
+
+/// Reads and discards input until the peer closes its side or the time is over.
+async fn linger(side: &mut StreamRef<'_>, idle: Duration) {
+    let rest = async {
+        let mut buffer = buffer::take_read_buffer();
+        while poll_fn(|cx| side.poll_read(cx, &mut buffer)).await.is_ok_and(|count| count > 0) {}
+        buffer::return_read_buffer(Some(buffer));
+    };
+    let _ = tokio::time::timeout(idle.min(LINGER_MAX), rest).await;
+}
+
+/// Waits for an error of a connection without TLS. With TLS, only the next read or write can detect it, since they need
+/// the connection for themselves.
+async fn broken(stream: &TcpStream) {
+    let _ = stream.ready(Interest::ERROR).await;
+}
+
+/// The connection that failed, as seen by one direction.
+enum BrokenSide {
+    From,
+    To,
+}
+
+impl BrokenSide {
+    /// Returns `from` if the sender's connection failed, else `to`.
+    fn select(&self, from: Outcome, to: Outcome) -> Outcome {
+        match self {
+            Self::From => from,
+            Self::To => to,
+        }
+    }
+}
+
+/// Whether a direction has input.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Readiness {
+    Unknown,
+    /// Input is available. This can be checked without a lock.
+    Readable,
+    /// No input is available, and the runtime will wake the task when some arrives.
+    Registered,
+}
+
+/// One direction. Holds no buffer and no pipe while it is idle.
+struct Direction<'a> {
+    buffer: Option<Vec<u8>>,
+    start: usize,
+    end: usize,
+    pipe: Option<Pipe>,
+    bulk: Bulk,
+    /// `None` if the application has no limit of bandwidth.
+    throttle: Option<Box<Throttle>>,
+    /// The receiver's TLS layer may still hold written bytes.
+    needs_flush: bool,
+    is_eof: bool,
+    is_done: bool,
+    /// An error that followed right behind the buffered bytes. It is reported after they are written.
+    broke: Option<io::Error>,
+    readiness: Readiness,
+    /// Nothing is buffered, so that the next step is a read.
+    is_waiting: bool,
+    /// All available input was read: the next bytes will have arrived later.
+    is_drained: bool,
+    /// Bytes were read that had just arrived, which shows that the sender is alive. Bytes that have waited for a slow
+    /// receiver do not show it.
+    has_arrived: bool,
+    /// Number of reads and writes that moved bytes.
+    moved: u64,
+    counter: Option<&'a Counter>,
+}
+
+impl<'a> Direction<'a> {
+    fn new(ahead: Bytes, counter: Option<&'a Counter>) -> Self {
+        let end = ahead.len();
+        Self {
+            buffer: (end > 0).then(|| ahead.into()),
+            start: 0,
+            end,
+            pipe: None,
+            bulk: Bulk::default(),
+            throttle: None,
+            needs_flush: false,
+            is_eof: false,
+            is_done: false,
+            broke: None,
+            readiness: Readiness::Unknown,
+            is_waiting: false,
+            is_drained: true,
+            has_arrived: false,
+            moved: 0,
+            counter,
+        }
+    }
+
+    /// Ready when all bytes and the end are passed on. If the other direction has ended already (`is_last`), the end
+    /// needs no call of its own, since the connection closes now.
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: &mut StreamRef<'_>,
+        to: &mut StreamRef<'_>,
+        is_last: bool,
+    ) -> Poll<Result<(), BrokenSide>> {
+        self.update_readiness(from);
+        if self.awaits_data() {
+            return Poll::Pending;
+        }
+        if std::mem::take(&mut self.is_waiting)
+            && self.readiness == Readiness::Readable
+            && let (Some(from), Some(to)) = (from.plain(), to.plain())
+            && !self.bulk.is_active()
+            && self.throttle.is_none()
+        {
+            self.forward_directly(cx, from, to)?;
+            if self.awaits_data() {
+                return Poll::Pending;
+            }
+        }
+        let mut bytes = 0;
+        while !self.is_done {
+            bytes += ready!(self.advance(cx, from, to, is_last))?;
+            if bytes >= TURN_BYTES {
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Whether there is nothing to do until input arrives, and the runtime will wake the task then.
+    fn awaits_data(&self) -> bool {
+        self.is_waiting && self.readiness == Readiness::Registered
+    }
+
+    /// Checks for new input, once at the beginning of each turn.
+    fn update_readiness(&mut self, from: &StreamRef<'_>) {
+        if self.readiness == Readiness::Registered && from.plain().is_some_and(is_readable) {
+            self.readiness = Readiness::Readable;
+        }
+    }
+
+    /// Makes one step. Returns the number of bytes that it read.
+    fn advance(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: &mut StreamRef<'_>,
+        to: &mut StreamRef<'_>,
+        is_last: bool,
+    ) -> Poll<Result<usize, BrokenSide>> {
+        if let (Some(pipe), Some(to)) = (self.pipe.as_mut().filter(|pipe| pipe.held() > 0), to.plain()) {
+            ready!(pipe.poll_empty(cx, to)).map_err(|_| BrokenSide::To)?;
+            self.moved += 1;
+            return Poll::Ready(Ok(0));
+        }
+        if !self.waiting().is_empty() {
+            return self.write(cx, to).map_ok(|()| 0).map_err(|_| BrokenSide::To);
+        }
+        if self.needs_flush {
+            ready!(to.poll_flush(cx)).map_err(|_| BrokenSide::To)?;
+            self.needs_flush = false;
+        }
+        if self.is_eof {
+            let closes_now = is_last && to.plain().is_some();
+            if !closes_now {
+                ready!(to.poll_close_write(cx)).map_err(|_| BrokenSide::To)?;
+            }
+            self.is_done = true;
+            self.release();
+            return Poll::Ready(Ok(0));
+        }
+        self.read(cx, from, to).map_err(|_| BrokenSide::From)
+    }
+
+    /// Fast path for small messages: one read and one write while nothing is buffered. Leaves the rest to
+    /// [`Self::advance`].
+    fn forward_directly(&mut self, cx: &mut Context<'_>, from: &TcpStream, to: &TcpStream) -> Result<(), BrokenSide> {
+        self.readiness = Readiness::Unknown;
+        let buffer = self.buffer.insert(buffer::take_read_buffer());
+        let received = receive(from, buffer).map_err(|_| BrokenSide::From)?;
+        (self.start, self.end) = (0, received.unwrap_or(0));
+        match received {
+            Some(count @ 1..) => self.record_read(count),
+            Some(_) => self.is_eof = true,
+            None => {}
+        }
+        if self.end > 0 {
+            self.read_more(cx, from);
+        }
+        if self.readiness == Readiness::Registered {
+            if let Some(sent @ 1..) = transmit(to, self.waiting(), SendFlags::empty()).map_err(|_| BrokenSide::To)? {
+                self.start = sent;
+                self.moved += 1;
+            }
+            // If some bytes are left, later ones have to wait too, and will not show that the sender is alive.
+            if self.start == self.end {
+                self.is_drained = true;
+                self.is_waiting = true;
+                buffer::return_read_buffer(self.buffer.take());
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts bytes that were read.
+    fn record_read(&mut self, count: usize) {
+        self.bulk.record(count);
+        self.moved += 1;
+        self.has_arrived |= std::mem::take(&mut self.is_drained);
+        if let Some(counter) = self.counter {
+            counter.add(count as u64);
+        }
+    }
+
+    fn waiting(&self) -> &[u8] {
+        match &self.buffer {
+            Some(buffer) => buffer.get(self.start..self.end).unwrap_or_default(),
+            None => &[],
+        }
+    }
+
+    fn write(&mut self, cx: &mut Context<'_>, to: &mut StreamRef<'_>) -> Poll<io::Result<()>> {
+        let waiting = self.end - self.start;
+        let permitted = match &mut self.throttle {
+            Some(throttle) => ready!(throttle.poll_permit(cx, waiting)),
+            None => waiting,
+        };
+        let bytes = self.waiting().get(..permitted).unwrap_or_default();
+        let is_last = self.is_eof && permitted == waiting;
+        let count = ready!(if is_last { to.poll_write_last(cx, bytes) } else { to.poll_write(cx, bytes) })?;
+        if count == 0 {
+            return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+        }
+        self.throttle.iter_mut().for_each(|throttle| throttle.record(count));
+        self.start += count;
+        if self.start == self.end && self.buffer.as_ref().is_some_and(|bytes| bytes.len() != BUFFER_BYTES) {
+            // This buffer held bytes from before the relay, and has the wrong size for reads.
+            self.buffer = None;
+        }
+        self.needs_flush = to.plain().is_none();
+        // A receiver that accepts nothing stops all progress: the next read waits until the buffer is written.
+        self.moved += 1;
+        Poll::Ready(Ok(()))
+    }
+
+    fn read(&mut self, cx: &mut Context<'_>, from: &mut StreamRef<'_>, to: &StreamRef<'_>) -> Poll<io::Result<usize>> {
+        if let Some(error) = self.broke.take() {
+            return Poll::Ready(Err(error));
+        }
+        let polled = match (from.plain(), to.plain()) {
+            _ if self.readiness == Readiness::Registered => Poll::Pending,
+            (Some(tcp), Some(_)) if self.bulk.is_active() && self.take_pipe() => match self.fill(cx, tcp) {
+                // This socket does not support splice. Nothing was read.
+                Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => {
+                    self.bulk.disable();
+                    self.copy(cx, from)
+                }
+                filled => filled,
+            },
+            _ => self.copy(cx, from),
+        };
+        let count = match polled {
+            Poll::Ready(read) => read?,
+            Poll::Pending => {
+                self.is_drained = true;
+                if from.plain().is_some() && is_registered() {
+                    self.readiness = Readiness::Registered;
+                }
+                self.is_waiting = true;
+                self.release();
+                return Poll::Pending;
+            }
+        };
+        if count == 0 {
+            self.is_eof = true;
+        } else {
+            self.record_read(count);
+        }
+        Poll::Ready(Ok(count))
+    }
+
+    fn copy(&mut self, cx: &mut Context<'_>, from: &mut StreamRef<'_>) -> Poll<io::Result<usize>> {
+        loop {
+            // Waits before it takes a buffer.
+            if std::mem::replace(&mut self.readiness, Readiness::Unknown) != Readiness::Readable {
+                ready!(from.poll_readable(cx))?;
+            }
+            self.pipe = None;
+            let buffer = self.buffer.get_or_insert_with(buffer::take_read_buffer);
+            if let Some(count) = ready!(from.poll_receive(cx, buffer))? {
+                (self.start, self.end) = (0, count);
+                if let (Some(tcp), 1..) = (from.plain(), count) {
+                    self.read_more(cx, tcp);
+                }
+                return Poll::Ready(Ok(self.end));
+            }
+        }
+    }
+
+    /// Checks whether the connection's end follows right behind the bytes, to pass on both in one packet. That makes a
+    /// connection with one short answer 5 % cheaper. Makes no system call unless there is more input.
+    fn read_more(&mut self, cx: &mut Context<'_>, from: &TcpStream) {
+        let Some(room) =
+            self.buffer.as_mut().and_then(|buffer| buffer.get_mut(self.end..)).filter(|room| !room.is_empty())
+        else {
+            return;
+        };
+        match from.poll_read_ready(cx).map(|_| receive(from, room)) {
+            Poll::Pending if is_registered() => self.readiness = Readiness::Registered,
+            Poll::Pending => {}
+            Poll::Ready(Ok(Some(0))) => self.is_eof = true,
+            Poll::Ready(Ok(count)) => self.end += count.unwrap_or(0),
+            Poll::Ready(Err(error)) => self.broke = Some(error),
+        }
+    }
+
+    fn fill(&mut self, cx: &mut Context<'_>, from: &TcpStream) -> Poll<io::Result<usize>> {
+        loop {
+            self.readiness = Readiness::Unknown;
+            ready!(from.poll_read_ready(cx))?;
+            let Some(pipe) = &mut self.pipe else {
+                return Poll::Ready(Err(io::ErrorKind::InvalidInput.into()));
+            };
+            let (buffer, mut copied) = (&mut self.buffer, 0);
+            let filled = from.try_io(Interest::READABLE, || {
+                match pipe.fill(from, usize::MAX) {
+                    // The socket is empty, at its end, or before an urgent byte. Splice never moves past an urgent
+                    // byte, but a read does.
+                    Ok(0) => {}
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                    done => return done,
+                }
+                let buffer = buffer.get_or_insert_with(buffer::take_read_buffer);
+                copied = rustix::io::retry_on_intr(|| rustix::io::read(from, &mut buffer[..]))?;
+                Ok(copied)
+            });
+            (self.start, self.end) = (0, copied);
+            match filled {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                done => return Poll::Ready(done),
+            }
+        }
+    }
+
+    /// Takes a pipe if this direction has none. Returns whether it has one now; then it needs no buffer.
+    fn take_pipe(&mut self) -> bool {
+        if self.pipe.is_none() {
+            self.pipe = Pipe::take();
+        }
+        if self.pipe.is_some() {
+            buffer::return_read_buffer(self.buffer.take());
+        }
+        self.pipe.is_some()
+    }
+
+    fn release(&mut self) {
+        buffer::return_read_buffer(self.buffer.take());
+        self.pipe = None;
+    }
+}
+
+impl Drop for Direction<'_> {
+    fn drop(&mut self) {
+        buffer::return_read_buffer(self.buffer.take());
+    }
+}
+
+#[cfg(test)]
+mod tests;

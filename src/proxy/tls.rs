@@ -1,0 +1,318 @@
+//! TLS. Clients get a certificate for the name that they ask for; certificates of backends are verified. Only this
+//! module and `stream` use rustls.
+
+mod backends;
+mod challenge;
+mod hello;
+mod load;
+mod names;
+mod refusal;
+mod server;
+mod table;
+
+use std::fmt;
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use backends::Backends;
+use bytes::{Bytes, BytesMut};
+use hello::Hello;
+pub use load::read_chain;
+use scrimp_model::backend::Backend;
+use scrimp_model::certificate::Managed;
+use scrimp_model::name::{Hostname, Port};
+use scrimp_model::pool::{Pools, PortRoutes};
+use scrimp_report::ProxyCounters;
+use server::Server;
+use table::{Files, host_of};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout_at};
+use tokio_rustls::TlsStream;
+
+use crate::io::stream::Stream;
+use crate::settings::{Config, Timeouts};
+
+/// All errors in certificates. Each names the file and a remedy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TlsError(Vec<String>);
+
+impl fmt::Display for TlsError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.join("\n"))
+    }
+}
+
+impl std::error::Error for TlsError {}
+
+/// Loads all certificates in `config`, and checks them.
+///
+/// # Errors
+/// All errors, including certificates that have expired.
+pub fn check(config: &Config) -> Result<(), TlsError> {
+    let files = Files::load(&config.certificates);
+    let backends = Backends::load(&config.backend_tls);
+    let mut errors = Vec::new();
+    match &files {
+        Ok(files) => errors.extend(files.validity_errors().map(str::to_owned)),
+        Err(TlsError(more)) => errors.extend_from_slice(more),
+    }
+    errors.extend(backends.err().into_iter().flat_map(|TlsError(more)| more));
+    if errors.is_empty() { Ok(()) } else { Err(TlsError(errors)) }
+}
+
+/// Loads all certificates in `config`, as the proxy does when it starts.
+///
+/// # Errors
+/// If the proxy could not start with them.
+pub fn load(config: &Config) -> Result<(), TlsError> {
+    Tls::new(config).map(drop)
+}
+
+/// TLS on both sides of the proxy.
+#[derive(Debug)]
+pub(super) struct Tls {
+    server: Server,
+    backends: ArcSwap<Backends>,
+}
+
+impl Tls {
+    /// Loads the certificates in `config`. Certificates that are not valid today are served: a machine that restarts
+    /// after a failed renewal should serve as much as possible.
+    pub(super) fn new(config: &Config) -> Result<Self, TlsError> {
+        let files = Files::load(&config.certificates)?;
+        Ok(Self { server: Server::new(files)?, backends: ArcSwap::from_pointee(Backends::load(&config.backend_tls)?) })
+    }
+
+    /// Loads all certificates again. Changes nothing if there is an error.
+    pub(super) fn reload(&self, config: &Config) -> Result<(), TlsError> {
+        let files = Files::load(&config.certificates)?;
+        let backends = Backends::load(&config.backend_tls)?;
+        self.server.replace_files(files)?;
+        self.backends.store(backends.into());
+        Ok(())
+    }
+
+    /// Replaces the certificates that the balancer gets by itself. New handshakes use them.
+    pub(super) fn replace_managed(&self, managed: Arc<Managed>) {
+        self.server.replace_managed(managed);
+    }
+
+    /// Whether there are certificates from files.
+    pub(super) fn has_files(&self) -> bool {
+        self.server.table().has_files()
+    }
+
+    /// Whether an HTTP port uses TLS: all do that are not for clear text, if there are certificates in files. Port 443 does even without a certificate, so that it never serves clear text.
+    pub(super) fn is_tls_port(&self, port: Port, config: &Config) -> bool {
+        port != config.https.clear_port && (port == config.https.tls_port || self.server.table().has_files())
+    }
+
+    /// Does the TLS handshake of a client that was accepted at `since`. On `None` the client is answered, and the
+    /// failure is counted.
+    pub(super) async fn accept(
+        &self,
+        counters: &ProxyCounters,
+        timeouts: &Timeouts,
+        handshakes_max: usize,
+        client: TcpStream,
+        port: Port,
+        since: Instant,
+    ) -> Option<Stream> {
+        self.server.accept(counters, timeouts, handshakes_max, client, port, since).await
+    }
+
+    /// Does the TLS handshake of a new connection to a backend, and verifies its certificate.
+    pub(super) async fn connect(
+        &self,
+        tcp: TcpStream,
+        backend: &Backend,
+        host: Option<&str>,
+    ) -> std::io::Result<Stream> {
+        // Holds the present settings, since new ones may come during the handshake.
+        let backends = self.backends.load_full();
+        backends.connect(tcp, backend, host).await
+    }
+
+    /// Whether a client's connection may carry a request for `host` (lower case, no port, no final dot). If not, the
+    /// client gets status 421 and must open another connection.
+    pub(super) fn covers(&self, client: &ClientEncryption, host: &str) -> bool {
+        match client {
+            ClientEncryption::Plain => true,
+            ClientEncryption::Tls { sni } => self.server.table().covers(sni.as_deref(), host),
+        }
+    }
+
+    /// Returns port 80 if it must be open although no application is there: to redirect clients to HTTPS, or to answer the
+    /// authority that checks a name. Certificates from files need no answers.
+    pub(super) fn extra_port(&self, config: &Config, pools: &Pools) -> Option<Port> {
+        let (https, table) = (&config.https, self.server.table());
+        let has_site = matches!(pools.stream(https.tls_port), Some(PortRoutes::Http(_)));
+        let is_needed = table.has_managed() || has_site && https.redirect && table.has_files();
+        let is_free =
+            pools.stream(https.clear_port).is_none() && !pools.local_ports.contains_key(&(https.clear_port, false));
+        (is_needed && is_free).then_some(https.clear_port)
+    }
+
+    /// Returns the HTTPS address for a request that is not answered on this port, if the host has a certificate and a
+    /// route there. `target` is the path and query of the request.
+    pub(super) fn redirect(
+        &self,
+        config: &Config,
+        pools: &Pools,
+        port: Port,
+        host: &str,
+        target: &str,
+    ) -> Option<String> {
+        let https = &config.https;
+        let is_wanted = https.redirect && port == https.clear_port && target.starts_with('/');
+        if !is_wanted || !self.server.table().is_secure(host) {
+            return None;
+        }
+        let Some(PortRoutes::Http(routes)) = pools.stream(https.tls_port) else { return None };
+        // Clients with a malformed path are redirected too, and get the error there.
+        if matches!(routes.route(host, target), Ok(None)) {
+            return None;
+        }
+        Some(match https.tls_port.get() {
+            443 => format!("https://{host}{target}"),
+            other => format!("https://{host}:{other}{target}"),
+        })
+    }
+
+    /// Whether responses on this connection may tell the client to use only HTTPS.
+    pub(super) fn may_send_hsts(&self, client: &ClientEncryption) -> bool {
+        let table = self.server.table();
+        match client {
+            ClientEncryption::Plain => false,
+            ClientEncryption::Tls { sni } => {
+                sni.as_deref().map_or_else(|| table.has_files(), |sni| table.is_secure(sni))
+            }
+        }
+    }
+
+    /// Returns the answer to the HTTP-01 challenge at `path` (RFC 8555, 8.3). Returns `None` if that is none, or if this
+    /// balancer gets no certificates by itself.
+    pub(super) fn challenge_answer(&self, path: &str) -> Option<String> {
+        let token = challenge::token(path)?;
+        Some(format!("{token}.{}", self.server.table().thumbprint()?))
+    }
+
+    /// Whether the balancer gets the certificate for this host by itself. It does so for all addresses.
+    pub(super) fn is_managed(&self, host: &str) -> bool {
+        host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || self.server.table().is_managed(host)
+    }
+
+    /// Whether another balancer gets the certificate for this host, although this one cannot serve it.
+    pub(super) fn is_challenged(&self, host: &str) -> bool {
+        self.server.table().is_challenged(host)
+    }
+}
+
+/// Whether a client's connection uses TLS.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum ClientEncryption {
+    /// Without TLS.
+    Plain,
+    /// With TLS. `sni` is the name that the client has asked for, without a final dot.
+    Tls { sni: Option<Rc<str>> },
+}
+
+impl ClientEncryption {
+    pub(super) fn of(stream: &Stream) -> Self {
+        match stream {
+            Stream::Tls(tls) => Self::Tls {
+                sni: match &**tls {
+                    TlsStream::Server(tls) => tls.get_ref().1.server_name().map(host_of).map(Rc::from),
+                    TlsStream::Client(_) => None,
+                },
+            },
+            Stream::Plain(_) => Self::Plain,
+        }
+    }
+}
+
+/// How long a client is awaited that may be waiting for the server's first message, as with MySQL, SMTP and SSH.
+const GREETING_WAIT: Duration = Duration::from_secs(2);
+
+/// Reads the beginning of a TCP client's input, until it is known which name the client asks for, and whether it uses
+/// TLS at all. Returns all bytes that were read, for the backend. Returns `None` if the client has closed its
+/// connection, or has not sent enough in time, counted from `since`. If `may_be_silent`, a client that sends nothing for 2 s
+/// asks for no name.
+pub(super) async fn read_name(
+    client: &TcpStream,
+    since: Instant,
+    timeouts: &Timeouts,
+    may_be_silent: bool,
+) -> Option<(Bytes, Option<Hostname>)> {
+    /// How many bytes are read at once.
+    const READ_BYTES: usize = 2048;
+    let mut received = BytesMut::new();
+    loop {
+        // A new socket is reported as readable even if nothing has arrived. So only bytes that were read count.
+        let is_silent = received.is_empty();
+        let wait = match is_silent {
+            true if may_be_silent => GREETING_WAIT.min(timeouts.first_byte),
+            true => timeouts.first_byte,
+            false => timeouts.first_byte.max(timeouts.header),
+        };
+        match timeout_at(since + wait, client.readable()).await {
+            Ok(readable) => readable.ok()?,
+            Err(_) if is_silent && may_be_silent => return Some((Bytes::new(), None)),
+            Err(_) => return None,
+        }
+        received.reserve(READ_BYTES);
+        match client.try_read_buf(&mut received) {
+            Ok(0) => return None,
+            Ok(_) => match hello::read(&received) {
+                Hello::Incomplete => {}
+                Hello::Tls(name) => return Some((received.freeze(), name)),
+                Hello::Other => return Some((received.freeze(), None)),
+            },
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            Err(_) => return None,
+        }
+    }
+}
+
+/// Entry points for tests and the fuzzer.
+#[cfg(any(test, feature = "testing"))]
+pub mod testing {
+    use tokio_rustls::rustls::server::Acceptor;
+
+    use super::hello::{self, Hello};
+
+    /// Finds the server name in a client's first message. Returns `None` if the message is incomplete, and `Some(None)`
+    /// if it holds no name.
+    ///
+    /// # Panics
+    /// When rustls finds another name.
+    #[must_use]
+    pub fn name_in_hello(bytes: &[u8]) -> Option<Option<String>> {
+        let (ours, theirs) = (hello::read(bytes), by_rustls(bytes));
+        match (&ours, &theirs) {
+            (Hello::Tls(ours), Some(theirs)) => {
+                let ours = ours.as_ref().map(|name| name.as_str().to_owned());
+                assert_eq!(ours, *theirs, "rustls reads another name");
+            }
+            (Hello::Incomplete, Some(_)) => panic!("the message is complete"),
+            // Our parser refuses some messages that rustls accepts, and does not check other parts of the message.
+            (Hello::Other, _) | (_, None) => {}
+        }
+        match ours {
+            Hello::Incomplete => None,
+            Hello::Other => Some(None),
+            Hello::Tls(name) => Some(name.map(|name| name.as_str().to_owned())),
+        }
+    }
+
+    fn by_rustls(mut bytes: &[u8]) -> Option<Option<String>> {
+        let mut acceptor = Acceptor::default();
+        while !bytes.is_empty() && acceptor.read_tls(&mut bytes).is_ok_and(|count| count > 0) {}
+        let accepted = acceptor.accept().ok()??;
+        Some(accepted.client_hello().server_name().map(|name| name.trim_end_matches('.').to_ascii_lowercase()))
+    }
+}

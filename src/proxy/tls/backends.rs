@@ -1,0 +1,238 @@
+//! TLS towards backends: verifies certificates, and does the handshake.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use scrimp_model::app::Protocol;
+use scrimp_model::backend::Backend;
+use scrimp_model::certificate::BackendTls;
+use scrimp_model::name::Hostname;
+use tokio::net::TcpStream;
+use tokio::sync::OnceCell;
+use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use tokio_rustls::rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs, verify_tls12_signature, verify_tls13_signature,
+};
+use tokio_rustls::rustls::server::ParsedCertificate;
+use tokio_rustls::rustls::{
+    self, CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+};
+use tokio_rustls::{TlsConnector, TlsStream};
+
+use crate::io::stream::Stream;
+use crate::tls::{TlsError, load};
+
+/// The protocol that HTTP backends are asked for.
+const ALPN_HTTP: &[u8] = b"http/1.1";
+
+/// TLS towards backends.
+#[derive(Debug)]
+pub(super) struct Backends {
+    /// The name that the certificates of all backends must have, if it is set.
+    name: Option<Hostname>,
+    source: Source,
+    /// Created for the first backend with TLS: most clusters have none, and the authorities of a machine take memory.
+    clients: OnceCell<Clients>,
+}
+
+#[derive(Debug)]
+enum Source {
+    /// The authorities that this machine trusts.
+    System,
+    /// Authorities, or the backends' own certificates, from a file.
+    File(Vec<CertificateDer<'static>>),
+    /// Certificates are not verified.
+    Unverified,
+}
+
+#[derive(Debug)]
+struct Clients {
+    http: Arc<ClientConfig>,
+    tcp: Arc<ClientConfig>,
+    verifier: Arc<Verifier>,
+}
+
+impl Backends {
+    pub(super) fn load(config: &BackendTls) -> Result<Self, TlsError> {
+        let source = match (&config.ca, config.verify) {
+            (_, false) => Source::Unverified,
+            (Some(file), true) => Source::File(load_authorities(file)?),
+            (None, true) => Source::System,
+        };
+        let name = config.server_name.clone();
+        Ok(Self { name, source, clients: OnceCell::new() })
+    }
+
+    /// Does the TLS handshake of a new connection to a backend, and verifies its certificate. `host` is the host of the request
+    /// for which it is opened, if the application has domains. A failure has the kind
+    /// `InvalidData`, and names the remedy if the certificate is the cause.
+    pub(super) async fn connect(&self, tcp: TcpStream, backend: &Backend, host: Option<&str>) -> io::Result<Stream> {
+        self.handshake(tcp, backend, host).await.map_err(|error| {
+            let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+            let remedy = match cause {
+                Some(rustls::Error::InvalidCertificate(_)) => {
+                    let names: Vec<_> =
+                        self.names(backend, host).iter().map(|name| name.to_str().into_owned()).collect();
+                    let names = names.join(" or ");
+                    format!(
+                        "; it must be for {names} and from an authority that this machine, or lb.backend-tls.ca, knows"
+                    )
+                }
+                _ => String::new(),
+            };
+            io::Error::new(io::ErrorKind::InvalidData, format!("{error}{remedy}"))
+        })
+    }
+
+    async fn handshake(&self, tcp: TcpStream, backend: &Backend, host: Option<&str>) -> io::Result<Stream> {
+        let clients = self.clients.get_or_try_init(|| Clients::new(&self.source)).await?;
+        let config = if backend.protocol == Protocol::Https { &clients.http } else { &clients.tcp };
+        let names = self.names(backend, host);
+        let name = names.first().cloned().unwrap_or_else(|| ServerName::from(backend.address.ip()));
+        let stream = TlsConnector::from(Arc::clone(config)).connect(name, tcp).await?;
+        let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        clients.verifier.check_name(leaf, &names).map_err(io::Error::other)?;
+        Ok(Stream::from(TlsStream::from(stream)))
+    }
+
+    /// Returns the names that a backend's certificate may have. The first one is sent in the handshake. The backend
+    /// itself announces them, but only members with the cluster's key can do that.
+    fn names(&self, backend: &Backend, host: Option<&str>) -> Vec<ServerName<'static>> {
+        let name = |name: &str| ServerName::try_from(name.to_owned()).ok();
+        if let Some(one) = &self.name {
+            return name(one.as_str()).into_iter().collect();
+        }
+        let domain = backend.domain.as_ref().and_then(|domain| name(domain.as_str()));
+        // A node name like 10.0.0.1 would be read as an IP address, which need not be its own.
+        let node = backend.node_name.as_str().parse::<Hostname>().ok().and_then(|node| name(node.as_str()));
+        let node = node.filter(|name| matches!(name, ServerName::DnsName(_)));
+        host.and_then(name)
+            .into_iter()
+            .chain(domain)
+            .chain(node)
+            .chain([ServerName::from(backend.address.ip().to_canonical())])
+            .collect()
+    }
+}
+
+/// Loads a file of authorities.
+fn load_authorities(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let wrong = |error| TlsError(vec![format!("lb.backend-tls.ca: {error}")]);
+    let all = load::read_chain(file).map_err(wrong)?;
+    let mut roots = RootCertStore::empty();
+    for (at, certificate) in all.iter().enumerate() {
+        roots.add(certificate.clone()).map_err(|error| {
+            wrong(format!("certificate {} of {} cannot be used: {error}: remove it", at + 1, file.display()))
+        })?;
+    }
+    Ok(all)
+}
+
+impl Clients {
+    async fn new(source: &Source) -> io::Result<Self> {
+        let mut roots = RootCertStore::empty();
+        let mut pins = Vec::new();
+        match source {
+            Source::Unverified => {}
+            Source::File(all) => {
+                roots.add_parsable_certificates(all.iter().cloned());
+                pins.clone_from(all);
+            }
+            Source::System => {
+                let found = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs).await?;
+                roots.add_parsable_certificates(found.certs);
+                if roots.is_empty() {
+                    let message =
+                        "this machine knows no authorities: install ca-certificates, or set lb.backend-tls.ca";
+                    return Err(io::Error::other(message));
+                }
+            }
+        }
+        let provider = Arc::new(aws_lc_rs::default_provider());
+        let algorithms = provider.signature_verification_algorithms;
+        let verifier = Arc::new(Verifier { roots, pins, is_off: matches!(source, Source::Unverified), algorithms });
+        let tcp = client_config(provider, Arc::clone(&verifier)).map_err(io::Error::other)?;
+        let mut http = tcp.clone();
+        http.alpn_protocols = vec![ALPN_HTTP.to_vec()];
+        Ok(Self { http: Arc::new(http), tcp: Arc::new(tcp), verifier })
+    }
+}
+
+fn client_config(provider: Arc<CryptoProvider>, verifier: Arc<Verifier>) -> Result<ClientConfig, rustls::Error> {
+    Ok(ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier)
+        .with_no_client_auth())
+}
+
+/// Verifies the signatures of a backend's certificate. The names are checked after the handshake, since a certificate
+/// may have any of several.
+#[derive(Debug)]
+struct Verifier {
+    roots: RootCertStore,
+    /// Certificates that are trusted without an authority, for example self-signed ones of backends.
+    pins: Vec<CertificateDer<'static>>,
+    is_off: bool,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl Verifier {
+    /// Whether a certificate is accepted without an authority.
+    fn is_pinned(&self, leaf: &CertificateDer<'_>) -> bool {
+        self.is_off || self.pins.iter().any(|pin| pin == leaf)
+    }
+
+    fn check_name(&self, leaf: Option<&CertificateDer<'_>>, names: &[ServerName<'_>]) -> Result<(), rustls::Error> {
+        let leaf = leaf.ok_or(rustls::Error::NoCertificatesPresented)?;
+        if self.is_pinned(leaf) {
+            return Ok(());
+        }
+        let leaf = ParsedCertificate::try_from(leaf)?;
+        let is_for = |name: &ServerName<'_>| verify_server_name(&leaf, name).is_ok();
+        if names.iter().any(is_for) { Ok(()) } else { Err(CertificateError::NotValidForName.into()) }
+    }
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _name: &ServerName<'_>,
+        _ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        if !self.is_pinned(leaf) {
+            let leaf = ParsedCertificate::try_from(leaf)?;
+            let algorithms = self.algorithms.all;
+            verify_server_cert_signed_by_trust_anchor(&leaf, &self.roots, intermediates, now, algorithms)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, leaf, signed, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, leaf, signed, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}

@@ -1,0 +1,271 @@
+//! Finds the server name in a client's first TLS message (RFC 8446, 4.1.2; RFC 6066, 3). Pure: no input or output.
+//!
+//! Nothing is decrypted. The rest of the message is for the backend that gets it, and is not checked.
+
+use NoMessage::{Incomplete, Invalid};
+use scrimp_model::name::Hostname;
+
+/// Maximum number of bytes that are searched. Browsers send 2 KiB with post-quantum keys.
+pub(super) const HELLO_BYTES_MAX: usize = 16 * 1024;
+
+/// The type of records that hold handshake messages.
+pub(super) const HANDSHAKE: u8 = 22;
+/// Length of a record's header: type, version and length.
+const RECORD_HEADER_BYTES: usize = 5;
+/// Maximum length of a record (RFC 8446, 5.1).
+const RECORD_BYTES_MAX: usize = 1 << 14;
+const CLIENT_HELLO: u8 = 1;
+const SERVER_NAME: u16 = 0;
+const HOST_NAME: u8 = 0;
+
+/// Result of [`read`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Hello {
+    /// More bytes are needed.
+    Incomplete,
+    /// A TLS client, and the host that it asks for, if any.
+    Tls(Option<Hostname>),
+    /// Another protocol, or a malformed message.
+    Other,
+}
+
+/// Searches the first bytes of a connection.
+pub(super) fn read(bytes: &[u8]) -> Hello {
+    match message(bytes) {
+        Ok(message) => server_name(&message).map_or(Hello::Other, Hello::Tls),
+        Err(Incomplete) if bytes.len() < HELLO_BYTES_MAX => Hello::Incomplete,
+        Err(_) => Hello::Other,
+    }
+}
+
+/// Why no message was found.
+enum NoMessage {
+    Incomplete,
+    Invalid,
+}
+
+/// Returns the first handshake message without its header. It may be spread over several records.
+fn message(mut bytes: &[u8]) -> Result<Vec<u8>, NoMessage> {
+    let mut message = Vec::new();
+    loop {
+        // Refuse wrong bytes at once: the client may wait for an answer before it sends more.
+        if bytes.first().is_some_and(|kind| *kind != HANDSHAKE) || bytes.get(1).is_some_and(|major| *major != 3) {
+            return Err(Invalid);
+        }
+        let (header, rest) = bytes.split_at_checked(RECORD_HEADER_BYTES).ok_or(Incomplete)?;
+        let length = header.iter().skip(3).fold(0, |high, low| high << 8 | usize::from(*low));
+        if length == 0 || length > RECORD_BYTES_MAX {
+            return Err(Invalid);
+        }
+        message.extend_from_slice(rest.get(..length).unwrap_or(rest));
+        if message.first().is_some_and(|kind| *kind != CLIENT_HELLO) {
+            return Err(Invalid);
+        }
+        if let Some((_, [high, middle, low], body)) = split_header(&message) {
+            let wanted = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
+            if wanted > HELLO_BYTES_MAX {
+                return Err(Invalid);
+            }
+            if let Some(body) = body.get(..wanted) {
+                return Ok(body.to_vec());
+            }
+        }
+        bytes = rest.get(length..).ok_or(Incomplete)?;
+    }
+}
+
+fn split_header(message: &[u8]) -> Option<(u8, [u8; 3], &[u8])> {
+    let ([kind, high, middle, low], body) = message.split_first_chunk()?;
+    Some((*kind, [*high, *middle, *low], body))
+}
+
+/// Returns the host that the client asks for, `Some(None)` if it asks for none, or `None` if the message is malformed.
+fn server_name(message: &[u8]) -> Option<Option<Hostname>> {
+    let mut fields = Fields(message);
+    fields.take(2 + 32)?;
+    fields.prefixed(1)?;
+    let suites = fields.prefixed(2)?;
+    let compressions = fields.prefixed(1)?;
+    if suites.is_empty() || compressions.is_empty() {
+        return None;
+    }
+    // Before TLS 1.2, a message may end here.
+    if fields.0.is_empty() {
+        return Some(None);
+    }
+    let mut extensions = Fields(fields.prefixed(2)?);
+    if !fields.0.is_empty() {
+        return None;
+    }
+    let mut found = None;
+    while !extensions.0.is_empty() {
+        let kind = extensions.number(2)?;
+        let content = extensions.prefixed(2)?;
+        if kind == usize::from(SERVER_NAME) {
+            // With two names, the backend might read the other one.
+            if found.replace(host_name(content)?).is_some() {
+                return None;
+            }
+        }
+    }
+    Some(found)
+}
+
+fn host_name(extension: &[u8]) -> Option<Hostname> {
+    let mut fields = Fields(extension);
+    let mut list = Fields(fields.prefixed(2)?);
+    let kind = list.number(1)?;
+    let name = list.prefixed(2)?;
+    // Only one type of name is defined, and only one name of a type is allowed.
+    if kind != usize::from(HOST_NAME) || !list.0.is_empty() || !fields.0.is_empty() {
+        return None;
+    }
+    std::str::from_utf8(name).ok()?.parse().ok()
+}
+
+/// Reads values from the start of its bytes.
+struct Fields<'b>(&'b [u8]);
+
+impl<'b> Fields<'b> {
+    fn take(&mut self, count: usize) -> Option<&'b [u8]> {
+        let (taken, rest) = self.0.split_at_checked(count)?;
+        self.0 = rest;
+        Some(taken)
+    }
+
+    /// Reads a number of 1 or 2 bytes.
+    fn number(&mut self, bytes: usize) -> Option<usize> {
+        Some(self.take(bytes)?.iter().fold(0, |high, low| high << 8 | usize::from(*low)))
+    }
+
+    /// Reads a length, which takes `bytes` bytes, and then as many bytes as it says.
+    fn prefixed(&mut self, bytes: usize) -> Option<&'b [u8]> {
+        let count = self.number(bytes)?;
+        self.take(count)
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Returns the first message of a client that asks for `host`.
+    pub(crate) fn hello(host: &str) -> Vec<u8> {
+        let name = [&[HOST_NAME], &length(host.len())[..], host.as_bytes()].concat();
+        let list = [&length(name.len())[..], &name].concat();
+        let extensions = [extension(43, &[2, 3, 4]), extension(SERVER_NAME, &list), extension(16, &[])].concat();
+        records(&client_hello(&extensions), usize::MAX)
+    }
+
+    fn length(count: usize) -> [u8; 2] {
+        u16::try_from(count).unwrap().to_be_bytes()
+    }
+
+    fn extension(kind: u16, content: &[u8]) -> Vec<u8> {
+        [&kind.to_be_bytes()[..], &length(content.len()), content].concat()
+    }
+
+    fn client_hello(extensions: &[u8]) -> Vec<u8> {
+        let body =
+            [&[3, 3], &[7; 32][..], &[1, 9], &length(2), &[0x13, 1], &[1, 0], &length(extensions.len()), extensions]
+                .concat();
+        [&[CLIENT_HELLO, 0], &length(body.len())[..], &body].concat()
+    }
+
+    /// Splits a message into records with this many bytes each.
+    fn records(message: &[u8], bytes: usize) -> Vec<u8> {
+        let record = |piece: &[u8]| [&[HANDSHAKE, 3, 1], &length(piece.len())[..], piece].concat();
+        message.chunks(bytes.min(RECORD_BYTES_MAX)).flat_map(record).collect()
+    }
+
+    fn host(name: &str) -> Hello {
+        Hello::Tls(Some(name.parse().unwrap()))
+    }
+
+    #[test]
+    fn name_is_found_when_the_message_is_complete() {
+        let bytes = hello("Shop.Example.com");
+        for length in 0..bytes.len() {
+            assert_eq!(read(&bytes[..length]), Hello::Incomplete, "{length} of {}", bytes.len());
+        }
+        assert_eq!(read(&bytes), host("shop.example.com"));
+        assert_eq!(read(&[&bytes[..], b"more"].concat()), host("shop.example.com"));
+    }
+
+    #[test]
+    fn message_may_span_many_records() {
+        let whole = hello("a.example");
+        let message = &whole[RECORD_HEADER_BYTES..];
+        for bytes in [1, 2, 3, 4, 5, 50] {
+            assert_eq!(read(&records(message, bytes)), host("a.example"), "{bytes}");
+        }
+    }
+
+    #[test]
+    fn client_may_ask_for_no_host() {
+        let without = |extensions: &[u8]| read(&records(&client_hello(extensions), usize::MAX));
+        assert_eq!(without(&[]), Hello::Tls(None));
+        assert_eq!(without(&extension(43, &[2, 3, 4])), Hello::Tls(None));
+        // Clients of TLS 1.0 and 1.1 may send no extensions.
+        let old = [&[3, 1], &[7; 32][..], &[0], &length(2), &[0, 47], &[1, 0]].concat();
+        let old = [&[CLIENT_HELLO, 0], &length(old.len())[..], &old].concat();
+        assert_eq!(read(&records(&old, usize::MAX)), Hello::Tls(None));
+    }
+
+    #[test]
+    fn other_protocols_are_recognized_at_once() {
+        for bytes in [&b"G"[..], b"\0", b"\x15\x03", b"\x16\x02", b"\x16\x03\x01\0\0", b"\x16\x03\x01\x40\x01"] {
+            assert_eq!(read(bytes), Hello::Other, "{bytes:?}");
+        }
+        // Another type of handshake message, and a message that is too long.
+        assert_eq!(read(&records(&[2], 1)), Hello::Other);
+        assert_eq!(read(&records(&[CLIENT_HELLO, 1, 0, 0], 4)), Hello::Other);
+    }
+
+    #[test]
+    fn invalid_names_are_refused() {
+        for name in ["", "a b", "a..b", "-a", "ü", "10.0.0.1/", "a\0b", &"a".repeat(254)] {
+            assert_eq!(read(&hello(name)), Hello::Other, "{name:?}");
+        }
+        let name = |kind: u8, name: &[u8]| [&[kind], &length(name.len())[..], name].concat();
+        let list = |names: &[Vec<u8>]| {
+            let names = names.concat();
+            extension(SERVER_NAME, &[&length(names.len())[..], &names].concat())
+        };
+        let read = |extensions: &[Vec<u8>]| read(&records(&client_hello(&extensions.concat()), usize::MAX));
+        assert_eq!(read(&[list(&[name(0, b"a.b")])]), host("a.b"));
+        assert_eq!(read(&[list(&[name(1, b"a.b")])]), Hello::Other);
+        assert_eq!(read(&[list(&[name(0, b"a.b"), name(0, b"c.d")])]), Hello::Other);
+        assert_eq!(read(&[list(&[name(0, b"a.b")]), list(&[name(0, b"c.d")])]), Hello::Other);
+        assert_eq!(read(&[list(&[])]), Hello::Other);
+        assert_eq!(read(&[extension(SERVER_NAME, &[])]), Hello::Other);
+    }
+
+    #[test]
+    fn search_is_limited() {
+        // In records of one byte each, the headers count too.
+        let endless = records(&[&[CLIENT_HELLO, 0, 0x3f, 0xff], &[0; 8000][..]].concat(), 1);
+        assert_eq!(read(&endless[..HELLO_BYTES_MAX - 1]), Hello::Incomplete);
+        assert_eq!(read(&endless[..HELLO_BYTES_MAX]), Hello::Other);
+    }
+
+    proptest! {
+        #[test]
+        fn random_bytes_never_panic(
+            noise in proptest::collection::vec(any::<u8>(), 0..200),
+            at in 0..200_usize,
+            byte: u8,
+        ) {
+            let _ = read(&noise);
+            let _ = read(&[&[HANDSHAKE, 3, 1, 0, 200, CLIENT_HELLO, 0, 0, 190], &noise[..]].concat());
+            let mut bent = hello("shop.example.com");
+            if let Some(bent) = bent.get_mut(at) {
+                *bent = byte;
+            }
+            let _ = read(&bent);
+            let _ = crate::tls::testing::name_in_hello(&bent);
+        }
+    }
+}

@@ -1,0 +1,358 @@
+//! TLS towards clients: selects certificates by name, replaces them while running, and does the handshake.
+
+use std::io;
+use std::net::Shutdown;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use arc_swap::{ArcSwap, Guard};
+use scrimp_model::certificate::Managed;
+use scrimp_model::name::Port;
+use scrimp_report::ProxyCounters;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_rustls::TlsStream;
+use tokio_rustls::rustls::crypto::CryptoProvider;
+use tokio_rustls::rustls::crypto::aws_lc_rs::{self, cipher_suite};
+use tokio_rustls::rustls::server::{Accepted, Acceptor, ClientHello, NoServerSessionStorage, ResolvesServerCert};
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio_rustls::rustls::{self, HandshakeKind, ServerConfig, SupportedCipherSuite};
+use tokio_rustls::server::StartHandshake;
+
+use crate::io::stream::{ALPN_HTTP2, Stream, reset_on_close};
+use crate::settings::Timeouts;
+use crate::tls::hello::HANDSHAKE;
+use crate::tls::table::{Files, Own, Table, answer_to_challenge, host_of};
+use crate::tls::{TlsError, refusal};
+
+/// Protocols inside TLS, the preferred one first.
+const ALPN: &[&[u8]] = &[ALPN_HTTP2, b"http/1.1"];
+/// The protocol of a certificate authority that checks a name at port 443 (RFC 8737).
+const ALPN_ACME: &[u8] = b"acme-tls/1";
+/// The cipher suites of Mozilla's intermediate profile in its order, without DHE, which no client needs any more. The
+/// server's order counts: OpenSSL clients prefer AES with 256 bits, which takes more work and protects no better.
+const SUITES: [SupportedCipherSuite; 9] = [
+    cipher_suite::TLS13_AES_128_GCM_SHA256,
+    cipher_suite::TLS13_AES_256_GCM_SHA384,
+    cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
+    cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
+    cipher_suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+    cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384,
+    cipher_suite::TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,
+    cipher_suite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
+    cipher_suite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
+];
+/// How many bytes are read at once.
+const READ_BYTES: usize = 4096;
+/// After a refusal: how long, and how many bytes, the proxy still reads before it closes the connection.
+const LINGER: (Duration, usize) = (Duration::from_secs(1), 64 * 1024);
+/// The fatal alert `decode_error` (RFC 8446, 6.2), in a record of TLS 1.2.
+const DECODE_ERROR: [u8; 7] = [21, 3, 3, 0, 2, 2, 50];
+
+/// TLS towards clients.
+#[derive(Debug)]
+pub(super) struct Server {
+    config: Arc<ServerConfig>,
+    certificates: Arc<Certificates>,
+    /// The sources of `certificates`.
+    sources: Mutex<Sources>,
+    /// Number of handshakes in progress.
+    handshakes: AtomicUsize,
+}
+
+/// All certificates by where they come from.
+#[derive(Debug, Default)]
+struct Sources {
+    files: Files,
+    own: Own,
+}
+
+impl Sources {
+    fn table(&self) -> Table {
+        Table::new(&self.files, &self.own)
+    }
+}
+
+/// The certificates in use. A change affects new handshakes, but no open connections.
+#[derive(Debug)]
+struct Certificates(ArcSwap<Table>);
+
+impl ResolvesServerCert for Certificates {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        self.0.load().resolve(&hello)
+    }
+}
+
+impl Server {
+    pub(super) fn new(files: Files) -> Result<Self, TlsError> {
+        let sources = Sources { files, own: Own::default() };
+        let certificates = Arc::new(Certificates(ArcSwap::from_pointee(sources.table())));
+        let config = config(Arc::clone(&certificates)).map_err(|error| TlsError(vec![error.to_string()]))?;
+        let (config, sources) = (Arc::new(config), Mutex::new(sources));
+        Ok(Self { config, certificates, sources, handshakes: AtomicUsize::new(0) })
+    }
+
+    /// Returns the certificates in use.
+    pub(super) fn table(&self) -> Guard<Arc<Table>> {
+        self.certificates.0.load()
+    }
+
+    /// Replaces the certificates from files.
+    ///
+    /// # Errors
+    /// A new certificate is not valid today. The present ones stay in use then.
+    pub(super) fn replace_files(&self, files: Files) -> Result<(), TlsError> {
+        self.update(|sources| {
+            sources.files.check_replacement(&files)?;
+            sources.files = files;
+            Ok(())
+        })
+    }
+
+    /// Replaces the certificates that the balancer gets by itself.
+    pub(super) fn replace_managed(&self, managed: Arc<Managed>) {
+        self.update(|sources| sources.own = sources.own.next(managed));
+    }
+
+    /// Changes the sources of certificates, then the table of those in use.
+    fn update<T>(&self, change: impl FnOnce(&mut Sources) -> T) -> T {
+        let mut sources = self.sources.lock().unwrap_or_else(PoisonError::into_inner);
+        let result = change(&mut sources);
+        self.certificates.0.store(Arc::new(sources.table()));
+        result
+    }
+
+    /// Does the handshake of a connection that was accepted at `since`. If it fails, answers the client, counts the
+    /// failure and returns `None`.
+    pub(super) async fn accept(
+        &self,
+        counters: &ProxyCounters,
+        timeouts: &Timeouts,
+        handshakes_max: usize,
+        client: TcpStream,
+        port: Port,
+        since: Instant,
+    ) -> Option<Stream> {
+        let result = match self.enter(handshakes_max) {
+            Some(_count) => self.handshake(client, port, since, timeouts).await,
+            None => {
+                reset_on_close(&client);
+                Err(Failure::NoAnswer)
+            }
+        };
+        match result {
+            Ok(stream) => {
+                counters.tls_handshakes.inc();
+                if stream.get_ref().1.handshake_kind() == Some(HandshakeKind::Resumed) {
+                    counters.tls_resumed.inc();
+                }
+                Some(Stream::from(stream))
+            }
+            Err(failure) => {
+                match failure {
+                    Failure::Closed => {}
+                    Failure::Validated(..) => counters.tls_handshakes.inc(),
+                    Failure::NoAnswer | Failure::Answer(..) => counters.tls_failures.inc(),
+                }
+                if let Failure::Answer(client, answer) | Failure::Validated(client, answer) = failure {
+                    linger(client, &answer).await;
+                }
+                None
+            }
+        }
+    }
+
+    /// Begins a handshake unless `limit` others are in progress. The limit is half of the connections, so that stalled
+    /// handshakes leave room for clients that have finished theirs and for ports without TLS.
+    fn enter(&self, limit: usize) -> Option<HandshakeCount<'_>> {
+        let before = self.handshakes.fetch_add(1, Ordering::Relaxed);
+        let count = HandshakeCount(&self.handshakes);
+        (before < limit).then_some(count)
+    }
+
+    /// Returns the configuration for a client. Only two kinds of clients need a special one: those that name no host and
+    /// get the certificate for this balancer's address, and authorities that check a name.
+    fn config_for(&self, hello: &ClientHello<'_>, client: &TcpStream) -> Arc<ServerConfig> {
+        let table = self.table();
+        let special = match hello.server_name().map(host_of) {
+            None => {
+                let local = client.local_addr().map(|address| address.ip());
+                local.ok().and_then(|ip| table.of_address(ip)).map(|key| (Arc::clone(key), ALPN))
+            }
+            Some(name) if hello.alpn().is_some_and(|offered| offered.eq([ALPN_ACME])) => {
+                let digest = table.alpn_digest(name);
+                digest.and_then(|digest| answer_to_challenge(name, digest)).map(|key| (key, &[ALPN_ACME][..]))
+            }
+            Some(_) => None,
+        };
+        let Some((key, protocols)) = special else { return Arc::clone(&self.config) };
+        let mut config = ServerConfig::clone(&self.config);
+        config.cert_resolver = Arc::new(SingleCertAndKey::from(key));
+        config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
+        Arc::new(config)
+    }
+
+    async fn handshake(
+        &self,
+        client: TcpStream,
+        port: Port,
+        since: Instant,
+        timeouts: &Timeouts,
+    ) -> Result<TlsStream<TcpStream>, Failure> {
+        let whole = since + timeouts.header.max(timeouts.first_byte);
+        let first = since + timeouts.first_byte;
+        let accepted = match read_hello(&client, port, self.table().has_any(), first, whole).await {
+            Ok(accepted) => accepted,
+            Err(HelloError::Closed) => return Err(Failure::Closed),
+            Err(HelloError::TimedOut) => return Err(Failure::NoAnswer),
+            Err(HelloError::Answer(answer)) => return Err(Failure::Answer(client, answer)),
+        };
+        let config = self.config_for(&accepted.client_hello(), &client);
+        let rest = StartHandshake::from_parts(accepted, client).into_stream(config).into_fallible();
+        match timeout_at(whole, rest).await {
+            Ok(Ok(stream)) if stream.get_ref().1.alpn_protocol() == Some(ALPN_ACME) => {
+                let (client, mut connection) = stream.into_inner();
+                let mut answer = Vec::new();
+                connection.send_close_notify();
+                let _ = connection.write_tls(&mut answer);
+                Err(Failure::Validated(client, answer))
+            }
+            Ok(Ok(stream)) => Ok(stream.into()),
+            // rustls has sent an alert. The client gets time to read it, since closing now could cause a reset.
+            Ok(Err((_, client))) => Err(Failure::Answer(client, Vec::new())),
+            Err(_) => Err(Failure::NoAnswer),
+        }
+    }
+}
+
+fn config(certificates: Arc<Certificates>) -> Result<ServerConfig, rustls::Error> {
+    let provider = CryptoProvider { cipher_suites: SUITES.to_vec(), ..aws_lc_rs::default_provider() };
+    let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
+        .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
+        .with_no_client_auth()
+        .with_cert_resolver(certificates);
+    config.ignore_client_order = true;
+    config.alpn_protocols = ALPN.iter().map(|protocol| protocol.to_vec()).collect();
+    // Clients keep their sessions, encrypted with a key that changes every few hours. The proxy stores none.
+    config.ticketer = aws_lc_rs::Ticketer::new()?;
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    Ok(config)
+}
+
+/// A handshake that leads to no connection for requests.
+enum Failure {
+    /// The client left before it had sent a message, perhaps to check whether the port is open.
+    Closed,
+    /// The client was too slow, or there were too many handshakes. It gets no answer.
+    NoAnswer,
+    /// The client gets these bytes as the last answer. They are empty if an answer was sent already.
+    Answer(TcpStream, Vec<u8>),
+    /// The client is a certificate authority, which has seen what it wanted. These bytes end the connection.
+    Validated(TcpStream, Vec<u8>),
+}
+
+/// A handshake in progress; counted until dropped.
+struct HandshakeCount<'a>(&'a AtomicUsize);
+
+impl Drop for HandshakeCount<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Why a client's first message could not be read.
+enum HelloError {
+    Closed,
+    TimedOut,
+    /// The client gets these bytes as an answer.
+    Answer(Vec<u8>),
+}
+
+/// Reads a client's first message. Its first bytes must arrive by `first`, all of it by `whole`.
+async fn read_hello(
+    client: &TcpStream,
+    port: Port,
+    has_certificates: bool,
+    first: Instant,
+    whole: Instant,
+) -> Result<Accepted, HelloError> {
+    let mut acceptor = Acceptor::default();
+    let mut is_first = true;
+    let mut judge = |bytes: &[u8]| {
+        if std::mem::take(&mut is_first)
+            && bytes.first().is_some_and(|kind| *kind != HANDSHAKE)
+            && refusal::is_http(bytes)
+        {
+            return Err(HelloError::Answer(refusal::page(bytes, port, has_certificates)));
+        }
+        feed(&mut acceptor, bytes).map_err(HelloError::Answer)
+    };
+    let mut deadline = first;
+    loop {
+        // A new socket is reported as readable even if nothing has arrived. So only a successful read counts.
+        timeout_at(deadline, client.readable())
+            .await
+            .map_err(|_| HelloError::TimedOut)?
+            .map_err(|_| HelloError::Closed)?;
+        // Inside the loop, so that no buffer is held while waiting.
+        let mut buffer = [0; READ_BYTES];
+        match client.try_read(&mut buffer) {
+            Ok(0) => return Err(HelloError::Closed),
+            Ok(count) => {
+                deadline = whole;
+                if let Some(accepted) = judge(buffer.get(..count).unwrap_or_default())? {
+                    return Ok(accepted);
+                }
+            }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(_) => return Err(HelloError::Closed),
+        }
+    }
+}
+
+/// Gives bytes to rustls. Returns the message if it is complete, or the alert that the client must get.
+fn feed(acceptor: &mut Acceptor, mut bytes: &[u8]) -> Result<Option<Accepted>, Vec<u8>> {
+    // rustls accepts no more bytes when its buffer is full without a complete message.
+    while !bytes.is_empty() && acceptor.read_tls(&mut bytes).is_ok_and(|count| count > 0) {}
+    match acceptor.accept() {
+        // Bytes that follow the message would be lost.
+        Ok(_) if !bytes.is_empty() => Err(DECODE_ERROR.to_vec()),
+        Ok(accepted) => Ok(accepted),
+        Err((_, mut alert)) => {
+            let mut answer = Vec::new();
+            let _ = alert.write_all(&mut answer);
+            Err(if answer.is_empty() { DECODE_ERROR.to_vec() } else { answer })
+        }
+    }
+}
+
+/// Sends the last answer and reads a little of what the client still sends, since closing at once could cause a reset
+/// that overtakes the answer.
+async fn linger(client: TcpStream, answer: &[u8]) {
+    let (limit, bytes_max) = LINGER;
+    let sending = async {
+        let mut answer = answer;
+        while !answer.is_empty() && client.writable().await.is_ok() {
+            match client.try_write(answer) {
+                Ok(count) => answer = answer.get(count..).unwrap_or_default(),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(_) => return,
+            }
+        }
+        if socket2::SockRef::from(&client).shutdown(Shutdown::Write).is_err() {
+            return;
+        }
+        let mut left = bytes_max;
+        while client.readable().await.is_ok() {
+            let mut buffer = [0; READ_BYTES];
+            match client.try_read(&mut buffer) {
+                Ok(0) => return,
+                Ok(count) if count < left => left -= count,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Ok(_) | Err(_) => return,
+            }
+        }
+    };
+    let _ = timeout(limit, sending).await;
+}

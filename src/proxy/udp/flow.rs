@@ -1,0 +1,89 @@
+//! The UDP flows of one worker.
+
+use std::cell::{Cell, RefCell};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use scrimp_model::backend::Lease;
+use scrimp_model::pool::Pool;
+use socket2::Socket;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::Notify;
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
+
+use crate::limit::admission::FlowSlot;
+use crate::listen::port_owner::Sign;
+use crate::udp::flows::{FlowId, Flows};
+use crate::udp::socket::Control;
+
+/// Buffer size, larger than any datagram.
+const BUFFER_BYTES: usize = 64 * 1024;
+
+/// The flows of one worker.
+#[derive(Debug)]
+pub(crate) struct Udp {
+    pub(crate) flows: RefCell<Flows<Entry>>,
+    /// Notified when the first flow starts.
+    pub(crate) flow_started: Notify,
+    pub(crate) buffer: RefCell<Box<[u8]>>,
+    pub(crate) control: RefCell<Control>,
+}
+
+impl Default for Udp {
+    fn default() -> Self {
+        Self {
+            flows: RefCell::default(),
+            flow_started: Notify::new(),
+            buffer: RefCell::new(vec![0; BUFFER_BYTES].into_boxed_slice()),
+            control: RefCell::default(),
+        }
+    }
+}
+
+/// A flow as the table holds it.
+#[derive(Debug)]
+pub(crate) struct Entry {
+    pub(crate) flow: Rc<Flow>,
+    /// The task that forwards answers.
+    pub(crate) answering: AbortHandle,
+    pub(crate) _slot: FlowSlot,
+    /// Backends that were unreachable since the last answer.
+    pub(crate) tried: Vec<SocketAddr>,
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        self.answering.abort();
+    }
+}
+
+/// The datagrams of one client, and their backend.
+#[derive(Debug)]
+pub(crate) struct Flow {
+    pub(crate) listener: Rc<Listener>,
+    pub(crate) client: SocketAddr,
+    /// The address of this machine to which the client sends.
+    pub(crate) local: IpAddr,
+    pub(crate) backend: AsyncFd<Socket>,
+    pub(crate) lease: Lease,
+    /// The latest pool in which the backend was found.
+    pub(crate) pool: RefCell<Arc<Pool>>,
+    /// The position in the table. `None` before the flow is in it, and after the client was moved to another backend.
+    pub(crate) id: Cell<Option<FlowId>>,
+    /// When the first datagram since the last answer was sent.
+    pub(crate) asked_at: Cell<Option<Instant>>,
+    pub(crate) is_answered: Cell<bool>,
+    /// The network has reported that the backend is unreachable.
+    pub(crate) is_unreachable: Cell<bool>,
+}
+
+/// A listening socket.
+#[derive(Debug)]
+pub(crate) struct Listener {
+    pub(crate) socket: AsyncFd<Arc<UdpSocket>>,
+    pub(crate) bound: SocketAddr,
+    /// Marks the socket as a balancer's. Both outlive the listen port while a flow waits for its last answer.
+    pub(crate) _sign: Option<Arc<Sign>>,
+}

@@ -1,0 +1,107 @@
+//! UDP sockets: those that receive from clients, and one for each flow to a backend.
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::os::fd::AsRawFd;
+
+use nix::errno::Errno;
+use nix::sys::socket::{
+    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrIn, SockaddrIn6, SockaddrStorage, recvmsg, sendmsg,
+};
+use nix::{cmsg_space, libc};
+use socket2::{Domain, Protocol, Socket, Type};
+
+/// Opens a socket that sends to `backend` and receives only from there.
+pub(super) fn connect(backend: SocketAddr) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(backend), Type::DGRAM.nonblocking(), Some(Protocol::UDP))?;
+    socket.connect(&backend.into())?;
+    Ok(socket)
+}
+
+/// Buffer for a datagram's control messages, in which the kernel tells its destination address.
+#[derive(Debug)]
+pub(crate) struct Control(Vec<u8>);
+
+impl Default for Control {
+    fn default() -> Self {
+        Self(cmsg_space!(libc::in6_pktinfo))
+    }
+}
+
+/// A received datagram.
+#[derive(Debug)]
+pub(super) struct Received {
+    pub(super) length: usize,
+    pub(super) client: SocketAddr,
+    /// The address of this machine to which it was sent.
+    pub(super) local: IpAddr,
+}
+
+/// Receives one datagram. `bound` is the address to which the socket is bound.
+pub(super) fn receive(
+    socket: &UdpSocket,
+    bound: IpAddr,
+    buffer: &mut [u8],
+    control: &mut Control,
+) -> io::Result<Received> {
+    if !bound.is_unspecified() {
+        let (length, client) = socket.recv_from(buffer)?;
+        return Ok(Received { length, client: plain(client), local: bound });
+    }
+    let mut slices = [IoSliceMut::new(buffer)];
+    let message = recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut slices, Some(&mut control.0), MsgFlags::empty())?;
+    let local = message.cmsgs()?.find_map(|control| match control {
+        ControlMessageOwned::Ipv4PacketInfo(info) => {
+            Some(IpAddr::from(u32::from_be(info.ipi_spec_dst.s_addr).to_be_bytes()))
+        }
+        ControlMessageOwned::Ipv6PacketInfo(info) => Some(IpAddr::from(info.ipi6_addr.s6_addr)),
+        _ => None,
+    });
+    let client = message.address.and_then(|address| {
+        let v4 = || address.as_sockaddr_in().map(|v4| SocketAddr::V4((*v4).into()));
+        v4().or_else(|| address.as_sockaddr_in6().map(|v6| SocketAddr::V6((*v6).into())))
+    });
+    match (client, local) {
+        (Some(client), Some(local)) => Ok(Received { length: message.bytes, client: plain(client), local }),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
+
+/// Removes the flow label of IPv6, so that packets with different labels count as the same client's.
+fn plain(client: SocketAddr) -> SocketAddr {
+    match client {
+        SocketAddr::V6(mut v6) => {
+            v6.set_flowinfo(0);
+            SocketAddr::V6(v6)
+        }
+        v4 @ SocketAddr::V4(_) => v4,
+    }
+}
+
+/// Sends one datagram to `client`, with `local` as its source address.
+pub(super) fn reply(
+    socket: &UdpSocket,
+    bound: IpAddr,
+    bytes: &[u8],
+    client: SocketAddr,
+    local: IpAddr,
+) -> io::Result<()> {
+    if !bound.is_unspecified() {
+        return socket.send_to(bytes, client).map(drop);
+    }
+    let (fd, slices, flags) = (socket.as_raw_fd(), [IoSlice::new(bytes)], MsgFlags::empty());
+    match (client, local) {
+        (SocketAddr::V4(client), IpAddr::V4(local)) => {
+            let from = libc::in_addr { s_addr: u32::from(local).to_be() };
+            let info = libc::in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: from, ipi_addr: libc::in_addr { s_addr: 0 } };
+            sendmsg(fd, &slices, &[ControlMessage::Ipv4PacketInfo(&info)], flags, Some(&SockaddrIn::from(client)))
+        }
+        (SocketAddr::V6(client), IpAddr::V6(local)) => {
+            let from = libc::in6_addr { s6_addr: local.octets() };
+            let info = libc::in6_pktinfo { ipi6_ifindex: 0, ipi6_addr: from };
+            sendmsg(fd, &slices, &[ControlMessage::Ipv6PacketInfo(&info)], flags, Some(&SockaddrIn6::from(client)))
+        }
+        _ => Err(Errno::EAFNOSUPPORT),
+    }?;
+    Ok(())
+}

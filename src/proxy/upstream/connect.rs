@@ -1,0 +1,172 @@
+//! Connects to backends.
+
+use std::io;
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use rustix::io::Errno;
+use scrimp_model::app::Transport;
+use scrimp_model::backend::{Backend, Lease};
+use scrimp_sys::local_address::is_local;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::TcpStream;
+
+use crate::io::stream::Stream;
+use crate::shared::Shared;
+
+/// TCP keepalive: the silence before the first probe, the interval between probes, and their number.
+pub(crate) const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(60), Duration::from_secs(15), 4);
+
+/// Connects to the backend of `lease`. `server_name` is the name for the TLS handshake, if it depends on the request. Counts
+/// an error, and records it as the backend's failure unless this machine caused it.
+pub(crate) async fn backend(
+    shared: &Shared,
+    lease: &Lease,
+    server_name: Option<&str>,
+    deadline: Duration,
+) -> io::Result<Stream> {
+    let opened = tokio::time::timeout(deadline, open(shared, lease.backend(), server_name)).await;
+    let result = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    let now = std::time::Instant::now();
+    lease.backend().load.record_connect(result.is_ok(), now);
+    if let Err(error) = &result {
+        shared.counters.connect_failures.inc();
+        if !is_local_error(error) {
+            lease.record_failure(now);
+        }
+    }
+    result
+}
+
+async fn open(shared: &Shared, backend: &Backend, server_name: Option<&str>) -> io::Result<Stream> {
+    if is_own_listener(&shared.listening.load(), backend.address) {
+        return Err(io::ErrorKind::ConnectionRefused.into());
+    }
+    let stream = connect(backend.address).await?;
+    if backend.protocol.transport() == Transport::Http {
+        // Responses may pause for a long time. For other connections, the relay detects silence.
+        keep_alive(&stream);
+    }
+    if backend.protocol.is_tls() {
+        // Boxed, so that connections without TLS need less memory.
+        return Box::pin(shared.tls.connect(stream, backend, server_name)).await;
+    }
+    Ok(Stream::from(stream))
+}
+
+async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address).await?;
+    // If the port is on this machine and closed, a socket can connect to itself.
+    if local_ports().contains(&address.port()) && stream.local_addr()? == address {
+        return Err(io::ErrorKind::ConnectionRefused.into());
+    }
+    set_options(&stream);
+    Ok(stream)
+}
+
+/// Whether `address` is one of our own listen ports. Traffic to it would come back to the proxy without end. Checked
+/// before a connect, since the connection itself would start the next round.
+pub(crate) fn is_own_listener(listening: &[SocketAddr], address: SocketAddr) -> bool {
+    let ip = address.ip().to_canonical();
+    listening.iter().any(|own| {
+        let is_any = || own.ip().is_unspecified() && own.is_ipv4() == ip.is_ipv4() && is_local(ip);
+        own.port() == address.port() && (own.ip() == ip || is_any())
+    })
+}
+
+/// Returns the ports that the kernel assigns to outgoing connections.
+fn local_ports() -> &'static RangeInclusive<u16> {
+    static PORTS: OnceLock<RangeInclusive<u16>> = OnceLock::new();
+    PORTS.get_or_init(|| {
+        let text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
+        let mut words = text.split_whitespace().map(str::parse);
+        match (words.next(), words.next()) {
+            (Some(Ok(first)), Some(Ok(last))) => first..=last,
+            _ => 0..=u16::MAX,
+        }
+    })
+}
+
+/// Sends small pieces at once, and keeps urgent bytes in the stream instead of dropping them. Accepted connections
+/// inherit this from the listening socket.
+pub(crate) fn set_options<'a>(socket: impl Into<SockRef<'a>>) {
+    let socket = socket.into();
+    // A connection works without these options too.
+    let _ = socket.set_tcp_nodelay(true);
+    let _ = socket.set_out_of_band_inline(true);
+}
+
+/// Switches on TCP keepalive, which detects peers that have vanished.
+pub(crate) fn keep_alive<'a>(socket: impl Into<SockRef<'a>>) {
+    let (socket, (after, every, times)) = (socket.into(), KEEPALIVE);
+    let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(after).with_interval(every).with_retries(times));
+}
+
+/// Whether this machine has caused the error and not the backend: it has run out of descriptors, ports or memory.
+pub(crate) fn is_local_error(error: &io::Error) -> bool {
+    is_out_of_descriptors(error) || is_one_of(error, &[Errno::NOMEM, Errno::NOBUFS, Errno::ADDRNOTAVAIL])
+}
+
+/// Whether a backend that has caused this error may accept a connection soon. A certificate does not change by itself.
+pub(crate) fn may_pass(error: &io::Error) -> bool {
+    error.kind() != io::ErrorKind::InvalidData
+}
+
+/// Explains an error of [`backend`], as the rest of a sentence that begins with the backend.
+pub(crate) fn explain(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::ConnectionRefused => "refused the connection".to_owned(),
+        io::ErrorKind::TimedOut => {
+            "did not accept the connection in time (lb.timeouts.connect): a firewall may drop it".to_owned()
+        }
+        io::ErrorKind::InvalidData => format!("failed the TLS handshake: {error}"),
+        _ if is_local_error(error) => format!("was not tried, because this machine is short of resources: {error}"),
+        _ => format!("cannot be reached: {error}"),
+    }
+}
+
+/// Whether there are no file descriptors left.
+pub(crate) fn is_out_of_descriptors(error: &io::Error) -> bool {
+    is_one_of(error, &[Errno::MFILE, Errno::NFILE])
+}
+
+fn is_one_of(error: &io::Error, some: &[Errno]) -> bool {
+    error.raw_os_error().is_some_and(|code| some.iter().any(|errno| errno.raw_os_error() == code))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn own_listen_ports_are_recognized() {
+        let listening =
+            ["0.0.0.0:80", "192.0.2.1:81", "127.0.0.1:82", "[::]:83"].map(|address| address.parse().unwrap());
+        for (address, expected) in [
+            ("127.0.0.1:80", true),
+            ("127.0.0.2:80", true),
+            ("[::ffff:127.0.0.1]:80", true),
+            ("127.0.0.1:79", false),
+            ("[::1]:80", false),
+            ("203.0.113.1:80", false),
+            ("192.0.2.1:81", true),
+            ("192.0.2.2:81", false),
+            ("127.0.0.2:82", false),
+            ("[::1]:83", true),
+            ("127.0.0.1:83", false),
+        ] {
+            assert_eq!(is_own_listener(&listening, address.parse().unwrap()), expected, "{address}");
+        }
+    }
+
+    /// The options are set without a check for errors, so this test checks them.
+    #[tokio::test]
+    async fn backend_connections_send_small_pieces_at_once() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let stream = connect(listener.local_addr().unwrap()).await.unwrap();
+        assert!(stream.nodelay().unwrap());
+        assert!(SockRef::from(&stream).out_of_band_inline().unwrap());
+    }
+}

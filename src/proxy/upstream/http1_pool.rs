@@ -1,0 +1,146 @@
+//! HTTP/1.1 connections to backends. Each worker keeps idle ones for later requests.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use foldhash::HashMap;
+use scrimp_model::app::Protocol;
+use scrimp_model::backend::{Backend, Load};
+use tokio::task::coop::unconstrained;
+use tokio::time::Instant;
+
+use crate::io::buffer::Input;
+use crate::io::stream::{Stream, has_input, is_readable};
+use crate::limit::admission::{Admission, BackendSlot};
+
+/// Maximum number of idle connections of one worker to one backend.
+const IDLE_MAX: usize = 32;
+/// How long an idle connection is kept.
+const IDLE_AGE_MAX: Duration = Duration::from_secs(60);
+/// How long a connection may have been idle for a request that must not be sent twice. Applications close idle
+/// connections, some after a second. If a request arrives just then, the proxy cannot know whether
+/// it was processed.
+pub(crate) const IDLE_AGE_MAX_ONCE: Duration = Duration::from_millis(900);
+
+/// A connection to a backend that is free for one request. Kept in a box, since each request moves it about ten times.
+pub(crate) struct Upstream {
+    pub(crate) stream: Stream,
+    /// Bytes that were read but not processed yet.
+    pub(crate) input: Input,
+    /// `None` for the one connection that each client may always have.
+    pub(crate) slot: Option<BackendSlot>,
+    /// The name in the TLS handshake, if it depends on the request.
+    pub(crate) server_name: Option<Box<str>>,
+}
+
+impl Upstream {
+    pub(crate) fn new(stream: Stream, slot: Option<BackendSlot>, server_name: Option<Box<str>>) -> Self {
+        Self { stream, input: Input::default(), slot, server_name }
+    }
+}
+
+/// Idle connections by backend. The most recently used one is taken first.
+#[derive(Default)]
+pub(crate) struct UpstreamPool {
+    idle: RefCell<HashMap<(SocketAddr, Protocol), Vec<Idle>>>,
+}
+
+struct Idle {
+    upstream: Box<Upstream>,
+    load: Arc<Load>,
+    since: Instant,
+}
+
+impl Idle {
+    /// Whether a request can be sent over the connection. It must be young, and the backend must not have closed it or
+    /// sent unexpected bytes. The kernel is asked if the request is not repeatable, because the runtime hears of a closed
+    /// connection a little later. Otherwise this makes a system call only if something has happened on the socket.
+    fn is_usable(&mut self, is_repeatable: bool, now: Instant) -> bool {
+        let Upstream { stream, input, .. } = &mut *self.upstream;
+        let mut is_silent = || {
+            if stream.plain().is_some_and(|tcp| !is_readable(tcp)) {
+                return true;
+            }
+            // `unconstrained`, since a task that has used up its budget would always see an empty socket.
+            let reading = pin!(unconstrained(poll_fn(|cx| input.poll_fill(cx, stream))));
+            reading.poll(&mut Context::from_waker(Waker::noop())).is_pending()
+        };
+        now.duration_since(self.since) < IDLE_AGE_MAX
+            && accepts_work(&self.load)
+            && is_silent()
+            && (is_repeatable || !has_input(self.upstream.stream.tcp()))
+    }
+}
+
+impl UpstreamPool {
+    /// Takes an idle connection to this backend out of the pool. Only a connection that was
+    /// used [just now](IDLE_AGE_MAX_ONCE) is good for a request that is not repeatable.
+    pub(crate) fn take(
+        &self,
+        backend: &Backend,
+        server_name: Option<&str>,
+        is_repeatable: bool,
+        now: Instant,
+    ) -> Option<Box<Upstream>> {
+        let mut all = self.idle.borrow_mut();
+        let idle = all.get_mut(&(backend.address, backend.protocol))?;
+        let last = |idle: &[Idle]| idle.iter().rposition(|one| one.upstream.server_name.as_deref() == server_name);
+        if !is_repeatable && now.duration_since(idle.get(last(idle)?)?.since) >= IDLE_AGE_MAX_ONCE {
+            return None;
+        }
+        std::iter::from_fn(|| Some(idle.remove(last(idle)?)))
+            .find_map(|mut idle| idle.is_usable(is_repeatable, now).then_some(idle.upstream))
+    }
+
+    /// Keeps a connection for later requests. It has been idle since `since`. Closes it if the limit for connections to
+    /// backends leaves no slot for it: its client may need another one.
+    pub(crate) fn keep(
+        &self,
+        admission: &Arc<Admission>,
+        backend: &Backend,
+        mut upstream: Box<Upstream>,
+        since: Instant,
+    ) {
+        if !accepts_work(&backend.load) {
+            return;
+        }
+        if upstream.slot.is_none() {
+            upstream.slot = BackendSlot::take(admission, 0);
+            if upstream.slot.is_none() {
+                return;
+            }
+        }
+        // An idle connection needs no buffer. The next read can reuse it while it is still in the CPU cache.
+        upstream.input.release();
+        let mut all = self.idle.borrow_mut();
+        let idle = all.entry((backend.address, backend.protocol)).or_default();
+        if idle.len() >= IDLE_MAX {
+            idle.remove(0);
+        }
+        idle.push(Idle { upstream, load: Arc::clone(&backend.load), since });
+    }
+
+    /// Closes all idle connections to free file descriptors. Returns whether there were any.
+    pub(crate) fn clear(&self) -> bool {
+        let all = std::mem::take(&mut *self.idle.borrow_mut());
+        all.values().any(|idle| !idle.is_empty())
+    }
+
+    /// Drops connections that are closed or old, or whose backend accepts no new requests.
+    pub(crate) fn sweep(&self) {
+        let now = Instant::now();
+        self.idle.borrow_mut().retain(|_, idle| {
+            idle.retain_mut(|idle| idle.is_usable(true, now));
+            !idle.is_empty()
+        });
+    }
+}
+
+fn accepts_work(load: &Load) -> bool {
+    !load.is_removed() && !load.is_unready()
+}

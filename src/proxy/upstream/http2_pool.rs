@@ -1,0 +1,246 @@
+//! HTTP/2 connections to backends. Each worker has a few connections to each backend, and many requests share one.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use h2::client::{Builder, SendRequest};
+use scrimp_model::backend::{Backend, Load};
+use socket2::SockRef;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use crate::http2::frames::FRAME_BYTES_MAX;
+use crate::http2::receive_window::{ReceiveWindow, STREAM_BYTES_MIN};
+use crate::http2::wire::{SMALL_FRAMES_BUDGET, Wire};
+use crate::limit::body_memory::BodyMemory;
+use crate::upstream::http1_pool::{IDLE_AGE_MAX_ONCE, Upstream};
+
+/// Maximum number of connections of one worker to one backend.
+pub(crate) const CONNECTIONS_PER_BACKEND: usize = 4;
+/// Number of requests on a connection after which another one is opened. A backend may set a lower limit.
+const STREAMS_MAX: usize = 100;
+/// How many bytes a backend may send, on all streams of a connection together, before they were forwarded. Streams
+/// whose clients do not read cannot use up this window, so they do not block the others.
+const WINDOW_BYTES: u32 = STREAMS_MAX as u32 * STREAM_BYTES_MIN;
+/// How many requests may share a connection while its streams have large windows. More could block each other: the
+/// clients of some may not read.
+const LARGE_STREAMS_MAX: u32 = 2;
+/// Maximum number of bytes that wait to be sent on one stream.
+const SEND_BUFFER_BYTES: usize = 64 * 1024;
+/// Maximum length of a response head, as for HTTP/1.1.
+const HEADER_BYTES_MAX: u32 = 64 * 1024;
+/// How long an idle connection is kept.
+const IDLE_AGE_MAX: Duration = Duration::from_secs(60);
+/// How long sent bytes may remain without a TCP acknowledgement. After that the connection is lost.
+const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(20);
+
+/// All connections of a worker, by backend.
+pub(crate) struct Connections {
+    backends: RefCell<HashMap<SocketAddr, Rc<BackendConnections>>>,
+    memory: Arc<BodyMemory>,
+}
+
+/// The connections to one backend.
+#[derive(Default)]
+struct BackendConnections {
+    connections: RefCell<Vec<Rc<Connection>>>,
+    /// Held by the request that opens a connection. The others wait, since they can share it.
+    opening: Mutex<()>,
+    /// How often opening a connection has failed.
+    failures: Cell<u64>,
+}
+
+/// A connection to a backend.
+pub(crate) struct Connection {
+    sender: SendRequest<Bytes>,
+    pub(crate) wire: Wire,
+    pub(crate) window: Rc<ReceiveWindow>,
+    /// Number of requests in progress.
+    open: Rc<Cell<usize>>,
+    /// Whether the connection accepts no new requests.
+    is_over: Rc<Cell<bool>>,
+    idle_since: Cell<Instant>,
+    load: Arc<Load>,
+}
+
+impl Connection {
+    /// Keeps new requests off the connection.
+    pub(crate) fn retire(&self) {
+        self.is_over.set(true);
+    }
+
+    fn is_usable(&self) -> bool {
+        !self.is_over.get() && !self.load.removed.is_cancelled()
+    }
+
+    fn has_room(&self) -> bool {
+        self.is_usable() && self.open.get() < self.sender.current_max_send_streams().min(STREAMS_MAX)
+    }
+}
+
+/// Permission to send one request over a connection. It counts until it is dropped.
+pub(crate) struct StreamPermit {
+    pub(crate) connection: Rc<Connection>,
+    pub(crate) sender: SendRequest<Bytes>,
+    /// Whether the connection was opened for this request.
+    pub(crate) is_fresh: bool,
+}
+
+impl StreamPermit {
+    fn new(connection: &Rc<Connection>, is_fresh: bool) -> Self {
+        connection.open.set(connection.open.get() + 1);
+        Self { connection: Rc::clone(connection), sender: connection.sender.clone(), is_fresh }
+    }
+}
+
+impl Drop for StreamPermit {
+    fn drop(&mut self) {
+        let Connection { open, idle_since, window, .. } = &*self.connection;
+        open.set(open.get() - 1);
+        idle_since.set(Instant::now());
+        if open.get() == 0 {
+            window.reset();
+        }
+    }
+}
+
+impl BackendConnections {
+    /// Keeps new requests off the connections that have been idle for [`IDLE_AGE_MAX_ONCE`].
+    fn retire_idle(&self) {
+        let connections = self.connections.borrow();
+        let is_idle =
+            |one: &&Rc<Connection>| one.open.get() == 0 && one.idle_since.get().elapsed() >= IDLE_AGE_MAX_ONCE;
+        connections.iter().filter(is_idle).for_each(|one| one.retire());
+    }
+
+    /// Returns a permit for a connection that has room for another request.
+    fn find(&self) -> Option<StreamPermit> {
+        let mut connections = self.connections.borrow_mut();
+        connections.retain(|connection| connection.is_usable());
+        connections
+            .iter()
+            .find(|connection| connection.has_room())
+            .map(|connection| StreamPermit::new(connection, false))
+    }
+
+    /// Returns a permit for the connection with the fewest requests, if no other connection may be opened.
+    fn least(&self) -> Option<StreamPermit> {
+        let connections = self.connections.borrow();
+        let least = (connections.len() >= CONNECTIONS_PER_BACKEND)
+            .then(|| connections.iter().min_by_key(|connection| connection.open.get()));
+        least.flatten().map(|connection| StreamPermit::new(connection, false))
+    }
+}
+
+impl Connections {
+    pub(crate) fn new(memory: &Arc<BodyMemory>) -> Self {
+        Self { backends: RefCell::default(), memory: Arc::clone(memory) }
+    }
+
+    /// Returns a permit for a connection to this backend. Opens one with `connect` if necessary. Returns `None` if that
+    /// fails. A request that is not repeatable gets no connection that has been idle: the backend may be closing it.
+    pub(crate) async fn take<C>(&self, backend: &Backend, is_repeatable: bool, connect: C) -> Option<StreamPermit>
+    where
+        C: Future<Output = Option<Upstream>>,
+    {
+        let connections = Rc::clone(self.backends.borrow_mut().entry(backend.address).or_default());
+        if !is_repeatable {
+            connections.retire_idle();
+        }
+        if let Some(permit) = connections.find() {
+            return Some(permit);
+        }
+        let failures = connections.failures.get();
+        let _opening = connections.opening.lock().await;
+        if let Some(permit) = connections.find().or_else(|| connections.least()) {
+            return Some(permit);
+        }
+        if connections.failures.get() != failures {
+            // Another request has just tried in vain.
+            return None;
+        }
+        let connection = match connect.await {
+            Some(upstream) => open(upstream, &backend.load, &self.memory).await,
+            None => None,
+        };
+        let Some(connection) = connection.map(Rc::new) else {
+            connections.failures.set(failures + 1);
+            return None;
+        };
+        connections.connections.borrow_mut().push(Rc::clone(&connection));
+        Some(StreamPermit::new(&connection, true))
+    }
+
+    /// Drops connections that are closed or have been idle for long, or whose backend was removed.
+    pub(crate) fn sweep(&self) {
+        let is_wanted = |connection: &Rc<Connection>| {
+            connection.is_usable()
+                && (connection.open.get() > 0 || connection.idle_since.get().elapsed() < IDLE_AGE_MAX)
+        };
+        self.backends.borrow_mut().retain(|_, backend| {
+            let mut connections = backend.connections.borrow_mut();
+            connections.retain(is_wanted);
+            // A request may be about to open one.
+            !connections.is_empty() || Rc::strong_count(backend) > 1
+        });
+    }
+}
+
+/// Begins the protocol on a new connection. Returns `None` if that fails.
+async fn open(upstream: Upstream, load: &Arc<Load>, memory: &Arc<BodyMemory>) -> Option<Connection> {
+    // A machine that has lost its power does not close its connections. If the option cannot be set, the loss is
+    // noticed later.
+    let _ = SockRef::from(upstream.stream.tcp()).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX));
+    let wire = Wire::to_backend(upstream);
+    let (sender, mut connection) = Builder::new()
+        .enable_push(false)
+        .initial_window_size(STREAM_BYTES_MIN)
+        .initial_connection_window_size(WINDOW_BYTES)
+        .max_frame_size(FRAME_BYTES_MAX)
+        .data_frame_budget(SMALL_FRAMES_BUDGET)
+        .max_header_list_size(HEADER_BYTES_MAX)
+        .max_send_buffer_size(SEND_BUFFER_BYTES)
+        .handshake::<_, Bytes>(wire.clone())
+        .await
+        .ok()?;
+    let is_over = Rc::new(Cell::new(false));
+    let is_over_now = Rc::clone(&is_over);
+    let peer = wire.clone();
+    let open = Rc::new(Cell::new(0));
+    let window = Rc::new(ReceiveWindow::new(memory, WINDOW_BYTES, LARGE_STREAMS_MAX));
+    let (open_now, window_now) = (Rc::clone(&open), Rc::clone(&window));
+    tokio::task::spawn_local(async move {
+        // Errors can be ignored here: the requests in progress receive them. If the backend causes too much useless
+        // work, the connection is dropped, and its requests fail.
+        poll_fn(|cx| {
+            peer.begin_turn();
+            let announce = |size| connection.set_initial_window_size(size).is_ok();
+            if let Some(size) = window_now.announce(open_now.get(), announce) {
+                connection.set_target_window_size(size);
+            }
+            match Pin::new(&mut connection).poll(cx) {
+                Poll::Pending if peer.violation().is_none() => Poll::Pending,
+                _ => Poll::Ready(()),
+            }
+        })
+        .await;
+        is_over_now.set(true);
+    });
+    Some(Connection {
+        sender,
+        wire,
+        window,
+        open,
+        is_over,
+        idle_since: Cell::new(Instant::now()),
+        load: Arc::clone(load),
+    })
+}

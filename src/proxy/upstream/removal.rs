@@ -1,0 +1,72 @@
+//! Cuts connections whose backend was removed, if `lb.on-removal` is `kill`.
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, Waker, ready};
+
+use scrimp_model::backend::{Lease, Load};
+use tokio_util::sync::WaitForCancellationFuture;
+
+use crate::settings::OnRemoval;
+use crate::shared::Shared;
+
+/// Runs `work` to its end. Returns `None` if its backend is removed before that and its connections are to be cut.
+pub(crate) async fn run_until_removed<T>(
+    shared: &Shared,
+    lease: &Lease,
+    mut work: Pin<&mut impl Future<Output = T>>,
+) -> Option<T> {
+    let load = &lease.backend().load;
+    let cancelled = pin!(load.removed.cancelled());
+    let mut removal = RemovalWatch::new(shared, load, cancelled);
+    poll_fn(|cx| match removal.poll(cx) {
+        Poll::Ready(()) => Poll::Ready(None),
+        Poll::Pending => work.as_mut().poll(cx).map(Some),
+    })
+    .await
+}
+
+/// Waits until a backend is removed and its connections are to be cut. For tasks that also wait for other things: only
+/// the first poll takes the token's locks, which all workers share.
+pub(crate) struct RemovalWatch<'a, 'l> {
+    shared: &'l Shared,
+    load: &'l Load,
+    cancelled: Pin<&'a mut WaitForCancellationFuture<'l>>,
+    /// The waker that is registered with `cancelled`.
+    waker: Option<Waker>,
+    /// The backend was removed, but its connections may finish.
+    may_finish: bool,
+}
+
+impl<'a, 'l> RemovalWatch<'a, 'l> {
+    /// `cancelled` must be the future of `load.removed`. A cancelled token stays cancelled, so that no removal is
+    /// missed.
+    pub(crate) fn new(
+        shared: &'l Shared,
+        load: &'l Load,
+        cancelled: Pin<&'a mut WaitForCancellationFuture<'l>>,
+    ) -> Self {
+        Self { shared, load, cancelled, waker: None, may_finish: false }
+    }
+
+    /// Ready when the backend was removed and its connections are to be cut.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.may_finish {
+            return Poll::Pending;
+        }
+        ready!(self.poll_removed(cx));
+        self.may_finish = self.shared.config.load().on_removal != OnRemoval::Kill;
+        if self.may_finish { Poll::Pending } else { Poll::Ready(()) }
+    }
+
+    fn poll_removed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.load.is_removed() {
+            return Poll::Ready(());
+        }
+        if self.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
+            return Poll::Pending;
+        }
+        self.waker = Some(cx.waker().clone());
+        self.cancelled.as_mut().poll(cx)
+    }
+}

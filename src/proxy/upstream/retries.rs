@@ -1,0 +1,93 @@
+//! The failed attempts of one request or connection, and how many more it may make.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// Most failed backends; more than most pools have.
+const BACKENDS_MAX: usize = 10;
+/// Most failed backends if the failures take longer than one connect timeout.
+const SLOW_MAX: usize = 3;
+/// Most failed backends that received the request: perhaps the request itself makes them fail.
+const RECEIVED_MAX: usize = 3;
+
+/// The backends on which one request or connection has failed. Backends that refuse a connection do so at once, so that
+/// up to 10 can be tried. Of backends that do not answer at all, only 3 are tried.
+#[derive(Debug, Default)]
+pub(crate) struct Attempts {
+    addresses: Vec<SocketAddr>,
+    /// How many of them received the request.
+    received: usize,
+    /// One connect timeout after the first failure.
+    slow_at: Option<Instant>,
+    is_slow: bool,
+}
+
+impl Attempts {
+    pub(crate) fn addresses(&self) -> &[SocketAddr] {
+        &self.addresses
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.addresses.is_empty()
+    }
+
+    /// Returns how many backends have received the request.
+    pub(crate) fn received(&self) -> usize {
+        self.received
+    }
+
+    /// Whether another backend may be tried.
+    pub(crate) fn allows_another(&self) -> bool {
+        let most = if self.is_slow { SLOW_MAX } else { BACKENDS_MAX };
+        self.addresses.len() < most && self.received < RECEIVED_MAX
+    }
+
+    /// Whether the request may wait until its backends can take it. It may not if several have failed after they received
+    /// it: perhaps it makes them fail.
+    pub(crate) fn may_wait(&self) -> bool {
+        self.received < RECEIVED_MAX
+    }
+
+    /// Allows all backends again, after the request has waited for them.
+    pub(crate) fn begin_again(&mut self) {
+        *self = Self { received: self.received, ..Self::default() };
+    }
+
+    /// Records a failure. `was_given` tells whether the backend received the request, `connect` is the connect timeout.
+    pub(crate) fn record_failure(&mut self, address: SocketAddr, was_given: bool, connect: Duration, now: Instant) {
+        let slow_at = *self.slow_at.get_or_insert(now + connect);
+        self.is_slow = now >= slow_at;
+        self.received += usize::from(was_given);
+        self.addresses.push(address);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CONNECT: Duration = Duration::from_secs(2);
+
+    /// Returns how many backends are tried if each failure takes `each`.
+    fn tried(was_given: bool, each: Duration) -> usize {
+        let (mut tried, mut now) = (Attempts::default(), Instant::now());
+        for port in 0.. {
+            if !tried.allows_another() {
+                break;
+            }
+            now += each;
+            tried.record_failure(SocketAddr::from(([127, 0, 0, 1], port)), was_given, CONNECT, now);
+        }
+        tried.addresses().len()
+    }
+
+    #[test]
+    fn slow_failures_allow_fewer_attempts() {
+        assert_eq!(tried(false, Duration::from_millis(1)), BACKENDS_MAX);
+        assert_eq!(tried(false, CONNECT), SLOW_MAX);
+        assert_eq!(tried(false, 10 * CONNECT), SLOW_MAX);
+        assert_eq!(tried(true, Duration::from_millis(1)), RECEIVED_MAX);
+    }
+}

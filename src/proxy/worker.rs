@@ -1,0 +1,201 @@
+//! A worker: one thread, its runtime, and the connections that it has accepted.
+
+use std::cell::{Cell, RefCell};
+use std::net::IpAddr;
+use std::ops::Deref;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use scrimp_model::name::Port;
+use scrimp_model::pool::{Pool, Pools, PortRoutes};
+use scrimp_sys::inherited;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, timeout};
+
+use crate::http::page::Page;
+use crate::io::notify::LocalNotify;
+use crate::limit::admission::Slot;
+use crate::limit::idle;
+use crate::limit::idle::IdleClients;
+use crate::log::requests::Lines;
+use crate::settings::Config;
+use crate::shared::Shared;
+use crate::udp::flow::Udp;
+use crate::upstream::http1_pool::UpstreamPool;
+use crate::upstream::http2_pool::Connections;
+
+/// How often a waiting client checks whether another client has become idle.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long a draining proxy waits for the next request on a connection.
+const DRAIN_IDLE: Duration = Duration::from_secs(1);
+
+/// The state that all tasks of one worker share.
+pub(super) struct Worker {
+    pub(super) shared: Arc<Shared>,
+    pub(super) upstreams: UpstreamPool,
+    pub(super) http2_connections: Connections,
+    /// Notified when new pools are published and the loads of their backends are updated.
+    pub(super) changes: Rc<LocalNotify>,
+    /// Notified when the proxy begins to drain.
+    pub(super) drain_started: Rc<LocalNotify>,
+    /// Clients without a request.
+    pub(super) idle_clients: Rc<IdleClients>,
+    /// Held by the client that gets the next place. Other waiting clients queue for this lock.
+    pub(super) next: Mutex<()>,
+    /// When the proxy began to drain.
+    pub(super) draining_since: Cell<Option<Instant>>,
+    pub(super) udp: Udp,
+    pub(super) request_lines: Rc<Lines>,
+    pub(super) index: usize,
+    pub(super) pools: RefCell<CurrentPools>,
+    pub(super) config: RefCell<Rc<Settings>>,
+}
+
+/// The newest pools. While they do not change, an access costs one atomic load.
+pub(super) struct CurrentPools {
+    pub(super) source: watch::Receiver<Arc<Pools>>,
+    pub(super) pools: Arc<Pools>,
+}
+
+/// The settings, shared by the connections of one worker with an `Rc`. With the `Arc` alone, the workers would compete
+/// for its counter.
+pub(super) struct Settings(pub(super) Arc<Config>);
+
+impl Deref for Settings {
+    type Target = Config;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl Worker {
+    /// Calls `look` with the newest pools.
+    pub(super) fn with_pools<T>(&self, look: impl FnOnce(&Pools) -> T) -> T {
+        let mut newest = self.pools.borrow_mut();
+        if newest.source.has_changed().unwrap_or(false) {
+            let pools = newest.source.get_and_update();
+            newest.pools = pools;
+        }
+        look(&newest.pools)
+    }
+
+    /// Whether the proxy drains, so that connections should end after their next response.
+    pub(super) fn is_draining(&self) -> bool {
+        self.draining_since.get().is_some()
+    }
+
+    /// Returns when to close a connection that has had no request since `idle_since`, if the proxy drains. A request may
+    /// be on its way.
+    pub(super) fn drain_deadline(&self, idle_since: Instant) -> Option<Instant> {
+        self.draining_since.get().map(|since| since.max(idle_since) + DRAIN_IDLE)
+    }
+
+    /// Returns the present settings.
+    pub(super) fn config(&self) -> Rc<Settings> {
+        let newest = self.shared.config.load();
+        let mut config = self.config.borrow_mut();
+        if !Arc::ptr_eq(&config.0, &newest) {
+            *config = Rc::new(Settings(Arc::clone(&newest)));
+        }
+        Rc::clone(&config)
+    }
+
+    /// Counts one of the proxy's own responses.
+    pub(super) fn count(&self, page: Page) {
+        let counters = &self.shared.counters;
+        match page {
+            Page::NoRoute => counters.no_route.inc(),
+            Page::NoBackend | Page::Busy => counters.no_backend.inc(),
+            Page::BadGateway => counters.bad_gateway.inc(),
+            Page::GatewayTimeout => counters.gateway_timeout.inc(),
+            Page::Loop => counters.loops.inc(),
+            _ => {}
+        }
+    }
+
+    /// Closes an idle client of this worker. Returns whether there is one.
+    pub(super) fn close_idle(&self) -> bool {
+        let clients = &self.shared.admission.clients;
+        self.idle_clients.close_one(Instant::now(), |address| clients.count(address))
+    }
+
+    /// Finds a place for a client from `address`: a free one, or that of an idle client, or that of a client whose
+    /// address has the most connections. Busy clients are cut only if `has_waited` is true, or if no client is idle.
+    pub(super) fn find_place(&self, address: Option<IpAddr>, has_waited: bool) -> Option<Slot> {
+        let admission = &self.shared.admission;
+        if let Some(slot) = Slot::take(admission, address) {
+            return Some(slot);
+        }
+        if !self.close_idle() {
+            if !(has_waited || self.idle_clients.is_empty()) || !admission.clients.end_one_of_busiest(address) {
+                return None;
+            }
+            self.shared.counters.connections_ended.inc();
+        }
+        Slot::take_over(admission, address)
+    }
+
+    /// Waits for a place, behind the clients of this worker that came before. Returns `None` if the ports close.
+    pub(super) async fn wait_for_place(&self, address: Option<IpAddr>) -> Option<Slot> {
+        let (admission, began) = (&self.shared.admission, Instant::now());
+        let mut next = pin!(self.next.lock());
+        let _is_next = match timeout(idle::IDLE_MIN, &mut next).await {
+            Ok(is_next) => is_next,
+            Err(_) => {
+                // The clients before it may be many from one address, which get no places of others.
+                if let Some(slot) = self.find_place(address, true) {
+                    return Some(slot);
+                }
+                next.await
+            }
+        };
+        loop {
+            // Register before the check, so that a place that becomes free in between is not missed.
+            let mut room = pin!(admission.room.notified());
+            room.as_mut().enable();
+            if self.shared.closing.is_cancelled() && !inherited::has_successor() {
+                return None;
+            }
+            if let Some(slot) = self.find_place(address, began.elapsed() >= idle::IDLE_MIN) {
+                return Some(slot);
+            }
+            admission.request_room();
+            let _ = timeout(CHECK_INTERVAL, room).await;
+        }
+    }
+
+    /// Returns the pool of a UDP listen port.
+    pub(super) fn udp_pool(&self, port: Port) -> Option<Arc<Pool>> {
+        self.with_pools(|pools| match pools.ports.get(&(port, true)) {
+            Some(PortRoutes::Udp(pool)) => Some(Arc::clone(pool)),
+            _ => None,
+        })
+    }
+}
+
+/// Counts the end of a client's connection, also after a panic.
+pub(super) struct ConnectionGuard {
+    pub(super) shared: Arc<Shared>,
+    pub(super) slot: Slot,
+}
+
+impl Drop for ConnectionGuard {
+    fn drop(&mut self) {
+        let counters = &self.shared.counters;
+        counters.connections_closed.inc();
+        if std::thread::panicking() {
+            counters.panics.inc();
+        }
+    }
+}
+
+/// Whether an application has reached its limit of connections and flows. Workers check it without a lock, so that a
+/// few more may slip in.
+pub(super) fn is_full(pool: &Pool, limit: Option<u32>) -> bool {
+    limit.is_some_and(|limit| limit <= pool.app_uses())
+}

@@ -1,0 +1,188 @@
+//! Decides which changes of members, applications, ports and routes are logged.
+
+use std::collections::{HashMap, HashSet};
+use std::hash::Hash;
+use std::time::{Duration, Instant, SystemTime};
+
+use scrimp_model::name::NodeName;
+use tracing::{info, warn};
+
+use crate::events::EventLog;
+
+/// Maximum number of log lines about one thing within [`WINDOW`]. If its state changes more often, the next line comes
+/// when the window is over, with the state at that time.
+pub const LINES_MAX: u8 = 6;
+/// The period in which log lines about one thing are counted.
+pub const WINDOW: Duration = Duration::from_secs(60);
+/// Maximum number of lines for changes that are noticed at the same time, for example at the start.
+const LINES_AT_ONCE: usize = 20;
+
+/// A line for the log.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Line {
+    /// Whether this is a warning.
+    pub is_bad: bool,
+    /// The sentence.
+    pub text: String,
+    /// The name of the member that it is about.
+    pub node: Option<String>,
+}
+
+impl Line {
+    /// Returns a line for the level `info`.
+    pub fn good(text: String) -> Self {
+        Self { is_bad: false, text, node: None }
+    }
+
+    /// Returns a warning.
+    pub fn bad(text: String) -> Self {
+        Self { is_bad: true, text, node: None }
+    }
+
+    /// Sets the member that the line is about.
+    pub fn about(self, node: &NodeName) -> Self {
+        Self { node: Some(node.to_string()), ..self }
+    }
+}
+
+/// Logs lines, and adds them to the events that the admin API shows. If there are too many, the last line counts the others.
+pub fn log(lines: Vec<Line>, events: &EventLog) {
+    let more = lines.len().saturating_sub(LINES_AT_ONCE);
+    for Line { is_bad, text, node } in lines.into_iter().take(LINES_AT_ONCE) {
+        events.add(SystemTime::now(), is_bad, node.as_deref(), &text);
+        if is_bad { warn!("{text}") } else { info!("{text}") }
+    }
+    if more > 0 {
+        info!("and {more} more changes: `scrimp status` shows the present state");
+    }
+}
+
+/// A change to log.
+pub struct Change<S> {
+    /// The state in the last line, or `None` if there was no line since the thing appeared.
+    pub last: Option<S>,
+    /// The present state, or `None` if the thing has disappeared.
+    pub now: Option<S>,
+    /// Time since the last line.
+    pub after: Duration,
+}
+
+/// The states of things of one kind, at present and in the log.
+pub struct ChangeLog<K, S>(HashMap<K, Known<S>>);
+
+struct Known<S> {
+    /// The state in the last line.
+    logged: Option<S>,
+    logged_at: Instant,
+    /// The state at the last update.
+    current: Option<S>,
+    /// How often the state has changed since the last line.
+    changes: u32,
+    /// How many lines were logged since `window_start`.
+    lines: u8,
+    window_start: Instant,
+}
+
+impl<K, S> Default for ChangeLog<K, S> {
+    fn default() -> Self {
+        Self(HashMap::new())
+    }
+}
+
+impl<K: Clone + Eq + Hash, S: Copy + PartialEq> ChangeLog<K, S> {
+    /// Compares the present states with the last ones, and returns the lines to log now. If lines were held back, also returns
+    /// when to call this again even if nothing changes until then. `describe` returns `None` for a change that is not
+    /// worth a line.
+    pub fn update(
+        &mut self,
+        states: Vec<(K, S)>,
+        now: Instant,
+        describe: impl Fn(&K, &Change<S>) -> Option<Line>,
+    ) -> (Vec<Line>, Option<Instant>) {
+        let present: HashSet<&K> = states.iter().map(|(key, _)| key).collect();
+        let gone: Vec<K> = self.0.keys().filter(|key| !present.contains(key)).cloned().collect();
+        let states = states.into_iter().map(|(key, state)| (key, Some(state)));
+        let (mut lines, mut due) = (Vec::new(), None);
+        for (key, state) in states.chain(gone.into_iter().map(|key| (key, None))) {
+            let known = self.0.entry(key.clone()).or_insert(Known {
+                logged: None,
+                logged_at: now,
+                current: None,
+                changes: 0,
+                lines: 0,
+                window_start: now,
+            });
+            if std::mem::replace(&mut known.current, state) != state {
+                known.changes += 1;
+            }
+            if now.saturating_duration_since(known.window_start) >= WINDOW {
+                (known.window_start, known.lines) = (now, 0);
+            }
+            if state == known.logged {
+                continue;
+            }
+            if known.lines >= LINES_MAX {
+                let window_end = known.window_start + WINDOW;
+                due = Some(due.map_or(window_end, |due: Instant| due.min(window_end)));
+                continue;
+            }
+            let after = now.saturating_duration_since(known.logged_at);
+            if let Some(mut line) = describe(&key, &Change { last: known.logged, now: state, after }) {
+                if known.changes > 1 {
+                    line.text.push_str(&format!(" ({} changes since the last message about it)", known.changes));
+                }
+                lines.push(line);
+                known.lines += 1;
+            }
+            (known.logged, known.logged_at, known.changes) = (state, now, 0);
+        }
+        // Remember things that have disappeared until their window is over: they may come back at once.
+        self.0.retain(|_, known| {
+            let is_over = now.saturating_duration_since(known.window_start) >= WINDOW || known.lines == 0;
+            known.current.is_some() || known.logged.is_some() || !is_over
+        });
+        (lines, due)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Describes every change as `KEY LAST>NOW`, with `-` for no state.
+    fn describe(key: &char, change: &Change<u8>) -> Option<Line> {
+        let text = |state: Option<u8>| state.map_or_else(|| "-".to_owned(), |state| state.to_string());
+        Some(Line::good(format!("{key} {}>{}", text(change.last), text(change.now))))
+    }
+
+    fn texts((lines, due): (Vec<Line>, Option<Instant>)) -> (Vec<String>, Option<Instant>) {
+        (lines.into_iter().map(|line| line.text).collect(), due)
+    }
+
+    #[test]
+    fn thing_that_disappears_again_and_again_gets_few_lines() {
+        let (mut log, start) = (ChangeLog::default(), Instant::now());
+        let mut logged = Vec::new();
+        for second in 0..59 {
+            let states = if second % 2 == 0 { vec![('a', 1), ('b', 1)] } else { vec![('b', 1)] };
+            let (lines, due) = texts(log.update(states, start + Duration::from_secs(second), describe));
+            assert_eq!(due.is_some(), logged.len() > usize::from(LINES_MAX) && second % 2 == 0, "{second}: {lines:?}");
+            logged.extend(lines);
+        }
+        assert_eq!(logged, ["a ->1", "b ->1", "a 1>-", "a ->1", "a 1>-", "a ->1", "a 1>-"]);
+        // The last line is true, so nothing follows until the next change.
+        assert_eq!(texts(log.update(vec![('b', 1)], start + WINDOW, describe)), (vec![], None));
+        assert_eq!(log.0.len(), 1, "a thing that has disappeared is forgotten");
+    }
+
+    #[test]
+    fn change_without_a_line_does_not_count() {
+        let (mut log, start) = (ChangeLog::default(), Instant::now());
+        for state in 0..100 {
+            assert_eq!(texts(log.update(vec![('a', state)], start, |_, _| None)), (vec![], None));
+        }
+        let after = Duration::from_secs(3);
+        let line = |_: &char, change: &Change<u8>| Some(Line::bad(format!("after {:?}", change.after)));
+        assert_eq!(texts(log.update(vec![('a', 200)], start + after, line)), (vec!["after 3s".to_owned()], None));
+    }
+}

@@ -1,0 +1,571 @@
+//! Counters and reports of all parts of the program.
+//!
+//! This module depends on none of them, so that `admin` can show all of them without depending on them either. Reports
+//! that can be serialized are part of the JSON of the admin API.
+
+pub mod changes;
+pub mod events;
+pub mod log;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::SystemTime;
+
+use scrimp_model::app::{App, AppState};
+use scrimp_model::member::NodeId;
+use scrimp_model::name::{AppName, NodeName, Port};
+use scrimp_sys::time::Time;
+use serde::{Deserialize, Serialize};
+
+/// A counter that only grows.
+#[derive(Debug, Default)]
+pub struct Counter(AtomicU64);
+
+impl Counter {
+    /// Adds one.
+    pub fn inc(&self) {
+        self.add(1);
+    }
+
+    /// Adds `more`.
+    pub fn add(&self, more: u64) {
+        self.0.fetch_add(more, Ordering::Relaxed);
+    }
+
+    /// Returns the count.
+    #[must_use]
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// Maximum number of applications in [`AppCounters`].
+const APPS_MAX: usize = 1000;
+
+/// Counts rare events by application. The first 1000 applications are counted.
+#[derive(Debug, Default)]
+pub struct AppCounters(Mutex<BTreeMap<AppName, u64>>);
+
+impl AppCounters {
+    /// Adds one for this application.
+    pub fn inc(&self, app: &AppName) {
+        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(count) = counts.get_mut(app) {
+            *count += 1;
+        } else if counts.len() < APPS_MAX {
+            counts.insert(app.clone(), 1);
+        }
+    }
+
+    /// Returns all counts.
+    #[must_use]
+    pub fn get(&self) -> BTreeMap<AppName, u64> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// Counters of the gossip.
+#[derive(Debug, Default)]
+pub struct GossipCounters {
+    /// Datagrams received, valid or not.
+    pub datagrams_received: Counter,
+    /// Datagrams sent.
+    pub datagrams_sent: Counter,
+    /// Bytes of datagrams sent, without IP and UDP headers.
+    pub bytes_sent: Counter,
+    /// Datagrams dropped: too short, too long, or not an envelope of a known version.
+    pub dropped_malformed: Counter,
+    /// Datagrams dropped: this node does not have their key.
+    pub dropped_unknown_key: Counter,
+    /// Datagrams dropped: damaged, forged, or encrypted for another cluster.
+    pub dropped_unauthenticated: Counter,
+    /// Datagrams dropped: received before, or older than the replay window.
+    pub dropped_replayed: Counter,
+    /// Datagrams dropped: decrypted, but not a valid message.
+    pub dropped_invalid: Counter,
+    /// Datagrams dropped: meant for another run of this node, or recorded before it was started.
+    pub dropped_misaddressed: Counter,
+    /// Datagrams dropped: their sender reported too many members.
+    pub dropped_excess: Counter,
+    /// How often this node has started a new incarnation: the others took it for down or for another node, or it was
+    /// cut off and joined again.
+    pub renewals: Counter,
+    /// Offers fetched over TCP because they do not fit a datagram.
+    pub offers_pulled: Counter,
+    /// Fetches of offers that failed. They are repeated.
+    pub offer_pulls_failed: Counter,
+    /// TCP connections closed without an answer: they sent no valid request in time.
+    pub questions_refused: Counter,
+}
+
+/// Counters of the seed stores.
+#[derive(Debug, Default)]
+pub struct SeedCounters {
+    /// Lists read from a store.
+    pub reads: Counter,
+    /// Reads that failed.
+    pub read_failures: Counter,
+    /// Objects written.
+    pub writes: Counter,
+    /// Writes that failed.
+    pub write_failures: Counter,
+    /// Invalid objects, which were skipped.
+    pub invalid_objects: Counter,
+}
+
+/// Counters of the proxy.
+#[derive(Debug, Default)]
+pub struct ProxyCounters {
+    /// Client connections accepted.
+    pub connections: Counter,
+    /// Client connections closed.
+    pub connections_closed: Counter,
+    /// Failed accepts, for example without free file descriptors.
+    pub accept_failures: Counter,
+    /// Client connections closed at once: no place was free, and too many clients waited for one.
+    pub connections_refused: Counter,
+    /// Client connections ended to make room for a client with fewer.
+    pub connections_ended: Counter,
+    /// HTTP/2 requests refused with the advice to repeat them: there were too few backend connections, and the client
+    /// had many requests open.
+    pub requests_refused: Counter,
+    /// Successful TLS handshakes with clients.
+    pub tls_handshakes: Counter,
+    /// Successful TLS handshakes that resumed an earlier session.
+    pub tls_resumed: Counter,
+    /// Failed TLS handshakes with clients: not TLS, no common version or cipher suite, too slow, or too many at once.
+    pub tls_failures: Counter,
+    /// Connections of trusted proxies closed because they sent no valid PROXY protocol header in time.
+    pub proxy_header_failures: Counter,
+    /// Client connections closed because the pool was empty (TCP).
+    pub empty_pool: Counter,
+    /// HTTP requests received.
+    pub requests: Counter,
+    /// HTTP responses by class: index 1 to 5 for 1xx to 5xx, from backends and from the proxy.
+    pub responses: [Counter; 6],
+    /// Responses 404 of the proxy: no route for the host and path.
+    pub no_route: Counter,
+    /// Responses 503 of the proxy: a route without an available backend.
+    pub no_backend: Counter,
+    /// Responses 502 of the proxy: no backend could be reached, or the response was invalid.
+    pub bad_gateway: Counter,
+    /// Responses 504 of the proxy: a backend took too long.
+    pub gateway_timeout: Counter,
+    /// Responses 508 of the proxy: the request has passed too many balancers.
+    pub loops: Counter,
+    /// Responses 5xx of the proxy by application, because its backends could not answer.
+    pub unanswered: AppCounters,
+    /// Attempts that were repeated on another backend.
+    pub retries: Counter,
+    /// Failed connects to backends.
+    pub connect_failures: Counter,
+    /// Connections cut because their backend was removed.
+    pub killed: Counter,
+    /// Connections and responses that the backend broke off.
+    pub broken: Counter,
+    /// Tasks that panicked. Each is a defect, and has ended one connection of HTTP/1.1 or TCP, or one HTTP/2 request.
+    pub panics: Counter,
+    /// Lines of the request log that could not be written.
+    pub request_log_lost: Counter,
+    /// Bytes from clients to backends, TCP applications.
+    pub bytes_in: Counter,
+    /// Bytes from backends to clients, TCP applications.
+    pub bytes_out: Counter,
+    /// UDP flows started.
+    pub udp_flows: Counter,
+    /// UDP flows ended.
+    pub udp_flows_closed: Counter,
+    /// Datagrams forwarded to backends.
+    pub udp_in: Counter,
+    /// Datagrams forwarded to clients.
+    pub udp_out: Counter,
+    /// Datagrams dropped: no room for the flow of a new client.
+    pub udp_full: Counter,
+    /// Datagrams dropped: no backend could be reached.
+    pub udp_no_backend: Counter,
+    /// Datagrams dropped: the network did not accept them, since they were too long or too many.
+    pub udp_unsent: Counter,
+    /// Datagrams dropped: their source address cannot be answered.
+    pub udp_unanswerable: Counter,
+}
+
+/// Counters of the configuration generator.
+#[derive(Debug, Default)]
+pub struct GenerateCounters {
+    /// Rendered configurations.
+    pub renders: Counter,
+    /// Files written. A configuration that has not changed is not written.
+    pub writes: Counter,
+    /// Successful reloads.
+    pub reloads: Counter,
+    /// Failed renders, checks, writes and reloads.
+    pub failures: Counter,
+}
+
+/// The state of one seed store.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreReport {
+    /// The store, as configured, without secrets.
+    pub url: String,
+    /// Whether the last access succeeded.
+    pub ok: bool,
+    /// When the store answered last.
+    pub last_ok: Option<Time>,
+    /// The error of the last access, if it failed.
+    pub error: Option<String>,
+    /// The number of seeds in the last answer.
+    pub seeds: usize,
+    /// The addresses of a fixed host. Empty for all other stores.
+    #[serde(skip)]
+    pub addresses: Vec<SocketAddr>,
+    /// Whether a node has answered at the address of a fixed host, as a phrase. `None` for all other stores.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub contact: Option<String>,
+}
+
+/// The state of the search for other nodes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SeedReport {
+    /// All configured stores.
+    pub stores: Vec<StoreReport>,
+}
+
+/// The result of contacting one seed address while this node was alone.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContactReport {
+    /// The seed's address.
+    pub address: SocketAddr,
+    /// The result, as a message for users.
+    pub outcome: String,
+}
+
+/// Whether this node has joined others.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinReport {
+    /// Whether no other member is known to be up.
+    pub alone: bool,
+    /// The results for all seeds that were tried while alone.
+    #[serde(default)]
+    pub contacts: Vec<ContactReport>,
+    /// The addresses at which a node has answered a request to join.
+    #[serde(skip)]
+    pub answered: Vec<SocketAddr>,
+    /// Problems between this node and others, as messages for users.
+    #[serde(skip)]
+    pub problems: Vec<String>,
+    /// The feedback of each active balancer about the applications of this node.
+    #[serde(skip)]
+    pub feedback: BTreeMap<NodeName, OfferFeedback>,
+}
+
+impl JoinReport {
+    /// Returns the problems of balancers with the applications of this node, each with the name of the balancer.
+    pub fn offer_problems(&self) -> impl Iterator<Item = (&NodeName, &OfferProblem)> {
+        let all = self.feedback.iter();
+        all.flat_map(|(balancer, feedback)| feedback.problems.iter().map(move |problem| (balancer, problem)))
+    }
+}
+
+/// Report of a balancer to a backend about its offer.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OfferFeedback {
+    /// The problems of the balancer with the applications.
+    pub problems: Vec<OfferProblem>,
+    /// `None` while the balancer may send new requests to the backend. After the backend has begun to drain: how many
+    /// requests, connections and UDP flows are still open there. In generate mode, how many nginx workers may still
+    /// have some.
+    pub open: Option<u32>,
+}
+
+/// A problem of a balancer with the applications that a backend offers. Balancers send these to the backend.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum OfferProblem {
+    /// The balancer does not serve an application, or not in full.
+    Refused(AppName, Remark),
+    /// The balancer cannot connect to an application. The text begins with the address.
+    Unreachable(AppName, Remark),
+    /// The balancer cannot fetch the list of applications.
+    NotFetched(Remark),
+    /// The number of further problems, which did not fit into the message.
+    More(u32),
+}
+
+impl OfferProblem {
+    /// Returns the application, or `None` if the problem concerns all of them.
+    #[must_use]
+    pub fn app(&self) -> Option<&AppName> {
+        match self {
+            Self::Refused(app, _) | Self::Unreachable(app, _) => Some(app),
+            Self::NotFetched(_) | Self::More(_) => None,
+        }
+    }
+}
+
+/// Continues a sentence that begins with the name of the balancer.
+impl fmt::Display for OfferProblem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Refused(app, reason) => write!(f, "refuses application {app}: {reason}"),
+            Self::Unreachable(app, reason) => write!(f, "cannot connect to application {app} {reason}"),
+            Self::NotFetched(reason) => write!(f, "cannot fetch the applications of this node: {reason}"),
+            Self::More(count) => write!(f, "has {count} more problems with the applications of this node"),
+        }
+    }
+}
+
+/// A text for people, perhaps from another machine. It has no control characters and at most [`REMARK_BYTES_MAX`]
+/// bytes; a longer text is cut.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+pub struct Remark(String);
+
+/// Maximum length of a [`Remark`]. Two of them fit into a datagram.
+const REMARK_BYTES_MAX: usize = 400;
+
+impl From<String> for Remark {
+    fn from(mut text: String) -> Self {
+        text.truncate(text.floor_char_boundary(REMARK_BYTES_MAX));
+        Self(text.replace(char::is_control, " "))
+    }
+}
+
+impl From<Remark> for String {
+    fn from(remark: Remark) -> Self {
+        remark.0
+    }
+}
+
+impl fmt::Display for Remark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+/// A short name of a cluster key for places where the key itself must not appear. It is the beginning of a value
+/// derived from the key.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct KeyId(pub [u8; 4]);
+
+impl fmt::Display for KeyId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:08x}", u32::from_be_bytes(self.0))
+    }
+}
+
+/// The cluster keys of this node and of the others.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct KeyReport {
+    /// The keys of this node, the preferred one first. Empty if it runs without a key.
+    pub own: Vec<KeyId>,
+    /// The keys of other members, as far as their last datagrams told them.
+    pub members: BTreeMap<NodeId, MemberKeys>,
+}
+
+/// The cluster keys of another node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberKeys {
+    /// The key with which it encrypts datagrams to this node.
+    pub sealed_with: KeyId,
+    /// The keys that it accepts, the preferred one first.
+    pub opens: Vec<KeyId>,
+}
+
+/// One listen port of the proxy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListenReport {
+    /// The port.
+    pub port: Port,
+    /// `http`, `tcp` or `udp`.
+    pub transport: String,
+    /// The addresses at which the port is open.
+    pub addresses: Vec<SocketAddr>,
+    /// Why the port is not open, or not at all addresses.
+    pub error: Option<String>,
+    /// Whether no application asks for the port. It is port 443, with certificates that the balancer gets by itself.
+    #[serde(default)]
+    pub optional: bool,
+}
+
+impl ListenReport {
+    /// Returns the addresses at which the port is open, without the port.
+    #[must_use]
+    pub fn hosts(&self) -> String {
+        let host = |address: &SocketAddr| match address.ip() {
+            IpAddr::V4(ip) => ip.to_string(),
+            IpAddr::V6(ip) => format!("[{ip}]"),
+        };
+        self.addresses.iter().map(host).collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// The configuration files on disk, compared with the configuration in use.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConfigReport {
+    /// When the last reload was refused, if it was.
+    pub refused_at: Option<Time>,
+    /// Why the last reload was refused.
+    pub error: Option<String>,
+    /// Whether the files would also keep the node from starting.
+    #[serde(default)]
+    pub blocks_start: bool,
+    /// The changed settings that only a restart applies.
+    #[serde(default)]
+    pub needs_restart: Vec<String>,
+    /// Why a new program could not replace this process, if that has failed since the last reload.
+    #[serde(default)]
+    pub upgrade_error: Option<String>,
+    /// The files, with their content when they were last in use.
+    #[serde(skip)]
+    pub files: Vec<(PathBuf, Vec<u8>)>,
+    /// The applications in the configuration of a balancer. Only a backend can offer them.
+    #[serde(skip)]
+    pub ignored_apps: Vec<AppName>,
+}
+
+/// Counts the orders of certificates.
+#[derive(Debug, Default)]
+pub struct HttpsCounters {
+    /// Orders that have led to a certificate.
+    pub issued: Counter,
+    /// Orders that have failed.
+    pub failed: Counter,
+}
+
+/// A certificate for clients.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CertificateReport {
+    /// The file of the chain. Empty if this balancer gets the certificate by itself.
+    pub file: String,
+    /// Its DNS names.
+    pub names: Vec<String>,
+    /// The last moment at which it is valid. `None` if this process may not read the file, but nginx may.
+    pub expires: Option<Time>,
+    /// When this balancer will renew it by itself. `None` if no backend offers its name any more.
+    #[serde(default)]
+    pub renews: Option<Time>,
+    /// The reason why the certificate is still missing, if this balancer gets it by itself.
+    #[serde(default)]
+    pub waits: Option<String>,
+    /// Why port 80 does not redirect to HTTPS although there is a certificate, if this balancer gets it by itself.
+    #[serde(default)]
+    pub no_redirect: Option<String>,
+    /// Whether its private key comes from an old cluster key, which must stay in the key file until the renewal.
+    #[serde(default)]
+    pub needs_old_key: bool,
+    /// Why clients refuse it now or soon, or why a restart would fail, with a remedy.
+    pub problem: Option<String>,
+}
+
+/// The state of the configuration generator.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GenerateReport {
+    /// The generated file.
+    pub target: String,
+    /// Whether the newest configuration is in use.
+    pub ok: bool,
+    /// When the file was last confirmed to be current and in use.
+    pub last_ok: Option<Time>,
+    /// Why the newest configuration is not in use, if so. The last good file remains.
+    pub error: Option<String>,
+    /// Applications and sites that are not served although the newest configuration is in use.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
+/// The reaction of a node to a notice that its machine stops or pauses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reaction {
+    /// The node takes no new requests.
+    Drain,
+    /// The node serves as before, because no other node could.
+    ServeOn,
+    /// The node takes a tenth of its share of the requests.
+    ReduceWeight,
+    /// The node serves as before, because the event is more than five minutes away.
+    Wait,
+}
+
+/// The notices that this machine stops or pauses.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NoticeReport {
+    /// A sentence about the most important notice and the reaction.
+    pub text: Option<String>,
+    /// The reaction to that notice. `None` if no notice stands.
+    pub reaction: Option<Reaction>,
+    /// Whether the machine stops within seconds.
+    pub stops_soon: bool,
+    /// Why no notice can arrive, with a remedy.
+    pub error: Option<String>,
+}
+
+/// The program that a backend runs for its applications.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProgramReport {
+    /// The program, without its arguments, which may be secret.
+    pub name: String,
+    /// Its process id; `None` while it does not run.
+    pub pid: Option<u32>,
+    /// How it failed last, as a sentence. `None` after it has run well for a while.
+    pub failure: Option<String>,
+    /// How often it was started again since it ran well.
+    pub restarts: u32,
+    /// When it is started again, if it waits for that.
+    pub next_start: Option<Time>,
+}
+
+impl ProgramReport {
+    /// Returns a sentence about the last failure and its consequence.
+    #[must_use]
+    pub fn problem(&self, now: SystemTime) -> Option<String> {
+        let restarts = match self.restarts {
+            0 => String::new(),
+            1 => ", started again once".to_owned(),
+            count => format!(", started again {count} times"),
+        };
+        let left = self.next_start.map(|next| next.get().duration_since(now).unwrap_or_default().as_secs());
+        let next = left.map_or_else(String::new, |left| format!(", next start in {left} s"));
+        Some(format!("{}{restarts}{next}", self.failure.as_ref()?))
+    }
+}
+
+/// An application of this node and its health.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LocalAppReport {
+    /// The application.
+    pub app: App,
+    /// The address for its health checks, if it is configured.
+    pub address: Option<IpAddr>,
+    /// Its state, as announced to others.
+    pub state: AppState,
+    /// Why it is not ready, if so.
+    pub reason: Option<String>,
+    /// When the announced state last changed. `None` before it is announced.
+    pub since: Option<Time>,
+}
+
+/// A list of backends that run no scrimp, or of the containers of a backend.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListReport {
+    /// The application. `None` for containers, whose labels name their applications.
+    pub app: Option<AppName>,
+    /// The place of the list.
+    pub place: String,
+    /// Number of backends in the last good list.
+    pub backends: usize,
+    /// When that list was read. `None` before the first one.
+    pub read_at: Option<Time>,
+    /// The problem of the place or of its newest list.
+    pub problem: Option<String>,
+}
+
+impl ListReport {
+    /// Returns the name of the application, or "containers".
+    #[must_use]
+    pub fn subject(&self) -> &str {
+        self.app.as_ref().map_or("containers", AppName::as_str)
+    }
+}

@@ -1,0 +1,409 @@
+//! Seed stores: the places where nodes find the addresses of their cluster.
+//!
+//! Each balancer keeps one object in the store, `clusters/CLUSTER/seeds/NODE.json`, which holds its gossip addresses.
+//! It writes only this object, so two balancers never overwrite each other and the store needs no transactions.
+//! Balancers also remove objects of other balancers that were not written for a day. A node that wants to join reads
+//! all objects.
+//!
+//! The content of a store is only a hint. A wrong address delays joining but does no other harm, because only members
+//! with the cluster key answer.
+//!
+//! The balancers also keep their certificates there, without keys, in `clusters/CLUSTER/certificates/NODE.json`.
+//!
+//! # Layout
+//! - [`SeedUrl`]: the address of a store, as written in the configuration
+//! - [`SeedObject`]: the object that a balancer keeps in a store
+//! - [`SeedStore`]: one store of any kind (S3, folder, fixed host); each kind has its own file
+//! - [`Seeker`]: the task of a running node that reads the stores and keeps its own object fresh
+
+mod file;
+mod fixed;
+mod object;
+mod s3;
+mod seeker;
+mod url;
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use scrimp_model::name::{ClusterName, NodeName};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use self::file::FileStore;
+use self::fixed::FixedStore;
+pub use self::object::{ADDRESSES_MAX, OBJECT_BYTES_MAX, SeedObject};
+use self::s3::S3Store;
+pub use self::seeker::{Pace, Seeker};
+pub use self::url::{FixedHost, S3Url, SeedUrl, SeedUrlError};
+
+/// Maximum number of objects that are read from a store. The most recently written ones are read first.
+pub const OBJECTS_MAX: usize = 256;
+
+/// Maximum number of objects that one call of [`SeedStore::prune`] removes.
+pub const PRUNED_MAX: usize = 16;
+
+/// Maximum size of an object with certificates. 1,000 certificates take about 5 MB.
+pub const CERTIFICATES_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Maximum number of objects with certificates that are read. The most recently written ones are read first.
+const CERTIFICATE_OBJECTS_MAX: usize = 8;
+
+/// Timeout for listing a store and reading its objects. This can take several S3 operations of up to 5 s each.
+const LIST_LIMIT: Duration = Duration::from_secs(15);
+/// Timeout for writing or removing one object.
+const WRITE_LIMIT: Duration = Duration::from_secs(8);
+
+/// A seed store.
+///
+/// Opening one does no work: connections and the S3 client are created at the first use. Reading a store takes at most
+/// 15 s, writing or removing one object at most 8 s. Cancelling a call leaves either the old object or the new one in
+/// the store, never a part of one.
+#[derive(Debug)]
+pub struct SeedStore(Kind);
+
+#[derive(Debug)]
+enum Kind {
+    /// An S3 bucket.
+    S3(Box<S3Store>),
+    /// A folder.
+    File(FileStore),
+    /// A fixed host and port from the configuration. It stores no objects.
+    Fixed(FixedStore),
+}
+
+impl SeedStore {
+    /// Returns the store at `url` for one cluster.
+    #[must_use]
+    pub fn open(url: &SeedUrl, cluster: &ClusterName) -> Self {
+        Self(match url {
+            SeedUrl::S3(url) => Kind::S3(Box::new(S3Store::new(url.clone(), cluster))),
+            SeedUrl::File(folder) => Kind::File(FileStore::new(folder, cluster)),
+            SeedUrl::Fixed(host, port) => Kind::Fixed(FixedStore::new(host.clone(), *port)),
+        })
+    }
+
+    /// Returns whether the store can hold objects. A fixed host cannot.
+    #[must_use]
+    pub fn keeps_objects(&self) -> bool {
+        !matches!(self.0, Kind::Fixed(_))
+    }
+
+    /// Reads all objects, most recently written first. A prefix without objects counts as an empty store.
+    ///
+    /// # Errors
+    /// If the store cannot be read. Single invalid objects are not an error; they are listed in [`Listing::invalid`].
+    pub async fn list(&self) -> Result<Listing, SeedError> {
+        let listing = async {
+            match &self.0 {
+                // The SDK's futures are large. Boxing them keeps this future small for the other kinds of store.
+                Kind::S3(store) => Box::pin(store.list()).await,
+                Kind::File(store) => store.list().await,
+                Kind::Fixed(store) => store.list().await,
+            }
+        };
+        let mut listing = timeout(LIST_LIMIT, listing).await.unwrap_or_else(|_| Err(SeedError::slow(LIST_LIMIT)))?;
+        // Sort by the store's own time stamps: all objects share that clock, while a writer's clock may be years off.
+        listing.objects.sort_by_key(|stored| std::cmp::Reverse((stored.stored_at, stored.object.written_at)));
+        Ok(listing)
+    }
+
+    /// Writes this balancer's object atomically. It replaces the old one.
+    ///
+    /// # Errors
+    /// If the store did not confirm the write.
+    pub async fn publish(&self, object: &SeedObject) -> Result<(), SeedError> {
+        let write = async {
+            match &self.0 {
+                Kind::S3(store) => Box::pin(store.write(&object.node, object.to_json())).await,
+                Kind::File(store) => store.write(&object.node, object.to_json()).await,
+                Kind::Fixed(_) => Ok(()),
+            }
+        };
+        timeout(WRITE_LIMIT, write).await.unwrap_or_else(|_| Err(SeedError::slow(WRITE_LIMIT)))
+    }
+
+    /// Removes this balancer's object, unless another run of the node (another epoch than `own.epoch`) has replaced it.
+    /// Succeeds if the object does not exist.
+    ///
+    /// # Errors
+    /// If the object may still be in the store.
+    pub async fn remove_own(&self, own: &SeedObject) -> Result<(), SeedError> {
+        self.remove_if(&own.node, |current| current.epoch == own.epoch).await.map(drop)
+    }
+
+    /// Removes the objects of `listing` that `is_dead` selects, oldest first and at most [`PRUNED_MAX`], and returns
+    /// the names of their nodes. Objects that were written again since the listing stay. If a balancer was alive after
+    /// all, it writes its object again within a minute.
+    ///
+    /// # Errors
+    /// If one of the objects could not be removed.
+    pub async fn prune(
+        &self,
+        listing: &Listing,
+        is_dead: impl Fn(&ListedObject) -> bool,
+    ) -> Result<Vec<NodeName>, SeedError> {
+        let mut removed = Vec::new();
+        for stored in listing.objects.iter().rev().filter(|stored| is_dead(stored)).take(PRUNED_MAX) {
+            if self.remove_if(&stored.object.node, |current| *current == stored.object).await? {
+                removed.push(stored.object.node.clone());
+            }
+        }
+        Ok(removed)
+    }
+
+    /// Returns the certificates that the balancers keep in this store, as they have written them, the newest objects
+    /// first.
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub async fn read_certificates(&self) -> Result<Vec<Vec<u8>>, SeedError> {
+        let read = async {
+            match &self.0 {
+                Kind::S3(store) => Box::pin(store.read_certificates()).await,
+                Kind::File(store) => store.read_certificates().await,
+                Kind::Fixed(_) => Ok(Vec::new()),
+            }
+        };
+        timeout(LIST_LIMIT, read).await.unwrap_or_else(|_| Err(SeedError::slow(LIST_LIMIT)))
+    }
+
+    /// Replaces the certificates that this balancer keeps in the store.
+    ///
+    /// # Errors
+    /// If the store did not confirm the write.
+    pub async fn write_certificates(&self, node: &NodeName, bytes: Vec<u8>) -> Result<(), SeedError> {
+        let write = async {
+            match &self.0 {
+                Kind::S3(store) => Box::pin(store.write_certificates(node, bytes)).await,
+                Kind::File(store) => store.write_certificates(node, bytes).await,
+                Kind::Fixed(_) => Ok(()),
+            }
+        };
+        timeout(WRITE_LIMIT, write).await.unwrap_or_else(|_| Err(SeedError::slow(WRITE_LIMIT)))
+    }
+
+    /// Reads the node's object and removes it if `condition` holds for it. Returns whether it was removed. If the
+    /// object is written between the two steps, the new one is lost until its balancer writes again, at most 72 s
+    /// later.
+    async fn remove_if(&self, node: &NodeName, condition: impl Fn(&SeedObject) -> bool) -> Result<bool, SeedError> {
+        let removal = async {
+            let is_selected = matches!(self.read(node).await?, Some(Ok(object)) if condition(&object));
+            if is_selected {
+                self.remove(node).await?;
+            }
+            Ok(is_selected)
+        };
+        timeout(WRITE_LIMIT, removal).await.unwrap_or_else(|_| Err(SeedError::slow(WRITE_LIMIT)))
+    }
+
+    async fn read(&self, node: &NodeName) -> FetchResult {
+        match &self.0 {
+            Kind::S3(store) => Box::pin(store.read(node)).await,
+            Kind::File(store) => store.read(node).await,
+            Kind::Fixed(_) => Ok(None),
+        }
+    }
+
+    async fn remove(&self, node: &NodeName) -> Result<(), SeedError> {
+        match &self.0 {
+            Kind::S3(store) => Box::pin(store.remove(node)).await,
+            Kind::File(store) => store.remove(node).await,
+            Kind::Fixed(_) => Ok(()),
+        }
+    }
+}
+
+/// An object as read from a store, or the reason why its content is invalid.
+type Content = Result<SeedObject, String>;
+
+/// The result of reading one object: `None` if it does not exist.
+type FetchResult = Result<Option<Content>, SeedError>;
+
+/// An object in a listing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedObject {
+    /// The content.
+    pub object: SeedObject,
+    /// When the object was written, by the store's clock, or by the writer's clock if the store gives no time.
+    pub stored_at: SystemTime,
+}
+
+/// The content of a store at the time of a read.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Listing {
+    /// The balancers' objects, most recently written first, at most [`OBJECTS_MAX`].
+    pub objects: Vec<ListedObject>,
+    /// The addresses of a fixed host.
+    pub fixed: Vec<SocketAddr>,
+    /// Files or keys in the seeds folder that are not valid seed objects. They are ignored and never removed.
+    pub invalid: Vec<InvalidObject>,
+}
+
+impl Listing {
+    /// Returns the number of seeds: valid objects and addresses of a fixed host.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.objects.len() + self.fixed.len()
+    }
+
+    /// Returns whether there are no seeds.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns how much older an object is than the newest one in this listing.
+    ///
+    /// The age is computed twice, from the store's time stamps and from the writers', and the smaller one counts. This
+    /// machine's clock is not used, so that a wrong clock here does not make live balancers look dead.
+    #[must_use]
+    pub fn lag(&self, stored: &ListedObject) -> Duration {
+        let lag_by = |time: fn(&ListedObject) -> SystemTime| {
+            let newest = self.objects.iter().map(time).max();
+            newest.and_then(|newest| newest.duration_since(time(stored)).ok()).unwrap_or_default()
+        };
+        lag_by(|stored| stored.stored_at).min(lag_by(|stored| stored.object.written_at))
+    }
+}
+
+/// A file or key that is not a valid seed object.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InvalidObject {
+    /// The file name, with control characters replaced.
+    pub name: String,
+    /// Why the object is invalid.
+    pub problem: String,
+}
+
+impl InvalidObject {
+    fn new(name: &str, problem: &str) -> Self {
+        Self { name: printable(name, 120), problem: printable(problem, 200) }
+    }
+}
+
+/// Returns the node whose object has this file name, or `None` if it is not the name of a seed object.
+fn node_of(file_name: &str) -> Option<NodeName> {
+    file_name.strip_suffix(".json")?.parse().ok()
+}
+
+fn file_name_of(node: &NodeName) -> String {
+    format!("{node}.json")
+}
+
+/// Entry points for the fuzzer.
+#[cfg(feature = "testing")]
+pub mod testing {
+    use super::{InvalidObject, NodeName, file_name_of, node_of, printable};
+
+    /// Parses a file name from a listing, and checks that parsing and printing agree.
+    #[must_use]
+    pub fn node_of_listed(name: &str) -> Option<NodeName> {
+        let node = node_of(name);
+        assert!(
+            node.as_ref().is_none_or(|node| file_name_of(node) == name),
+            "the object of {name:?} would be written to another file"
+        );
+        let shown = InvalidObject::new(name, name);
+        assert!(!shown.name.chars().chain(shown.problem.chars()).any(char::is_control) && shown.problem.len() <= 800);
+        assert_eq!(printable(&shown.problem, 200), shown.problem);
+        node
+    }
+}
+
+/// An error while reading or writing a store. The message names the problem and a remedy.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct SeedError {
+    /// The kind of problem. Callers log a failure again only when its kind changes.
+    pub kind: SeedErrorKind,
+    message: String,
+}
+
+/// The kinds of problems with a store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum SeedErrorKind {
+    /// The store denies access: wrong credentials or missing permissions.
+    Forbidden,
+    /// The bucket does not exist, or the path is not a folder.
+    Missing,
+    /// This machine has no credentials for the store.
+    NoCredentials,
+    /// The host cannot be resolved or does not accept connections.
+    Unreachable,
+    /// The store refuses requests because this machine's clock is wrong.
+    Clock,
+    /// The store did not respond in time.
+    Slow,
+    /// The store responded with an error that is not covered by the other kinds.
+    Failing,
+    /// The region or the endpoint in the seed's address is wrong.
+    Settings,
+}
+
+impl SeedError {
+    fn new(kind: SeedErrorKind, message: impl fmt::Display) -> Self {
+        Self { kind, message: printable(&message.to_string(), 600) }
+    }
+
+    fn slow(limit: Duration) -> Self {
+        let message = format_args!("the seed store did not respond within {} s; {RETRIED}", limit.as_secs());
+        Self::new(SeedErrorKind::Slow, message)
+    }
+}
+
+/// Part of messages about problems that may be temporary.
+const RETRIED: &str = "a running node retries by itself";
+
+/// Makes text from a store or its library safe for one line of a log: replaces control characters and cuts the text
+/// after `chars_max` characters.
+fn printable(text: &str, chars_max: usize) -> String {
+    text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(chars_max).collect()
+}
+
+/// The result of reading one of several stores.
+#[derive(Debug)]
+pub struct StoreContent {
+    /// The address of the store, as configured.
+    pub url: SeedUrl,
+    /// Its content, or why it could not be read.
+    pub result: Result<Listing, SeedError>,
+}
+
+/// Reads all stores at the same time, which takes at most 15 s. The results are in the order of `urls`.
+pub async fn read_all(urls: &[SeedUrl], cluster: &ClusterName) -> Vec<StoreContent> {
+    let mut reads = JoinSet::new();
+    for (index, url) in urls.iter().enumerate() {
+        let (store, url) = (SeedStore::open(url, cluster), url.clone());
+        reads.spawn(async move { (index, StoreContent { result: store.list().await, url }) });
+    }
+    let mut contents = reads.join_all().await;
+    contents.sort_by_key(|(index, _)| *index);
+    contents.into_iter().map(|(_, content)| content).collect()
+}
+
+/// Runs blocking closures (file access, name resolution) on a thread of their own, one at a time. If a dead network
+/// disk blocks one of them forever, the later ones wait for it and do not block further threads.
+#[derive(Debug, Default)]
+struct Blocking(Arc<tokio::sync::Mutex<()>>);
+
+impl Blocking {
+    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let guard = Arc::clone(&self.0).lock_owned().await;
+        let task = tokio::task::spawn_blocking(move || {
+            let result = work();
+            drop(guard);
+            result
+        });
+        match task.await {
+            Ok(result) => result,
+            // Continue a panic in the caller. The other error occurs only while the runtime shuts down; nothing waits
+            // for a result then.
+            Err(error) => match error.try_into_panic() {
+                Ok(panic) => std::panic::resume_unwind(panic),
+                Err(_) => std::future::pending().await,
+            },
+        }
+    }
+}

@@ -1,0 +1,15 @@
+//! Access to the operating system and the network for all other crates: sockets, DNS, HTTP clients, files and users.
+
+pub mod address;
+pub mod dns;
+pub mod heartbeat;
+pub mod http_client;
+pub mod inherited;
+pub mod local_address;
+pub mod sock_diag;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+pub mod time;
+pub mod tls_client;
+pub mod users;
+pub mod watch;

@@ -1,0 +1,21 @@
+//! Helpers for the unit tests of all crates.
+
+use std::time::{Duration, Instant};
+
+/// Blocks until `condition` holds. Fails after 20 s.
+///
+/// A test needs this to see that a dropped socket is closed. When another test starts a program, the child process
+/// has copies of all sockets until it calls `exec`.
+#[track_caller]
+pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < Duration::from_secs(20), "not true within 20 s: {what}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// Returns whether a process has ended. A zombie has ended too: it only waits to be reaped by its new parent.
+pub fn has_ended(process: i32) -> bool {
+    std::fs::read_to_string(format!("/proc/{process}/stat")).map_or(true, |status| status.contains(") Z "))
+}
