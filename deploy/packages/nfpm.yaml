@@ -20,19 +20,20 @@ contents:
   - { src: scrimp.zsh, dst: /usr/share/zsh/site-functions/_scrimp, file_info: { mode: 0644 } }
 
   # There is no file in /etc/scrimp: nothing to merge at an upgrade, and nothing of yours is lost at a removal.
-  - { src: "deploy/*.md", dst: /usr/share/doc/scrimp/, file_info: { mode: 0644 } }
-  - { src: "deploy/*.toml", dst: /usr/share/doc/scrimp/, file_info: { mode: 0644 } }
-  - { src: "deploy/*.conf", dst: /usr/share/doc/scrimp/, file_info: { mode: 0644 } }
+  - { src: deploy/changelog.md, dst: /usr/share/doc/scrimp/changelog.md, file_info: { mode: 0644 } }
+  - { src: "deploy/docs/*.md", dst: /usr/share/doc/scrimp/, file_info: { mode: 0644 } }
+  - { src: "deploy/examples/*.toml", dst: /usr/share/doc/scrimp/, file_info: { mode: 0644 } }
+  - { src: "deploy/systemd/*.conf", dst: /usr/share/doc/scrimp/, file_info: { mode: 0644 } }
   - { src: deploy/grafana.json, dst: /usr/share/doc/scrimp/grafana.json, file_info: { mode: 0644 } }
   # Minimal systems leave out /usr/share/doc, except for files named copyright.
   - { src: licenses.txt, dst: /usr/share/doc/scrimp/copyright, file_info: { mode: 0644 } }
 
-  - { src: deploy/scrimp-lb.service, dst: /usr/lib/systemd/system/scrimp-lb.service, file_info: { mode: 0644 } }
-  - { src: deploy/scrimp-lb.socket, dst: /usr/lib/systemd/system/scrimp-lb.socket, file_info: { mode: 0644 } }
-  - { src: deploy/scrimp-backend.service, dst: /usr/lib/systemd/system/scrimp-backend.service, file_info: { mode: 0644 } }
+  - { src: deploy/systemd/scrimp-lb.service, dst: /usr/lib/systemd/system/scrimp-lb.service, file_info: { mode: 0644 } }
+  - { src: deploy/systemd/scrimp-lb.socket, dst: /usr/lib/systemd/system/scrimp-lb.socket, file_info: { mode: 0644 } }
+  - { src: deploy/systemd/scrimp-backend.service, dst: /usr/lib/systemd/system/scrimp-backend.service, file_info: { mode: 0644 } }
   # Alpine has OpenRC in place of systemd.
-  - { src: deploy/scrimp.initd, dst: /etc/init.d/scrimp-lb, packager: apk, file_info: { mode: 0755 } }
-  - { src: deploy/scrimp.initd, dst: /etc/init.d/scrimp-backend, packager: apk, file_info: { mode: 0755 } }
+  - { src: deploy/openrc/scrimp.initd, dst: /etc/init.d/scrimp-lb, packager: apk, file_info: { mode: 0755 } }
+  - { src: deploy/openrc/scrimp.initd, dst: /etc/init.d/scrimp-backend, packager: apk, file_info: { mode: 0755 } }
 
 scripts:
   postinstall: deploy/packages/after-install

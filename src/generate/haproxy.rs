@@ -179,7 +179,7 @@ pub fn shorten(output: &str) -> String {
 const REMEDIES: [(&str, &str); 4] = [
     ("Cannot open configuration file", "set lb.generate.check to the files that your HAProxy loads"),
     ("unable to load", "check the paths under lb.certificate and lb.backend-tls, and that scrimp may read them"),
-    ("No Private Key found", "the key must be beside the certificate, see deploy/haproxy.md"),
+    ("No Private Key found", "the key must be beside the certificate, see deploy/docs/haproxy.md"),
     ("unknown keyword", "scrimp needs HAProxy 2.6 or later; for an older one, write a template of your own"),
 ];
 

@@ -169,7 +169,7 @@ const REMEDIES: [(&str, &str); 14] = [
     ),
     (
         "nginx.pid\" failed (30: Read-only file system)",
-        "use lb.generate.check and the drop-in as deploy/lb-nginx.toml and deploy/scrimp-lb-nginx.conf have them",
+        "use lb.generate.check and the drop-in as deploy/examples/lb-nginx.toml and deploy/systemd/scrimp-lb-nginx.conf have them",
     ),
     (
         "a duplicate default server",

@@ -805,7 +805,7 @@ fn small_limits_stay_consistent() {
 /// The examples are valid, apart from the files that the administrator creates.
 #[test]
 fn deployed_examples_are_valid() {
-    let folder = support::repository("deploy");
+    let folder = support::repository("deploy/examples");
     let files = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path());
     let files: Vec<_> = files.filter(|file| file.extension().is_some_and(|extension| extension == "toml")).collect();
     assert!(files.len() >= 3, "examples are missing: {files:?}");

@@ -271,9 +271,10 @@ fn restarted_node_joins_while_the_seed_store_is_down() {
 
 // === services ===
 
-/// Reads a file from the folder `deploy`.
+/// Reads a file from `deploy/examples` if it is a configuration, else from `deploy/systemd`.
 fn deployed(name: &str) -> String {
-    fs::read_to_string(repository("deploy").join(name)).unwrap()
+    let directory = if name.ends_with(".toml") { "deploy/examples" } else { "deploy/systemd" };
+    fs::read_to_string(repository(directory).join(name)).unwrap()
 }
 
 /// Returns the value of a directive in a unit, or an empty text if it is missing.
@@ -523,7 +524,7 @@ impl Machine {
         self.write(&format!("/etc/systemd/system/{unit}"), &deployed(unit));
         let script = steps(unit).replace("systemctl ", "true ");
         let mut shell = self.command("sh -ex -c");
-        shell.arg(format!("PATH=/run/bin:$PATH\n{script}")).current_dir(repository("deploy"));
+        shell.arg(format!("PATH=/run/bin:$PATH\n{script}")).current_dir(repository("deploy/examples"));
         let output = shell.output().unwrap();
         assert!(output.status.success(), "{output:?}");
     }

@@ -22,7 +22,7 @@ fn limited(cluster: &mut Cluster, descriptors: u64) {
 
 /// Returns the descriptor limit of the packaged systemd unit.
 fn packaged_limit() -> u64 {
-    let unit = include_str!("../../../deploy/scrimp-lb.service");
+    let unit = include_str!("../../../deploy/systemd/scrimp-lb.service");
     unit.lines().find_map(|line| line.strip_prefix("LimitNOFILE=")).unwrap().parse().unwrap()
 }
 
