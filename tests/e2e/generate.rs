@@ -1022,7 +1022,8 @@ fn systemd_unit_grants_what_nginx_needs_and_no_more() {
     }
     let unit = fs::read_to_string(repository("deploy/systemd/scrimp-lb-nginx.conf")).unwrap();
     let service = fs::read_to_string(repository("deploy/systemd/scrimp-lb.service")).unwrap();
-    let settings: toml::Table = fs::read_to_string(repository("deploy/examples/lb-nginx.toml")).unwrap().parse().unwrap();
+    let settings: toml::Table =
+        fs::read_to_string(repository("deploy/examples/lb-nginx.toml")).unwrap().parse().unwrap();
     let check = settings["lb"]["generate"]["check"].as_array().unwrap();
     let check: String = check.iter().map(|word| format!("'{}' ", word.as_str().unwrap())).collect();
     let capabilities = unit_setting(&unit, "CapabilityBoundingSet");
