@@ -1,10 +1,9 @@
-//! Watches the certificates for clients: whether they expire soon, and whether their files can still be read.
+//! Watches the certificates that the user provides in files: whether they expire soon, and whether their files can still be read.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use scrimp_config::Mode;
 use scrimp_model::certificate;
 use scrimp_model::certificate::{Certificate, Chain};
 use scrimp_proxy::tls;
@@ -17,12 +16,12 @@ use tokio_util::sync::CancellationToken;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Reports the state of the `configured` certificates until `closed`. `configured` must change whenever the balancer has
-/// loaded its certificates, even if it has the same files.
+/// loaded its certificates, even if it has the same files. `is_generating` says that nginx or HAProxy serves them.
 ///
 /// Each new problem is logged. The text of a certificate that expires soon changes once a day, so it is logged daily.
-pub(super) async fn watch(
+pub async fn watch(
     mut configured: watch::Receiver<Vec<Certificate>>,
-    mode: Mode,
+    is_generating: bool,
     reports: watch::Sender<Arc<Vec<CertificateReport>>>,
     closed: CancellationToken,
 ) {
@@ -33,13 +32,13 @@ pub(super) async fn watch(
         let read = move || files.into_iter().map(|file| (tls::read_chain(&file), file)).collect::<Vec<_>>();
         let Ok(read) = tokio::task::spawn_blocking(read).await else { return };
         // nginx loads files when it likes, so the present content counts.
-        if is_new || mode == Mode::Generate {
+        if is_new || is_generating {
             loaded = read.iter().map(|(chain, _)| chain.clone().unwrap_or_default()).collect();
         }
         let now = SystemTime::now();
         let next = loaded.iter().zip(&read).map(|(loaded, (chain, file))| match chain {
             // nginx reads the files as root. This process may lack the permission.
-            Err(_) if mode == Mode::Generate => report(file, loaded, Ok(loaded), now),
+            Err(_) if is_generating => report(file, loaded, Ok(loaded), now),
             chain => report(file, loaded, chain.as_ref(), now),
         });
         let next: Vec<CertificateReport> = next.collect();

@@ -15,6 +15,7 @@
 //! wildcard, it must also find a record in the DNS ([`record`]). The first order tells which one.
 
 mod account;
+pub mod certificate_files;
 mod chains;
 mod client;
 mod clock;
@@ -25,12 +26,14 @@ mod finding;
 mod keys;
 mod names;
 mod order;
+pub mod peers;
 pub mod port_443;
 mod quota;
 mod redirects;
 mod schedule;
 pub mod secure_hosts;
 mod serving;
+pub mod store;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -82,8 +85,6 @@ pub struct Settings {
     pub keys: Vec<Secret>,
     /// The files with these secrets, and with the credentials for `binding`.
     pub files: Vec<PathBuf>,
-    /// The folder for the certificates. Without one, they are beside the admin socket.
-    pub folder: Option<PathBuf>,
 }
 
 /// Whether a balancer gets certificates by itself.

@@ -1,6 +1,7 @@
 //! Finds out whether nginx or HAProxy can have port 443 for names that get certificates by themselves. The user's own sites
 //! or another program may have it.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +9,9 @@ use std::time::Duration;
 use scrimp_model::name::Port;
 use scrimp_proxy::{Visited, port_443_problem};
 use scrimp_report::ListenReport;
+use scrimp_sys::local_address::is_local;
 use scrimp_sys::sock_diag;
+use scrimp_sys::state_file::StateDirectory;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::time::{interval, timeout};
@@ -20,6 +23,11 @@ const HTTPS: Port = const { Port::new(443).unwrap() };
 const CLIENTS_INTERVAL: Duration = Duration::from_secs(5);
 /// Time until the next look, if another user of port 443 was found.
 const LOOK_AGAIN: Duration = Duration::from_secs(60);
+/// Maximum number of addresses that are taken from earlier runs.
+const VISITED_MAX: usize = 16;
+
+/// The addresses of this machine at which clients have arrived.
+type VisitedAddresses = watch::Receiver<Arc<BTreeSet<SocketAddr>>>;
 
 /// Looks for other users of port 443 as soon as a name needs it, after each reload, and while there is one. Publishes the
 /// result as a listen port. Runs until a sender is dropped.
@@ -64,4 +72,24 @@ pub async fn watch_clients(visited: Visited) {
             }
         }
     }
+}
+
+/// Adds the addresses of earlier runs to those at which clients have arrived. Otherwise port 80 would not redirect after a
+/// restart until the first client has used HTTPS. Returns all addresses, and the task that updates and saves them.
+pub fn remember_visits(
+    mut visited: VisitedAddresses,
+    state: &StateDirectory,
+) -> (VisitedAddresses, impl Future<Output = ()> + use<>) {
+    let file = state.persistent_file("visited");
+    // The machine may have got other addresses since.
+    let own = file.read_lines::<SocketAddr>(VISITED_MAX).into_iter().filter(|at| is_local(at.ip()));
+    let (all, receiver) = watch::channel(Arc::new(own.collect::<BTreeSet<_>>()));
+    let save = async move {
+        while visited.changed().await.is_ok() {
+            let new = visited.get_and_update();
+            all.send_modify(|all| Arc::make_mut(all).extend(new.iter().copied()));
+            file.write_lines(all.get().iter());
+        }
+    };
+    (receiver, save)
 }

@@ -1,22 +1,21 @@
-//! Keeps the certificates that the balancer gets by itself: in a folder of this machine, and in the seed stores. So they
+//! Keeps the certificates that the balancer gets by itself: in the state directory, and in the seed stores. So they
 //! survive restarts of all balancers, and a balancer on a new machine has them at once. Keys are never stored.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use scrimp_acme::Inbox;
-use scrimp_admin::AdminAddr;
-use scrimp_config::Config;
 use scrimp_model::document::{DocumentDigest, Documents};
 use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_seed::{SeedError, SeedStore, SeedUrl};
+use scrimp_sys::state_file::StateDirectory;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
+
+use crate::Inbox;
 
 /// Time for the first read. After that, the balancer orders certificates that it does not have.
 const LOAD_LIMIT: Duration = Duration::from_secs(5);
@@ -27,72 +26,62 @@ const WRITE_DELAY: Duration = Duration::from_secs(1);
 /// Pause after a failed write.
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
 
-/// A place for the certificates. Each use opens it again, because the client of an S3 store takes memory.
+/// A store for the certificates. Each use opens it again, because the client of an S3 store takes memory.
 #[derive(Debug, Clone)]
-pub(super) struct Place {
+struct Store {
     url: SeedUrl,
     cluster: ClusterName,
 }
 
-impl Place {
+impl Store {
     fn open(&self) -> SeedStore {
         SeedStore::open(&self.url, &self.cluster)
     }
 }
 
-/// The places for the certificates of a balancer.
+/// The stores for the certificates of a balancer.
 #[derive(Debug)]
-pub(super) struct Places {
-    all: Vec<Place>,
+pub struct Stores {
+    all: Vec<Store>,
     /// Whether one of them survives a restart of the machine or container.
-    are_lasting: bool,
+    is_persistent: bool,
 }
 
-/// Returns the places for the certificates: the folder of the service's state or of the admin socket, and the seed stores.
-/// Containers and machines lose the folder of the admin socket when they restart.
-pub(super) fn places(config: &Config) -> Places {
-    let beside_socket = || {
-        let sockets = config.admin.listen.iter().filter_map(|address| match address {
-            AdminAddr::Unix(socket) => socket.parent(),
-            AdminAddr::Tcp(_) => None,
-        });
-        sockets.map(PathBuf::from).next()
-    };
-    let place = |url| Place { url, cluster: config.cluster.name.clone() };
-    let state = config.lb.https.as_ref().and_then(|https| https.folder.clone()).map(SeedUrl::File);
-    let seeds = config.cluster.seed_urls().filter_map(|url| url.parse().ok());
-    let mut all: Vec<Place> = state.into_iter().chain(seeds).map(place).collect();
-    all.retain(|place| place.open().keeps_objects());
-    let are_lasting = !all.is_empty();
-    if config.lb.https.as_ref().is_none_or(|https| https.folder.is_none()) {
-        all.extend(beside_socket().map(SeedUrl::File).map(place));
+impl Stores {
+    /// Chooses the state directory, and the seed stores that can hold objects.
+    #[must_use]
+    pub fn new(state: &StateDirectory, seeds: impl Iterator<Item = SeedUrl>, cluster: &ClusterName) -> Self {
+        let store = |url| Store { url, cluster: cluster.clone() };
+        let mut all: Vec<Store> = seeds.map(store).filter(|store| store.open().keeps_objects()).collect();
+        let is_persistent = state.persistent.is_some() || !all.is_empty();
+        all.extend(state.path().map(|directory| store(SeedUrl::File(directory.to_owned()))));
+        Self { all, is_persistent }
     }
-    Places { all, are_lasting }
 }
 
 /// Reads the certificates, and keeps the stores up to date until `closed`.
-pub(super) async fn run(
-    Places { all: places, are_lasting }: Places,
+pub async fn run(
+    Stores { all: stores, is_persistent }: Stores,
     me: NodeName,
     inbox: Inbox,
     mut documents: watch::Receiver<Arc<Documents>>,
     closed: CancellationToken,
 ) {
     let mut reads = JoinSet::new();
-    for place in &places {
-        let (place, inbox) = (place.clone(), inbox.clone());
-        reads.spawn(async move { read(&place, &inbox).await });
+    for store in &stores {
+        let (store, inbox) = (store.clone(), inbox.clone());
+        reads.spawn(async move { read(&store, &inbox).await });
     }
     // A slow store must not delay the first certificate for long.
     let _ = timeout(LOAD_LIMIT, async { while reads.join_next().await.is_some() {} }).await;
     reads.detach_all();
     inbox.start_orders();
     let mut tasks = JoinSet::new();
-    for place in places {
-        tasks.spawn(keep(place, me.clone(), inbox.clone(), documents.clone()));
+    for store in stores {
+        tasks.spawn(keep(store, me.clone(), inbox.clone(), documents.clone()));
     }
     let first = documents.wait_for(|_| !inbox.is_empty());
-    if !are_lasting && closed.run_until_cancelled(first).await.is_some_and(|first| first.is_ok()) {
+    if !is_persistent && closed.run_until_cancelled(first).await.is_some_and(|first| first.is_ok()) {
         warn!(
             "the certificates are lost when this machine or container restarts: set STATE_DIRECTORY to a folder that \
              stays, such as a volume, or use a seed store"
@@ -101,8 +90,8 @@ pub(super) async fn run(
     closed.cancelled().await;
 }
 
-async fn read(place: &Place, inbox: &Inbox) {
-    match place.open().read_certificates().await {
+async fn read(store: &Store, inbox: &Inbox) {
+    match store.open().read_certificates().await {
         Ok(objects) => {
             let count: usize = objects.iter().map(|object| inbox.restore(object)).sum();
             if count > 0 {
@@ -114,13 +103,13 @@ async fn read(place: &Place, inbox: &Inbox) {
 }
 
 /// Writes the certificates to one store after each change, and reads those of other balancers now and then.
-async fn keep(place: Place, me: NodeName, inbox: Inbox, mut documents: watch::Receiver<Arc<Documents>>) {
+async fn keep(store: Store, me: NodeName, inbox: Inbox, mut documents: watch::Receiver<Arc<Documents>>) {
     // The digest of the last object: all certificates together take memory.
     let mut written = None;
     let mut read_at = Instant::now() + READ_INTERVAL;
     loop {
         documents.get_and_update();
-        let retry_at = match write(&place, &me, &inbox, &mut written).await {
+        let retry_at = match write(&store, &me, &inbox, &mut written).await {
             Ok(()) => read_at,
             Err(error) => {
                 warn!("cannot store the certificates: {error}");
@@ -132,22 +121,22 @@ async fn keep(place: Place, me: NodeName, inbox: Inbox, mut documents: watch::Re
             () = sleep_until(retry_at) => {}
         }
         if Instant::now() >= read_at {
-            read(&place, &inbox).await;
+            read(&store, &inbox).await;
             read_at = Instant::now() + READ_INTERVAL;
         }
     }
 }
 
-/// Writes all certificates, unless the place has them. `written` is the digest of its certificates.
+/// Writes all certificates, unless the store has them. `written` is the digest of its certificates.
 async fn write(
-    place: &Place,
+    store: &Store,
     me: &NodeName,
     inbox: &Inbox,
     written: &mut Option<DocumentDigest>,
 ) -> Result<(), SeedError> {
     let digest = Some(inbox.digest());
     if digest != *written && !inbox.is_empty() {
-        place.open().write_certificates(me, inbox.object()).await?;
+        store.open().write_certificates(me, inbox.object()).await?;
         *written = digest;
     }
     Ok(())

@@ -5,12 +5,11 @@ use std::path::{Path, PathBuf};
 use scrimp_acme::{Authority, Binding, Mode, Secret, Settings};
 
 use super::section::Section;
-use super::source::Environment;
 use super::tree::Node;
 use super::{key, source, value};
 
 /// Reads `[lb.https]`. Returns `None` if it is off. The key file is read only if `needs_files`.
-pub(super) fn read(mut section: Section<'_>, env: Environment<'_>, needs_files: bool) -> Option<Settings> {
+pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<Settings> {
     let modes = [("auto", Some(Mode::Auto)), ("on", Some(Mode::On)), ("off", None)];
     let mode = section.take("mode", |node| value::choice(node, &modes)).unwrap_or(Some(Mode::Auto));
     let authority = section.take("authority", |node| value::text(node, "the name or the URL of an authority")?.parse());
@@ -40,10 +39,8 @@ pub(super) fn read(mut section: Section<'_>, env: Environment<'_>, needs_files: 
         );
         section.note(section.place("authority"), text);
     }
-    // systemd creates the folders of `StateDirectory=`, and separates them by colons.
-    let folder = env("STATE_DIRECTORY").and_then(|folders| Some(PathBuf::from(folders.split(':').next()?)));
     section.finish();
-    mode.map(|mode| Settings { mode, authority, binding, keys: secrets.unwrap_or_default(), files, folder })
+    mode.map(|mode| Settings { mode, authority, binding, keys: secrets.unwrap_or_default(), files })
 }
 
 /// Reads the credentials for an authority that serves only its customers.

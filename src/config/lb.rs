@@ -17,7 +17,7 @@ use scrimp_proxy::{Https, Limits, OnRemoval, RequestLog, RequestLogFormat, Tempo
 
 use super::app::policy;
 use super::section::{Section, unknown};
-use super::source::{Environment, remedy};
+use super::source::remedy;
 use super::tree::{Node, Value, quote};
 use super::value;
 
@@ -50,7 +50,7 @@ pub enum Mode {
 
 impl LbConfig {
     /// Reads `[lb]`. If `needs_files`, the files that it names must exist.
-    pub(super) fn read(mut section: Section<'_>, env: Environment<'_>, needs_files: bool) -> Self {
+    pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Self {
         let modes = [("proxy", Mode::Proxy), ("generate", Mode::Generate)];
         let mode = section.take("mode", |node| value::choice(node, &modes)).unwrap_or_default();
         let rules = allow(&mut section);
@@ -62,7 +62,7 @@ impl LbConfig {
             scrimp_proxy::Config { certificates: certificates.clone(), ..read_proxy(&mut section, needs_files) };
         let generate = section.section("generate");
         let generate = read_generate(generate, mode, needs_files, &proxy);
-        let https = super::https::read(section.section("https"), env, needs_files);
+        let https = super::https::read(section.section("https"), needs_files);
         section.finish();
         let secure_hosts = SecureHosts { redirect: proxy.https.redirect, ..SecureHosts::default() };
         Self {

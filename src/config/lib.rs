@@ -37,10 +37,12 @@ pub use log::LogConfig;
 use mistake::MistakeCollector;
 pub use mistake::{Mistake, Mistakes, Place};
 pub use node::{GOSSIP_PORT, NodeConfig};
+use scrimp_admin::AdminAddr;
 use scrimp_discovery::Engine;
 use scrimp_model::member::Role;
+use scrimp_sys::state_file::StateDirectory;
 use section::Section;
-use source::specs_from_flag_or_env;
+use source::{Environment, specs_from_flag_or_env};
 use tree::Parsed;
 
 /// The folder of the default configuration files.
@@ -67,6 +69,8 @@ pub struct Config {
     pub engine: Option<Engine>,
     /// The settings of `[log]`.
     pub log: LogConfig,
+    /// Where the node keeps state for its next start.
+    pub state: StateDirectory,
     /// The files that were read.
     pub files: Vec<PathBuf>,
     /// The places of settings that this version no longer has. They are ignored.
@@ -154,7 +158,7 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, Mistakes>
     };
     let cluster = cluster::read(root.section("cluster"), sources, keys_for);
     let admin = admin::read(root.section("admin"), sources.flags, env, role, purpose != Purpose::Inspect);
-    let lb = LbConfig::read(root.section("lb"), env, role != Some(Role::Backend) && purpose != Purpose::Inspect);
+    let lb = LbConfig::read(root.section("lb"), role != Some(Role::Backend) && purpose != Purpose::Inspect);
     let log = log::read(root.section("log"), sources.flags, env);
     let has_only_lists = engine.is_none() && !apps.is_empty() && apps.iter().all(|(_, app)| !app.backends.is_empty());
     if role == Some(Role::Backend) && purpose != Purpose::Inspect && (!has_apps || has_only_lists) && is_whole {
@@ -167,7 +171,18 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, Mistakes>
     // Backends do not offer applications with lists: balancers serve these.
     let is_used = |app: &AppConfig| role != Some(Role::Backend) || app.backends.is_empty();
     let apps = apps.into_iter().map(|(_, app)| app).filter(is_used).collect();
-    mistakes.into_result(Config { role, node, cluster, admin, lb, apps, engine, log, files: read, obsolete })
+    let state = state_directory(&admin, env);
+    mistakes.into_result(Config { role, node, cluster, admin, lb, apps, engine, log, state, files: read, obsolete })
+}
+
+fn state_directory(admin: &AdminConfig, env: Environment<'_>) -> StateDirectory {
+    let admin_socket = admin.listen.iter().find_map(|address| match address {
+        AdminAddr::Unix(socket) => Some(socket.clone()),
+        AdminAddr::Tcp(_) => None,
+    });
+    // systemd creates the directories of `StateDirectory=`, and separates them by colons.
+    let persistent = env("STATE_DIRECTORY").and_then(|all| Some(PathBuf::from(all.split(':').next()?)));
+    StateDirectory { admin_socket, persistent }
 }
 
 /// Reads only the settings of `[admin]`, for a client of the running node. Mistakes in other sections do not matter,

@@ -27,6 +27,7 @@ pub mod location;
 mod names;
 mod redis;
 mod registry;
+pub mod saved_lists;
 mod source;
 mod srv;
 mod stream;

@@ -5,13 +5,14 @@
 //! configuration stays valid until the new one is in use.
 
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, OpenOptions};
-use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::fs::{self, DirBuilder};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use scrimp_model::certificate::{Certificate, CertificateName, Managed, SelfSigned};
+use scrimp_sys::state_file::write_atomic;
 
 use super::Error;
 use super::certificate::CertificateNames;
@@ -110,12 +111,7 @@ impl Folder {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        let new = self.0.join("new");
-        let _ = fs::remove_file(&new);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(new, path)
+        write_atomic(path, text.as_bytes(), 0o600)
     }
 }
 

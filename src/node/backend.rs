@@ -10,13 +10,13 @@ use scrimp_model::app::AppState;
 use scrimp_model::member::Role;
 use scrimp_offer::offering::Offering;
 use scrimp_offer::program::{Keeper, choose_ports};
-use scrimp_offer::{DRAIN_LIMIT, feedback, offering};
+use scrimp_offer::{DRAIN_LIMIT, containers, feedback, offering};
 use scrimp_report::ConfigReport;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
-use super::{Node, NodeEvent, ReadConfig, Refusal, containers, events, read_again};
+use super::{Node, NodeEvent, ReadConfig, Refusal, events, read_again};
 
 /// Timeout for telling all members that the program has ended.
 const ANNOUNCE_LIMIT: Duration = Duration::from_secs(2);

@@ -9,9 +9,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use scrimp_acme::{Https, Inbox, secure_hosts};
+use scrimp_acme::{Https, Inbox, certificate_files, secure_hosts};
 use scrimp_admin::ReloadAnswer;
 use scrimp_config::{AppConfig, Config, Mode};
+use scrimp_discovery::saved_lists::SavedLists;
 use scrimp_generate::Generator;
 use scrimp_generate::workers::Program;
 use scrimp_gossip::Gossip;
@@ -21,11 +22,12 @@ use scrimp_model::certificate::{Certificate, Managed};
 use scrimp_model::member::Role;
 use scrimp_model::name::Port;
 use scrimp_model::pool::{Machine, Pools, Rules, SecureHosts};
-use scrimp_offer::DRAIN_LIMIT;
 use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback, OpenElsewhere};
 use scrimp_offer::offering::Offering;
+use scrimp_offer::{DRAIN_LIMIT, listed};
 use scrimp_proxy::Proxy;
 use scrimp_report::{ConfigReport, GenerateCounters, GenerateReport, ListReport, ListenReport, ProxyCounters};
+use scrimp_seed::KnownMembers;
 use scrimp_sys::inherited::PassedSocket;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
@@ -34,10 +36,8 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::{info, warn};
 
-use super::remembered::Remembered;
-use super::saved_lists::SavedLists;
 use super::upgrade::{Executable, Successor, has_service_manager};
-use super::{Node, NodeEvent, ReadConfig, Refusal, certificates, events, listed, notify_systemd, read_again};
+use super::{Node, NodeEvent, ReadConfig, Refusal, events, notify_systemd, read_again};
 use crate::upgrade::sockets;
 
 /// How long a process that was replaced finishes its open connections.
@@ -149,7 +149,8 @@ impl Balancer {
         node.spawn(events::log_service(pools.clone(), listeners, Arc::clone(&events), node.stopping.clone()));
         let (certificates, loaded) = watch::channel(node.config.lb.certificates.clone());
         let (reports, mut certificate_reports) = watch::channel(Arc::default());
-        node.spawn(certificates::watch(loaded, node.config.lb.mode, reports, node.closed.clone()));
+        let is_generating = node.config.lb.mode == Mode::Generate;
+        node.spawn(certificate_files::watch(loaded, is_generating, reports, node.closed.clone()));
         let _ = certificate_reports.changed().await;
         let (files, closed) = (certificate_reports.clone(), node.closed.clone());
         node.spawn(secure_hosts::watch(managed, files, rules.clone(), events, closed));
@@ -283,7 +284,7 @@ fn start_lists(node: &mut Node, rules: &watch::Sender<Rules>) -> anyhow::Result<
     let (listed, apps) = watch::channel(Arc::new(with_lists));
     let (reports, reports_rx) = watch::channel(Arc::default());
     let (events, closed) = (Arc::clone(&node.events), node.closed.clone());
-    let saved = SavedLists::beside(&node.config.admin.listen);
+    let saved = SavedLists::new(&node.config.state);
     node.spawn(listed::run(apps, saved, rules.clone(), reports, events, closed));
     Ok((listed, reports_rx))
 }
@@ -460,7 +461,7 @@ impl Output {
                 Ok(Running::Proxy(proxy))
             }
             Self::Generate(mut generator, counters) => {
-                generator.expects_members = !Remembered::beside(&config.admin.listen, "members").read().is_empty();
+                generator.expects_members = !KnownMembers::new(&config.state).read().is_empty();
                 let (report, report_rx) = watch::channel(Arc::default());
                 sources.generate = Some(report_rx);
                 sources.generate_counters = Some(Arc::clone(&counters));

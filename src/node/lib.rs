@@ -12,13 +12,7 @@
 mod address;
 mod backend;
 mod balancer;
-mod certificate_store;
-mod certificates;
-mod containers;
 mod events;
-mod listed;
-mod remembered;
-mod saved_lists;
 mod supervisor;
 mod upgrade;
 mod watchdog;
@@ -39,7 +33,7 @@ use scrimp_offer::offering::Offering;
 use scrimp_offer::{DRAIN_LIMIT, notices};
 use scrimp_report::events::EventLog;
 use scrimp_report::{ConfigReport, GossipCounters, JoinReport, KeyId, NoticeReport, SeedCounters, SeedReport};
-use scrimp_seed::{Pace, SeedUrl, Seeker};
+use scrimp_seed::{KnownMembers, Pace, SeedUrl, Seeker};
 use scrimp_sys::address::{Advertise, reachable_addresses, resolve};
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
@@ -53,7 +47,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use self::address::{SeedSource, follow_interface, publish_addresses, watch_addresses};
-use self::remembered::Remembered;
 use crate::upgrade::sockets;
 use crate::upgrade::takeover::{OldNode, Takeover};
 pub use crate::upgrade::takeover::{connect as connect_old_process, detach, report_failure};
@@ -262,7 +255,7 @@ impl Node {
             let (gossip, notices) = (Arc::clone(&self.gossip), self.notices.subscribe());
             self.spawn(publish_addresses(gossip, source, local_rx, notices, publish, self.closed.clone()));
         }
-        let remembered = Remembered::beside(&self.config.admin.listen, "members");
+        let remembered = KnownMembers::new(&self.config.state);
         self.spawn(forward_seeds(Arc::clone(&self.gossip), found_rx, remembered.read(), self.closed.clone()));
         self.spawn(remembered.keep(self.gossip.roster.clone(), self.closed.clone()));
         let (stopping, replaced) = (self.stopping.clone(), self.replaced.clone());

@@ -6,7 +6,6 @@ use std::time::Instant;
 
 use scrimp_config::AppConfig;
 use scrimp_discovery::{Container, Containers, Engine};
-use scrimp_offer::offering::Offering;
 use scrimp_report::events::EventLog;
 use scrimp_report::{ListReport, changes};
 use scrimp_sys::watch::Watched as _;
@@ -14,9 +13,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::listed::{ListLog, new_lines};
+use crate::offering::Offering;
 
 /// Offers the applications in the containers of `engine` until `stopping`. Notes the state of the engine in `reports`.
-pub(super) async fn run(
+pub async fn run(
     engine: Engine,
     offering: Offering,
     reports: watch::Sender<Arc<Vec<ListReport>>>,

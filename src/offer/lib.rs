@@ -1,6 +1,10 @@
 //! The applications of this machine: runs the user's program, offers the applications to the cluster, and drains them.
+//!
+//! On a balancer, [`listed`] makes the offers for backends that run no scrimp and come from service discovery.
 
+pub mod containers;
 pub mod feedback;
+pub mod listed;
 pub mod notices;
 pub mod offering;
 pub mod process;

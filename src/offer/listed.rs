@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use scrimp_config::AppConfig;
+use scrimp_discovery::saved_lists::{self, SavedLists};
 use scrimp_discovery::{Answer, Answers, Place};
 use scrimp_health::Target;
 use scrimp_model::app::{App, AppState, Offer};
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role};
 use scrimp_model::name::{AppName, Port};
 use scrimp_model::pool::{ListedApp, ListedBackend, Rules};
-use scrimp_offer::offering;
 use scrimp_report::changes::{ChangeLog, Line};
 use scrimp_report::events::EventLog;
 use scrimp_report::{ListReport, LocalAppReport, changes};
@@ -22,14 +22,14 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::saved_lists::{self, SavedLists};
+use crate::offering;
 
 /// How long the first clients wait for the first lists, if their ports are already open.
 const FIRST_READ_LIMIT: Duration = Duration::from_secs(1);
 
 /// Follows the lists of `apps`, which may change, until `closed`. Notes the backends in `rules`, and the state of the lists
 /// in `reports`. Keeps the last good lists in `saved`.
-pub(super) async fn run(
+pub async fn run(
     apps: watch::Receiver<Arc<Vec<AppConfig>>>,
     saved: SavedLists,
     rules: watch::Sender<Rules>,
@@ -46,7 +46,7 @@ pub(super) async fn run(
 }
 
 /// Fails if a list comes from standard input, but this process replaces an older one: the new process gets another input.
-pub(super) fn check_input(apps: &[AppConfig], is_successor: bool) -> anyhow::Result<()> {
+pub fn check_input(apps: &[AppConfig], is_successor: bool) -> anyhow::Result<()> {
     let reads_input = apps.iter().any(|app| app.backends.contains(&Place::Input));
     anyhow::ensure!(
         !(is_successor && reads_input),
@@ -57,7 +57,7 @@ pub(super) fn check_input(apps: &[AppConfig], is_successor: bool) -> anyhow::Res
 }
 
 /// Waits until all lists have been read once, for at most 1 s. `places` is their number.
-pub(super) async fn wait_until_read(mut reports: watch::Receiver<Arc<Vec<ListReport>>>, places: usize) {
+pub async fn wait_until_read(mut reports: watch::Receiver<Arc<Vec<ListReport>>>, places: usize) {
     let is_read = |list: &ListReport| list.read_at.is_some() || list.problem.is_some();
     let are_read = |lists: &Arc<Vec<ListReport>>| lists.len() == places && lists.iter().all(is_read);
     let _ = timeout(FIRST_READ_LIMIT, reports.wait_for(are_read)).await;

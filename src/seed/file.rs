@@ -1,12 +1,13 @@
 //! A folder as a seed store, on a local disk or on one that several machines share.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use scrimp_model::name::{ClusterName, NodeName};
+use scrimp_sys::state_file::write_atomic;
 
 use super::{
     Blocking, CERTIFICATE_OBJECTS_MAX, CERTIFICATES_BYTES_MAX, FetchResult, InvalidObject, ListedObject, Listing,
@@ -174,17 +175,8 @@ fn read_up_to(path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
 
 /// Replaces the file atomically: readers see either the old content or the new one, even after a power failure.
 fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
-        return Err(ErrorKind::InvalidInput.into());
-    };
-    create_folders(folder)?;
-    // Each write uses a new temporary file, so that two nodes with the same name do not write into one.
-    let temporary = folder.join(format!(".{}.{:016x}.tmp", name.to_string_lossy(), fastrand::u64(..)));
-    let result = replace(path, folder, &temporary, bytes);
-    if result.is_err() {
-        let _ = fs::remove_file(&temporary);
-    }
-    result
+    create_folders(path.parent().ok_or(ErrorKind::InvalidInput)?)?;
+    write_atomic(path, bytes, 0o644)
 }
 
 /// Creates missing folders. Other users may read them and the objects, which hold no secrets: another node on this machine or
@@ -202,15 +194,6 @@ fn create_folders(folder: &Path) -> io::Result<()> {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
         Err(error) => Err(error),
     }
-}
-
-fn replace(path: &Path, folder: &Path, temporary: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = File::create_new(temporary)?;
-    file.set_permissions(Permissions::from_mode(0o644))?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(temporary, path)?;
-    File::open(folder)?.sync_all()
 }
 
 fn is_absent(error: &io::Error) -> bool {

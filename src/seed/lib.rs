@@ -15,9 +15,11 @@
 //! - [`SeedObject`]: the object that a balancer keeps in a store
 //! - [`SeedStore`]: one store of any kind (S3, folder, fixed host); each kind has its own file
 //! - [`Seeker`]: the task of a running node that reads the stores and keeps its own object fresh
+//! - [`KnownMembers`]: the members of the last run, for a start while all stores are down
 
 mod file;
 mod fixed;
+mod known_members;
 mod object;
 mod s3;
 mod seeker;
@@ -34,6 +36,7 @@ use tokio::time::timeout;
 
 use self::file::FileStore;
 use self::fixed::FixedStore;
+pub use self::known_members::KnownMembers;
 pub use self::object::{ADDRESSES_MAX, OBJECT_BYTES_MAX, SeedObject};
 use self::s3::S3Store;
 pub use self::seeker::{Pace, Seeker};

@@ -7,6 +7,7 @@ pub mod http_client;
 pub mod inherited;
 pub mod local_address;
 pub mod sock_diag;
+pub mod state_file;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod time;
