@@ -9,6 +9,7 @@ use instant_acme::{
 };
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rustls_pki_types::{CertificateDer, Der};
+use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::{CertificateName, issuer_key_and_serial};
 use scrimp_model::name::Hostname;
 use scrimp_report::Remark;
@@ -399,7 +400,7 @@ impl Patience {
             let reason = format!("the authority fails: {error}");
             return Err(OrderError { retry_after, is_outage, ..OrderError::new(reason) });
         }
-        let pause = (FIRST_PAUSE * 2_u32.pow(self.errors)).min(LAST_PAUSE);
+        let pause = Backoff::new(FIRST_PAUSE, LAST_PAUSE).delay(self.errors);
         sleep(pause.max(retry_after.unwrap_or_default())).await;
         Ok(())
     }

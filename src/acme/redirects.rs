@@ -6,15 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::CertificateName;
 use scrimp_report::CertificateReport;
 
 /// Maximum number of names that are checked at the same time. It is low, because new certificates come first.
 const CHECKS_MAX: usize = 2;
-/// Time between the first two checks of a name. It doubles after each check.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-/// Maximum time between two checks until the first success.
-const LAST_PAUSE: Duration = Duration::from_secs(60);
+/// Backoff between the checks of a name until the first success.
+const CHECK_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(60));
 /// Time between two checks after a success: the DNS may lead to a CDN later.
 const RECHECK: Duration = Duration::from_secs(600);
 /// Number of failures in a row that end a success. A renewed certificate needs a moment to reach all balancers.
@@ -91,7 +90,7 @@ impl Redirects {
             (check.result, check.failures, check.next_at) = (result, 0, now + RECHECK);
             return;
         }
-        check.next_at = now + FIRST_PAUSE.saturating_mul(1 << check.failures.min(16)).min(LAST_PAUSE);
+        check.next_at = now + CHECK_BACKOFF.delay(check.failures);
         check.failures += 1;
         if result != TlsFinding::Silent && (check.result != TlsFinding::Secure || check.failures >= FAILURES_MIN) {
             check.result = result;

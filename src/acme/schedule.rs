@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use name::{Dates, Failure, Name, Task, hash, share_of};
+use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::CertificateName;
 use scrimp_model::member::{MemberState, NodeId, Role, Roster};
 use scrimp_report::{CertificateReport, Remark};
@@ -52,9 +53,8 @@ const RETRY_OFTEN: Duration = minutes(60);
 /// Time after the end of a certificate in which failed orders are still repeated every [`RETRY_OFTEN`]. Let's Encrypt
 /// blocks names that fail for months.
 const RETRY_AFTER_END: Duration = minutes(30 * 24 * 60);
-/// Time after an order that the authority did not answer until the next one, for any name. It doubles each time.
-const OUTAGE_FIRST: Duration = minutes(1);
-const OUTAGE_LAST: Duration = minutes(60);
+/// Backoff of the orders for all names while the CA does not answer.
+const OUTAGE_BACKOFF: Backoff = Backoff::new(minutes(1), minutes(60));
 /// After the addresses of a name have changed, the next order may come this early. Let's Encrypt allows five failures an
 /// hour.
 const RETRY_AFTER_CHANGE: Duration = minutes(20);
@@ -71,8 +71,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(3);
 const TURN: Duration = minutes(60);
 /// How often the wall clock is read while nothing else happens. It may have been changed.
 const CLOCK_INTERVAL: Duration = minutes(60);
-/// Time after a question for the date that the authority did not answer. It doubles each time, up to an hour.
-const DATE_PAUSE: Duration = minutes(1);
+/// Backoff between requests for the date while the CA does not answer.
+const DATE_BACKOFF: Backoff = Backoff::new(minutes(1), CLOCK_INTERVAL);
 
 const fn minutes(count: u64) -> Duration {
     Duration::from_secs(60 * count)
@@ -314,8 +314,8 @@ impl Core {
 
     /// Records when the authority wants a certificate to be renewed, if it has said so.
     pub(super) fn asked(&mut self, name: &CertificateName, window: Option<Window>, now: Now) {
-        let last = self.date_asked.filter(|_| !now.is_sure).map(|(_, pause)| (pause * 2).min(CLOCK_INTERVAL));
-        self.date_asked = Some((now.instant, last.unwrap_or(DATE_PAUSE)));
+        let last = self.date_asked.filter(|_| !now.is_sure).map(|(_, pause)| DATE_BACKOFF.after(pause));
+        self.date_asked = Some((now.instant, last.unwrap_or(DATE_BACKOFF.initial)));
         let Some(state) = self.names.get_mut(name) else { return };
         (state.task, state.ask_at) = (None, now.instant + ASK_INTERVAL);
         if let (Some((start, end)), Some(held)) = (window, state.held) {
@@ -417,7 +417,7 @@ impl Core {
         let outage = self.outage.filter(|outage| now.instant < outage.retry_at);
         let Some(state) = self.names.get_mut(name) else { return };
         let longest = if state.held.is_some() && !finding.has_silent() { RELAXED_PAUSE } else { LAST_PAUSE };
-        let pause = FIRST_PAUSE.saturating_mul(1 << state.looks.min(16)).min(longest);
+        let pause = Backoff::new(FIRST_PAUSE, longest).delay(state.looks);
         // While the authority does not answer, a name that leads here needs no more looks.
         let again_at = outage.filter(|_| finding.is_ready()).map_or(now.instant + pause, |outage| outage.retry_at);
         (state.task, state.looks, state.look_at) = (None, state.looks + 1, again_at);
@@ -473,7 +473,7 @@ impl Core {
         if !error.is_outage {
             self.outage = None;
         } else if self.outage.is_none_or(|outage| now.instant >= outage.retry_at) {
-            let pause = self.outage.map_or(OUTAGE_FIRST, |outage| (outage.pause * 2).min(OUTAGE_LAST));
+            let pause = self.outage.map_or(OUTAGE_BACKOFF.initial, |outage| OUTAGE_BACKOFF.after(outage.pause));
             let retry_at = now.instant + pause.max(error.retry_after.unwrap_or_default());
             self.outage = Some(Outage { pause, retry_at });
             self.names.values_mut().for_each(|state| state.is_ready = false);

@@ -43,6 +43,7 @@ pub use docker::{Container, Containers, Engine};
 use line::List;
 pub use line::{Host, Line, LineError};
 use names::Names;
+use scrimp_model::backoff::Backoff;
 use scrimp_sys::watch::Watched as _;
 use source::{Listing, Source};
 use tokio::sync::watch;
@@ -57,10 +58,8 @@ pub use crate::registry::Directory;
 const PAUSE: Duration = Duration::from_millis(100);
 /// Timeout of a read.
 const READ_LIMIT: Duration = Duration::from_secs(5);
-/// Time until the first retry. It doubles with each further failure.
-const RETRY_MIN: Duration = Duration::from_millis(100);
-/// Longest time until a retry.
-const RETRY_MAX: Duration = Duration::from_secs(30);
+/// Backoff after a failed read.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
 /// Shortest time until a retry that follows a change of a place that could not be read.
 const RETRY_AFTER_CHANGE: Duration = Duration::from_secs(1);
 /// Time until the next read of a place that can be read but not watched.
@@ -133,7 +132,7 @@ struct Reader {
 
 impl Reader {
     fn new(source: Box<dyn Source>) -> Self {
-        Self { source, is_read: None, retry: RETRY_MIN, interval: Duration::MAX }
+        Self { source, is_read: None, retry: BACKOFF.initial, interval: Duration::MAX }
     }
 
     /// Waits until the list may have changed, and reads it. The first call does not wait.
@@ -151,7 +150,7 @@ impl Reader {
 
     /// Waits until a place that was read may have another list.
     async fn wait_for_change(&mut self) {
-        self.retry = RETRY_MIN;
+        self.retry = BACKOFF.initial;
         let until = Instant::now() + self.source.interval().min(self.interval);
         sleep(PAUSE).await;
         if let Ok(Err(_)) = timeout_at(until, self.source.changed()).await {
@@ -162,7 +161,7 @@ impl Reader {
     /// Waits until the next retry. If the place changes, the wait ends early.
     async fn wait_for_retry(&mut self) {
         let retry = self.retry.mul_f64(0.5 + fastrand::f64() / 2.0);
-        self.retry = (self.retry * 2).min(RETRY_MAX);
+        self.retry = BACKOFF.after(self.retry);
         let until = Instant::now() + retry;
         sleep(retry.min(RETRY_AFTER_CHANGE)).await;
         if let Ok(Err(_)) = timeout_at(until, self.source.changed()).await {

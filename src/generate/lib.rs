@@ -33,6 +33,7 @@ use certificate::CertificateNames;
 use managed::{Folder, Own};
 use reload_limiter::ReloadLimiter;
 use scrimp_model::app::AppState;
+use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::Managed;
 pub use scrimp_model::certificate::{BackendTls, Certificate};
 use scrimp_model::pool::{Pools, Route};
@@ -111,10 +112,8 @@ pub enum Error {
 const START_GRACE: Duration = Duration::from_secs(30);
 /// Time without changes after which the cluster counts as discovered. Members appear one by one.
 const START_QUIET: Duration = Duration::from_secs(1);
-/// Pause after the first failure. It doubles with each further one.
-const RETRY_MIN: Duration = Duration::from_secs(1);
-/// Maximum pause after a failure.
-const RETRY_MAX: Duration = Duration::from_secs(30);
+/// Backoff after a failure.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// Pause after which the configuration in use is checked again: others may change the file, or reload or stop nginx.
 const RECHECK: Duration = Duration::from_secs(10);
 /// Pause while nginx does not run.
@@ -297,7 +296,7 @@ impl Run {
         let now = Instant::now();
         let hold_until = (is_first && generator.apply.has_file()).then(|| now + START_GRACE);
         let limiter = ReloadLimiter::new(now);
-        Self { generator, report, limiter, retry: Some(now), pause: RETRY_MIN, hold_until, changed_at: now }
+        Self { generator, report, limiter, retry: Some(now), pause: BACKOFF.initial, hold_until, changed_at: now }
     }
 
     async fn follow(
@@ -386,9 +385,9 @@ impl Run {
             self.generator.counters.failures.inc();
             let pause = if matches!(error, Error::NotRunning(_)) { RETRY_NOT_RUNNING } else { self.pause };
             self.retry = Some(Instant::now() + pause);
-            self.pause = (self.pause * 2).min(RETRY_MAX);
+            self.pause = BACKOFF.after(self.pause);
         } else {
-            self.pause = RETRY_MIN;
+            self.pause = BACKOFF.initial;
             self.retry = Some(Instant::now() + RECHECK);
             warnings.extend_from_slice(self.generator.apply.warnings());
         }

@@ -547,8 +547,8 @@ impl Core {
         peer.introducer = None;
         peer.announced_version = peer.announced_version.max(stamp.version);
         if peer.is_record_outdated() && peer.request_delay.is_none() {
-            peer.request_delay = Some(records::REQUEST_DELAY);
-            self.schedule(now, records::REQUEST_DELAY, Timer::RequestRecord(stamp.node));
+            peer.request_delay = Some(records::REQUEST_BACKOFF.initial);
+            self.schedule(now, records::REQUEST_BACKOFF.initial, Timer::RequestRecord(stamp.node));
         }
     }
 

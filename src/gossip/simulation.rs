@@ -25,6 +25,7 @@ use std::time::{Duration, Instant, SystemTime};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use scrimp_model::app::Offer;
+use scrimp_model::backoff::Backoff;
 use scrimp_model::member::{MemberState, NodeId, Role};
 use scrimp_model::pool::Pools;
 
@@ -703,7 +704,7 @@ impl Simulation {
                 let node = self.host_mut(host);
                 let reads = node.and_then(|node| node.store_reads.as_mut());
                 let tries = reads.map_or(0, |reads| std::mem::replace(reads, *reads + 1));
-                let longest = pace.alone_first.saturating_mul(1 << tries.min(16)).min(pace.alone_max);
+                let longest = Backoff::new(pace.alone_first, pace.alone_max).delay(tries);
                 longest.mul_f64(self.rng.random_range(0.0..1.0))
             }
             (false, Role::Balancer) => pace.balancer.mul_f64(self.rng.random_range(0.8..1.2)),

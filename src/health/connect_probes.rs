@@ -29,6 +29,7 @@ use std::time::{Duration, Instant};
 
 use scrimp_model::app::{AppState, Protocol, ProxyProtocol, Transport};
 use scrimp_model::backend::{BackendHealth, CONNECT_LIMIT, ConnectFailure, HealthReason, Load};
+use scrimp_model::backoff::Backoff;
 use scrimp_model::pool::{ConnectFailures, Endpoint, EndpointKey, Pools, Rules};
 use scrimp_report::changes;
 use scrimp_report::changes::{ChangeLog, Line};
@@ -53,9 +54,8 @@ const SILENCE_IN_USE: Duration = Duration::from_millis(700);
 const PAUSE_WHILE_WAITING: Duration = Duration::from_secs(10);
 /// Pause until the next test request for an application that has never answered one.
 const LEARN_PAUSE: Duration = Duration::from_secs(120);
-/// First pause after a TCP application has reacted to a test request, but sends nothing to its clients. It doubles with
-/// each further test.
-const MUTE_PAUSE: Duration = Duration::from_secs(30);
+/// Backoff between test requests to a TCP application that reacts to them, but sends nothing to its clients.
+const MUTE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_secs(960));
 /// Time for the answer to a test request if the application usually answers within 1 s. A lost packet is sent again
 /// after 1 s.
 const ANSWER_LIMIT: Duration = Duration::from_millis(1100);
@@ -287,7 +287,7 @@ impl Probe {
             Some((since, _)) => ((ended - since) / 2).clamp(PAUSE_MIN, PAUSE_MAX),
             None if requests(load).1 != self.requests.1 => PAUSE_MIN,
             None if self.speaks_first => return false,
-            None if self.mute_tests > 0 => MUTE_PAUSE * (1 << (self.mute_tests - 1).min(5)),
+            None if self.mute_tests > 0 => MUTE_BACKOFF.delay(self.mute_tests - 1),
             None if self.must_learn(now) => PAUSE_MIN,
             None if self.is_awaited(now) && self.has_new_requests => PAUSE_MIN,
             None if self.is_awaited(now) => PAUSE_WHILE_WAITING,

@@ -4,6 +4,7 @@
 
 pub mod app;
 pub mod backend;
+pub mod backoff;
 pub mod balance;
 pub mod certificate;
 pub mod document;

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context as _;
 use scrimp_admin::{BackendRequest, ReloadAnswer};
 use scrimp_config::AppConfig;
+use scrimp_model::backoff::Backoff;
 use scrimp_model::name::{NodeName, Port};
 use scrimp_report::ProgramReport;
 use scrimp_sys::time::sleep_until;
@@ -25,10 +26,8 @@ use crate::offering::Offering;
 use crate::process;
 use crate::process::{CommandError, Program};
 
-/// Pause before a program that has failed is started again. It doubles with each further failure.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// The longest pause.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// Backoff before a program that has failed is started again.
+const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// Time after which a program runs well. Its next failure is then followed by the shortest pause again.
 const WELL_AFTER: Duration = Duration::from_secs(10);
 
@@ -149,7 +148,7 @@ impl Keeper {
     fn fail(&mut self, failure: String) {
         let now = SystemTime::now();
         self.report.send_modify(|report| {
-            let pause = pause(report.restarts);
+            let pause = RESTART_BACKOFF.delay(report.restarts);
             self.due = Some(Instant::now() + pause);
             // A `Time` has no fractions of a second. Round up.
             let next_start = now + pause + Duration::from_millis(999);
@@ -367,11 +366,6 @@ async fn exit_status(program: &mut Option<Program>) -> u8 {
     }
 }
 
-/// Returns the pause after a failure, if the program was started again `restarts` times before.
-fn pause(restarts: u32) -> Duration {
-    PAUSE_MIN.saturating_mul(1 << restarts.min(10)).min(PAUSE_MAX)
-}
-
 fn describe(status: u8) -> String {
     match status {
         // As in a shell.
@@ -415,6 +409,9 @@ mod tests {
 
     #[test]
     fn pauses_double_up_to_30_s() {
-        assert_eq!([0, 1, 2, 3, 4, 5, 1000].map(|restarts| pause(restarts).as_secs()), [1, 2, 4, 8, 16, 30, 30]);
+        assert_eq!(
+            [0, 1, 2, 3, 4, 5, 1000].map(|restarts| RESTART_BACKOFF.delay(restarts).as_secs()),
+            [1, 2, 4, 8, 16, 30, 30]
+        );
     }
 }

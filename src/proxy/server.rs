@@ -14,6 +14,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::Context;
+use scrimp_model::backoff::Backoff;
 use scrimp_model::name::Port;
 use scrimp_model::pool::{Pools, PortRoutes};
 use scrimp_sys::heartbeat;
@@ -203,11 +204,11 @@ impl Worker {
 
     /// Accepts clients until the port is closed. Counts errors, and pauses after each.
     async fn accept_all(self: &Rc<Self>, port: Port, listener: &TcpListener) {
-        let mut pause = PAUSE_MIN;
+        let mut pause = ACCEPT_BACKOFF.initial;
         loop {
             match listener.accept().await {
                 Ok((client, peer)) => {
-                    pause = PAUSE_MIN;
+                    pause = ACCEPT_BACKOFF.initial;
                     self.admit(port, client, peer);
                 }
                 Err(error) => {
@@ -216,7 +217,7 @@ impl Worker {
                         self.upstreams.clear();
                     }
                     tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(PAUSE_MAX);
+                    pause = ACCEPT_BACKOFF.after(pause);
                 }
             }
         }
@@ -326,11 +327,8 @@ impl Worker {
     }
 }
 
-/// First pause after a failed accept. Each further one is twice as long.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-
-/// Longest pause.
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// Backoff after a failed accept.
+const ACCEPT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(50));
 
 /// Reads a PROXY protocol header, and no byte behind it. Returns the client's address, or `None` if the connection is
 /// the proxy's own or the proxy does not know the client.

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use scrimp_model::backoff::Backoff;
 use scrimp_model::member::{NodeId, Role};
 use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_report::{SeedCounters, SeedReport, StoreReport};
@@ -82,8 +83,7 @@ fn about(pause: Duration, rng: &mut fastrand::Rng) -> Duration {
 
 /// Returns a random duration between zero and `first * 2^tries`, but at most `longest`.
 fn full_jitter(first: Duration, longest: Duration, tries: u32, rng: &mut fastrand::Rng) -> Duration {
-    let doubled = first.saturating_mul(1 << tries.min(16));
-    doubled.min(longest).mul_f64(rng.f64())
+    Backoff::new(first, longest).delay(tries).mul_f64(rng.f64())
 }
 
 /// Reads the seed stores for as long as the node runs. On a balancer it also keeps the node's object in them.

@@ -250,7 +250,7 @@ fn silent_authority_gets_few_requests_and_delays_no_name_for_long() {
     world.run(minutes(6 * 60));
     assert!(world.orders.len() < 12 * ORDERS_MAX, "{} orders", world.orders.len());
     world.is_authority_up = true;
-    world.run(OUTAGE_LAST + 2 * LAST_PAUSE);
+    world.run(OUTAGE_BACKOFF.max + 2 * LAST_PAUSE);
     assert_eq!(world.certificates.len(), 100);
 }
 

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use foca::{Codec as _, Foca};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use scrimp_model::backoff::Backoff;
 use scrimp_report::{ContactReport, JoinReport};
 
 use super::guard::HEARD_MEMBERS_MIN;
@@ -21,9 +22,8 @@ use super::{
 use crate::codec::can_be_node;
 use crate::identity::plain;
 
-/// Delay before the first join request. It doubles with each further request, up to the maximum.
-const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
-const JOIN_RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+/// Backoff between join requests.
+const JOIN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 /// Replies to join requests are accepted for this long after the last request.
 const JOIN_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// At most this many seeds are tried at once.
@@ -107,7 +107,7 @@ impl Joining {
             session_began: now,
             seeds: BTreeMap::new(),
             answered: BTreeSet::new(),
-            delay: JOIN_RETRY_DELAY,
+            delay: JOIN_BACKOFF.initial,
         }
     }
 
@@ -169,8 +169,8 @@ impl Core {
     /// Starts to send join requests, the first ones at short intervals.
     pub(super) fn begin_joining(&mut self, now: Instant) {
         self.joining.has_joined = false;
-        self.joining.delay = JOIN_RETRY_DELAY;
-        self.schedule_join_attempt(now, JOIN_RETRY_DELAY);
+        self.joining.delay = JOIN_BACKOFF.initial;
+        self.schedule_join_attempt(now, JOIN_BACKOFF.initial);
     }
 
     pub(super) fn schedule_join_attempt(&mut self, now: Instant, after: Duration) {
@@ -204,7 +204,7 @@ impl Core {
             self.announce(Identity::unknown_at(other));
         }
         self.schedule_join_attempt(now, self.joining.delay);
-        self.joining.delay = (self.joining.delay * 2).min(JOIN_RETRY_DELAY_MAX);
+        self.joining.delay = JOIN_BACKOFF.after(self.joining.delay);
     }
 
     fn contact_if_silent(&mut self, now: Instant, addr: SocketAddr) {

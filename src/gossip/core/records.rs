@@ -8,6 +8,8 @@ use std::cmp::Reverse;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use scrimp_model::backoff::Backoff;
+
 use super::{
     App, Apps, AppsDigest, Core, Dropped, Echo, Effect, Identity, MEMBERS_MAX, Message, NodeId, Offer, Peer, Record,
     Role, Stamp, Timer,
@@ -17,21 +19,19 @@ use crate::record::{build_offer, digest_of, encode_apps};
 /// A node continues from the version that a member knows if that is at most this much higher than its own.
 const VERSION_JUMP_MAX: u32 = 1 << 20;
 
-/// Wait before a record is requested, because it may already be on its way. Doubles with each request.
-pub(super) const REQUEST_DELAY: Duration = Duration::from_millis(100);
-/// Longest interval between two requests.
-const REQUEST_DELAY_MAX: Duration = Duration::from_secs(5);
+/// Backoff between requests for a record. The first request also waits, because the record may be on its way.
+pub(super) const REQUEST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// Wait for the first acknowledgement, longer than most round trips. Doubles with each attempt. At 5 % loss the first
 /// three messages, sent within 150 ms, are all lost once in 8,000 times. A member that misses all six notices the newer
 /// version in a later message.
-const PUSH_DELAY: Duration = Duration::from_millis(50);
+const PUSH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::MAX);
 const PUSH_ATTEMPTS: u32 = 6;
 /// A change is sent to this many members at once, and to the next group 10 ms later.
 const PUSH_BURST: u32 = 64;
 
-const PULL_DELAY: Duration = Duration::from_millis(200);
-const PULL_DELAY_MAX: Duration = Duration::from_secs(5);
+/// Backoff between attempts to fetch a node's applications.
+const PULL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 /// Wait while [`PULLS_MAX`] pulls are running.
 const PULL_PAUSE: Duration = Duration::from_millis(20);
 /// At most this many pulls run at once. They hold at most 512 KiB, and fetch 64 KiB from each of 100 backends within
@@ -60,12 +60,12 @@ impl Core {
         peer.set_address(id.addr);
         let is_unknown = peer.record.is_none() && peer.request_delay.is_none();
         if is_unknown {
-            peer.request_delay = Some(REQUEST_DELAY);
+            peer.request_delay = Some(REQUEST_BACKOFF.initial);
         }
         peer.push_attempts = Some(0);
         self.schedule(now, Duration::ZERO, Timer::PushRecord(id.node));
         if is_unknown {
-            self.schedule(now, REQUEST_DELAY, Timer::RequestRecord(id.node));
+            self.schedule(now, REQUEST_BACKOFF.initial, Timer::RequestRecord(id.node));
         }
         // A backend that was away for a long time may come back with a known record.
         self.start_echo(now, id.node);
@@ -96,7 +96,7 @@ impl Core {
         peer.request_delay = peer.request_delay.filter(|_| peer.is_record_outdated());
         peer.refresh_offer();
         if peer.missing_apps().is_some() && peer.pull == Pull::Idle {
-            peer.pull = Pull::Waiting(PULL_DELAY);
+            peer.pull = Pull::Waiting(PULL_BACKOFF.initial);
             self.schedule(now, Duration::ZERO, Timer::PullApps(stamp.node));
         }
         self.start_echo(now, stamp.node);
@@ -115,7 +115,7 @@ impl Core {
             peer.request_delay = None;
             return;
         };
-        let (addr, next, was_silent) = (peer.addr, (delay * 2).min(REQUEST_DELAY_MAX), peer.is_silent());
+        let (addr, next, was_silent) = (peer.addr, REQUEST_BACKOFF.after(delay), peer.is_silent());
         let is_member = self.foca.iter_members().any(|member| member.id().node == node);
         peer.request_delay = is_member.then_some(next);
         let has_changed = peer.is_silent() != was_silent;
@@ -160,7 +160,7 @@ impl Core {
         };
         let delay = match peer.pull {
             Pull::Running(delay) => delay,
-            _ => PULL_DELAY,
+            _ => PULL_BACKOFF.initial,
         };
         peer.pull = Pull::Idle;
         peer.pull_error = None;
@@ -174,7 +174,7 @@ impl Core {
             Err(error) => peer.pull_error = Some(error),
         }
         if peer.missing_apps().is_some() {
-            let next = (delay * 2).min(PULL_DELAY_MAX);
+            let next = PULL_BACKOFF.after(delay);
             peer.pull = Pull::Waiting(next);
             self.schedule(now, delay, Timer::PullApps(node));
         }
@@ -236,7 +236,7 @@ impl Core {
         if is_last {
             self.schedule_publish(now);
         } else {
-            self.schedule(now, PUSH_DELAY * 2_u32.pow(attempts), Timer::PushRecord(node));
+            self.schedule(now, PUSH_BACKOFF.delay(attempts), Timer::PushRecord(node));
         }
     }
 

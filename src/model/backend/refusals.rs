@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::clock_ms;
+use crate::backoff::Backoff;
 
-/// The first pause. Each further one is twice as long.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(32);
+/// The pauses of a backend that refuses datagrams.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(32));
 /// How long one flow tries the backend before the others follow. A refusal takes one round trip.
 const TRIAL: Duration = Duration::from_secs(1);
 
@@ -34,7 +34,7 @@ impl Refusals {
             return;
         }
         let pauses = self.pauses.fetch_add(1, Ordering::Relaxed);
-        self.wait(now, PAUSE_MIN.saturating_mul(1 << pauses.min(8)).min(PAUSE_MAX));
+        self.wait(now, BACKOFF.delay(pauses));
     }
 
     fn wait(&self, now: Instant, time: Duration) {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_model::app::Transport;
+use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::Managed;
 use scrimp_model::name::Port;
 use scrimp_model::pool::{AutoHttps, Pools, PortRoutes, RESTART};
@@ -22,11 +23,9 @@ use crate::listen::port_owner::Holder;
 use crate::listen::{ListenError, ListenSocket, Listening, Sockets};
 use crate::shared::Shared;
 
-/// First wait after a port could not be opened. Each further wait is twice as long. It is short, because the old
-/// sockets of a port that is closed and wanted again close only when the last worker drops them.
-const RETRY_MIN: Duration = Duration::from_millis(10);
-/// Longest wait.
-const RETRY_MAX: Duration = Duration::from_secs(5);
+/// Backoff after a port could not be opened. The first delay is short, because the old sockets of a port that is
+/// closed and wanted again close only when the last worker drops them.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(5));
 /// How often a port of another program is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -82,11 +81,11 @@ enum PortState {
 impl PortState {
     /// A port that is opened at the next opportunity.
     fn new() -> Self {
-        Self::Failed { reason: String::new(), retry_at: Instant::now(), wait: RETRY_MIN }
+        Self::Failed { reason: String::new(), retry_at: Instant::now(), wait: BACKOFF.initial }
     }
 
     fn failed(reason: String, now: Instant, wait: Duration) -> Self {
-        Self::Failed { reason, retry_at: now + wait, wait: (wait * 2).min(RETRY_MAX) }
+        Self::Failed { reason, retry_at: now + wait, wait: BACKOFF.after(wait) }
     }
 
     /// Returns when to try or check this port next.
@@ -247,7 +246,7 @@ impl Manager {
             if state.due().is_none_or(|due| due > now) || !state.may_open(*address, *is_udp, is_optional, now) {
                 continue;
             }
-            let wait = if let PortState::Failed { wait, .. } = state { *wait } else { RETRY_MIN };
+            let wait = if let PortState::Failed { wait, .. } = state { *wait } else { BACKOFF.initial };
             let more = listen::descriptors(*is_udp, self.worker_count);
             let opened = if let Err(reason) = self.shared.admission.check_listening(descriptors + more) {
                 Err(ListenError::Failed(format!("port {port} is not opened at {}: {reason}", address.ip())))
