@@ -6,6 +6,7 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use scrimp_discovery::Engine;
+use scrimp_health::Check;
 use scrimp_model::app::{App, AppLimits, AppState, Offer, OfferError, PolicyName, Protocol, ProxyProtocol, Transport};
 use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 
@@ -15,7 +16,7 @@ use super::tree::{Entry, Node, Value, quote};
 use super::value;
 
 /// Default time between two health checks.
-pub const HEALTH_INTERVAL: Duration = Duration::from_secs(2);
+const HEALTH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// An application and its health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,38 +29,11 @@ pub struct AppConfig {
     /// balancers connect.
     pub address: Option<IpAddr>,
     /// The kind of health check.
-    pub health: Health,
+    pub health: Check,
+    /// The time between two health checks while the application is healthy.
+    pub health_interval: Duration,
     /// The lists of its backends, if they run no scrimp. Only balancers use them.
     pub backends: Vec<scrimp_discovery::Place>,
-}
-
-/// The health check of an application.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Health {
-    /// No check: the application always counts as ready. Only for UDP.
-    None,
-    /// The application is ready if it accepts a TCP connection.
-    Tcp {
-        /// Time between two checks.
-        interval: Duration,
-    },
-    /// The application is ready if it answers an HTTP GET request with status 2xx or 3xx.
-    Http {
-        /// The request target: a path, optionally with a query.
-        path: String,
-        /// Time between two checks.
-        interval: Duration,
-    },
-    /// The application is ready if a program on this machine has its UDP port.
-    Udp {
-        /// Time between two checks.
-        interval: Duration,
-    },
-    /// The application is ready if it answers a DNS query.
-    Dns {
-        /// Time between two checks.
-        interval: Duration,
-    },
 }
 
 /// An application and the place in the configuration that defines it.
@@ -130,7 +104,8 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
     app.normalize();
     let backends = backends.into_iter().map(|(_, place)| place).collect();
     let has_auto_port = port.is_none();
-    Some((place, AppConfig { app, has_auto_port, address: address?, health: health?, backends }))
+    let (health, health_interval) = health?;
+    Some((place, AppConfig { app, has_auto_port, address: address?, health, health_interval, backends }))
 }
 
 /// An application, or an engine whose containers name their applications themselves.
@@ -264,38 +239,27 @@ fn health_address(node: &Node) -> Result<IpAddr, String> {
 }
 
 /// Reads `health`: `"tcp"`, `"dns"`, `"none"`, `"/path"`, or a table with `path` and `interval`.
-fn health(section: &mut Section<'_>, protocol: Option<Protocol>) -> Option<Health> {
+fn health(section: &mut Section<'_>, protocol: Option<Protocol>) -> Option<(Check, Duration)> {
+    let is_udp = protocol == Some(Protocol::Udp);
+    let default = if is_udp { Check::Udp } else { Check::Tcp };
     let health = if section.has_table("health") {
         let mut table = section.section("health");
         let range = Duration::from_millis(100)..=Duration::from_secs(3600);
-        let check = table.take_or("path", Check::Port, check);
+        let check = table.take_or("path", default, check);
         let interval = table.take_or("interval", HEALTH_INTERVAL, |node| value::duration(node, range));
         table.finish();
         check.zip(interval)
     } else {
-        section.take_or("health", Check::Port, check).map(|check| (check, HEALTH_INTERVAL))
+        section.take_or("health", default, check).map(|check| (check, HEALTH_INTERVAL))
     };
     let (check, interval) = health?;
-    let wrong = match (check, protocol == Some(Protocol::Udp)) {
-        (Check::Port, true) => return Some(Health::Udp { interval }),
-        (Check::Dns, true) => return Some(Health::Dns { interval }),
-        (Check::None, true) => return Some(Health::None),
-        (Check::Port | Check::Tcp, false) => return Some(Health::Tcp { interval }),
-        (Check::Http(path), false) => return Some(Health::Http { path, interval }),
-        (Check::Tcp | Check::Http(_), true) => "a udp application can only have \"dns\" or \"none\"",
-        (Check::Dns | Check::None, false) => "only udp applications can have it",
+    let wrong = match (&check, is_udp) {
+        (Check::Tcp | Check::Http { .. }, true) => "a udp application can only have \"dns\" or \"none\"",
+        (Check::Udp | Check::Dns | Check::None, false) => "only udp applications can have it",
+        _ => return Some((check, interval)),
     };
     section.note(section.place("health"), format!("{wrong}: remove health"));
     None
-}
-
-enum Check {
-    /// The port must be open.
-    Port,
-    Tcp,
-    Http(String),
-    Dns,
-    None,
 }
 
 fn check(node: &Node) -> Result<Check, String> {
@@ -307,7 +271,7 @@ fn check(node: &Node) -> Result<Check, String> {
         "tcp" => Ok(Check::Tcp),
         "dns" => Ok(Check::Dns),
         "none" => Ok(Check::None),
-        path if path.starts_with('/') && is_target => Ok(Check::Http(path.to_owned())),
+        path if path.starts_with('/') && is_target => Ok(Check::Http { path: path.to_owned() }),
         _ => Err(format!("expected {EXPECTED} (at most {BYTES_MAX} visible ASCII characters), found {}", quote(given))),
     }
 }

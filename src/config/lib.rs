@@ -27,7 +27,7 @@ use std::path::{Path, PathBuf};
 
 pub use admin::{AdminConfig, admin_socket};
 use app::Given;
-pub use app::{AppConfig, HEALTH_INTERVAL, Health, container_app};
+pub use app::{AppConfig, container_app};
 use cluster::KeysFor;
 pub use cluster::{ClusterConfig, Seed};
 pub use compose::compose;

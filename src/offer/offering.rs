@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use scrimp_admin::{BackendAction, BackendRequest};
-use scrimp_config::{AppConfig, HEALTH_INTERVAL, Health};
+use scrimp_config::AppConfig;
 use scrimp_gossip::Gossip;
 use scrimp_health::{Check, Target};
 use scrimp_model::app::{App, AppState, Offer};
@@ -484,14 +484,7 @@ impl Offering {
 
 /// Returns the health check of an application.
 pub fn target(app: &AppConfig) -> Target {
-    let (check, interval) = match &app.health {
-        Health::None => (Check::None, HEALTH_INTERVAL),
-        Health::Tcp { interval } => (Check::Tcp, *interval),
-        Health::Http { path, interval } => (Check::Http { path: path.clone() }, *interval),
-        Health::Udp { interval } => (Check::Udp, *interval),
-        Health::Dns { interval } => (Check::Dns, *interval),
-    };
-    Target { app: app.app.clone(), address: app.address, check, interval }
+    Target { app: app.app.clone(), address: app.address, check: app.health.clone(), interval: app.health_interval }
 }
 
 /// Sets since when each application has its state. `last` are the applications as they were offered before.

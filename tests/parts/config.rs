@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use scrimp_admin::AdminAddr;
 use scrimp_config::args::Common;
-use scrimp_config::{Config, Health, Mistakes, Mode, Purpose, Sources, keygen, restart_needed};
+use scrimp_config::{AppConfig, Config, Mistakes, Mode, Purpose, Sources, keygen, restart_needed};
 use scrimp_generate::{Certificate, TemplateSource};
+use scrimp_health::Check;
 use scrimp_model::app::{App, AppLimits, PolicyName, Protocol};
 use scrimp_model::member::Role;
 use scrimp_model::name::{PathPrefix, Port, Weight};
@@ -279,24 +280,28 @@ fn all_settings_are_read() {
     };
     assert_eq!(config.apps[0].app, web);
     assert_eq!(config.apps[0].address, Some(IpAddr::from([127, 0, 0, 2])));
-    let health = Health::Http { path: "/up?full=1".to_owned(), interval: Duration::from_millis(500) };
-    assert_eq!(config.apps[0].health, health);
+    let health = (Check::Http { path: "/up?full=1".to_owned() }, Duration::from_millis(500));
+    assert_eq!(health_of(&config.apps[0]), health);
     let db = &config.apps[1];
-    assert_eq!((db.app.protocol, db.app.listen, &db.health), (Protocol::Tcp, port(5432), &tcp_health(10)));
+    assert_eq!((db.app.protocol, db.app.listen, health_of(db)), (Protocol::Tcp, port(5432), tcp_health(10)));
     let dns = &config.apps[2];
-    assert_eq!((dns.app.protocol, dns.app.listen, &dns.health), (Protocol::Udp, port(53), &udp_health()));
+    assert_eq!((dns.app.protocol, dns.app.listen, health_of(dns)), (Protocol::Udp, port(53), udp_health()));
 }
 
 fn port(number: u16) -> Port {
     Port::new(number).unwrap()
 }
 
-fn udp_health() -> Health {
-    Health::Udp { interval: Duration::from_secs(2) }
+fn health_of(app: &AppConfig) -> (Check, Duration) {
+    (app.health.clone(), app.health_interval)
 }
 
-fn tcp_health(seconds: u64) -> Health {
-    Health::Tcp { interval: Duration::from_secs(seconds) }
+fn udp_health() -> (Check, Duration) {
+    (Check::Udp, Duration::from_secs(2))
+}
+
+fn tcp_health(seconds: u64) -> (Check, Duration) {
+    (Check::Tcp, Duration::from_secs(seconds))
 }
 
 #[test]
@@ -546,8 +551,8 @@ fn spec_has_the_defaults_of_a_table() {
     let web = one("web:8080,domain=example.com,domain=www.example.com,health=/up");
     assert_eq!(web.app.domains.len(), 2);
     assert_eq!((web.app.protocol, web.app.port, web.app.listen), (Protocol::Http, port(8080), port(80)));
-    assert_eq!((web.app.path, web.app.weight), (PathPrefix::root(), Weight::default()));
-    assert_eq!(web.health, Health::Http { path: "/up".to_owned(), interval: Duration::from_secs(2) });
+    assert_eq!((&web.app.path, web.app.weight), (&PathPrefix::root(), Weight::default()));
+    assert_eq!(health_of(&web), (Check::Http { path: "/up".to_owned() }, Duration::from_secs(2)));
     assert_eq!(web.address, None);
 
     for (spec, protocol, listen, health) in [
@@ -557,11 +562,11 @@ fn spec_has_the_defaults_of_a_table() {
         ("a:5432/tcp", Protocol::Tcp, 5432, tcp_health(2)),
         ("a:5432/tcp,listen=15432,health=tcp", Protocol::Tcp, 15432, tcp_health(2)),
         ("a:5353/udp,listen=53", Protocol::Udp, 53, udp_health()),
-        ("a:53/udp,health=dns", Protocol::Udp, 53, Health::Dns { interval: Duration::from_secs(2) }),
-        ("a:53/udp,health=none", Protocol::Udp, 53, Health::None),
+        ("a:53/udp,health=dns", Protocol::Udp, 53, (Check::Dns, Duration::from_secs(2))),
+        ("a:53/udp,health=none", Protocol::Udp, 53, (Check::None, Duration::from_secs(2))),
     ] {
         let app = one(spec);
-        assert_eq!((app.app.protocol, app.app.listen, app.health), (protocol, port(listen), health), "{spec}");
+        assert_eq!((app.app.protocol, app.app.listen, health_of(&app)), (protocol, port(listen), health), "{spec}");
     }
     let full = one("a:1/http,listen=81,path=/a,weight=7,address=::1");
     assert_eq!((full.app.listen, full.app.path.as_str(), full.app.weight.get()), (port(81), "/a", 7));
