@@ -5,8 +5,8 @@
 //! and from the first thousand applications ([`super::request_totals`]).
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::{SystemTime, UNIX_EPOCH};
-use std::{fmt, fs};
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
@@ -19,6 +19,7 @@ use scrimp_model::app::AppState;
 use scrimp_model::backend::{BOUNDS_MS, ResponseCounts};
 use scrimp_model::member::{MemberState, Reach, Role};
 use scrimp_report::{CertificateReport, Counter, GenerateCounters, GossipCounters, ProxyCounters, SeedCounters, log};
+use scrimp_sys::procfs;
 use scrimp_sys::watch::Watched;
 
 use super::request_totals::RequestTotals;
@@ -226,24 +227,17 @@ fn node(sources: &Sources) -> Vec<Family> {
 }
 
 fn process() -> Vec<Family> {
-    let resident = resident_bytes()
+    let resident = procfs::Process::current()
+        .and_then(|process| process.resident_bytes())
         .map(|bytes| gauge("scrimp_process_resident_bytes", "Memory of the process that is in RAM", bytes as f64));
-    // Do not count the descriptor that reads the folder.
-    let fds = fs::read_dir("/proc/self/fd").map(|fds| fds.count().saturating_sub(1)).ok();
-    let fds = fds.map(|fds| gauge("scrimp_process_open_fds", "Open file descriptors", count(fds)));
+    let fds =
+        procfs::open_descriptors().map(|fds| gauge("scrimp_process_open_fds", "Open file descriptors", count(fds)));
     let lost = Family {
         name: "scrimp_log_lines_lost",
         help: "Lines of the log that could not be written",
         samples: Samples::Counters(vec![(Labels::new(), log::lost_lines())]),
     };
     resident.into_iter().chain(fds).chain([lost]).collect()
-}
-
-fn resident_bytes() -> Option<u64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    Some(kibibytes * 1024)
 }
 
 fn members(sources: &Sources) -> Family {
@@ -597,6 +591,6 @@ mod tests {
 
     #[test]
     fn this_process_has_memory() {
-        assert!(resident_bytes().unwrap() > 100_000);
+        assert!(procfs::Process::current().unwrap().resident_bytes().unwrap() > 100_000);
     }
 }

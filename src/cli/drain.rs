@@ -7,6 +7,7 @@ use std::time::Duration;
 use scrimp_config::args;
 use scrimp_offer::process;
 use scrimp_report::log;
+use scrimp_sys::procfs;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::ask::nodes;
@@ -59,10 +60,9 @@ struct Signals(Vec<Signal>);
 
 impl Signals {
     fn new() -> anyhow::Result<Self> {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let ignored =
-            status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-        let is_ignored = |kind: &SignalKind| ignored.unwrap_or_default() >> (kind.as_raw_value() - 1) & 1 == 1;
+        let process = procfs::Process::current();
+        let is_ignored =
+            |kind: &SignalKind| process.as_ref().is_some_and(|own| own.ignores_signal(kind.as_raw_value()));
         let all = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
         let streams = all.into_iter().filter(|kind| !is_ignored(kind)).map(signal);
         Ok(Self(streams.collect::<std::io::Result<_>>()?))

@@ -8,6 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use rustix::process::{Pid, Signal, kill_process};
+use scrimp_sys::procfs;
 
 use super::Error;
 
@@ -94,34 +95,19 @@ pub fn check_is_loaded(target: &Path) -> Result<(), String> {
     if processes.is_empty() { Ok(()) } else { check_is_loaded_by(&processes, target) }
 }
 
+/// Returns the running HAProxy processes.
 fn processes(target: &Path) -> Vec<Process> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| process(entry.file_name().to_str()?.parse().ok()?, target)).collect()
+    let read = |process: procfs::Process| {
+        let stat = process.stat().filter(|stat| stat.name == "haproxy")?;
+        let loads_target = loads(&process.command_line(), || process.working_directory().unwrap_or_default(), target);
+        Some(Process { id: process.id(), parent: stat.parent, started: stat.started, loads_target })
+    };
+    procfs::processes().filter_map(read).collect()
 }
 
-/// Reads a process. Returns `None` if it is not HAProxy.
-fn process(id: u32, target: &Path) -> Option<Process> {
-    let stat = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
-    let (name, rest) = stat.split_once('(')?.1.rsplit_once(") ")?;
-    let fields: Vec<&str> = rest.split(' ').collect();
-    // A process that has ended stays until its parent reads its status.
-    if name != "haproxy" || *fields.first()? == "Z" {
-        return None;
-    }
-    let command = fs::read(format!("/proc/{id}/cmdline")).ok()?;
-    let folder = || fs::read_link(format!("/proc/{id}/cwd")).unwrap_or_default();
-    Some(Process {
-        id,
-        parent: fields.get(1)?.parse().ok()?,
-        started: fields.get(19)?.parse().ok()?,
-        loads_target: loads(&String::from_utf8_lossy(&command), folder, target),
-    })
-}
-
-/// Whether a command line, with its words separated by zero bytes, names `target` or its folder as a file to load.
-fn loads(command: &str, folder: impl FnOnce() -> PathBuf, target: &Path) -> bool {
-    let words: Vec<&str> = command.split('\0').collect();
-    let files: Vec<&str> = words.windows(2).filter(|pair| pair[0] == "-f").map(|pair| pair[1]).collect();
+/// Whether the words of a command line name `target` or its folder as a file to load.
+fn loads(words: &[String], folder: impl FnOnce() -> PathBuf, target: &Path) -> bool {
+    let files: Vec<&String> = words.windows(2).filter(|pair| pair[0] == "-f").map(|pair| &pair[1]).collect();
     let folder = if files.iter().any(|file| !file.starts_with('/')) { folder() } else { PathBuf::new() };
     // HAProxy loads the files of a folder that end with .cfg.
     let parent = target.parent().filter(|_| target.extension().is_some_and(|end| end == "cfg"));
@@ -212,7 +198,8 @@ mod tests {
     #[test]
     fn command_line_shows_which_files_are_loaded() {
         let target = Path::new("/etc/haproxy/scrimp.cfg");
-        let loads = |command: &str| loads(&command.replace(' ', "\0"), || "/etc/haproxy".into(), target);
+        let words = |command: &str| command.split(' ').map(str::to_owned).collect::<Vec<_>>();
+        let loads = |command: &str| loads(&words(command), || "/etc/haproxy".into(), target);
         assert!(loads("haproxy -Ws -f /etc/haproxy/haproxy.cfg -p /run/x -f /etc/haproxy/scrimp.cfg"));
         assert!(loads("haproxy -f scrimp.cfg") && loads("haproxy -f /etc/haproxy -D"));
         assert!(!loads("haproxy -f /etc/haproxy/haproxy.cfg") && !loads("haproxy /etc/haproxy/scrimp.cfg"));

@@ -5,9 +5,10 @@
 //! workers. They are recognized in `/proc`. If no worker is visible there, the reload counts as successful.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
+
+use scrimp_sys::procfs;
 
 use super::{Config, TemplateSource, haproxy};
 
@@ -112,31 +113,15 @@ impl Workers {
 fn nginx_workers(configuration: Option<&str>, is_old: bool) -> BTreeSet<u32> {
     let mut masters = BTreeSet::new();
     let mut workers = Vec::new();
-    for process in processes() {
-        let Some(title) = title(process) else { continue };
+    for process in procfs::processes() {
+        let title = process.command_line().join(" ");
         if let Some(command) = title.strip_prefix("nginx: master process") {
             if configuration.is_none_or(|file| command.contains(file)) {
-                masters.insert(process);
+                masters.insert(process.id());
             }
         } else if title.starts_with("nginx: worker process") && title.contains("shutting down") == is_old {
-            workers.push(process);
+            workers.extend(process.stat().map(|stat| (process.id(), stat.parent)));
         }
     }
-    workers.retain(|worker| parent(*worker).is_some_and(|parent| masters.contains(&parent)));
-    workers.into_iter().collect()
-}
-
-fn processes() -> impl Iterator<Item = u32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-}
-
-fn title(process: u32) -> Option<String> {
-    let bytes = fs::read(format!("/proc/{process}/cmdline")).ok()?;
-    bytes.starts_with(b"nginx: ").then(|| String::from_utf8_lossy(&bytes).replace('\0', " "))
-}
-
-fn parent(process: u32) -> Option<u32> {
-    let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
-    status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok())
+    workers.into_iter().filter(|(_, parent)| masters.contains(parent)).map(|(worker, _)| worker).collect()
 }

@@ -4,28 +4,15 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use scrimp_model::name::Port;
+use scrimp_sys::procfs;
 use tokio::net::UdpSocket;
-
-/// The state of a UDP socket that is not connected, as `/proc/net/udp` shows it. Servers have such sockets.
-const UNCONNECTED: &str = "07";
 
 /// Returns whether a program on this machine waits for datagrams at `port`. The program does not notice.
 ///
 /// # Errors
 /// If the kernel's list cannot be read.
 pub(super) fn is_bound(port: Port) -> io::Result<bool> {
-    let mut list = std::fs::read_to_string("/proc/self/net/udp")?;
-    // A machine without IPv6 does not have this file.
-    list += &std::fs::read_to_string("/proc/self/net/udp6").unwrap_or_default();
-    Ok(list.lines().any(|line| has_port(line, port)))
-}
-
-/// Whether a line of the list describes a server's socket at `port`.
-fn has_port(line: &str, port: Port) -> bool {
-    let mut words = line.split_ascii_whitespace().skip(1);
-    let (address, _remote, state) = (words.next(), words.next(), words.next());
-    let found = address.and_then(|address| u16::from_str_radix(address.rsplit_once(':')?.1, 16).ok());
-    found == Some(port.get()) && state == Some(UNCONNECTED)
+    Ok(!procfs::udp_listeners(port.get())?.is_empty())
 }
 
 /// Asks a DNS server for the servers of the root zone, which it need not look up elsewhere. Any answer counts, also a

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::procfs::Process;
+
 /// Blocks until `condition` holds. Fails after 20 s.
 ///
 /// A test needs this to see that a dropped socket is closed. When another test starts a program, the child process
@@ -17,5 +19,5 @@ pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
 
 /// Returns whether a process has ended. A zombie has ended too: it only waits to be reaped by its new parent.
 pub fn has_ended(process: i32) -> bool {
-    std::fs::read_to_string(format!("/proc/{process}/stat")).map_or(true, |status| status.contains(") Z "))
+    Process::with_id(process.cast_unsigned()).and_then(|process| process.stat()).is_none()
 }

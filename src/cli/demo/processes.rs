@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
+use scrimp_sys::procfs;
 use tokio::process::{Child, Command};
 
 use super::output::Memory;
@@ -152,7 +153,8 @@ impl Processes {
 
     /// Returns the resident memory of the balancer, and of the largest backend.
     pub(super) fn memory(&self) -> Memory {
-        let resident = |child: &Child| child.id().and_then(resident_bytes).unwrap_or(0);
+        let resident =
+            |child: &Child| child.id().and_then(|id| procfs::Process::with_id(id)?.resident_bytes()).unwrap_or(0);
         Memory {
             balancer: self.balancer.as_ref().map_or(0, resident),
             backend: self.backends.iter().map(|(_, child)| resident(child)).max().unwrap_or(0),
@@ -211,13 +213,6 @@ fn reserve(port: u16) -> anyhow::Result<(SocketAddr, UdpSocket)> {
 fn free_port() -> anyhow::Result<u16> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no port is free on 127.0.0.1")?;
     Ok(listener.local_addr()?.port())
-}
-
-fn resident_bytes(pid: u32) -> Option<u64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    let kib: u64 = line.trim().strip_suffix(" kB")?.trim().parse().ok()?;
-    Some(kib * 1024)
 }
 
 /// Returns the last lines of a log file, with a heading.

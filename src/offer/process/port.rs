@@ -1,13 +1,12 @@
 //! Chooses free ports for programs.
 
-use std::collections::HashSet;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 use std::ops::RangeInclusive;
-use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use rustix::process::Pid;
 use scrimp_model::name::Port;
+use scrimp_sys::procfs;
 
 /// The ports from which [`free_port`] chooses. The kernel gives ports from 32768 on to connections. Below that, nothing takes a port by chance
 /// before the program opens it.
@@ -35,27 +34,10 @@ pub fn is_free(port: Port) -> bool {
 
 /// Returns whether a process of the group has a socket at the port.
 pub(super) fn has_socket(group: Pid, port: Port) -> bool {
-    let lists = ["tcp", "tcp6", "udp", "udp6"].map(|name| fs::read_to_string(format!("/proc/self/net/{name}")));
-    let lines = lists.iter().flatten().flat_map(|list| list.lines().skip(1));
-    let sockets: HashSet<PathBuf> = lines.filter_map(|line| socket_at(line, port)).collect();
-    let files = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    let is_member = |process: &PathBuf| {
-        let stat = fs::read_to_string(process.join("stat")).unwrap_or_default();
-        // The state, the parent and the group follow the name, which is in brackets.
-        let found = stat.rsplit_once(") ").and_then(|(_, fields)| fields.split(' ').nth(2)?.parse().ok());
-        found == Some(group.as_raw_nonzero().get())
-    };
-    files(Path::new("/proc"))
-        .filter(is_member)
-        .any(|process| files(&process.join("fd")).any(|file| fs::read_link(file).is_ok_and(|to| sockets.contains(&to))))
-}
-
-/// Reads a line of `/proc/net/tcp` or a list like it. Returns the name of the socket if it has this local port.
-fn socket_at(line: &str, port: Port) -> Option<PathBuf> {
-    let mut fields = line.split_whitespace().skip(1);
-    let (_, found) = fields.next()?.rsplit_once(':')?;
-    let inode = fields.nth(7)?;
-    (u16::from_str_radix(found, 16) == Ok(port.get())).then(|| format!("socket:[{inode}]").into())
+    let sockets = procfs::sockets_at(port.get()).unwrap_or_default();
+    let group = group.as_raw_nonzero().get().cast_unsigned();
+    let mut members = procfs::processes().filter(|process| process.stat().is_some_and(|stat| stat.group == group));
+    members.any(|process| process.has_any(&sockets))
 }
 
 #[cfg(test)]

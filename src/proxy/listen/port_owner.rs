@@ -9,18 +9,17 @@
 //! shows both in one network namespace: containers that share the host's network see each other's.
 
 use std::fmt;
-use std::fs::{self, File};
-use std::io::{self, BufRead as _, BufReader};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Deref;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr as UnixAddr, UnixDatagram};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
+use scrimp_sys::procfs::{self, Socket};
 use socket2::{SockAddr, Type};
 
 /// The program that has a port.
@@ -39,14 +38,15 @@ impl Holder {
     pub(crate) fn of(address: SocketAddr, is_udp: bool) -> Self {
         let sockets = listening(address, is_udp);
         // All sockets of one address belong to one process, which has a sign for one of them.
-        let is_signed = |socket: &Listener| sockets.iter().any(|other| other.ip == socket.ip && has_sign(other.inode));
-        let (balancers, others): (Vec<Listener>, Vec<Listener>) = sockets.iter().partition(|socket| is_signed(socket));
+        let is_signed =
+            |socket: &Socket| sockets.iter().any(|other| other.address == socket.address && has_sign(other.inode));
+        let (balancers, others): (Vec<Socket>, Vec<Socket>) = sockets.iter().partition(|socket| is_signed(socket));
         // A socket may have been closed since it was listed, and its sign with it.
         if !others.is_empty() && listening(address, is_udp).iter().any(|socket| others.contains(socket)) {
             return Self::Other;
         }
         // IPv6 sockets of balancers take IPv6 alone.
-        let is_in_the_way = |socket: &Listener| socket.ip.is_ipv4() == address.is_ipv4();
+        let is_in_the_way = |socket: &Socket| socket.address.is_ipv4() == address.is_ipv4();
         if balancers.iter().any(is_in_the_way) { Self::Balancer } else { Self::Nobody }
     }
 }
@@ -74,16 +74,9 @@ impl fmt::Display for Process {
 /// Returns the process that keeps `address` from being opened. Returns `None` if this process may not see that: only root
 /// may look into the processes of other users.
 pub(crate) fn process(address: SocketAddr, is_udp: bool) -> Option<Process> {
-    let sockets: Vec<PathBuf> =
-        listening(address, is_udp).iter().map(|socket| format!("socket:[{}]", socket.inode).into()).collect();
-    let files = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    let has_socket = |process: &Path| {
-        files(&process.join("fd")).any(|file| fs::read_link(file).is_ok_and(|target| sockets.contains(&target)))
-    };
-    let id = |process: &Path| process.file_name()?.to_str()?.parse::<u32>().ok();
-    let process = files(Path::new("/proc")).find(|process| id(process).is_some() && has_socket(process))?;
-    let name = fs::read_to_string(process.join("comm")).ok()?;
-    Some(Process { name: name.trim_end().to_owned(), id: id(&process)? })
+    let sockets = listening(address, is_udp);
+    let process = procfs::processes().find(|process| process.has_any(&sockets))?;
+    Some(Process { name: process.stat()?.name, id: process.id() })
 }
 
 /// Marks a listening socket as a balancer's.
@@ -148,45 +141,15 @@ impl<T> Deref for Signed<T> {
     }
 }
 
-/// A listening socket in the list of the kernel.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Listener {
-    ip: IpAddr,
-    inode: u64,
-}
-
-/// Lists the sockets that keep `address` from being opened.
-fn listening(address: SocketAddr, is_udp: bool) -> Vec<Listener> {
-    let files: &[&str] = match (is_udp, address.is_ipv4()) {
-        // An IPv6 socket may take IPv4 as well.
-        (false, true) => &["tcp", "tcp6"],
-        (false, false) => &["tcp6"],
-        (true, true) => &["udp", "udp6"],
-        (true, false) => &["udp6"],
-    };
-    let mut found = Vec::new();
-    for file in files {
-        // Without the file, no holder is found.
-        let Ok(file) = File::open(format!("/proc/self/net/{file}")) else { continue };
-        for line in BufReader::new(file).lines().skip(1).map_while(Result::ok) {
-            let Some((at, state, inode)) = read_line(&line) else { continue };
-            if state != if is_udp { UDP_UNCONNECTED } else { TCP_LISTEN } {
-                if is_udp {
-                    continue;
-                }
-                // Listening sockets come first, and a busy balancer has thousands of others.
-                break;
-            }
-            if at.port() == address.port() && overlap(address.ip(), at.ip()) {
-                found.push(Listener { ip: at.ip(), inode });
-            }
-        }
-    }
+/// Lists the sockets that keep `address` from being opened. The list is empty if `/proc` cannot be read.
+fn listening(address: SocketAddr, is_udp: bool) -> Vec<Socket> {
+    let found = if is_udp { procfs::udp_listeners(address.port()) } else { procfs::tcp_listeners(address.port()) };
+    let mut found = found.unwrap_or_default();
+    // An IPv6 socket may take IPv4 as well, but an IPv4 socket never takes IPv6.
+    found.retain(|socket| address.is_ipv4() || socket.address.is_ipv6());
+    found.retain(|socket| overlap(address.ip(), socket.address.ip()));
     found
 }
-
-const TCP_LISTEN: u8 = 0x0a;
-const UDP_UNCONNECTED: u8 = 0x07;
 
 /// Whether a socket at `other` may block `wanted`: an IPv6 socket for all addresses may take IPv4 as well.
 fn overlap(wanted: IpAddr, other: IpAddr) -> bool {
@@ -194,43 +157,11 @@ fn overlap(wanted: IpAddr, other: IpAddr) -> bool {
     other.is_unspecified() || wanted == plain || (wanted.is_unspecified() && wanted.is_ipv4() == plain.is_ipv4())
 }
 
-/// Reads a line of `/proc/net/tcp` or a similar file: local address, state, inode.
-fn read_line(line: &str) -> Option<(SocketAddr, u8, u64)> {
-    let mut words = line.split_ascii_whitespace();
-    let (ip, port) = words.nth(1)?.split_once(':')?;
-    let state = u8::from_str_radix(words.nth(1)?, 16).ok()?;
-    let inode = words.nth(5)?.parse().ok()?;
-    // Addresses are written as 32-bit numbers in the byte order of this machine.
-    let word = |at: usize| u32::from_str_radix(ip.get(at * 8..at * 8 + 8)?, 16).ok().map(u32::to_ne_bytes);
-    let ip = if ip.len() == 8 {
-        IpAddr::V4(Ipv4Addr::from(word(0)?))
-    } else {
-        let bytes = [word(0)?, word(1)?, word(2)?, word(3)?];
-        IpAddr::V6(Ipv6Addr::from(u128::from_be_bytes(*bytes.as_flattened().first_chunk()?)))
-    };
-    Some((SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?), state, inode))
-}
-
 #[cfg(test)]
 mod tests {
     use std::net::{TcpListener, UdpSocket};
 
     use super::*;
-
-    #[test]
-    fn kernel_lists_are_read() {
-        let v4 = "   1: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000  1000        0 4711 1 0";
-        let v6 = "   0: 00000000000000000000000001000000:0050 00000000000000000000000000000000:0000 0A \
-                  00000000:00000000 00:00000000 00000000     0        0 4712 1 0";
-        if cfg!(target_endian = "little") {
-            assert_eq!(read_line(v4), Some(("127.0.0.1:8080".parse().unwrap(), TCP_LISTEN, 4711)));
-            assert_eq!(read_line(v6), Some(("[::1]:80".parse().unwrap(), TCP_LISTEN, 4712)));
-        }
-        for line in ["", "  sl  local_address rem_address   st", "0: x:y z 0A 0 0 0 0 0 1", "0: 01:50 0 0A 0 0 0 0 0 1"]
-        {
-            assert_eq!(read_line(line), None, "{line}");
-        }
-    }
 
     #[test]
     fn balancers_are_recognized_by_their_sign() {

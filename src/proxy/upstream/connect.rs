@@ -10,6 +10,7 @@ use rustix::io::Errno;
 use scrimp_model::app::Transport;
 use scrimp_model::backend::{Backend, Lease};
 use scrimp_sys::local_address::is_local;
+use scrimp_sys::procfs;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 
@@ -79,14 +80,7 @@ pub(crate) fn is_own_listener(listening: &[SocketAddr], address: SocketAddr) -> 
 /// Returns the ports that the kernel assigns to outgoing connections.
 fn local_ports() -> &'static RangeInclusive<u16> {
     static PORTS: OnceLock<RangeInclusive<u16>> = OnceLock::new();
-    PORTS.get_or_init(|| {
-        let text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-        let mut words = text.split_whitespace().map(str::parse);
-        match (words.next(), words.next()) {
-            (Some(Ok(first)), Some(Ok(last))) => first..=last,
-            _ => 0..=u16::MAX,
-        }
-    })
+    PORTS.get_or_init(|| procfs::ephemeral_ports().unwrap_or(0..=u16::MAX))
 }
 
 /// Sends small pieces at once, and keeps urgent bytes in the stream instead of dropping them. Accepted connections

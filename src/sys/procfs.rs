@@ -1,0 +1,253 @@
+//! Reads sockets and processes from `/proc`: see proc(5).
+//!
+//! The sockets are those of this network namespace. Their tables are read line by line, so that memory use does not grow
+//! with the number of connections.
+
+use std::collections::HashSet;
+use std::ffi::c_int;
+use std::fs::{self, File};
+use std::io::{self, BufRead as _, BufReader};
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+
+use procfs::FromBufReadSI as _;
+use procfs::net::{TcpNetEntries, TcpNetEntry, TcpState};
+
+/// A TCP or UDP socket of any process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Socket {
+    /// The local address.
+    pub address: SocketAddr,
+    /// The inode number, which identifies the socket. It is 0 if no process has the socket, as in TIME_WAIT.
+    pub inode: u64,
+}
+
+impl From<TcpNetEntry> for Socket {
+    fn from(entry: TcpNetEntry) -> Self {
+        Self { address: entry.local_address, inode: entry.inode }
+    }
+}
+
+/// Returns the TCP sockets that listen on `port`. The kernel lists listening sockets first, so this stops at the first
+/// connection, however many there are.
+///
+/// # Errors
+/// If `/proc` cannot be read.
+pub fn tcp_listeners(port: u16) -> io::Result<Vec<Socket>> {
+    let entries = tables("tcp")?.flat_map(listening);
+    Ok(entries.filter(|entry| entry.local_address.port() == port).map(Socket::from).collect())
+}
+
+/// Returns the UDP sockets at `port` that are not connected. Servers have such sockets.
+///
+/// # Errors
+/// If `/proc` cannot be read.
+pub fn udp_listeners(port: u16) -> io::Result<Vec<Socket>> {
+    Ok(entries_at("udp", port)?.filter(|entry| entry.state == TcpState::Close).map(Socket::from).collect())
+}
+
+/// Returns all TCP and UDP sockets with the local port `port`, including connections. Reads a line for each socket of the
+/// machine.
+///
+/// # Errors
+/// If `/proc` cannot be read.
+pub fn sockets_at(port: u16) -> io::Result<Vec<Socket>> {
+    Ok(entries_at("tcp", port)?.chain(entries_at("udp", port)?).map(Socket::from).collect())
+}
+
+/// Returns the lines of the IPv4 table and of the IPv6 table of `protocol`, without their headings.
+fn tables(protocol: &str) -> io::Result<impl Iterator<Item = impl Iterator<Item = String>>> {
+    let ipv4 = File::open(format!("/proc/self/net/{protocol}"))?;
+    // A machine without IPv6 does not have this file.
+    let ipv6 = File::open(format!("/proc/self/net/{protocol}6")).ok();
+    Ok([ipv4].into_iter().chain(ipv6).map(|file| BufReader::new(file).lines().skip(1).map_while(Result::ok)))
+}
+
+/// Returns the listening sockets at the start of a TCP table.
+fn listening(lines: impl Iterator<Item = String>) -> impl Iterator<Item = TcpNetEntry> {
+    lines.filter_map(|line| parse(&line)).take_while(|entry| entry.state == TcpState::Listen)
+}
+
+fn entries_at(protocol: &str, port: u16) -> io::Result<impl Iterator<Item = TcpNetEntry>> {
+    // Searching a line for the port is cheaper than parsing it.
+    let text = format!(":{port:04X} ");
+    let lines = tables(protocol)?.flatten().filter(move |line| line.contains(&text));
+    Ok(lines.filter_map(|line| parse(&line)).filter(move |entry| entry.local_address.port() == port))
+}
+
+/// Parses a line of a table. The tables for UDP have the same columns and states as those for TCP.
+fn parse(line: &str) -> Option<TcpNetEntry> {
+    // The parser takes a whole table, and skips its first line.
+    let table = format!("\n{line}");
+    TcpNetEntries::from_buf_read(table.as_bytes(), procfs::current_system_info()).ok()?.0.pop()
+}
+
+/// Returns the ephemeral ports, which the kernel assigns to outgoing connections. `None` if they cannot be read.
+#[must_use]
+pub fn ephemeral_ports() -> Option<RangeInclusive<u16>> {
+    let text = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok()?;
+    let mut ports = text.split_whitespace().map_while(|port| port.parse().ok());
+    Some(ports.next()?..=ports.next()?)
+}
+
+/// Returns the number of open file descriptors of this process. `None` if `/proc` cannot be read.
+#[must_use]
+pub fn open_descriptors() -> Option<usize> {
+    // `procfs` counts too many before Linux 6.2. One descriptor is for reading the directory.
+    Some(fs::read_dir("/proc/self/fd").ok()?.count().saturating_sub(1))
+}
+
+/// Returns all processes that this one may see. Each item holds a file descriptor, so do not collect them.
+pub fn processes() -> impl Iterator<Item = Process> {
+    procfs::process::all_processes().into_iter().flatten().flatten().map(Process)
+}
+
+/// A process. Each method reads `/proc` again, and returns an empty result if the process has ended or may not be read.
+#[derive(Debug)]
+pub struct Process(procfs::process::Process);
+
+/// The main facts about a process, from `/proc/PID/stat`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Stat {
+    /// The name of the program, at most 15 bytes.
+    pub name: String,
+    /// The id of the parent process.
+    pub parent: u32,
+    /// The id of the process group.
+    pub group: u32,
+    /// Clock ticks from the start of the machine to that of the process.
+    pub started: u64,
+}
+
+impl Process {
+    /// Returns this process. `None` if `/proc` cannot be read.
+    #[must_use]
+    pub fn current() -> Option<Self> {
+        procfs::process::Process::myself().ok().map(Self)
+    }
+
+    /// Returns the process with this id. `None` if there is none.
+    #[must_use]
+    pub fn with_id(id: u32) -> Option<Self> {
+        procfs::process::Process::new(id.try_into().ok()?).ok().map(Self)
+    }
+
+    /// Returns the process id.
+    #[must_use]
+    pub fn id(&self) -> u32 {
+        self.0.pid.cast_unsigned()
+    }
+
+    /// Returns the main facts. `None` also for a zombie: it has ended, and only waits to be reaped by its parent.
+    #[must_use]
+    pub fn stat(&self) -> Option<Stat> {
+        let stat = self.0.stat().ok().filter(|stat| stat.state != 'Z')?;
+        let (parent, group) = (stat.ppid.cast_unsigned(), stat.pgrp.cast_unsigned());
+        Some(Stat { name: stat.comm, parent, group, started: stat.starttime })
+    }
+
+    /// Returns the words of the command line. A process may have replaced them by a title, as nginx does.
+    #[must_use]
+    pub fn command_line(&self) -> Vec<String> {
+        self.0.cmdline().unwrap_or_default()
+    }
+
+    /// Returns the working directory.
+    #[must_use]
+    pub fn working_directory(&self) -> Option<PathBuf> {
+        self.0.cwd().ok()
+    }
+
+    /// Returns the resident set size (RSS) in bytes.
+    #[must_use]
+    pub fn resident_bytes(&self) -> Option<u64> {
+        Some(self.0.statm().ok()?.resident * procfs::page_size())
+    }
+
+    /// Returns whether the process ignores a signal with a number from 1 to 31.
+    #[must_use]
+    pub fn ignores_signal(&self, signal: c_int) -> bool {
+        (1..=31).contains(&signal) && self.0.stat().is_ok_and(|stat| stat.sigignore & (1 << (signal - 1)) != 0)
+    }
+
+    /// Returns whether the process has one of `sockets` open. Only root may look into the processes of other users.
+    #[must_use]
+    pub fn has_any(&self, sockets: &[Socket]) -> bool {
+        if sockets.is_empty() {
+            return false;
+        }
+        let names: HashSet<PathBuf> =
+            sockets.iter().map(|socket| format!("socket:[{}]", socket.inode).into()).collect();
+        // This is one system call for each descriptor. `procfs` makes four.
+        let mut descriptors = fs::read_dir(format!("/proc/{}/fd", self.id())).into_iter().flatten().flatten();
+        descriptors.any(|entry| fs::read_link(entry.path()).is_ok_and(|target| names.contains(&target)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+    use std::process::{Command, Stdio};
+
+    use super::*;
+    use crate::testing::until;
+
+    const LISTENER: &str =
+        "   1: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000  1000        0 4711 1 0";
+
+    #[test]
+    fn kernel_lists_are_read() {
+        let read = |line| parse(line).map(|entry| (entry.local_address, entry.state, entry.inode));
+        let v6 = "   0: 00000000000000000000000001000000:0050 00000000000000000000000000000000:0000 0A \
+                  00000000:00000000 00:00000000 00000000     0        0 4712 1 0";
+        if cfg!(target_endian = "little") {
+            assert_eq!(read(LISTENER), Some(("127.0.0.1:8080".parse().unwrap(), TcpState::Listen, 4711)));
+            assert_eq!(read(v6), Some(("[::1]:80".parse().unwrap(), TcpState::Listen, 4712)));
+        }
+        for line in ["", "  sl  local_address rem_address   st", "0: x:y z 0A 0 0 0 0 0 1", "0: 01:50 0 0A 0 0 0 0 0 1"]
+        {
+            assert_eq!(read(line), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn search_for_listeners_stops_at_the_first_connection() {
+        let connections = std::iter::repeat_n(LISTENER.replace(" 0A ", " 01 "), 100_000);
+        let mut table = [LISTENER.to_owned()].into_iter().chain(connections);
+        assert_eq!(listening(&mut table).count(), 1);
+        assert_eq!(table.count(), 99_999);
+    }
+
+    #[test]
+    fn connection_is_a_socket_but_no_listener() {
+        // No other test uses this address, so the port tells the sockets apart.
+        let listener = TcpListener::bind("127.0.0.72:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let _connection = (TcpStream::connect(address).unwrap(), listener.accept().unwrap());
+        let inodes = |sockets: Vec<Socket>| -> HashSet<u64> {
+            sockets.iter().filter(|socket| socket.address == address).map(|socket| socket.inode).collect()
+        };
+        let listeners = tcp_listeners(address.port()).unwrap();
+        assert!(Process::current().unwrap().has_any(&listeners));
+        assert_eq!(inodes(listeners).len(), 1);
+        // The kernel may skip a line while other sockets close.
+        until("both sockets are listed", || inodes(sockets_at(address.port()).unwrap()).len() == 2);
+    }
+
+    #[test]
+    fn child_is_described_until_it_ends() {
+        let script = "trap '' USR1; read line";
+        let mut child = Command::new("sh").args(["-c", script]).current_dir("/").stdin(Stdio::piped()).spawn().unwrap();
+        let process = processes().find(|process| process.id() == child.id()).unwrap();
+        until("the shell ignores USR1", || process.ignores_signal(rustix::process::Signal::USR1.as_raw()));
+        assert!(!process.ignores_signal(rustix::process::Signal::USR2.as_raw()));
+        assert_eq!(process.command_line(), ["sh", "-c", script]);
+        assert_eq!(process.working_directory(), Some("/".into()));
+        assert_eq!(process.stat().unwrap().parent, std::process::id());
+        assert!(process.resident_bytes().unwrap() > 4096);
+        child.kill().unwrap();
+        until("the zombie counts as ended", || process.stat().is_none());
+        child.wait().unwrap();
+    }
+}
