@@ -6,9 +6,14 @@
 
 use std::collections::{HashMap, HashSet};
 use std::io::{self, Read as _};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use netlink_packet_sock_diag::SockDiagMessage;
+use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6, AF_NETLINK, IPPROTO_TCP};
+use netlink_packet_sock_diag::inet::nlas::Nla;
+use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags};
 use rustix::time::{ClockId, clock_gettime};
 use socket2::{Domain, Protocol, Socket, Type};
 use tracing::warn;
@@ -83,20 +88,8 @@ fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-const AF_NETLINK: i32 = 16;
-const AF_INET: u8 = 2;
-const AF_INET6: u8 = 10;
+/// The netlink protocol of sock_diag(7), from `linux/netlink.h`.
 const NETLINK_SOCK_DIAG: i32 = 4;
-/// Types of netlink messages: an error, the end of the list, and a socket.
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
-/// Length of the header of a netlink message.
-const HEADER_BYTES: usize = 16;
-/// Length of `struct inet_diag_msg`, which attributes follow.
-const SOCKET_BYTES: usize = 72;
-/// The attribute that holds a `struct tcp_info`. The request asks for it.
-const INET_DIAG_INFO: u16 = 2;
 /// The kernel sends at most this much at once.
 const ANSWER_BYTES_MAX: usize = 32 * 1024;
 
@@ -110,8 +103,8 @@ fn ask(addresses: &HashSet<SocketAddr>, now: Instant) -> io::Result<HashMap<Sock
         [(AF_INET, addresses.iter().any(SocketAddr::is_ipv4)), (AF_INET6, addresses.iter().any(SocketAddr::is_ipv6))]
     {
         if is_needed {
-            list(&request(family, Side::Remote, port), |body| {
-                let connection = Connection::read(body).filter(|connection| addresses.contains(&connection.to));
+            list(&request(family, Side::Remote, port), |socket| {
+                let connection = Connection::read(socket).filter(|connection| addresses.contains(&connection.to));
                 if let Some(connection) = connection {
                     connection.add_to(traffic.entry(connection.to).or_default(), now);
                 }
@@ -123,21 +116,22 @@ fn ask(addresses: &HashSet<SocketAddr>, now: Instant) -> io::Result<HashMap<Sock
 
 /// Calls `found` for each client that uses a TCP port of this machine, or has used it within the last minute, with the address
 /// of the client and the own one.
+///
+/// # Errors
+/// If the kernel refuses the request, for example without the module `tcp_diag`.
 pub fn clients(port: u16, mut found: impl FnMut(SocketAddr, SocketAddr)) -> io::Result<()> {
     for family in [AF_INET, AF_INET6] {
-        let read = |body: &[u8]| Some((address(body, Side::Remote)?, address(body, Side::Own)?));
-        list(&request(family, Side::Own, port), |body| {
-            if let Some((client, own)) = read(body) {
-                found(client, own);
-            }
+        list(&request(family, Side::Own, port), |socket| {
+            found(address(socket, Side::Remote), address(socket, Side::Own));
         })?;
     }
     Ok(())
 }
 
 /// Sends a request, and calls `found` for each socket in the answer.
-fn list(request: &[u8], mut found: impl FnMut(&[u8])) -> io::Result<()> {
-    let socket = Socket::new(Domain::from(AF_NETLINK), Type::DGRAM, Some(Protocol::from(NETLINK_SOCK_DIAG)))?;
+fn list(request: &[u8], mut found: impl FnMut(&InetResponse)) -> io::Result<()> {
+    let socket =
+        Socket::new(Domain::from(i32::from(AF_NETLINK)), Type::DGRAM, Some(Protocol::from(NETLINK_SOCK_DIAG)))?;
     // The kernel answers before `send` and `read` return.
     socket.set_nonblocking(true)?;
     socket.send(request)?;
@@ -145,14 +139,13 @@ fn list(request: &[u8], mut found: impl FnMut(&[u8])) -> io::Result<()> {
     loop {
         let length = (&socket).read(&mut buffer)?;
         let mut rest = buffer.get(..length).unwrap_or_default();
-        while let Some((kind, body, next)) = split_message(rest) {
-            match kind {
-                NLMSG_DONE => return Ok(()),
-                NLMSG_ERROR => {
-                    let code = u32_at(body, 0).unwrap_or_default().cast_signed();
-                    return Err(io::Error::from_raw_os_error(code.saturating_neg()));
-                }
-                _ => found(body),
+        while !rest.is_empty() {
+            let (payload, next) = split_message(rest)?;
+            match payload {
+                NetlinkPayload::Done(_) => return Ok(()),
+                NetlinkPayload::Error(error) => return Err(error.to_io()),
+                NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(response)) => found(&response),
+                _ => {}
             }
             rest = next;
         }
@@ -166,50 +159,47 @@ enum Side {
     Remote,
 }
 
-/// Returns the request for all TCP connections with this port: a netlink header and `struct inet_diag_req_v2`. With the own
-/// port, it includes connections that have ended a moment ago.
+/// Returns the request for all TCP connections with this port, or with any port for 0. With the own port, it includes
+/// connections that have ended a moment ago.
 fn request(family: u8, side: Side, port: u16) -> Vec<u8> {
-    const REQUEST_AND_DUMP: u16 = 0x301;
-    const TCP: u8 = 6;
-    const ESTABLISHED: u32 = 1 << 1;
-    /// FIN_WAIT1, FIN_WAIT2, TIME_WAIT, CLOSE_WAIT, LAST_ACK and CLOSING.
-    const ENDED: u32 = 1 << 4 | 1 << 5 | 1 << 6 | 1 << 8 | 1 << 9 | 1 << 11;
-    const LENGTH: usize = HEADER_BYTES + 56;
-    let mut bytes = (LENGTH as u32).to_ne_bytes().to_vec();
-    bytes.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-    bytes.extend(REQUEST_AND_DUMP.to_ne_bytes());
-    bytes.extend([0; 8]);
-    let (info, states, ports) = match side {
-        Side::Own => (0, ESTABLISHED | ENDED, [port, 0]),
-        Side::Remote => (1 << (INET_DIAG_INFO - 1), ESTABLISHED, [0, port]),
+    let ended = StateFlags::FIN_WAIT1
+        | StateFlags::FIN_WAIT2
+        | StateFlags::TIME_WAIT
+        | StateFlags::CLOSE_WAIT
+        | StateFlags::LAST_ACK
+        | StateFlags::CLOSING;
+    // The addresses are all zeros, which is the same for both families.
+    let any = SocketId::new_v4();
+    let (extensions, states, socket_id) = match side {
+        Side::Own => (ExtensionFlags::empty(), StateFlags::ESTABLISHED | ended, SocketId { source_port: port, ..any }),
+        Side::Remote => (ExtensionFlags::INFO, StateFlags::ESTABLISHED, SocketId { destination_port: port, ..any }),
     };
-    bytes.extend([family, TCP, info, 0]);
-    bytes.extend(states.to_ne_bytes());
-    // 0 stands for any port.
-    bytes.extend(ports.map(u16::to_be_bytes).as_flattened());
-    bytes.resize(LENGTH, 0);
+    let request = InetRequest { family, protocol: IPPROTO_TCP, extensions, states, socket_id };
+    let mut message = NetlinkMessage::from(SockDiagMessage::InetRequest(request));
+    message.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
+    message.finalize();
+    let mut bytes = vec![0; message.buffer_len()];
+    message.serialize(&mut bytes);
     bytes
 }
 
-/// Reads one end of a connection from a `struct inet_diag_msg`.
-fn address(bytes: &[u8], side: Side) -> Option<SocketAddr> {
-    let (port_at, ip_at) = match side {
-        Side::Own => (4, 8),
-        Side::Remote => (6, 24),
-    };
-    let port = u16::from_be_bytes(bytes.get(port_at..port_at + 2)?.try_into().ok()?);
-    let ip: IpAddr = match *bytes.first()? {
-        AF_INET => <[u8; 4]>::try_from(bytes.get(ip_at..ip_at + 4)?).ok()?.into(),
-        _ => <[u8; 16]>::try_from(bytes.get(ip_at..ip_at + 16)?).ok()?.into(),
-    };
-    Some(canonical(SocketAddr::new(ip, port)))
+/// Returns one end of a connection.
+fn address(socket: &InetResponse, side: Side) -> SocketAddr {
+    let id = &socket.header.socket_id;
+    canonical(match side {
+        Side::Own => SocketAddr::new(id.source_address, id.source_port),
+        Side::Remote => SocketAddr::new(id.destination_address, id.destination_port),
+    })
 }
 
-/// Splits the first netlink message off: its type, its body, and the bytes after it.
-fn split_message(bytes: &[u8]) -> Option<(u16, &[u8], &[u8])> {
-    let length = u32_at(bytes, 0)? as usize;
-    let body = bytes.get(HEADER_BYTES..length)?;
-    Some((u16_at(bytes, 4)?, body, bytes.get(length.next_multiple_of(4)..).unwrap_or_default()))
+/// Parses the first netlink message. Also returns the bytes after it.
+///
+/// # Errors
+/// If the message is damaged, or has the shorter `struct tcp_info` of a kernel before Linux 5.4.
+fn split_message(bytes: &[u8]) -> io::Result<(NetlinkPayload<SockDiagMessage>, &[u8])> {
+    let message = NetlinkMessage::deserialize(bytes).map_err(|error| io::Error::other(error.to_string()))?;
+    let length = (message.header.length as usize).next_multiple_of(4);
+    Ok((message.payload, bytes.get(length..).unwrap_or_default()))
 }
 
 /// A TCP connection.
@@ -223,21 +213,18 @@ struct Connection {
 }
 
 impl Connection {
-    /// Reads a `struct inet_diag_msg` and the `struct tcp_info` behind it.
-    fn read(bytes: &[u8]) -> Option<Self> {
-        let to = address(bytes, Side::Remote)?;
-        let mut attributes = bytes.get(SOCKET_BYTES..)?;
-        let info = loop {
-            let length = usize::from(u16_at(attributes, 0)?);
-            let value = attributes.get(4..length)?;
-            if u16_at(attributes, 2)? == INET_DIAG_INFO {
-                break value;
-            }
-            attributes = attributes.get(length.next_multiple_of(4)..)?;
-        };
-        let time = |at| Some(Duration::from_millis(u32_at(info, at)?.into()));
-        let received_bytes = u64::from_ne_bytes(info.get(128..136)?.try_into().ok()?);
-        Some(Self { to, sent: time(44)?, received: time(52)?, has_received: received_bytes > 0 })
+    /// Reads a socket of an answer. Returns `None` if it has no `struct tcp_info`.
+    fn read(socket: &InetResponse) -> Option<Self> {
+        let info = socket.nlas.iter().find_map(|attribute| match attribute {
+            Nla::TcpInfo(info) => Some(info),
+            _ => None,
+        })?;
+        Some(Self {
+            to: address(socket, Side::Remote),
+            sent: Duration::from_millis(info.last_data_sent.into()),
+            received: Duration::from_millis(info.last_data_recv.into()),
+            has_received: info.bytes_received > 0,
+        })
     }
 
     /// Whether the last data has no answer. A new connection without any data also waits: some servers speak first.
@@ -254,14 +241,6 @@ impl Connection {
             traffic.oldest_wait = Some(traffic.oldest_wait.map_or(sent, |oldest| oldest.min(sent)));
         }
     }
-}
-
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_ne_bytes(bytes.get(at..at + 2)?.try_into().ok()?))
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_ne_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }
 
 #[cfg(test)]
@@ -328,12 +307,11 @@ mod tests {
     }
 
     #[test]
-    fn damaged_messages_are_ignored() {
+    fn damaged_messages_are_refused() {
         let full = request(AF_INET, Side::Remote, 80);
         for length in 0..full.len() {
-            assert_eq!(split_message(&full[..length]), None);
-            assert_eq!(Connection::read(&full[..length]), None);
+            assert!(split_message(&full[..length]).is_err());
         }
-        assert_eq!(Connection::read(&[0; 400]), None);
+        assert!(split_message(&[0; 400]).is_err());
     }
 }

@@ -1,8 +1,12 @@
-//! Finds users and groups of this machine in `/etc/passwd` and `/etc/group`. Users of a directory service are not found.
+//! Finds users and groups through the C library. With musl, as in the static release, users of a directory service such as
+//! LDAP are found only if nscd runs.
 
+use std::ffi::CString;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::Path;
+
+use nix::unistd::{self, Gid, Group};
 
 /// The group whose members may use the admin socket and read the cluster key. The service's user belongs to it.
 pub const GROUP: &str = "scrimp";
@@ -19,27 +23,21 @@ pub struct User {
 /// Returns a user, or `None` if it does not exist.
 #[must_use]
 pub fn user(name: &str) -> Option<User> {
-    let line = entry("/etc/passwd", name)?;
-    let mut ids = line.split(':').skip(2).map_while(|id| id.parse().ok());
-    Some(User { id: ids.next()?, group: ids.next()? })
+    let user = unistd::User::from_name(name).ok()??;
+    Some(User { id: user.uid.as_raw(), group: user.gid.as_raw() })
 }
 
 /// Returns the id of a group, or `None` if it does not exist.
 #[must_use]
 pub fn group(name: &str) -> Option<u32> {
-    entry("/etc/group", name)?.split(':').nth(2)?.parse().ok()
+    Some(Group::from_name(name).ok()??.gid.as_raw())
 }
 
-/// Returns the ids of the groups that list this user as a member.
+/// Returns the ids of all groups of a user, including the primary one. The list is empty if the user does not exist.
 #[must_use]
-pub fn groups_of(user: &str) -> Vec<u32> {
-    let text = fs::read_to_string("/etc/group").unwrap_or_default();
-    let id = |line: &str| {
-        let mut fields = line.split(':').skip(2);
-        let id = fields.next()?.parse().ok()?;
-        fields.next()?.split(',').any(|member| member == user).then_some(id)
-    };
-    text.lines().filter_map(id).collect()
+pub fn groups_of(name: &str) -> Vec<u32> {
+    let list = || unistd::getgrouplist(&CString::new(name).ok()?, Gid::from_raw(user(name)?.group)).ok();
+    list().into_iter().flatten().map(Gid::as_raw).collect()
 }
 
 /// Gives a file to the group `scrimp`, with these permissions. Does nothing if the group does not exist or this process may
@@ -48,12 +46,6 @@ pub fn share_with_group(path: &Path, mode: u32) {
     if group(GROUP).is_some_and(|group| chown(path, None, Some(group)).is_ok()) {
         let _ = fs::set_permissions(path, Permissions::from_mode(mode));
     }
-}
-
-/// Returns the line of a file that begins with `name:`.
-fn entry(file: &str, name: &str) -> Option<String> {
-    let text = fs::read_to_string(file).ok()?;
-    text.lines().find(|line| line.split(':').next() == Some(name)).map(str::to_owned)
 }
 
 #[cfg(test)]
@@ -65,5 +57,6 @@ mod tests {
         assert_eq!(user("root"), Some(User { id: 0, group: 0 }));
         assert_eq!(group("root"), Some(0));
         assert_eq!((user("no-such-user"), group("")), (None, None));
+        assert!(groups_of("root").contains(&0) && groups_of("no-such-user").is_empty());
     }
 }
