@@ -222,7 +222,7 @@ fn receive(from: &UnixStream) -> io::Result<(u8, Vec<OwnedFd>)> {
 }
 
 /// Held by tests that use the inherited sockets, which all threads share. A running proxy takes the unused ones.
-#[cfg(feature = "testing")]
+#[cfg(any(test, feature = "testing"))]
 pub static TEST_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 #[cfg(test)]
