@@ -1,27 +1,22 @@
-//! Sends requests to the authority, through the HTTP client that the S3 seed store uses too.
+//! Sends ACME requests to the CA.
 
 use std::fmt;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use aws_sdk_s3::primitives::SdkBody;
-use aws_smithy_http_client::Connector;
-use aws_smithy_http_client::tls::Provider;
-use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
-use aws_smithy_runtime_api::client::http::HttpConnector as _;
 use bytes::Bytes;
-use http::header::{DATE, HeaderMap, RETRY_AFTER, USER_AGENT};
+use http::header::{DATE, HeaderMap, RETRY_AFTER};
 use http::{Request, Response, StatusCode};
-use http_body_util::{BodyExt as _, Full, Limited};
+use http_body_util::{BodyExt as _, Full};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
+use scrimp_sys::http_client::{self, Route};
 use scrimp_sys::time::parse_http_date;
-use tokio::time::timeout;
+use scrimp_sys::tls_client::Trust;
 
 use super::clock::{Heard, LastHeard};
 
 /// Timeout for one request.
-const REQUEST_LIMIT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a response. Certificate chains have a few KiB.
 const BODY_BYTES_MAX: usize = 256 * 1024;
 /// Longest pause that the authority can ask for.
@@ -32,21 +27,20 @@ const BAD_NONCE: &str = "urn:ietf:params:acme:error:badNonce";
 /// An HTTP client for one authority.
 #[derive(Debug, Clone)]
 pub(super) struct Client {
-    connector: Arc<Connector>,
+    http: http_client::Client,
     heard: LastHeard,
 }
 
 impl Client {
-    /// Creates a client. It loads the authorities that this machine trusts. `heard` takes the date of each response.
+    /// Creates a client. It loads the CAs that this machine trusts. `heard` takes the date of each response.
     pub(super) fn new(heard: LastHeard) -> Self {
-        let provider = Provider::Rustls(CryptoMode::AwsLc);
-        Self { connector: Arc::new(Connector::builder().tls_provider(provider).build()), heard }
+        Self { http: http_client::Client::new(&Route::Environment, &Trust::system(), Some(REQUEST_TIMEOUT)), heard }
     }
 
     /// Reads a JSON document that needs no signature. Returns `None` if that fails.
     pub(super) async fn get(&self, url: &str) -> Option<serde_json::Value> {
-        let request = Request::get(url).header(USER_AGENT, "scrimp").body(BodyWrapper::default()).ok()?;
-        let response = timeout(REQUEST_LIMIT, self.exchange(request)).await.ok()?.ok()?;
+        let request = Request::get(url).body(BodyWrapper::default()).ok()?;
+        let response = self.exchange(request).await.ok()?;
         response.status().is_success().then(|| serde_json::from_slice(response.body()).ok())?
     }
 
@@ -56,11 +50,10 @@ impl Client {
     ) -> Result<Response<Bytes>, Box<dyn std::error::Error + Send + Sync>> {
         let (parts, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
-        let request = Request::from_parts(parts, SdkBody::from(body.to_vec()));
-        let response = self.connector.call(request.try_into()?).await?.try_into_http1x()?;
+        let response = self.http.send(&Request::from_parts(parts, body)).await?;
         self.heard.send_replace(Some(heard(response.headers())));
         let (parts, body) = response.into_parts();
-        Ok(Response::from_parts(parts, Limited::new(body, BODY_BYTES_MAX).collect().await?.to_bytes()))
+        Ok(Response::from_parts(parts, body.read(BODY_BYTES_MAX).await?))
     }
 }
 
@@ -104,11 +97,7 @@ impl HttpClient for Client {
         request: Request<BodyWrapper<Bytes>>,
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
         let client = self.clone();
-        Box::pin(async move {
-            let response = timeout(REQUEST_LIMIT, client.exchange(request));
-            let response = response.await.unwrap_or_else(|_| Err("no answer within 30 s".into()));
-            check(response.map_err(Error::Other)?)
-        })
+        Box::pin(async move { check(client.exchange(request).await.map_err(Error::Other)?) })
     }
 }
 

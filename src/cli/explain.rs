@@ -1,9 +1,9 @@
 //! The commands `explain` and `events`.
 
-use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use scrimp_admin::view::{ExplainView, MembersView};
 use scrimp_config::args;
 use scrimp_model::member::Role;
@@ -41,13 +41,8 @@ pub(super) async fn explain_url(node: &Client, url: &str) -> Result<ExplainView,
 
 /// Escapes a text for the query of a URL.
 fn encode(text: &str) -> String {
-    text.bytes().fold(String::new(), |mut all, byte| {
-        let _ = match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'.' | b'-' | b'_' => write!(all, "{}", char::from(byte)),
-            other => write!(all, "%{other:02X}"),
-        };
-        all
-    })
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
 
 /// Says whether the DNS leads to a balancer of this cluster. Returns `None` if the URL has an address.

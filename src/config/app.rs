@@ -33,7 +33,7 @@ pub struct AppConfig {
     /// The time between two health checks while the application is healthy.
     pub health_interval: Duration,
     /// The lists of its backends, if they run no scrimp. Only balancers use them.
-    pub backends: Vec<scrimp_discovery::Place>,
+    pub backends: Vec<scrimp_discovery::Source>,
 }
 
 /// An application and the place in the configuration that defines it.
@@ -56,7 +56,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
     let listen = section.take_or("listen", None, |node| value::port(node).map(Some));
     let domains = section.take_list("domains", value::word::<DomainPattern>).unwrap_or_default();
     let path = section.take_or("path", PathPrefix::root(), value::word);
-    let backends = section.take_list("backends", value::word::<scrimp_discovery::Place>).unwrap_or_default();
+    let backends = section.take_list("backends", value::word::<scrimp_discovery::Source>).unwrap_or_default();
     let weight = section.take_or("weight", Weight::default(), weight);
     let policy = section.take_or("policy", None, |node| policy(node).map(Some));
     let proxy_protocol = section.take_or("proxy-protocol", None, |node| {

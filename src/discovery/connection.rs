@@ -1,68 +1,30 @@
-//! Connections to directories and container engines.
+//! Connections to registries and container engines.
 
-use std::fmt;
-use std::sync::Arc;
-
-use bytes::Bytes;
-use http::header::{CONNECTION, USER_AGENT};
-use http::{Response, StatusCode, request};
-use http_body_util::Full;
-use rustls_pki_types::ServerName;
-use scrimp_sys::http_client;
-use scrimp_sys::http_client::Body;
+use http::{Response, StatusCode};
+use scrimp_sys::http_client::{Body, ExchangeError};
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use super::TOO_LONG;
-use super::source::BYTES_MAX;
+use super::provider::BYTES_MAX;
 
-/// Maximum size of an answer. It has more than the list itself: some directories describe each backend with 2 KiB.
+/// Maximum size of an answer. It has more than the list itself: some registries describe each backend with 2 KiB.
 pub(super) const ANSWER_BYTES_MAX: usize = 4 * BYTES_MAX;
 /// Maximum size of the body of an error.
 const ERROR_BYTES_MAX: usize = 16 * 1024;
 /// Maximum length of a server's error in a message.
 const ERROR_CHARS_MAX: usize = 200;
 
-/// A connection to a directory.
+/// A connection to a registry.
 pub(super) type Connection = Box<dyn Stream>;
 
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// Connects to a server, with TLS if there is a connector. An IPv6 address may be in brackets.
-pub(super) async fn connect(host: &str, port: u16, tls: Option<&TlsConnector>) -> Result<Connection, String> {
-    let host = host.trim_matches(['[', ']']);
-    let tcp = TcpStream::connect((host, port)).await.map_err(|error| format!("cannot connect: {error}"))?;
-    let Some(tls) = tls else { return Ok(Box::new(tcp)) };
-    let failed = |error: &dyn fmt::Display| format!("cannot connect with TLS: {error}");
-    let name = ServerName::try_from(host.to_owned()).map_err(|error| failed(&error))?;
-    Ok(Box::new(tls.connect(name, tcp).await.map_err(|error| failed(&error))?))
-}
-
-/// Returns a connector that trusts these authorities.
-pub(super) fn tls_connector(authorities: RootCertStore) -> Result<TlsConnector, String> {
-    let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?
-        .with_root_certificates(authorities)
-        .with_no_client_auth();
-    Ok(TlsConnector::from(Arc::new(config)))
-}
-
-/// Sends an HTTP request, which needs a `Host` header. See [`Directory::exchange`](crate::registry::Directory::exchange).
-pub(super) async fn send(
-    connection: Connection,
-    request: request::Builder,
-    body: Bytes,
-) -> Result<Response<Body>, String> {
-    let request = request.header(USER_AGENT, "scrimp").header(CONNECTION, "close").body(Full::new(body));
-    let request = request.map_err(|error| format!("the request is not valid: {error}"))?;
-    let response = http_client::send(connection, request).await.map_err(|error| error.to_string())?;
+/// Returns a response with status 200. For any other status, the error has the server's explanation.
+pub(super) async fn require_ok(response: Result<Response<Body>, ExchangeError>) -> Result<Response<Body>, String> {
+    let response = response.map_err(|error| error.to_string())?;
     let status = response.status();
     if status == StatusCode::OK {
         return Ok(response);

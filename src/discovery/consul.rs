@@ -1,32 +1,33 @@
 //! A list in Consul: the instances of a service whose health checks pass.
 
-use http::Response;
 use http::header::HeaderMap;
+use http::{Method, Response};
 use scrimp_sys::http_client::Body;
 
 use super::answers;
 use super::connection::read_json;
-use super::source::{Listing, Source, Work};
-use crate::registry::Directory;
+use super::provider::{Listing, Provider, Work};
+use crate::registry_client::RegistryClient;
 
 /// The header with the version of an answer.
 const INDEX: &str = "x-consul-index";
 
 pub(super) struct Consul {
-    directory: Directory,
+    client: RegistryClient,
     /// The version of the last answer.
     index: u64,
 }
 
 impl Consul {
-    pub(super) fn new(directory: Directory) -> Self {
-        Self { directory, index: 0 }
+    pub(super) fn new(client: RegistryClient) -> Self {
+        Self { client, index: 0 }
     }
 
-    async fn ask(&self, more: &str) -> Result<Response<Body>, String> {
-        let token = self.directory.secret().await?;
+    async fn ask(&mut self, more: &str) -> Result<Response<Body>, String> {
+        let token = self.client.secret().await?;
         let headers: Vec<_> = token.iter().map(|token| ("x-consul-token", token.as_str())).collect();
-        self.directory.get(&format!("/v1/health/service/{}?passing{more}", self.directory.key), &headers).await
+        let path = format!("/v1/health/service/{}?passing{more}", self.client.registry.key);
+        self.client.request(Method::GET, &path, &headers, String::new()).await
     }
 
     async fn text(&mut self) -> Result<String, String> {
@@ -36,7 +37,7 @@ impl Consul {
     }
 }
 
-impl Source for Consul {
+impl Provider for Consul {
     fn read(&mut self) -> Work<'_, Listing> {
         Box::pin(async { self.text().await.map(Into::into) })
     }

@@ -1,20 +1,20 @@
 //! Containers of Docker or Podman that have the label `scrimp.app`.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::{Duration, Instant, SystemTime};
 
+use bytes::Bytes;
 use http::Request;
-use http::header::HOST;
 use scrimp_model::app::Transport;
 use scrimp_model::name::Port;
-use scrimp_sys::http_client::Body;
+use scrimp_sys::http_client::{Body, Client, ExchangeError, Route};
+use scrimp_sys::tls_client::Trust;
 use serde_json::Value;
-use tokio::net::UnixStream;
 
 use super::connection::{self, ANSWER_BYTES_MAX};
-use super::source::{Listing, READ_INTERVAL, Source, Work};
+use super::provider::{Listing, Provider, READ_INTERVAL, Work};
 
 /// The label whose value describes the applications of a container.
 const LABEL: &str = "scrimp.app";
@@ -68,6 +68,7 @@ impl fmt::Display for Engine {
 /// Reads the containers of an engine. The text of a listing is the answer itself, for [`Container::read_all`].
 pub(super) struct Docker {
     engine: Engine,
+    client: Client,
     /// The events since the last read.
     events: Option<Body>,
     /// When the last event arrived.
@@ -76,25 +77,28 @@ pub(super) struct Docker {
 
 impl Docker {
     pub(super) fn new(engine: Engine) -> Self {
-        Self { engine, events: None, event_at: None }
+        let client = Client::new(&Route::Socket(engine.socket.clone()), &Trust::default(), None);
+        Self { engine, client, events: None, event_at: None }
     }
 
-    async fn get(socket: &Path, path: &str) -> Result<Body, String> {
-        let stream = UnixStream::connect(socket).await;
-        let stream = stream.map_err(|error| format!("cannot connect to {}: {error}", socket.display()))?;
-        let response = connection::send(Box::new(stream), Request::get(path).header(HOST, "docker"), "".into()).await?;
-        Ok(response.into_body())
+    async fn get(&self, path: &str) -> Result<Body, String> {
+        let request = Request::get(format!("http://docker{path}")).body(Bytes::new());
+        let response = self.client.send_idempotent(&request.map_err(|error| error.to_string())?).await;
+        if let Err(ExchangeError::Connect(cause)) = &response {
+            return Err(format!("cannot connect to {}: {cause}", self.engine.socket.display()));
+        }
+        Ok(connection::require_ok(response).await?.into_body())
     }
 
     async fn text(&mut self) -> Result<String, String> {
         // Ask for the events first, so that no change between both is missed.
-        self.events = Some(Self::get(&self.engine.socket, EVENTS).await?);
-        let answer = Self::get(&self.engine.socket, CONTAINERS).await?.read(ANSWER_BYTES_MAX).await;
+        self.events = Some(self.get(EVENTS).await?);
+        let answer = self.get(CONTAINERS).await?.read(ANSWER_BYTES_MAX).await;
         Ok(String::from_utf8_lossy(&answer.map_err(|error| error.to_string())?).into_owned())
     }
 }
 
-impl Source for Docker {
+impl Provider for Docker {
     fn read(&mut self) -> Work<'_, Listing> {
         // The engine knows when all containers are gone.
         Box::pin(async { Ok(Listing { text: self.text().await?, is_authoritative: true }) })
@@ -133,7 +137,7 @@ pub struct Container {
     pub name: String,
     /// The value of the label: the applications, as `--app` describes them, with white space between them.
     pub apps: String,
-    /// Whether its own health check, if it has one, says that it is well.
+    /// Whether its own health check, if it has one, passes.
     pub is_healthy: bool,
     /// Whether it has no network of its own, so that its ports are those of this machine.
     has_host_network: bool,

@@ -2,19 +2,18 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use http::header::AUTHORIZATION;
-use http::{Request, Response};
+use http::{Method, Response};
 use scrimp_sys::http_client::Body;
 use serde_json::{Value, json};
 
 use super::answers;
 use super::connection::read_json;
-use super::source::{Listing, Source, Work};
-use crate::registry::Directory;
+use super::provider::{Listing, Provider, Work};
+use crate::registry_client::RegistryClient;
 
 pub(super) struct Etcd {
-    directory: Directory,
+    client: RegistryClient,
     /// The revision that the last read has shown.
     revision: u64,
     /// The token of the last login. Empty without a password.
@@ -22,38 +21,40 @@ pub(super) struct Etcd {
 }
 
 impl Etcd {
-    pub(super) fn new(directory: Directory) -> Self {
-        Self { directory, revision: 0, token: String::new() }
+    pub(super) fn new(client: RegistryClient) -> Self {
+        Self { client, revision: 0, token: String::new() }
     }
 
-    async fn post(&self, path: &str, body: &Value) -> Result<Response<Body>, String> {
+    async fn post(&mut self, path: &str, body: &Value) -> Result<Response<Body>, String> {
         // With this header, a member that has lost the others answers with an error.
         let mut headers = vec![("grpc-metadata-hasleader", "true")];
         if !self.token.is_empty() {
             headers.push((AUTHORIZATION.as_str(), self.token.as_str()));
         }
-        self.directory.exchange(Request::post(path), &headers, Bytes::from(body.to_string())).await
+        self.client.request(Method::POST, path, &headers, body.to_string()).await
     }
 
     async fn log_in(&mut self) -> Result<(), String> {
-        let Some(password) = self.directory.secret().await? else { return Ok(()) };
+        let Some(password) = self.client.secret().await? else { return Ok(()) };
         self.token.clear();
-        let login = json!({ "name": self.directory.user, "password": password });
+        let login = json!({ "name": self.client.registry.user, "password": password });
         let answer = read_json(self.post("/v3/auth/authenticate", &login).await?).await?;
         answer["token"].as_str().ok_or("the answer to the login has no token")?.clone_into(&mut self.token);
         Ok(())
     }
 
     async fn text(&mut self) -> Result<String, String> {
+        self.client.begin_read();
         self.log_in().await?;
-        let answer = read_json(self.post("/v3/kv/range", &keys(&self.directory.key)).await?).await?;
+        let answer = read_json(self.post("/v3/kv/range", &keys(&self.client.registry.key)).await?).await?;
         let (list, revision) = answers::of_etcd(&answer)?;
         self.revision = revision;
+        self.client.end_read();
         Ok(list)
     }
 
-    async fn wait(&self) -> Result<(), String> {
-        let mut create = keys(&self.directory.key);
+    async fn wait(&mut self) -> Result<(), String> {
+        let mut create = keys(&self.client.registry.key);
         create["start_revision"] = (self.revision + 1).to_string().into();
         let mut body = self.post("/v3/watch", &json!({ "create_request": create })).await?.into_body();
         // The first line confirms the watch. Each further one is a change, or says that the watch has ended.
@@ -70,7 +71,7 @@ impl Etcd {
     }
 }
 
-impl Source for Etcd {
+impl Provider for Etcd {
     fn read(&mut self) -> Work<'_, Listing> {
         Box::pin(async { self.text().await.map(Into::into) })
     }

@@ -10,7 +10,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::time::sleep;
 
 use super::TOO_LONG;
-use super::source::{BYTES_MAX, Listing, Source, Work};
+use super::provider::{BYTES_MAX, Listing, Provider, Work};
 
 /// Time between two looks at a file.
 const LOOK: Duration = Duration::from_millis(200);
@@ -52,7 +52,7 @@ impl File {
     }
 }
 
-impl Source for File {
+impl Provider for File {
     fn read(&mut self) -> Work<'_, Listing> {
         Box::pin(async { self.text().await.map(Into::into).map_err(|error| format!("cannot read it: {error}")) })
     }

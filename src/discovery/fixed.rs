@@ -1,10 +1,10 @@
 //! A list of one backend in the configuration itself.
 
-use super::source::{Listing, Source, Work};
+use super::provider::{Listing, Provider, Work};
 
 pub(super) struct Fixed(pub(super) String);
 
-impl Source for Fixed {
+impl Provider for Fixed {
     fn read(&mut self) -> Work<'_, Listing> {
         Box::pin(async { Ok(self.0.clone().into()) })
     }

@@ -1,33 +1,33 @@
 //! A list in Kubernetes: the ready endpoints of a service.
 
-use http::Response;
 use http::header::AUTHORIZATION;
+use http::{Method, Response};
 use scrimp_sys::http_client::Body;
 
 use super::answers;
 use super::connection::read_json;
-use super::source::{Listing, Source, Work};
-use crate::registry::Directory;
+use super::provider::{Listing, Provider, Work};
+use crate::registry_client::RegistryClient;
 
 pub(super) struct Kubernetes {
-    directory: Directory,
+    client: RegistryClient,
     /// The version of the last list.
     version: String,
 }
 
 impl Kubernetes {
-    pub(super) fn new(directory: Directory) -> Self {
-        Self { directory, version: String::new() }
+    pub(super) fn new(client: RegistryClient) -> Self {
+        Self { client, version: String::new() }
     }
 
-    async fn ask(&self, more: &str) -> Result<Response<Body>, String> {
-        let (namespace, service) = self.directory.key.split_once('/').unwrap_or_default();
+    async fn ask(&mut self, more: &str) -> Result<Response<Body>, String> {
+        let (namespace, service) = self.client.registry.key.split_once('/').unwrap_or_default();
         let slices = format!("/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices");
         let path = format!("{slices}?labelSelector=kubernetes.io%2Fservice-name%3D{service}{more}");
         // Kubernetes replaces the token in the file every hour.
-        let token = self.directory.secret().await?.map(|token| format!("Bearer {token}"));
+        let token = self.client.secret().await?.map(|token| format!("Bearer {token}"));
         let headers: Vec<_> = token.iter().map(|token| (AUTHORIZATION.as_str(), token.as_str())).collect();
-        self.directory.get(&path, &headers).await
+        self.client.request(Method::GET, &path, &headers, String::new()).await
     }
 
     async fn text(&mut self) -> Result<String, String> {
@@ -37,7 +37,7 @@ impl Kubernetes {
     }
 }
 
-impl Source for Kubernetes {
+impl Provider for Kubernetes {
     fn read(&mut self) -> Work<'_, Listing> {
         // Kubernetes knows when all pods are gone.
         Box::pin(async { Ok(Listing { text: self.text().await?, is_authoritative: true }) })

@@ -1,18 +1,18 @@
-//! Lists of backends that run no scrimp. A list is in the configuration, in a file, in the DNS, in a directory such as etcd,
-//! or at a web address, or it comes from standard input or a command.
+//! Service discovery for backends that run no scrimp. Their list comes from a source: the configuration, a file, the DNS, a
+//! service registry such as etcd, an HTTP URL, standard input or a command.
 //!
-//! [`follow`] reads one [`Place`] until it is told to stop, and publishes the newest [`Answer`]. The same rules hold for
-//! all places:
+//! [`follow`] reads one [`Source`] until it is told to stop, and publishes the newest [`Answer`]. The same rules hold for
+//! all sources:
 //!
-//! - If a place cannot be read, its last list stays in use, and it is tried again after 0.1 s, later every 30 s.
-//! - Wrong lines are left out and reported. A list with wrong lines only counts as a place that cannot be read.
-//! - The whole list is read each time: when the place says that it may have changed, and every 30 s anyway. Two reads are at
+//! - If a source cannot be read, its last list stays in use, and it is tried again after 0.1 s, later every 30 s.
+//! - Wrong lines are left out and reported. A list with wrong lines only counts as a source that cannot be read.
+//! - The whole list is read each time: when the source says that it may have changed, and every 30 s anyway. Two reads are at
 //!   least 0.1 s apart.
 //! - A read takes at most 5 s. A list has at most 1 MiB and 1,024 lines.
 //! - Host names in a list are resolved each time, and the list is then read every 5 s. A name that cannot be resolved keeps
 //!   its last addresses.
 //!
-//! Each kind of place has its own file, which implements [`source::Source`].
+//! Each kind of source has its own file, which implements [`provider::Provider`].
 
 mod answers;
 mod connection;
@@ -23,10 +23,11 @@ mod file;
 mod fixed;
 mod kubernetes;
 mod line;
-pub mod location;
 mod names;
+mod provider;
 mod redis;
 mod registry;
+mod registry_client;
 pub mod saved_lists;
 mod source;
 mod srv;
@@ -43,26 +44,26 @@ pub use docker::{Container, Containers, Engine};
 use line::List;
 pub use line::{Host, Line, LineError};
 use names::Names;
+use provider::{Listing, Provider};
 use scrimp_model::backoff::Backoff;
 use scrimp_sys::watch::Watched as _;
-use source::{Listing, Source};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 pub use web::WebAddress;
 
-pub use crate::location::{Place, PlaceError};
-pub use crate::registry::Directory;
+pub use crate::registry::Registry;
+pub use crate::source::{Source, SourceError};
 
 /// Shortest time between two reads.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Timeout of a read.
-const READ_LIMIT: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backoff after a failed read.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
-/// Shortest time until a retry that follows a change of a place that could not be read.
+/// Shortest time until a retry that follows a change of a source that could not be read.
 const RETRY_AFTER_CHANGE: Duration = Duration::from_secs(1);
-/// Time until the next read of a place that can be read but not watched.
+/// Time until the next read of a source that can be read but not watched.
 const UNWATCHED: Duration = Duration::from_secs(2);
 
 const TOO_LONG: &str = "the list has more than 1 MiB";
@@ -70,27 +71,27 @@ const EMPTY: &str = "the list is empty";
 const ANSWERING_STAY: &str = "the earlier backends stay in use while they answer";
 const LIST_STAYS: &str = "the last good list stays in use";
 
-/// The newest list of a place.
+/// The newest list of a source.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Answer {
     /// The backends of the last good list. If the newest list is empty, these are still the earlier ones.
     pub lines: Vec<Line>,
     /// Whether the newest list is empty. Backends that answer stay in use then, the others do not.
     pub is_empty: bool,
-    /// The problem of the place or of its newest list.
+    /// The problem of the source or of its newest list.
     pub problem: Option<String>,
     /// When the last good list was read. `None` before the first one.
     pub read_at: Option<SystemTime>,
 }
 
-/// The newest list of each place.
-pub type Answers = BTreeMap<Place, Arc<Answer>>;
+/// The newest list of each source.
+pub type Answers = BTreeMap<Source, Arc<Answer>>;
 
-/// Reads `place` until `stop`, and publishes each new answer. If `answers` has one already, its list stays in use until the
+/// Reads `source` until `stop`, and publishes each new answer. If `answers` has one already, its list stays in use until the
 /// first good read.
-pub async fn follow(place: Place, answers: watch::Sender<Answers>, stop: CancellationToken) {
-    let mut answer = answers.get().get(&place).map(|answer| Answer::clone(answer)).unwrap_or_default();
-    let (mut reader, mut names) = (Reader::new(place.open()), Names::default());
+pub async fn follow(source: Source, answers: watch::Sender<Answers>, stop: CancellationToken) {
+    let mut answer = answers.get().get(&source).map(|answer| Answer::clone(answer)).unwrap_or_default();
+    let (mut reader, mut names) = (Reader::new(source.open()), Names::default());
     let follow = async {
         loop {
             let read = reader.next().await;
@@ -100,7 +101,7 @@ pub async fn follow(place: Place, answers: watch::Sender<Answers>, stop: Cancell
                 Err(problem) => answer.fail(problem),
             }
             reader.interval = if names.is_empty() { Duration::MAX } else { names::INTERVAL };
-            answers.send_modify(|all| drop(all.insert(place.clone(), Arc::new(answer.clone()))));
+            answers.send_modify(|all| drop(all.insert(source.clone(), Arc::new(answer.clone()))));
         }
     };
     stop.run_until_cancelled(follow).await;
@@ -119,20 +120,20 @@ pub async fn follow_containers(engine: Engine, containers: watch::Sender<Contain
     }
 }
 
-/// Reads a source again and again.
+/// Reads a provider again and again.
 struct Reader {
-    source: Box<dyn Source>,
+    provider: Box<dyn Provider>,
     /// Whether the last read succeeded. `None` before the first one.
     is_read: Option<bool>,
     /// Time until the next retry.
     retry: Duration,
-    /// Longest time until the next read, if it is shorter than that of the source.
+    /// Longest time until the next read, if it is shorter than that of the provider.
     interval: Duration,
 }
 
 impl Reader {
-    fn new(source: Box<dyn Source>) -> Self {
-        Self { source, is_read: None, retry: BACKOFF.initial, interval: Duration::MAX }
+    fn new(provider: Box<dyn Provider>) -> Self {
+        Self { provider, is_read: None, retry: BACKOFF.initial, interval: Duration::MAX }
     }
 
     /// Waits until the list may have changed, and reads it. The first call does not wait.
@@ -142,36 +143,36 @@ impl Reader {
             Some(true) => self.wait_for_change().await,
             Some(false) => self.wait_for_retry().await,
         }
-        let read = timeout(READ_LIMIT, self.source.read()).await;
-        let read = read.unwrap_or_else(|_| Err(format!("no answer within {READ_LIMIT:?}")));
+        let read = timeout(READ_TIMEOUT, self.provider.read()).await;
+        let read = read.unwrap_or_else(|_| Err(format!("no answer within {READ_TIMEOUT:?}")));
         self.is_read = Some(read.is_ok());
         read
     }
 
-    /// Waits until a place that was read may have another list.
+    /// Waits until a source that was read may have another list.
     async fn wait_for_change(&mut self) {
         self.retry = BACKOFF.initial;
-        let until = Instant::now() + self.source.interval().min(self.interval);
+        let until = Instant::now() + self.provider.interval().min(self.interval);
         sleep(PAUSE).await;
-        if let Ok(Err(_)) = timeout_at(until, self.source.changed()).await {
+        if let Ok(Err(_)) = timeout_at(until, self.provider.changed()).await {
             sleep(UNWATCHED).await;
         }
     }
 
-    /// Waits until the next retry. If the place changes, the wait ends early.
+    /// Waits until the next retry. If the source changes, the wait ends early.
     async fn wait_for_retry(&mut self) {
         let retry = self.retry.mul_f64(0.5 + fastrand::f64() / 2.0);
         self.retry = BACKOFF.after(self.retry);
         let until = Instant::now() + retry;
         sleep(retry.min(RETRY_AFTER_CHANGE)).await;
-        if let Ok(Err(_)) = timeout_at(until, self.source.changed()).await {
+        if let Ok(Err(_)) = timeout_at(until, self.provider.changed()).await {
             sleep_until(until).await;
         }
     }
 }
 
 impl Answer {
-    /// Takes a list into use. If it is empty, the earlier backends stay, unless the place is authoritative.
+    /// Takes a list into use. If it is empty, the earlier backends stay, unless the source is authoritative.
     fn update(&mut self, list: List, is_authoritative: bool) {
         self.is_empty = list.lines.is_empty();
         if !self.is_empty || is_authoritative {
@@ -195,9 +196,9 @@ pub mod testing {
     use scrimp_model::name::Port;
 
     use super::line::List;
-    use super::{Container, answers, connection, redis, zookeeper};
+    use super::{Container, answers, connection, web, zookeeper};
 
-    /// Reads an answer of the directory that `kind` chooses, and then its list.
+    /// Reads an answer of the registry that `kind` chooses, and then its list.
     pub fn read_answer(kind: u8, bytes: &[u8]) {
         let json = || connection::parse_json(bytes);
         let list = match kind % 6 {
@@ -205,7 +206,7 @@ pub mod testing {
             1 => json().and_then(|answer| answers::of_consul(&answer)),
             2 => json().and_then(|answer| answers::of_kubernetes(&answer)).map(|(list, _)| list),
             3 => read_containers(&String::from_utf8_lossy(bytes)),
-            4 => read_replies(bytes),
+            4 => web::lines(&String::from_utf8_lossy(bytes)),
             _ => read_frames(bytes),
         };
         let _ = list.and_then(|list| List::read(&list));
@@ -217,16 +218,6 @@ pub mod testing {
             let _ = container.published_port(port, Transport::Http);
         }
         Ok(String::new())
-    }
-
-    fn read_replies(mut bytes: &[u8]) -> Result<String, String> {
-        let mut list = Vec::new();
-        while let Some((reply, length)) = redis::parse_reply(bytes)? {
-            assert!((1..=bytes.len()).contains(&length));
-            bytes = &bytes[length..];
-            list.extend(reply.unwrap_or_default());
-        }
-        Ok(list.join("\n"))
     }
 
     fn read_frames(mut bytes: &[u8]) -> Result<String, String> {

@@ -1,56 +1,81 @@
 //! A list in Redis: the members of a set.
 
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use super::connection::{Wire, printable};
-use super::source::{Listing, Source, Work};
-use crate::registry::Directory;
+use futures_util::{FutureExt as _, StreamExt as _};
+use redis::aio::{MultiplexedConnection, PubSub};
+use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisError};
+use tokio::io::{AsyncRead, ReadBuf, ReadHalf};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::TOO_LONG;
+use super::connection::{Connection, printable};
+use super::provider::{BYTES_MAX, Listing, Provider, Work};
+use crate::registry_client::RegistryClient;
 
 /// Time between two reads. Redis reports changes only if `notify-keyspace-events` is set, or if a client publishes them.
 const INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum size of a reply: the longest list, and 16 bytes of framing for each of its 1,024 lines.
+const REPLY_BYTES_MAX: usize = BYTES_MAX + 16 * 1024;
 
 pub(super) struct Redis {
-    directory: Directory,
+    client: RegistryClient,
     /// The connection for reads. `None` before the first one and after a failure.
-    reads: Option<Wire>,
+    reads: Option<Reads>,
     /// A connection that receives a message after a change. `None` if Redis does not allow that.
-    changes: Option<Wire>,
+    changes: Option<(PubSub, Budget)>,
+}
+
+struct Reads {
+    connection: MultiplexedConnection,
+    budget: Budget,
+    _driver: AbortOnDropHandle<()>,
 }
 
 impl Redis {
-    pub(super) fn new(directory: Directory) -> Self {
-        Self { directory, reads: None, changes: None }
+    pub(super) fn new(client: RegistryClient) -> Self {
+        Self { client, reads: None, changes: None }
     }
 
     async fn text(&mut self) -> Result<String, String> {
-        let mut wire = match self.reads.take() {
-            Some(wire) => wire,
+        let mut reads = match self.reads.take() {
+            Some(reads) => reads,
             None => {
-                let wire = connect(&self.directory).await?;
+                let reads = connect(&self.client).await?;
                 // Subscribe before reading, so that no change between both is missed.
-                self.changes = subscribe(&self.directory).await.ok();
-                wire
+                self.changes = subscribe(&self.client).await.ok();
+                reads
             }
         };
-        let members = ask(&mut wire, &["SMEMBERS", &self.directory.key]).await?;
-        self.reads = Some(wire);
-        Ok(members.join("\n"))
+        reads.budget.refill();
+        let members = redis::cmd("SMEMBERS").arg(&self.client.registry.key).query_async(&mut reads.connection).await;
+        let members: Vec<Vec<u8>> = members.map_err(|error| reads.budget.explain(&error))?;
+        self.reads = Some(reads);
+        Ok(String::from_utf8_lossy(&members.join(&b'\n')).into_owned())
     }
 }
 
-impl Source for Redis {
+impl Provider for Redis {
     fn read(&mut self) -> Work<'_, Listing> {
         Box::pin(async { self.text().await.map(Into::into) })
     }
 
     fn changed(&mut self) -> Work<'_, ()> {
         Box::pin(async {
-            let Some(wire) = &mut self.changes else { return std::future::pending().await };
-            let message = wire.receive(parse_reply).await;
-            if message.is_err() {
+            let Some((changes, budget)) = &mut self.changes else { return std::future::pending().await };
+            if changes.on_message().next().await.is_none() {
                 (self.reads, self.changes) = (None, None);
+                return Err("the server has closed the connection".to_owned());
             }
-            message.map(drop)
+            // One read covers all queued messages. `unconstrained` keeps tokio from ending the loop early.
+            while let Some(Some(_)) = tokio::task::unconstrained(changes.on_message().next()).now_or_never() {}
+            budget.refill();
+            Ok(())
         })
     }
 
@@ -59,106 +84,76 @@ impl Source for Redis {
     }
 }
 
-async fn connect(directory: &Directory) -> Result<Wire, String> {
-    let mut wire = Wire::new(directory.connect().await?);
-    if let Some(password) = directory.secret().await? {
-        let login: Vec<&str> = ["AUTH"].into_iter().chain(directory.user.as_deref()).chain([&*password]).collect();
-        ask(&mut wire, &login).await?;
-    }
-    Ok(wire)
+async fn connect(client: &RegistryClient) -> Result<Reads, String> {
+    let (login, stream, budget) = open(client).await?;
+    // The caller has the timeout.
+    let config = AsyncConnectionConfig::new().set_response_timeout(None);
+    let connected = MultiplexedConnection::new_with_config(&login, stream, config).await;
+    let (connection, driver) = connected.map_err(|error| budget.explain(&error))?;
+    Ok(Reads { connection, budget, _driver: AbortOnDropHandle::new(tokio::spawn(driver)) })
 }
 
 /// Returns a connection that receives a message after each change that Redis or a client reports.
-async fn subscribe(directory: &Directory) -> Result<Wire, String> {
-    let (mut wire, key) = (connect(directory).await?, &directory.key);
-    ask(&mut wire, &["SUBSCRIBE", key, &format!("__keyspace@0__:{key}")]).await?;
-    // Each of the two channels is confirmed.
-    wire.receive(parse_reply).await??;
-    Ok(wire)
-}
-
-/// Sends a command and returns its reply.
-async fn ask(wire: &mut Wire, words: &[&str]) -> Reply {
-    let mut command = format!("*{}\r\n", words.len());
-    for word in words {
-        command.push_str(&format!("${}\r\n{word}\r\n", word.len()));
+async fn subscribe(client: &RegistryClient) -> Result<(PubSub, Budget), String> {
+    let (login, stream, budget) = open(client).await?;
+    let mut changes = PubSub::new(&login, stream).await.map_err(|error| budget.explain(&error))?;
+    let key = &client.registry.key;
+    for channel in [key.clone(), format!("__keyspace@{}__:{key}", login.db())] {
+        changes.subscribe(channel).await.map_err(|error| budget.explain(&error))?;
     }
-    wire.send(command.as_bytes()).await?;
-    wire.receive(parse_reply).await?
+    Ok((changes, budget))
 }
 
-/// The elements of a reply, or the text of an error. A reply without an array has one element.
-pub(super) type Reply = Result<Vec<String>, String>;
-
-/// Parses one reply. See [`Parser`](super::connection::Parser).
-pub(super) fn parse_reply(bytes: &[u8]) -> Result<Option<(Reply, usize)>, String> {
-    let Some((kind, text, mut at)) = parse_line(bytes, 0) else { return Ok(None) };
-    let elements = match kind {
-        b'-' => return Ok(Some((Err(printable(&text)), at))),
-        b'*' => parse_length(&text)?,
-        _ => {
-            at = 0;
-            1
-        }
-    };
-    let mut reply = Vec::new();
-    for _ in 0..elements {
-        let Some((kind, text, end)) = parse_line(bytes, at) else { return Ok(None) };
-        at = end;
-        if kind != b'$' {
-            reply.push(text);
-            continue;
-        }
-        if text == "-1" {
-            continue;
-        }
-        let end = at + parse_length(&text)?;
-        let Some(value) = bytes.get(at..end).filter(|_| bytes.len() >= end + 2) else { return Ok(None) };
-        reply.push(String::from_utf8_lossy(value).into_owned());
-        at = end + 2;
+/// Opens a connection. Returns the login to send on it, the connection and its budget.
+async fn open(client: &RegistryClient) -> Result<(RedisConnectionInfo, Connection, Budget), String> {
+    let database = client.registry.database.unwrap_or(0);
+    let mut login = RedisConnectionInfo::default().set_db(database.into()).set_skip_set_lib_name();
+    if let Some(user) = &client.registry.user {
+        login = login.set_username(user);
     }
-    Ok(Some((Ok(reply), at)))
+    if let Some(password) = client.secret().await? {
+        login = login.set_password(password);
+    }
+    let (reader, writer) = tokio::io::split(client.connect().await?);
+    let budget = Budget(Arc::new(AtomicUsize::new(REPLY_BYTES_MAX)));
+    Ok((login, Box::new(tokio::io::join(Limited { reader, budget: budget.clone() }, writer)), budget))
 }
 
-/// Returns the first byte of the line at `start`, the rest of the line, and where the next one begins.
-fn parse_line(bytes: &[u8], start: usize) -> Option<(u8, String, usize)> {
-    let rest = bytes.get(start..)?;
-    let length = rest.windows(2).position(|end| end == b"\r\n")?;
-    let (kind, text) = rest[..length].split_first().unwrap_or((&0, &[]));
-    Some((*kind, String::from_utf8_lossy(text).into_owned(), start + length + 2))
+/// The number of bytes that a connection may still receive. The `redis` crate itself buffers replies and queues messages
+/// without a limit.
+#[derive(Clone)]
+struct Budget(Arc<AtomicUsize>);
+
+impl Budget {
+    fn refill(&self) {
+        self.0.store(REPLY_BYTES_MAX, Ordering::Relaxed);
+    }
+
+    fn left(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Returns the message for an error of the connection that has this budget.
+    fn explain(&self, error: &RedisError) -> String {
+        if self.left() == 0 { TOO_LONG.to_owned() } else { printable(&error.to_string()) }
+    }
 }
 
-fn parse_length(text: &str) -> Result<usize, String> {
-    /// Redis itself has no larger value.
-    const MAX: usize = 512 * 1024 * 1024;
-    let length = text.parse().ok().filter(|length| *length <= MAX);
-    length.ok_or_else(|| "the answer is not from Redis".to_owned())
+/// The receiving half of a connection. It ends when its budget is spent.
+struct Limited {
+    reader: ReadHalf<Connection>,
+    budget: Budget,
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn replies_are_parsed_when_they_are_complete() {
-        let all = b"*2\r\n$8\r\n10.0.0.5\r\n:7\r\n+OK\r\n-ERR wrong\r\n$-1\r\n*0\r\n";
-        let expected: [Reply; 5] = [
-            Ok(vec!["10.0.0.5".to_owned(), "7".to_owned()]),
-            Ok(vec!["OK".to_owned()]),
-            Err("ERR wrong".to_owned()),
-            Ok(vec![]),
-            Ok(vec![]),
-        ];
-        let mut rest = all.as_slice();
-        for reply in expected {
-            let (found, length) = parse_reply(rest).unwrap().unwrap();
-            assert_eq!(found, reply);
-            for cut in 0..length {
-                assert_eq!(parse_reply(&rest[..cut]), Ok(None));
-            }
-            rest = &rest[length..];
+impl AsyncRead for Limited {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.budget.left() == 0 {
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, TOO_LONG)));
         }
-        assert!(rest.is_empty());
-        assert!(parse_reply(b"*x\r\n").is_err());
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.reader).poll_read(cx, buffer))?;
+        let received = buffer.filled().len() - before;
+        self.budget.0.fetch_sub(received.min(self.budget.left()), Ordering::Relaxed);
+        Poll::Ready(Ok(()))
     }
 }

@@ -1,20 +1,11 @@
-//! The addresses of directories.
+//! The URLs of service registries, such as etcd or Consul.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
-use http::header::HOST;
-use http::{Request, Response, request};
-use scrimp_model::certificate;
-use scrimp_sys::http_client::Body;
-use tokio::io::AsyncReadExt as _;
-use tokio_rustls::rustls::RootCertStore;
-
-use super::connection::{Connection, connect, send, tls_connector};
-
-/// Maximum size of a file that an address names. The authorities of a whole system have 250 KiB.
-const FILE_BYTES_MAX: u64 = 1024 * 1024;
+/// Maximum number of servers in a URL. Clusters of etcd and ZooKeeper have 3 to 7.
+const SERVERS_MAX: usize = 16;
 /// Maximum length of an address.
 const ADDRESS_BYTES_MAX: usize = 1024;
 
@@ -23,7 +14,7 @@ const POD_FILES: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// The name of the API server within a cluster of Kubernetes.
 const POD_SERVER: &str = "kubernetes.default.svc";
 
-/// The kind of a directory.
+/// The kind of a registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
     /// The values of all keys with a prefix.
@@ -38,61 +29,88 @@ pub(super) enum Kind {
     Kubernetes,
 }
 
-/// The properties of a kind: its name in addresses, its usual port, what the path names, and the known files.
-type Properties = (Kind, &'static str, u16, &'static str, &'static [&'static str]);
+/// A URL scheme of a registry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Scheme {
+    kind: Kind,
+    name: &'static str,
+    default_port: u16,
+    /// What the path names, for messages.
+    path: &'static str,
+    /// The option that names the file with the secret.
+    secret: &'static str,
+}
 
-const KINDS: [Properties; 5] = [
-    (Kind::Etcd, "etcd", 2379, "PREFIX", &["password", "ca"]),
-    (Kind::Consul, "consul", 8500, "SERVICE", &["token", "ca"]),
-    (Kind::Redis, "redis", 6379, "KEY", &["password", "ca"]),
-    (Kind::ZooKeeper, "zookeeper", 2181, "PATH", &["password", "ca"]),
-    (Kind::Kubernetes, "kubernetes", 443, "NAMESPACE/SERVICE", &["token", "ca"]),
+/// The scheme of Redis over TLS.
+const REDISS: &str = "rediss";
+
+const SCHEMES: [Scheme; 6] = [
+    Scheme { kind: Kind::Etcd, name: "etcd", default_port: 2379, path: "PREFIX", secret: "password" },
+    Scheme { kind: Kind::Consul, name: "consul", default_port: 8500, path: "SERVICE", secret: "token" },
+    Scheme { kind: Kind::Redis, name: "redis", default_port: 6379, path: "KEY", secret: "password" },
+    Scheme { kind: Kind::Redis, name: REDISS, default_port: 6379, path: "KEY", secret: "password" },
+    Scheme { kind: Kind::ZooKeeper, name: "zookeeper", default_port: 2181, path: "PATH", secret: "password" },
+    Scheme {
+        kind: Kind::Kubernetes,
+        name: "kubernetes",
+        default_port: 443,
+        path: "NAMESPACE/SERVICE",
+        secret: "token",
+    },
 ];
 
-/// The address of a list in a directory: `KIND://[USER@]HOST[:PORT]/KEY[?password=FILE&token=FILE&ca=FILE]`.
+/// The URL of a list in a service registry: `KIND://[USER@]HOST[:PORT]/KEY[?OPTION=FILE&…]`.
+///
+/// The options are `password` or `token`, `ca`, and `cert` with `key`. etcd and ZooKeeper take several servers, with commas
+/// between them. Redis takes a database number before the key: `redis://HOST/2/KEY`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Directory {
-    /// The kind of the directory.
-    pub(super) kind: Kind,
-    /// The name of the list in the directory. Its meaning depends on the kind.
+pub struct Registry {
+    scheme: Scheme,
+    /// The name of the list in the registry. Its meaning depends on the kind.
     pub(super) key: String,
+    /// The database number of Redis, if the URL has one.
+    pub(super) database: Option<u32>,
     pub(super) user: Option<String>,
-    host: String,
-    port: u16,
+    /// At least one host with its port. An IPv6 address is in brackets.
+    pub(super) servers: Vec<(String, u16)>,
     /// The file with the password or the token.
-    secret: Option<PathBuf>,
-    /// The authorities of the server's certificate. Without them, the connection has no TLS.
-    ca: Option<PathBuf>,
+    pub(super) secret: Option<PathBuf>,
+    /// The CA bundle that verifies the server. `None`: the CAs of this machine.
+    pub(super) ca: Option<PathBuf>,
+    /// The files of the client certificate and of its private key.
+    pub(super) identity: Option<(PathBuf, PathBuf)>,
 }
 
-impl fmt::Display for Directory {
+/// Writes the URL without user and options.
+impl fmt::Display for Registry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (_, scheme, ..) = self.kind.properties();
-        let Self { host, port, key, .. } = self;
-        if host == POD_SERVER { write!(f, "{scheme}:{key}") } else { write!(f, "{scheme}://{host}:{port}/{key}") }
+        let (scheme, key) = (self.scheme.name, &self.key);
+        if self.servers.iter().all(|(host, _)| host == POD_SERVER) {
+            return write!(f, "{scheme}:{key}");
+        }
+        let servers: Vec<String> = self.servers.iter().map(|(host, port)| format!("{host}:{port}")).collect();
+        let database = self.database.map(|number| format!("{number}/")).unwrap_or_default();
+        write!(f, "{scheme}://{}/{database}{key}", servers.join(","))
     }
 }
 
-impl Kind {
-    fn properties(self) -> Properties {
-        KINDS.into_iter().find(|(kind, ..)| *kind == self).unwrap_or(KINDS[0])
-    }
-}
-
-impl Directory {
-    /// Reads an address. Returns `None` if it does not begin with the name of a directory.
+impl Registry {
+    /// Reads a URL. Returns `None` if its scheme is not that of a registry. No error quotes a secret.
     pub(super) fn parse(text: &str) -> Option<Result<Self, String>> {
-        let (scheme, rest) = text.split_once(':')?;
-        let properties = KINDS.into_iter().find(|(_, name, ..)| *name == scheme)?;
-        Some(Self::parse_rest(properties, rest).map_err(|problem| {
-            let (_, scheme, port, key, files) = properties;
-            let files: Vec<String> = files.iter().map(|file| format!("{file}=FILE")).collect();
-            format!("{problem}: write {scheme}://HOST:{port}/{key}, if needed with ?{}", files.join("&"))
+        let (name, rest) = text.split_once(':')?;
+        if name.starts_with("redis") && name.ends_with("sentinel") {
+            return Some(Err("Redis Sentinel is not supported: write redis://HOST:6379/KEY for one server".to_owned()));
+        }
+        let scheme = SCHEMES.into_iter().find(|scheme| scheme.name == name)?;
+        Some(Self::parse_rest(scheme, rest).map_err(|problem| {
+            let Scheme { default_port, path, secret, .. } = scheme;
+            let options = format!("{secret}=FILE&ca=FILE&cert=FILE&key=FILE");
+            format!("{problem}: write {name}://HOST:{default_port}/{path}, if needed with ?{options}")
         }))
     }
 
-    fn parse_rest(properties: Properties, rest: &str) -> Result<Self, String> {
-        let (kind, _, usual_port, key_form, files) = properties;
+    fn parse_rest(scheme: Scheme, rest: &str) -> Result<Self, String> {
+        let kind = scheme.kind;
         if rest.len() > ADDRESS_BYTES_MAX || rest.chars().any(|char| char.is_control() || char.is_whitespace()) {
             return Err("the address is too long, or has spaces".to_owned());
         }
@@ -102,90 +120,79 @@ impl Directory {
                 return Err("the address names no server".to_owned());
             }
             let in_pod = format!("//{POD_SERVER}/{rest}?ca={POD_FILES}/ca.crt&token={POD_FILES}/token");
-            return Self::parse_rest(properties, &in_pod);
+            return Self::parse_rest(scheme, &in_pod);
         };
-        let (server, key) = rest.split_once('/').unwrap_or((rest, ""));
+        let (servers, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let (database, key) = if kind == Kind::Redis { database_and_key(path)? } else { (None, path) };
         if key.is_empty() || (kind == Kind::Kubernetes && !is_service(key)) || (kind == Kind::Consul && !is_name(key)) {
-            return Err(format!("the address has no {key_form}"));
+            return Err(format!("the address has no {}", scheme.path));
         }
-        let (user, server) = server.split_once('@').map_or((None, server), |(user, server)| (Some(user), server));
+        let (user, servers) = servers.split_once('@').map_or((None, servers), |(user, rest)| (Some(user), rest));
         if user.is_some_and(|user| user.contains(':')) {
             return Err("the password must be in a file".to_owned());
         }
-        let (host, port) = host_and_port(server).ok_or("the server is not HOST or HOST:PORT")?;
-        let (mut secret, mut ca) = (None, None);
-        for option in options.split('&').filter(|option| !option.is_empty()) {
-            let (name, file) = option.split_once('=').unwrap_or((option, ""));
-            let place = if name == "ca" { &mut ca } else { &mut secret };
-            if !files.contains(&name) || place.is_some() {
-                return Err(format!("{name:?} is not known here, or given twice"));
-            }
-            if !Path::new(file).is_absolute() {
-                return Err(format!("{name} must be the path of a file, from /"));
-            }
-            *place = Some(PathBuf::from(file));
-        }
+        let servers = parse_servers(scheme, servers)?;
+        let mut files = parse_files(scheme, options)?;
+        let (secret, ca) = (files.remove(scheme.secret), files.remove("ca"));
+        let identity = match (files.remove("cert"), files.remove("key")) {
+            (Some(chain), Some(key)) => Some((chain, key)),
+            (None, None) => None,
+            _ => return Err("a client certificate needs both cert and key".to_owned()),
+        };
         if user.is_some() && secret.is_none() {
             return Err("the user has no password".to_owned());
         }
-        let port = port.unwrap_or(usual_port);
-        Ok(Self { kind, key: key.to_owned(), user: user.map(str::to_owned), host: host.to_owned(), port, secret, ca })
+        Ok(Self { scheme, key: key.to_owned(), database, user: user.map(str::to_owned), servers, secret, ca, identity })
     }
 
-    /// Reads the password or the token, if the address names its file.
-    pub(super) async fn secret(&self) -> Result<Option<String>, String> {
-        let Some(path) = &self.secret else { return Ok(None) };
-        let text = read_file(path).await?;
-        Ok(Some(String::from_utf8_lossy(&text).trim().to_owned()))
+    pub(super) fn kind(&self) -> Kind {
+        self.scheme.kind
     }
 
-    /// Connects to the directory, with TLS if the address has `ca`.
-    pub(super) async fn connect(&self) -> Result<Connection, String> {
-        let tls = match &self.ca {
-            Some(ca) => Some(tls_connector(authorities(ca).await?)?),
-            None => None,
-        };
-        connect(&self.host, self.port, tls.as_ref()).await
+    pub(super) fn has_tls(&self) -> bool {
+        self.scheme.name == REDISS || self.ca.is_some() || self.identity.is_some()
     }
+}
 
-    /// Sends an HTTP request without body to the directory. See [`Directory::exchange`].
-    pub(super) async fn get(&self, path: &str, headers: &[(&str, &str)]) -> Result<Response<Body>, String> {
-        self.exchange(Request::get(path), headers, Bytes::new()).await
+/// Splits `[DATABASE/]KEY`. A first segment of digits is the database number, as in other URLs of Redis.
+fn database_and_key(path: &str) -> Result<(Option<u32>, &str), String> {
+    let (first, key) = path.split_once('/').unwrap_or((path, ""));
+    if first.is_empty() || !first.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Ok((None, path));
     }
+    Ok((Some(first.parse().map_err(|_| "the database number is too large")?), key))
+}
 
-    /// Sends an HTTP request to the directory and returns the response, whose body may still arrive.
-    ///
-    /// # Errors
-    /// If there is no response, or if its status is not 200.
-    pub(super) async fn exchange(
-        &self,
-        mut request: request::Builder,
-        headers: &[(&str, &str)],
-        body: Bytes,
-    ) -> Result<Response<Body>, String> {
-        for (name, value) in headers {
-            request = request.header(*name, *value);
+/// Reads `HOST[:PORT][,HOST[:PORT]]…`.
+fn parse_servers(scheme: Scheme, text: &str) -> Result<Vec<(String, u16)>, String> {
+    let mut servers = Vec::new();
+    for server in text.split(',') {
+        let (host, port) = host_and_port(server).ok_or("the server is not HOST or HOST:PORT")?;
+        servers.push((host.to_owned(), port.unwrap_or(scheme.default_port)));
+    }
+    if servers.len() > 1 && !matches!(scheme.kind, Kind::Etcd | Kind::ZooKeeper) {
+        return Err("only etcd and ZooKeeper take several servers".to_owned());
+    }
+    if servers.len() > SERVERS_MAX {
+        return Err(format!("the address has more than {SERVERS_MAX} servers"));
+    }
+    Ok(servers)
+}
+
+/// Reads `OPTION=FILE&…`.
+fn parse_files(scheme: Scheme, options: &str) -> Result<BTreeMap<&str, PathBuf>, String> {
+    let mut files = BTreeMap::new();
+    for option in options.split('&').filter(|option| !option.is_empty()) {
+        let (name, file) = option.split_once('=').unwrap_or((option, ""));
+        if ![scheme.secret, "ca", "cert", "key"].contains(&name) || files.contains_key(name) {
+            return Err(format!("{name:?} is not known here, or given twice"));
         }
-        let request = request.header(HOST, format!("{}:{}", self.host, self.port));
-        send(self.connect().await?, request, body).await
+        if !Path::new(file).is_absolute() {
+            return Err(format!("{name} must be the path of a file, from /"));
+        }
+        files.insert(name, PathBuf::from(file));
     }
-}
-
-/// Reads a file with a secret or with authorities.
-async fn read_file(path: &Path) -> Result<Vec<u8>, String> {
-    let failed = |error: std::io::Error| format!("cannot read {}: {error}", path.display());
-    let file = tokio::fs::File::open(path).await.map_err(failed)?;
-    let mut bytes = Vec::new();
-    file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).await.map_err(failed)?;
-    Ok(bytes)
-}
-
-async fn authorities(ca: &Path) -> Result<RootCertStore, String> {
-    let chain =
-        certificate::read_chain(&read_file(ca).await?).ok_or_else(|| format!("{} has no certificate", ca.display()))?;
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(chain);
-    Ok(roots)
+    Ok(files)
 }
 
 /// Splits `HOST[:PORT]`. An IPv6 address is in brackets.
@@ -210,22 +217,33 @@ fn is_service(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Result<Directory, String> {
-        Directory::parse(text).unwrap_or_else(|| Err("no directory".to_owned()))
+    fn parse(text: &str) -> Result<Registry, String> {
+        Registry::parse(text).unwrap_or_else(|| Err("no registry".to_owned()))
     }
 
     #[test]
     fn address_names_server_list_and_files() {
         let etcd = parse("etcd://me@10.0.0.9/web/?ca=/etc/ca.pem&password=/etc/secret").unwrap();
-        assert_eq!((etcd.host.as_str(), etcd.port, etcd.key.as_str()), ("10.0.0.9", 2379, "web/"));
+        assert_eq!((etcd.servers[0].0.as_str(), etcd.servers[0].1, etcd.key.as_str()), ("10.0.0.9", 2379, "web/"));
         assert_eq!((etcd.user.as_deref(), etcd.secret.as_deref()), (Some("me"), Some(Path::new("/etc/secret"))));
         // Neither user nor files are shown.
         assert_eq!(etcd.to_string(), "etcd://10.0.0.9:2379/web/");
         assert_eq!(parse("redis://[fd00::1]:7000/web").unwrap().to_string(), "redis://[fd00::1]:7000/web");
         assert_eq!(parse("etcd://[fd00::1]//web").unwrap().key, "/web");
         let pod = parse("kubernetes:shop/web").unwrap();
-        assert_eq!((pod.to_string().as_str(), pod.port), ("kubernetes:shop/web", 443));
+        assert_eq!((pod.to_string().as_str(), pod.servers[0].1), ("kubernetes:shop/web", 443));
         assert!(pod.ca.is_some() && pod.secret.is_some());
+    }
+
+    #[test]
+    fn address_names_database_tls_and_several_servers() {
+        for (path, database, key) in [("2/web", Some(2), "web"), ("0/2/web", Some(0), "2/web"), ("a/2", None, "a/2")] {
+            let redis = parse(&format!("redis://host/{path}")).unwrap();
+            assert_eq!((redis.database, redis.key.as_str(), redis.has_tls()), (database, key, false));
+            assert_eq!(redis.to_string(), format!("redis://host:6379/{path}"));
+        }
+        assert!(parse("rediss://host/web").unwrap().has_tls() && parse("etcd://a/b?cert=/c&key=/k").unwrap().has_tls());
+        assert_eq!(parse("zookeeper://a,[::1]:7/2/b").unwrap().to_string(), "zookeeper://a:2181,[::1]:7/2/b");
     }
 
     #[test]
@@ -241,12 +259,17 @@ mod tests {
             ("consul://host/web?token=secret", "the path of a file"),
             ("consul://host/web?token=/a&token=/b", "given twice"),
             ("consul://host/a/b", "no SERVICE"),
+            ("redis://host/2", "no KEY"),
+            ("redis://a,b/web", "several servers"),
+            ("redis+sentinel://host/main/web", "Sentinel is not supported"),
+            ("etcd://a,/web", "not HOST or HOST:PORT"),
+            ("etcd://host/web?cert=/a", "both cert and key"),
             ("kubernetes:web", "no NAMESPACE/SERVICE"),
             ("zookeeper://host/a b", "has spaces"),
         ] {
             let error = parse(address).unwrap_err();
             assert!(error.contains(reason), "{address}: {error}");
         }
-        assert_eq!(Directory::parse("10.0.0.5:80"), None);
+        assert_eq!(Registry::parse("10.0.0.5:80"), None);
     }
 }

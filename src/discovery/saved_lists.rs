@@ -1,4 +1,4 @@
-//! Keeps the last good lists in a file, so that a new process serves their backends while a place cannot be read.
+//! Keeps the last good lists in a file, so that a new process serves their backends while a source cannot be read.
 //!
 //! The backends in the file get health checks like those of any list.
 
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use scrimp_model::document::digest_of;
 use scrimp_sys::state_file::{StateDirectory, StateFile};
 
-use crate::{Answer, Answers, Line, Place};
+use crate::{Answer, Answers, Line, Source};
 
 /// The file with the last good lists.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ impl SavedLists {
         Self { file: state.runtime_file("lists"), written: String::new() }
     }
 
-    /// Returns the lists in the file, by the keys of their places. Lines that are not valid are ignored.
+    /// Returns the lists in the file, by the keys of their sources. Lines that are not valid are ignored.
     pub fn read(&self) -> HashMap<String, Vec<Line>> {
         let text = self.file.read();
         let (mut lists, mut key) = (HashMap::<String, Vec<Line>>::new(), String::new());
@@ -42,8 +42,8 @@ impl SavedLists {
     /// Writes the file if a list has changed.
     pub fn keep(&mut self, answers: &Answers) {
         let mut text = String::new();
-        for (place, answer) in answers.iter().filter(|(_, answer)| !answer.lines.is_empty()) {
-            text += &section(place, answer);
+        for (source, answer) in answers.iter().filter(|(_, answer)| !answer.lines.is_empty()) {
+            text += &section(source, answer);
         }
         if text != self.written {
             self.file.write(&text);
@@ -52,17 +52,17 @@ impl SavedLists {
     }
 }
 
-fn section(place: &Place, answer: &Arc<Answer>) -> String {
-    let mut text = format!("# {}\n", key(place));
+fn section(source: &Source, answer: &Arc<Answer>) -> String {
+    let mut text = format!("# {}\n", key(source));
     for line in &answer.lines {
         let _ = writeln!(text, "{line}");
     }
     text
 }
 
-/// Returns the key of a place. It does not show the place, which may contain a password.
-pub fn key(place: &Place) -> String {
-    digest_of(format!("{place:?}").as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect()
+/// Returns the key of a source. It does not show the source, which may contain a password.
+pub fn key(source: &Source) -> String {
+    digest_of(format!("{source:?}").as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]
@@ -73,19 +73,19 @@ mod tests {
     fn lists_are_read_as_they_were_written() {
         let folder = tempfile::tempdir().unwrap();
         let state = StateDirectory { admin_socket: Some(folder.path().join("scrimp.sock")), persistent: None };
-        let places: [Place; 3] = ["web.test:80", "srv:_a._tcp.x.test", "file:///x"].map(|text| text.parse().unwrap());
+        let sources: [Source; 3] = ["web.test:80", "srv:_a._tcp.x.test", "file:///x"].map(|text| text.parse().unwrap());
         let lines = |text: &str| text.split(' ').map(|line| line.parse().unwrap()).collect::<Vec<Line>>();
         let first = lines("10.0.0.1:80,weight=3 [fd00::1]:81,priority=2");
         let second = lines("10.0.0.2");
         let answer = |lines: &[Line]| Arc::new(Answer { lines: lines.to_vec(), ..Answer::default() });
         let answers = Answers::from([
-            (places[0].clone(), answer(&first)),
-            (places[1].clone(), answer(&second)),
-            (places[2].clone(), answer(&[])),
+            (sources[0].clone(), answer(&first)),
+            (sources[1].clone(), answer(&second)),
+            (sources[2].clone(), answer(&[])),
         ]);
         assert!(SavedLists::new(&state).read().is_empty());
         SavedLists::new(&state).keep(&answers);
         let read = SavedLists::new(&state).read();
-        assert_eq!(places.map(|place| read.get(&key(&place)).cloned()), [Some(first), Some(second), None]);
+        assert_eq!(sources.map(|source| read.get(&key(&source)).cloned()), [Some(first), Some(second), None]);
     }
 }

@@ -1,52 +1,188 @@
-//! The interface of all kinds of places.
+//! The sources of service discovery, as the setting `backends` names them.
 
-use std::pin::Pin;
-use std::time::Duration;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::str::FromStr;
 
-/// A step of a source. Errors are for people to read.
-pub(super) type Work<'a, T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send + 'a>>;
+use scrimp_sys::dns::DNS_PORT;
 
-/// Time between two reads of a place that does not say when its list changes.
-pub(super) const READ_INTERVAL: Duration = Duration::from_secs(30);
+use super::consul::Consul;
+use super::etcd::Etcd;
+use super::file::File;
+use super::fixed::Fixed;
+use super::kubernetes::Kubernetes;
+use super::line::{Host, Line};
+use super::provider::Provider;
+use super::redis::Redis;
+use super::srv::Srv;
+use super::stream::{Input, Program};
+use super::web::{Web, WebAddress};
+use super::zookeeper::ZooKeeper;
+use crate::registry::{Kind, Registry};
+use crate::registry_client::RegistryClient;
 
-/// Maximum size of a list. Sources read no more than this into memory.
-pub(super) const BYTES_MAX: usize = 1024 * 1024;
+/// A source of service discovery: where a list of backends is read.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Source {
+    /// One backend in the configuration itself, written like a line of a list.
+    Fixed(String),
+    /// A file: `file:///PATH`.
+    File(PathBuf),
+    /// Standard input: `-`. An empty line or the end completes a list.
+    Input,
+    /// The output of a program: `exec:PROGRAM ARGUMENT…`, quoted as in a shell. An empty line or the end completes a list.
+    Command(Vec<String>),
+    /// A registry, such as etcd.
+    Registry(Registry),
+    /// An HTTP URL: `http://HOST/PATH` or `https://HOST/PATH`.
+    Web(WebAddress),
+    /// SRV records: `srv:NAME`, or `srv:NAME?server=IP[:PORT]` to ask another server than the system's.
+    Srv {
+        /// The name of the records, such as `_web._tcp.example.com`. A final dot turns the search domains off.
+        name: String,
+        /// The DNS server. `None`: those in `/etc/resolv.conf`.
+        server: Option<SocketAddr>,
+    },
+}
 
-/// Reads one place. Each kind of place has its own file with one `Source`.
-///
-/// A source only reads and watches. [`follow`](super::follow) calls it, and has the rules for timeouts, retries, wrong
-/// lists and empty ones.
-pub(super) trait Source: Send {
-    /// Reads the whole list. The caller cancels this after 5 s.
-    fn read(&mut self) -> Work<'_, Listing>;
-
-    /// Watches the place until its list may have changed since the last call of `read`. A wrong alarm does no harm, and a
-    /// missed change is found after [`Source::interval`], at which the caller cancels this.
-    ///
-    /// On an error the place is read again after 2 s, or later if reading fails too. Places that cannot be watched wait here
-    /// forever, as this default does.
-    fn changed(&mut self) -> Work<'_, ()> {
-        Box::pin(std::future::pending())
-    }
-
-    /// Returns the longest time until the next read.
-    fn interval(&self) -> Duration {
-        READ_INTERVAL
+impl Source {
+    /// Returns the provider that reads this source. It begins with the first read.
+    pub(super) fn open(&self) -> Box<dyn Provider> {
+        match self {
+            Self::Fixed(text) => Box::new(Fixed(text.clone())),
+            Self::File(path) => Box::new(File::new(path.clone())),
+            Self::Input => Box::new(Input::open()),
+            Self::Command(words) => Box::new(Program::new(words.clone())),
+            Self::Registry(registry) => {
+                let client = RegistryClient::new(registry.clone());
+                match registry.kind() {
+                    Kind::Etcd => Box::new(Etcd::new(client)),
+                    Kind::Consul => Box::new(Consul::new(client)),
+                    Kind::Redis => Box::new(Redis::new(client)),
+                    Kind::ZooKeeper => Box::new(ZooKeeper::new(client)),
+                    Kind::Kubernetes => Box::new(Kubernetes::new(client)),
+                }
+            }
+            Self::Web(address) => Box::new(Web::new(address.clone())),
+            Self::Srv { name, server } => Box::new(Srv::new(name.clone(), *server)),
+        }
     }
 }
 
-/// The list of a place.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Listing {
-    /// One backend in each line, as [`Line`](super::Line) reads it.
-    pub(super) text: String,
-    /// Whether an empty list removes all backends at once, because the place knows that they are gone. Otherwise those that
-    /// answer stay in use, because a directory may have lost its content.
-    pub(super) is_authoritative: bool,
+/// Why a text is not a source.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct SourceError(String);
+
+/// Returns the error for a text that may have been meant as any kind of source.
+fn unknown(problem: impl fmt::Display) -> SourceError {
+    SourceError(format!(
+        "{problem}: write HOST, HOST:PORT, srv:NAME, https://HOST/PATH, file:///PATH, exec:PROGRAM, etcd://…, or - for standard input"
+    ))
 }
 
-impl From<String> for Listing {
-    fn from(text: String) -> Self {
-        Self { text, is_authoritative: false }
+impl FromStr for Source {
+    type Err = SourceError;
+
+    fn from_str(text: &str) -> Result<Self, SourceError> {
+        // Plain backends come first: `redis:6379` is a host with a port, and no registry.
+        let Err(problem) = text.parse::<Line<Host>>() else { return Ok(Self::Fixed(text.to_owned())) };
+        if text == "-" {
+            return Ok(Self::Input);
+        }
+        if let Some(path) = text.strip_prefix("file://") {
+            let path = PathBuf::from(path);
+            return if path.is_absolute() {
+                Ok(Self::File(path))
+            } else {
+                Err(unknown(format_args!("{text} has no path from /")))
+            };
+        }
+        if let Some(command) = text.strip_prefix("exec:") {
+            let unclosed = "exec: has an unclosed quote or ends with a backslash: quote arguments as in a shell";
+            let words = shlex::split(command).ok_or_else(|| SourceError(unclosed.to_owned()))?;
+            return if words.is_empty() { Err(unknown("exec: names no program")) } else { Ok(Self::Command(words)) };
+        }
+        if text.starts_with("docker:") {
+            let form = "write `backends = \"docker:\"` in an [[app]] without other keys, on the backend that has them";
+            return Err(SourceError(format!("containers name their applications themselves: {form}")));
+        }
+        if let Some(registry) = Registry::parse(text) {
+            return registry.map(Self::Registry).map_err(SourceError);
+        }
+        if text.starts_with("http://") || text.starts_with("https://") {
+            return text.parse().map(Self::Web).map_err(unknown);
+        }
+        if let Some(rest) = text.strip_prefix("srv:") {
+            return srv(rest).ok_or_else(|| unknown(format_args!("{text} is not like srv:_web._tcp.example.com")));
+        }
+        // The rest of a URL may contain a secret.
+        if let Some((scheme, _)) = text.split_once("://") {
+            return Err(unknown(format_args!("the scheme {scheme:?} is not known")));
+        }
+        Err(unknown(problem))
+    }
+}
+
+/// Reads `NAME[?server=IP[:PORT]]`.
+fn srv(text: &str) -> Option<Source> {
+    let (name, server) = text.split_once('?').map_or((text, None), |(name, server)| (name, Some(server)));
+    let labels = name.strip_suffix('.').unwrap_or(name);
+    let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(is_letter);
+    let server = match server.map(|server| server.strip_prefix("server=")) {
+        None => None,
+        Some(server) => {
+            let (server, with_port) = (server?, |ip: IpAddr| SocketAddr::new(ip, DNS_PORT));
+            Some(server.parse::<SocketAddr>().or_else(|_| server.parse().map(with_port)).ok()?)
+        }
+    };
+    let is_name = labels.len() <= 253 && labels.split('.').all(is_label);
+    is_name.then(|| Source::Srv { name: name.to_owned(), server })
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Fixed(text) => f.write_str(text),
+            Self::File(path) => write!(f, "file://{}", path.display()),
+            Self::Input => f.write_str("standard input"),
+            // The arguments may have secrets.
+            Self::Command(words) => write!(f, "exec:{}", words.first().map_or("", String::as_str)),
+            Self::Registry(registry) => registry.fmt(f),
+            Self::Web(address) => write!(f, "{address}"),
+            Self::Srv { name, server: None } => write!(f, "srv:{name}"),
+            Self::Srv { name, server: Some(server) } => write!(f, "srv:{name}?server={server}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_may_have_the_name_of_a_registry() {
+        for text in ["redis:6379", "consul:8500", "srv:80", "docker:2375", "web,weight=5"] {
+            assert_eq!(text.parse(), Ok(Source::Fixed(text.to_owned())));
+        }
+        assert!(matches!("redis://host/web".parse(), Ok(Source::Registry(_))));
+        assert!(matches!("exec:cat list".parse(), Ok(Source::Command(_))));
+        assert!("redis:web".parse::<Source>().is_err());
+    }
+
+    #[test]
+    fn command_is_split_as_in_a_shell() {
+        let words = ["sh", "-c", "echo $A", "b c", "d e"].map(str::to_owned).to_vec();
+        assert_eq!(r#"exec:sh -c 'echo $A' "b c" d\ e"#.parse(), Ok(Source::Command(words)));
+    }
+
+    #[test]
+    fn errors_quote_no_secret() {
+        for text in ["https://me:secret@x:y/", "htps://me:secret@x/", "rediss://:secret@x/web", "exec:get 'secret"] {
+            let error = text.parse::<Source>().unwrap_err().to_string();
+            assert!(!error.contains("secret"), "{error}");
+        }
     }
 }

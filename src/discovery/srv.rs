@@ -7,7 +7,7 @@ use std::time::Duration;
 use scrimp_sys::dns;
 use scrimp_sys::dns::Target;
 
-use super::source::{Listing, Source, Work};
+use super::provider::{Listing, Provider, Work};
 
 /// Shortest and longest time until the next question, whatever lifetime the records have.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ impl Srv {
     }
 }
 
-impl Source for Srv {
+impl Provider for Srv {
     fn read(&mut self) -> Work<'_, Listing> {
         Box::pin(async {
             let answer = dns::srv_records(&self.name, self.server).await?;

@@ -11,7 +11,7 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::TOO_LONG;
-use super::source::{BYTES_MAX, Listing, Source, Work};
+use super::provider::{BYTES_MAX, Listing, Provider, Work};
 
 /// Shortest time between two starts of a program.
 const START_AGAIN: Duration = Duration::from_secs(10);
@@ -101,7 +101,7 @@ impl Input {
     }
 }
 
-impl Source for Input {
+impl Provider for Input {
     fn read(&mut self) -> Work<'_, Listing> {
         Box::pin(async {
             if self.newest.is_none() {
@@ -186,7 +186,7 @@ impl Program {
     }
 }
 
-impl Source for Program {
+impl Provider for Program {
     fn read(&mut self) -> Work<'_, Listing> {
         Box::pin(async {
             if self.newest.is_none() {

@@ -1,90 +1,70 @@
-//! A list at a web address: lines as in a file, or JSON.
+//! A list at an HTTP URL: lines as in a file, or JSON.
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http::header::{ACCEPT, HOST};
-use http::uri::{PathAndQuery, Scheme};
-use http::{Request, Uri};
-use rustls_pki_types::ServerName;
+use scrimp_sys::http_client::{Client, Route};
 use serde_json::Value;
-use tokio::task::spawn_blocking;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::RootCertStore;
+use url::{Position, Url};
 
-use super::connection;
-use super::source::{BYTES_MAX, Listing, Source, Work};
+use super::connection::require_ok;
+use super::provider::{BYTES_MAX, Listing, Provider, Work};
+use super::registry_client::system_trust;
 
 /// Time between two reads.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The address of a list: `http://HOST[:PORT]/PATH` or `https://…`.
+/// The URL of a list: `http://[USER:PASSWORD@]HOST[:PORT]/PATH` or `https://…`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct WebAddress(String);
+pub struct WebAddress(Url);
 
 impl FromStr for WebAddress {
-    type Err = &'static str;
+    type Err = String;
 
-    fn from_str(text: &str) -> Result<Self, &'static str> {
-        let uri: Uri = text.parse().map_err(|_| "is not a web address")?;
-        let host = uri.host().filter(|host| !host.is_empty()).ok_or("names no host")?;
-        if uri.authority().is_some_and(|authority| authority.as_str().contains('@')) {
-            return Err("has a user or a password, which is not supported");
+    /// Reads a URL. The error does not quote it, because it may contain secrets.
+    fn from_str(text: &str) -> Result<Self, String> {
+        // The parser guesses like a browser: it would read `http:///list` as `http://list/`.
+        if text.split_once("://").is_none_or(|(_, rest)| rest.starts_with('/')) {
+            return Err("the URL names no host".to_owned());
         }
-        ServerName::try_from(host.trim_matches(['[', ']'])).map_err(|_| "names no valid host")?;
-        Ok(Self(text.to_owned()))
+        if text.contains(char::is_whitespace) {
+            return Err("the URL has spaces".to_owned());
+        }
+        text.parse().map(Self).map_err(|error| format!("the URL is not valid ({error})"))
     }
 }
 
-/// Writes the address without its query, which may contain a secret.
+/// Writes the URL without user, password and query, which may be secret.
 impl fmt::Display for WebAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.0.split('?').next().unwrap_or_default())
+        write!(f, "{}://{}", self.0.scheme(), &self.0[Position::BeforeHost..Position::AfterPath])
     }
 }
 
 pub(super) struct Web {
     address: WebAddress,
-    /// Set after the first connection with TLS.
-    tls: Option<TlsConnector>,
+    /// Keeps the connection open between reads. `None` before the first read.
+    client: Option<Client>,
 }
 
 impl Web {
     pub(super) fn new(address: WebAddress) -> Self {
-        Self { address, tls: None }
+        Self { address, client: None }
     }
 
     async fn text(&mut self) -> Result<String, String> {
-        let uri: Uri = self.address.0.parse().map_err(|_| "the address is not valid")?;
-        let authority = uri.authority().ok_or("the address names no host")?;
-        let is_tls = uri.scheme() == Some(&Scheme::HTTPS);
-        let port = authority.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-        let tls = if is_tls { Some(self.tls().await?) } else { None };
-        let connection = connection::connect(authority.host(), port, tls).await?;
-        let path = uri.path_and_query().map_or("/", PathAndQuery::as_str);
-        let request =
-            Request::get(path).header(HOST, authority.as_str()).header(ACCEPT, "text/plain, application/json, */*");
-        let response = connection::send(connection, request, Bytes::new()).await?;
+        let client = match &self.client {
+            Some(client) => client,
+            None => self.client.insert(Client::new(&Route::Environment, &system_trust().await?, None)),
+        };
+        let response = require_ok(client.get(&self.address.0, "text/plain, application/json, */*").await).await?;
         let body = response.into_body().read(BYTES_MAX).await.map_err(|error| error.to_string())?;
         lines(&String::from_utf8_lossy(&body))
     }
-
-    /// Returns a connector that trusts the authorities of this machine.
-    async fn tls(&mut self) -> Result<&TlsConnector, String> {
-        if self.tls.is_none() {
-            let found =
-                spawn_blocking(rustls_native_certs::load_native_certs).await.map_err(|error| error.to_string())?;
-            let mut roots = RootCertStore::empty();
-            roots.add_parsable_certificates(found.certs);
-            self.tls = Some(connection::tls_connector(roots)?);
-        }
-        self.tls.as_ref().ok_or_else(|| "TLS is not ready".to_owned())
-    }
 }
 
-impl Source for Web {
+impl Provider for Web {
     fn read(&mut self) -> Work<'_, Listing> {
         Box::pin(async { self.text().await.map(Into::into) })
     }
@@ -95,7 +75,7 @@ impl Source for Web {
 }
 
 /// Returns the lines of a list. JSON is an array of lines, of Prometheus' `{"targets": [LINE…]}`, or of `{"addr": LINE}`.
-fn lines(text: &str) -> Result<String, String> {
+pub(super) fn lines(text: &str) -> Result<String, String> {
     // A line can begin with the bracket of an IPv6 address.
     let Ok(Value::Array(entries)) = serde_json::from_str(text) else { return Ok(text.to_owned()) };
     let mut lines = Vec::new();
@@ -135,7 +115,8 @@ mod tests {
         let address = |text: &str| text.parse::<WebAddress>().map(|address| address.to_string());
         assert_eq!(address("https://x.test/list?token=secret").as_deref(), Ok("https://x.test/list"));
         assert_eq!(address("http://[::1]:81/").as_deref(), Ok("http://[::1]:81/"));
-        for wrong in ["http://", "http:///x", "http://me:secret@x.test/", "http://a b/"] {
+        assert_eq!(address("http://me:secret@x.test/").as_deref(), Ok("http://x.test/"));
+        for wrong in ["http://", "http:///x", "http://a b/"] {
             assert!(address(wrong).is_err(), "{wrong}");
         }
     }

@@ -6,8 +6,8 @@ use tokio::time::timeout;
 
 use super::connection::Wire;
 use super::line::LINES_MAX;
-use super::source::{BYTES_MAX, Listing, Source, Work};
-use crate::registry::Directory;
+use super::provider::{BYTES_MAX, Listing, Provider, Work};
+use crate::registry_client::RegistryClient;
 
 /// Time after which the server forgets a silent client.
 const SESSION: Duration = Duration::from_secs(30);
@@ -30,29 +30,31 @@ const AUTHENTICATE_MARK: i32 = -4;
 const NO_NODE: i32 = -101;
 
 pub(super) struct ZooKeeper {
-    directory: Directory,
+    client: RegistryClient,
     session: Option<Session>,
 }
 
 impl ZooKeeper {
-    pub(super) fn new(directory: Directory) -> Self {
-        Self { directory, session: None }
+    pub(super) fn new(client: RegistryClient) -> Self {
+        Self { client, session: None }
     }
 
     async fn text(&mut self) -> Result<String, String> {
+        self.client.begin_read();
         // The session comes back only if all went well.
         let mut session = match self.session.take() {
             Some(session) => session,
-            None => Session::start(&self.directory).await?,
+            None => Session::start(&self.client).await?,
         };
         session.has_news = false;
-        let list = session.read(&format!("/{}", self.directory.key)).await?;
+        let list = session.read(&format!("/{}", self.client.registry.key)).await?;
         self.session = Some(session);
+        self.client.end_read();
         Ok(list)
     }
 }
 
-impl Source for ZooKeeper {
+impl Provider for ZooKeeper {
     fn read(&mut self) -> Work<'_, Listing> {
         Box::pin(async { self.text().await.map(Into::into) })
     }
@@ -79,8 +81,8 @@ struct Session {
 }
 
 impl Session {
-    async fn start(directory: &Directory) -> Result<Self, String> {
-        let mut session = Self { wire: Wire::new(directory.connect().await?), mark: 0, has_news: false };
+    async fn start(client: &RegistryClient) -> Result<Self, String> {
+        let mut session = Self { wire: Wire::new(client.connect().await?), mark: 0, has_news: false };
         let mut hello = Vec::new();
         // Protocol version 0, and no change seen yet.
         hello.extend([0; 4 + 8]);
@@ -90,10 +92,13 @@ impl Session {
         push_bytes(&mut hello, &[0; 16]);
         session.send(&hello).await?;
         session.wire.receive(parse_frame).await?;
-        if let Some(password) = directory.secret().await? {
+        if let Some(password) = client.secret().await? {
             let mut login = vec![0; 4];
             push_bytes(&mut login, b"digest");
-            push_bytes(&mut login, format!("{}:{password}", directory.user.as_deref().unwrap_or_default()).as_bytes());
+            push_bytes(
+                &mut login,
+                format!("{}:{password}", client.registry.user.as_deref().unwrap_or_default()).as_bytes(),
+            );
             session.exchange(AUTHENTICATE_MARK, AUTHENTICATE, &login).await?.map_err(describe)?;
         }
         Ok(session)

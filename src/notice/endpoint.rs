@@ -5,13 +5,11 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{CONNECTION, ETAG, HOST};
+use http::header::{CONNECTION, ETAG};
 use http::uri::Authority;
 use http::{Method, Request, StatusCode};
-use http_body_util::Full;
-use scrimp_sys::http_client;
-use tokio::net::TcpStream;
-use tokio::time::timeout;
+use scrimp_sys::http_client::{Client, ExchangeError, Route};
+use scrimp_sys::tls_client::Trust;
 
 /// The address of the metadata service in all clouds.
 const USUAL: &str = "169.254.169.254";
@@ -58,7 +56,8 @@ impl FromStr for Endpoint {
 }
 
 impl Endpoint {
-    /// Sends a request on a new connection.
+    /// Sends a request on a new connection. It uses no proxy and follows no redirect, because the answer is about this
+    /// machine and the request may carry a token.
     ///
     /// # Errors
     /// If no complete answer arrives within `limit`. The text is for people.
@@ -69,22 +68,19 @@ impl Endpoint {
         headers: &[(&str, &str)],
         limit: Duration,
     ) -> Result<Answer, String> {
-        let mut request = Request::builder().method(method).uri(path);
+        let mut request = Request::builder().method(method).uri(format!("{self}{path}"));
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let request = request.header(HOST, self.0.as_str()).header(CONNECTION, "close").body(Full::default());
+        let request = request.header(CONNECTION, "close").body(Bytes::new());
         let request = request.map_err(|error| format!("the request for {path} is not valid: {error}"))?;
-        let answer = timeout(limit, self.exchange(request)).await;
-        answer.unwrap_or_else(|_| Err(format!("{self} did not answer within {} s", limit.as_secs())))
-    }
-
-    async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<Answer, String> {
-        let host = self.0.host().trim_matches(['[', ']']);
-        let stream = TcpStream::connect((host, self.0.port_u16().unwrap_or(80))).await;
-        let stream = stream.map_err(|error| format!("cannot connect to {self}: {error}"))?;
-        let failed = |error| format!("the connection to {self} failed: {error}");
-        let response = http_client::send(stream, request).await.map_err(failed)?;
+        let failed = |error| match error {
+            ExchangeError::Connect(cause) => format!("cannot connect to {self}: {cause}"),
+            ExchangeError::Timeout(_) => format!("{self} did not answer within {} s", limit.as_secs()),
+            error => format!("the connection to {self} failed: {error}"),
+        };
+        let client = Client::new(&Route::Direct, &Trust::default(), Some(limit));
+        let response = client.send(&request).await.map_err(failed)?;
         let status = response.status();
         let etag = response.headers().get(ETAG).and_then(|etag| Some(etag.to_str().ok()?.to_owned()));
         let body = response.into_body().read(BODY_BYTES_MAX).await.map_err(failed)?;

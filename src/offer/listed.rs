@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use scrimp_config::AppConfig;
 use scrimp_discovery::saved_lists::{self, SavedLists};
-use scrimp_discovery::{Answer, Answers, Place};
+use scrimp_discovery::{Answer, Answers, Source};
 use scrimp_health::Target;
 use scrimp_model::app::{App, AppState, Offer};
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role};
@@ -47,7 +47,7 @@ pub async fn run(
 
 /// Fails if a list comes from standard input, but this process replaces an older one: the new process gets another input.
 pub fn check_input(apps: &[AppConfig], is_successor: bool) -> anyhow::Result<()> {
-    let reads_input = apps.iter().any(|app| app.backends.contains(&Place::Input));
+    let reads_input = apps.iter().any(|app| app.backends.contains(&Source::Input));
     anyhow::ensure!(
         !(is_successor && reads_input),
         "the list of backends comes from standard input (`backends = \"-\"`), which a new process cannot take over: restart \
@@ -76,12 +76,12 @@ async fn follow(
     closed: CancellationToken,
 ) {
     let (answers, mut read) = watch::channel(Answers::default());
-    let mut followed: BTreeMap<Place, DropGuard> = BTreeMap::new();
+    let mut followed: BTreeMap<Source, DropGuard> = BTreeMap::new();
     let mut log = ChangeLog::default();
     let mut earlier = saved.read();
     loop {
         let current = apps.get_and_update();
-        let places: BTreeSet<&Place> = current.iter().flat_map(|app| &app.backends).collect();
+        let places: BTreeSet<&Source> = current.iter().flat_map(|app| &app.backends).collect();
         followed.retain(|place, _| places.contains(place));
         answers.send_modify(|all| all.retain(|place, _| places.contains(place)));
         for place in places {
@@ -173,7 +173,7 @@ impl Lists {
     }
 
     fn reports(&self, apps: &[AppConfig]) -> Vec<ListReport> {
-        let report = |app: &AppConfig, place: &Place| {
+        let report = |app: &AppConfig, place: &Source| {
             let answer = self.answers.get(place).map(|answer| Answer::clone(answer)).unwrap_or_default();
             ListReport {
                 app: Some(app.app.name.clone()),

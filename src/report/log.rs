@@ -66,8 +66,7 @@ impl fmt::Display for LogFormat {
 }
 
 /// Default levels for libraries that log much at `info` and `debug`. A filter can override them by naming the library.
-const QUIET: &str =
-    "aws_=warn,aws_config=error,aws_smithy_runtime=error,aws_sdk_s3=error,h2=warn,hyper=warn,rustls=warn,tower=warn";
+const QUIET: &str = "aws_=warn,aws_config=error,aws_smithy_runtime=error,aws_sdk_s3=error,h2=warn,hickory=error,hyper=warn,rustls=warn,tower=warn";
 
 /// Starts the log of this process. `filter` is a level, or a list of directives such as `info,scrimp::gossip=debug`.
 ///

@@ -1,33 +1,229 @@
-//! Sends an HTTP request on a connection of its own.
+//! The HTTP client for all requests of scrimp itself. Proxied requests do not pass through it.
+//!
+//! - [`Client`] sends requests to a URL. It keeps connections open, verifies certificates and knows forward proxies.
+//! - [`send`] probes one given address, on a connection that the caller has opened.
+//!
+//! Both return a [`Body`], which is read with a size limit. No error contains a URL, because URLs may contain secrets.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Request, Response};
+use http::header::{ACCEPT, LOCATION};
+use http::{HeaderMap, HeaderValue, Method, Request, Response};
+use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt as _, Full};
-use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use reqwest::redirect::Policy;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::task::AbortOnDropHandle;
+use url::{Host, Url};
 
-/// Maximum size of a response's head.
+use crate::tls_client::Trust;
+
+/// Maximum size of the response head of a probe.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
+/// Maximum number of redirects in a row, as in Go's `net/http`.
+const REDIRECTS_MAX: usize = 10;
+/// Maximum number of idle connections to one server: one for reads and one for a watch.
+const IDLE_CONNECTIONS_MAX: usize = 2;
 
-/// The body of a response, which may still be arriving. Dropping it closes the connection.
-#[derive(Debug)]
-pub struct Body {
-    incoming: Incoming,
-    _connection: AbortOnDropHandle<()>,
+/// How a [`Client`] reaches its servers.
+#[derive(Debug, Clone)]
+pub enum Route {
+    /// Through the forward proxy in `HTTPS_PROXY`, `HTTP_PROXY` or `ALL_PROXY`, if one is set. Hosts in `NO_PROXY`,
+    /// `localhost` and loopback addresses are reached directly.
+    Environment,
+    /// Never through a proxy.
+    Direct,
+    /// Through this Unix socket. The host of a URL only fills the `Host` header.
+    Socket(PathBuf),
 }
 
-/// The exchange failed. The message is for people.
-#[derive(Debug, thiserror::Error)]
+/// An HTTP/1.1 client. Its clones share one connection pool.
+#[derive(Debug, Clone)]
+pub struct Client {
+    /// The pool for the route, or the reason why it could not be built.
+    routed: Result<reqwest::Client, ExchangeError>,
+    /// The pool for loopback addresses, which a proxy would take for its own.
+    loopback: Result<reqwest::Client, ExchangeError>,
+    timeout: Option<Duration>,
+}
+
+/// The body of a response, which may still be arriving. Dropping it before its end closes the connection.
+#[derive(Debug)]
+pub struct Body {
+    frames: BoxBody<Bytes, ExchangeError>,
+    /// The task that drives the connection of a probe.
+    _connection: Option<AbortOnDropHandle<()>>,
+}
+
+/// Why a request failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ExchangeError {
+    /// The request or the client's settings are not valid. Nothing was sent.
+    #[error("{0}")]
+    Invalid(String),
+    /// The name lookup, the connection, the proxy or the TLS handshake failed. Nothing was sent.
+    #[error("cannot connect: {0}")]
+    Connect(String),
     /// The connection ended early, or the response is not HTTP.
-    #[error("{}", root_cause(.0))]
-    Connection(#[from] hyper::Error),
+    #[error("{0}")]
+    Connection(String),
+    /// The response was not complete within the client's timeout.
+    #[error("no answer within {} s", .0.as_secs())]
+    Timeout(Duration),
+    /// A redirect was not followed.
+    #[error("the server redirects {0}: use the final URL")]
+    Redirect(&'static str),
     /// The body is longer than allowed.
     #[error("the response has more than {0} bytes")]
     TooLong(usize),
+}
+
+impl From<hyper::Error> for ExchangeError {
+    fn from(error: hyper::Error) -> Self {
+        Self::Connection(root_cause(&error))
+    }
+}
+
+impl ExchangeError {
+    fn new(error: reqwest::Error, timeout: Option<Duration>) -> Self {
+        let error = error.without_url();
+        match timeout {
+            Some(timeout) if error.is_timeout() => Self::Timeout(timeout),
+            _ if error.is_builder() => Self::Invalid(root_cause(&error)),
+            _ if error.is_connect() => Self::Connect(root_cause(&error)),
+            _ => Self::Connection(root_cause(&error)),
+        }
+    }
+}
+
+impl Client {
+    /// Creates a client. `timeout` covers one request, from connecting to the end of the body. With `None`, a response
+    /// may stream forever. If `trust` is not valid, each request fails with [`ExchangeError::Invalid`].
+    #[must_use]
+    pub fn new(route: &Route, trust: &Trust, timeout: Option<Duration>) -> Self {
+        let tls = trust.config().map_err(ExchangeError::Invalid);
+        let pool = |route: &Route| {
+            let builder = reqwest::Client::builder()
+                .tls_backend_preconfigured(tls.clone()?)
+                .user_agent("scrimp")
+                .redirect(Policy::none())
+                .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX);
+            let builder = match route {
+                Route::Environment => builder,
+                Route::Direct => builder.no_proxy(),
+                Route::Socket(path) => builder.no_proxy().unix_socket(path.clone()),
+            };
+            builder.build().map_err(|error| ExchangeError::new(error, None))
+        };
+        let routed = pool(route);
+        let loopback = if matches!(route, Route::Environment) { pool(&Route::Direct) } else { routed.clone() };
+        Self { routed, loopback, timeout }
+    }
+
+    /// Sends a request with an absolute URL once, and returns the response as soon as its head has arrived. A redirect
+    /// is returned like any other response.
+    ///
+    /// # Errors
+    /// If no response head arrives. An error status is no error.
+    pub async fn send(&self, request: &Request<Bytes>) -> Result<Response<Body>, ExchangeError> {
+        self.exchange(request.method(), &url_of(request)?, request.headers(), request.body()).await
+    }
+
+    /// Like [`Client::send`], for a request that changes nothing. Retries once if the connection ends without a
+    /// response: a server may close an idle connection just when it is used again (RFC 9112, 9.3.1).
+    ///
+    /// # Errors
+    /// If no response head arrives. An error status is no error.
+    pub async fn send_idempotent(&self, request: &Request<Bytes>) -> Result<Response<Body>, ExchangeError> {
+        self.exchange_with_retry(request.method(), &url_of(request)?, request.headers(), request.body()).await
+    }
+
+    /// Sends `GET` like [`Client::send_idempotent`], and follows up to 10 redirects. `USER:PASSWORD@` in the URL is
+    /// sent as basic authentication, and only to the URL's own server.
+    ///
+    /// # Errors
+    /// If no response head arrives, after more than 10 redirects, or after a redirect from HTTPS to HTTP.
+    pub async fn get(&self, url: &Url, accept: &'static str) -> Result<Response<Body>, ExchangeError> {
+        let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(accept))]);
+        let mut url = url.clone();
+        for _ in 0..=REDIRECTS_MAX {
+            let response = self.exchange_with_retry(&Method::GET, &url, &headers, &Bytes::new()).await?;
+            let is_redirect = matches!(response.status().as_u16(), 301..=303 | 307 | 308);
+            match response.headers().get(LOCATION).filter(|_| is_redirect) {
+                Some(location) => url = redirect_target(&url, &String::from_utf8_lossy(location.as_bytes()))?,
+                None => return Ok(response),
+            }
+        }
+        Err(ExchangeError::Redirect("more than 10 times"))
+    }
+
+    async fn exchange_with_retry(
+        &self,
+        method: &Method,
+        url: &Url,
+        headers: &HeaderMap,
+        body: &Bytes,
+    ) -> Result<Response<Body>, ExchangeError> {
+        match self.exchange(method, url, headers, body).await {
+            Err(ExchangeError::Connection(_)) => self.exchange(method, url, headers, body).await,
+            outcome => outcome,
+        }
+    }
+
+    async fn exchange(
+        &self,
+        method: &Method,
+        url: &Url,
+        headers: &HeaderMap,
+        body: &Bytes,
+    ) -> Result<Response<Body>, ExchangeError> {
+        let pool = if is_loopback(url) { &self.loopback } else { &self.routed };
+        let mut request =
+            pool.clone()?.request(method.clone(), url.clone()).headers(headers.clone()).body(body.clone());
+        let timeout = self.timeout;
+        if let Some(timeout) = timeout {
+            request = request.timeout(timeout);
+        }
+        let failed = move |error| ExchangeError::new(error, timeout);
+        let response = Response::<reqwest::Body>::from(request.send().await.map_err(failed)?);
+        Ok(response.map(|body| Body { frames: body.map_err(failed).boxed(), _connection: None }))
+    }
+}
+
+fn url_of(request: &Request<Bytes>) -> Result<Url, ExchangeError> {
+    let url = Url::parse(&request.uri().to_string());
+    url.map_err(|error| ExchangeError::Invalid(format!("the URL is not valid: {error}")))
+}
+
+fn is_loopback(url: &Url) -> bool {
+    match url.host() {
+        Some(Host::Domain(name)) => name == "localhost",
+        Some(Host::Ipv4(ip)) => ip.is_loopback(),
+        Some(Host::Ipv6(ip)) => IpAddr::from(ip).to_canonical().is_loopback(),
+        None => false,
+    }
+}
+
+/// Returns the URL that a `Location` header leads to. It has the credentials of `from` only if it names the same
+/// origin, or the same host after a step from port 80 to HTTPS on port 443.
+fn redirect_target(from: &Url, location: &str) -> Result<Url, ExchangeError> {
+    let to = from.join(location).ok().filter(|to| matches!(to.scheme(), "http" | "https"));
+    let mut to = to.ok_or(ExchangeError::Redirect("to an invalid URL"))?;
+    if from.scheme() == "https" && to.scheme() == "http" {
+        return Err(ExchangeError::Redirect("from HTTPS to HTTP"));
+    }
+    let is_upgrade = to.host() == from.host() && to.scheme() == "https" && (from.port(), to.port()) == (None, None);
+    let is_same_server = to.origin() == from.origin() || is_upgrade;
+    let (user, password) = if is_same_server { (from.username(), from.password()) } else { ("", None) };
+    // Both fail only for a URL without a host.
+    let _ = to.set_username(user);
+    let _ = to.set_password(password);
+    Ok(to)
 }
 
 /// Sends a request over `stream` and returns the response as soon as its head has arrived. The request needs a `Host`
@@ -46,7 +242,8 @@ where
         let _ = connection.await;
     }));
     let response = sender.send_request(request).await?;
-    Ok(response.map(|incoming| Body { incoming, _connection: connection }))
+    Ok(response
+        .map(|incoming| Body { frames: incoming.map_err(ExchangeError::from).boxed(), _connection: Some(connection) }))
 }
 
 impl Body {
@@ -55,7 +252,7 @@ impl Body {
     /// # Errors
     /// If the connection ends before the body.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, ExchangeError> {
-        while let Some(frame) = self.incoming.frame().await.transpose()? {
+        while let Some(frame) = self.frames.frame().await.transpose()? {
             // Other frames are trailers.
             if let Ok(data) = frame.into_data() {
                 return Ok(Some(data));
@@ -88,4 +285,61 @@ pub fn root_cause(error: &dyn std::error::Error) -> String {
         error = source;
     }
     error.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn redirect_keeps_credentials_only_for_the_same_server() {
+        let target = |from: &str, location| redirect_target(&from.parse().unwrap(), location).map(String::from);
+        for (from, location, expected) in [
+            ("http://u:p@a.test/x?token=t", "/y", "http://u:p@a.test/y"),
+            ("http://u:p%40@a.test/x", "http://a.test/y", "http://u:p%40@a.test/y"),
+            ("http://u:p@a.test/x", "https://a.test/x", "https://u:p@a.test/x"),
+            ("http://u:p@a.test/x", "http://a.test:81/x", "http://a.test:81/x"),
+            ("http://u:p@a.test/x", "https://b.test/x", "https://b.test/x"),
+            ("https://u:p@a.test/x", "//b.test/x", "https://b.test/x"),
+        ] {
+            assert_eq!(target(from, location).as_deref(), Ok(expected));
+        }
+        assert_eq!(target("https://a.test/", "http://a.test/"), Err(ExchangeError::Redirect("from HTTPS to HTTP")));
+        assert!(target("http://a.test/", "file:///etc/passwd").is_err());
+    }
+
+    /// Starts a server that sends one of these responses on each connection, and then closes it.
+    async fn server(responses: Vec<&'static str>) -> Url {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://u:secret@{}/?token=secret", listener.local_addr().unwrap());
+        tokio::spawn(async move {
+            for response in responses {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                assert_ne!(stream.read(&mut [0; 1024]).await.unwrap(), 0);
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+            std::future::pending::<()>().await;
+        });
+        url.parse().unwrap()
+    }
+
+    #[tokio::test]
+    async fn retries_redirects_bodies_and_time_are_bounded() {
+        const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\nabc";
+        const MOVED: &str = "HTTP/1.1 301 Moved\r\nlocation: /\r\nconnection: close\r\n\r\n";
+        let get = async |responses, bytes_max, timeout| {
+            let client = Client::new(&Route::Direct, &Trust::default(), timeout);
+            client.get(&server(responses).await, "*/*").await?.into_body().read(bytes_max).await
+        };
+        assert_eq!(get(vec!["", MOVED, OK], 3, None).await.unwrap(), "abc");
+        let closed = get(vec!["", "", OK], 3, None).await.unwrap_err();
+        assert!(matches!(&closed, ExchangeError::Connection(text) if !text.contains("secret")), "{closed}");
+        assert_eq!(get(vec![OK], 2, None).await, Err(ExchangeError::TooLong(2)));
+        assert_eq!(get(vec![MOVED; 11], 3, None).await, Err(ExchangeError::Redirect("more than 10 times")));
+        let timeout = Duration::from_millis(50);
+        assert_eq!(get(vec![], 3, Some(timeout)).await, Err(ExchangeError::Timeout(timeout)));
+    }
 }

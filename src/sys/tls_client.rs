@@ -1,15 +1,58 @@
-//! TLS connections without verified certificates: to balancers whose answer itself proves that they belong to this cluster,
-//! and to applications of this machine.
+//! The client side of TLS. [`Trust`] verifies servers. [`connect`] does not: it is for balancers whose answer itself proves
+//! that they belong to this cluster, and for applications of this machine.
 
 use std::sync::Arc;
 
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls_pki_types::pem::PemObject as _;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
-use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
+use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+
+/// The CAs that a client trusts, and the certificate with which it authenticates. The default trusts no server, and is for
+/// clients that speak no TLS.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub struct Trust {
+    /// The CAs that may sign a server's certificate.
+    pub roots: Vec<CertificateDer<'static>>,
+    /// The client certificate (mutual TLS): its chain and its private key, both as PEM.
+    pub identity: Option<(Vec<u8>, Vec<u8>)>,
+}
+
+impl Trust {
+    /// Reads the CAs of this machine, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. Skips unreadable files. Blocks for
+    /// some milliseconds.
+    #[must_use]
+    pub fn system() -> Self {
+        Self { roots: rustls_native_certs::load_native_certs().certs, identity: None }
+    }
+
+    /// Does the handshake with `host`, a name or an IP address, and verifies its certificate.
+    ///
+    /// # Errors
+    /// The host or the client certificate is not valid, or the handshake fails.
+    pub async fn connect(&self, tcp: TcpStream, host: &str) -> Result<TlsStream<TcpStream>, String> {
+        handshake(self.config()?, tcp, host).await
+    }
+
+    pub(crate) fn config(&self) -> Result<ClientConfig, String> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(self.roots.iter().cloned());
+        let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?
+            .with_root_certificates(roots);
+        let Some((chain, key)) = &self.identity else { return Ok(builder.with_no_client_auth()) };
+        // The errors of the PEM parser quote the file.
+        let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<_, _>>();
+        let chain = chain.map_err(|_| "the client certificate is not in PEM format")?;
+        let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| "the client's private key is not in PEM format")?;
+        builder.with_client_auth_cert(chain, key).map_err(|error| format!("cannot use the client certificate: {error}"))
+    }
+}
 
 /// Does the handshake as a client that asks for `host`. It accepts every certificate.
 ///
@@ -22,6 +65,10 @@ pub async fn connect(tcp: TcpStream, host: &str) -> Result<TlsStream<TcpStream>,
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AcceptAll))
         .with_no_client_auth();
+    handshake(config, tcp, host).await
+}
+
+async fn handshake(config: ClientConfig, tcp: TcpStream, host: &str) -> Result<TlsStream<TcpStream>, String> {
     let name = ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
     TlsConnector::from(Arc::new(config)).connect(name, tcp).await.map_err(|error| error.to_string())
 }

@@ -131,7 +131,10 @@ fn scrimp_under(words: &[String], program: &Path) -> Command {
             command
         }
     };
-    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("SCRIMP_") || name.starts_with("AWS_")) {
+    let is_setting = |name: &str| {
+        name.starts_with("SCRIMP_") || name.starts_with("AWS_") || name.to_ascii_uppercase().ends_with("_PROXY")
+    };
+    for (name, _) in std::env::vars().filter(|(name, _)| is_setting(name)) {
         command.env_remove(name);
     }
     // A node asks no metadata service, also if the tests run in a cloud.

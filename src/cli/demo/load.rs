@@ -8,10 +8,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use http::Request;
-use http_body_util::{BodyExt as _, Empty};
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
+use scrimp_sys::http_client::{Client, Route};
+use scrimp_sys::tls_client::Trust;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -20,7 +18,9 @@ const CLIENTS: usize = 4;
 /// Pause of a client between two requests. All clients together send at most 400 requests per second.
 const PAUSE: Duration = Duration::from_millis(10);
 /// Timeout for one request.
-const REQUEST_LIMIT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of a response body. The demo's application sends much less.
+const BODY_BYTES_MAX: usize = 64 * 1024;
 /// Pause between two checks while waiting for an answer.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -107,9 +107,9 @@ async fn poll<F: Future<Output = bool>>(limit: Duration, mut condition: impl FnM
 }
 
 async fn client(target: SocketAddr, counts: Arc<Mutex<Counts>>, stop: CancellationToken) {
-    let mut connection = None;
+    let client = http_client();
     while !stop.is_cancelled() {
-        let answer = ask(target, &mut connection).await;
+        let answer = ask(target, &client).await;
         {
             let mut counts = counts.lock().unwrap_or_else(PoisonError::into_inner);
             match answer {
@@ -125,36 +125,19 @@ async fn client(target: SocketAddr, counts: Arc<Mutex<Counts>>, stop: Cancellati
 }
 
 async fn ask_once(target: SocketAddr) -> anyhow::Result<String> {
-    ask(target, &mut None).await
+    ask(target, &http_client()).await
 }
 
-/// Sends one request and returns the name of the backend that answered. Uses `connection` if it is still open, and
-/// leaves the connection there for the next request.
-async fn ask(target: SocketAddr, connection: &mut Option<SendRequest<Empty<Bytes>>>) -> anyhow::Result<String> {
-    let mut sender = match connection.take() {
-        Some(kept) if !kept.is_closed() => kept,
-        _ => connect(target).await?,
-    };
-    let exchange = async {
-        let request = Request::get("/").header("host", target.to_string()).body(Empty::new())?;
-        let response = sender.send_request(request).await.context("no answer")?;
-        let status = response.status();
-        let name = response.headers().get("x-served-by").and_then(|name| name.to_str().ok()).map(str::to_owned);
-        response.into_body().collect().await.context("the connection broke in the middle of the answer")?;
-        anyhow::ensure!(status.is_success(), "the answer has status {status}");
-        name.context("the answer has no x-served-by header")
-    };
-    let name = tokio::time::timeout(REQUEST_LIMIT, exchange)
-        .await
-        .with_context(|| format!("the request was not answered within {REQUEST_LIMIT:?}"))??;
-    *connection = Some(sender);
-    Ok(name)
+fn http_client() -> Client {
+    Client::new(&Route::Direct, &Trust::default(), Some(REQUEST_TIMEOUT))
 }
 
-async fn connect(target: SocketAddr) -> anyhow::Result<SendRequest<Empty<Bytes>>> {
-    let stream = TcpStream::connect(target).await.context("cannot connect")?;
-    stream.set_nodelay(true)?;
-    let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection);
-    Ok(sender)
+/// Sends one request and returns the name of the backend that answered. There is no retry, so that each failure counts.
+async fn ask(target: SocketAddr, client: &Client) -> anyhow::Result<String> {
+    let request = Request::get(format!("http://{target}/")).body(Bytes::new())?;
+    let (head, body) = client.send(&request).await?.into_parts();
+    body.read(BODY_BYTES_MAX).await.context("the connection broke in the middle of the answer")?;
+    anyhow::ensure!(head.status.is_success(), "the answer has status {}", head.status);
+    let name = head.headers.get("x-served-by").and_then(|name| name.to_str().ok());
+    name.map(str::to_owned).context("the answer has no x-served-by header")
 }

@@ -1,7 +1,8 @@
 //! Backends that run no scrimp: a balancer serves those in its lists.
 
 mod containers;
-mod directories;
+mod registries;
+mod web;
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpStream};
@@ -188,6 +189,19 @@ fn srv_records_are_followed_and_kept_while_the_server_is_down() {
     println!("the next list is in use {} ms after the server is back", back.elapsed().as_millis());
 }
 
+#[test]
+#[ignore = "needs dnsmasq and namespaces"]
+fn srv_name_is_completed_by_the_search_domains() {
+    require::sandbox();
+    let (cluster, a) = (Cluster::new(), Origin::http_line("a"));
+    let (resolv_conf, listen) = (cluster.path("resolv.conf"), cluster.listen());
+    fs::write(&resolv_conf, "nameserver 127.0.0.1\nsearch none.x.test x.test\n").unwrap();
+    let mount = require::command("mount").arg("--bind").arg(resolv_conf).arg("/etc/resolv.conf").status();
+    assert!(mount.unwrap().success());
+    let _dns = Dns::start(53, &srv("_web._tcp", "a", a.port(), 1, 1));
+    await_answers(&balancer(&cluster, listen, "\"srv:_web._tcp\""), listen, &["a"]);
+}
+
 /// Starts nginx, which serves the files in a folder at `port` with TLS.
 fn serve_files(folder: &Path, port: u16, certificate: &Certificate) -> Running {
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
@@ -317,6 +331,14 @@ fn command_is_followed() {
     // The program fails. Its last list stays in use.
     lb.wait_problem(&["exec:sh", "the program failed"]);
     assert_eq!(answers(listen), BTreeSet::from(["b".to_owned()]));
+}
+
+#[test]
+fn command_takes_quoted_arguments() {
+    let (cluster, a) = (Cluster::new(), Origin::http_line("a"));
+    let listen = cluster.listen();
+    let lb = balancer(&cluster, listen, &format!("\"exec:sh -c 'echo {}; echo'\"", a.address));
+    await_answers(&lb, listen, &["a"]);
 }
 
 #[test]

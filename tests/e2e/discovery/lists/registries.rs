@@ -1,4 +1,4 @@
-//! Lists in directories: real servers of etcd, Redis and ZooKeeper, and doubles of Consul and Kubernetes.
+//! Lists in registries: real servers of etcd, Redis and ZooKeeper, and doubles of Consul and Kubernetes.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read as _, Write as _};
@@ -18,12 +18,12 @@ use support::{Origin, PATIENCE, Running, Wire, free_port, ok, poll_slowly, requi
 
 use super::{answers, await_answers, balancer};
 
-/// A directory with one list, whose lines have the addresses of backends.
-trait Directory {
-    /// Returns the place of the list, for `backends`.
-    fn place(&self) -> String;
+/// A registry with one list, whose lines have the addresses of backends.
+trait Registry {
+    /// Returns the url of the list, for `backends`.
+    fn url(&self) -> String;
     fn start(&mut self);
-    /// Ends the directory without a warning.
+    /// Ends the registry without a warning.
     fn kill(&mut self);
     fn add(&self, line: &str);
     fn remove(&self, line: &str);
@@ -57,27 +57,89 @@ fn kubernetes_is_followed_and_its_outage_costs_no_request() {
     follow("kubernetes", Double::new(answer_as_kubernetes, "kubernetes", "shop/web?token="));
 }
 
-/// Checks that a balancer follows changes in the directory, serves during its outage, and uses it again afterwards.
-fn follow(name: &str, mut directory: impl Directory) {
+#[test]
+#[ignore = "needs etcd"]
+fn etcd_accepts_the_client_certificate() {
+    let (cluster, a, authority) = (Cluster::new(), Origin::http_line("a"), Authority::new());
+    let (server, client) = (authority.site("etcd", &["127.0.0.1"]).files, authority.site("lb", &["lb"]).files);
+    let (mut etcd, port, ca) = (Etcd(Server::new()), free_port(), authority.file());
+    // The test itself connects without TLS.
+    let mut command = etcd.command(&format!(",https://127.0.0.1:{port}"));
+    command.arg("--cert-file").arg(&server.chain).arg("--key-file").arg(&server.key);
+    etcd.0.run(command.arg("--client-cert-auth").arg("--trusted-ca-file").arg(&ca));
+    etcd.add(&a.address.to_string());
+    let (url, listen) = (format!("etcd://127.0.0.1:{port}/web/?ca={}", ca.display()), cluster.listen());
+    let mut lb = balancer(&cluster, listen, &format!("\"{url}\""));
+    lb.wait_problem(&["web: etcd://"]);
+    await_answers(&lb, listen, &["503"]);
+    lb.kill();
+    let with_certificate = format!("\"{url}&cert={}&key={}\"", client.chain.display(), client.key.display());
+    await_answers(&balancer(&cluster, listen, &with_certificate), listen, &["a"]);
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn etcd_fails_over_to_the_next_server() {
+    fail_over(Etcd(Server::new()));
+}
+
+#[test]
+#[ignore = "needs ZooKeeper and Java"]
+fn zookeeper_fails_over_to_the_next_server() {
+    fail_over(ZooKeeper(Server::new()));
+}
+
+/// Checks that a balancer reads the registry although the first server of the URL is down.
+fn fail_over(mut registry: impl Registry) {
+    let (cluster, a) = (Cluster::new(), Origin::http_line("a"));
+    registry.start();
+    registry.add(&a.address.to_string());
+    let (url, listen) = (registry.url().replace("://", &format!("://127.0.0.1:{},", free_port())), cluster.listen());
+    let lb = balancer(&cluster, listen, &format!("\"{url}\""));
+    await_answers(&lb, listen, &["a"]);
+    wait_until_in_order(&lb);
+}
+
+#[test]
+#[ignore = "needs Redis"]
+fn rediss_reads_its_database_and_refuses_a_long_reply() {
+    let (mut cluster, a, b) = (Cluster::new(), Origin::http_line("a"), Origin::http_line("b"));
+    let (mut redis, listen) = (Redis::new(), cluster.listen());
+    redis.start();
+    redis.send(&format!("SADD web {0}\r\nSADD 2/web {0}\r\nSELECT 2\r\nSADD web {1}\r\n", b.address, a.address));
+    cluster.env.push(("SSL_CERT_FILE".to_owned(), redis.authority.file().display().to_string()));
+    let password = redis.server.path("password");
+    let url = format!("\"rediss://127.0.0.1:{}/2/web?password={}\"", redis.tls_port, password.display());
+    let lb = balancer(&cluster, listen, &url);
+    await_answers(&lb, listen, &["a"]);
+
+    redis.send("SELECT 2\r\nEVAL \"return redis.call('SADD', 'web', string.rep('x', 8000000))\" 0\r\n");
+    lb.wait_problem(&["rediss://", "more than 1 MiB", "the last good list stays in use"]);
+    redis.send(&format!("SELECT 2\r\nDEL web\r\nSADD web {}\r\n", b.address));
+    await_answers(&lb, listen, &["b"]);
+}
+
+/// Checks that a balancer follows changes in the registry, serves during its outage, and uses it again afterwards.
+fn follow(name: &str, mut registry: impl Registry) {
     let (cluster, a, b) = (Cluster::new(), Origin::http_line("a"), Origin::http_line("b"));
     let (listen, first, second) = (cluster.listen(), a.address.to_string(), b.address.to_string());
-    directory.start();
-    let lb = balancer(&cluster, listen, &format!("\"{}\"", directory.place()));
+    registry.start();
+    let lb = balancer(&cluster, listen, &format!("\"{}\"", registry.url()));
     await_answers(&lb, listen, &["503"]);
-    directory.add(&first);
+    registry.add(&first);
     await_answers(&lb, listen, &["a"]);
 
     let changed = Instant::now();
-    directory.add(&second);
+    registry.add(&second);
     await_answers(&lb, listen, &["a", "b"]);
     let added = changed.elapsed();
     let changed = Instant::now();
-    directory.remove(&second);
+    registry.remove(&second);
     await_answers(&lb, listen, &["a"]);
     println!("{name}: a new line serves after {added:?}, a removed one is unused after {:?}", changed.elapsed());
     wait_until_in_order(&lb);
 
-    directory.kill();
+    registry.kill();
     lb.wait_problem(&["web: ", name, "the last good list stays in use"]);
     let (killed, down) = (Instant::now(), Duration::from_secs(short_or_full(1, 60)));
     let mut requests = 0;
@@ -86,13 +148,13 @@ fn follow(name: &str, mut directory: impl Directory) {
         requests += 12;
         thread::sleep(Duration::from_millis(20));
     }
-    directory.start();
-    directory.add(&second);
-    directory.add(&first);
+    registry.start();
+    registry.add(&second);
+    registry.add(&first);
     let (back, both) = (Instant::now(), BTreeSet::from(["a".to_owned(), "b".to_owned()]));
     // After a long failure, the balancer tries again every 30 s.
     let is_back = || (answers(listen) == both).then_some(());
-    poll_slowly(Duration::from_secs(30) + PATIENCE, "the directory is in use again", || lb.problems(), is_back);
+    poll_slowly(Duration::from_secs(30) + PATIENCE, "the registry is in use again", || lb.problems(), is_back);
     println!("{name}: {requests} requests while it was down; back in use after {:?}", back.elapsed());
     wait_until_in_order(&lb);
 }
@@ -104,13 +166,13 @@ fn wait_until_in_order(lb: &Node) {
 }
 
 #[test]
-fn check_explains_wrong_places() {
-    for (place, reason) in [
+fn check_explains_wrong_sources() {
+    for (url, reason) in [
         ("etcd://10.0.0.9", "no PREFIX: write etcd://HOST:2379/PREFIX, if needed with ?password=FILE&ca=FILE"),
         ("consul://10.0.0.9/web?token=secret", "token must be the path of a file"),
         ("docker:", "containers name their applications themselves"),
     ] {
-        let app = format!("web:8080,backend={place}");
+        let app = format!("web:8080,backend={url}");
         let (status, text) = run(&["check", "--role", "lb", "--app", &app]);
         assert!(status.code() == Some(78) && text.contains(reason), "{text}");
     }
@@ -163,6 +225,24 @@ impl Drop for Server {
 struct Etcd(Server);
 
 impl Etcd {
+    /// Returns the command that starts etcd. Each of `more_urls` to listen at begins with a comma.
+    fn command(&self, more_urls: &str) -> Command {
+        let (client, peer) = (format!("http://127.0.0.1:{}", self.0.port), format!("http://127.0.0.1:{}", free_port()));
+        let mut command = require::command("etcd");
+        command.arg("--data-dir").arg(self.0.path("data")).args(["--name", "t", "--heartbeat-interval", "20"]);
+        command.args([
+            "--election-timeout",
+            "200",
+            "--listen-client-urls",
+            &format!("{client}{more_urls}"),
+            "--advertise-client-urls",
+            &client,
+        ]);
+        command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+        command.args(["--initial-cluster", &format!("t={peer}")]);
+        command
+    }
+
     fn post(&self, path: &str, body: &Value) {
         let body = body.to_string();
         until_ok("etcd takes a change", || {
@@ -175,25 +255,13 @@ impl Etcd {
     }
 }
 
-impl Directory for Etcd {
-    fn place(&self) -> String {
+impl Registry for Etcd {
+    fn url(&self) -> String {
         format!("etcd://127.0.0.1:{}/web/", self.0.port)
     }
 
     fn start(&mut self) {
-        let (client, peer) = (format!("http://127.0.0.1:{}", self.0.port), format!("http://127.0.0.1:{}", free_port()));
-        let mut command = require::command("etcd");
-        command.arg("--data-dir").arg(self.0.path("data")).args(["--name", "t", "--heartbeat-interval", "20"]);
-        command.args([
-            "--election-timeout",
-            "200",
-            "--listen-client-urls",
-            &client,
-            "--advertise-client-urls",
-            &client,
-        ]);
-        command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-        command.args(["--initial-cluster", &format!("t={peer}")]);
+        let mut command = self.command("");
         self.0.run(&mut command);
     }
 
@@ -238,8 +306,8 @@ impl Redis {
     }
 }
 
-impl Directory for Redis {
-    fn place(&self) -> String {
+impl Registry for Redis {
+    fn url(&self) -> String {
         let (password, ca) = (self.server.path("password"), self.authority.file());
         format!("redis://127.0.0.1:{}/web?password={}&ca={}", self.tls_port, password.display(), ca.display())
     }
@@ -308,8 +376,8 @@ fn text(text: &str) -> Vec<u8> {
     [&(text.len() as i32).to_be_bytes(), text.as_bytes()].concat()
 }
 
-impl Directory for ZooKeeper {
-    fn place(&self) -> String {
+impl Registry for ZooKeeper {
+    fn url(&self) -> String {
         format!("zookeeper://127.0.0.1:{}/web", self.0.port)
     }
 
@@ -358,12 +426,12 @@ struct Content {
     is_down: bool,
 }
 
-/// An HTTP server that answers like a directory.
+/// An HTTP server that answers like a registry.
 struct Double {
     content: Arc<(Mutex<Content>, Condvar)>,
     _origin: Origin,
-    /// The place without the token's file at its end.
-    place: String,
+    /// The url without the token's file at its end.
+    url: String,
     folder: tempfile::TempDir,
 }
 
@@ -387,8 +455,8 @@ impl Double {
             assert_eq!(token, Some("secret"));
             answer(&request.line, &shared, &mut wire);
         });
-        let place = format!("{kind}://{}/{path}", origin.address);
-        Self { content, _origin: origin, place, folder }
+        let url = format!("{kind}://{}/{path}", origin.address);
+        Self { content, _origin: origin, url, folder }
     }
 
     fn change(&self, change: impl FnOnce(&mut Content)) {
@@ -399,9 +467,9 @@ impl Double {
     }
 }
 
-impl Directory for Double {
-    fn place(&self) -> String {
-        format!("{}{}", self.place, self.folder.path().join("token").display())
+impl Registry for Double {
+    fn url(&self) -> String {
+        format!("{}{}", self.url, self.folder.path().join("token").display())
     }
 
     fn start(&mut self) {

@@ -1,0 +1,121 @@
+//! Connects to the servers of a service registry. The files that its URL names are read again for each connection or
+//! request, so that a renewed token or certificate is used without a restart.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use http::{Method, Request, Response};
+use scrimp_model::certificate;
+use scrimp_sys::http_client::{Body, Client, Route};
+use scrimp_sys::tls_client::Trust;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpStream;
+use tokio::task::spawn_blocking;
+
+use crate::connection::{Connection, require_ok};
+use crate::registry::Registry;
+
+/// Maximum size of a file that a URL names. The CA bundle of a whole system has 250 KiB.
+const FILE_BYTES_MAX: u64 = 1024 * 1024;
+
+pub(super) struct RegistryClient {
+    pub(super) registry: Registry,
+    /// The position of the server in use in `registry.servers`.
+    server: usize,
+    /// Whether the last read began and did not succeed. A read that times out is dropped, and cannot report that itself.
+    has_failed: bool,
+    /// The HTTP client with its open connections, and the certificates that it was built with.
+    http: Option<(Trust, Client)>,
+}
+
+impl RegistryClient {
+    pub(super) fn new(registry: Registry) -> Self {
+        Self { registry, server: 0, has_failed: false, http: None }
+    }
+
+    /// Chooses the server for a read. Fails over to the next one unless the last read ended with [`Self::end_read`].
+    pub(super) fn begin_read(&mut self) {
+        if self.has_failed {
+            self.server = (self.server + 1) % self.registry.servers.len();
+        }
+        self.has_failed = true;
+    }
+
+    /// Records that a read succeeded.
+    pub(super) fn end_read(&mut self) {
+        self.has_failed = false;
+    }
+
+    /// Reads the password or the token, if the URL names its file.
+    pub(super) async fn secret(&self) -> Result<Option<String>, String> {
+        let Some(path) = &self.registry.secret else { return Ok(None) };
+        Ok(Some(String::from_utf8_lossy(&read_file(path).await?).trim().to_owned()))
+    }
+
+    /// Opens a connection for a protocol other than HTTP.
+    pub(super) async fn connect(&self) -> Result<Connection, String> {
+        let (host, port) = &self.registry.servers[self.server];
+        let host = host.trim_matches(['[', ']']);
+        let trust = self.trust().await?;
+        let tcp = TcpStream::connect((host, *port)).await.map_err(|error| format!("cannot connect: {error}"))?;
+        if !self.registry.has_tls() {
+            return Ok(Box::new(tcp));
+        }
+        Ok(Box::new(trust.connect(tcp, host).await.map_err(|error| format!("cannot connect with TLS: {error}"))?))
+    }
+
+    /// Sends an HTTP request that changes nothing, and returns the response, whose body may still arrive. Follows no
+    /// redirect, because headers and body may carry secrets.
+    ///
+    /// # Errors
+    /// If there is no response, or if its status is not 200.
+    pub(super) async fn request(
+        &mut self,
+        method: Method,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: String,
+    ) -> Result<Response<Body>, String> {
+        let (host, port) = &self.registry.servers[self.server];
+        let scheme = if self.registry.has_tls() { "https" } else { "http" };
+        let mut request = Request::builder().method(method).uri(format!("{scheme}://{host}:{port}{path}"));
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        let request = request.body(Bytes::from(body)).map_err(|error| format!("the request is not valid: {error}"))?;
+        let trust = self.trust().await?;
+        self.http.take_if(|(built_with, _)| *built_with != trust);
+        let (_, client) = self.http.get_or_insert_with(|| {
+            let client = Client::new(&Route::Environment, &trust, None);
+            (trust, client)
+        });
+        require_ok(client.send_idempotent(&request).await).await
+    }
+
+    async fn trust(&self) -> Result<Trust, String> {
+        let roots = match &self.registry.ca {
+            Some(ca) => certificate::read_chain(&read_file(ca).await?)
+                .ok_or_else(|| format!("{} has no certificate", ca.display()))?,
+            None if self.registry.has_tls() => system_trust().await?.roots,
+            None => Vec::new(),
+        };
+        let identity = match &self.registry.identity {
+            Some((chain, key)) => Some((read_file(chain).await?, read_file(key).await?)),
+            None => None,
+        };
+        Ok(Trust { roots, identity })
+    }
+}
+
+/// Reads the CAs of this machine without blocking other tasks.
+pub(super) async fn system_trust() -> Result<Trust, String> {
+    spawn_blocking(Trust::system).await.map_err(|error| error.to_string())
+}
+
+async fn read_file(path: &Path) -> Result<Vec<u8>, String> {
+    let failed = |error: std::io::Error| format!("cannot read {}: {error}", path.display());
+    let file = tokio::fs::File::open(path).await.map_err(failed)?;
+    let mut bytes = Vec::new();
+    file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).await.map_err(failed)?;
+    Ok(bytes)
+}
