@@ -8,12 +8,16 @@ use scrimp_model::certificate;
 use scrimp_model::certificate::{Certificate, Chain};
 use scrimp_proxy::tls;
 use scrimp_report::CertificateReport;
+use scrimp_report::problem::{Kind, Problem};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// How often the files are read.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A certificate expires soon or has expired, or its file cannot be read.
+const CERTIFICATE_FILE: Kind = Kind::new("certificate-file");
 
 /// Reports the state of the `configured` certificates until `closed`. `configured` must change whenever the balancer has
 /// loaded its certificates, even if it has the same files. `is_generating` says that nginx or HAProxy serves them.
@@ -42,12 +46,12 @@ pub async fn watch(
             chain => report(file, loaded, chain.as_ref(), now),
         });
         let next: Vec<CertificateReport> = next.collect();
-        let last = reports.send_replace(Arc::new(next.clone()));
-        for problem in next.iter().filter_map(|report| report.problem.as_ref()) {
-            if last.iter().all(|report| report.problem.as_ref() != Some(problem)) {
-                tracing::warn!("{problem}");
-            }
-        }
+        CERTIFICATE_FILE.set(
+            next.iter().filter_map(|report| {
+                Some(Problem::new(&report.file, report.problem.as_ref()?).logged_again_with_text())
+            }),
+        );
+        reports.send_replace(Arc::new(next));
         tokio::select! {
             changed = configured.changed() => match changed {
                 Ok(()) => is_new = true,

@@ -61,6 +61,7 @@ use scrimp_model::document::Documents;
 use scrimp_model::member::Roster;
 use scrimp_model::name::ClusterName;
 use scrimp_model::pool::Pools;
+use scrimp_report::problem::{Kind, Problem};
 use scrimp_report::{CertificateReport, HttpsCounters, ListenReport};
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched;
@@ -525,7 +526,7 @@ impl Https {
         self.report.send_if_modified(|old| {
             let is_new = **old != report;
             if is_new {
-                log_overdue(old, &report, self.now().clock);
+                set_problems(&report, self.now().clock);
                 *old = Arc::new(report);
             }
             is_new
@@ -533,14 +534,15 @@ impl Https {
     }
 }
 
-/// Logs each new problem of a certificate that should have been renewed by now.
-fn log_overdue(old: &[CertificateReport], new: &[CertificateReport], now: SystemTime) {
-    let overdue = new.iter().filter(|report| report.renews.is_some_and(|at| at.get() < now));
-    for problem in overdue.filter_map(|report| report.problem.as_ref()) {
-        if old.iter().all(|report| report.problem.as_ref() != Some(problem)) {
-            warn!("{problem}");
-        }
-    }
+/// Sets the problems of the certificates. If a renewal is overdue, each new text is logged.
+fn set_problems(reports: &[CertificateReport], now: SystemTime) {
+    /// A name has no certificate from the CA, or its certificate is not renewed or not served.
+    const AUTOMATIC_HTTPS: Kind = Kind::new("automatic-https");
+    AUTOMATIC_HTTPS.set(reports.iter().filter_map(|report| {
+        let problem = Problem::new(report.names.join(", "), report.problem.as_ref()?);
+        let is_overdue = report.renews.is_some_and(|at| at.get() < now);
+        Some(if is_overdue { problem.logged_again_with_text() } else { problem })
+    }));
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use scrimp_model::member::{MemberState, Roster};
 use scrimp_report::ConfigReport;
+use scrimp_report::problem::Problem;
 
 /// Maximum length of the reason for a refusal. `scrimp check` prints the whole one.
 const REASON_CHARS_MAX: usize = 600;
@@ -16,37 +17,38 @@ pub fn read_regular(path: &Path) -> Option<Vec<u8>> {
     fs::metadata(path).ok().filter(fs::Metadata::is_file).and_then(|_| fs::read(path).ok())
 }
 
-/// Returns a sentence about the files on disk, if they are not in use.
-pub(super) fn file_problem(report: &ConfigReport) -> Option<String> {
+/// Returns the problem of the files on disk, if they are not in use.
+pub(super) fn file_problem(report: &ConfigReport) -> Option<Problem> {
     if let Some((at, reason)) = report.refused_at.zip(report.error.as_ref()) {
         let reason: String = reason.replace('\n', "; ").chars().take(REASON_CHARS_MAX).collect();
         let restart =
             if report.blocks_start { ". A restart would fail: correct this, then run `scrimp reload`" } else { "" };
-        return Some(format!(
-            "the configuration files were refused at {at}, and the old settings are in use: {reason}{restart}"
-        ));
+        let text =
+            format!("the configuration files were refused at {at}, and the old settings are in use: {reason}{restart}");
+        return Some(Problem::new("reload", text));
     }
     let changed = report.files.iter().find(|(file, content)| read_regular(file).as_ref() != Some(content));
     if let Some((file, _)) = changed {
         let file = file.display();
-        return Some(format!(
-            "{file} has changed, but this node has not read it again: run `scrimp check`, then `scrimp reload`"
-        ));
+        let problem = Problem::new(&file, format!("{file} has changed, but this node has not read it again"));
+        return Some(problem.with_remedy("run `scrimp check`, then `scrimp reload`"));
     }
     let changed = report.needs_restart.join(", ");
-    (!changed.is_empty()).then(|| format!("the configuration has new values that only a restart applies: {changed}"))
+    let text = format!("the configuration has new values that only a restart applies: {changed}");
+    (!changed.is_empty()).then(|| Problem::new("restart", text))
 }
 
-/// Returns a sentence for each application with port `auto` that only the configuration of this balancer has.
-pub(super) fn ignored_apps(report: &ConfigReport, roster: &Roster) -> Vec<String> {
+/// Returns a problem for each application with port `auto` that only the configuration of this balancer has.
+pub(super) fn ignored_apps(report: &ConfigReport, roster: &Roster) -> Vec<Problem> {
     let members = roster.members.iter().filter(|member| member.state != MemberState::Left);
     let offered: Vec<_> = members.flat_map(|member| &member.offer).flat_map(|offer| &offer.apps).collect();
     let ignored = report.ignored_apps.iter().filter(|name| offered.iter().all(|(app, _)| app.name != **name));
-    let sentence = |name| {
-        format!(
+    let problem = |name| {
+        let text = format!(
             "application {name} has port auto in the configuration of this balancer, which starts no program, and no \
-             backend offers it: write its port, or run `scrimp backend ... -- ./server`"
-        )
+             backend offers it"
+        );
+        Problem::new(name, text).with_remedy("write its port, or run `scrimp backend ... -- ./server`")
     };
-    ignored.map(sentence).collect()
+    ignored.map(problem).collect()
 }

@@ -11,6 +11,7 @@ pub mod explain;
 mod history;
 mod metrics;
 mod page;
+pub mod problems;
 mod request_totals;
 mod routes;
 mod seeds;
@@ -30,14 +31,13 @@ pub use routes::is_this_machine;
 use scrimp_model::member::{Role, Roster};
 use scrimp_model::name::{DomainPattern, NodeName};
 use scrimp_model::pool::Pools;
-use scrimp_report::events::EventLog;
+use scrimp_report::problem::Board;
 use scrimp_report::{
     CertificateReport, ConfigReport, GenerateCounters, GenerateReport, GossipCounters, HttpsCounters, JoinReport,
     KeyReport, ListReport, ListenReport, LocalAppReport, NoticeReport, ProgramReport, ProxyCounters, SeedCounters,
     SeedReport,
 };
 use scrimp_sys::inherited::PassedSocket;
-pub use seeds::{seed_stores, why_alone};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -128,8 +128,8 @@ pub struct Sources {
     pub https: Option<watch::Receiver<Arc<Vec<CertificateReport>>>>,
     /// Counts the orders of certificates, if this balancer gets them by itself.
     pub https_counters: Option<Arc<HttpsCounters>>,
-    /// The events of the last day.
-    pub events: Arc<EventLog>,
+    /// The problems of this node, and its events of the last day.
+    pub problems: Arc<Board>,
     /// The applications of this machine that the node offers.
     pub local_apps: Option<watch::Receiver<Arc<Vec<LocalAppReport>>>>,
     /// The program that this node runs, if it is a backend with one.

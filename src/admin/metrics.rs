@@ -211,6 +211,7 @@ fn families(sources: &Sources, totals: &mut RequestTotals) -> Vec<Family> {
     all.extend(lists(sources));
     all.extend(local_apps(sources));
     all.push(config(sources));
+    all.push(problems(sources));
     all
 }
 
@@ -501,6 +502,12 @@ fn generate(sources: &Sources, of: &GenerateCounters) -> Vec<Family> {
         }));
     }
     all
+}
+
+fn problems(sources: &Sources) -> Family {
+    let counts = super::problems::summary(sources, SystemTime::now()).counts;
+    let samples = counts.into_iter().map(|(kind, number)| (vec![("kind", kind.to_owned())], count(number)));
+    gauges("scrimp_problems", "Problems that `scrimp status` shows, by kind", samples)
 }
 
 fn config(sources: &Sources) -> Family {

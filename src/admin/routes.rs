@@ -261,7 +261,7 @@ async fn events(State(shared): Node, RawQuery(query): RawQuery) -> Response {
     let Ok(after) = parameter(query.as_deref(), "after").map_or(Ok(0), str::parse) else {
         return failure(StatusCode::BAD_REQUEST, "after is not the number of an event");
     };
-    let (events, started) = (&shared.sources.events, shared.sources.node.started);
+    let (events, started) = (shared.sources.problems.events(), shared.sources.node.started);
     Json(events.view(after, started, SystemTime::now())).into_response()
 }
 

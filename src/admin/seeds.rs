@@ -1,17 +1,13 @@
-//! Describes what this node knows about its seeds, for the status and the log.
+//! Describes what this node knows about its seeds.
 
 use std::net::SocketAddr;
 
 use scrimp_model::member::{Role, Roster};
-use scrimp_report::{JoinReport, SeedReport, StoreReport};
-
-/// Describes a fixed address that leads to this node.
-const ITSELF: &str = "this node itself";
+use scrimp_report::{Contact, JoinReport, SeedReport, StoreReport};
 
 /// Returns the reports of all seed stores. A fixed address needs no read, so its report tells whether a node has answered
 /// there.
-#[must_use]
-pub fn seed_stores(report: &SeedReport, join: &JoinReport, roster: &Roster) -> Vec<StoreReport> {
+pub(super) fn seed_stores(report: &SeedReport, join: &JoinReport, roster: &Roster) -> Vec<StoreReport> {
     let me = roster.members.iter().find(|member| member.id == roster.me).map(|member| member.address);
     let has_answered = |address: &SocketAddr| {
         join.answered.contains(address) || roster.members.iter().any(|member| member.address == *address)
@@ -24,21 +20,20 @@ pub fn seed_stores(report: &SeedReport, join: &JoinReport, roster: &Roster) -> V
     let mut stores = report.stores.clone();
     for store in stores.iter_mut().filter(|store| !store.addresses.is_empty()) {
         let contact = if store.addresses.iter().all(is_own) {
-            ITSELF
+            Contact::Itself
         } else if store.addresses.iter().any(|address| !is_own(address) && has_answered(address)) {
-            "has answered"
+            Contact::Answered
         } else {
             store.last_ok = None;
-            "no answer from there yet"
+            Contact::Silent
         };
-        store.contact = Some(contact.to_owned());
+        store.contact = Some(contact);
     }
     stores
 }
 
 /// Returns why a node knows no other member, and what to do.
-#[must_use]
-pub fn why_alone(role: Role, join: &JoinReport, stores: &[StoreReport]) -> String {
+pub(super) fn why_alone(role: Role, join: &JoinReport, stores: &[StoreReport]) -> String {
     let tried: Vec<_> =
         join.contacts.iter().take(5).map(|contact| format!("{}: {}", contact.address, contact.outcome)).collect();
     if !tried.is_empty() {
@@ -48,7 +43,7 @@ pub fn why_alone(role: Role, join: &JoinReport, stores: &[StoreReport]) -> Strin
         "it has no seed, so it finds no balancer; name a balancer or a store with --seed"
     } else if stores.is_empty() {
         "no other has joined it; `scrimp invite` prints the line for the next machine"
-    } else if stores.iter().all(|store| store.contact.as_deref() == Some(ITSELF)) {
+    } else if stores.iter().all(|store| store.contact == Some(Contact::Itself)) {
         "its only seed is its own address: name a balancer on another machine"
     } else if stores.iter().all(|store| !store.ok) {
         return "this node is alone, and no seed store works".to_owned();
@@ -81,12 +76,12 @@ mod tests {
     }
 
     /// Returns what the status says about a fixed address.
-    fn contact(seed: &str) -> String {
+    fn contact(seed: &str) -> &'static str {
         let members = vec![member(1, "10.0.0.1:7377"), member(2, "10.0.0.2:7377")];
         let roster = Roster { cluster: "c".parse().unwrap(), me: NodeId(1), members };
         let join = JoinReport { answered: vec!["10.0.0.3:7377".parse().unwrap()], ..JoinReport::default() };
         let store = StoreReport { addresses: vec![seed.parse().unwrap()], ..StoreReport::default() };
-        seed_stores(&SeedReport { stores: vec![store] }, &join, &roster).remove(0).contact.unwrap()
+        seed_stores(&SeedReport { stores: vec![store] }, &join, &roster).remove(0).contact.unwrap().as_str()
     }
 
     #[test]
@@ -94,19 +89,15 @@ mod tests {
         assert_eq!(contact("10.0.0.2:7377"), "has answered");
         assert_eq!(contact("10.0.0.3:7377"), "has answered");
         assert_eq!(contact("10.0.0.99:7377"), "no answer from there yet");
-        assert_eq!(contact("10.0.0.1:7377"), ITSELF);
-        assert_eq!(contact("127.0.0.1:7377"), ITSELF);
+        assert_eq!(contact("10.0.0.1:7377"), "this node itself");
+        assert_eq!(contact("127.0.0.1:7377"), "this node itself");
     }
 
     #[test]
     fn lonely_node_with_its_own_address_as_seed_is_told_so() {
-        let store = |contact: Option<&str>| StoreReport {
-            ok: true,
-            contact: contact.map(str::to_owned),
-            ..StoreReport::default()
-        };
+        let store = |contact: Option<Contact>| StoreReport { ok: true, contact, ..StoreReport::default() };
         let why = |stores: &[StoreReport]| why_alone(Role::Backend, &JoinReport::default(), stores);
-        assert!(why(&[store(Some(ITSELF))]).contains("its own address"));
-        assert!(why(&[store(Some(ITSELF)), store(None)]).contains("a folder must be shared"));
+        assert!(why(&[store(Some(Contact::Itself))]).contains("its own address"));
+        assert!(why(&[store(Some(Contact::Itself)), store(None)]).contains("a folder must be shared"));
     }
 }

@@ -4,39 +4,29 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Instant, SystemTime};
 
-use scrimp_model::app::{App, AppState, Transport};
+use scrimp_model::app::{App, AppState};
 use scrimp_model::backend::{BackendHealth, HealthReason, Load};
-use scrimp_model::certificate::covers;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
-use scrimp_model::name::{AppName, DomainPattern, NodeName, Port};
-use scrimp_model::pool::{AutoHttps, Endpoint, Pool, Pools, Refused, Route, Unreachable};
-use scrimp_report::{
-    CertificateReport, ConfigReport, GenerateReport, JoinReport, KeyReport, ListReport, ListenReport, LocalAppReport,
-    StoreReport, log,
-};
+use scrimp_model::name::{AppName, DomainPattern, Port};
+use scrimp_model::pool::{AutoHttps, Pool, Pools, Refused, Route, Unreachable};
+use scrimp_report::{CertificateReport, ConfigReport, GenerateReport, JoinReport, KeyReport, LocalAppReport};
 use scrimp_sys::time::Time;
 use scrimp_sys::watch::Watched;
 
-use super::seeds::{seed_stores, why_alone};
+use super::seeds::seed_stores;
 use super::service::{Service, ready, served};
 use super::view::{
     AppView, AppsView, BackendView, EmptyRouteView, KeyView, LocalAppView, MemberCountsView, MemberView, MembersView,
     NodeView, OverviewView, RefusedView, StatusView, TrafficView,
 };
-use super::{Lifecycle, Sources, config_files};
+use super::{Lifecycle, Sources, problems};
 
 /// Why an application of another machine is not ready.
 const FAILS_CHECK: &str = "its application fails its health check: `scrimp status` on its machine says why";
-/// Number of failures in a minute without a success after which an application counts as failing.
-const FAILURES_MIN: u64 = 3;
 /// Maximum number of refused offers in a status.
 const REFUSED_MAX: usize = 1000;
-/// Maximum number of problems of one kind in a status.
-const PROBLEMS_OF_A_KIND_MAX: usize = 10;
-/// Seconds that a new node has to find others. Until then, missing members are not reported.
-const JOIN_SECONDS: u64 = 5;
 
 impl Lifecycle {
     /// Returns the name used in JSON.
@@ -54,7 +44,8 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
     let roster = sources.roster.get();
     let pools = sources.pools.as_ref().map(Watched::get);
     let (join, notices) = (sources.join.get(), sources.notices.get());
-    let mut view = StatusView {
+    let problems = problems::summary(sources, now);
+    StatusView {
         node: node(sources, &roster),
         cluster: roster.cluster.to_string(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -76,57 +67,9 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
         local_apps: sources.local_apps.as_ref().map(|apps| apps.get().iter().map(local_app).collect()),
         notice: notices.text.clone(),
         program: sources.program.as_ref().map(Watched::get),
-        problems: Vec::new(),
-    };
-    view.problems = problems(&view);
-    view.problems.extend(notices.error.clone());
-    view.problems.extend(view.program.as_ref().and_then(|program| program.problem(now)));
-    let unreachable = pools.iter().flat_map(|pools| pools.unreachable());
-    let unreachable = unreachable.map(|one| one.to_string());
-    add(&mut view.problems, "applications that cannot be reached", unreachable);
-    let failing = pools.iter().flat_map(|pools| failing(pools, Instant::now()));
-    add(&mut view.problems, "applications that fail all requests", failing);
-    if view.uptime_seconds >= JOIN_SECONDS {
-        add(&mut view.problems, "applications", config_files::ignored_apps(&view.config, &roster).into_iter());
+        problems: problems.sentences,
+        problem_details: problems.details,
     }
-    if let (Some(pools), Some(certificates)) = (&pools, &view.certificates) {
-        add(&mut view.problems, "domains", without_certificate(pools, certificates).into_iter());
-    }
-    add(&mut view.problems, "members", view.alone.problems.iter().cloned());
-    let offer_problems = view.alone.offer_problems();
-    let offer_problems = offer_problems.map(|(balancer, problem)| format!("balancer {balancer} {problem}"));
-    add(&mut view.problems, "applications", offer_problems);
-    add(&mut view.problems, "names", duplicate_names(&roster).into_iter());
-    view.problems.extend(log::last_error().map(|error| log_problem(&error, log::lost_lines())));
-    view
-}
-
-/// Returns a sentence for each application that accepts connections but has failed all requests of the last minute. It
-/// may speak another protocol than its backend says.
-fn failing(pools: &Pools, now: Instant) -> Vec<String> {
-    let has_failed = |endpoint: &Endpoint| {
-        endpoint.condition.health() == BackendHealth::Healthy
-            && endpoint.load.recent_failures(now) >= FAILURES_MIN
-            && endpoint.load.since_success(now).is_none_or(|since| since > Duration::from_mins(1))
-    };
-    let mut all: Vec<String> = pools
-        .endpoints
-        .iter()
-        .filter(|(_, endpoint)| has_failed(endpoint))
-        .map(|((app, address), endpoint)| {
-            format!(
-                "{app} of {} at {address} has failed all requests of the last minute: does the application speak the \
-                 protocol of its [[app]]? The log has the reason of each request that no other backend could answer",
-                endpoint.node_name
-            )
-        })
-        .collect();
-    all.sort();
-    all
-}
-
-fn log_problem(error: &str, lost: u64) -> String {
-    format!("the log cannot be written: {error} ({lost} lines lost so far); look at where standard error goes")
 }
 
 /// Creates the answer to `GET /v1/overview`.
@@ -151,7 +94,7 @@ pub(super) fn overview(
         machines: active.map(|member| member.address.ip()).collect::<BTreeSet<_>>().len(),
         step_seconds,
         traffic,
-        events: sources.events.view(0, sources.node.started, now),
+        events: sources.problems.events().view(0, sources.node.started, now),
     }
 }
 
@@ -360,12 +303,18 @@ fn key_of(member: &Member, roster: &Roster, report: &KeyReport) -> Option<String
     own.or_else(|| keys.map(|keys| &keys.sealed_with)).map(ToString::to_string)
 }
 
-fn refused(roster: &Roster, pools: &Pools) -> Vec<RefusedView> {
+/// Returns a function that names a member or a listed backend, by its id if the name is not known.
+pub(super) fn node_names<'a>(roster: &'a Roster, pools: &'a Pools) -> impl Fn(NodeId) -> String {
     let listed = pools.listed.iter().flat_map(|app| &app.backends).map(|backend| &backend.member);
     let all = roster.members.iter().chain(listed);
     let names: HashMap<NodeId, &Member> = all.map(|member| (member.id, member)).collect();
+    move |id| names.get(&id).map_or_else(|| id.to_string(), |member| member_name(member))
+}
+
+fn refused(roster: &Roster, pools: &Pools) -> Vec<RefusedView> {
+    let name = node_names(roster, pools);
     let view = |refused: &Refused| RefusedView {
-        node: names.get(&refused.node).map_or_else(|| refused.node.to_string(), |member| member_name(member)),
+        node: name(refused.node),
         app: refused.app.to_string(),
         reason: refused.reason.clone(),
         remedy: refused.remedy.to_owned(),
@@ -374,7 +323,7 @@ fn refused(roster: &Roster, pools: &Pools) -> Vec<RefusedView> {
 }
 
 /// Returns the routes whose pool matches, each application and port once.
-fn routes(pools: &Pools, matches: impl Fn(&Pool) -> bool) -> Vec<EmptyRouteView> {
+pub(super) fn routes(pools: &Pools, matches: impl Fn(&Pool) -> bool) -> Vec<EmptyRouteView> {
     let found = pools.routes.iter().filter(|route| route.https != AutoHttps::Copy && matches(&route.pool));
     let names: BTreeSet<_> =
         found.map(|route| EmptyRouteView { app: route.pool.app.to_string(), listen: route.listen.get() }).collect();
@@ -406,273 +355,4 @@ fn member(member: &Member) -> MemberView {
 
 fn member_name(member: &Member) -> String {
     member.name.as_ref().map_or_else(|| member.id.to_string(), ToString::to_string)
-}
-
-/// Returns a sentence for each problem in a status.
-fn problems(status: &StatusView) -> Vec<String> {
-    let mut all = Vec::new();
-    if status.state == Lifecycle::Draining.as_str() {
-        all.push("this node is stopping: it finishes open requests, and gets no new ones".to_owned());
-    }
-    all.extend(status.notice.clone());
-    all.extend(config_files::file_problem(&status.config));
-    all.extend(status.config.upgrade_error.clone());
-    // A balancer that only has lists or applications of its own machine needs no other node.
-    let has_lists = status.lists.iter().any(|list| list.app.is_some());
-    let has_apps = status.node.role == Role::Balancer.as_str() && status.local_apps.iter().flatten().next().is_some();
-    if status.uptime_seconds >= JOIN_SECONDS && (!(has_lists || has_apps) || !status.seeds.is_empty()) {
-        all.extend(problem_of_being_alone(status));
-    }
-    add(&mut all, "seed stores", status.seeds.iter().filter_map(store_problem));
-    add(&mut all, "lists", status.lists.iter().filter_map(list_problem));
-    add(&mut all, "ports", status.listeners.iter().flatten().filter_map(listener_problem));
-    all.extend(status.generate.iter().filter_map(generate_problem));
-    all.extend(status.generate.iter().flat_map(|generate| generate.warnings.iter().cloned()));
-    // Several certificates may have the same problem.
-    let certificates: BTreeSet<_> =
-        status.certificates.iter().flatten().filter_map(|certificate| certificate.problem.clone()).collect();
-    add(&mut all, "certificates", certificates.into_iter());
-    let refused = status.refused.iter().map(|refused| {
-        let RefusedView { node, app, reason, remedy } = refused;
-        format!("application {app} of {node} is not served in full: {reason}: {remedy}")
-    });
-    add(&mut all, "refused offers", refused);
-    let empty = status.empty_routes.iter();
-    let empty = empty.map(|route| format!("application {} on port {} has no ready backend", route.app, route.listen));
-    add(&mut all, "applications without a backend", empty);
-    let last = status.last_resort_routes.iter().map(|route| {
-        format!(
-            "application {} on port {} has no backend that answers this balancer: those that are left are asked as a \
-             last resort",
-            route.app, route.listen
-        )
-    });
-    add(&mut all, "applications on their last resort", last);
-    add(&mut all, "applications", status.local_apps.iter().flatten().filter_map(local_app_problem));
-    // Otherwise, the notice or the end of this node is the reason.
-    let is_by_hand = status.notice.is_none() && status.state == Lifecycle::Ready.as_str();
-    let is_drained = |app: &LocalAppView| app.state == "draining" && is_by_hand;
-    let drained = status.local_apps.iter().flatten().filter(|app| is_drained(app));
-    let drained = drained.map(|app| format!("application {} is drained: `scrimp undrain` offers it again", app.name));
-    add(&mut all, "drained applications", drained);
-    all
-}
-
-fn list_problem(list: &ListReport) -> Option<String> {
-    list.problem.as_ref().map(|problem| format!("{}: {}: {problem}", list.subject(), list.place))
-}
-
-/// Returns a problem for each application that clients cannot reach over HTTPS for want of a certificate.
-fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> BTreeSet<String> {
-    let has_files = certificates.iter().any(|one| !one.file.is_empty());
-    let uses_tls = |port: u16| port == 443 || port != 80 && has_files;
-    let is_covered = |domain: &DomainPattern| {
-        let domain = domain.to_string();
-        // nginx may read a file that this process cannot read, so its names are unknown.
-        let is_unknown = |one: &CertificateReport| one.expires.is_none() && !one.file.is_empty();
-        let covers =
-            |one: &CertificateReport| one.waits.is_none() && one.names.iter().any(|name| covers(name, &domain));
-        certificates.iter().any(|one| is_unknown(one) || covers(one))
-    };
-    // The report of such a name has its own problem. A wildcard waits for a step by hand, which only HTTPS needs.
-    let waits = |domain: &DomainPattern| {
-        let (is_wildcard, domain) = (matches!(domain, DomainPattern::Wildcard(_)), domain.to_string());
-        let is_known = |one: &CertificateReport| !is_wildcard || one.problem.is_some();
-        certificates.iter().any(|one| one.waits.is_some() && is_known(one) && one.names.contains(&domain))
-    };
-    let is_claimed = |route: &&Route| route.transport == Transport::Http && route.https != AutoHttps::Copy;
-    let routes = pools.routes.iter().filter(is_claimed).filter(|route| uses_tls(route.listen.get()));
-    let problem = |route: &Route| {
-        let (app, listen) = (&route.pool.app, route.listen);
-        match &route.domain {
-            Some(domain) if waits(domain) => None,
-            _ if certificates.is_empty() => Some(format!(
-                "application {app} cannot be reached on port {listen}, which is for HTTPS, because this balancer has no \
-                 certificate: add [[lb.certificate]] with chain and key, then scrimp reload, or offer it with listen=80"
-            )),
-            Some(domain) if !is_covered(domain) => Some(format!(
-                "no certificate covers {domain} (application {app} on port {listen}), so browsers refuse it: add \
-                 [[lb.certificate]] for it, then scrimp reload"
-            )),
-            _ => None,
-        }
-    };
-    routes.filter_map(problem).collect()
-}
-
-/// Returns a problem for each name that several nodes have, as cloned hosts often do. Seed stores and people tell nodes
-/// apart by name. A balancer and a backend may share the name of their machine: seed stores keep them apart.
-fn duplicate_names(roster: &Roster) -> Vec<String> {
-    let mut nodes: BTreeMap<(&NodeName, Option<Role>), Vec<String>> = BTreeMap::new();
-    for member in roster.members.iter().filter(|member| member.state.is_active()) {
-        if let Some(name) = &member.name {
-            nodes.entry((name, member.role)).or_default().push(member.address.to_string());
-        }
-    }
-    let duplicates = nodes.into_iter().filter(|(_, addresses)| addresses.len() > 1);
-    let sentence = |((name, _), addresses): ((&NodeName, Option<Role>), Vec<String>)| {
-        let count = addresses.len();
-        let shown: Vec<String> = addresses.into_iter().take(5).collect();
-        format!(
-            "{count} nodes are named {name} ({}): give each a name of its own (node.name or --name), or they take \
-             each other's place in a seed store",
-            shown.join(", ")
-        )
-    };
-    duplicates.map(sentence).collect()
-}
-
-/// Adds at most [`PROBLEMS_OF_A_KIND_MAX`] problems of one kind, and the number of further ones.
-fn add(all: &mut Vec<String>, kind: &str, sentences: impl Iterator<Item = String>) {
-    let mut sentences = sentences;
-    all.extend(sentences.by_ref().take(PROBLEMS_OF_A_KIND_MAX));
-    let more = sentences.count();
-    if more > 0 {
-        all.push(format!("and {more} more {kind} like these"));
-    }
-}
-
-fn problem_of_being_alone(status: &StatusView) -> Option<String> {
-    let is_backend = status.node.role == Role::Backend.as_str();
-    if !status.alone.alone {
-        let lacks_balancer = is_backend && status.members.balancers == 0 && status.members.unknown == 0;
-        return lacks_balancer.then(|| "no balancer is in the cluster: this backend gets no requests".to_owned());
-    }
-    let role = if is_backend { Role::Backend } else { Role::Balancer };
-    Some(why_alone(role, &status.alone, &status.seeds))
-}
-
-fn store_problem(store: &StoreReport) -> Option<String> {
-    let error = store.error.as_ref()?;
-    let last = store.last_ok.map_or_else(|| "it has never answered".to_owned(), |last| format!("last answer {last}"));
-    Some(format!("seed store {} fails: {error} ({last})", store.url))
-}
-
-fn listener_problem(listener: &ListenReport) -> Option<String> {
-    // The certificates say that another program has an optional port.
-    let error = listener.error.as_ref().filter(|_| !listener.optional)?;
-    Some(format!("port {} ({}) is not open everywhere: {error}", listener.port, listener.transport))
-}
-
-fn generate_problem(generate: &GenerateReport) -> Option<String> {
-    let error = generate.error.as_deref().unwrap_or("it is not written yet");
-    (!generate.ok).then(|| format!("the newest state is not in use in {}: {error}", generate.target))
-}
-
-fn local_app_problem(app: &LocalAppView) -> Option<String> {
-    // Without a reason, its health was not checked yet.
-    let reason = app.reason.as_deref().filter(|_| app.state == "starting")?;
-    Some(format!("application {} is not ready: {reason}", app.name))
-}
-
-#[cfg(test)]
-mod tests {
-    use scrimp_report::ContactReport;
-
-    use super::*;
-
-    fn healthy(role: &str) -> StatusView {
-        StatusView {
-            node: NodeView { name: "n".into(), id: "0".into(), role: role.into(), address: None },
-            cluster: "default".into(),
-            version: "0".into(),
-            uptime_seconds: JOIN_SECONDS,
-            state: "ready".into(),
-            alone: JoinReport::default(),
-            members: MemberCountsView { balancers: 1, backends: 1, ..MemberCountsView::default() },
-            keys: Vec::new(),
-            seeds: vec![StoreReport { url: "file:///s".into(), ok: true, seeds: 1, ..StoreReport::default() }],
-            config: ConfigReport::default(),
-            lists: Vec::new(),
-            listeners: None,
-            certificates: None,
-            generate: None,
-            refused: Vec::new(),
-            routes: None,
-            empty_routes: Vec::new(),
-            last_resort_routes: Vec::new(),
-            local_apps: None,
-            notice: None,
-            program: None,
-            problems: Vec::new(),
-        }
-    }
-
-    fn only_problem(status: &StatusView) -> String {
-        let all = problems(status);
-        assert_eq!(all.len(), 1, "{all:?}");
-        all.concat()
-    }
-
-    #[test]
-    fn healthy_node_has_no_problems() {
-        assert_eq!(problems(&healthy("backend")), Vec::<String>::new());
-        assert_eq!(problems(&healthy("balancer")), Vec::<String>::new());
-    }
-
-    #[test]
-    fn status_explains_why_a_node_is_alone() {
-        let mut status = healthy("backend");
-        status.members.balancers = 0;
-        assert!(only_problem(&status).contains("no balancer"));
-        status.alone.alone = true;
-        status.uptime_seconds = 1;
-        assert_eq!(problems(&status), Vec::<String>::new(), "it has just begun to look for others");
-        status.uptime_seconds = JOIN_SECONDS;
-        assert!(only_problem(&status).contains("name no other node"));
-        status.seeds[0].ok = false;
-        assert!(only_problem(&status).contains("no seed store works"));
-        status.seeds.clear();
-        assert!(only_problem(&status).contains("--seed"));
-        let outcome = "answers with another cluster key".to_owned();
-        status.alone.contacts = vec![ContactReport { address: "10.0.0.1:7377".parse().unwrap(), outcome }];
-        assert!(only_problem(&status).contains("10.0.0.1:7377: answers with another cluster key"));
-    }
-
-    #[test]
-    fn each_failure_has_its_own_sentence() {
-        let mut status = healthy("balancer");
-        status.seeds[0].error = Some("503".into());
-        assert!(only_problem(&status).contains("seed store file:///s fails: 503"));
-
-        let mut status = healthy("balancer");
-        let error = Some("taken by nginx".into());
-        status.listeners = Some(vec![ListenReport {
-            port: 80.try_into().unwrap(),
-            transport: "http".into(),
-            addresses: Vec::new(),
-            error: error.clone(),
-            optional: false,
-        }]);
-        assert!(only_problem(&status).contains("port 80 (http)"));
-
-        let mut status = healthy("balancer");
-        status.generate =
-            Some(GenerateReport { target: "/etc/x".into(), ok: false, last_ok: None, error, warnings: Vec::new() });
-        assert!(only_problem(&status).contains("not in use in /etc/x"));
-
-        let mut status = healthy("balancer");
-        status.empty_routes = vec![EmptyRouteView { app: "web".into(), listen: 80 }];
-        assert!(only_problem(&status).contains("application web on port 80 has no ready backend"));
-
-        let mut status = healthy("balancer");
-        status.last_resort_routes = vec![EmptyRouteView { app: "web".into(), listen: 80 }];
-        assert!(only_problem(&status).contains("application web on port 80 has no backend that answers"));
-
-        let mut status = healthy("backend");
-        let reason = Some("connection refused".into());
-        status.local_apps = Some(vec![LocalAppView { name: "a".into(), port: 1, state: "starting".into(), reason }]);
-        assert!(only_problem(&status).contains("application a is not ready: connection refused"));
-    }
-
-    #[test]
-    fn list_of_similar_problems_is_limited() {
-        let mut status = healthy("balancer");
-        let refused =
-            |i| RefusedView { node: "n".into(), app: format!("a{i}"), reason: "no".into(), remedy: "ask".into() };
-        status.refused = (0..500).map(refused).collect();
-        let all = problems(&status);
-        assert_eq!(all.len(), PROBLEMS_OF_A_KIND_MAX + 1);
-        assert!(all.last().unwrap().contains("490 more"), "{all:?}");
-    }
 }

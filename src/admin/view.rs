@@ -4,6 +4,7 @@
 //! States are plain strings, so that an older client can show the answer of a newer node.
 
 use scrimp_report::events::EventsView;
+use scrimp_report::problem::ProblemView;
 use scrimp_report::{
     CertificateReport, ConfigReport, GenerateReport, JoinReport, ListReport, ListenReport, ProgramReport, StoreReport,
 };
@@ -70,6 +71,9 @@ pub struct StatusView {
     pub program: Option<ProgramReport>,
     /// All problems, each as a sentence with a remedy where one is known.
     pub problems: Vec<String>,
+    /// The problems as objects, at most 10 of each kind.
+    #[serde(default)]
+    pub problem_details: Vec<ProblemView>,
 }
 
 /// The node that answers.

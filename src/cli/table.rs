@@ -248,7 +248,7 @@ fn store_line(store: &StoreReport, now: SystemTime) -> String {
     let answered = || {
         store.last_ok.map_or_else(|| "has not answered yet".to_owned(), |last| format!("answered {}", ago(last, now)))
     };
-    let last = store.contact.clone().unwrap_or_else(answered);
+    let last = store.contact.map_or_else(answered, |contact| contact.as_str().to_owned());
     let state = if store.error.is_some() { ", failing now" } else { "" };
     format!("{}, {}, {last}{state}", store.url, number(store.seeds, "seed"))
 }

@@ -398,17 +398,14 @@ impl Run {
         self.report(outcome, warnings);
     }
 
-    /// Updates the report, and logs changes.
+    /// Updates the report, from which the problems of generate mode follow.
     fn report(&self, outcome: Result<Outcome, Error>, warnings: Vec<String>) {
         let last = self.report.get();
-        for warning in warnings.iter().filter(|warning| !last.warnings.contains(warning)) {
-            tracing::warn!("{warning}");
-        }
         let mut next = GenerateReport { ok: outcome.is_ok(), error: None, warnings, ..GenerateReport::clone(&last) };
         match outcome {
             Ok(outcome) => {
                 next.last_ok = Some(SystemTime::now().into());
-                if outcome == Outcome::Applied || last.error.is_some() {
+                if outcome == Outcome::Applied {
                     tracing::info!(file = %next.target, "generated configuration is in use");
                 }
             }
@@ -417,9 +414,6 @@ impl Run {
                     Error::NotRunning(reason) => reason.clone(),
                     other => format!("{other}; the last good file stands"),
                 };
-                if last.error.as_ref() != Some(&reason) {
-                    tracing::warn!(file = %next.target, "generated configuration is not in use: {reason}");
-                }
                 next.error = Some(reason);
             }
         }

@@ -10,6 +10,7 @@ use scrimp_model::document::{DocumentDigest, Indexes};
 use scrimp_model::member::{NodeId, Roster};
 use scrimp_model::name::ClusterName;
 use scrimp_report::log::Limiter;
+use scrimp_report::problem::Kind;
 use scrimp_report::{GossipCounters, JoinReport, KeyId, KeyReport};
 use scrimp_sys::heartbeat;
 use scrimp_sys::inherited::PassedSocket;
@@ -338,7 +339,12 @@ impl Loop {
                     self.publish_keys();
                 }
                 Effect::Indexes(indexes) => drop(self.outputs.indexes.send_replace(indexes)),
-                Effect::Join(join) => drop(self.outputs.join.send_replace(join)),
+                Effect::Join(join) => {
+                    /// Problems between this node and others. Lost datagrams cause some of them for a few seconds.
+                    const GOSSIP: Kind = Kind::new("gossip").logged_after(Duration::from_secs(15));
+                    GOSSIP.set(join.problems.iter().cloned());
+                    self.outputs.join.send_replace(join);
+                }
                 Effect::RecordDelivered => self.notify_delivery(),
                 Effect::NewSession => self.begin_session(),
                 Effect::Renewed => self.outputs.counters.renewals.inc(),

@@ -31,9 +31,6 @@ use scrimp_model::app::{AppState, Protocol, ProxyProtocol, Transport};
 use scrimp_model::backend::{BackendHealth, CONNECT_LIMIT, ConnectFailure, HealthReason, Load};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::pool::{ConnectFailures, Endpoint, EndpointKey, Pools, Rules};
-use scrimp_report::changes;
-use scrimp_report::changes::{ChangeLog, Line};
-use scrimp_report::events::EventLog;
 use scrimp_sys::sock_diag::{KernelSockets, Traffic};
 use scrimp_sys::watch::Watched as _;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -68,21 +65,18 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of tests at the same time. Each takes one of the descriptors that clients cannot use.
 const PROBES_MAX: usize = 16;
 
-/// Tests the endpoints of `pools` until `closed`. Logs those to which this balancer cannot connect, and notes them in
+/// Tests the endpoints of `pools` until `closed`. Notes those to which this balancer cannot connect in
 /// `rules`. `is_generating` means that nginx forwards the requests.
 pub async fn run(
     mut pools: watch::Receiver<Arc<Pools>>,
     rules: watch::Sender<Rules>,
     is_generating: bool,
-    events: Arc<EventLog>,
     closed: CancellationToken,
 ) {
     let mut probes = Probes { is_generating, ..Probes::default() };
     let mut running = JoinSet::new();
-    let mut log = ChangeLog::default();
     loop {
         let current = pools.get_and_update();
-        changes::log(new_lines(&mut log, &current, Instant::now()), &events);
         probes.ask_kernel(&current);
         for (key, request) in probes.start_due(&current, PROBES_MAX - running.len(), Instant::now()) {
             running.spawn(async move {
@@ -181,23 +175,6 @@ fn is_tested(endpoint: &Endpoint) -> bool {
     let is_up =
         condition.health() == BackendHealth::Healthy || matches!(condition.reason, HealthReason::CannotConnect { .. });
     is_up && condition.app_state == AppState::Ready && endpoint.protocol != Protocol::Udp
-}
-
-/// Returns the lines to log about endpoints that have become unreachable or reachable.
-fn new_lines(log: &mut ChangeLog<EndpointKey, Option<ConnectFailure>>, pools: &Pools, now: Instant) -> Vec<Line> {
-    let unreachable = pools.unreachable();
-    let find = |(app, address): &EndpointKey| unreachable.iter().find(|one| one.app == *app && one.address == *address);
-    let tested = pools.endpoints.iter().filter(|(_, endpoint)| is_tested(endpoint));
-    let states = tested.map(|(key, _)| (key.clone(), find(key).map(|one| one.failure))).collect();
-    let (lines, _) = log.update(states, now, |key, change| match (change.last, change.now?) {
-        (_, Some(_)) => Some(Line::bad(find(key)?.to_string())),
-        (Some(Some(_)), None) => {
-            let after = change.after.as_secs();
-            Some(Line::good(format!("can connect to {} at {} again, after {after} s", key.0, key.1)))
-        }
-        _ => None,
-    });
-    lines
 }
 
 fn is_http(endpoint: &Endpoint) -> bool {

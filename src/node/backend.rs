@@ -11,12 +11,12 @@ use scrimp_model::member::Role;
 use scrimp_offer::offering::Offering;
 use scrimp_offer::program::{Keeper, choose_ports};
 use scrimp_offer::{DRAIN_LIMIT, containers, feedback, offering};
-use scrimp_report::ConfigReport;
+use scrimp_report::{ConfigReport, changes};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
-use super::{Node, NodeEvent, ReadConfig, Refusal, events, read_again};
+use super::{Node, NodeEvent, ReadConfig, Refusal, read_again};
 
 /// Timeout for telling all members that the program has ended.
 const ANNOUNCE_LIMIT: Duration = Duration::from_secs(2);
@@ -32,16 +32,14 @@ pub async fn run(config: Config, program: &[OsString], read_config: ReadConfig) 
     let offering = node.start_offering(apps, watch::channel(Some(0)).1);
     let keeper = Keeper::start(program, node.config.node.restarts_program, offering.clone())?;
     node.spawn(offering.clone().follow(node.stopping.clone()));
-    node.spawn(feedback::log_problems(node.gossip.join.clone(), node.closed.clone()));
     let (applications, has_program) = (offering.offered(), !program.is_empty());
-    node.spawn(events::log_apps(applications, has_program, Arc::clone(&node.events), node.stopping.clone()));
+    node.spawn(changes::apps::run(applications, has_program, Arc::clone(&node.events), node.stopping.clone()));
     let mut sources = node.sources(Role::Backend);
     sources.local_apps = Some(offering.offered());
     sources.program = keeper.report();
     if let Some(engine) = node.config.engine.clone() {
         let (lists, list_reports) = watch::channel(Arc::default());
-        let events = Arc::clone(&node.events);
-        node.spawn(containers::run(engine, offering.clone(), lists, events, node.stopping.clone()));
+        node.spawn(containers::run(engine, offering.clone(), lists, node.stopping.clone()));
         sources.lists = Some(list_reports);
     }
     let (backend, requests) = mpsc::channel(offering::REQUESTS_MAX);

@@ -26,7 +26,8 @@ use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback, OpenElsewhere};
 use scrimp_offer::offering::Offering;
 use scrimp_offer::{DRAIN_LIMIT, listed};
 use scrimp_proxy::Proxy;
-use scrimp_report::{ConfigReport, GenerateCounters, GenerateReport, ListReport, ListenReport, ProxyCounters};
+use scrimp_report::problem::{Kind, Problem};
+use scrimp_report::{ConfigReport, GenerateCounters, GenerateReport, ListReport, ProxyCounters, changes, problem};
 use scrimp_seed::KnownMembers;
 use scrimp_sys::inherited::PassedSocket;
 use scrimp_sys::time::sleep_until;
@@ -37,7 +38,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::{info, warn};
 
 use super::upgrade::{Executable, Successor, has_service_manager};
-use super::{Node, NodeEvent, ReadConfig, Refusal, events, notify_systemd, read_again};
+use super::{Node, NodeEvent, ReadConfig, Refusal, notify_systemd, read_again};
 use crate::upgrade::sockets;
 
 /// How long a process that was replaced finishes its open connections.
@@ -46,8 +47,8 @@ const FINISH_LIMIT: Duration = Duration::from_secs(3600);
 /// How long other balancers have at least to finish their requests to the applications of this machine.
 const DRAIN_MIN: Duration = Duration::from_secs(5);
 
-/// How long backends hear nothing of a changed listen port.
-const PORTS_SETTLE: Duration = Duration::from_millis(500);
+/// A new binary could not replace this process. The next successful reload ends the problem.
+const UPGRADE_FAILED: Kind = Kind::new("upgrade");
 
 /// Runs a balancer until a stop signal, or until a new process replaces it.
 ///
@@ -73,6 +74,9 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
             }
             NodeEvent::Reload(answer) => {
                 let outcome = balancer.reload(&read_config).await;
+                if outcome.is_ok() {
+                    UPGRADE_FAILED.clear();
+                }
                 let outcome = outcome.map(|(done, report)| (done + &program.note(), report));
                 balancer.node.finish_reload(answer, outcome);
             }
@@ -126,9 +130,8 @@ impl Balancer {
         let (open, elsewhere) = watch::channel((!is_successor).then(HashMap::new));
         let (listed, lists) = start_lists(&mut node, &rules)?;
         let (offering, open_here) = start_offering(&mut node).await;
-        let (ports, known_ports) = watch::channel(Arc::default());
         let generate = node.config.lb.generate.as_ref().filter(|_| node.config.lb.mode == Mode::Generate);
-        let feedback = Feedback::new(generate.map(Program::of), elsewhere.clone(), known_ports);
+        let feedback = Feedback::new(generate.map(Program::of), elsewhere.clone(), Arc::clone(problem::board()));
         let pools = start_pools(&mut node, &rules, feedback, lists.clone(), offering.clone(), open_here);
         let events = Arc::clone(&node.events);
         let mut sources = node.sources(Role::Balancer);
@@ -143,10 +146,7 @@ impl Balancer {
         let managed = https.as_ref().map_or_else(Managed::none, Https::managed);
         let output = output.start(&node.config, pools.clone(), managed.clone(), &mut sources)?;
         let listeners = sources.listeners.clone();
-        if let Some(listeners) = listeners.clone() {
-            node.spawn(forward_ports(listeners, ports, node.stopping.clone()));
-        }
-        node.spawn(events::log_service(pools.clone(), listeners, Arc::clone(&events), node.stopping.clone()));
+        node.spawn(changes::routes::run(pools.clone(), listeners, Arc::clone(&events), node.stopping.clone()));
         let (certificates, loaded) = watch::channel(node.config.lb.certificates.clone());
         let (reports, mut certificate_reports) = watch::channel(Arc::default());
         let is_generating = node.config.lb.mode == Mode::Generate;
@@ -222,8 +222,7 @@ impl Balancer {
             }
             Err(error) => {
                 let problem = format!("{path} could not replace this process, which goes on as before: {error:#}");
-                warn!("{problem}");
-                self.node.files.send_modify(|report| Arc::make_mut(report).upgrade_error = Some(problem.clone()));
+                UPGRADE_FAILED.set([Problem::new(&path, &problem).logged_again_with_text()]);
                 (Err(problem), None)
             }
         };
@@ -283,9 +282,8 @@ fn start_lists(node: &mut Node, rules: &watch::Sender<Rules>) -> anyhow::Result<
     listed::check_input(&with_lists, node.old.is_some())?;
     let (listed, apps) = watch::channel(Arc::new(with_lists));
     let (reports, reports_rx) = watch::channel(Arc::default());
-    let (events, closed) = (Arc::clone(&node.events), node.closed.clone());
     let saved = SavedLists::new(&node.config.state);
-    node.spawn(listed::run(apps, saved, rules.clone(), reports, events, closed));
+    node.spawn(listed::run(apps, saved, rules.clone(), reports, node.closed.clone()));
     Ok((listed, reports_rx))
 }
 
@@ -308,7 +306,7 @@ async fn start_offering(node: &mut Node) -> (Offering, watch::Sender<Option<u32>
     node.spawn(offering.clone().follow(node.closed.clone()));
     node.spawn(offering.clone().make_way(node.closed.clone()));
     let (events, closed) = (Arc::clone(&node.events), node.closed.clone());
-    node.spawn(events::log_apps(offering.offered(), false, events, closed));
+    node.spawn(changes::apps::run(offering.offered(), false, events, closed));
     (offering, open_here)
 }
 
@@ -336,24 +334,8 @@ fn start_pools(
         }
         update_pools(gossip, new_rules, own_ports, pools_tx, feedback, open_here, closed).await;
     });
-    let (log, closed) = (Arc::clone(&node.events), node.closed.clone());
-    node.spawn(connect_probes::run(pools.clone(), rules.clone(), is_generating, log, closed));
+    node.spawn(connect_probes::run(pools.clone(), rules.clone(), is_generating, node.closed.clone()));
     pools
-}
-
-/// Tells the feedback, which starts before the proxy, the state of the listen ports, until the proxy ends or `stopping`.
-async fn forward_ports(
-    mut listeners: watch::Receiver<Arc<Vec<ListenReport>>>,
-    ports: watch::Sender<Arc<Vec<ListenReport>>>,
-    stopping: CancellationToken,
-) {
-    while let Some(Ok(())) = stopping.run_until_cancelled(listeners.changed()).await {
-        // A port may be busy for a moment, until its last user has closed it.
-        if stopping.run_until_cancelled(tokio::time::sleep(PORTS_SETTLE)).await.is_none() {
-            return;
-        }
-        ports.send_replace(listeners.get_and_update());
-    }
 }
 
 /// Computes the pools again when the roster or the rules change, and when `recheck_at` of the last pools is due. Tells
@@ -390,7 +372,7 @@ async fn update_pools(
                 changed = rules.changed() => if changed.is_err() { return } else { break },
                 () = sleep_until(next.recheck_at) => break,
                 () = sleep_until(recount_at) => {}
-                () = feedback.listeners_changed() => {}
+                () = feedback.problems_changed() => {}
                 () = closed.cancelled() => return,
             }
         }
@@ -627,7 +609,7 @@ mod tests {
             rules_rx,
             Vec::new(),
             pools_tx,
-            Feedback::new(None, watch::channel(Some(HashMap::new())).1, watch::channel(Arc::default()).1),
+            Feedback::new(None, watch::channel(Some(HashMap::new())).1, Arc::default()),
             watch::Sender::new(None),
             closed.clone(),
         ));

@@ -12,7 +12,6 @@
 mod address;
 mod backend;
 mod balancer;
-mod events;
 mod supervisor;
 mod upgrade;
 mod watchdog;
@@ -32,7 +31,9 @@ use scrimp_model::name::Port;
 use scrimp_offer::offering::Offering;
 use scrimp_offer::{DRAIN_LIMIT, notices};
 use scrimp_report::events::EventLog;
-use scrimp_report::{ConfigReport, GossipCounters, JoinReport, KeyId, NoticeReport, SeedCounters, SeedReport};
+use scrimp_report::{
+    ConfigReport, GossipCounters, JoinReport, KeyId, NoticeReport, SeedCounters, SeedReport, changes, problem,
+};
 use scrimp_seed::{KnownMembers, Pace, SeedUrl, Seeker};
 use scrimp_sys::address::{Advertise, reachable_addresses, resolve};
 use scrimp_sys::inherited;
@@ -146,7 +147,7 @@ impl Node {
         let mut node = Self {
             files: watch::Sender::new(Arc::new(files_in_use(&config, role))),
             notices: watch::Sender::default(),
-            events: Arc::default(),
+            events: Arc::clone(problem::board().events()),
             gossip,
             lifecycle: watch::Sender::new(Lifecycle::Starting),
             seeds,
@@ -175,12 +176,10 @@ impl Node {
         });
         node.start_seeds(role, bind, advertise, seeds_tx).await?;
         let (roster, join) = (node.gossip.roster.clone(), node.gossip.join.clone());
-        let (seeds, events) = (node.seeds.clone(), Arc::clone(&node.events));
-        node.spawn_until_closed(events::log_failed_join(role, roster.clone(), join.clone(), seeds, events));
-        node.spawn(events::log_changes(roster, join, Arc::clone(&node.events), node.closed.clone()));
+        node.spawn(changes::members::run(roster, join, Arc::clone(&node.events), node.closed.clone()));
         if let Some(source) = node.config.node.notices.source() {
-            let (roster, report, events) = (node.gossip.roster.clone(), node.notices.clone(), Arc::clone(&node.events));
-            node.spawn(notices::run(source, role, roster, report, events, node.closed.clone()));
+            let (roster, report) = (node.gossip.roster.clone(), node.notices.clone());
+            node.spawn(notices::run(source, role, roster, report, node.closed.clone()));
         }
         Ok(node)
     }
@@ -286,7 +285,7 @@ impl Node {
             seeds: self.seeds.clone(),
             files: self.files.subscribe(),
             notices: self.notices.subscribe(),
-            events: Arc::clone(&self.events),
+            problems: Arc::clone(problem::board()),
             listeners: None,
             generate: None,
             certificates: None,
@@ -305,7 +304,9 @@ impl Node {
         }
     }
 
+    /// Starts the admin API, and the search for problems in the reports. The log needs that even without the API.
     fn serve_admin(&mut self, sources: Sources) {
+        self.spawn_until_closed(scrimp_admin::problems::follow(sources.clone()));
         if let Some(admin) = self.admin.take() {
             for address in admin.addresses() {
                 info!("admin API listens at {address}");

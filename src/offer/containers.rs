@@ -1,18 +1,14 @@
 //! Offers the applications in containers, whose label `scrimp.app` describes them like `--app`.
 
-use std::slice;
 use std::sync::Arc;
-use std::time::Instant;
 
 use scrimp_config::AppConfig;
 use scrimp_discovery::{Container, Containers, Engine};
-use scrimp_report::events::EventLog;
-use scrimp_report::{ListReport, changes};
+use scrimp_report::ListReport;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::listed::{ListLog, new_lines};
 use crate::offering::Offering;
 
 /// Offers the applications in the containers of `engine` until `stopping`. Notes the state of the engine in `reports`.
@@ -20,13 +16,11 @@ pub async fn run(
     engine: Engine,
     offering: Offering,
     reports: watch::Sender<Arc<Vec<ListReport>>>,
-    events: Arc<EventLog>,
     stopping: CancellationToken,
 ) {
     let place = engine.to_string();
     let (containers, mut read) = watch::channel(Containers::default());
     let offer = async {
-        let mut log = ListLog::default();
         loop {
             let Containers { all, problem, read_at } = read.get_and_update();
             let (apps, mut problems) = apps(&all);
@@ -35,7 +29,6 @@ pub async fn run(
             let problem = problem.or_else(|| (!problems.is_empty()).then(|| problems.join("; ")));
             let report =
                 ListReport { app: None, place: place.clone(), backends, read_at: read_at.map(Into::into), problem };
-            changes::log(new_lines(&mut log, slice::from_ref(&report), Instant::now()), &events);
             reports.send_replace(Arc::new(vec![report]));
             if read.changed().await.is_err() {
                 return;

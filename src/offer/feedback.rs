@@ -11,20 +11,16 @@ use scrimp_gossip::Gossip;
 use scrimp_model::app::{App, AppState};
 use scrimp_model::backend::Load;
 use scrimp_model::member::{Member, NodeId, Roster};
-use scrimp_model::name::NodeName;
-use scrimp_model::pool::{AutoHttps, EndpointKey, Pools, Refused, Route};
-use scrimp_report::{JoinReport, ListenReport, OfferFeedback, OfferProblem};
+use scrimp_model::pool::{AutoHttps, EndpointKey, Pools, Route};
+use scrimp_report::problem::{Board, Impact};
+use scrimp_report::{OfferFeedback, OfferProblem};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
 
 /// Timeout for the balancers to judge a changed offer.
 const FEEDBACK_LIMIT: Duration = Duration::from_secs(2);
-/// Pause between two looks at the problems. Together with [`LINES_MAX`] it limits the log if problems come and go.
-const LOG_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of lines that are logged at once.
-const LINES_MAX: usize = 10;
+/// Maximum number of refusals in the answer to a reload.
+const REFUSALS_MAX: usize = 10;
 /// Time between two counts of the open requests of draining backends.
 pub const COUNT_INTERVAL: Duration = Duration::from_millis(100);
 /// Time after which no thread of the proxy chooses a backend from pools that have been replaced.
@@ -42,23 +38,20 @@ pub struct Feedback {
     /// The backends that drain and get no new requests, and since when.
     unused_since: HashMap<NodeId, Instant>,
     elsewhere: watch::Receiver<OpenElsewhere>,
-    listeners: watch::Receiver<Arc<Vec<ListenReport>>>,
+    board: Arc<Board>,
+    impacts: watch::Receiver<Arc<Vec<Impact>>>,
 }
 
 impl Feedback {
-    /// Creates the feedback of a balancer. `program` is the one that serves clients, or `None` in proxy mode. `listeners`
-    /// holds nothing in generate mode.
-    pub fn new(
-        program: Option<Program>,
-        elsewhere: watch::Receiver<OpenElsewhere>,
-        listeners: watch::Receiver<Arc<Vec<ListenReport>>>,
-    ) -> Self {
-        Self { program, unused_since: HashMap::new(), elsewhere, listeners }
+    /// Creates the feedback of a balancer about the problems on `board`. `program` is the one that serves clients, or
+    /// `None` in proxy mode.
+    pub fn new(program: Option<Program>, elsewhere: watch::Receiver<OpenElsewhere>, board: Arc<Board>) -> Self {
+        Self { program, unused_since: HashMap::new(), elsewhere, impacts: board.impacts(), board }
     }
 
-    /// Waits until the state of a listen port changes.
-    pub async fn listeners_changed(&mut self) {
-        if self.listeners.changed().await.is_err() {
+    /// Waits until a problem that affects backends appears or ends.
+    pub async fn problems_changed(&mut self) {
+        if self.impacts.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
     }
@@ -66,13 +59,11 @@ impl Feedback {
     /// Returns the feedback for each backend. Also returns whether it must be computed again soon, because a backend that
     /// drains still has open requests.
     pub fn compute(&mut self, roster: &Roster, pools: &Pools, now: Instant) -> (HashMap<NodeId, OfferFeedback>, bool) {
-        let mut problems = offer_problems(pools);
-        for (node, problem) in port_problems(pools, &self.listeners.get_and_update()) {
-            problems.entry(node).or_default().push(problem);
+        scrimp_admin::problems::set_offers(&self.board, roster, pools);
+        let mut all: HashMap<NodeId, OfferFeedback> = HashMap::new();
+        for (node, problem) in offer_problems(&self.impacts.get_and_update(), pools) {
+            all.entry(node).or_default().problems.push(problem);
         }
-        let problems = problems.into_iter();
-        let mut all: HashMap<NodeId, OfferFeedback> =
-            problems.map(|(node, problems)| (node, OfferFeedback { problems, open: None })).collect();
         let last = std::mem::take(&mut self.unused_since);
         let mut is_waiting = false;
         for member in roster.members.iter().filter(|member| member.state.is_active()) {
@@ -133,33 +124,23 @@ pub fn count_all(pools: &Pools, elsewhere: &OpenElsewhere) -> OpenElsewhere {
     Some(open)
 }
 
-/// Returns the problems of this balancer with the offers of each node.
-fn offer_problems(pools: &Pools) -> HashMap<NodeId, Vec<OfferProblem>> {
-    let mut all: HashMap<NodeId, Vec<OfferProblem>> = HashMap::new();
-    for Refused { node, app, reason, remedy } in &pools.refused {
-        let reason = format!("{reason}: {remedy}").into();
-        all.entry(*node).or_default().push(OfferProblem::Refused(app.clone(), reason));
-    }
-    for unreachable in pools.unreachable() {
-        let reason = format!("at {}: {}", unreachable.address, unreachable.reason()).into();
-        all.entry(unreachable.node).or_default().push(OfferProblem::Unreachable(unreachable.app, reason));
-    }
-    all
-}
-
-/// Returns a problem for each application whose listen port is not open at all addresses, with the nodes that offer it.
-fn port_problems(pools: &Pools, listeners: &[ListenReport]) -> BTreeSet<(NodeId, OfferProblem)> {
+/// Returns the problems that each backend is told about.
+fn offer_problems(impacts: &[Impact], pools: &Pools) -> BTreeSet<(NodeId, OfferProblem)> {
     let mut all = BTreeSet::new();
-    for listener in listeners.iter().filter(|listener| listener.error.is_some() && !listener.optional) {
-        // The reason may change every few seconds, if the program that has the port restarts.
-        let reason = format!("its port {} is not open there: see `scrimp status` on that machine", listener.port);
-        let is_for_port = |route: &&Route| {
-            (route.listen, route.transport.as_str()) == (listener.port, listener.transport.as_str())
-                && route.https != AutoHttps::Copy
-        };
-        for pool in pools.routes.iter().filter(is_for_port).map(|route| &route.pool) {
-            let problem = OfferProblem::Refused(pool.app.clone(), reason.clone().into());
-            all.extend(pool.all_backends().map(|backend| (backend.node, problem.clone())));
+    for impact in impacts {
+        match impact {
+            Impact::Offer(node, problem) => all.extend([(*node, problem.clone())]),
+            Impact::ClosedPort { port, transport } => {
+                // The reason may change every few seconds, if the program that has the port restarts.
+                let reason = format!("its port {port} is not open there: see `scrimp status` on that machine");
+                let is_for_port = |route: &&Route| {
+                    route.listen == *port && route.transport.as_str() == transport && route.https != AutoHttps::Copy
+                };
+                for pool in pools.routes.iter().filter(is_for_port).map(|route| &route.pool) {
+                    let problem = OfferProblem::Refused(pool.app.clone(), reason.clone().into());
+                    all.extend(pool.all_backends().map(|backend| (backend.node, problem.clone())));
+                }
+            }
         }
     }
     all
@@ -174,32 +155,5 @@ pub async fn refusals(gossip: &Gossip) -> String {
     let refused = report
         .offer_problems()
         .filter(|(_, problem)| matches!(problem, OfferProblem::Refused(..) | OfferProblem::More(_)));
-    refused.take(LINES_MAX).map(|(balancer, problem)| format!("; balancer {balancer} {problem}")).collect()
-}
-
-/// Logs the problems of balancers with the applications of this backend when they begin and when they end.
-pub async fn log_problems(mut join: watch::Receiver<Arc<JoinReport>>, closed: CancellationToken) {
-    let mut logged = BTreeSet::new();
-    loop {
-        let report = join.get_and_update();
-        let present: BTreeSet<(NodeName, OfferProblem)> =
-            report.offer_problems().map(|(balancer, problem)| (balancer.clone(), problem.clone())).collect();
-        for (balancer, problem) in present.difference(&logged).take(LINES_MAX) {
-            warn!("balancer {balancer} {problem}");
-        }
-        // A balancer that is gone has solved nothing.
-        let ended = logged.difference(&present).filter(|(balancer, _)| report.feedback.contains_key(balancer));
-        for (balancer, problem) in ended.take(LINES_MAX) {
-            info!("no longer: balancer {balancer} {problem}");
-        }
-        let pause = if present == logged { Duration::ZERO } else { LOG_INTERVAL };
-        logged = present;
-        let next = async {
-            tokio::time::sleep(pause).await;
-            join.changed().await
-        };
-        if !matches!(closed.run_until_cancelled(next).await, Some(Ok(()))) {
-            return;
-        }
-    }
+    refused.take(REFUSALS_MAX).map(|(balancer, problem)| format!("; balancer {balancer} {problem}")).collect()
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use scrimp_config::AppConfig;
 use scrimp_discovery::saved_lists::{self, SavedLists};
@@ -14,9 +14,7 @@ use scrimp_model::app::{App, AppState, Offer};
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role};
 use scrimp_model::name::{AppName, Port};
 use scrimp_model::pool::{ListedApp, ListedBackend, Rules};
-use scrimp_report::changes::{ChangeLog, Line};
-use scrimp_report::events::EventLog;
-use scrimp_report::{ListReport, LocalAppReport, changes};
+use scrimp_report::{ListReport, LocalAppReport};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -34,14 +32,13 @@ pub async fn run(
     saved: SavedLists,
     rules: watch::Sender<Rules>,
     reports: watch::Sender<Arc<Vec<ListReport>>>,
-    events: Arc<EventLog>,
     closed: CancellationToken,
 ) {
     let (targets, targets_rx) = watch::channel(Arc::default());
     let (checks, checks_rx) = watch::channel(Arc::default());
     tokio::join!(
         scrimp_health::run(targets_rx, || None, checks, closed.clone()),
-        follow(apps, saved, (checks_rx, targets), rules, reports, events, closed),
+        follow(apps, saved, (checks_rx, targets), rules, reports, closed),
     );
 }
 
@@ -72,12 +69,10 @@ async fn follow(
     (mut checks, targets): (watch::Receiver<Checks>, watch::Sender<Arc<Vec<Target>>>),
     rules: watch::Sender<Rules>,
     reports: watch::Sender<Arc<Vec<ListReport>>>,
-    events: Arc<EventLog>,
     closed: CancellationToken,
 ) {
     let (answers, mut read) = watch::channel(Answers::default());
     let mut followed: BTreeMap<Source, DropGuard> = BTreeMap::new();
-    let mut log = ChangeLog::default();
     let mut earlier = saved.read();
     loop {
         let current = apps.get_and_update();
@@ -103,7 +98,6 @@ async fn follow(
         let listed: Vec<ListedApp> = all.into_iter().map(|(app, _)| app).collect();
         rules.send_if_modified(|rules| replace(&mut rules.listed, listed));
         let now = lists.reports(&current);
-        changes::log(new_lines(&mut log, &now, Instant::now()), &events);
         reports.send_if_modified(|last| replace(last, now));
         tokio::select! {
             changed = apps.changed() => if changed.is_err() { return },
@@ -112,24 +106,6 @@ async fn follow(
             () = closed.cancelled() => return,
         }
     }
-}
-
-/// Whether each list, by application and place, has a problem.
-pub(super) type ListLog = ChangeLog<(String, String), bool>;
-
-/// Returns the lines to log about lists that have a problem, or have none any more.
-pub(super) fn new_lines(log: &mut ListLog, lists: &[ListReport], now: Instant) -> Vec<Line> {
-    let state = |list: &ListReport| ((list.subject().to_owned(), list.place.clone()), list.problem.is_some());
-    let problem = |app: &str, place: &String| {
-        lists.iter().find(|list| list.subject() == app && list.place == *place).and_then(|list| list.problem.as_ref())
-    };
-    let (lines, _) =
-        log.update(lists.iter().map(state).collect(), now, |(app, place), change| match (change.last, change.now?) {
-            (_, true) => Some(Line::bad(format!("{app}: {place}: {}", problem(app, place)?))),
-            (Some(true), false) => Some(Line::good(format!("{app}: {place} is in order again"))),
-            _ => None,
-        });
-    lines
 }
 
 /// Replaces a value. Returns whether the new one differs.

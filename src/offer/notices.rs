@@ -1,14 +1,13 @@
 //! Reacts to notices that this machine stops or pauses.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use rustix::time::{ClockId, clock_gettime};
 use scrimp_model::member::{Role, Roster};
 use scrimp_notice::{Heard, Notice, Planner, Source, has_stand_in};
-use scrimp_report::changes::{ChangeLog, Line};
-use scrimp_report::events::EventLog;
-use scrimp_report::{NoticeReport, Reaction, changes};
+use scrimp_report::problem::{Kind, Problem};
+use scrimp_report::{NoticeReport, Reaction};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -19,20 +18,24 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Time before the end of the machine at which a balancer removes its address from the seed stores.
 const SEED_REMOVAL: Duration = Duration::from_secs(20);
 
+/// The machine is about to stop or pause.
+const NOTICE: Kind = Kind::new("stop-notice");
+/// The source of notices does not answer.
+const SOURCE_FAILS: Kind = Kind::new("notice-source");
+
 /// Watches a source and reports what to do about its notices, until `closed`.
 pub async fn run(
     source: Source,
     role: Role,
     roster: watch::Receiver<Arc<Roster>>,
     report: watch::Sender<Arc<NoticeReport>>,
-    events: Arc<EventLog>,
     closed: CancellationToken,
 ) {
     info!("notices that this machine stops come from {source}");
     let (heard, heard_rx) = watch::channel(Heard::default());
     tokio::select! {
         _ = scrimp_notice::watch(&source, &heard) => {}
-        () = react(role, roster, heard_rx, report, events) => {}
+        () = react(role, roster, heard_rx, report) => {}
         () = closed.cancelled() => {}
     }
 }
@@ -42,19 +45,17 @@ async fn react(
     mut roster: watch::Receiver<Arc<Roster>>,
     mut heard: watch::Receiver<Heard>,
     report: watch::Sender<Arc<NoticeReport>>,
-    events: Arc<EventLog>,
 ) {
-    let (mut planner, mut log) = (Planner::default(), NoticeLog::default());
+    let mut planner = Planner::default();
     loop {
         let answers = heard.get_and_update();
-        let (notices, error) = (answers.notices(), answers.error().map(explain));
+        let notices = answers.notices();
+        SOURCE_FAILS.set(answers.error().map(source_problem));
         let now = SystemTime::now();
         let decision = planner.decide(&notices, has_stand_in(&roster.get_and_update()), now, slept());
-        let next = match decision {
-            Some((notice, reaction)) => NoticeReport { error, ..describe(notice, reaction, role, now) },
-            None => NoticeReport { error, ..NoticeReport::default() },
-        };
-        changes::log(update(&mut log, &next, Instant::now()), &events);
+        let next =
+            decision.map_or_else(NoticeReport::default, |(notice, reaction)| describe(notice, reaction, role, now));
+        NOTICE.set(next.text.as_ref().map(|text| Problem::new("this machine", text).logged_again_with_text()));
         report.send_if_modified(|last| {
             let is_new = **last != next;
             if is_new {
@@ -70,8 +71,9 @@ async fn react(
     }
 }
 
-fn explain(error: &str) -> String {
-    format!("no notice can arrive before this machine stops: {error}; correct that, or set node.notices to off")
+fn source_problem(error: &str) -> Problem {
+    Problem::new("node.notices", format!("no notice can arrive before this machine stops: {error}"))
+        .with_remedy("correct that, or set node.notices to off")
 }
 
 /// Returns how long this machine has been suspended since it was started.
@@ -98,31 +100,5 @@ fn describe(notice: &Notice, reaction: Reaction, role: Role, now: SystemTime) ->
         text: Some(format!("{}: {does}", notice.sentence(now))),
         reaction: Some(reaction),
         stops_soon: reaction == Reaction::Drain && is_close,
-        error: None,
     }
-}
-
-/// A subject of log lines.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-enum Subject {
-    Notice(String),
-    Failure,
-}
-
-type NoticeLog = ChangeLog<Subject, ()>;
-
-/// Returns the lines to log now.
-fn update(log: &mut NoticeLog, report: &NoticeReport, now: Instant) -> Vec<Line> {
-    let notice = report.text.clone().map(Subject::Notice);
-    let subjects = notice.into_iter().chain(report.error.as_ref().map(|_| Subject::Failure));
-    let (lines, _) = log.update(subjects.map(|subject| (subject, ())).collect(), now, |subject, change| {
-        match (subject, change.now) {
-            (Subject::Notice(text), Some(())) => Some(Line::bad(text.clone())),
-            // The next sentence about a notice replaces the last one.
-            (Subject::Notice(text), None) => report.text.is_none().then(|| Line::good(format!("no longer: {text}"))),
-            (Subject::Failure, Some(())) => report.error.clone().map(Line::bad),
-            (Subject::Failure, None) => Some(Line::good("the source of notices answers again".to_owned())),
-        }
-    });
-    lines
 }

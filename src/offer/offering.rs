@@ -254,13 +254,7 @@ impl Offering {
 
     /// Waits until a balancer cannot connect to one of `apps`, and returns its report. Ignores the balancers in `cut_off`.
     pub async fn wait_for_unreachable(&self, apps: &[AppConfig], cut_off: &[NodeName]) -> String {
-        // The text begins with the address.
-        let is_one = |problem: &OfferProblem| match problem {
-            OfferProblem::Unreachable(name, text) => apps
-                .iter()
-                .any(|app| app.app.name == *name && text.to_string().contains(&format!(":{}: ", app.app.port))),
-            _ => false,
-        };
+        let is_one = |problem: &OfferProblem| apps.iter().any(|app| problem.is_unreachable(&app.app));
         let mut join = self.gossip.join.clone();
         loop {
             let report = join.get_and_update();

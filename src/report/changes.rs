@@ -1,4 +1,8 @@
-//! Decides which changes of members, applications, ports and routes are logged.
+//! Decides which changes of members, applications, routes and problems are logged, and limits their rate.
+
+pub mod apps;
+pub mod members;
+pub mod routes;
 
 use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
@@ -16,6 +20,8 @@ pub const LINES_MAX: u8 = 6;
 pub const WINDOW: Duration = Duration::from_secs(60);
 /// Maximum number of lines for changes that are noticed at the same time, for example at the start.
 const LINES_AT_ONCE: usize = 20;
+/// Time between a change of applications or routes and its line. Shorter changes are not logged.
+const SETTLE: Duration = Duration::from_millis(500);
 
 /// A line for the log.
 #[derive(Debug, PartialEq, Eq)]
@@ -68,8 +74,10 @@ pub struct Change<S> {
 }
 
 /// The states of things of one kind, at present and in the log.
+#[derive(Debug)]
 pub struct ChangeLog<K, S>(HashMap<K, Known<S>>);
 
+#[derive(Debug)]
 struct Known<S> {
     /// The state in the last line.
     logged: Option<S>,

@@ -6,6 +6,7 @@
 pub mod changes;
 pub mod events;
 pub mod log;
+pub mod problem;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,6 +21,8 @@ use scrimp_model::member::NodeId;
 use scrimp_model::name::{AppName, NodeName, Port};
 use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
+
+use crate::problem::Problem;
 
 /// A counter that only grows.
 #[derive(Debug, Default)]
@@ -217,14 +220,43 @@ pub struct StoreReport {
     pub last_ok: Option<Time>,
     /// The error of the last access, if it failed.
     pub error: Option<String>,
+    /// A code for the kind of `error`. The log repeats a failure only when this changes.
+    #[serde(skip)]
+    pub error_code: Option<u8>,
     /// The number of seeds in the last answer.
     pub seeds: usize,
     /// The addresses of a fixed host. Empty for all other stores.
     #[serde(skip)]
     pub addresses: Vec<SocketAddr>,
-    /// Whether a node has answered at the address of a fixed host, as a phrase. `None` for all other stores.
+    /// Whether a node has answered at the address of a fixed host. `None` for all other stores.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub contact: Option<String>,
+    pub contact: Option<Contact>,
+}
+
+/// The result of contacting the fixed address of a seed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Contact {
+    /// The address leads to this node.
+    #[serde(rename = "this node itself")]
+    Itself,
+    /// Another node has answered there.
+    #[serde(rename = "has answered")]
+    Answered,
+    /// No node has answered there.
+    #[serde(rename = "no answer from there yet")]
+    Silent,
+}
+
+impl Contact {
+    /// Returns the phrase used in tables and JSON.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Itself => "this node itself",
+            Self::Answered => "has answered",
+            Self::Silent => "no answer from there yet",
+        }
+    }
 }
 
 /// The state of the search for other nodes.
@@ -254,9 +286,9 @@ pub struct JoinReport {
     /// The addresses at which a node has answered a request to join.
     #[serde(skip)]
     pub answered: Vec<SocketAddr>,
-    /// Problems between this node and others, as messages for users.
+    /// Problems between this node and others.
     #[serde(skip)]
-    pub problems: Vec<String>,
+    pub problems: Vec<Problem>,
     /// The feedback of each active balancer about the applications of this node.
     #[serde(skip)]
     pub feedback: BTreeMap<NodeName, OfferFeedback>,
@@ -286,8 +318,8 @@ pub struct OfferFeedback {
 pub enum OfferProblem {
     /// The balancer does not serve an application, or not in full.
     Refused(AppName, Remark),
-    /// The balancer cannot connect to an application. The text begins with the address.
-    Unreachable(AppName, Remark),
+    /// The balancer cannot connect to an application at this address.
+    Unreachable(AppName, SocketAddr, Remark),
     /// The balancer cannot fetch the list of applications.
     NotFetched(Remark),
     /// The number of further problems, which did not fit into the message.
@@ -295,11 +327,18 @@ pub enum OfferProblem {
 }
 
 impl OfferProblem {
+    /// Returns whether the balancer cannot connect to `app` at its port. During a restart, an old and a new program serve
+    /// one application at two ports.
+    #[must_use]
+    pub fn is_unreachable(&self, app: &App) -> bool {
+        matches!(self, Self::Unreachable(name, address, _) if *name == app.name && address.port() == app.port.get())
+    }
+
     /// Returns the application, or `None` if the problem concerns all of them.
     #[must_use]
     pub fn app(&self) -> Option<&AppName> {
         match self {
-            Self::Refused(app, _) | Self::Unreachable(app, _) => Some(app),
+            Self::Refused(app, _) | Self::Unreachable(app, ..) => Some(app),
             Self::NotFetched(_) | Self::More(_) => None,
         }
     }
@@ -310,7 +349,9 @@ impl fmt::Display for OfferProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Refused(app, reason) => write!(f, "refuses application {app}: {reason}"),
-            Self::Unreachable(app, reason) => write!(f, "cannot connect to application {app} {reason}"),
+            Self::Unreachable(app, address, reason) => {
+                write!(f, "cannot connect to application {app} at {address}: {reason}")
+            }
             Self::NotFetched(reason) => write!(f, "cannot fetch the applications of this node: {reason}"),
             Self::More(count) => write!(f, "has {count} more problems with the applications of this node"),
         }
@@ -415,9 +456,6 @@ pub struct ConfigReport {
     /// The changed settings that only a restart applies.
     #[serde(default)]
     pub needs_restart: Vec<String>,
-    /// Why a new program could not replace this process, if that has failed since the last reload.
-    #[serde(default)]
-    pub upgrade_error: Option<String>,
     /// The files, with their content when they were last in use.
     #[serde(skip)]
     pub files: Vec<(PathBuf, Vec<u8>)>,
@@ -498,8 +536,6 @@ pub struct NoticeReport {
     pub reaction: Option<Reaction>,
     /// Whether the machine stops within seconds.
     pub stops_soon: bool,
-    /// Why no notice can arrive, with a remedy.
-    pub error: Option<String>,
 }
 
 /// The program that a backend runs for its applications.
@@ -567,5 +603,22 @@ impl ListReport {
     #[must_use]
     pub fn subject(&self) -> &str {
         self.app.as_ref().map_or("containers", AppName::as_str)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use scrimp_model::app::Protocol;
+
+    use super::*;
+
+    #[test]
+    fn unreachable_port_is_not_taken_from_the_text() {
+        let port = |number| Port::new(number).unwrap();
+        let app = |name: &str, number| App::new(name.parse().unwrap(), Protocol::Http, port(number), port(80));
+        let reason = "see 10.0.0.1:9000: it works".to_owned().into();
+        let problem = OfferProblem::Unreachable("web".parse().unwrap(), ([10, 0, 0, 1], 8080).into(), reason);
+        assert!(problem.is_unreachable(&app("web", 8080)));
+        assert!(!problem.is_unreachable(&app("web", 9000)) && !problem.is_unreachable(&app("api", 8080)));
     }
 }

@@ -199,13 +199,6 @@ struct StoreStatus {
     is_conflict_logged: bool,
 }
 
-impl StoreStatus {
-    /// Returns whether to log an error. An error of the same kind as the last one of reading or writing is not logged.
-    fn is_new(&self, error: &SeedError) -> bool {
-        [&self.read_error, &self.write_error].into_iter().flatten().all(|known| known.kind != error.kind)
-    }
-}
-
 impl StoreTask {
     async fn run(
         self: Arc<Self>,
@@ -388,19 +381,14 @@ impl StoreTask {
                     debug!(store = %self.url, object = %invalid.name, "ignored: {}", invalid.problem);
                 }
                 let seeds = listing.len();
-                if status.read_error.is_some() || !status.was_read {
+                if !status.was_read {
                     // A fixed address is known without an answer.
                     let state =
                         if self.store.keeps_objects() { "seed store answers" } else { "asking this seed for members" };
                     info!(store = %self.url, seeds, "{state}");
                 }
             }
-            Err(error) => {
-                self.counters.read_failures.inc();
-                if status.is_new(error) {
-                    warn!(store = %self.url, "cannot read seeds: {error}");
-                }
-            }
+            Err(_) => self.counters.read_failures.inc(),
         }
         let seeds = listing.as_ref().ok().map(Listing::len);
         status.was_read |= seeds.is_some();
@@ -417,16 +405,8 @@ impl StoreTask {
             Ok(()) => {
                 self.counters.writes.inc();
                 status.was_written = true;
-                if status.write_error.is_some() {
-                    info!(store = %self.url, "seed object written again");
-                }
             }
-            Err(error) => {
-                self.counters.write_failures.inc();
-                if status.is_new(error) {
-                    warn!(store = %self.url, "cannot write this node's seed object: {error}");
-                }
-            }
+            Err(_) => self.counters.write_failures.inc(),
         }
         status.write_error = result.err();
         self.update_report(&status, None);
@@ -434,14 +414,15 @@ impl StoreTask {
 
     /// Updates the store's part of the report. `seeds` is the number of seeds if a read has just succeeded.
     fn update_report(&self, status: &StoreStatus, seeds: Option<usize>) {
-        let error = status.read_error.as_ref().or(status.write_error.as_ref()).map(ToString::to_string);
+        let error = status.read_error.as_ref().or(status.write_error.as_ref());
         self.change_report(|store| {
             if seeds.is_some() {
                 store.last_ok = Some(SystemTime::now().into());
             }
             store.seeds = seeds.unwrap_or(store.seeds);
             store.ok = error.is_none() && store.last_ok.is_some();
-            store.error = error;
+            store.error = error.map(ToString::to_string);
+            store.error_code = error.map(|error| error.kind as u8);
         });
     }
 

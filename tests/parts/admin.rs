@@ -135,7 +135,7 @@ fn balancer() -> (Sources, Reports) {
         https: Some(https),
         https_counters: Some(Arc::default()),
         generate: Some(generate),
-        events: Arc::default(),
+        problems: Arc::default(),
         local_apps: Some(local_apps),
         program: None,
         lists: None,
@@ -498,6 +498,10 @@ async fn status_lists_all_problems() {
         assert!(status.problems.iter().any(|problem| problem.contains(words)), "{words}: {:?}", status.problems);
     }
     assert!(text.contains("6 problems:"), "{text}");
+    let kinds: Vec<&str> = status.problem_details.iter().map(|problem| problem.kind.as_str()).collect();
+    assert_eq!(kinds, ["alone", "seed-store", "listen-port", "generate", "refused-offer", "app-not-ready"]);
+    assert!(status.problem_details[4].subject == "smtp of node-2" && status.problem_details[4].remedy.is_some());
+    assert_eq!(server.number("scrimp_problems{kind=\"listen-port\"}").await, Some(1.0));
 
     let view: Value = server.client().get("/v1/status").await.unwrap();
     let expected = [

@@ -4,6 +4,8 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use scrimp_report::problem::Problem;
+
 use super::{Core, MemberState, Peer, Reach};
 
 /// A member that does not answer requests for its record gets them at ever longer intervals. After this interval, five
@@ -36,13 +38,11 @@ impl Core {
     }
 
     /// Describes for the user between which machines UDP is blocked.
-    pub(super) fn firewall_problems(&self) -> impl Iterator<Item = String> {
+    pub(super) fn firewall_problems(&self) -> impl Iterator<Item = Problem> {
         let port = self.foca.identity().addr.port();
         let askers = self.askers.keys().map(move |ip| {
-            format!(
-                "a node at {ip} reaches this node over TCP but not over UDP, so it cannot join: allow UDP port {port} in \
-                 both directions between the two machines"
-            )
+            let text = format!("a node at {ip} reaches this node over TCP but not over UDP, so it cannot join");
+            Problem::new(ip, text).with_remedy(allow_udp(port))
         });
         // With a single other member, no other one can hear it.
         let peers = self.peers.values().filter(|_| self.foca.num_members() > 1);
@@ -59,14 +59,16 @@ impl Peer {
     }
 
     /// Describes a member that does not answer this node although other members hear it.
-    fn silence_problem(&self) -> Option<String> {
+    fn silence_problem(&self) -> Option<Problem> {
         let name = self.record.as_ref().map_or_else(|| "a member".to_owned(), |record| record.name.to_string());
         let (addr, port) = (self.addr, self.addr.port());
         (self.state.0 == MemberState::Alive && self.is_silent()).then(|| {
-            format!(
-                "{name} at {addr} does not answer this node, but other members hear it: allow UDP port {port} in both \
-                 directions between the two machines"
-            )
+            let text = format!("{name} at {addr} does not answer this node, but other members hear it");
+            Problem::new(addr, text).with_remedy(allow_udp(port))
         })
     }
+}
+
+fn allow_udp(port: u16) -> String {
+    format!("allow UDP port {port} in both directions between the two machines")
 }

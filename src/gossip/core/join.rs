@@ -13,6 +13,7 @@ use foca::{Codec as _, Foca};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use scrimp_model::backoff::Backoff;
+use scrimp_report::problem::Problem;
 use scrimp_report::{ContactReport, JoinReport};
 
 use super::guard::HEARD_MEMBERS_MIN;
@@ -373,9 +374,11 @@ impl Core {
             })
             .collect();
         contacts.sort_by_key(|contact| contact.address);
-        let mut problems: Vec<String> = self.address_problem().into_iter().chain(self.clock_problem()).collect();
+        let own = [("address", self.address_problem()), ("clock", self.clock_problem())];
+        let mut problems: Vec<Problem> =
+            own.into_iter().filter_map(|(subject, text)| Some(Problem::new(subject, text?))).collect();
         problems.extend(self.peers.values().filter_map(Peer::fetch_problem).chain(self.firewall_problems()));
-        problems.sort();
+        problems.sort_by_cached_key(ToString::to_string);
         let answered = self.joining.answered.iter().copied().collect();
         JoinReport { alone, contacts, answered, problems, feedback: self.feedback() }
     }

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use scrimp_model::backoff::Backoff;
+use scrimp_report::problem::Problem;
 
 use super::{
     App, Apps, AppsDigest, Core, Dropped, Echo, Effect, Identity, MEMBERS_MAX, Message, NodeId, Offer, Peer, Record,
@@ -307,10 +308,10 @@ impl Peer {
     }
 
     /// Describes for the user why the applications of this node cannot be fetched.
-    pub(super) fn fetch_problem(&self) -> Option<String> {
+    pub(super) fn fetch_problem(&self) -> Option<Problem> {
         let (error, addr) = (self.fetch_error()?, self.addr);
         let name = self.record.as_ref().map_or_else(String::new, |record| format!("{} at ", record.name));
-        Some(format!("cannot fetch the offer of {name}{addr}: {error}"))
+        Some(Problem::new(addr, format!("cannot fetch the offer of {name}{addr}: {error}")))
     }
 
     /// Notes the node's present address. After a change the new address is not verified yet.

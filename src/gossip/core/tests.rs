@@ -394,7 +394,7 @@ fn public_address_of_another_machine_is_reported_not_taken() {
     core.handle(now + Duration::from_secs(1), Input::Wake).unwrap();
     assert_eq!(core.identity().addr, ([203, 0, 113, 7], 7377).into());
     let problems = core.join_report().problems;
-    assert!(problems.len() == 1 && problems[0].contains("198.51.100.1:7377"), "{problems:?}");
+    assert!(problems.len() == 1 && problems[0].to_string().contains("198.51.100.1:7377"), "{problems:?}");
 }
 
 #[test]

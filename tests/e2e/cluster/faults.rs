@@ -392,7 +392,7 @@ fn gossip_loss_of_30_percent_removes_no_node() {
         // A node renews its identity when it hears that others consider it down.
         found.expect(renewals == Some(0.0), format!("{host} was considered down"), || format!("{renewals:?} times"));
         let log = lab.node(host).log();
-        // Parts of the log lines that report a lost member or the loss of all members (src/node/events.rs), or an
+        // Parts of the log lines that report a lost member or the loss of all members (src/report/changes), or an
         // address used by two nodes (src/gossip/driver.rs).
         let texts = [" is down", "does not answer this node", "is alone", "another node seems to use"];
         for line in log.lines().filter(|line| texts.iter().any(|text| line.contains(text))) {

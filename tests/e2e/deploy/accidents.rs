@@ -141,7 +141,7 @@ fn panic_in_a_part_ends_the_node() {
         ("lb", proxy, "answers over TCP"),
         ("lb", proxy, "reader of seeds"),
         ("lb", proxy, "admin listener"),
-        ("lb", proxy, "node::events::log_changes"),
+        ("lb", proxy, "report::changes::members::run"),
         ("lb", proxy, "node::balancer::start_pools"),
         ("lb", proxy, "proxy manager"),
         ("lb", proxy, "proxy worker 0"),

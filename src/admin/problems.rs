@@ -1,0 +1,475 @@
+//! Finds the problems that follow from the reports of the node's parts, and sets them on the board.
+//!
+//! A part that knows a problem by itself sets it in its own file instead. See [`scrimp_report::problem`].
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::time::{Duration, Instant, SystemTime};
+
+use scrimp_model::app::{AppState, Transport};
+use scrimp_model::backend::BackendHealth;
+use scrimp_model::certificate::covers;
+use scrimp_model::member::{Role, Roster};
+use scrimp_model::name::{DomainPattern, NodeName};
+use scrimp_model::pool::{AutoHttps, Endpoint, Pools, Refused, Route};
+use scrimp_report::problem::{Board, Impact, Kind, Problem, Summary};
+use scrimp_report::{
+    CertificateReport, GenerateReport, JoinReport, ListReport, ListenReport, LocalAppReport, OfferProblem, StoreReport,
+    log,
+};
+use scrimp_sys::time::sleep_until;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::seeds::{seed_stores, why_alone};
+use super::view::EmptyRouteView;
+use super::{Lifecycle, Sources, config_files, show};
+
+/// Time that a new node has to find others. Until then, missing members are not a problem.
+const JOIN_TIME: Duration = Duration::from_secs(5);
+/// Number of failures in a minute without a success after which an application counts as failing.
+const FAILURES_MIN: u64 = 3;
+/// Shortest pause between two updates by [`follow`]. It limits their cost while the cluster changes quickly.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// Longest pause between two updates. Some problems depend on the time or on counters.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Delay for the log of problems that are normal while nodes start or restart.
+const START_DELAY: Duration = Duration::from_secs(10);
+
+/// Keeps the problems on the board up to date, and writes their delayed log lines. Never returns.
+pub async fn follow(mut sources: Sources) {
+    loop {
+        update(&sources, SystemTime::now());
+        let due = sources.problems.log_due(Instant::now());
+        tokio::select! {
+            () = changed(Some(&mut sources.roster)) => {}
+            () = changed(Some(&mut sources.join)) => {}
+            () = changed(Some(&mut sources.seeds)) => {}
+            () = changed(sources.pools.as_mut()) => {}
+            () = changed(sources.listeners.as_mut()) => {}
+            () = changed(sources.generate.as_mut()) => {}
+            () = changed(sources.lists.as_mut()) => {}
+            () = changed(sources.local_apps.as_mut()) => {}
+            () = sleep_until(due) => {}
+            () = sleep(PAUSE_MAX) => {}
+        }
+        sleep(PAUSE_MIN).await;
+    }
+}
+
+/// Waits for the next report. Never returns if the node does not have the part, or if the part has ended.
+async fn changed<T>(report: Option<&mut watch::Receiver<T>>) {
+    if let Some(report) = report
+        && report.changed().await.is_ok()
+    {
+        return;
+    }
+    pending::<()>().await;
+}
+
+/// Updates the board and returns its content, so that an answer is never older than the reports.
+pub(super) fn summary(sources: &Sources, now: SystemTime) -> Summary {
+    /// Not logged: a refused reload has its own line, and files change before every reload.
+    const CONFIG_FILES: Kind = Kind::new("config-files").not_logged();
+    update(sources, now);
+    // This reads the files, so it is done only on request.
+    sources.problems.set(CONFIG_FILES, config_files::file_problem(&sources.files.get()));
+    sources.problems.summary()
+}
+
+fn update(sources: &Sources, now: SystemTime) {
+    const IGNORED_APP: Kind = Kind::new("ignored-app").logged_after(START_DELAY);
+    const DUPLICATE_NAME: Kind = Kind::new("duplicate-name").logged_after(START_DELAY);
+    const NO_CERTIFICATE: Kind = Kind::new("no-certificate").logged_after(START_DELAY);
+    const FAILING_APP: Kind = Kind::new("failing-app");
+    let board = &*sources.problems;
+    let (roster, join) = (sources.roster.get(), sources.join.get());
+    let stores = seed_stores(&sources.seeds.get(), &join, &roster);
+    let lists = sources.lists.as_ref().map(|lists| lists.get().to_vec()).unwrap_or_default();
+    let apps = sources.local_apps.as_ref().map(|apps| apps.get().to_vec()).unwrap_or_default();
+    let uptime = now.duration_since(sources.node.started).unwrap_or_default();
+    set_process(board, sources, now);
+    // A balancer that only has lists or applications of its own machine needs no other node.
+    let has_own_backends =
+        lists.iter().any(|list| list.app.is_some()) || sources.node.role == Role::Balancer && !apps.is_empty();
+    if !has_own_backends || !stores.is_empty() {
+        set_alone(board, sources.node.role, uptime, &roster, &join, &stores);
+    } else {
+        board.set(ALONE, None);
+        board.set(NO_BALANCER, None);
+    }
+    set_stores(board, &stores);
+    set_lists(board, &lists);
+    if let Some(listeners) = &sources.listeners {
+        set_ports(board, &listeners.get());
+    }
+    if let Some(generate) = &sources.generate {
+        set_generate(board, &generate.get());
+    }
+    if let Some(pools) = &sources.pools {
+        let pools = pools.get();
+        set_offers(board, &roster, &pools);
+        let empty = show::routes(&pools, |pool| pool.backends.is_empty());
+        set_routes(board, &empty, &show::routes(&pools, |pool| pool.is_last_resort));
+        board.set(FAILING_APP, failing(&pools, Instant::now()));
+        let certificates = show::certificates(sources);
+        board.set(NO_CERTIFICATE, certificates.iter().flat_map(|all| without_certificate(&pools, all)));
+    }
+    // Otherwise, a notice or the end of this node is the reason for a drain.
+    let is_drain_manual = sources.notices.get().text.is_none() && sources.lifecycle.get() == Lifecycle::Ready;
+    set_local_apps(board, &apps, is_drain_manual);
+    if uptime >= JOIN_TIME {
+        board.set(IGNORED_APP, config_files::ignored_apps(&sources.files.get(), &roster));
+    }
+    set_feedback(board, &join);
+    board.set(DUPLICATE_NAME, duplicate_names(&roster));
+}
+
+/// Sets the problems of this process and its program. The log has a line for each stop and each failure of the program.
+fn set_process(board: &Board, sources: &Sources, now: SystemTime) {
+    const STOPPING: Kind = Kind::new("stopping").not_logged();
+    const PROGRAM: Kind = Kind::new("program").not_logged();
+    const LOG: Kind = Kind::new("log").not_logged();
+    let text = "this node is stopping: it finishes open requests, and gets no new ones";
+    let is_stopping = sources.lifecycle.get() == Lifecycle::Draining;
+    board.set(STOPPING, is_stopping.then(|| Problem::new(&sources.node.name, text)));
+    if let Some(program) = &sources.program {
+        let program = program.get();
+        board.set(PROGRAM, program.problem(now).map(|text| Problem::new(&program.name, text)));
+    }
+    let lost = |error| {
+        let text = format!("the log cannot be written: {error} ({} lines lost so far)", log::lost_lines());
+        Problem::new("standard error", text).with_remedy("look at where standard error goes")
+    };
+    board.set(LOG, log::last_error().map(lost));
+}
+
+/// Not logged: the gossip logs why a seed does not let this node in, and the first balancer of a cluster is alone too.
+const ALONE: Kind = Kind::new("alone").not_logged();
+/// A backend that finds no balancer to ask. It has a minute from its start before the log says so.
+const NO_BALANCER: Kind = Kind::new("no-balancer").logged_after(Duration::from_secs(55));
+
+fn set_alone(board: &Board, role: Role, uptime: Duration, roster: &Roster, join: &JoinReport, stores: &[StoreReport]) {
+    if uptime < JOIN_TIME {
+        return;
+    }
+    let may_have_balancer =
+        roster.members.iter().any(|member| member.state.is_active() && member.role != Some(Role::Backend));
+    let (alone, no_balancer) = match (role, join.alone) {
+        (Role::Backend, true) if join.contacts.is_empty() => (None, Some(why_alone(role, join, stores))),
+        (_, true) => (Some(why_alone(role, join, stores)), None),
+        (Role::Backend, false) if !may_have_balancer => {
+            (None, Some("no balancer is in the cluster: this backend gets no requests".to_owned()))
+        }
+        (_, false) => (None, None),
+    };
+    board.set(ALONE, alone.map(|text| Problem::new(&roster.cluster, text)));
+    board.set(NO_BALANCER, no_balancer.map(|text| Problem::new(&roster.cluster, text)));
+}
+
+fn set_stores(board: &Board, stores: &[StoreReport]) {
+    const SEED_STORE: Kind = Kind::new("seed-store");
+    let problem = |store: &StoreReport| {
+        let error = store.error.as_ref()?;
+        let last = store.last_ok.map_or_else(|| "it has never answered".to_owned(), |at| format!("last answer {at}"));
+        let text = format!("seed store {} fails: {error} ({last})", store.url);
+        Some(Problem::new(&store.url, text).logged_again_with(store.error_code))
+    };
+    let ending = |ended: &Problem| Some(format!("seed store {} works again", ended.subject()));
+    board.set_with_endings(SEED_STORE, stores.iter().filter_map(problem), ending);
+}
+
+fn set_lists(board: &Board, lists: &[ListReport]) {
+    const LIST: Kind = Kind::new("list");
+    let subject = |list: &ListReport| format!("{}: {}", list.subject(), list.place);
+    let problem = |list: &ListReport| {
+        let problem = list.problem.as_ref()?;
+        Some(Problem::new(subject(list), format!("{}: {problem}", subject(list))))
+    };
+    let ending = |ended: &Problem| {
+        lists.iter().map(subject).find(|list| list == ended.subject()).map(|list| format!("{list} is in order again"))
+    };
+    board.set_with_endings(LIST, lists.iter().filter_map(problem), ending);
+}
+
+fn set_ports(board: &Board, listeners: &[ListenReport]) {
+    /// A port may be busy for a moment, until its last user has closed it.
+    const LISTEN_PORT: Kind = Kind::new("listen-port").logged_after(Duration::from_millis(500));
+    let subject = |listener: &ListenReport| format!("{}/{}", listener.port, listener.transport);
+    let problem = |listener: &ListenReport| {
+        // The certificates say that another program has an optional port.
+        let error = listener.error.as_ref().filter(|_| !listener.optional)?;
+        let (port, transport) = (listener.port, listener.transport.clone());
+        let text = format!("port {port} ({transport}) is not open everywhere: {error}");
+        Some(Problem::new(subject(listener), text).with_impact(Impact::ClosedPort { port, transport }))
+    };
+    let ending = |ended: &Problem| {
+        let open = listeners.iter().find(|one| one.error.is_none() && subject(one) == ended.subject())?;
+        Some(format!("port {} is open now", open.port))
+    };
+    board.set_with_endings(LISTEN_PORT, listeners.iter().filter_map(problem), ending);
+}
+
+fn set_generate(board: &Board, report: &GenerateReport) {
+    const FAILED: Kind = Kind::new("generate");
+    const PENDING: Kind = Kind::new("generate-pending").not_logged();
+    const WARNING: Kind = Kind::new("generate-warning");
+    let target = &report.target;
+    let problem = |reason: &str| Problem::new(target, format!("the newest state is not in use in {target}: {reason}"));
+    let failed = report.error.as_deref().filter(|_| !report.ok).map(|error| problem(error).logged_again_with_text());
+    board.set(PENDING, (!report.ok && failed.is_none()).then(|| problem("it is not written yet")));
+    board.set_with_endings(FAILED, failed, |_| report.ok.then(|| format!("the newest state is in use in {target}")));
+    board.set(WARNING, report.warnings.iter().map(|warning| Problem::new(warning, warning)));
+}
+
+/// Sets the problems of a balancer with the offers in `pools`. The feedback calls this before it answers an offer.
+pub fn set_offers(board: &Board, roster: &Roster, pools: &Pools) {
+    /// Claims may conflict for a moment while an application moves.
+    const REFUSED: Kind = Kind::new("refused-offer").logged_after(Duration::from_secs(2));
+    const UNREACHABLE: Kind = Kind::new("unreachable-app");
+    let name = show::node_names(roster, pools);
+    let refused = |Refused { node, app, reason, remedy }: &Refused| {
+        let subject = format!("{app} of {}", name(*node));
+        let feedback = OfferProblem::Refused(app.clone(), format!("{reason}: {remedy}").into());
+        Problem::new(&subject, format!("application {subject} is not served in full: {reason}"))
+            .with_remedy(*remedy)
+            .with_impact(Impact::Offer(*node, feedback))
+    };
+    board.set(REFUSED, pools.refused.iter().map(refused));
+    let unreachable = pools.unreachable().into_iter().map(|one| {
+        let feedback = OfferProblem::Unreachable(one.app.clone(), one.address, one.reason().into());
+        Problem::new(format_args!("{} at {}", one.app, one.address), one.to_string())
+            .logged_again_with(one.reason())
+            .with_impact(Impact::Offer(one.node, feedback))
+    });
+    let ending = |ended: &Problem| {
+        let Some(Impact::Offer(_, OfferProblem::Unreachable(app, address, _))) = ended.impact() else { return None };
+        let endpoint = pools.endpoints.get(&(app.clone(), *address))?;
+        let is_well =
+            endpoint.condition.health() == BackendHealth::Healthy && endpoint.condition.app_state == AppState::Ready;
+        is_well.then(|| format!("can connect to {app} at {address} again"))
+    };
+    board.set_with_endings(UNREACHABLE, unreachable, ending);
+}
+
+/// Sets the problems of routes. [`scrimp_report::changes::routes`] logs each state of a route, with its backends.
+fn set_routes(board: &Board, empty: &[EmptyRouteView], last_resort: &[EmptyRouteView]) {
+    const NO_BACKEND: Kind = Kind::new("no-backend").not_logged();
+    const LAST_RESORT: Kind = Kind::new("last-resort").not_logged();
+    let problem = |EmptyRouteView { app, listen }: &EmptyRouteView, text: &str| {
+        Problem::new(format_args!("{app} on port {listen}"), format!("application {app} on port {listen} {text}"))
+    };
+    board.set(NO_BACKEND, empty.iter().map(|route| problem(route, "has no ready backend")));
+    let text = "has no backend that answers this balancer: those that are left are asked as a last resort";
+    board.set(LAST_RESORT, last_resort.iter().map(|route| problem(route, text)));
+}
+
+/// Sets the problems of this node's applications. [`scrimp_report::changes::apps`] logs each result of their health
+/// checks, and a drain logs its steps.
+fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool) {
+    const NOT_READY: Kind = Kind::new("app-not-ready").not_logged();
+    const DRAINED: Kind = Kind::new("app-drained").not_logged();
+    let not_ready = |LocalAppReport { app, state, reason, .. }: &LocalAppReport| {
+        // Without a reason, its health was not checked yet.
+        let reason = reason.as_ref().filter(|_| *state == AppState::Starting)?;
+        Some(Problem::new(&app.name, format!("application {} is not ready: {reason}", app.name)))
+    };
+    board.set(NOT_READY, apps.iter().filter_map(not_ready));
+    let drained = apps.iter().filter(|report| report.state == AppState::Draining && is_drain_manual);
+    let drained = drained.map(|LocalAppReport { app, .. }| {
+        let text = format!("application {} is drained", app.name);
+        Problem::new(&app.name, text).with_remedy("`scrimp undrain` offers it again")
+    });
+    board.set(DRAINED, drained);
+}
+
+/// Sets the problems that balancers have with the applications of this node.
+fn set_feedback(board: &Board, join: &JoinReport) {
+    const FEEDBACK: Kind = Kind::new("balancer-feedback");
+    let problems = join.offer_problems().map(|(balancer, problem)| {
+        let subject = problem.app().map_or_else(|| balancer.to_string(), |app| format!("{app} at {balancer}"));
+        Problem::new(subject, format!("balancer {balancer} {problem}")).logged_again_with_text()
+    });
+    board.set(FEEDBACK, problems);
+}
+
+/// Returns a problem for each application that accepts connections but has failed all requests of the last minute. It
+/// may speak another protocol than its backend says.
+fn failing(pools: &Pools, now: Instant) -> Vec<Problem> {
+    let has_failed = |endpoint: &Endpoint| {
+        endpoint.condition.health() == BackendHealth::Healthy
+            && endpoint.load.recent_failures(now) >= FAILURES_MIN
+            && endpoint.load.since_success(now).is_none_or(|since| since > Duration::from_mins(1))
+    };
+    let failed: BTreeMap<_, _> = pools.endpoints.iter().filter(|(_, endpoint)| has_failed(endpoint)).collect();
+    let problems = failed.into_iter().map(|((app, address), endpoint)| {
+        let subject = format!("{app} of {} at {address}", endpoint.node_name);
+        Problem::new(&subject, format!("{subject} has failed all requests of the last minute")).with_remedy(
+            "does the application speak the protocol of its [[app]]? The log has the reason of each request that no other \
+             backend could answer",
+        )
+    });
+    problems.collect()
+}
+
+/// Returns a problem for each application that clients cannot reach over HTTPS for want of a certificate.
+fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec<Problem> {
+    let has_files = certificates.iter().any(|one| !one.file.is_empty());
+    let uses_tls = |port: u16| port == 443 || port != 80 && has_files;
+    let is_covered = |domain: &DomainPattern| {
+        let domain = domain.to_string();
+        // nginx may read a file that this process cannot read, so its names are unknown.
+        let is_unknown = |one: &CertificateReport| one.expires.is_none() && !one.file.is_empty();
+        let covers =
+            |one: &CertificateReport| one.waits.is_none() && one.names.iter().any(|name| covers(name, &domain));
+        certificates.iter().any(|one| is_unknown(one) || covers(one))
+    };
+    // The report of such a name has its own problem. A wildcard waits for a step by hand, which only HTTPS needs.
+    let waits = |domain: &DomainPattern| {
+        let (is_wildcard, domain) = (matches!(domain, DomainPattern::Wildcard(_)), domain.to_string());
+        let is_known = |one: &CertificateReport| !is_wildcard || one.problem.is_some();
+        certificates.iter().any(|one| one.waits.is_some() && is_known(one) && one.names.contains(&domain))
+    };
+    let is_claimed = |route: &&Route| route.transport == Transport::Http && route.https != AutoHttps::Copy;
+    let routes = pools.routes.iter().filter(is_claimed).filter(|route| uses_tls(route.listen.get()));
+    let problem = |route: &Route| {
+        let (app, listen) = (&route.pool.app, route.listen);
+        match &route.domain {
+            Some(domain) if waits(domain) => None,
+            _ if certificates.is_empty() => {
+                let text = format!(
+                    "application {app} cannot be reached on port {listen}, which is for HTTPS, because this balancer has \
+                     no certificate"
+                );
+                let remedy =
+                    "add [[lb.certificate]] with chain and key, then scrimp reload, or offer it with listen=80";
+                Some(Problem::new(app, text).with_remedy(remedy))
+            }
+            Some(domain) if !is_covered(domain) => {
+                let text = format!(
+                    "no certificate covers {domain} (application {app} on port {listen}), so browsers refuse it"
+                );
+                Some(Problem::new(domain, text).with_remedy("add [[lb.certificate]] for it, then scrimp reload"))
+            }
+            _ => None,
+        }
+    };
+    routes.filter_map(problem).collect()
+}
+
+/// Returns a problem for each name that several nodes have, as cloned hosts often do. Seed stores and people tell nodes
+/// apart by name. A balancer and a backend may share the name of their machine: seed stores keep them apart.
+fn duplicate_names(roster: &Roster) -> Vec<Problem> {
+    let mut nodes: BTreeMap<(&NodeName, Option<Role>), Vec<String>> = BTreeMap::new();
+    for member in roster.members.iter().filter(|member| member.state.is_active()) {
+        if let Some(name) = &member.name {
+            nodes.entry((name, member.role)).or_default().push(member.address.to_string());
+        }
+    }
+    let duplicates = nodes.into_iter().filter(|(_, addresses)| addresses.len() > 1);
+    let problem = |((name, _), addresses): ((&NodeName, Option<Role>), Vec<String>)| {
+        let count = addresses.len();
+        let shown: Vec<String> = addresses.into_iter().take(5).collect();
+        Problem::new(name, format!("{count} nodes are named {name} ({})", shown.join(", "))).with_remedy(
+            "give each a name of its own (node.name or --name), or they take each other's place in a seed store",
+        )
+    };
+    duplicates.map(problem).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use scrimp_model::app::{App, Protocol};
+    use scrimp_model::member::Reach;
+    use scrimp_model::name::Port;
+    use scrimp_model::pool::Rules;
+    use scrimp_report::ContactReport;
+
+    use super::*;
+
+    fn port() -> Port {
+        Port::new(80).unwrap()
+    }
+
+    /// Returns a cluster of one balancer and one backend.
+    fn roster() -> Roster {
+        Roster::of_one(([10, 0, 0, 1], 8080).into(), Protocol::Http, port(), Reach::Answers)
+    }
+
+    fn store() -> StoreReport {
+        StoreReport { url: "file:///s".into(), ok: true, seeds: 1, ..StoreReport::default() }
+    }
+
+    fn problems(set: impl FnOnce(&Board)) -> Vec<String> {
+        let board = Board::default();
+        set(&board);
+        board.summary().sentences
+    }
+
+    fn only_problem(set: impl FnOnce(&Board)) -> String {
+        let all = problems(set);
+        assert_eq!(all.len(), 1, "{all:?}");
+        all.concat()
+    }
+
+    #[test]
+    fn healthy_node_has_no_problems() {
+        let roster = roster();
+        for role in [Role::Backend, Role::Balancer] {
+            let all = problems(|board| {
+                set_alone(board, role, JOIN_TIME, &roster, &JoinReport::default(), &[store()]);
+                set_stores(board, &[store()]);
+                set_offers(board, &roster, &Pools::default().next(&roster, &Rules::default(), Instant::now()));
+            });
+            assert_eq!(all, [""; 0]);
+        }
+    }
+
+    #[test]
+    fn status_explains_why_a_node_is_alone() {
+        let mut roster = roster();
+        roster.members.retain(|member| member.role == Some(Role::Backend));
+        let why = |join: &JoinReport, stores: &[StoreReport]| {
+            only_problem(|board| set_alone(board, Role::Backend, JOIN_TIME, &roster, join, stores))
+        };
+        let mut join = JoinReport::default();
+        assert!(why(&join, &[store()]).contains("no balancer"));
+        join.alone = true;
+        let early =
+            problems(|board| set_alone(board, Role::Backend, Duration::from_secs(1), &roster, &join, &[store()]));
+        assert_eq!(early, [""; 0], "it has just begun to look for others");
+        assert!(why(&join, &[store()]).contains("name no other node"));
+        assert!(why(&join, &[StoreReport { ok: false, ..store() }]).contains("no seed store works"));
+        assert!(why(&join, &[]).contains("--seed"));
+        let outcome = "answers with another cluster key".to_owned();
+        join.contacts = vec![ContactReport { address: "10.0.0.1:7377".parse().unwrap(), outcome }];
+        assert!(why(&join, &[]).contains("10.0.0.1:7377: answers with another cluster key"));
+    }
+
+    #[test]
+    fn each_failure_has_its_own_sentence() {
+        let store = StoreReport { error: Some("503".into()), ..store() };
+        assert!(only_problem(|board| set_stores(board, &[store])).contains("seed store file:///s fails: 503"));
+
+        let (transport, error) = ("http".to_owned(), Some("taken by nginx".to_owned()));
+        let taken =
+            ListenReport { port: port(), transport, addresses: Vec::new(), error: error.clone(), optional: false };
+        assert!(only_problem(|board| set_ports(board, &[taken])).contains("port 80 (http)"));
+
+        let generate = GenerateReport { target: "/etc/x".into(), error, ..GenerateReport::default() };
+        assert!(only_problem(|board| set_generate(board, &generate)).contains("not in use in /etc/x"));
+
+        let web = [EmptyRouteView { app: "web".into(), listen: 80 }];
+        let empty = only_problem(|board| set_routes(board, &web, &[]));
+        assert!(empty.contains("application web on port 80 has no ready backend"));
+        let last_resort = only_problem(|board| set_routes(board, &[], &web));
+        assert!(last_resort.contains("application web on port 80 has no backend that answers"));
+
+        let app = App::new("a".parse().unwrap(), Protocol::Http, port(), port());
+        let reason = Some("connection refused".into());
+        let report = LocalAppReport { app, address: None, state: AppState::Starting, reason, since: None };
+        let not_ready = only_problem(|board| set_local_apps(board, &[report], true));
+        assert!(not_ready.contains("application a is not ready: connection refused"));
+    }
+}

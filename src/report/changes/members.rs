@@ -1,0 +1,213 @@
+//! Logs members that join, leave, stop answering or come back.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
+use scrimp_sys::time::sleep_until;
+use scrimp_sys::watch::Watched;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::JoinReport;
+use crate::changes::{self, ChangeLog, Line};
+use crate::events::EventLog;
+
+/// Logs changes of other members, and when this node becomes alone, until `closed`.
+pub async fn run(
+    mut roster: watch::Receiver<Arc<Roster>>,
+    mut join: watch::Receiver<Arc<JoinReport>>,
+    events: Arc<EventLog>,
+    closed: CancellationToken,
+) {
+    let mut members = MemberLog::default();
+    let mut was_alone = true;
+    loop {
+        let now = roster.get_and_update();
+        let (lines, due) = update_members(&mut members, &now, Instant::now());
+        changes::log(lines, &events);
+        let is_alone = join.get_and_update().alone;
+        if is_alone && !was_alone {
+            let text =
+                "this node is alone: all other members are down or have left; looking for members through the seeds";
+            changes::log(vec![Line::bad(text.to_owned())], &events);
+        }
+        was_alone = is_alone;
+        tokio::select! {
+            changed = roster.changed() => if changed.is_err() { return },
+            changed = join.changed() => if changed.is_err() { return },
+            () = sleep_until(due) => {}
+            () = closed.cancelled() => return,
+        }
+    }
+}
+
+/// The state of a member, from the gossip and from this node's own probes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Status {
+    Alive,
+    /// The gossip suspects the member, because it did not answer another member.
+    Suspect,
+    /// The member does not answer this node's probes.
+    Silent,
+    /// The member is down according to the gossip, but answers this node's probes.
+    DownButAnswers,
+    Down,
+    Left,
+}
+
+impl Status {
+    fn of(member: &Member) -> Self {
+        match (member.state, member.reach) {
+            (MemberState::Left, _) => Self::Left,
+            (MemberState::Down, Reach::Answers) => Self::DownButAnswers,
+            (MemberState::Down, _) => Self::Down,
+            (_, Reach::Silent) => Self::Silent,
+            (MemberState::Suspect, _) => Self::Suspect,
+            (MemberState::Alive, _) => Self::Alive,
+        }
+    }
+}
+
+type MemberLog = ChangeLog<NodeId, Status>;
+
+/// Returns the lines about other members to log now, and when to call this again at the latest.
+fn update_members(log: &mut MemberLog, roster: &Roster, now: Instant) -> (Vec<Line>, Option<Instant>) {
+    // A member has no name until its record has arrived. Its first line is logged then.
+    let others = || roster.members.iter().filter(|member| member.id != roster.me && member.name.is_some());
+    log.update(others().map(|member| (member.id, Status::of(member))).collect(), now, |id, change| {
+        let member = others().find(|member| member.id == *id)?;
+        Some(member_line(member, change.last, change.now?))
+    })
+}
+
+/// Builds the line for a member. `last` is the status in the line before, or `None` if this is the first one.
+fn member_line(member: &Member, last: Option<Status>, now: Status) -> Line {
+    let change = match (last, now) {
+        (None, Status::Alive) => "joined",
+        (Some(Status::Silent), Status::Alive) => "answers this node again",
+        (Some(_), Status::Alive) => "is alive again",
+        (None, Status::Suspect) => "joined, but does not answer another member",
+        (Some(Status::Silent), Status::Suspect) => "answers this node again, but not another member",
+        (Some(_), Status::Suspect) => "does not answer another member",
+        (_, Status::Silent) => "does not answer this node's probes: new requests go to other backends if there are any",
+        (_, Status::DownButAnswers) => {
+            "is down according to the gossip, but answers this node's probes: it stays in use"
+        }
+        (_, Status::Down) => "is down",
+        (_, Status::Left) => "left",
+    };
+    let role = member.role.map_or("member", Role::as_str);
+    let name = member.name.as_ref().map_or("?", |name| name.as_str());
+    let is_bad = matches!(now, Status::Silent | Status::DownButAnswers | Status::Down);
+    Line { is_bad, text: format!("{role} {name} ({}) {change}", member.address), node: Some(name.to_owned()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+    use std::time::{Duration, SystemTime};
+
+    use super::*;
+    use crate::changes::{LINES_MAX, WINDOW};
+
+    fn roster(members: &[(u64, MemberState, Reach)]) -> Roster {
+        let member = |(id, state, reach): &(u64, MemberState, Reach)| Member {
+            id: NodeId(*id),
+            name: Some(format!("n{id}").parse().unwrap()),
+            role: Some(Role::Backend),
+            address: SocketAddr::from(([10, 0, 0, 1], 7377)),
+            state: *state,
+            since: SystemTime::UNIX_EPOCH,
+            reach: *reach,
+            offer: None,
+        };
+        Roster { cluster: "c".parse().unwrap(), me: NodeId(0), members: members.iter().map(member).collect() }
+    }
+
+    fn texts(lines: &[Line]) -> Vec<String> {
+        lines.iter().map(|line| line.text.replace("backend n1 (10.0.0.1:7377) ", "")).collect()
+    }
+
+    #[test]
+    fn each_change_is_logged_once() {
+        use MemberState::{Alive, Down, Left, Suspect};
+        use Reach::{Answers, Silent, Unknown};
+        let (mut known, start) = (MemberLog::default(), Instant::now());
+        let mut logged = Vec::new();
+        let steps = [
+            (Alive, Unknown),
+            (Alive, Answers),
+            (Suspect, Answers),
+            (Suspect, Silent),
+            (Alive, Answers),
+            (Down, Answers),
+            (Down, Answers),
+            (Down, Silent),
+            (Down, Unknown),
+            (Alive, Unknown),
+            (Alive, Silent),
+            (Suspect, Answers),
+            (Left, Silent),
+        ];
+        for (minute, (state, reach)) in (0..).zip(steps) {
+            let (lines, due) = update_members(&mut known, &roster(&[(1, state, reach)]), start + WINDOW * minute);
+            logged.extend(texts(&lines));
+            assert_eq!(due, None);
+        }
+        let silent = "does not answer this node's probes: new requests go to other backends if there are any";
+        assert_eq!(
+            logged,
+            [
+                "joined",
+                "does not answer another member",
+                silent,
+                "answers this node again",
+                "is down according to the gossip, but answers this node's probes: it stays in use",
+                "is down",
+                "is alive again",
+                silent,
+                "answers this node again, but not another member",
+                "left",
+            ]
+        );
+    }
+
+    #[test]
+    fn flapping_member_gets_few_lines_and_a_true_last_one() {
+        let (mut known, start) = (MemberLog::default(), Instant::now());
+        let mut logged = Vec::new();
+        let (mut due, mut last) = (None, Reach::Answers);
+        // Member n1 changes every second for ten minutes. Member n2 joins after five.
+        for second in 0..600_u32 {
+            last = if second % 2 == 0 { Reach::Answers } else { Reach::Silent };
+            let other = (2, MemberState::Alive, Reach::Answers);
+            let members = [(1, MemberState::Alive, last), other];
+            let members = if second < 300 { &members[..1] } else { &members };
+            let (lines, next) =
+                update_members(&mut known, &roster(members), start + Duration::from_secs(second.into()));
+            due = next;
+            logged.extend(texts(&lines));
+        }
+        assert!(logged.iter().any(|text| text.contains("n2")), "the join of n2 was not logged: {logged:?}");
+        assert!(logged.len() <= 10 * usize::from(LINES_MAX) + 2, "{} lines: {logged:?}", logged.len());
+        assert!(logged.iter().any(|text| text.contains(" changes since the last message about it)")), "{logged:?}");
+        // The last state of n1 is logged when the window is over.
+        let members = roster(&[(1, MemberState::Alive, last), (2, MemberState::Alive, Reach::Answers)]);
+        if let Some(due) = due {
+            logged.extend(texts(&update_members(&mut known, &members, due).0));
+        }
+        let last_about_n1 = logged.iter().rfind(|text| !text.contains("n2")).unwrap();
+        assert!(last_about_n1.starts_with("does not answer this node"), "{last_about_n1}");
+    }
+
+    #[test]
+    fn members_without_a_name_are_not_logged() {
+        let (mut known, now) = (MemberLog::default(), Instant::now());
+        let mut nameless = roster(&[(1, MemberState::Alive, Reach::Unknown)]);
+        nameless.members[0].name = None;
+        assert_eq!(update_members(&mut known, &nameless, now).0, []);
+        let named = roster(&[(1, MemberState::Down, Reach::Unknown)]);
+        assert_eq!(update_members(&mut known, &named, now).0.len(), 1);
+    }
+}

@@ -1,0 +1,176 @@
+//! Logs what a balancer serves: its routes, and the applications of its backends.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use scrimp_model::app::{AppState, Transport};
+use scrimp_model::name::{DomainPattern, PathPrefix, Port};
+use scrimp_model::pool::{AutoHttps, EndpointKey, Pool, Pools, Route};
+use scrimp_sys::time::sleep_until;
+use scrimp_sys::watch::Watched;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::ListenReport;
+use crate::changes::{self, ChangeLog, Line, SETTLE};
+use crate::events::EventLog;
+
+/// Logs when routes get their first backend or lose their last one, and when applications of backends drain or stop
+/// answering, until `stop`. `listeners` is `None` if nginx has the ports.
+pub async fn run(
+    mut pools: watch::Receiver<Arc<Pools>>,
+    mut listeners: Option<watch::Receiver<Arc<Vec<ListenReport>>>>,
+    events: Arc<EventLog>,
+    stop: CancellationToken,
+) {
+    let (mut route_log, mut offer_log) = Default::default();
+    loop {
+        let due = {
+            let now = Instant::now();
+            let pools = pools.get_and_update();
+            let listeners = listeners.as_mut().map(Watched::get_and_update);
+            let listeners = listeners.as_ref().map(|listeners| listeners.as_slice());
+            let (lines, routes_due) = update_routes(&mut route_log, &pools.routes, listeners, now);
+            changes::log(lines, &events);
+            let (lines, offers_due) = update_offers(&mut offer_log, &pools, now);
+            changes::log(lines, &events);
+            [routes_due, offers_due].into_iter().flatten().min()
+        };
+        let listeners_changed = async {
+            match &mut listeners {
+                Some(listeners) => listeners.changed().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            changed = pools.changed() => if changed.is_err() { return },
+            changed = listeners_changed => if changed.is_err() { return },
+            () = sleep_until(due) => {}
+            () = stop.cancelled() => return,
+        }
+        // A port may fail for a moment because its last user is just closing it.
+        if stop.run_until_cancelled(tokio::time::sleep(SETTLE)).await.is_none() {
+            return;
+        }
+    }
+}
+
+/// Whether a route is served.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Service {
+    Served,
+    /// All of its backends are suspected or down, and get requests nevertheless.
+    LastResort,
+    NoBackend,
+    /// Its listen port is not open at all addresses, which is a problem of its own.
+    Closed,
+}
+
+type RouteLog = ChangeLog<(Port, Transport, Option<DomainPattern>, PathPrefix), Service>;
+
+/// Returns the lines about routes to log now, and when to call this again at the latest.
+fn update_routes(
+    log: &mut RouteLog,
+    routes: &[Route],
+    listeners: Option<&[ListenReport]>,
+    now: Instant,
+) -> (Vec<Line>, Option<Instant>) {
+    let key = |route: &Route| (route.listen, route.transport, route.domain.clone(), route.path.clone());
+    let is_open = |route: &Route| {
+        let is_port = |one: &ListenReport| {
+            one.port == route.listen
+                && (one.transport == Transport::Udp.as_str()) == (route.transport == Transport::Udp)
+        };
+        listeners.is_none_or(|all| all.iter().any(|one| is_port(one) && one.error.is_none()))
+    };
+    let state = |route: &Route| match &*route.pool {
+        _ if !is_open(route) => Service::Closed,
+        pool if pool.backends.is_empty() => Service::NoBackend,
+        pool if pool.is_last_resort => Service::LastResort,
+        _ => Service::Served,
+    };
+    // A copy on port 443 says nothing new about its backends.
+    let routes: Vec<&Route> = routes.iter().filter(|route| route.https != AutoHttps::Copy).collect();
+    log.update(routes.iter().map(|route| (key(route), state(route))).collect(), now, |at, change| {
+        let backends = || routes.iter().find(|route| key(route) == *at).map(|route| node_names(&route.pool));
+        let (port, transport, domain, path) = at;
+        let path = path.as_str().trim_end_matches('/');
+        let port = if *transport == Transport::Udp { format!("UDP port {port}") } else { format!("port {port}") };
+        // With and without a verb in the middle.
+        let (name, on_port) = match domain {
+            Some(domain) => (format!("{domain}{path}"), format!(" on {port}")),
+            None => (format!("{port}{path}"), String::new()),
+        };
+        match (change.last, change.now) {
+            (_, Some(Service::Served)) => Some(Line::good(format!("{name} is served{on_port} by {}", backends()?))),
+            (_, Some(Service::LastResort)) => Some(Line::bad(format!(
+                "{name}{on_port} has no healthy backend: requests still go to {}, which may not answer",
+                backends()?
+            ))),
+            (Some(Service::Served | Service::LastResort), Some(Service::NoBackend) | None) => {
+                Some(Line::bad(format!("{name}{on_port} has no backend any more")))
+            }
+            _ => None,
+        }
+    })
+}
+
+type OfferLog = ChangeLog<EndpointKey, AppState>;
+
+/// Returns the lines about applications of backends to log now, and when to call this again at the latest.
+fn update_offers(log: &mut OfferLog, pools: &Pools, now: Instant) -> (Vec<Line>, Option<Instant>) {
+    let states = pools.endpoints.iter().map(|(key, endpoint)| (key.clone(), endpoint.condition.app_state));
+    log.update(states.collect(), now, |key, change| {
+        let (app, node) = (&key.0, &pools.endpoints.get(key)?.node_name);
+        let line = match (change.last, change.now?) {
+            (_, AppState::Draining) => Line::good(format!("{node} drains {app}: it gets no new requests")),
+            (Some(AppState::Draining), AppState::Ready) => Line::good(format!("{node} offers {app} again")),
+            (Some(_), AppState::Ready) => Line::good(format!("{app} of {node} is ready")),
+            (Some(AppState::Ready), AppState::Starting) => {
+                Line::bad(format!("{app} of {node} fails its health check: `scrimp status` on {node} says why"))
+            }
+            // The line about the member or the route says enough.
+            _ => return None,
+        };
+        Some(line.about(node))
+    })
+}
+
+/// Returns the names of a pool's nodes, at most three.
+fn node_names(pool: &Pool) -> String {
+    let names: Vec<&str> = pool.backends.iter().take(3).map(|backend| backend.node_name.as_str()).collect();
+    match pool.backends.len() - names.len() {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use scrimp_model::app::Protocol;
+    use scrimp_model::member::{Reach, Roster};
+    use scrimp_model::pool::Rules;
+
+    use super::*;
+
+    fn texts(lines: &[Line]) -> Vec<String> {
+        lines.iter().map(|line| line.text.clone()).collect()
+    }
+
+    #[test]
+    fn route_is_served_only_if_its_port_is_open_everywhere() {
+        let backend = ([10, 0, 0, 1], 8080).into();
+        let mut roster = Roster::of_one(backend, Protocol::Http, Port::new(80).unwrap(), Reach::Answers);
+        roster.members.iter_mut().for_each(|member| member.name = Some("n2".parse().unwrap()));
+        let pools = Pools::default().next(&roster, &Rules::default(), Instant::now());
+        let mut log = RouteLog::default();
+        let mut update = |error: Option<&str>| {
+            let addresses = vec!["[::]:80".parse().unwrap()];
+            let (port, error) = (Port::new(80).unwrap(), error.map(str::to_owned));
+            let report = ListenReport { port, transport: "http".into(), addresses, error, optional: false };
+            texts(&update_routes(&mut log, &pools.routes, Some(&[report]), Instant::now()).0)
+        };
+        assert_eq!(update(Some("port 80 is taken at 0.0.0.0")), [""; 0]);
+        assert_eq!(update(None), ["port 80 is served by n2"]);
+    }
+}

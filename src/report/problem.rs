@@ -1,0 +1,519 @@
+//! The problems of this node, on one board. The status, the status page, the events, the log, the metric
+//! `scrimp_problems` and the feedback to backends all read the board.
+//!
+//! A part declares a [`Kind`] in the file that finds the problem, and sets all present problems of that kind:
+//!
+//! ```text
+//! const DISK_FULL: Kind = Kind::new("disk-full");
+//!
+//! DISK_FULL.set(is_full.then(|| Problem::new(path, format!("{path} is full")).with_remedy("free some space")));
+//! ```
+//!
+//! The log has one line when a problem appears and one when it ends, within the limits of [`changes`]. Like the log,
+//! the board belongs to the process, because a process runs one node.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::fmt;
+use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+use scrimp_model::member::NodeId;
+use scrimp_model::name::Port;
+use scrimp_sys::time::Time;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::OfferProblem;
+use crate::changes::{self, ChangeLog, Line};
+use crate::events::EventLog;
+
+/// Maximum number of problems of one kind on the board. Further ones are only counted.
+const KEPT_MAX: usize = 4096;
+/// Maximum number of problems of one kind in a [`Summary`].
+const SHOWN_MAX: usize = 10;
+/// Maximum length of a subject, a text and a remedy. Longer ones are cut.
+const TEXT_BYTES_MAX: usize = 2000;
+
+/// Returns the board of this node.
+#[must_use]
+pub fn board() -> &'static Arc<Board> {
+    static BOARD: LazyLock<Arc<Board>> = LazyLock::new(Arc::default);
+    &BOARD
+}
+
+/// A kind of problem. Kinds are constants, so their number is limited. One part sets all problems of a kind.
+#[derive(Debug, Clone, Copy)]
+pub struct Kind {
+    name: &'static str,
+    /// How long a problem must last before it is logged. `None` if it is never logged.
+    log_delay: Option<Duration>,
+}
+
+impl Kind {
+    /// Declares a kind whose problems are logged at once. `name` is the `kind` in JSON and in the metric. It must be
+    /// unique.
+    #[must_use]
+    pub const fn new(name: &'static str) -> Self {
+        Self { name, log_delay: Some(Duration::ZERO) }
+    }
+
+    /// Logs only problems that last for `delay`. The status shows them at once.
+    #[must_use]
+    pub const fn logged_after(self, delay: Duration) -> Self {
+        Self { log_delay: Some(delay), ..self }
+    }
+
+    /// Keeps the problems out of the log and the events. Use it if the log has the event that causes them.
+    #[must_use]
+    pub const fn not_logged(self) -> Self {
+        Self { log_delay: None, ..self }
+    }
+
+    /// Replaces the problems of this kind on the board of this node. See [`Board::set`].
+    pub fn set(self, problems: impl IntoIterator<Item = Problem>) {
+        board().set(self, problems);
+    }
+
+    /// Ends all problems of this kind on the board of this node.
+    pub fn clear(self) {
+        self.set(None);
+    }
+}
+
+/// Something that the operator should look at. It is displayed as one sentence: `TEXT` or `TEXT: REMEDY`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Problem {
+    subject: String,
+    text: String,
+    remedy: Option<String>,
+    /// A hash of the value given to [`Problem::logged_again_with`].
+    revision: u64,
+    impact: Option<Impact>,
+}
+
+impl Problem {
+    /// Creates a problem. `subject` names the affected application, file, port or node. A problem with the same
+    /// kind and subject as before is the same problem, even if its text has changed.
+    #[must_use]
+    pub fn new(subject: impl fmt::Display, text: impl Into<String>) -> Self {
+        Self { subject: cut(subject.to_string()), text: cut(text.into()), remedy: None, revision: 0, impact: None }
+    }
+
+    /// Adds what the operator should do.
+    #[must_use]
+    pub fn with_remedy(self, remedy: impl Into<String>) -> Self {
+        Self { remedy: Some(cut(remedy.into())), ..self }
+    }
+
+    /// Tells the affected backends about the problem.
+    #[must_use]
+    pub fn with_impact(self, impact: Impact) -> Self {
+        Self { impact: Some(impact), ..self }
+    }
+
+    /// Logs the problem again whenever `cause` has changed.
+    #[must_use]
+    pub fn logged_again_with(self, cause: impl Hash) -> Self {
+        let mut hasher = DefaultHasher::new();
+        cause.hash(&mut hasher);
+        Self { revision: hasher.finish(), ..self }
+    }
+
+    /// Logs the problem again whenever its text has changed.
+    #[must_use]
+    pub fn logged_again_with_text(self) -> Self {
+        let text = self.text.clone();
+        self.logged_again_with(text)
+    }
+
+    /// Returns the name of the affected application, file, port or node.
+    #[must_use]
+    pub fn subject(&self) -> &str {
+        &self.subject
+    }
+
+    /// Returns how the problem affects backends, or `None` if they are not told about it.
+    #[must_use]
+    pub fn impact(&self) -> Option<&Impact> {
+        self.impact.as_ref()
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.remedy {
+            Some(remedy) => write!(f, "{}: {remedy}", self.text),
+            None => f.write_str(&self.text),
+        }
+    }
+}
+
+fn cut(mut text: String) -> String {
+    text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
+    text
+}
+
+/// How a problem of a balancer affects backends. The balancer tells them in its feedback.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Impact {
+    /// The offer of one node is not served. The node is told at once, because its reload waits for the answer.
+    Offer(NodeId, OfferProblem),
+    /// A listen port is not open. The nodes that offer applications on it are told after the kind's delay for the log.
+    ClosedPort {
+        /// The port.
+        port: Port,
+        /// `http`, `tcp` or `udp`.
+        transport: String,
+    },
+}
+
+/// A problem in the JSON of the admin API.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProblemView {
+    /// The name of its kind, for example `listen-port`.
+    pub kind: String,
+    /// The affected application, file, port or node.
+    pub subject: String,
+    /// The description of the problem.
+    pub text: String,
+    /// The remedy. `None` if none is known, or if the text contains it.
+    pub remedy: Option<String>,
+    /// When the node noticed it.
+    pub since: Time,
+}
+
+/// The content of the board. The kind that has had problems for the longest time comes first.
+#[derive(Debug, Default)]
+pub struct Summary {
+    /// A sentence for each of `details`, and one for each kind that counts its further problems.
+    pub sentences: Vec<String>,
+    /// The first 10 problems of each kind.
+    pub details: Vec<ProblemView>,
+    /// The number of problems of each kind that was ever set.
+    pub counts: BTreeMap<&'static str, usize>,
+}
+
+/// The present problems of a node.
+#[derive(Debug, Default)]
+pub struct Board {
+    /// The kinds, in the order in which they got their present problems.
+    sections: Mutex<Vec<Section>>,
+    impacts: watch::Sender<Arc<Vec<Impact>>>,
+    events: Arc<EventLog>,
+}
+
+impl Board {
+    /// Replaces the problems of a kind. Problems that are missing from `problems` have ended. Equal sentences count as
+    /// one problem.
+    pub fn set(&self, kind: Kind, problems: impl IntoIterator<Item = Problem>) {
+        self.set_with_endings(kind, problems, |_| None);
+    }
+
+    /// Like [`Board::set`]. `ending` returns the log line for a problem that has ended, for example "port 80 is open
+    /// now". With `None`, the line is "no longer: TEXT". `ending` must not use the board.
+    pub fn set_with_endings(
+        &self,
+        kind: Kind,
+        problems: impl IntoIterator<Item = Problem>,
+        ending: impl Fn(&Problem) -> Option<String>,
+    ) {
+        self.set_at(kind, problems, ending, Instant::now());
+    }
+
+    fn set_at(
+        &self,
+        kind: Kind,
+        problems: impl IntoIterator<Item = Problem>,
+        ending: impl Fn(&Problem) -> Option<String>,
+        now: Instant,
+    ) {
+        let (problems, left_out) = distinct(problems);
+        let mut sections = self.lock();
+        let index = sections.iter().position(|section| section.kind.name == kind.name).unwrap_or_else(|| {
+            sections.push(Section::new(kind));
+            sections.len() - 1
+        });
+        let section = &mut sections[index];
+        section.left_out = left_out;
+        let was_empty = section.entries.is_empty();
+        if !section.entries.iter().map(|entry| &entry.problem).eq(&problems) {
+            section.replace(problems, ending, now);
+            if was_empty {
+                sections[index..].rotate_left(1);
+            }
+        }
+        self.announce(sections, now);
+    }
+
+    /// Logs the lines that were delayed and are due at `now`. Returns when to call this again, or `None` if no line
+    /// waits.
+    pub fn log_due(&self, now: Instant) -> Option<Instant> {
+        self.announce(self.lock(), now)
+    }
+
+    fn announce(&self, mut sections: MutexGuard<'_, Vec<Section>>, now: Instant) -> Option<Instant> {
+        let is_due = |section: &Section| section.due.is_some_and(|due| due <= now);
+        let mut lines = Vec::new();
+        if sections.iter().any(is_due) {
+            for section in sections.iter_mut().filter(|section| is_due(section)) {
+                lines.push(section.lines(now));
+            }
+            let impacts: Vec<Impact> = sections.iter().flat_map(|section| section.impacts(now)).collect();
+            self.impacts.send_if_modified(|last| {
+                let is_new = **last != impacts;
+                *last = Arc::new(impacts);
+                is_new
+            });
+        }
+        let due = sections.iter().filter_map(|section| section.due).min();
+        // Writing to the log can take 100 ms, and other threads use the board too.
+        drop(sections);
+        for lines in lines {
+            changes::log(lines, &self.events);
+        }
+        due
+    }
+
+    /// Returns the present problems.
+    #[must_use]
+    pub fn summary(&self) -> Summary {
+        let mut summary = Summary::default();
+        for section in self.lock().iter() {
+            let count = section.entries.len() + section.left_out;
+            summary.counts.insert(section.kind.name, count);
+            for Entry { problem, since, .. } in section.entries.iter().take(SHOWN_MAX) {
+                summary.sentences.push(problem.to_string());
+                summary.details.push(ProblemView {
+                    kind: section.kind.name.to_owned(),
+                    subject: problem.subject.clone(),
+                    text: problem.text.clone(),
+                    remedy: problem.remedy.clone(),
+                    since: *since,
+                });
+            }
+            if count > SHOWN_MAX {
+                summary.sentences.push(format!("and {} more problems like these", count - SHOWN_MAX));
+            }
+        }
+        summary
+    }
+
+    /// Returns what the backends must be told about the present problems.
+    #[must_use]
+    pub fn impacts(&self) -> watch::Receiver<Arc<Vec<Impact>>> {
+        self.impacts.subscribe()
+    }
+
+    /// Returns the events of the node. The board adds its log lines to them.
+    #[must_use]
+    pub fn events(&self) -> &Arc<EventLog> {
+        &self.events
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<Section>> {
+        self.sections.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the first [`KEPT_MAX`] problems with distinct sentences, and the number of further problems.
+fn distinct(problems: impl IntoIterator<Item = Problem>) -> (Vec<Problem>, usize) {
+    let (mut problems, mut seen) = (problems.into_iter().fuse(), HashSet::new());
+    let kept = problems.by_ref().filter(|problem| seen.insert(problem.to_string())).take(KEPT_MAX).collect();
+    (kept, problems.count())
+}
+
+/// Identifies a problem within its kind: its subject, and how many problems before it have that subject too.
+type Key = (String, usize);
+
+/// A problem on the board.
+#[derive(Debug)]
+struct Entry {
+    key: Key,
+    problem: Problem,
+    began: Instant,
+    since: Time,
+}
+
+/// The problems of one kind.
+#[derive(Debug)]
+struct Section {
+    kind: Kind,
+    entries: Vec<Entry>,
+    /// The number of problems beyond [`KEPT_MAX`].
+    left_out: usize,
+    /// The revisions of the problems in the log.
+    log: ChangeLog<Key, u64>,
+    /// The log lines for problems that have ended, and when they ended.
+    endings: HashMap<Key, (String, Instant)>,
+    /// When [`Section::lines`] may have something to log.
+    due: Option<Instant>,
+}
+
+impl Section {
+    fn new(kind: Kind) -> Self {
+        Self { kind, entries: Vec::new(), left_out: 0, log: ChangeLog::default(), endings: HashMap::new(), due: None }
+    }
+
+    fn replace(&mut self, problems: Vec<Problem>, ending: impl Fn(&Problem) -> Option<String>, now: Instant) {
+        let mut last: HashMap<Key, Entry> = self.entries.drain(..).map(|entry| (entry.key.clone(), entry)).collect();
+        let mut counts: HashMap<String, usize> = HashMap::new();
+        for problem in problems {
+            let count = counts.entry(problem.subject.clone()).or_default();
+            let key = (problem.subject.clone(), *count);
+            *count += 1;
+            let known = last.remove(&key).map(|entry| (entry.began, entry.since));
+            let (began, since) = known.unwrap_or_else(|| (now, SystemTime::now().into()));
+            self.entries.push(Entry { key, problem, began, since });
+        }
+        for (key, entry) in last {
+            if self.has_lasted(&entry, now) && self.endings.len() < KEPT_MAX {
+                let seconds = now.saturating_duration_since(entry.began).as_secs();
+                let line = match ending(&entry.problem) {
+                    Some(line) => format!("{line}, after {seconds} s"),
+                    None => format!("no longer: {}", entry.problem.text),
+                };
+                self.endings.insert(key, (line, now));
+            }
+        }
+        self.due = Some(now);
+    }
+
+    /// Returns whether a problem has lasted long enough for the log.
+    fn has_lasted(&self, entry: &Entry, now: Instant) -> bool {
+        self.kind.log_delay.is_some_and(|delay| now >= entry.began + delay)
+    }
+
+    /// Returns the lines to log now, and sets when the next ones are due.
+    fn lines(&mut self, now: Instant) -> Vec<Line> {
+        let (lasting, new): (Vec<&Entry>, Vec<&Entry>) =
+            self.entries.iter().partition(|entry| self.has_lasted(entry, now));
+        let revisions = lasting.iter().map(|entry| (entry.key.clone(), entry.problem.revision)).collect();
+        let problems: HashMap<&Key, &Problem> = lasting.iter().map(|entry| (&entry.key, &entry.problem)).collect();
+        let (lines, held_until) = self.log.update(revisions, now, |key, change| match change.now {
+            Some(_) => Some(Line::bad(problems.get(key)?.to_string())),
+            None => Some(Line::good(self.endings.get(key)?.0.clone())),
+        });
+        // The rate limit holds a line back for at most one window.
+        self.endings.retain(|_, (_, ended)| held_until.is_some() && now <= *ended + changes::WINDOW);
+        let delayed_until = new.iter().filter_map(|entry| Some(entry.began + self.kind.log_delay?));
+        self.due = delayed_until.chain(held_until).min();
+        lines
+    }
+
+    fn impacts(&self, now: Instant) -> impl Iterator<Item = Impact> {
+        self.entries.iter().filter_map(move |entry| match entry.problem.impact.as_ref()? {
+            Impact::ClosedPort { .. } if !self.has_lasted(entry, now) => None,
+            impact => Some(impact.clone()),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::changes::{LINES_MAX, WINDOW};
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const DISK: Kind = Kind::new("disk");
+
+    fn logged(board: &Board) -> Vec<String> {
+        let events = board.events.view(0, SystemTime::UNIX_EPOCH, SystemTime::now()).events;
+        events.into_iter().map(|event| event.text).collect()
+    }
+
+    fn full(percent: u8) -> Problem {
+        Problem::new("/var", format!("/var is {percent} % full")).with_remedy("free some space")
+    }
+
+    #[test]
+    fn problem_is_logged_when_it_appears_and_ends() {
+        let board = Board::default();
+        board.set(DISK, [full(98)]);
+        let earlier = Time::from(SystemTime::UNIX_EPOCH);
+        board.lock()[0].entries[0].since = earlier;
+        board.set(DISK, [full(99), full(99)]);
+        let Summary { sentences, details, counts } = board.summary();
+        assert_eq!(sentences, ["/var is 99 % full: free some space"]);
+        let json = serde_json::json!([{"kind": "disk", "subject": "/var", "text": "/var is 99 % full",
+            "remedy": "free some space", "since": earlier}]);
+        assert_eq!(serde_json::to_value(details).unwrap(), json);
+        assert_eq!(counts["disk"], 1);
+        board.set(DISK, None);
+        assert_eq!((board.summary().sentences.len(), board.summary().counts["disk"]), (0, 0));
+        assert_eq!(logged(&board), ["/var is 98 % full: free some space", "no longer: /var is 99 % full"]);
+    }
+
+    #[test]
+    fn new_cause_is_logged_again() {
+        let board = Board::default();
+        for percent in [98, 98, 99] {
+            board.set(DISK, [full(percent).logged_again_with_text()]);
+        }
+        assert_eq!(logged(&board).len(), 2);
+    }
+
+    #[test]
+    fn delay_holds_back_log_and_feedback_but_not_the_status() {
+        let (board, start, kind) = (Board::default(), Instant::now(), DISK.logged_after(SECOND));
+        let impact = Impact::ClosedPort { port: Port::new(80).unwrap(), transport: "http".into() };
+        let set = |is_closed: bool, seconds: u32| {
+            let problem = is_closed.then(|| Problem::new(80, "closed").with_impact(impact.clone()));
+            board.set_at(kind, problem, |_| Some("open".to_owned()), start + SECOND * seconds);
+        };
+        let impacts = || scrimp_sys::watch::Watched::get(&board.impacts()).len();
+        set(true, 0);
+        assert_eq!((board.summary().sentences.len(), impacts()), (1, 0));
+        set(false, 0);
+        set(true, 5);
+        assert_eq!(board.log_due(start + SECOND * 5), Some(start + SECOND * 6));
+        assert_eq!(logged(&board), [""; 0]);
+        assert_eq!((board.log_due(start + SECOND * 6), impacts()), (None, 1));
+        set(false, 8);
+        assert_eq!(impacts(), 0);
+        assert_eq!(logged(&board), ["closed", "open, after 3 s"]);
+    }
+
+    #[test]
+    fn kind_can_stay_out_of_the_log() {
+        let board = Board::default();
+        board.set(DISK.not_logged(), [full(99)]);
+        assert_eq!((board.summary().sentences.len(), board.log_due(Instant::now() + WINDOW)), (1, None));
+        board.set(DISK.not_logged(), None);
+        assert_eq!(logged(&board), [""; 0]);
+    }
+
+    #[test]
+    fn flapping_problem_gets_few_lines_and_a_true_last_one() {
+        let (board, start) = (Board::default(), Instant::now());
+        for second in 0..=50 {
+            board.set_at(DISK, (second % 2 == 0).then(|| full(99)), |_| None, start + SECOND * second);
+        }
+        assert_eq!(logged(&board).len(), usize::from(LINES_MAX));
+        assert_eq!(board.log_due(start + WINDOW), None);
+        assert!(logged(&board).last().unwrap().starts_with("/var is 99 % full"), "{:?}", logged(&board));
+    }
+
+    #[test]
+    fn oldest_kind_comes_first() {
+        let (board, other) = (Board::default(), Kind::new("other"));
+        board.set(DISK, None);
+        board.set(other, [Problem::new("a", "first")]);
+        board.set(DISK, [Problem::new("a", "second")]);
+        board.set(other, [Problem::new("a", "first"), Problem::new("a", "same subject")]);
+        assert_eq!(board.summary().sentences, ["first", "same subject", "second"]);
+    }
+
+    #[test]
+    fn list_of_similar_problems_is_limited() {
+        let board = Board::default();
+        let problems = |count: usize| (0..count).map(|i| Problem::new(i, format!("{i} {}", "ä".repeat(1100))));
+        board.set(DISK, problems(500));
+        let all = board.summary().sentences;
+        assert_eq!(all.len(), SHOWN_MAX + 1);
+        assert!(all.last().unwrap().contains("490 more"), "{all:?}");
+        assert!(all[0].len() <= TEXT_BYTES_MAX);
+        board.set(DISK, problems(KEPT_MAX + 7));
+        assert_eq!((board.lock()[0].entries.len(), board.summary().counts["disk"]), (KEPT_MAX, KEPT_MAX + 7));
+    }
+}
