@@ -28,6 +28,7 @@ pub use address::{AdminAddr, AdminAddrError};
 pub use bind::AdminError;
 pub use config_files::read_regular;
 pub use routes::is_this_machine;
+use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Role, Roster};
 use scrimp_model::name::{DomainPattern, NodeName};
 use scrimp_model::pool::Pools;
@@ -108,6 +109,8 @@ pub struct Sources {
     pub roster: watch::Receiver<Arc<Roster>>,
     /// The pools, `None` on a backend.
     pub pools: Option<watch::Receiver<Arc<Pools>>>,
+    /// The certificates that this balancer gets by itself. Only their [`Managed::summary`] is shown.
+    pub managed: watch::Receiver<Arc<Managed>>,
     /// Whether this node is alone, and why.
     pub join: watch::Receiver<Arc<JoinReport>>,
     /// The cluster keys of this node and of the other members.

@@ -15,6 +15,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use scrimp_model::member::Role;
 use scrimp_model::name::{DomainPattern, Hostname, NodeName};
+use scrimp_model::pool::Refused;
 use scrimp_report::Reaction;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, oneshot};
@@ -23,7 +24,7 @@ use tokio::time::timeout;
 use super::history::{History, Range};
 use super::metrics::{self, Format};
 use super::request_totals::RequestTotals;
-use super::view::{DoneView, ErrorView};
+use super::view::{DoneView, ErrorView, RoutingView};
 use super::{BackendAction, BackendRequest, InviteRequest, Lifecycle, Sources, explain, page, show};
 
 /// Maximum size of a request body. No request needs a body so far.
@@ -38,7 +39,7 @@ const INVITATION_LIMITS: [Duration; 2] = [Duration::from_secs(3600), Duration::f
 const DRAIN_LIMITS: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(24 * 3600)];
 
 const PATHS: &str = "GET /, /healthz, /readyz, /metrics, /v1/status, /v1/members, /v1/apps, /v1/overview, /v1/events, \
-                     /v1/explain; POST /v1/reload, /v1/drain, /v1/undrain, /v1/restart, /v1/invite";
+                     /v1/explain, /v1/routing; POST /v1/reload, /v1/drain, /v1/undrain, /v1/restart, /v1/invite";
 
 /// The kind of address at which a request arrived. It decides whether the request may change something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -127,6 +128,7 @@ pub(super) fn router(shared: Shared) -> Router {
         .route("/v1/overview", get(overview))
         .route("/v1/events", get(events))
         .route("/v1/explain", get(explain))
+        .route("/v1/routing", get(routing))
         .route("/v1/reload", post(reload))
         .route("/v1/drain", change(BackendAction::Drain))
         .route("/v1/undrain", change(BackendAction::Undrain))
@@ -244,6 +246,19 @@ async fn members(State(shared): Node) -> Response {
 
 async fn apps(State(shared): Node) -> Response {
     Json(show::apps(&shared.sources)).into_response()
+}
+
+/// Returns the state from which `scrimp render` renders a file, or `null` on a backend.
+async fn routing(State(shared): Node) -> Json<Option<RoutingView>> {
+    let Some(pools) = &shared.sources.pools else { return Json(None) };
+    let pools = pools.get();
+    let sentence = |one: &Refused| format!("application {} is left out: {}: {}", one.app, one.reason, one.remedy);
+    let left_out = pools.refused.iter().map(sentence).collect();
+    Json(Some(RoutingView {
+        snapshot: pools.snapshot(),
+        certificates: shared.sources.managed.get().summary(),
+        left_out,
+    }))
 }
 
 /// Returns the state of the cluster. The histories are those of the last 5 minutes, or with `history=day` of the last day.

@@ -3,6 +3,11 @@
 //!
 //! States are plain strings, so that an older client can show the answer of a newer node.
 
+use std::sync::Arc;
+
+use scrimp_model::app::{AppSettings, shared};
+use scrimp_model::certificate::ManagedSummary;
+use scrimp_model::pool::Snapshot;
 use scrimp_report::events::EventsView;
 use scrimp_report::problem::ProblemView;
 use scrimp_report::{
@@ -245,6 +250,9 @@ pub struct BackendView {
     /// The balancing policy that it asks for. With `None`, the balancer's default applies.
     #[serde(default)]
     pub policy: Option<String>,
+    /// All settings that it offers. Left out of the JSON if nothing is set.
+    #[serde(default, with = "shared", skip_serializing_if = "AppSettings::is_default")]
+    pub settings: Arc<AppSettings>,
     /// Open requests and connections from this node to the backend. Always 0 if this node is a backend.
     pub active: u32,
     /// Requests and connections that this node has started.
@@ -259,6 +267,18 @@ pub struct BackendView {
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_zero(number: &u16) -> bool {
     *number == 0
+}
+
+/// `GET /v1/routing`: the state from which a balancer renders its configuration file. Its shape may change with each
+/// version.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RoutingView {
+    /// The routes and their pools.
+    pub snapshot: Snapshot,
+    /// The certificates that the balancer gets by itself (ACME).
+    pub certificates: ManagedSummary,
+    /// A sentence for each refused offer.
+    pub left_out: Vec<String>,
 }
 
 /// `GET /v1/overview`: what the status page and `scrimp top` show.

@@ -2,8 +2,9 @@
 
 use std::time::SystemTime;
 
+use scrimp_admin::view::{AppView, RoutingView};
 use scrimp_config::{Sources, args};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::{End, environment, print};
 use crate::client::Client;
@@ -28,9 +29,23 @@ pub(super) async fn members(args: &args::Show) -> Result<(), End> {
     show(args, &view, |view| table::members(view, SystemTime::now(), columns()))
 }
 
+/// The output of `scrimp apps --json`, which `scrimp render --roster` reads.
+#[derive(Serialize, Deserialize)]
+pub(super) struct AppsWithRouting {
+    apps: Vec<AppView>,
+    /// `None` on a backend.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) routing: Option<RoutingView>,
+}
+
 pub(super) async fn apps(args: &args::Show) -> Result<(), End> {
-    let view = client(&args.client).await?.apps().await.map_err(anyhow::Error::new)?;
-    show(args, &view, |view| table::apps(view, SystemTime::now(), columns()))
+    let node = client(&args.client).await?;
+    let view = node.apps().await.map_err(anyhow::Error::new)?;
+    if !args.json {
+        return print(&table::apps(&view, SystemTime::now(), columns()));
+    }
+    let all = AppsWithRouting { apps: view.apps, routing: node.routing().await.map_err(anyhow::Error::new)? };
+    print(&serde_json::to_string_pretty(&all).map_err(anyhow::Error::new)?)
 }
 
 pub(super) async fn reload(args: &args::Client) -> Result<(), End> {

@@ -8,7 +8,7 @@ use http::header::{AUTHORIZATION, CONNECTION, HOST};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use scrimp_admin::AdminAddr;
-use scrimp_admin::view::{AppsView, DoneView, ErrorView, MembersView, StatusView};
+use scrimp_admin::view::{AppsView, DoneView, ErrorView, MembersView, RoutingView, StatusView};
 use scrimp_sys::http_client;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -101,6 +101,14 @@ impl Client {
     /// If the request fails.
     pub async fn apps(&self) -> Result<AppsView, ClientError> {
         self.get("/v1/apps").await
+    }
+
+    /// Requests `/v1/routing`. Returns `None` if the node is a backend.
+    ///
+    /// # Errors
+    /// If the request fails.
+    pub async fn routing(&self) -> Result<Option<RoutingView>, ClientError> {
+        self.get("/v1/routing").await
     }
 
     /// Sends a `GET` request and parses the JSON response.

@@ -490,6 +490,7 @@ mod tests {
             weight: 100,
             priority: 0,
             policy: None,
+            settings: std::sync::Arc::default(),
             active: 3,
             requests: 12_034,
             failures: 2,

@@ -3,11 +3,14 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
+use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_discovery::Engine;
 use scrimp_health::Check;
-use scrimp_model::app::{App, AppLimits, AppState, Offer, OfferError, PolicyName, Protocol, ProxyProtocol, Transport};
+use scrimp_model::app::{
+    App, AppLimits, AppSettings, AppState, Offer, OfferError, PolicyName, Protocol, ProxyProtocol, Transport,
+};
 use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 
 use super::mistake::{MistakeCollector, Place};
@@ -58,20 +61,8 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
     let path = section.take_or("path", PathPrefix::root(), value::word);
     let backends = section.take_list("backends", value::word::<scrimp_discovery::Source>).unwrap_or_default();
     let weight = section.take_or("weight", Weight::default(), weight);
-    let policy = section.take_or("policy", None, |node| policy(node).map(Some));
-    let proxy_protocol = section.take_or("proxy-protocol", None, |node| {
-        let versions = [ProxyProtocol::V1, ProxyProtocol::V2].map(|version| (version.as_str(), version));
-        value::choice(node, &versions).map(Some)
-    });
-    let compress = section.take_or("compress", false, value::boolean);
-    let limits = read_limits(&mut section);
+    let settings = read_settings(&mut section, protocol);
     let is_http = protocol.is_none_or(|protocol| protocol.transport() == Transport::Http);
-    if !is_http && section.was_given("compress") {
-        section.note(section.place("compress"), "only HTTP applications can have it: remove compress");
-    }
-    if protocol.is_some_and(|protocol| protocol != Protocol::Tcp) && section.was_given("proxy-protocol") {
-        section.note(section.place("proxy-protocol"), "only tcp applications can have it: remove proxy-protocol");
-    }
     if port == Some(None) && !is_http && !section.was_given("listen") {
         let message = "listen is missing: with port auto, name the port at which balancers serve the application";
         section.note(section.own_place().clone(), message);
@@ -96,10 +87,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
         domains: domains.into_iter().map(|(_, domain)| domain).collect(),
         path: path?,
         weight: weight?,
-        policy: policy?,
-        proxy_protocol: proxy_protocol?,
-        compress: compress?,
-        limits,
+        settings: Arc::new(settings?),
     };
     app.normalize();
     let backends = backends.into_iter().map(|(_, place)| place).collect();
@@ -138,6 +126,25 @@ pub fn container_app(spec: &str) -> Result<AppConfig, String> {
         Ok(_) => Err(format!("{place}: write the port of the container, and no backend")),
         Err(mistakes) => Err(mistakes.0.first().map_or_else(String::new, ToString::to_string)),
     }
+}
+
+/// Reads the settings of an application. Returns `None` if one has a mistake, which is noted. `protocol` is `None` if that
+/// has a mistake itself.
+fn read_settings(section: &mut Section<'_>, protocol: Option<Protocol>) -> Option<AppSettings> {
+    let policy = section.take_or("policy", None, |node| policy(node).map(Some));
+    let proxy_protocol = section.take_or("proxy-protocol", None, |node| {
+        let versions = [ProxyProtocol::V1, ProxyProtocol::V2].map(|version| (version.as_str(), version));
+        value::choice(node, &versions).map(Some)
+    });
+    let compress = section.take_or("compress", false, value::boolean);
+    let limits = read_limits(section);
+    if protocol.is_some_and(|protocol| protocol.transport() != Transport::Http) && section.was_given("compress") {
+        section.note(section.place("compress"), "only HTTP applications can have it: remove compress");
+    }
+    if protocol.is_some_and(|protocol| protocol != Protocol::Tcp) && section.was_given("proxy-protocol") {
+        section.note(section.place("proxy-protocol"), "only tcp applications can have it: remove proxy-protocol");
+    }
+    Some(AppSettings { policy: policy?, proxy_protocol: proxy_protocol?, compress: compress?, limits, unknown: None })
 }
 
 fn read_limits(section: &mut Section<'_>) -> AppLimits {

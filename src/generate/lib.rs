@@ -34,8 +34,8 @@ use managed::{Folder, Own};
 use reload_limiter::ReloadLimiter;
 use scrimp_model::app::AppState;
 use scrimp_model::backoff::Backoff;
-use scrimp_model::certificate::Managed;
 pub use scrimp_model::certificate::{BackendTls, Certificate};
+use scrimp_model::certificate::{Managed, ManagedSummary};
 use scrimp_model::pool::{Pools, Route};
 use scrimp_report::{GenerateCounters, GenerateReport};
 use scrimp_sys::time::sleep_until;
@@ -119,12 +119,14 @@ const RECHECK: Duration = Duration::from_secs(10);
 /// Pause while nginx does not run.
 const RETRY_NOT_RUNNING: Duration = Duration::from_secs(5);
 
-/// Renders the configuration for `pools`. Writes nothing, and needs neither the target's folder nor nginx.
+/// Renders the configuration for `pools` and the certificates from ACME, as [`Generator`] does. Writes nothing, and needs
+/// neither the target's folder nor nginx.
 ///
 /// # Errors
 /// The template or a certificate cannot be used.
-pub fn preview(config: &Config, pools: &Pools) -> Result<String, Error> {
-    Renderer::load(config)?.render(pools, &Own::default()).map(|rendered| rendered.text)
+pub fn preview(config: &Config, pools: &Pools, managed: &ManagedSummary) -> Result<String, Error> {
+    let own = Folder::beside(&config.target).describe(managed);
+    Renderer::load(config)?.render(pools, &own).map(|rendered| rendered.text)
 }
 
 /// Checks whether nginx or HAProxy can serve more names on port 443 without harm to the user's own sites. Returns whether the

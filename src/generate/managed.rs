@@ -11,7 +11,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use scrimp_model::certificate::{Certificate, CertificateName, Managed, SelfSigned};
+use scrimp_model::certificate::{Certificate, CertificateName, Managed, ManagedSummary, SelfSigned};
 use scrimp_sys::state_file::write_atomic;
 
 use super::Error;
@@ -45,30 +45,21 @@ impl Folder {
         Self(target.with_file_name(name))
     }
 
-    /// Writes the files that do not exist yet.
-    pub(super) fn write(&self, managed: &Managed) -> Result<Own, Error> {
-        let Some(thumbprint) = &managed.thumbprint else { return Ok(Own::default()) };
+    /// Returns the certificates with the paths of their files. Reads and writes nothing.
+    pub(super) fn describe(&self, managed: &ManagedSummary) -> Own {
+        let Some(thumbprint) = &managed.thumbprint else { return Own::default() };
         let [everywhere, challenged] =
             [&managed.everywhere, &managed.challenged].map(|names| names.iter().map(ToString::to_string).collect());
         let mut own = Own { thumbprint: thumbprint.to_string(), everywhere, challenged, certificates: Vec::new() };
-        if managed.certificates.is_empty() && managed.pending.is_empty() {
-            return Ok(own);
+        if managed.issued.is_empty() && managed.pending.is_empty() {
+            return own;
         }
-        let error = |error: io::Error| {
-            Error::Certificate(format!("cannot write certificates into {}: {error}; check its disk", self.0.display()))
-        };
-        let placeholder = self.placeholder().map_err(error)?;
         let pending = managed.pending.iter().map(ToString::to_string).collect();
-        own.certificates.push(names(placeholder, pending));
+        own.certificates.push(names(self.0.join(PLACEHOLDER), pending));
         let mut addresses = 0;
-        for one in &managed.certificates {
-            let leaf = one.chain.first().map_or(&[][..], |leaf| &leaf[..]);
-            let file = format!("{:.200}-{:016x}.pem", one.name.to_string().replace([':', '*'], "_"), hash(leaf));
-            let path = self.0.join(file);
-            let chain = one.chain.iter().map(|certificate| pem("CERTIFICATE", certificate));
-            let text = chain.chain([pem("PRIVATE KEY", one.key.secret_pkcs8_der())]).collect::<String>();
-            self.create(&path, &text).map_err(error)?;
-            match &one.name {
+        for (name, leaf_hash) in &managed.issued {
+            let path = self.path(name, leaf_hash);
+            match name {
                 CertificateName::Host(name) => own.certificates.push(names(path, vec![name.to_string()])),
                 // Clients without a host name get the first one. IPv4 comes first, because more of them use it.
                 CertificateName::Address(_) => {
@@ -77,7 +68,29 @@ impl Folder {
                 }
             }
         }
+        own
+    }
+
+    /// Writes the files that do not exist yet.
+    pub(super) fn write(&self, managed: &Managed) -> Result<Own, Error> {
+        let own = self.describe(&managed.summary());
+        if own.certificates.is_empty() {
+            return Ok(own);
+        }
+        let error = |error: io::Error| {
+            Error::Certificate(format!("cannot write certificates into {}: {error}; check its disk", self.0.display()))
+        };
+        self.create_placeholder().map_err(error)?;
+        for one in &managed.certificates {
+            let chain = one.chain.iter().map(|certificate| pem("CERTIFICATE", certificate));
+            let text = chain.chain([pem("PRIVATE KEY", one.key.secret_pkcs8_der())]).collect::<String>();
+            self.create(&self.path(&one.name, &one.leaf_hash()), &text).map_err(error)?;
+        }
         Ok(own)
+    }
+
+    fn path(&self, name: &CertificateName, leaf_hash: &str) -> PathBuf {
+        self.0.join(format!("{:.200}-{leaf_hash}.pem", name.to_string().replace([':', '*'], "_")))
     }
 
     /// Removes the files that `own` does not need.
@@ -91,15 +104,15 @@ impl Folder {
         }
     }
 
-    /// Returns the self-signed certificate. It is made once, so that the configuration does not change with each start.
-    fn placeholder(&self) -> io::Result<PathBuf> {
+    /// Writes the self-signed certificate. It is made once, so that the configuration does not change with each start.
+    fn create_placeholder(&self) -> io::Result<()> {
         let path = self.0.join(PLACEHOLDER);
         if !path.exists() {
             let made = SelfSigned::placeholder().ok_or_else(|| io::Error::other("no random numbers"))?;
             let text = pem("CERTIFICATE", &made.leaf) + &pem("PRIVATE KEY", made.key.secret_pkcs8_der());
             self.create(&path, &text)?;
         }
-        Ok(path)
+        Ok(())
     }
 
     /// Writes a file that only this user can read, unless it exists. Other programs see all of it or nothing.
@@ -117,11 +130,6 @@ impl Folder {
 
 fn names(file: PathBuf, names: Vec<String>) -> CertificateNames {
     CertificateNames { files: Certificate { chain: file.clone(), key: file }, names, is_managed: true }
-}
-
-/// Returns a hash (FNV-1a) that distinguishes the certificates of one name.
-fn hash(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
 fn pem(label: &str, der: &[u8]) -> String {

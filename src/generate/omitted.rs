@@ -11,7 +11,8 @@ const WARNINGS_MAX: usize = 10;
 pub fn warnings(source: &TemplateSource, model: &Model) -> Vec<String> {
     match source {
         TemplateSource::Haproxy => {
-            let limited = model.pools.iter().filter(|pool| pool.connection_bandwidth > 0 || pool.bandwidth > 0);
+            let limited =
+                model.pools.iter().filter(|pool| pool.settings.connection_bandwidth > 0 || pool.bandwidth > 0);
             model.udp.iter().map(udp).chain(limited.map(haproxy_bandwidth)).take(WARNINGS_MAX).collect()
         }
         TemplateSource::NginxStream => {
@@ -44,7 +45,7 @@ fn bandwidths(model: &Model, is_http: bool) -> impl Iterator<Item = String> {
     let pools = model.pools.iter().filter(move |pool| (pool.transport == "http") == is_http);
     pools.filter_map(|pool| {
         let app = &pool.app;
-        if pool.protocol == "h2c" && (pool.connection_bandwidth > 0 || pool.bandwidth > 0) {
+        if pool.protocol == "h2c" && (pool.settings.connection_bandwidth > 0 || pool.bandwidth > 0) {
             return Some(format!(
                 "the bandwidth of application {app} is not limited: nginx cannot do that for h2c; use lb.mode = \"proxy\""
             ));

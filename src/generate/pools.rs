@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::Arc;
 
-use scrimp_model::app::{AppLimits, PolicyName, Protocol, ProxyProtocol, Transport};
+use scrimp_model::app::{AppLimits, AppSettings, PolicyName, Protocol, ProxyProtocol, Transport, shared};
 use scrimp_model::backend::Backend;
 use scrimp_model::name::{DomainPattern, Hostname, NodeName, PathPrefix};
 use scrimp_model::pool::{Pool, Route};
@@ -28,14 +28,34 @@ pub struct PoolModel {
     pub backends: Vec<BackendModel>,
     /// Backends that speak another protocol than most others of the pool. nginx must leave them out.
     pub left_out: Vec<BackendModel>,
-    /// Whether text is compressed for clients that accept it.
-    pub compress: bool,
-    /// Bytes per second for each connection of a client. 0 means no limit.
-    pub connection_bandwidth: u64,
+    /// The settings that hold for the pool.
+    #[serde(flatten)]
+    pub settings: SettingsModel,
     /// Bytes per second for all clients together, of which this balancer may use its part. 0 means no limit.
     pub bandwidth: u64,
     /// Size of the memory zone that nginx needs for this pool.
     pub zone_kib: usize,
+}
+
+/// The settings of a pool as variables. Pools, locations, TCP and UDP ports and their server names all have them.
+///
+/// A new setting needs no change here: templates find it in `settings`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct SettingsModel {
+    /// All settings. Nothing is set if no backend is ready.
+    #[serde(with = "shared")]
+    pub settings: Arc<AppSettings>,
+    /// Short for `settings.compress`.
+    pub compress: bool,
+    /// Short for `settings.limits.connection_bandwidth`, in bytes per second. 0 means no limit.
+    pub connection_bandwidth: u64,
+}
+
+impl SettingsModel {
+    pub(super) fn new(settings: Arc<AppSettings>) -> Self {
+        let connection_bandwidth = settings.limits.connection_bandwidth.map_or(0, NonZeroU64::get);
+        Self { compress: settings.compress, connection_bandwidth, settings }
+    }
 }
 
 /// One backend.
@@ -77,12 +97,11 @@ pub(super) struct Target {
     pub(super) pool: String,
     pub(super) protocol: &'static str,
     pub(super) proxy_protocol: &'static str,
-    pub(super) compress: bool,
-    pub(super) connection_bandwidth: u64,
+    pub(super) settings: SettingsModel,
 }
 
 type BackendKey = (SocketAddr, Protocol, u16, u16, NodeName, AppLimits);
-type PoolKey = (u16, Transport, String, PolicyName, Vec<BackendKey>);
+type PoolKey = (u16, Transport, String, Arc<AppSettings>, Vec<BackendKey>);
 
 /// All pools. Routes with the same backends share one.
 #[derive(Default)]
@@ -122,8 +141,7 @@ impl<'a> PoolTable<'a> {
             pool: pool.name.clone(),
             protocol: pool.protocol,
             proxy_protocol,
-            compress: pool.compress,
-            connection_bandwidth: pool.connection_bandwidth,
+            settings: pool.settings.clone(),
         }
     }
 
@@ -150,13 +168,13 @@ pub(super) fn route_key(route: &Route) -> (u16, Transport, Option<DomainPattern>
 
 fn pool_key(route: &Route) -> PoolKey {
     // A last resort is not marked in the file. So nginx is not reloaded when all backends are suspected at once.
-    let Pool { app, backends: _, spares: _, balancer, is_last_resort: _ } = &*route.pool;
+    let Pool { app, settings, backends: _, spares: _, balancer: _, is_last_resort: _ } = &*route.pool;
     let key = |backend: &Arc<Backend>| {
         let weight = backend.weight.get();
         (backend.address, backend.protocol, weight, backend.priority, backend.node_name.clone(), backend.limits)
     };
     let backends = next_backends(&route.pool).map(key).collect();
-    (route.listen.get(), route.transport, app.to_string(), balancer.policy(), backends)
+    (route.listen.get(), route.transport, app.to_string(), Arc::clone(settings), backends)
 }
 
 /// Returns the backends of a pool, and the spares with the smallest priority number. nginx would use all spares alike.
@@ -181,6 +199,7 @@ fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> Po
     }
     reduce_weights(&mut all, policy);
     let (backends, left_out) = all.into_iter().partition::<Vec<_>, _>(|backend| backend.protocol == protocol.as_str());
+    let bandwidth_shares = route.pool.backends.iter().filter_map(|backend| backend.limits.bandwidth);
     PoolModel {
         name,
         app: route.pool.app.to_string(),
@@ -191,15 +210,9 @@ fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> Po
         zone_kib: 64 + backends.len(),
         backends,
         left_out,
-        compress: route.pool.backends.iter().any(|backend| backend.compress),
-        connection_bandwidth: lowest(route, |limits| limits.connection_bandwidth),
-        bandwidth: lowest(route, |limits| limits.bandwidth),
+        settings: SettingsModel::new(Arc::clone(&route.pool.settings)),
+        bandwidth: bandwidth_shares.min().map_or(0, NonZeroU64::get),
     }
-}
-
-/// Returns the lowest limit of a pool's backends, or 0 without one. They differ only while a setting changes.
-fn lowest(route: &Route, limit: impl Fn(&AppLimits) -> Option<NonZeroU64>) -> u64 {
-    route.pool.backends.iter().filter_map(|backend| limit(&backend.limits)).min().map_or(0, NonZeroU64::get)
 }
 
 /// `ids` are the numbers of the pool's earlier backends.
@@ -221,7 +234,7 @@ fn backend_model(
         node: backend.node_name.to_string(),
         protocol: backend.protocol.as_str(),
         certificate_name: certificate_name(backend, server_name),
-        proxy_protocol: backend.proxy_protocol.map_or("", ProxyProtocol::as_str),
+        proxy_protocol: backend.settings.proxy_protocol.map_or("", ProxyProtocol::as_str),
         connections: backend.limits.connections.map_or(0, NonZeroU32::get),
     }
 }

@@ -3,13 +3,16 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io::Write;
+use std::num::NonZeroU64;
+use std::sync::Arc;
 
+use scrimp_model::app::{AppLimits, AppSettings};
 use scrimp_model::certificate::BackendTls;
 use tera::{Context, ErrorKind, Tera};
 
 use super::TemplateSource;
 use super::paths::{PathMap, PathRule};
-use super::pools::{BackendModel, PoolModel};
+use super::pools::{BackendModel, PoolModel, SettingsModel};
 use crate::variables::{BackendTlsModel, HostRule, HttpPort, HttpServer, Location, Model, StreamName, StreamPort};
 
 /// Maximum size of a rendered configuration.
@@ -231,7 +234,7 @@ impl Model {
             pool: pool.to_owned(),
             protocol: "tls",
             proxy_protocol: "",
-            connection_bandwidth: 1_000_000,
+            settings: sample_settings(),
             names: vec![],
         };
         let name = |name: &str, pool: &str| StreamName {
@@ -239,7 +242,7 @@ impl Model {
             pattern: format!("str {name}"),
             app: "db".to_owned(),
             pool: pool.to_owned(),
-            connection_bandwidth: 1_000_000,
+            settings: sample_settings(),
         };
         let names = vec![name("*.example.com", "scrimp-5432-db-0"), name("example.com", "")];
         Self {
@@ -266,6 +269,11 @@ impl Model {
     }
 }
 
+fn sample_settings() -> SettingsModel {
+    let limits = AppLimits { connection_bandwidth: NonZeroU64::new(1_000_000), ..AppLimits::default() };
+    SettingsModel::new(Arc::new(AppSettings { compress: true, limits, ..AppSettings::default() }))
+}
+
 fn sample_pool(name: &str, transport: &'static str, protocol: &'static str) -> PoolModel {
     let backend = |protocol| BackendModel {
         address: "[2001:db8::1]:8080".to_owned(),
@@ -286,8 +294,7 @@ fn sample_pool(name: &str, transport: &'static str, protocol: &'static str) -> P
         protocol,
         backends: vec![backend(protocol)],
         left_out: vec![backend("https")],
-        compress: true,
-        connection_bandwidth: 1_000_000,
+        settings: sample_settings(),
         bandwidth: 0,
         zone_kib: 64,
     }
@@ -300,8 +307,7 @@ fn sample_port(listen: u16, tls: bool) -> HttpPort {
         app: "web".to_owned(),
         pool: pool.to_owned(),
         protocol,
-        compress: true,
-        connection_bandwidth: 1_000_000,
+        settings: sample_settings(),
     };
     let server = |default, otherwise, locations| HttpServer {
         default,

@@ -21,7 +21,7 @@ use serde::Serialize;
 
 use super::certificate::CertificateNames;
 use super::paths::{self, PathMap, PathRule};
-use super::pools::{PoolModel, PoolTable, Target, route_key};
+use super::pools::{PoolModel, PoolTable, SettingsModel, Target, route_key};
 
 /// Facts about this machine that templates need.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -147,10 +147,9 @@ pub struct Location {
     pub pool: String,
     /// The protocol of the pool: `http`, `https` or `h2c`. Empty without a pool.
     pub protocol: &'static str,
-    /// Whether text is compressed for clients that accept it.
-    pub compress: bool,
-    /// Bytes per second for each response. 0 means no limit.
-    pub connection_bandwidth: u64,
+    /// The settings of its pool.
+    #[serde(flatten)]
+    pub settings: SettingsModel,
 }
 
 /// One TCP or UDP listen port.
@@ -166,8 +165,9 @@ pub struct StreamPort {
     pub protocol: &'static str,
     /// The version of the PROXY protocol header that its backends expect: `v1`, `v2`, or empty for none.
     pub proxy_protocol: &'static str,
-    /// Bytes per second for each connection, in each direction. 0 means no limit.
-    pub connection_bandwidth: u64,
+    /// The settings of its pool.
+    #[serde(flatten)]
+    pub settings: SettingsModel,
     /// Pools for clients that send a server name in their TLS handshake. All others get `pool`. Only for TCP. The first
     /// name that matches decides.
     pub names: Vec<StreamName>,
@@ -184,8 +184,9 @@ pub struct StreamName {
     pub app: String,
     /// The name of its pool. Empty if no backend is ready.
     pub pool: String,
-    /// Bytes per second for each connection, in each direction. 0 means no limit.
-    pub connection_bandwidth: u64,
+    /// The settings of its pool.
+    #[serde(flatten)]
+    pub settings: SettingsModel,
 }
 
 /// Maximum number of combinations of hosts and paths. It is far more than 16 MiB of text can hold, and takes little
@@ -245,19 +246,19 @@ fn stream_ports(routes: &[&Route], targets: &[Target], transport: Transport) -> 
             pool: String::new(),
             protocol: "",
             proxy_protocol: "",
-            connection_bandwidth: 0,
+            settings: SettingsModel::default(),
             names: Vec::new(),
         });
-        let Target { app, pool, protocol, proxy_protocol, connection_bandwidth, compress: _ } = target.clone();
+        let Target { app, pool, protocol, proxy_protocol, settings } = target.clone();
         match &route.domain {
             None => {
                 let names = std::mem::take(&mut port.names);
-                *port = StreamPort { app, pool, protocol, proxy_protocol, connection_bandwidth, names, listen };
+                *port = StreamPort { app, pool, protocol, proxy_protocol, settings, names, listen };
             }
             Some(domain) => {
                 let name = domain.to_string();
                 let pattern = host_pattern(&name);
-                port.names.push(StreamName { pattern, name, app, pool, connection_bandwidth });
+                port.names.push(StreamName { pattern, name, app, pool, settings });
             }
         }
     }
@@ -515,8 +516,8 @@ fn location(path: &PathPrefix, target: &Target) -> Location {
         "" => ("/".to_owned(), vec!["/".to_owned()]),
         stem => (stem.to_owned(), vec![format!("= {stem}"), format!("{stem}/")]),
     };
-    let Target { app, pool, protocol, compress, connection_bandwidth, proxy_protocol: _ } = target.clone();
-    Location { path, matches, app, pool, protocol, compress, connection_bandwidth }
+    let Target { app, pool, protocol, settings, proxy_protocol: _ } = target.clone();
+    Location { path, matches, app, pool, protocol, settings }
 }
 
 fn trimmed(path: &PathPrefix) -> &str {

@@ -30,7 +30,6 @@ mod guard;
 mod index;
 mod join;
 mod leave;
-mod limits;
 mod publish;
 mod records;
 #[cfg(test)]
@@ -60,7 +59,6 @@ use self::feedback::PeerFeedback;
 use self::guard::Suspicions;
 use self::index::Index;
 use self::join::{ISOLATED_AFTER, Joining};
-use self::limits::PeerLimits;
 use self::records::Pull;
 use super::codec::Codec;
 use super::identity::Identity;
@@ -187,7 +185,6 @@ struct Peer {
     record: Option<Record>,
     /// The newest complete list of its applications, with its digest. The digest is zero if the record contained them.
     apps: Option<(AppsDigest, Vec<App>)>,
-    limits: PeerLimits,
     offer: Option<Arc<Offer>>,
     /// Its state, and since when.
     state: (MemberState, SystemTime),
@@ -230,8 +227,6 @@ pub(crate) struct Core {
     record: Record,
     /// `record`, encoded.
     record_bytes: Vec<u8>,
-    /// The limits of this node's applications, encoded. `None` if they have never had any.
-    limits: Option<Vec<u8>>,
     /// All other nodes that this node knows.
     peers: HashMap<NodeId, Peer>,
     joining: Joining,
@@ -335,7 +330,6 @@ impl Core {
             timer_count: 0,
             effects: VecDeque::new(),
             record_bytes: record.encode(),
-            limits: None,
             record,
             peers: HashMap::new(),
             joining: Joining::new(now),
@@ -450,7 +444,6 @@ impl Core {
                 self.repeat_ignored_record();
                 self.repeat_feedback(now);
                 self.repeat_index();
-                self.repeat_limits();
                 self.forget_askers(now);
                 self.ask_time();
             }
@@ -509,7 +502,6 @@ impl Core {
             Message::Time(seconds) => self.handle_time(now, stamp.node, seconds),
             Message::Feedback(bytes) => self.handle_feedback(now, stamp.node, bytes)?,
             Message::Index(digest) => self.handle_index(now, stamp.node, digest),
-            Message::Limits(bytes) => self.handle_limits(now, stamp.node, stamp.version, bytes)?,
         }
         self.note_sender(now, &stamp);
         Ok(())
@@ -622,7 +614,6 @@ impl Core {
             addr,
             record: None,
             apps: None,
-            limits: PeerLimits::default(),
             offer: None,
             state: (MemberState::Alive, wall),
             was_in_roster: false,

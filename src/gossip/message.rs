@@ -67,8 +67,6 @@ pub(crate) enum Message<'a> {
     Time(u64),
     /// Tells a balancer the digest of the sender's newest index of documents.
     Index(DocumentDigest),
-    /// Contains the limits of the sender's applications.
-    Limits(&'a [u8]),
 }
 
 /// Encodes a header and a message.
@@ -88,16 +86,13 @@ pub(crate) fn encode(stamp: &Stamp, message: Message<'_>) -> Vec<u8> {
         Message::TimeRequest => 10,
         Message::Time(_) => 11,
         Message::Index(_) => 12,
-        Message::Limits(_) => 13,
     });
     bytes.put_u64(stamp.node.0);
     bytes.put_u32(stamp.to.0);
     put_address(&mut bytes, stamp.addr);
     bytes.put_u32(stamp.version);
     match message {
-        Message::Swim(body) | Message::Record(body) | Message::Feedback(body) | Message::Limits(body) => {
-            bytes.put_slice(body);
-        }
+        Message::Swim(body) | Message::Record(body) | Message::Feedback(body) => bytes.put_slice(body),
         Message::RecordAck(number) | Message::EchoRequest(number) | Message::EchoReply(number) => bytes.put_u32(number),
         Message::NewerEpoch(number) | Message::Time(number) => bytes.put_u64(number),
         Message::ObservedAddress(addr) => put_address(&mut bytes, addr),
@@ -130,7 +125,6 @@ pub(crate) fn decode(mut bytes: &[u8]) -> Option<(Stamp, Message<'_>)> {
         10 if bytes.is_empty() => Message::TimeRequest,
         11 if bytes.len() == 8 => Message::Time(bytes.get_u64()),
         12 => Message::Index(bytes.try_into().ok()?),
-        13 => Message::Limits(bytes),
         _ => return None,
     };
     Some((stamp, message))
@@ -160,7 +154,6 @@ mod tests {
             Message::TimeRequest,
             Message::Time(10),
             Message::Index([11; 16]),
-            Message::Limits(b"jkl"),
         ] {
             assert_eq!(decode(&encode(&stamp, message)), Some((stamp, message)));
         }

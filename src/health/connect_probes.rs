@@ -161,7 +161,7 @@ fn greeting(endpoint: &Endpoint) -> Vec<u8> {
         Protocol::Tcp | Protocol::Tls | Protocol::Udp => b"",
     };
     // The header says that the connection is the proxy's own.
-    let header: &[u8] = match endpoint.proxy_protocol {
+    let header: &[u8] = match endpoint.settings.proxy_protocol {
         None => b"",
         Some(ProxyProtocol::V1) => b"PROXY UNKNOWN\r\n",
         Some(ProxyProtocol::V2) => b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0",

@@ -321,11 +321,12 @@ impl Plan {
         let mut app = App {
             domains: site.domains.clone(),
             path: route.path.clone(),
-            policy: *policy,
-            proxy_protocol: *proxy_protocol,
-            compress: route.compress,
             ..App::new(app_name(&name), *protocol, Port::new(first.address.port()).unwrap_or(listen), listen)
         };
+        let settings = app.settings_mut();
+        settings.policy = *policy;
+        settings.proxy_protocol = *proxy_protocol;
+        settings.compress = route.compress;
         app.normalize();
         let (place, setting) = (route.place.clone(), route.setting.clone());
         let mut backends = backends.clone();
@@ -493,8 +494,8 @@ impl Plan {
 impl Service {
     /// Returns everything but the listen port and the name, as text.
     fn key(&self) -> String {
-        let App { protocol, domains, path, policy, compress, .. } = &self.app;
-        format!("{protocol} {domains:?} {path} {policy:?} {compress} {:?} {:?}", self.health, self.backends)
+        let App { protocol, domains, path, settings, .. } = &self.app;
+        format!("{protocol} {domains:?} {path} {settings:?} {:?} {:?}", self.health, self.backends)
     }
 }
 

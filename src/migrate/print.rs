@@ -100,13 +100,13 @@ impl Plan {
         if app.path != PathPrefix::root() {
             writeln!(f, "path = \"{}\"", app.path)?;
         }
-        if let Some(policy) = app.policy {
+        if let Some(policy) = app.settings.policy {
             writeln!(f, "policy = \"{}\"", policy.as_str())?;
         }
-        if let Some(version) = app.proxy_protocol {
+        if let Some(version) = app.settings.proxy_protocol {
             writeln!(f, "proxy-protocol = \"{}\"", version.as_str())?;
         }
-        if app.compress {
+        if app.settings.compress {
             writeln!(f, "compress = true")?;
         }
         match health {
@@ -166,13 +166,13 @@ fn spec(app: &App, health: Option<&Health>) -> String {
     if app.weight != Weight::default() {
         add(format!(",weight={}", app.weight.get()));
     }
-    if let Some(policy) = app.policy {
+    if let Some(policy) = app.settings.policy {
         add(format!(",policy={}", policy.as_str()));
     }
-    if let Some(version) = app.proxy_protocol {
+    if let Some(version) = app.settings.proxy_protocol {
         add(format!(",proxy-protocol={}", version.as_str()));
     }
-    if app.compress {
+    if app.settings.compress {
         add(",compress=true".to_owned());
     }
     if let Some(health) = health {

@@ -1,12 +1,18 @@
-//! Applications as backends advertise them ("offers"), and their limits.
+//! Applications as backends advertise them ("offers"), and their settings.
 
+mod encoding;
 mod limits;
+mod settings;
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
+use encoding::EncodedApp;
+pub use encoding::RawField;
 pub use limits::AppLimits;
 use serde::{Deserialize, Serialize};
+pub use settings::{AppSettings, shared};
 
 use crate::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 
@@ -14,12 +20,11 @@ use crate::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 pub const APPS_MAX: usize = 256;
 /// Maximum number of domains that one node may name, over all its applications.
 pub const DOMAINS_MAX: usize = 1024;
-/// Maximum number of applications with [`AppLimits`] that one node may offer. Their limits fit into one datagram.
-pub const LIMITED_APPS_MAX: usize = 50;
 /// Maximum size of an encoded offer.
 pub const OFFER_BYTES_MAX: usize = 64 * 1024;
 
 /// The protocol that balancers speak to a backend.
+// Gossip encodes the position in this list, and older nodes know no further one: see `encoding`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
@@ -33,13 +38,13 @@ pub enum Protocol {
     Tcp,
     /// UDP datagrams.
     Udp,
-    // Add new protocols at the end: nodes encode a protocol as its position in this list.
     /// TCP connections inside TLS.
     Tls,
 }
 
 /// The kind of listen port that a balancer opens. HTTP and TCP applications cannot share a port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Transport {
     /// HTTP requests, routed by host and path.
     Http,
@@ -169,7 +174,7 @@ impl ProxyProtocol {
 ///
 /// `Ord` and `Eq` compare all fields: applications with the same name but different settings are not equal.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(from = "EncodedApp", into = "EncodedApp")]
+#[serde(try_from = "EncodedApp", into = "EncodedApp")]
 pub struct App {
     /// The name. A node offers an application twice while its old program drains, at two ports.
     pub name: AppName,
@@ -186,64 +191,8 @@ pub struct App {
     pub path: PathPrefix,
     /// The backend's share of requests, relative to the other backends of the pool.
     pub weight: Weight,
-    /// How to choose among the application's backends. With `None`, the balancer's own default applies.
-    pub policy: Option<PolicyName>,
-    /// Which PROXY protocol header the backend expects, if any. Only for `tcp`.
-    pub proxy_protocol: Option<ProxyProtocol>,
-    /// Whether balancers compress its text for clients that accept it. Only for HTTP.
-    pub compress: bool,
-    /// The limits of the application. Always empty for `udp`. They are not part of the encoding: nodes send them apart.
-    pub limits: AppLimits,
-}
-
-/// An application as nodes encode it. It can have no further fields, because nodes of different versions share a cluster.
-#[derive(Serialize, Deserialize)]
-struct EncodedApp {
-    name: AppName,
-    protocol: Protocol,
-    port: Port,
-    listen: Port,
-    domains: Vec<DomainPattern>,
-    path: PathPrefix,
-    weight: Weight,
-    policy: Option<PolicyName>,
-    extra: Option<Extra>,
-}
-
-/// A setting that only applications of some protocols can have. Add new ones at the end. Older nodes refuse the offers in
-/// which they occur.
-#[derive(Clone, Copy, Serialize, Deserialize)]
-enum Extra {
-    ProxyProtocol1,
-    ProxyProtocol2,
-    Compress,
-}
-
-impl From<App> for EncodedApp {
-    fn from(app: App) -> Self {
-        let App { name, protocol, port, listen, domains, path, weight, policy, proxy_protocol, compress, limits: _ } =
-            app;
-        let extra = match proxy_protocol {
-            Some(ProxyProtocol::V1) => Some(Extra::ProxyProtocol1),
-            Some(ProxyProtocol::V2) => Some(Extra::ProxyProtocol2),
-            None => compress.then_some(Extra::Compress),
-        };
-        Self { name, protocol, port, listen, domains, path, weight, policy, extra }
-    }
-}
-
-impl From<EncodedApp> for App {
-    fn from(app: EncodedApp) -> Self {
-        let EncodedApp { name, protocol, port, listen, domains, path, weight, policy, extra } = app;
-        let (proxy_protocol, compress) = match extra {
-            Some(Extra::ProxyProtocol1) => (Some(ProxyProtocol::V1), false),
-            Some(Extra::ProxyProtocol2) => (Some(ProxyProtocol::V2), false),
-            Some(Extra::Compress) => (None, true),
-            None => (None, false),
-        };
-        let limits = AppLimits::default();
-        Self { name, protocol, port, listen, domains, path, weight, policy, proxy_protocol, compress, limits }
-    }
+    /// How balancers treat its traffic. Copies of the application and its backends in pools share this value.
+    pub settings: Arc<AppSettings>,
 }
 
 /// Whether a backend can take requests for an application.
@@ -286,12 +235,6 @@ pub enum OfferError {
     /// More than [`DOMAINS_MAX`] domains.
     #[error("a node offers at most {DOMAINS_MAX} domains, these are {0}: use a wildcard or split them over two nodes")]
     Domains(usize),
-    /// More than [`LIMITED_APPS_MAX`] applications with limits.
-    #[error(
-        "a node offers at most {LIMITED_APPS_MAX} applications with limits (connections, connection-bandwidth, bandwidth), \
-         these are {0}: split them over two nodes"
-    )]
-    LimitedApps(usize),
     /// More than [`OFFER_BYTES_MAX`] bytes.
     #[error("a node's offer takes at most {OFFER_BYTES_MAX} bytes, this one takes {0}: use fewer or shorter domains")]
     Bytes(usize),
@@ -312,10 +255,6 @@ impl Offer {
         }
         if domains > DOMAINS_MAX {
             return Err(OfferError::Domains(domains));
-        }
-        let limited = self.apps.iter().filter(|(app, _)| app.limits != AppLimits::default()).count();
-        if limited > LIMITED_APPS_MAX {
-            return Err(OfferError::LimitedApps(limited));
         }
         let bytes = self.encode().len();
         if bytes > OFFER_BYTES_MAX {
@@ -347,14 +286,16 @@ impl App {
         }
         if self.protocol.transport() != Transport::Http {
             self.path = PathPrefix::root();
-            self.compress = false;
         }
-        if self.protocol != Protocol::Tcp {
-            self.proxy_protocol = None;
+        let settings = AppSettings::clone(&self.settings).for_protocol(self.protocol);
+        if settings != *self.settings {
+            self.settings = Arc::new(settings);
         }
-        if self.protocol == Protocol::Udp {
-            self.limits = AppLimits::default();
-        }
+    }
+
+    /// Returns the settings for a change. Copies of the application keep the old ones.
+    pub fn settings_mut(&mut self) -> &mut AppSettings {
+        Arc::make_mut(&mut self.settings)
     }
 
     /// Whether the application can be limited to certain domains: its clients send a host name.
@@ -374,10 +315,7 @@ impl App {
             domains: Vec::new(),
             path: PathPrefix::root(),
             weight: Weight::default(),
-            policy: None,
-            proxy_protocol: None,
-            compress: false,
-            limits: AppLimits::default(),
+            settings: Arc::default(),
         }
     }
 
@@ -405,27 +343,12 @@ mod tests {
     }
 
     #[test]
-    fn encoding_never_changes() {
-        // Nodes of different versions share a cluster: a changed order or a new field in between would break it.
-        let numbers = |protocol: Protocol| postcard::to_allocvec(&protocol).unwrap();
-        let all = [Protocol::Http, Protocol::Https, Protocol::H2c, Protocol::Tcp, Protocol::Udp, Protocol::Tls];
-        assert_eq!(all.map(numbers), [[0], [1], [2], [3], [4], [5]]);
-        let golden = b"\x03web\x00\x90\x3f\x50\x01\x0bexample.com\x01/\x64\x00\x00";
-        assert_eq!(postcard::to_allocvec(&app("web")).unwrap(), golden);
-        let extras = [(Some(ProxyProtocol::V1), false, 0), (Some(ProxyProtocol::V2), false, 1), (None, true, 2)];
-        for (proxy_protocol, compress, number) in extras {
-            let app = App { proxy_protocol, compress, ..app("web") };
-            let bytes = postcard::to_allocvec(&app).unwrap();
-            assert_eq!(bytes, [&golden[..golden.len() - 1], &[1, number]].concat());
-            assert_eq!(postcard::from_bytes::<App>(&bytes).unwrap(), app);
-        }
-    }
-
-    #[test]
     fn normalize_clears_fields_without_meaning() {
         let normal = |protocol| {
             let mut app = App { protocol, path: "/x".parse().unwrap(), ..app("a") };
+            app.settings_mut().compress = true;
             app.normalize();
+            assert_eq!(app.settings.compress, protocol == Protocol::Https);
             (app.domains.len(), app.path.to_string())
         };
         assert_eq!(normal(Protocol::Https), (1, "/x".to_owned()));

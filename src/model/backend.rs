@@ -19,9 +19,10 @@ pub use bandwidth::{Pace, Transfer, Way, piece_bytes};
 pub use condition::{BackendHealth, CONNECT_LIMIT, Condition, ConnectFailure, HealthReason};
 pub use refusals::Refusals;
 pub use responses::{BOUNDS_MS, ResponseCounts, Responses};
+use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use crate::app::{AppLimits, AppState, Protocol, ProxyProtocol};
+use crate::app::{AppLimits, AppSettings, AppState, Protocol, shared};
 use crate::member::NodeId;
 use crate::name::{AppName, Hostname, NodeName, Weight};
 
@@ -187,11 +188,12 @@ fn clock_ms(now: Instant) -> u64 {
 }
 
 /// One application at one address. Pools hold these.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Backend {
     /// The application.
     pub app: AppName,
     /// The node that runs it.
+    #[serde(skip, default = "no_node")]
     pub node: NodeId,
     /// The node's name.
     pub node_name: NodeName,
@@ -203,24 +205,34 @@ pub struct Backend {
     pub domain: Option<Hostname>,
     /// Whether the application has domains, so that clients reach it only with one of them.
     pub has_domains: bool,
-    /// The PROXY protocol header that it expects, if any.
-    pub proxy_protocol: Option<ProxyProtocol>,
-    /// Whether this balancer compresses its text for clients that accept it.
-    pub compress: bool,
-    /// This balancer's part of the application's limits.
+    /// The settings that this backend offers, unchanged. They apply to each request or connection that goes to it.
+    #[serde(default, with = "shared", skip_serializing_if = "AppSettings::is_default")]
+    pub settings: Arc<AppSettings>,
+    /// This balancer's part of the limits in `settings`: see [`AppLimits::share`].
+    #[serde(default, skip_serializing_if = "AppLimits::is_empty")]
     pub limits: AppLimits,
     /// Its full share of requests, relative to the other backends of the pool.
     pub weight: Weight,
     /// Its priority. Backends with a larger number get requests only while none with a smaller one takes them.
     pub priority: u16,
     /// How many tenths of its full share it gets now. Less than [`FULL_SHARE`] while it is new in its pool.
+    #[serde(skip, default = "full_share")]
     pub tenths: u8,
     /// How much this balancer uses it.
+    #[serde(skip)]
     pub load: Arc<Load>,
 }
 
 /// All tenths of a backend's full share.
 pub const FULL_SHARE: u8 = 10;
+
+fn full_share() -> u8 {
+    FULL_SHARE
+}
+
+fn no_node() -> NodeId {
+    NodeId(0)
+}
 
 impl Backend {
     /// Returns its present share of requests, relative to the other backends of the pool.
@@ -245,10 +257,10 @@ impl fmt::Display for Backend {
 
 impl PartialEq for Backend {
     fn eq(&self, other: &Self) -> bool {
-        (self.node, self.address, self.protocol, &self.domain, self.proxy_protocol, self.weight)
-            == (other.node, other.address, other.protocol, &other.domain, other.proxy_protocol, other.weight)
-            && (&self.app, self.has_domains, self.compress, self.limits, self.tenths, self.priority)
-                == (&other.app, other.has_domains, other.compress, other.limits, other.tenths, other.priority)
+        (self.node, self.address, self.protocol, &self.domain, &self.settings, self.weight)
+            == (other.node, other.address, other.protocol, &other.domain, &other.settings, other.weight)
+            && (&self.app, self.has_domains, self.limits, self.tenths, self.priority)
+                == (&other.app, other.has_domains, other.limits, other.tenths, other.priority)
             && Arc::ptr_eq(&self.load, &other.load)
     }
 }

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-pub use managed::{CertificateName, Managed, ManagedCertificate};
+pub use managed::{CertificateName, Managed, ManagedCertificate, ManagedSummary};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 pub use self_signed::SelfSigned;

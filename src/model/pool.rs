@@ -25,8 +25,8 @@
 //! An HTTP route stays for a minute after its last backend has left, so that clients are not told that it never existed.
 //!
 //! Offers are also refused if they lead to an address that a balancer must not connect to (`destination`), if
-//! `lb.allow` forbids them, or if an application on the balancer's own machine has the listen port
-//! ([`Pools::local_ports`]).
+//! `lb.allow` forbids them, if they require a setting that this version does not know, or if an application on the
+//! balancer's own machine has the listen port ([`Pools::local_ports`]).
 //!
 //! [`Pools`] is immutable. Values that connections change (counters, the position of round robin) are atomics behind
 //! `Arc`s. [`Pools::next`] carries them over.
@@ -40,6 +40,7 @@ mod local_ports;
 mod offers;
 mod routes;
 mod slow_start;
+mod snapshot;
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -57,8 +58,9 @@ pub use https::{AutoHttps, SecureHosts};
 pub use local_ports::{LocalApp, LocalPorts, RESTART};
 use offers::Offers;
 pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
+pub use snapshot::{MissingPool, Snapshot};
 
-use crate::app::{App, AppState, PolicyName};
+use crate::app::{App, AppSettings, AppState, PolicyName};
 use crate::backend::{AppLoad, Backend, BackendHealth, HealthReason, Lease, Load};
 use crate::balance::Balancer;
 use crate::member::{Member, NodeId, Role, Roster};
@@ -104,6 +106,8 @@ pub struct ListedBackend {
 pub struct Pool {
     /// The application that the route belongs to.
     pub app: AppName,
+    /// The settings that hold for the whole pool, before a backend is chosen: see [`AppSettings::of_pool`].
+    pub settings: Arc<AppSettings>,
     /// The backends that get new requests, sorted by address. May be empty.
     pub backends: Vec<Arc<Backend>>,
     /// The backends with larger priority numbers, the smallest first. They get the requests that none of `backends` takes.

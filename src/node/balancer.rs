@@ -144,6 +144,7 @@ impl Balancer {
         sources.backend = Some(requests);
         let https = acme::prepare(&node.config);
         let managed = https.as_ref().map_or_else(Managed::none, Https::managed);
+        sources.managed = managed.clone();
         let output = output.start(&node.config, pools.clone(), managed.clone(), &mut sources)?;
         let listeners = sources.listeners.clone();
         node.spawn(changes::routes::run(pools.clone(), listeners, Arc::clone(&events), node.stopping.clone()));

@@ -26,6 +26,7 @@ pub use balancer::run as run_balancer;
 use scrimp_admin::{Admin, AdminAddr, Lifecycle, NodeInfo, ReloadAnswer, Sources};
 use scrimp_config::{AppConfig, Config, Mistakes};
 use scrimp_gossip::{Bound, ClusterKey, Gossip};
+use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Member, Role, Roster};
 use scrimp_model::name::Port;
 use scrimp_offer::offering::Offering;
@@ -280,6 +281,7 @@ impl Node {
             lifecycle: self.lifecycle.subscribe(),
             roster: self.gossip.roster.clone(),
             pools: None,
+            managed: Managed::none(),
             join: self.gossip.join.clone(),
             keys: self.gossip.keys.clone(),
             seeds: self.seeds.clone(),

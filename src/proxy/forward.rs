@@ -124,7 +124,7 @@ pub(super) async fn answer<F: Downstream>(
         if !attempts.is_empty() {
             worker.shared.counters.retries.inc();
         }
-        let is_changed = lease.backend().compress || lease.backend().limits.has_bandwidth();
+        let is_changed = lease.backend().settings.compress || lease.backend().limits.has_bandwidth();
         let mut attempt = Attempt::new(client, others, request, &lease, attempts.addresses(), changes_seen);
         let result = match is_changed {
             // In a box, so that other requests need no memory for it.
@@ -246,7 +246,7 @@ impl Attempt<'_> {
     /// Like [`Self::run`], for an application whose responses are compressed or whose bandwidth is limited.
     async fn run_changed<F: Downstream>(&mut self, downstream: &mut F) -> Result<AttemptResult, AttemptError> {
         let backend = Arc::clone(self.lease.backend());
-        let coding = if backend.compress { accepted_coding(self.request.bytes()) } else { None };
+        let coding = if backend.settings.compress { accepted_coding(self.request.bytes()) } else { None };
         let mut limited;
         let downstream: &mut dyn Downstream = if backend.limits.has_bandwidth() {
             limited = Limited::new(downstream, self.client.throttles(&backend));
@@ -254,7 +254,7 @@ impl Attempt<'_> {
         } else {
             downstream
         };
-        self.run(&mut Compressing::new(downstream, backend.compress, coding)).await
+        self.run(&mut Compressing::new(downstream, backend.settings.compress, coding)).await
     }
 
     /// Sends the request over an idle connection, or over a new one if there is none.

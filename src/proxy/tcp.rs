@@ -143,7 +143,7 @@ fn connect(
             match connected {
                 Some(Ok(backend)) => {
                     // The PROXY protocol header comes before the client's bytes.
-                    let version = lease.backend().proxy_protocol;
+                    let version = lease.backend().settings.proxy_protocol;
                     let header = version.and_then(|version| Some((version, client.local_addr().ok()?)));
                     let ahead = match header {
                         Some((version, local)) => {

@@ -35,6 +35,7 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use scrimp_generate::TemplateSource;
 use scrimp_model::app::{App, AppState, Offer, PolicyName, Protocol};
 use scrimp_model::backend::Load;
+use scrimp_model::certificate::ManagedSummary;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::Port;
 use scrimp_model::pool::{Pools, PortRoutes, Rules};
@@ -628,7 +629,7 @@ impl Bench {
         let mut samples = Vec::new();
         for _ in 0..self.options.rounds {
             let began = Instant::now();
-            let text = scrimp_generate::preview(&config, &pools)?;
+            let text = scrimp_generate::preview(&config, &pools, &ManagedSummary::default())?;
             samples.push(began.elapsed().as_secs_f64());
             let servers = text.lines().filter(|line| line.trim_start().starts_with("server 10.")).count();
             ensure!(
@@ -914,7 +915,8 @@ fn trace(entrants: &[Entrant<'_>]) -> anyhow::Result<()> {
 fn pools(backends: u16, policy: PolicyName) -> anyhow::Result<Pools> {
     let port = Port::new(80).context("no port")?;
     let name = "web".parse().map_err(|_| anyhow::anyhow!("no name"))?;
-    let app = App { policy: Some(policy), ..App::new(name, Protocol::Http, Port::new(8080).context("no port")?, port) };
+    let mut app = App::new(name, Protocol::Http, Port::new(8080).context("no port")?, port);
+    app.settings_mut().policy = Some(policy);
     let member = |at: u16| {
         let [high, low] = at.to_be_bytes();
         anyhow::Ok(Member {

@@ -18,6 +18,7 @@ mod cluster {
     mod faults;
     mod hosts;
     mod keys;
+    mod settings;
 }
 
 /// Applications and nodes that start, stop and are replaced.

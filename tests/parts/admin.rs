@@ -12,6 +12,7 @@ use scrimp_admin::{Admin, AdminAddr, AdminError, Lifecycle, NodeInfo, ReloadAnsw
 use scrimp_cli::client::{Client, ClientError};
 use scrimp_cli::table;
 use scrimp_model::app::{App, AppState, Offer, Protocol};
+use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::Port;
 use scrimp_model::pool::{Pools, Rules};
@@ -125,6 +126,7 @@ fn balancer() -> (Sources, Reports) {
         lifecycle,
         roster,
         pools: Some(pools),
+        managed: Managed::none(),
         join,
         keys,
         seeds,

@@ -12,7 +12,7 @@ use scrimp_config::args::Common;
 use scrimp_config::{AppConfig, Config, Mistakes, Mode, Purpose, Sources, keygen, restart_needed};
 use scrimp_generate::{Certificate, TemplateSource};
 use scrimp_health::Check;
-use scrimp_model::app::{App, AppLimits, PolicyName, Protocol};
+use scrimp_model::app::{App, AppSettings, PolicyName, Protocol};
 use scrimp_model::member::Role;
 use scrimp_model::name::{PathPrefix, Port, Weight};
 use scrimp_model::pool::{Allow, AllowRule};
@@ -273,10 +273,7 @@ fn all_settings_are_read() {
         domains: vec!["example.com".parse().unwrap(), "*.example.com".parse().unwrap()],
         path: "/shop".parse().unwrap(),
         weight: Weight::try_from(50).unwrap(),
-        policy: Some(PolicyName::Hash),
-        proxy_protocol: None,
-        compress: false,
-        limits: AppLimits::default(),
+        settings: AppSettings { policy: Some(PolicyName::Hash), ..AppSettings::default() }.into(),
     };
     assert_eq!(config.apps[0].app, web);
     assert_eq!(config.apps[0].address, Some(IpAddr::from([127, 0, 0, 2])));

@@ -22,7 +22,7 @@ use scrimp_generate::certificate::CertificateNames;
 use scrimp_generate::nginx::{Block, check_alone};
 use scrimp_generate::variables::Environment;
 use scrimp_generate::{BackendTls, Certificate, Config, Generator, Model, Template, TemplateSource};
-use scrimp_model::app::{App, AppLimits, AppState, Offer, PolicyName, Protocol};
+use scrimp_model::app::{App, AppLimits, AppSettings, AppState, Offer, PolicyName, Protocol};
 use scrimp_model::certificate::{CertificateName, Managed, ManagedCertificate};
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Roster};
 use scrimp_model::name::Weight;
@@ -361,7 +361,8 @@ fn limits_of_an_application_are_written() {
         connection_bandwidth: NonZeroU64::new(1_000_000),
         ..AppLimits::default()
     };
-    let app = App { limits, ..web("web", 8080, 80, &["a.example"]) };
+    let mut app = web("web", 8080, 80, &["a.example"]);
+    app.settings_mut().limits = limits;
     let pools = pools(vec![member(1, "10.0.0.1", vec![app])]);
     let text = render(&TemplateSource::Nginx, &pools);
     assert!(text.contains(" max_conns=7 ") && text.contains("limit_rate 1000000;"), "{text}");
@@ -572,8 +573,11 @@ fn nginx_answers_challenges_and_uses_managed_certificates() {
     };
     let apps = vec![web("web", origin.port(), 80, &["held.example", "soon.example", "own.example"])];
     let rules = Rules { secure_hosts, ..Rules::default() };
-    let running = Running::start(config, pools_by(vec![member(1, "127.0.0.1", apps.clone())], &rules));
-    running.managed.send_replace(Arc::new(state("first")));
+    let (served, first) = (pools_by(vec![member(1, "127.0.0.1", apps.clone())], &rules), state("first"));
+    let preview = scrimp_generate::preview(&config, &served.snapshot().restore().unwrap(), &first.summary()).unwrap();
+    let target = config.target.clone();
+    let running = Running::start(config, served);
+    running.managed.send_replace(Arc::new(first));
 
     let moved = await_status(http, "held.example", "/x?y", 301);
     assert_eq!(moved.headers["location"], "https://held.example/x?y");
@@ -597,6 +601,7 @@ fn nginx_answers_challenges_and_uses_managed_certificates() {
     assert_eq!(tls_get(https, "soon.example").1, "this site has no certificate yet");
     let modes = || std::fs::read_dir(&files).unwrap().map(|file| file.unwrap().metadata().unwrap().mode() & 0o777);
     assert_eq!(modes().collect::<Vec<_>>(), [0o600, 0o600]);
+    assert_eq!(std::fs::read_to_string(&target).unwrap(), preview, "`scrimp render` prints this file");
 
     running.managed.send_replace(Arc::new(state("second")));
     eventually("nginx has the renewed certificate", || tls_get(https, "held.example").1 == "second");
@@ -754,7 +759,10 @@ fn nginx_limits_bandwidth_by_server_name() {
     });
     let named = |name: &str, bandwidth| App {
         domains: vec![format!("{name}.example").parse().unwrap()],
-        limits: AppLimits { connection_bandwidth: NonZeroU64::new(bandwidth), ..AppLimits::default() },
+        settings: Arc::new(AppSettings {
+            limits: AppLimits { connection_bandwidth: NonZeroU64::new(bandwidth), ..AppLimits::default() },
+            ..AppSettings::default()
+        }),
         ..app(name, Protocol::Tcp, port, listen)
     };
     let apps = vec![named("slow", BYTES as u64 / 2), named("fast", 0)];
@@ -1310,7 +1318,7 @@ fn any_app(ports: Vec<u16>) -> impl Strategy<Value = Option<App>> {
                 domains: domains.iter().filter_map(|domain| domain.parse().ok()).collect(),
                 path: path.parse().ok()?,
                 weight: Weight::try_from(weight).ok()?,
-                policy,
+                settings: Arc::new(AppSettings { policy, ..AppSettings::default() }),
                 ..app("x", protocol, port, listen)
             };
             app.normalize();
@@ -1485,7 +1493,8 @@ fn port_of_a_local_application_is_not_opened() {
 fn golden_small_cluster() {
     let mut heavy = web("web", 8080, 80, &["example.com", "www.example.com"]);
     heavy.weight = Weight::try_from(300).unwrap();
-    let hashed = App { policy: Some(PolicyName::Hash), ..web("chat", 9000, 8000, &["chat.example.com"]) };
+    let mut hashed = web("chat", 9000, 8000, &["chat.example.com"]);
+    hashed.settings_mut().policy = Some(PolicyName::Hash);
     let all = pools(vec![
         member(1, "10.0.0.1", vec![web("web", 8080, 80, &["example.com", "www.example.com"]), hashed]),
         member(
@@ -1533,7 +1542,7 @@ fn golden_stream() {
         app("rest", Protocol::Tcp, 8444, 8443),
     ];
     apps.sort();
-    apps[0].policy = Some(PolicyName::LeastConnections);
+    apps[0].settings_mut().policy = Some(PolicyName::LeastConnections);
     let all = pools(vec![
         member(1, "10.0.0.1", apps.clone()),
         member(2, "fd00::2", apps),

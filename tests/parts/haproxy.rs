@@ -122,7 +122,8 @@ fn haproxy_forwards_tcp_by_server_name_and_sends_the_proxy_protocol() {
         domains: vec![domain.parse().unwrap()],
         ..app(name, Protocol::Tcp, served(at), by_name)
     };
-    let plain = App { proxy_protocol: Some(ProxyProtocol::V1), ..app("db", Protocol::Tcp, mirror.port(), listen) };
+    let mut plain = app("db", Protocol::Tcp, mirror.port(), listen);
+    plain.settings_mut().proxy_protocol = Some(ProxyProtocol::V1);
     let dns = app("dns", Protocol::Udp, 5353, 5300);
     let apps = vec![named("one", 0, "news.example"), named("two", 1, "*.example"), plain, dns];
     let members =

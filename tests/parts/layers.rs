@@ -150,7 +150,6 @@ const PURE: &[&str] = &[
     "gossip/core/guard.rs",
     "gossip/core/join.rs",
     "gossip/core/leave.rs",
-    "gossip/core/limits.rs",
     "gossip/core/records.rs",
     "gossip/core/publish.rs",
     "gossip/identity.rs",

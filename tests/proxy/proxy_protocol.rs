@@ -97,7 +97,7 @@ fn clients_behind_a_trusted_proxy_share_the_bandwidth() {
     let (proxy, port) = proxy_that_expects_headers(|config| config.workers = 1);
     let origin = Origin::start(|mut stream| while stream.write_all(&[b'x'; 16 * 1024]).is_ok() {});
     let mut limited = tcp_app(port, origin.address);
-    limited.limits.bandwidth = NonZeroU64::new(1_000_000);
+    limited.settings_mut().limits.bandwidth = NonZeroU64::new(1_000_000);
     open(&proxy, &[Node::new(1, vec![limited])], port);
     // The second client has three connections.
     let streams = [1, 2, 2, 2].map(|client| {
@@ -290,7 +290,7 @@ fn headers_of_haproxy_and_nginx_are_understood() {
 fn received_by_backend(proxy: &TestProxy, version: ProxyProtocol) -> (SocketAddr, Vec<u8>) {
     let (port, origin) = (proxy.free_port(), Origin::echo());
     let mut app = tcp_app(port, origin.address);
-    app.proxy_protocol = Some(version);
+    app.settings_mut().proxy_protocol = Some(version);
     open(proxy, &[Node::new(1, vec![app])], port);
     let mut client = connect_from([127, 0, 0, 88], proxy.address(port));
     client.write_all(b"and more").unwrap();
@@ -332,7 +332,7 @@ fn nginx_and_haproxy_understand_our_header() {
         for version in [ProxyProtocol::V1, ProxyProtocol::V2] {
             let port = proxy.free_port();
             let mut app = tcp_app(port, at);
-            app.proxy_protocol = Some(version);
+            app.settings_mut().proxy_protocol = Some(version);
             open(&proxy, &[Node::new(1, vec![app])], port);
             let mut client = connect_from([127, 0, 0, 88], proxy.address(port));
             // This nginx answers without a request, and would reset the connection if it had not read one.

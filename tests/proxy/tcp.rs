@@ -969,7 +969,7 @@ fn client_reset_while_it_waits_for_room_is_no_failure() {
     let proxy = TestProxy::with(|config| config.hold = Duration::from_secs(60));
     let (port, origin) = (proxy.free_port(), Origin::greeting("a"));
     let mut limited = tcp_app(port, origin.address);
-    limited.limits.connections = NonZeroU32::new(1);
+    limited.settings_mut().limits.connections = NonZeroU32::new(1);
     proxy.publish_and_open(&[Node::new(1, vec![limited])], port);
     proxy.settle();
     let held = proxy.connect(port);

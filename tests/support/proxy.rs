@@ -70,7 +70,7 @@ pub fn tcp_app(listen: Port, backend: SocketAddr) -> App {
 }
 
 pub fn with_policy(mut app: App, policy: PolicyName) -> App {
-    app.policy = Some(policy);
+    app.settings_mut().policy = Some(policy);
     app
 }
 

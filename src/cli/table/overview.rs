@@ -149,6 +149,7 @@ mod tests {
             weight: 100,
             priority: 0,
             policy: None,
+            settings: std::sync::Arc::default(),
             active: 2,
             requests: 100,
             failures: 0,

@@ -52,7 +52,6 @@ impl Core {
         let bytes = std::mem::take(&mut self.record_bytes);
         self.send(addr, node, Message::Record(&bytes));
         self.record_bytes = bytes;
-        self.send_limits(addr, node);
     }
 
     /// Sends this node's record to a new member, and requests the member's record if it does not arrive.
@@ -189,7 +188,6 @@ impl Core {
         offer.apps.sort();
         let (apps, states): (Vec<App>, Vec<_>) = offer.apps.into_iter().unzip();
         let bytes = encode_apps(&apps);
-        self.set_limits(&apps);
         let apps = Apps::Inline(apps);
         if self.record.apps == apps && self.record.states == states {
             return;
@@ -297,8 +295,7 @@ impl Peer {
     /// Rebuilds the offer from the record. While applications are missing, the last complete offer remains.
     pub(super) fn refresh_offer(&mut self) {
         if let (None, Some((_, apps)), Some(record)) = (self.missing_apps(), &self.apps, &self.record) {
-            let apps = self.limits.apply(record.version, apps);
-            self.offer = build_offer(&apps, &record.states).or_else(|| self.offer.take());
+            self.offer = build_offer(apps, &record.states).or_else(|| self.offer.take());
         }
     }
 

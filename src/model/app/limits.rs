@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// The limits of one application. `None` stands for no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(default)]
 pub struct AppLimits {
     /// Maximum number of requests and connections that one backend has open.
     pub connections: Option<NonZeroU32>,
@@ -26,6 +27,12 @@ impl AppLimits {
         });
         let bandwidth = self.bandwidth.and_then(|all| NonZeroU64::new(all.get().div_ceil(count)));
         Self { connections, bandwidth, ..*self }
+    }
+
+    /// Whether there is no limit.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
     }
 
     /// Whether the speed of transfers is limited.

@@ -40,6 +40,33 @@ impl Managed {
     pub fn none() -> watch::Receiver<Arc<Self>> {
         watch::channel(Arc::default()).1
     }
+
+    /// Returns what a generated configuration file needs to know.
+    #[must_use]
+    pub fn summary(&self) -> ManagedSummary {
+        ManagedSummary {
+            issued: self.certificates.iter().map(|one| (one.name.clone(), one.leaf_hash())).collect(),
+            pending: self.pending.clone(),
+            everywhere: self.everywhere.clone(),
+            thumbprint: self.thumbprint.clone(),
+            challenged: self.challenged.clone(),
+        }
+    }
+}
+
+/// [`Managed`] without chains and keys. It holds no secret: every client of port 80 can ask for the thumbprint.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ManagedSummary {
+    /// The name and the [`ManagedCertificate::leaf_hash`] of each certificate that exists.
+    pub issued: Vec<(CertificateName, String)>,
+    /// See [`Managed::pending`].
+    pub pending: Vec<CertificateName>,
+    /// See [`Managed::everywhere`].
+    pub everywhere: Vec<CertificateName>,
+    /// See [`Managed::thumbprint`].
+    pub thumbprint: Option<Box<str>>,
+    /// See [`Managed::challenged`].
+    pub challenged: Vec<CertificateName>,
 }
 
 /// A certificate from an authority, with its key.
@@ -55,6 +82,16 @@ pub struct ManagedCertificate {
     pub not_before: SystemTime,
     /// The last moment at which clients accept the certificate.
     pub not_after: SystemTime,
+}
+
+impl ManagedCertificate {
+    /// Returns 16 hex digits that distinguish the certificates of one name: the 64-bit FNV-1a hash of the leaf.
+    #[must_use]
+    pub fn leaf_hash(&self) -> String {
+        let leaf = self.chain.first().map_or(&[][..], |leaf| &leaf[..]);
+        let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+        format!("{:016x}", leaf.iter().fold(0xcbf2_9ce4_8422_2325, step))
+    }
 }
 
 /// The name for which an authority issues a certificate.

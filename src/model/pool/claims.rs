@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::destination::{CHOOSE_PORT, Refusal};
 use super::local_ports::LocalPorts;
 use super::{AutoHttps, Pool, Pools, PortRoutes, Refused, Route, slow_start};
-use crate::app::{PolicyName, Transport};
+use crate::app::{AppSettings, PolicyName, Transport};
 use crate::backend::{Backend, BackendHealth};
 use crate::balance::Balancer;
 use crate::member::NodeId;
@@ -30,7 +30,8 @@ pub(super) type Claims = BTreeMap<AppName, Claim>;
 /// The claim of one application for one route.
 #[derive(Default)]
 pub(super) struct Claim {
-    pub(super) policy: Option<PolicyName>,
+    /// The settings of all backends that make the claim, whatever their state.
+    pub(super) offered: Vec<Arc<AppSettings>>,
     /// The backends whose application is ready.
     pub(super) ready: Vec<ReadyBackend>,
     /// The nodes that make the claim and are not down.
@@ -202,7 +203,7 @@ impl<'a> Assignment<'a> {
         let tcp: HashSet<Port> =
             self.routes.iter().filter(|route| route.transport == Transport::Tcp).map(|route| route.listen).collect();
         for route in kept.into_iter().filter(|route| !tcp.contains(&route.listen) && !used.contains(&route.key())) {
-            let claim = Claim { policy: Some(route.pool.balancer.policy()), ..Claim::default() };
+            let claim = Claim { offered: vec![Arc::clone(&route.pool.settings)], ..Claim::default() };
             let pool = self.pool(route.pool.app.clone(), claim, Some(&route.pool));
             let ends_at = Some(route.ends_at.unwrap_or(now + ROUTE_KEPT));
             self.routes.push(Route { pool, ends_at, https: AutoHttps::None, ..route.clone() });
@@ -214,7 +215,6 @@ impl<'a> Assignment<'a> {
     /// balancer. An unchanged pool is reused. A changed one continues the balancer of `last`, the former pool of the
     /// route.
     fn pool(&mut self, app: AppName, claim: Claim, last: Option<&'a Arc<Pool>>) -> Arc<Pool> {
-        let policy = claim.policy.unwrap_or(self.policy);
         let class = |ready: &ReadyBackend| (ready.health, ready.backend.priority);
         let (health, priority) = claim.ready.iter().map(class).min().unwrap_or_default();
         let is_last_resort = health != BackendHealth::Healthy;
@@ -230,8 +230,11 @@ impl<'a> Assignment<'a> {
             self.slow_start(&mut ready);
         }
         let backends: Vec<Arc<Backend>> = ready.into_iter().map(|ready| ready.backend).collect();
+        let serving: Vec<&AppSettings> = backends.iter().map(|backend| &*backend.settings).collect();
+        let settings = AppSettings::of_pool(&claim.offered, &serving, self.policy);
+        let policy = settings.policy.unwrap_or(self.policy);
         let is_same = |pool: &Pool| {
-            pool.balancer.policy() == policy
+            *pool.settings == settings
                 && pool.is_last_resort == is_last_resort
                 && (&pool.backends, &pool.spares) == (&backends, &spares)
         };
@@ -248,7 +251,7 @@ impl<'a> Assignment<'a> {
                     Some(last) => last.balancer.next(policy, &last.backends, &backends),
                     None => Balancer::new(policy, &backends),
                 };
-                Arc::new(Pool { app, backends, spares, is_last_resort, balancer })
+                Arc::new(Pool { app, settings: Arc::new(settings), backends, spares, is_last_resort, balancer })
             }
         };
         pools.push(Arc::clone(&pool));

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::app::{App, AppState, Protocol, ProxyProtocol};
+use crate::app::{App, AppSettings, AppState, Protocol};
 use crate::backend::{AppLoad, BackendHealth, Condition, ConnectFailure, HealthReason, Load};
 use crate::member::{Member, NodeId};
 use crate::name::{AppName, NodeName};
@@ -32,8 +32,8 @@ pub struct Endpoint {
     pub node_name: NodeName,
     /// The protocol that the application speaks.
     pub protocol: Protocol,
-    /// The PROXY protocol header that it expects, if any.
-    pub proxy_protocol: Option<ProxyProtocol>,
+    /// The settings that its backend offers.
+    pub settings: Arc<AppSettings>,
     /// Whether this balancer uses it, why, and since when.
     pub condition: Condition,
     /// How much this balancer uses it.
@@ -164,7 +164,7 @@ impl<'a> Endpoints<'a> {
             node: member.id,
             node_name: node_name.clone(),
             protocol: app.protocol,
-            proxy_protocol: app.proxy_protocol,
+            settings: Arc::clone(&app.settings),
             condition,
             load: Arc::clone(&load),
             is_load_renewed,
@@ -196,7 +196,7 @@ impl Endpoint {
             node: NodeId(1),
             node_name,
             protocol: Protocol::Http,
-            proxy_protocol: None,
+            settings: Arc::default(),
             condition,
             load,
             is_load_renewed: false,

@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use serde::{Deserialize, Serialize};
+
 use super::claims::RouteKey;
 use super::{LocalPorts, Route};
 use crate::app::Transport;
@@ -34,7 +36,8 @@ impl Default for SecureHosts {
 }
 
 /// How a route takes part in HTTPS that needs no setting.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum AutoHttps {
     /// Not at all.
     #[default]

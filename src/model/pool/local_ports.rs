@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use serde::{Deserialize, Serialize};
+
 use super::destination::ClusterMap;
 use crate::app::Transport;
 use crate::backend::{BackendHealth, HealthReason};
@@ -19,11 +21,12 @@ pub const RESTART: Duration = Duration::from_secs(30);
 pub type LocalPorts = BTreeMap<(Port, bool), LocalApp>;
 
 /// An application that a backend on the balancer's own machine offers.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalApp {
     /// Its name.
     pub name: AppName,
     /// Time at which its backend was first found gone; `None` while it is there.
+    #[serde(skip)]
     gone_since: Option<Instant>,
 }
 

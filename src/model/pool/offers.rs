@@ -13,6 +13,9 @@ use crate::backend::{Backend, BackendHealth, FULL_SHARE, HealthReason, Load};
 use crate::member::{Member, MemberState, NodeId, Roster};
 use crate::name::{DomainPattern, NodeName, PathPrefix};
 
+/// Remedy for an application with an unknown required setting.
+const UPGRADE: &str = "upgrade scrimp on the balancer, or remove the newer setting from the application";
+
 /// Collects the offers of all members.
 pub(super) struct Offers<'a> {
     pub(super) allow: &'a Allow,
@@ -61,6 +64,11 @@ impl Offers<'_> {
         allow: Option<&Allow>,
         priority: u16,
     ) {
+        if let Some(field) = &app.settings.unknown {
+            let reason =
+                format!("it requires a setting that this balancer's version does not know (tag {})", field.tag);
+            return self.refuse(member, app, HealthReason::of(member), Refusal { reason, remedy: UPGRADE });
+        }
         let destination = match allow {
             Some(_) => self.map.destination(member, app),
             None => self.map.listed_destination(member, app),
@@ -81,7 +89,7 @@ impl Offers<'_> {
         }
         let added = self.endpoints.add(key, member, node_name, app, reason, state);
         let ready = added.filter(|_| state == AppState::Ready).map(|(load, since)| {
-            let limits = app.limits.share(self.balancers);
+            let limits = app.settings.limits.share(self.balancers);
             let backend = Backend { priority, limits, ..backend(member, node_name, app, destination, load) };
             let backend = Arc::new(backend);
             ReadyBackend { health: reason.health(), since, backend }
@@ -104,8 +112,7 @@ impl Offers<'_> {
     fn claim(&mut self, app: &App, host: Option<DomainPattern>, path: PathPrefix) -> &mut Claim {
         let key = (app.listen, app.protocol.transport(), host, path);
         let claim = self.claims.entry(key).or_default().entry(app.name.clone()).or_default();
-        // While backends disagree, as in a deploy, all balancers must choose the same.
-        claim.policy = [claim.policy, app.policy].into_iter().flatten().min();
+        claim.offered.push(Arc::clone(&app.settings));
         claim
     }
 
@@ -158,9 +165,8 @@ fn backend(member: &Member, node_name: &NodeName, app: &App, destination: Destin
         protocol: app.protocol,
         domain: app.domains.iter().find_map(exact).filter(|_| app.protocol.is_tls()),
         has_domains: !app.domains.is_empty(),
-        proxy_protocol: app.proxy_protocol,
-        compress: app.compress,
-        limits: app.limits,
+        settings: Arc::clone(&app.settings),
+        limits: app.settings.limits,
         weight: app.weight,
         priority: 0,
         tenths: FULL_SHARE,

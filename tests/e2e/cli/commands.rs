@@ -132,7 +132,7 @@ fn apps_prints_table_or_json() {
     assert!(table.iter().any(|row| row.starts_with(&["a", &at, "ready"]) && row[6] == "3"), "{text}");
 
     let view = json(&setup.lb, "apps --json");
-    assert_eq!(keys(&view), BTreeSet::from(["apps"]));
+    assert_eq!(keys(&view), BTreeSet::from(["apps", "routing"]));
     let apps = view["apps"].as_array().unwrap();
     assert_eq!(apps.len(), 2);
     for app in apps {
@@ -523,7 +523,8 @@ fn render_output_is_equal_for_node_and_roster_file() {
     assert!(live.contains(&format!("server 127.0.0.1:{}", web.port())), "{live}");
     assert!(live.contains(&format!("listen {}", listen.port())) && live.contains("server_name example.com"), "{live}");
     let roster = cluster.path("roster.json");
-    fs::write(&roster, answer(&lb, "apps --json")).unwrap();
+    let saved = answer(&lb, "apps --json");
+    fs::write(&roster, &saved).unwrap();
     let (status, from_file) = run_scrimp(&format!("render --roster {}", roster.display()));
     assert_eq!((status, &from_file), (0, &live));
     // With another configuration file, its template is used. The target is not written.
@@ -548,7 +549,9 @@ fn render_output_is_equal_for_node_and_roster_file() {
     for (content, expected) in [
         ("nonsense", "is not a roster: use the output of `scrimp apps --json`"),
         ("{\"apps\": 5}", "is not a roster"),
-        (&roster_with_invalid_domain(), "application web, backend n: domain \"exa mple\" is not valid"),
+        ("{\"apps\": []}", "`scrimp apps --json` on a balancer"),
+        (&saved.replace("\"pool\": 0", "\"pool\": 7"), "a route refers to pool 7, which is missing"),
+        (&saved.replace("example.com", "exa mple"), "domain \"exa mple\" is not valid"),
     ] {
         fs::write(&roster, content).unwrap();
         let (status, text) = run_scrimp(&format!("render --roster {}", roster.display()));
@@ -556,15 +559,6 @@ fn render_output_is_equal_for_node_and_roster_file() {
     }
     let (status, text) = run_scrimp("render --roster no.json");
     assert!(status == 1 && text.contains("cannot open the roster no.json"), "{text}");
-}
-
-fn roster_with_invalid_domain() -> String {
-    let backend = "{\"node\":\"n\",\"address\":\"192.0.2.1:80\",\"state\":\"ready\",\"reason\":null,\"weight\":100,\
-                   \"active\":0,\"requests\":0,\"failures\":0}";
-    format!(
-        "{{\"apps\":[{{\"name\":\"web\",\"protocol\":\"http\",\"listen\":80,\"domains\":[\"exa mple\"],\"path\":\"/\",\
-         \"backends\":[{backend}]}}]}}"
-    )
 }
 
 // === the command line itself ===

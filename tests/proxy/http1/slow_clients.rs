@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use scrimp_model::app::App;
 use scrimp_proxy::TemporaryFiles;
 use support::http_proxy::HttpProxy;
 use support::{Message, Node, Origin, TestProxy, Wire, closed_address, http_app, ok, require, until};
@@ -136,7 +135,8 @@ fn slow_client_gets_a_compressed_response() {
     let origin = single_process(&body);
     let proxy = TestProxy::new();
     let port = proxy.free_port();
-    let app = App { compress: true, ..http_app("web", port, origin.address, &[], "/") };
+    let mut app = http_app("web", port, origin.address, &[], "/");
+    app.settings_mut().compress = true;
     proxy.publish_and_open(&[Node::new(1, vec![app])], port);
     let proxy = HttpProxy { proxy, port };
     let mut slow = proxy.wire();

@@ -162,7 +162,8 @@ fn unchanged_pool_is_reused_and_continues_its_turn() {
 
 #[test]
 fn application_policy_wins_over_balancer_policy() {
-    let named = App { policy: Some(PolicyName::Hash), ..app("named", &["h.com"], "/") };
+    let mut named = app("named", &["h.com"], "/");
+    named.settings_mut().policy = Some(PolicyName::Hash);
     let rules = Rules { policy: PolicyName::TwoChoices, ..Rules::default() };
     let nodes = [node(1, &[named, app("plain", &["p.com"], "/")])];
     let pools = next_with(&Pools::default(), &nodes, &rules);
@@ -427,4 +428,17 @@ fn spares_get_requests_that_no_backend_of_higher_priority_takes() {
     assert!(!found(&pools, "h", "/").unwrap().is_last_resort);
     let pools = served(&pools, [false, true, true, true]);
     assert_eq!(shown(found(&pools, "h", "/").unwrap()), "web 2");
+}
+
+#[test]
+fn starting_backend_decides_policy_but_not_compression() {
+    let old = app("web", &[], "/");
+    let mut new = old.clone();
+    *new.settings_mut() = AppSettings { policy: Some(PolicyName::Hash), compress: true, ..AppSettings::default() };
+    for (state, compress) in [(AppState::Starting, false), (AppState::Ready, true)] {
+        let pools = pools(&[node(1, std::slice::from_ref(&old)), node(2, std::slice::from_ref(&new)).with(state)]);
+        let pool = found(&pools, "h.com", "/").unwrap();
+        assert_eq!((pool.balancer.policy(), pool.settings.compress), (PolicyName::Hash, compress));
+        assert!(Arc::ptr_eq(&pool.backends[0].settings, &old.settings), "a backend shares the settings of its offer");
+    }
 }

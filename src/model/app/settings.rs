@@ -1,0 +1,144 @@
+//! The settings of an application: how balancers treat its traffic.
+//!
+//! The configuration is parsed into one [`AppSettings`]. The offer, the pools, the JSON of the admin API and the variables
+//! of templates all carry that value as a whole.
+//!
+//! To add a setting:
+//!
+//! 1. Add its field here. The compiler then asks for its tag in `AppSettings::fields`, and for its value in
+//!    [`AppSettings::of_pool`]. Its default must mean "not set".
+//! 2. Parse it in `read_settings` of `config/app.rs`.
+//! 3. Act on it in the proxy, and in the templates as `settings.NAME`.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::encoding::{Field, RawField};
+use super::{AppLimits, PolicyName, Protocol, ProxyProtocol};
+
+/// The settings of an application. The default has nothing set.
+///
+/// `Serialize` and `Deserialize` are for JSON and templates. Gossip uses tagged fields: see [`RawField`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AppSettings {
+    /// How to choose among the application's backends. With `None`, the balancer's own default applies.
+    pub policy: Option<PolicyName>,
+    /// Which PROXY protocol header the backend expects, if any. Only for `tcp`.
+    pub proxy_protocol: Option<ProxyProtocol>,
+    /// Whether balancers compress its text for clients that accept it. Only for HTTP.
+    pub compress: bool,
+    /// The limits for the whole cluster. Not for `udp`.
+    pub limits: AppLimits,
+    /// The first required field of a received offer that this version does not understand. Balancers refuse the
+    /// application if there is one.
+    #[serde(skip)]
+    pub unknown: Option<RawField>,
+}
+
+impl AppSettings {
+    /// Lists each setting with its tag in gossip, and with the protocols that can have it.
+    ///
+    /// Never reuse a tag or change the type of its value. Make a field required if serving the application without it does
+    /// harm: a password, or a header that the backend expects.
+    pub(super) fn fields(&mut self) -> Vec<Field<'_>> {
+        use Protocol::{H2c, Http, Https, Tcp, Tls};
+        const HTTP: &[Protocol] = &[Http, Https, H2c];
+        const STREAMS: &[Protocol] = &[Http, Https, H2c, Tcp, Tls];
+        let Self { policy, proxy_protocol, compress, limits, unknown: _ } = self;
+        let AppLimits { connections, connection_bandwidth, bandwidth } = limits;
+        vec![
+            Field::optional(1, policy, &Protocol::ALL),
+            Field::required(2, proxy_protocol, &[Tcp]),
+            Field::optional(3, compress, HTTP),
+            Field::optional(4, connections, STREAMS),
+            Field::optional(5, connection_bandwidth, STREAMS),
+            Field::optional(6, bandwidth, STREAMS),
+        ]
+    }
+
+    /// Decides which settings hold for a pool while its backends disagree, as during a deployment. The order of the
+    /// backends does not matter, so all balancers decide alike.
+    ///
+    /// `offered` are the settings of all backends that claim the route, also of those that start, drain or are down.
+    /// `serving` are those of the backends that get requests. The result always has a policy.
+    ///
+    /// A protection holds if any backend asks for it. Take one that guards access, such as a password, from `offered`: the
+    /// route is then never open while a backend restarts.
+    #[must_use]
+    pub fn of_pool(offered: &[Arc<Self>], serving: &[&Self], default_policy: PolicyName) -> Self {
+        let policy = offered.iter().filter_map(|settings| settings.policy).min();
+        let limits = || serving.iter().map(|settings| settings.limits);
+        Self {
+            policy: Some(policy.unwrap_or(default_policy)),
+            compress: serving.iter().any(|settings| settings.compress),
+            limits: AppLimits {
+                connection_bandwidth: limits().filter_map(|limits| limits.connection_bandwidth).min(),
+                bandwidth: limits().filter_map(|limits| limits.bandwidth).min(),
+                // Each backend keeps its own.
+                connections: None,
+            },
+            // Each backend gets the header that it expects.
+            proxy_protocol: None,
+            unknown: None,
+        }
+    }
+
+    /// Whether nothing is set.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// Serializes a shared value as the value itself. Use it as `#[serde(with = "shared")]` on a field of type `Arc<T>`.
+pub mod shared {
+    use std::sync::Arc;
+
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    /// Serializes the value.
+    ///
+    /// # Errors
+    /// If the serializer fails.
+    pub fn serialize<T: Serialize, S: Serializer>(value: &Arc<T>, serializer: S) -> Result<S::Ok, S::Error> {
+        T::serialize(value, serializer)
+    }
+
+    /// Deserializes a value into a new `Arc`.
+    ///
+    /// # Errors
+    /// If the input is not a valid `T`.
+    pub fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<T>, D::Error> {
+        T::deserialize(deserializer).map(Arc::new)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroU64;
+
+    use super::*;
+
+    #[test]
+    fn tags_are_unique_and_ascending() {
+        let tags: Vec<u16> = AppSettings::default().fields().iter().map(|field| field.tag).collect();
+        assert!(tags.is_sorted_by(|a, b| a < b), "{tags:?}");
+    }
+
+    #[test]
+    fn pool_gets_lowest_limits_in_any_order() {
+        let limited = |connection, all| AppLimits {
+            connection_bandwidth: NonZeroU64::new(connection),
+            bandwidth: NonZeroU64::new(all),
+            ..AppLimits::default()
+        };
+        let old = AppSettings { limits: limited(5, 0), ..AppSettings::default() };
+        let new = AppSettings { compress: true, limits: limited(9, 70), ..AppSettings::default() };
+        for serving in [[&old, &new], [&new, &old]] {
+            let pool = AppSettings::of_pool(&[], &serving, PolicyName::Random);
+            assert_eq!((pool.policy, pool.compress, pool.limits), (Some(PolicyName::Random), true, limited(5, 70)));
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! The routes of a balancer as plain data, so that another process can render the same configuration file.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{AutoHttps, LocalApp, Pool, Pools, Route, routes};
+use crate::app::{AppSettings, Transport};
+use crate::backend::Backend;
+use crate::balance::Balancer;
+use crate::name::{AppName, DomainPattern, PathPrefix, Port};
+
+/// The routes that a balancer has decided on, with their pools. It has no loads, no times and no history.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Snapshot {
+    routes: Vec<SavedRoute>,
+    /// Each pool once, although up to 1,024 routes can share it.
+    pools: Vec<SavedPool>,
+    local_ports: Vec<((Port, bool), LocalApp)>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct SavedRoute {
+    listen: Port,
+    transport: Transport,
+    domain: Option<DomainPattern>,
+    path: PathPrefix,
+    https: AutoHttps,
+    /// The position in [`Snapshot::pools`].
+    pool: usize,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct SavedPool {
+    app: AppName,
+    settings: AppSettings,
+    backends: Vec<Backend>,
+    spares: Vec<Backend>,
+    is_last_resort: bool,
+}
+
+/// A route of a [`Snapshot`] refers to a pool that the snapshot does not have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("a route refers to pool {0}, which is missing")]
+pub struct MissingPool(usize);
+
+impl Pools {
+    /// Returns the routes and their pools as plain data.
+    #[must_use]
+    pub fn snapshot(&self) -> Snapshot {
+        let mut positions: HashMap<*const Pool, usize> = HashMap::new();
+        let (mut routes, mut pools) = (Vec::new(), Vec::new());
+        for route in &self.routes {
+            let pool = *positions.entry(Arc::as_ptr(&route.pool)).or_insert_with(|| {
+                pools.push(SavedPool::of(&route.pool));
+                pools.len() - 1
+            });
+            let Route { listen, transport, domain, path, https, .. } = route.clone();
+            routes.push(SavedRoute { listen, transport, domain, path, https, pool });
+        }
+        Snapshot { routes, pools, local_ports: self.local_ports.clone().into_iter().collect() }
+    }
+}
+
+impl Snapshot {
+    /// Returns pools with the same routes, backends and settings. They have no endpoints and no refused offers.
+    ///
+    /// # Errors
+    /// If the snapshot was edited, so that the pool of a route is missing.
+    pub fn restore(self) -> Result<Pools, MissingPool> {
+        let pools: Vec<Arc<Pool>> = self.pools.into_iter().map(SavedPool::restore).map(Arc::new).collect();
+        let mut routes = Vec::new();
+        for SavedRoute { listen, transport, domain, path, https, pool } in self.routes {
+            let pool = Arc::clone(pools.get(pool).ok_or(MissingPool(pool))?);
+            let nodes = Arc::default();
+            routes.push(Route { listen, transport, domain, path, pool, nodes, ends_at: None, former: None, https });
+        }
+        let local_ports = self.local_ports.into_iter().collect();
+        Ok(Pools { ports: routes::by_port(&routes), routes, local_ports, ..Pools::default() })
+    }
+}
+
+impl SavedPool {
+    fn of(pool: &Pool) -> Self {
+        let Pool { app, settings, backends, spares, is_last_resort, balancer: _ } = pool;
+        let copy = |backends: &[Arc<Backend>]| backends.iter().map(|backend| Backend::clone(backend)).collect();
+        Self {
+            app: app.clone(),
+            settings: AppSettings::clone(settings),
+            backends: copy(backends),
+            spares: copy(spares),
+            is_last_resort: *is_last_resort,
+        }
+    }
+
+    fn restore(self) -> Pool {
+        let Self { app, settings, backends, spares, is_last_resort } = self;
+        let [backends, spares] = [backends, spares].map(|all| all.into_iter().map(Arc::new).collect::<Vec<_>>());
+        let balancer = Balancer::new(settings.policy.unwrap_or_default(), &backends);
+        Pool { app, settings: Arc::new(settings), backends, spares, is_last_resort, balancer }
+    }
+}
