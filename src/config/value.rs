@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use scrimp_model::name::Port;
 
 use super::section::unknown;
@@ -87,53 +88,38 @@ pub(super) fn duration(node: &Node, range: RangeInclusive<Duration>) -> Result<D
     Err(format!("expected a duration from {least} to {most}, found {}", quote(given)))
 }
 
-/// Returns a number of bytes, given with a unit (`"64KiB"`) or as a plain number.
+/// Returns a number of bytes, given with a unit (`"64KiB"`, `"1.5MB"`) or as a plain number.
 pub(super) fn size(node: &Node, range: RangeInclusive<u64>) -> Result<u64, String> {
-    let bytes = match &node.value {
-        Value::Integer(number) => u64::try_from(*number).ok(),
-        Value::Text(text) | Value::Word(text) => parse_size(text),
-        _ => None,
-    };
-    bytes.filter(|bytes| range.contains(bytes)).ok_or_else(|| {
-        let [least, most] = [range.start(), range.end()].map(|bytes| format_size(*bytes));
-        let found = node.value.describe();
-        format!("expected a size in B, KiB or MiB from \"{least}\" to \"{most}\", found {found}")
-    })
+    let [least, most] = [range.start(), range.end()].map(|bytes| format!("{:.0}", ByteSize(*bytes)).replace(' ', ""));
+    bytes(node, range, &format!("a size from \"{least}\" to \"{most}\""))
 }
 
-/// Returns a number of bytes per second, such as `"1MB"`.
+/// Returns a number of bytes per second, written like a [`size`].
 pub(super) fn bandwidth(node: &Node) -> Result<NonZeroU64, String> {
-    const RANGE: RangeInclusive<u64> = 10_000..=1_000_000_000_000;
+    const EXPECTED: &str = "bytes per second from \"10KB\" to \"1000GB\", like \"1MB\"";
+    let rate = bytes(node, 10_000..=1_000_000_000_000, EXPECTED)?;
+    Ok(NonZeroU64::new(rate).expect("the range excludes 0"))
+}
+
+/// Parses a number of bytes. `kB`, `MB`, `GB` and `k`, `M`, `G` are powers of 1000; `KiB`, `MiB` and `GiB` are powers of
+/// 1024. `expected` describes the range for the error message.
+fn bytes(node: &Node, range: RangeInclusive<u64>, expected: &str) -> Result<u64, String> {
+    let error = || format!("expected {expected}, found {}", node.value.describe());
     let bytes = match &node.value {
         Value::Integer(number) => u64::try_from(*number).ok(),
-        Value::Text(text) | Value::Word(text) => parse_bytes(text, &[&DECIMAL_UNITS[..], &UNITS].concat()),
+        Value::Text(text) | Value::Word(text) => {
+            let text = text.trim();
+            // bytesize accepts a plus sign, and returns the largest number after an overflow.
+            let size = text.parse::<ByteSize>().ok().filter(|size| !text.starts_with('+') && size.0 < u64::MAX);
+            // bytesize reads `Mb` as megabytes, which is 8 times what the user may mean.
+            if size.is_some() && text.ends_with('b') {
+                return Err(format!("{}: a small b means bits, so give the value in bytes, with B", error()));
+            }
+            size.map(|size| size.0)
+        }
         _ => None,
     };
-    bytes.filter(|bytes| RANGE.contains(bytes)).and_then(NonZeroU64::new).ok_or_else(|| {
-        let found = node.value.describe();
-        format!("expected bytes per second from \"10KB\" to \"1000GB\", like \"1MB\", found {found}")
-    })
-}
-
-const UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
-const DECIMAL_UNITS: [(&str, u64); 3] = [("GB", 1_000_000_000), ("MB", 1_000_000), ("KB", 1000)];
-
-fn parse_size(text: &str) -> Option<u64> {
-    parse_bytes(text, &UNITS)
-}
-
-fn parse_bytes(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let text = text.trim();
-    let unit = units.iter().find_map(|(unit, bytes)| Some((text.strip_suffix(unit)?, *bytes)));
-    let (digits, factor) = unit.unwrap_or((text, 1));
-    let digits = digits.trim_end();
-    let is_plain = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
-    digits.parse::<u64>().ok().filter(|_| is_plain)?.checked_mul(factor)
-}
-
-fn format_size(bytes: u64) -> String {
-    let unit = UNITS.iter().find(|(_, factor)| bytes >= *factor && bytes.is_multiple_of(*factor));
-    unit.map_or_else(|| bytes.to_string(), |(unit, factor)| format!("{}{unit}", bytes / factor))
+    bytes.filter(|bytes| range.contains(bytes)).ok_or_else(error)
 }
 
 /// Returns a path. A relative one refers to the configuration file's folder, or to the current folder if it comes from
@@ -165,7 +151,7 @@ mod tests {
         for (text, bytes) in [("64KiB", 65536), ("1MiB", 1 << 20), ("2 GiB", 2 << 30), ("512", 512), ("7B", 7)] {
             assert_eq!(size(&quoted(text), all.clone()), Ok(bytes), "{text}");
         }
-        for text in ["", "KiB", "64KB", "64k", "1.5KiB", "-1", "+1", "99999999999999GiB", "1 2"] {
+        for text in ["", "KiB", "-1", "+1", "99999999999999GiB", "1 2"] {
             assert!(size(&quoted(text), all.clone()).is_err(), "{text}");
         }
         let error = size(&node(Value::Integer(5)), 1024..=1 << 20).unwrap_err();
@@ -179,6 +165,31 @@ mod tests {
         assert_eq!(bytes, [Ok(1_000_000), Ok(500_000), Ok(1 << 20), Ok(20_000)]);
         for text in ["", "MB", "1Mbit", "9KB", "1001GB", "-1MB"] {
             assert!(of(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn sizes_and_bandwidths_have_the_same_units() {
+        for (text, bytes) in [
+            ("500MB", 500_000_000),
+            ("1.5GiB", 3 << 29),
+            ("2G", 2_000_000_000),
+            ("1.5MB", 1_500_000),
+            ("500kB", 500_000),
+            ("64KB", 64_000),
+            (" 64 KiB ", 65_536),
+        ] {
+            assert_eq!(size(&quoted(text), 0..=1 << 40), Ok(bytes), "{text}");
+            assert_eq!(bandwidth(&quoted(text)).map(NonZeroU64::get), Ok(bytes), "{text}");
+        }
+    }
+
+    #[test]
+    fn units_of_bits_are_refused() {
+        for text in ["100Mb", "100 mb", "1Gb", "100Kib", "100000b"] {
+            for error in [size(&quoted(text), 0..=1 << 40).unwrap_err(), bandwidth(&quoted(text)).unwrap_err()] {
+                assert!(error.contains("a small b means bits"), "{error}");
+            }
         }
     }
 
