@@ -1,11 +1,16 @@
 //! The command `top`: applications, requests and response times, updated every 2 s.
 
-use std::io::{Read as _, Write as _};
+use std::io::{self, IsTerminal as _, stdin, stdout};
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
+use anyhow::Context as _;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use rustix::termios::{LocalModes, OptionalActions, Termios, isatty, tcgetattr, tcgetwinsize, tcsetattr};
+use crossterm::event::{self, Event, KeyCode, KeyEvent, KeyModifiers};
+use crossterm::style::Print;
+use crossterm::terminal::{self, Clear, ClearType, EnterAlternateScreen, LeaveAlternateScreen};
+use crossterm::{cursor, execute, queue};
+use rustix::process::{Signal, kill_current_process_group};
 use scrimp_admin::view::{AppView, BackendView, OverviewView};
 use scrimp_config::args;
 use tokio::signal::unix::{SignalKind, signal};
@@ -20,6 +25,7 @@ use crate::table::Choice;
 
 /// Time between two updates.
 const PAUSE: Duration = Duration::from_secs(2);
+const CANNOT_WRITE: &str = "cannot write to the terminal";
 
 /// A key that has a meaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,23 +35,31 @@ enum Key {
     Enter,
     Escape,
     Move(isize),
-    /// The input has ended.
+    /// Ctrl-Z.
+    Suspend,
+    /// Ctrl-C, Ctrl-D, or the end of the input.
     End,
 }
 
 impl Key {
-    /// Reads the bytes that the terminal sends for one key.
-    fn read(bytes: &[u8]) -> Option<Self> {
-        Some(match bytes {
-            b"\x1b" => Self::Escape,
-            b"\x04" => Self::End,
-            b"\r" | b"\n" => Self::Enter,
-            b"\x7f" | b"\x08" => Self::Backspace,
-            b"\x1b[A" | b"\x1bOA" => Self::Move(-1),
-            b"\x1b[B" | b"\x1bOB" => Self::Move(1),
-            b"\x1b[5~" => Self::Move(-10),
-            b"\x1b[6~" => Self::Move(10),
-            text => Self::Character(str::from_utf8(text).ok()?.chars().next().filter(|one| !one.is_control())?),
+    /// Returns the meaning of a key press, or `None` if it has none.
+    fn from_event(event: KeyEvent) -> Option<Self> {
+        let has_control = event.modifiers.contains(KeyModifiers::CONTROL);
+        Some(match event.code {
+            // In raw mode the terminal sends Ctrl-C and Ctrl-Z as keys, not as signals.
+            KeyCode::Char('c' | 'd') if has_control => Self::End,
+            KeyCode::Char('z') if has_control => Self::Suspend,
+            KeyCode::Char('h') if has_control => Self::Backspace,
+            KeyCode::Char('j') if has_control => Self::Enter,
+            KeyCode::Char(typed) if !has_control && !typed.is_control() => Self::Character(typed),
+            KeyCode::Esc => Self::Escape,
+            KeyCode::Enter => Self::Enter,
+            KeyCode::Backspace => Self::Backspace,
+            KeyCode::Up => Self::Move(-1),
+            KeyCode::Down => Self::Move(1),
+            KeyCode::PageUp => Self::Move(-10),
+            KeyCode::PageDown => Self::Move(10),
+            _ => return None,
         })
     }
 }
@@ -55,6 +69,7 @@ impl Key {
 enum Action {
     None,
     End,
+    Suspend,
     Explain,
     CopyDrain,
 }
@@ -74,12 +89,13 @@ struct Screen {
 impl Screen {
     fn press(&mut self, key: Key) -> Action {
         self.message.clear();
-        if self.page.take().is_some() && key != Key::End {
+        if !matches!(key, Key::End | Key::Suspend) && self.page.take().is_some() {
             return Action::None;
         }
         let row = self.choice.row.get_or_insert(0);
         match key {
             Key::End => return Action::End,
+            Key::Suspend => return Action::Suspend,
             Key::Move(by) => *row = row.saturating_add_signed(by),
             Key::Character(typed) if self.is_typing => self.choice.filter.push(typed),
             Key::Backspace if self.is_typing => {
@@ -143,9 +159,10 @@ pub(super) async fn run(args: &args::Show) -> Result<(), End> {
     if args.json {
         return print(&serde_json::to_string_pretty(&view).map_err(anyhow::Error::new)?);
     }
-    let Some(terminal) = Terminal::open() else {
+    if !stdin().is_terminal() || !stdout().is_terminal() {
         return print(&table::top(&view, &Choice::default(), table::FULL, usize::MAX));
-    };
+    }
+    let mut terminal = Terminal::open()?;
     let (mut keys, mut updates) = (read_keys(), interval(PAUSE));
     let mut resized = signal(SignalKind::window_change()).map_err(anyhow::Error::new)?;
     let mut ended = signal(SignalKind::interrupt()).map_err(anyhow::Error::new)?;
@@ -154,7 +171,7 @@ pub(super) async fn run(args: &args::Show) -> Result<(), End> {
     let mut screen = Screen { choice, ..Screen::default() };
     loop {
         let (width, height) = terminal.size();
-        terminal.draw(&screen.text(&view, width, height));
+        terminal.draw(&screen.text(&view, width, height)).context(CANNOT_WRITE)?;
         let key = tokio::select! {
             _ = updates.tick() => {
                 view = ask().await?;
@@ -167,6 +184,12 @@ pub(super) async fn run(args: &args::Show) -> Result<(), End> {
         };
         match (screen.press(key), screen.chosen(&view)) {
             (Action::End, _) => return Ok(()),
+            (Action::Suspend, _) => {
+                drop(terminal);
+                // Stops the whole job, as the terminal would. The call returns after `fg`.
+                kill_current_process_group(Signal::TSTP).context("cannot suspend this process")?;
+                terminal = Terminal::open()?;
+            }
             (Action::Explain, Some((app, _))) => {
                 screen.page = Some(match explain_url(&node, &url(app)).await {
                     Ok(answer) => table::explain(&answer, SystemTime::now(), width),
@@ -175,7 +198,7 @@ pub(super) async fn run(args: &args::Show) -> Result<(), End> {
             }
             (Action::CopyDrain, Some((_, backend))) => {
                 let command = drain_command(backend);
-                terminal.copy(&command);
+                terminal.copy(&command).context(CANNOT_WRITE)?;
                 screen.message = format!("copied: {command}");
             }
             _ => {}
@@ -184,13 +207,16 @@ pub(super) async fn run(args: &args::Show) -> Result<(), End> {
 }
 
 /// Reads keys on a thread of its own, which ends with the process.
+///
+/// crossterm's `EventStream` would read on the main thread, and its read never returns after the terminal was closed.
 fn read_keys() -> mpsc::Receiver<Key> {
     let (keys, input) = mpsc::channel(8);
     std::thread::spawn(move || {
-        let (mut stdin, mut bytes) = (std::io::stdin().lock(), [0; 8]);
-        while let Ok(length @ 1..) = stdin.read(&mut bytes) {
-            let Some(key) = Key::read(bytes.get(..length).unwrap_or_default()) else { continue };
-            if keys.blocking_send(key).is_err() {
+        while let Ok(event) = event::read() {
+            if let Event::Key(event) = event
+                && let Some(key) = Key::from_event(event)
+                && keys.blocking_send(key).is_err()
+            {
                 return;
             }
         }
@@ -198,80 +224,86 @@ fn read_keys() -> mpsc::Receiver<Key> {
     input
 }
 
-/// The terminal, with its second screen in use. The first one is back after the drop.
-struct Terminal {
-    before: Termios,
-}
+/// The terminal in raw mode, on its alternate screen and without a cursor. The drop restores all three.
+struct Terminal;
 
 impl Terminal {
-    /// Returns `None` if the output or the input is not a terminal.
-    fn open() -> Option<Self> {
-        let (input, output) = (std::io::stdin(), std::io::stdout());
-        let before = tcgetattr(&input).ok().filter(|_| isatty(&output))?;
-        let mut mode = before.clone();
-        mode.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
-        tcsetattr(&input, OptionalActions::Now, &mode).ok()?;
-        write("\x1b[?1049h\x1b[?25l");
-        Some(Self { before })
+    fn open() -> anyhow::Result<Self> {
+        terminal::enable_raw_mode().context("cannot switch the terminal to raw mode")?;
+        let terminal = Self;
+        execute!(stdout(), EnterAlternateScreen, cursor::Hide).context(CANNOT_WRITE)?;
+        Ok(terminal)
     }
 
     /// Returns the width and height for texts.
     fn size(&self) -> (usize, usize) {
-        let size = tcgetwinsize(std::io::stdout()).ok().filter(|size| size.ws_col > 1 && size.ws_row > 0);
-        let (width, height) = size.map_or((80, 24), |size| (size.ws_col.into(), size.ws_row.into()));
+        let size = terminal::window_size().ok().filter(|size| size.columns > 1 && size.rows > 0);
+        let (width, height) = size.map_or((80, 24), |size| (size.columns.into(), size.rows.into()));
         // The last column stays free, because clearing the rest of a full line would clear its last character.
         (width - 1, height)
     }
 
-    fn draw(&self, text: &str) {
-        // Each line is written over the old one, so that nothing flickers.
-        write(&format!("\x1b[H{}\x1b[K\x1b[J", text.replace('\n', "\x1b[K\r\n")));
+    fn draw(&self, text: &str) -> io::Result<()> {
+        // Each line is written over the old one, and the screen is sent as a whole, so that nothing flickers.
+        let mut out = io::BufWriter::new(stdout());
+        queue!(out, cursor::MoveTo(0, 0))?;
+        for (row, line) in text.split('\n').enumerate() {
+            let line_break = if row == 0 { "" } else { "\r\n" };
+            queue!(out, Print(line_break), Print(line), Clear(ClearType::UntilNewLine))?;
+        }
+        execute!(out, Clear(ClearType::FromCursorDown))
     }
 
-    /// Puts a text into the clipboard of the terminal's machine. Some terminals do not allow that.
-    fn copy(&self, text: &str) {
-        write(&format!("\x1b]52;c;{}\x07", BASE64_STANDARD.encode(text)));
+    /// Puts a text into the clipboard of the terminal's machine (OSC 52). Some terminals do not allow that.
+    fn copy(&self, text: &str) -> io::Result<()> {
+        execute!(stdout(), Print(format!("\x1b]52;c;{}\x07", BASE64_STANDARD.encode(text))))
     }
 }
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        write("\x1b[?25h\x1b[?1049l");
-        let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, &self.before);
+        // An error means that the terminal was closed.
+        let _ = execute!(stdout(), cursor::Show, LeaveAlternateScreen);
+        let _ = terminal::disable_raw_mode();
     }
-}
-
-/// Writes to the terminal. Errors are ignored: they mean that the terminal was closed.
-fn write(text: &str) {
-    let mut out = std::io::stdout().lock();
-    let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
 
 #[cfg(test)]
 mod tests {
+    use crossterm::event::KeyCode::{Backspace, Char, Down, Enter, Esc};
+
     use super::*;
 
-    fn press(screen: &mut Screen, keys: &[&str]) -> Action {
-        let keys = keys.iter().map(|bytes| Key::read(bytes.as_bytes()).unwrap());
+    fn press(screen: &mut Screen, keys: &[KeyCode]) -> Action {
+        let keys = keys.iter().map(|code| Key::from_event((*code).into()).unwrap());
         keys.map(|key| screen.press(key)).last().unwrap()
     }
 
     #[test]
     fn typed_letters_go_to_the_filter_until_enter() {
         let mut screen = Screen::default();
-        assert_eq!(press(&mut screen, &["/", "q", "d", "x", "\x7f", "\r"]), Action::None);
+        assert_eq!(press(&mut screen, &[Char('/'), Char('q'), Char('d'), Char('x'), Backspace, Enter]), Action::None);
         assert_eq!((screen.choice.filter.as_str(), screen.is_typing), ("qd", false));
-        assert_eq!(press(&mut screen, &["d"]), Action::CopyDrain);
-        assert_eq!(press(&mut screen, &["\r"]), Action::Explain);
-        assert_eq!(press(&mut screen, &["\x1b"]), Action::None, "the first Escape removes the filter");
-        assert_eq!(press(&mut screen, &["\x1b"]), Action::End);
+        assert_eq!(press(&mut screen, &[Char('d')]), Action::CopyDrain);
+        assert_eq!(press(&mut screen, &[Enter]), Action::Explain);
+        assert_eq!(press(&mut screen, &[Esc]), Action::None, "the first Escape removes the filter");
+        assert_eq!(press(&mut screen, &[Esc]), Action::End);
     }
 
     #[test]
     fn any_key_closes_an_explanation() {
         let mut screen = Screen { page: Some(String::new()), ..Screen::default() };
-        assert_eq!(press(&mut screen, &["q"]), Action::None);
-        assert_eq!((screen.page.take(), press(&mut screen, &["\x1b[B", "q"])), (None, Action::End));
+        assert_eq!(press(&mut screen, &[Char('q')]), Action::None);
+        assert_eq!((screen.page.take(), press(&mut screen, &[Down, Char('q')])), (None, Action::End));
         assert_eq!(screen.choice.row, Some(1));
+    }
+
+    #[test]
+    fn control_keys_work_while_typing() {
+        let control = |letter| Key::from_event(KeyEvent::new(Char(letter), KeyModifiers::CONTROL));
+        let mut screen = Screen { is_typing: true, ..Screen::default() };
+        let actions = ['z', 'c', 'd', 'a'].map(|letter| control(letter).map(|key| screen.press(key)));
+        assert_eq!(actions, [Some(Action::Suspend), Some(Action::End), Some(Action::End), None]);
+        assert_eq!(screen.choice.filter, "");
     }
 }

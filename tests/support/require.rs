@@ -28,6 +28,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("pivot_root", "util-linux"),
     ("prlimit", "util-linux"),
     ("runuser", "util-linux"),
+    ("script", "bsdutils"),
     ("setpriv", "util-linux"),
     ("ssh", "openssh-client"),
     ("ssh-keygen", "openssh-client"),

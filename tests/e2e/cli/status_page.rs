@@ -202,6 +202,72 @@ fn explain_names_application_backend_and_nearest_name() {
     assert!(!status.success() && text.contains("only http and https"), "{text}");
 }
 
+/// An interactive bash on a pseudo-terminal.
+struct Shell {
+    script: Running,
+    output: mpsc::Receiver<u8>,
+}
+
+impl Shell {
+    /// Starts a shell, and `scrimp top` in it. Returns when the first row is on the screen.
+    fn with_top(site: &Site) -> Self {
+        require::program("bash");
+        let mut command = require::command("script");
+        command.args(["--quiet", "--command", "bash --norc +o history -i", "/dev/null"]).env("LC_ALL", "C");
+        let mut script = Running(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+        let (bytes, (sender, output)) = (BufReader::new(script.0.stdout.take().unwrap()).bytes(), mpsc::channel());
+        thread::spawn(move || bytes.map_while(Result::ok).try_for_each(|byte| sender.send(byte)));
+        let mut shell = Self { script, output };
+        shell.send(&format!("{} top --admin unix:{}\n", support::program(), site.lb.socket.display()));
+        shell.wait_for("> web  web-1");
+        shell
+    }
+
+    /// Sends all keys in one write.
+    fn send(&mut self, keys: &str) {
+        self.script.0.stdin.as_mut().unwrap().write_all(keys.as_bytes()).unwrap();
+    }
+
+    /// Reads the output up to `text`.
+    #[track_caller]
+    fn wait_for(&self, text: &str) {
+        let (mut seen, deadline) = (Vec::new(), Instant::now() + PATIENCE);
+        while !seen.ends_with(text.as_bytes()) {
+            match self.output.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+                Ok(byte) => seen.push(byte),
+                Err(_) => panic!("{text:?} is not in {:?}", String::from_utf8_lossy(&seen)),
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs bash and script"]
+fn top_reads_all_keys_of_one_packet() {
+    let site = Site::new(&["web-1", "web-2", "web-3"]);
+    let mut shell = Shell::with_top(&site);
+    shell.send("\x1b[B\x1b[B");
+    shell.wait_for(">      web-3");
+    shell.send("/ms110");
+    shell.wait_for("\n/ms110");
+}
+
+#[test]
+#[ignore = "needs bash and script"]
+fn suspended_top_restores_the_terminal() {
+    let site = Site::new(&["web-1"]);
+    let mut shell = Shell::with_top(&site);
+    // Ctrl-Z shows the cursor and leaves the alternate screen.
+    shell.send("\x1a");
+    shell.wait_for("\x1b[?25h\x1b[?1049l");
+    shell.wait_for("Stopped");
+    shell.send("fg; echo status=$?\n");
+    shell.wait_for("\x1b[?1049h");
+    shell.wait_for("> web  web-1");
+    shell.send("q");
+    shell.wait_for("status=0");
+}
+
 #[test]
 fn events_follow_the_cluster() {
     let mut site = Site::new(&["web-1", "web-2"]);
