@@ -4,6 +4,7 @@
 //! A value can be written into a log line, a template or a file name without escapes: it never holds white space,
 //! quotes, braces, semicolons, dollar signs or control bytes.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::num::NonZeroU16;
 use std::str::FromStr;
@@ -16,14 +17,28 @@ use serde::{Deserialize, Serialize};
 pub struct NameError {
     what: &'static str,
     given: String,
-    expected: &'static str,
+    expected: Cow<'static, str>,
 }
 
 impl NameError {
     fn new(what: &'static str, given: &str, expected: &'static str) -> Self {
         // Limits the length of error messages.
         let given = given.chars().take(80).collect();
-        Self { what, given, expected }
+        Self { what, given, expected: expected.into() }
+    }
+
+    /// Suggests the ASCII form of an internationalized domain name (IDNA, UTS 46), if that form is a valid `T`.
+    fn suggest_ascii_form<T: FromStr>(self, given: &str) -> Self {
+        // A name has at most 253 characters of 4 bytes. The limit bounds the work, which grows quadratically.
+        if given.is_ascii() || given.len() > 4 * 253 {
+            return self;
+        }
+        match idna::domain_to_ascii(given) {
+            Ok(ascii) if ascii.parse::<T>().is_ok() => {
+                Self { expected: format!("write it in its ASCII form (Punycode), {ascii}").into(), ..self }
+            }
+            _ => self,
+        }
     }
 }
 
@@ -182,7 +197,7 @@ impl FromStr for Hostname {
                 "host name",
                 text,
                 "use labels of letters, digits, - and _, joined by dots, at most 253 bytes (international names as xn--…)",
-            ))
+            ).suggest_ascii_form::<Self>(text))
         }
     }
 }
@@ -248,6 +263,7 @@ impl FromStr for DomainPattern {
                 text,
                 "use a host name like www.example.com, or one wildcard in front: *.example.com",
             )
+            .suggest_ascii_form::<Self>(text)
         })
     }
 }
@@ -341,6 +357,17 @@ mod tests {
             assert!(bad.parse::<Hostname>().is_err(), "{bad:?}");
         }
         assert!(format!("{}a", "a.".repeat(126)).parse::<Hostname>().is_ok());
+    }
+
+    #[test]
+    fn international_name_gets_its_ascii_form_as_hint() {
+        let error = |text: &str| text.parse::<DomainPattern>().unwrap_err().to_string();
+        assert!(error("münchen.example").ends_with("(Punycode), xn--mnchen-3ya.example"));
+        assert!(error("*.MÜNCHEN.example").ends_with("(Punycode), *.xn--mnchen-3ya.example"));
+        assert!("münchen.example".parse::<Hostname>().unwrap_err().to_string().ends_with(" xn--mnchen-3ya.example"));
+        for invalid in ["mün chen.example", "ü..example", &"ü".repeat(100), &"ü".repeat(10_000)] {
+            assert!(!error(invalid).contains("Punycode"), "{invalid:.20}");
+        }
     }
 
     #[test]
