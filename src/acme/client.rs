@@ -8,9 +8,9 @@ use bytes::Bytes;
 use http::header::{DATE, HeaderMap, RETRY_AFTER};
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
+use httpdate::parse_http_date;
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 use scrimp_sys::http_client::{self, Route};
-use scrimp_sys::time::parse_http_date;
 use scrimp_sys::tls_client::Trust;
 
 use super::clock::{Heard, LastHeard};
@@ -60,7 +60,7 @@ impl Client {
 /// Returns the date of a response, or this machine's date if it has none.
 fn heard(headers: &HeaderMap) -> Heard {
     let (instant, clock) = (Instant::now(), SystemTime::now());
-    let date = headers.get(DATE).and_then(|date| parse_http_date(date.to_str().ok()?));
+    let date = headers.get(DATE).and_then(|date| parse_http_date(date.to_str().ok()?).ok());
     Heard { date: date.unwrap_or(clock), instant, clock }
 }
 
@@ -130,7 +130,7 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     let wait = match text.parse() {
         Ok(seconds) => Duration::from_secs(seconds),
-        Err(_) => parse_http_date(text)?.duration_since(heard(headers).date).unwrap_or_default(),
+        Err(_) => parse_http_date(text).ok()?.duration_since(heard(headers).date).unwrap_or_default(),
     };
     Some(wait.min(RETRY_AFTER_MAX))
 }

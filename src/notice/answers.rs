@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use scrimp_sys::time::parse_http_date;
+use httpdate::parse_http_date;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -127,7 +127,7 @@ pub(super) fn scheduled_events(body: &str, machine: &str) -> Result<Vec<Notice>,
             "Terminate" => (Event::Stop, "Azure deletes this machine", "its scale set removes it"),
             _ => return None,
         };
-        notice(kind, text, parse_http_date(&event.not_before), reason)
+        notice(kind, text, parse_http_date(&event.not_before).ok(), reason)
     };
     Ok(own.filter_map(read).collect())
 }
