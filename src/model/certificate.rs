@@ -9,9 +9,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 pub use managed::{CertificateName, Managed, ManagedCertificate, ManagedSummary};
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls_pki_types::{CertificateDer, ServerName};
 pub use self_signed::SelfSigned;
-use webpki::{EndEntityCert, KeyUsage};
+use webpki::EndEntityCert;
+use x509_parser::extensions::ParsedExtension;
+use x509_parser::parse_x509_certificate;
+use x509_parser::time::ASN1Time;
 
 use crate::name::Hostname;
 
@@ -71,21 +74,19 @@ pub fn is_for_address(certificate: &CertificateDer<'_>, address: IpAddr) -> bool
 /// Whether a certificate has this public key, which is given as in its `subjectPublicKey`.
 #[must_use]
 pub fn has_public_key(certificate: &CertificateDer<'_>, key: &[u8]) -> bool {
-    EndEntityCert::try_from(certificate)
-        .is_ok_and(|certificate| !key.is_empty() && certificate.subject_public_key_info().ends_with(key))
+    parse_x509_certificate(certificate).is_ok_and(|(_, parsed)| *parsed.public_key().subject_public_key.data == *key)
 }
 
-/// Returns the identifier of the issuer's key and the serial number, which together identify a certificate. Returns `None`
-/// if the certificate has no such identifier.
+/// Returns the authority key identifier (RFC 5280, 4.2.1.1) and the bytes of the serial number. Together they identify
+/// a certificate in ACME renewal information (ARI, RFC 9773, 4.1). Returns `None` if it has no such identifier.
 #[must_use]
 pub fn issuer_key_and_serial(certificate: &CertificateDer<'_>) -> Option<(Vec<u8>, Vec<u8>)> {
-    /// The object identifier of the extension `authorityKeyIdentifier` in DER (RFC 5280, 4.2.1.1).
-    const EXTENSION: [u8; 5] = [6, 3, 0x55, 0x1d, 0x23];
-    let serial = EndEntityCert::try_from(certificate).ok()?.serial().to_vec();
-    let start = certificate.windows(EXTENSION.len()).position(|bytes| bytes == EXTENSION)? + EXTENSION.len();
-    // An octet string with a sequence, whose first element is the identifier. All are shorter than 128 bytes.
-    let [4, _, 0x30, _, 0x80, length, rest @ ..] = &certificate[start..] else { return None };
-    Some((rest.get(..usize::from(*length))?.to_vec(), serial))
+    let (_, parsed) = parse_x509_certificate(certificate).ok()?;
+    let key = parsed.iter_extensions().find_map(|extension| match extension.parsed_extension() {
+        ParsedExtension::AuthorityKeyIdentifier(authority) => authority.key_identifier.as_ref(),
+        _ => None,
+    })?;
+    Some((key.0.to_vec(), parsed.raw_serial().to_vec()))
 }
 
 /// Returns the position of the first host certificate in a file of authorities that was signed neither by one of them
@@ -106,23 +107,16 @@ pub fn covers(name: &str, host: &str) -> bool {
     name == host || name.strip_prefix("*.").is_some_and(|below| Some(below) == parent)
 }
 
-/// Returns the first and the last moment at which a certificate is valid, or `None` if it has no such dates.
+/// Returns the first and the last moment at which a certificate is valid, limited to the years 1970 to 9999. Returns
+/// `None` if the certificate is malformed or ends before it begins.
 #[must_use]
 pub fn validity(certificate: &CertificateDer<'_>) -> Option<(SystemTime, SystemTime)> {
-    let certificate = EndEntityCert::try_from(certificate).ok()?;
-    // webpki checks the time first, and its errors hold the dates. So verify the certificate once too early and once
-    // too late.
-    let verify = |at| {
-        let time = UnixTime::since_unix_epoch(at);
-        certificate.verify_for_usage(&[], &[], &[], time, KeyUsage::server_auth(), None, None).err()
-    };
-    let system = |time: UnixTime| UNIX_EPOCH + Duration::from_secs(time.as_secs());
-    match (verify(Duration::ZERO)?, verify(Duration::from_secs(u64::MAX))?) {
-        (webpki::Error::CertNotValidYet { not_before, .. }, webpki::Error::CertExpired { not_after, .. }) => {
-            Some((system(not_before), system(not_after)))
-        }
-        _ => None,
-    }
+    /// The end of the year 9999 in seconds since 1970. humantime cannot format a later time.
+    const LAST: i64 = 253_402_300_799;
+    let (_, parsed) = parse_x509_certificate(certificate).ok()?;
+    let system = |time: ASN1Time| UNIX_EPOCH + Duration::from_secs(time.timestamp().clamp(0, LAST).unsigned_abs());
+    let (from, until) = (system(parsed.validity().not_before), system(parsed.validity().not_after));
+    (from <= until).then_some((from, until))
 }
 
 /// The remedy for a certificate that has expired or will soon.
@@ -190,5 +184,33 @@ mod tests {
         assert_eq!(dns_names(&chain[0]), ["shop.example", "*.shop.example"]);
         let day = |number: u64| UNIX_EPOCH + Duration::from_secs(number * 24 * 3600);
         assert_eq!(validity(&chain[0]), Some((day(18262), day(18263))));
+    }
+
+    #[test]
+    fn validity_is_ordered_and_begins_in_1970_at_the_earliest() {
+        let of_years = |from, until| {
+            let mut wanted = rcgen::CertificateParams::default();
+            wanted.not_before = rcgen::date_time_ymd(from, 1, 1);
+            wanted.not_after = rcgen::date_time_ymd(until, 1, 1);
+            validity(wanted.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der())
+        };
+        assert_eq!(of_years(1960, 1971), Some((UNIX_EPOCH, UNIX_EPOCH + Duration::from_secs(365 * 24 * 3600))));
+        assert_eq!(of_years(2021, 2020), None);
+    }
+
+    #[test]
+    fn key_identifier_serial_and_public_key_are_read() {
+        // The serial number needs a leading zero in DER, and contains the bytes of the extension's object identifier.
+        let serial = [0, 0x87, 6, 3, 0x55, 0x1d, 0x23];
+        let key = rcgen::KeyPair::generate().unwrap();
+        let mut wanted = rcgen::CertificateParams::default();
+        wanted.serial_number = Some(rcgen::SerialNumber::from_slice(&serial[1..]));
+        wanted.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(vec![7; 20]);
+        assert_eq!(issuer_key_and_serial(wanted.self_signed(&key).unwrap().der()), None);
+        wanted.use_authority_key_identifier_extension = true;
+        let certificate = wanted.self_signed(&key).unwrap();
+        assert_eq!(issuer_key_and_serial(certificate.der()), Some((vec![7; 20], serial.to_vec())));
+        assert!(has_public_key(certificate.der(), key.public_key_raw()));
+        assert!(!has_public_key(certificate.der(), &key.public_key_raw()[1..]));
     }
 }
