@@ -35,9 +35,10 @@ const CHECKSUM_BYTES: usize = 4;
 const ID_BYTES: usize = 16;
 /// Maximum number of invitations that are open at a time.
 const OPEN_MAX: usize = 64;
-/// Maximum number of seeds in a [`Welcome`], and of bytes in each.
+/// Maximum number of seeds in a [`Welcome`], and of bytes in each. The largest welcome must fit into one Noise
+/// message of 65,535 bytes.
 const SEEDS_MAX: usize = 64;
-const SEED_BYTES_MAX: usize = 1024;
+const SEED_BYTES_MAX: usize = 1000;
 
 /// An invitation to a cluster. Its text is a secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,7 +83,7 @@ impl Invitation {
     /// Creates the request to the balancer.
     pub(super) fn request(&self) -> (noise::Initiator, Vec<u8>) {
         let Keys { prologue, secret } = self.keys();
-        let (initiator, message) = noise::Initiator::new(&secret, &prologue, noise::ephemeral_key());
+        let (initiator, message) = noise::Handshake::new(&secret, &prologue).request();
         (initiator, [&prologue[..], &message].concat())
     }
 }
@@ -209,7 +210,7 @@ impl Invitations {
         let at = self.0.iter().position(|open| open.keys.prologue == *prologue)?;
         let Open { keys, seeds, .. } = &self.0[at];
         let payload = || welcome(seeds.clone()).encode();
-        let response = noise::respond(&keys.secret, prologue, message, &noise::ephemeral_key(), payload)?;
+        let response = noise::Handshake::new(&keys.secret, prologue).respond(message, payload)?;
         self.0.swap_remove(at);
         Some(response)
     }
@@ -294,5 +295,26 @@ mod tests {
         }
         assert!(open.add(&invitation(1), Vec::new(), now, now + HOUR).is_err());
         assert!(open.add(&invitation(1), Vec::new(), now + HOUR, now + 2 * HOUR).is_ok());
+    }
+
+    #[test]
+    fn largest_welcome_fits_into_a_response() {
+        let (now, mut open) = (Instant::now(), Invitations::default());
+        open.add(&invitation(1), vec!["s".repeat(SEED_BYTES_MAX); SEEDS_MAX + 1], now, now + HOUR).unwrap();
+        let largest = |seeds| Welcome { keys: vec![ClusterKey([7; 32]); KEYS_MAX], time: u64::MAX, ..welcome(seeds) };
+        let (initiator, request) = invitation(1).request();
+        let payload = initiator.open(&open.answer(&request, now, largest).unwrap()).unwrap();
+        assert_eq!(Welcome::decode(&payload).unwrap().seeds.len(), SEEDS_MAX);
+    }
+
+    #[test]
+    fn changed_response_is_refused() {
+        let now = Instant::now();
+        for length in [0, 31, 47, 48, 49, 70_000] {
+            let (initiator, request) = invitation(1).request();
+            let mut response = open(now).answer(&request, now, welcome).unwrap();
+            response.resize(length, 0);
+            assert_eq!(initiator.open(&response), None, "{length} bytes");
+        }
     }
 }
