@@ -100,7 +100,7 @@ fn server(server: &Json, clear: Port, tls: Option<&Json>, plan: &mut Plan) {
         }
     }
     if let Some(options) = server.get("automatic_https") {
-        plan.notes.list_others(options, &["disable", "disable_redirects", "skip"]);
+        options.note_unknown_keys(&["disable", "disable_redirects", "skip"], &mut plan.notes);
     }
     tls::policies(server, plan);
     let mut ports = Vec::new();
@@ -220,7 +220,7 @@ impl<'j> Context<'j> {
     fn routes(&mut self, routes: &'j [Json], outer: &PathPrefix, site: &mut Site, plan: &mut Plan) -> bool {
         for route in routes {
             let Some(matched) = self.matched(route, outer) else { continue };
-            plan.notes.list_others(route, &["match", "handle", "group", "terminal"]);
+            route.note_unknown_keys(&["match", "handle", "group", "terminal"], &mut plan.notes);
             let is_whole = matched.paths.contains(outer) && !matched.is_partial;
             // Handlers of a route with conditions change nothing for the later routes.
             let is_partial = self.is_partial || matched.is_partial;
@@ -285,7 +285,7 @@ impl<'j> Context<'j> {
     fn handler(&mut self, handler: &'j Json, matched: &Matched, site: &mut Site, plan: &mut Plan) -> bool {
         match handler.text_of("handler").unwrap_or_default() {
             "subroute" => {
-                plan.notes.list_others(handler, &["handler", "routes"]);
+                handler.note_unknown_keys(&["handler", "routes"], &mut plan.notes);
                 let inner = handler.get("routes").map(Json::elements).unwrap_or_default();
                 let mut is_done = true;
                 for path in &matched.paths {
@@ -298,7 +298,8 @@ impl<'j> Context<'j> {
                 return true;
             }
             "encode" => {
-                plan.notes.list_others(handler, &["handler", "encodings", "prefer", "minimum_length", "match"]);
+                handler
+                    .note_unknown_keys(&["handler", "encodings", "prefer", "minimum_length", "match"], &mut plan.notes);
                 self.compress = true;
             }
             "vars" | "tracing" | "map" => plan.notes.skip(handler.text_of("handler").unwrap_or_default(), BY_ITSELF),

@@ -1,12 +1,12 @@
-//! A JSON parser that keeps the line and the path of each value, for messages.
+//! JSON values with the line and the path of each, for messages.
 
 use std::sync::Arc;
 
-use super::MigrateError;
-use super::notes::Place;
+use jsonc_parser::common::Ranged as _;
+use jsonc_parser::{CollectOptions, ParseOptions, ast, parse_to_ast};
 
-/// Maximum depth of nested values.
-const DEPTH_MAX: usize = 100;
+use super::MigrateError;
+use super::notes::{Notes, Place, UNKNOWN};
 
 /// A JSON value.
 #[derive(Debug, Clone, PartialEq)]
@@ -27,12 +27,26 @@ pub(super) enum Value {
 }
 
 impl Json {
-    /// Parses a whole text.
+    /// Parses a whole text, which must be strict JSON (RFC 8259) with fewer than 128 levels.
     pub(super) fn parse(file: &Arc<str>, text: &str) -> Result<Self, MigrateError> {
-        let mut parser = Parser { file, rest: text, line: 1, depth: 0 };
-        let value = parser.value(String::new())?;
-        parser.space();
-        if parser.rest.is_empty() { Ok(value) } else { Err(parser.error("there is more text after the end")) }
+        let refuse = |line, reason: &dyn std::fmt::Display| MigrateError::Syntax {
+            place: Place { file: Arc::clone(file), line },
+            message: format!("this is not JSON: {reason}"),
+        };
+        // serde_json decides what is valid and limits the depth. jsonc-parser knows the positions, but is more lenient.
+        serde_json::from_str::<serde_json::Value>(text).map_err(|error| refuse(error.line(), &error))?;
+        let parsed = parse_to_ast(text, &CollectOptions::default(), &ParseOptions::default())
+            .map_err(|error| refuse(error.line_display(), error.kind()))?;
+        let root = parsed.value.ok_or_else(|| refuse(1, &"the file is empty"))?;
+        let line_ends = text.match_indices('\n').map(|(offset, _)| offset).collect();
+        Ok(Source { file, line_ends }.convert(root, String::new()))
+    }
+
+    /// Notes the keys of a table that are not in `known`.
+    pub(super) fn note_unknown_keys(&self, known: &[&str], notes: &mut Notes) {
+        for (_, value) in self.entries().iter().filter(|(key, _)| !known.contains(&key.as_str())) {
+            notes.list(&value.place, &value.setting(), UNKNOWN);
+        }
     }
 
     /// Returns path and value as one text, for messages.
@@ -82,107 +96,37 @@ impl Json {
     }
 }
 
-struct Parser<'t> {
-    file: &'t Arc<str>,
-    rest: &'t str,
-    line: usize,
-    depth: usize,
+/// The file that a syntax tree comes from.
+struct Source<'f> {
+    file: &'f Arc<str>,
+    /// The byte offsets of all line ends, in ascending order.
+    line_ends: Vec<usize>,
 }
 
-impl Parser<'_> {
-    fn place(&self) -> Place {
-        Place { file: Arc::clone(self.file), line: self.line }
-    }
-
-    fn error(&self, what: &str) -> MigrateError {
-        MigrateError::Syntax { place: self.place(), message: format!("this is not JSON: {what}") }
-    }
-
-    fn space(&mut self) {
-        let rest = self.rest.trim_start();
-        self.line += self.rest[..self.rest.len() - rest.len()].matches('\n').count();
-        self.rest = rest;
-    }
-
-    /// Skips white space and then `mark`. Returns whether it was there.
-    fn take(&mut self, mark: char) -> bool {
-        self.space();
-        let rest = self.rest.strip_prefix(mark);
-        self.rest = rest.unwrap_or(self.rest);
-        rest.is_some()
-    }
-
-    fn value(&mut self, path: String) -> Result<Json, MigrateError> {
-        self.space();
-        let place = self.place();
-        if self.depth == DEPTH_MAX {
-            return Err(self.error("it has too many levels"));
-        }
-        self.depth += 1;
-        let value = match self.rest.as_bytes().first() {
-            Some(b'{') => self.table(&path)?,
-            Some(b'[') => self.list(&path)?,
-            Some(b'"') => Value::Text(self.string()?),
-            _ => self.word()?,
+impl Source<'_> {
+    /// Adds the line and the path to a value and to all values in it.
+    fn convert(&self, node: ast::Value<'_>, path: String) -> Json {
+        let line = 1 + self.line_ends.partition_point(|end| *end < node.start());
+        let value = match node {
+            ast::Value::NullKeyword(_) => Value::Word("null".to_owned()),
+            ast::Value::BooleanLit(boolean) => Value::Word(boolean.value.to_string()),
+            ast::Value::NumberLit(number) => Value::Word(number.value.to_owned()),
+            ast::Value::StringLit(text) => Value::Text(text.value.into_owned()),
+            ast::Value::Array(array) => {
+                let element = |(index, element)| self.convert(element, format!("{path}[{index}]"));
+                Value::List(array.elements.into_iter().enumerate().map(element).collect())
+            }
+            ast::Value::Object(object) => {
+                let dot = if path.is_empty() { "" } else { "." };
+                let entry = |property: ast::ObjectProp<'_>| {
+                    let key = property.name.into_string();
+                    let value = self.convert(property.value, format!("{path}{dot}{key}"));
+                    (key, value)
+                };
+                Value::Table(object.properties.into_iter().map(entry).collect())
+            }
         };
-        self.depth -= 1;
-        Ok(Json { place, path, value })
-    }
-
-    fn table(&mut self, path: &str) -> Result<Value, MigrateError> {
-        let mut entries = Vec::new();
-        self.take('{');
-        while !self.take('}') {
-            if !entries.is_empty() && !self.take(',') {
-                return Err(self.error("a comma or } is missing"));
-            }
-            self.space();
-            let key = self.string()?;
-            if !self.take(':') {
-                return Err(self.error("a colon is missing"));
-            }
-            let dot = if path.is_empty() { "" } else { "." };
-            let value = self.value(format!("{path}{dot}{key}"))?;
-            entries.push((key, value));
-        }
-        Ok(Value::Table(entries))
-    }
-
-    fn list(&mut self, path: &str) -> Result<Value, MigrateError> {
-        let mut elements = Vec::new();
-        self.take('[');
-        while !self.take(']') {
-            if !elements.is_empty() && !self.take(',') {
-                return Err(self.error("a comma or ] is missing"));
-            }
-            elements.push(self.value(format!("{path}[{}]", elements.len()))?);
-        }
-        Ok(Value::List(elements))
-    }
-
-    fn string(&mut self) -> Result<String, MigrateError> {
-        let bytes = self.rest.as_bytes();
-        if bytes.first() != Some(&b'"') {
-            return Err(self.error("a text in quotes is missing"));
-        }
-        let mut end = 1;
-        while bytes.get(end).is_some_and(|byte| *byte != b'"') {
-            end += if bytes[end] == b'\\' { 2 } else { 1 };
-        }
-        let quoted = self.rest.get(..=end).ok_or_else(|| self.error("a text has no end"))?;
-        let text = serde_json::from_str(quoted).map_err(|_| self.error("a text has a wrong character"))?;
-        self.rest = &self.rest[end + 1..];
-        Ok(text)
-    }
-
-    fn word(&mut self) -> Result<Value, MigrateError> {
-        let end = self.rest.find(|char: char| !char.is_ascii_alphanumeric() && !"+-.".contains(char));
-        let (word, rest) = self.rest.split_at(end.unwrap_or(self.rest.len()));
-        if !matches!(word, "null" | "true" | "false") && serde_json::from_str::<f64>(word).is_err() {
-            return Err(self.error("a value is missing or wrong"));
-        }
-        self.rest = rest;
-        Ok(Value::Word(word.to_owned()))
+        Json { place: Place { file: Arc::clone(self.file), line }, path, value }
     }
 }
 
@@ -218,5 +162,18 @@ mod tests {
         ] {
             assert!(parse(text).is_err_and(|error| error.starts_with(&format!("f:{line}: "))), "{text:.20}");
         }
+    }
+
+    #[test]
+    fn extensions_of_json_are_refused() {
+        for text in ["[1] // a", "/* a */ 1", "[1,]", "{a: 1}", "['a']", "0x1", "+1", ".5", "01", "NaN", "\"a\nb\""] {
+            assert!(parse(text).is_err_and(|error| error.contains("this is not JSON")), "{text}");
+        }
+    }
+
+    #[test]
+    fn numbers_and_escapes_keep_their_meaning() {
+        let json = parse(r#"[1.50, -2e3, true, "\ud83d\ude00\/\\\""]"#).unwrap();
+        assert_eq!(json.texts().collect::<Vec<_>>(), ["1.50", "-2e3", "true", "\u{1f600}/\\\""]);
     }
 }

@@ -4,8 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use super::json::Json;
-
 /// The message for settings that are in no table.
 pub(super) const UNKNOWN: &str = "`scrimp migrate` does not know this: see whether your site needs it";
 /// Maximum length of a text from the input in a message.
@@ -61,13 +59,6 @@ impl Notes {
             Some(finding) if finding.settings.contains(&entry) => {}
             Some(finding) => finding.settings.push(entry),
             None => self.findings.push(Finding { message, settings: vec![entry] }),
-        }
-    }
-
-    /// Notes the keys of a table that are not in `known`.
-    pub(super) fn list_others(&mut self, table: &Json, known: &[&str]) {
-        for (_, value) in table.entries().iter().filter(|(key, _)| !known.contains(&key.as_str())) {
-            self.list(&value.place, &value.setting(), UNKNOWN);
         }
     }
 

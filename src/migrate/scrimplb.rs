@@ -58,7 +58,7 @@ fn node(node: &Json, has_apps: bool, plan: &mut Plan) {
                 if let Some(folder) = folder {
                     list(plan, folder, "name the files in this folder too: scrimp migrate FILE FOLDER/*");
                 }
-                plan.notes.list_others(value, &["applications", "application-config-dir"]);
+                value.note_unknown_keys(&["applications", "application-config-dir"], &mut plan.notes);
             }
             "load-balancer-config" | "backend-config" => plan.notes.skip(key, "it belongs to the other role"),
             _ => list(plan, value, UNKNOWN),
@@ -112,7 +112,7 @@ fn seeds(node: &Json, plan: &mut Plan) {
         None => list(plan, provider, "set cluster.seeds, see seed-stores.md"),
     }
     if let Some(config) = node.get("provider-config") {
-        plan.notes.list_others(config, &["bucket", "region", "key", "ip", "port"]);
+        config.note_unknown_keys(&["bucket", "region", "key", "ip", "port"], &mut plan.notes);
     }
 }
 
@@ -159,7 +159,7 @@ fn certificate(config: &Json, plan: &mut Plan) {
 }
 
 fn application(app: &Json, plan: &mut Plan) {
-    plan.notes.list_others(app, &["name", "listen-port", "application-port", "protocol", "domains"]);
+    app.note_unknown_keys(&["name", "listen-port", "application-port", "protocol", "domains"], &mut plan.notes);
     let port = |key: &str| app.text_of(key).and_then(|text| text.parse::<Port>().ok());
     let (Some(listen), Some(port)) = (port("listen-port"), port("application-port")) else {
         return list(plan, app, "this application is left out: it needs listen-port and application-port");

@@ -58,7 +58,7 @@ pub(super) fn upstream(handler: &Json, plan: &mut Plan) -> Option<Upstream> {
         if member.get("max_requests").is_some() {
             list(plan, member, "set `connections` in the [[app]]: it limits the open requests of each backend");
         }
-        plan.notes.list_others(member, &["dial", "max_requests"]);
+        member.note_unknown_keys(&["dial", "max_requests"], &mut plan.notes);
         let address = plan.address(&member.place, member.text_of("dial").unwrap_or_default(), HTTP);
         // With a weight of 0, Caddy does not use it.
         upstream.backends.extend(address.filter(|_| weight > 0).map(|address| Backend { address, weight }));
@@ -129,9 +129,12 @@ fn backend_tls(tls: &Json, plan: &mut Plan) {
 
 /// Sets the policy, and returns the weights of the backends.
 fn balancing(balancing: &Json, upstream: &mut Upstream, plan: &mut Plan) -> Vec<u32> {
-    plan.notes.list_others(balancing, &["selection_policy", "retries", "try_duration", "try_interval", "retry_match"]);
+    balancing.note_unknown_keys(
+        &["selection_policy", "retries", "try_duration", "try_interval", "retry_match"],
+        &mut plan.notes,
+    );
     let Some(policy) = balancing.get("selection_policy") else { return Vec::new() };
-    plan.notes.list_others(policy, &["policy", "weights", "choose"]);
+    policy.note_unknown_keys(&["policy", "weights", "choose"], &mut plan.notes);
     upstream.policy = match policy.text_of("policy").unwrap_or_default() {
         "random" => Some(PolicyName::Random),
         "least_conn" => Some(PolicyName::LeastConnections),
@@ -182,16 +185,16 @@ fn health(checks: &Json, upstream: &mut Upstream, plan: &mut Plan) {
             ),
         }
     }
-    plan.notes.list_others(checks, &["active", "passive"]);
+    checks.note_unknown_keys(&["active", "passive"], &mut plan.notes);
     if let Some(passive) = checks.get("passive") {
         let known = ["fail_duration", "max_fails", "unhealthy_latency", "unhealthy_request_count", "unhealthy_status"];
-        plan.notes.list_others(passive, &known);
+        passive.note_unknown_keys(&known, &mut plan.notes);
         plan.notes.skip("health_checks.passive", BY_ITSELF);
     }
 }
 
 fn headers(headers: &Json, plan: &mut Plan) {
-    plan.notes.list_others(headers, &["request", "response"]);
+    headers.note_unknown_keys(&["request", "response"], &mut plan.notes);
     for (key, value) in headers.entries() {
         let fields = value.get("set").map(Json::entries).unwrap_or_default();
         for (name, values) in fields {

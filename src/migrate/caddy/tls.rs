@@ -22,9 +22,9 @@ pub(super) fn files(tls: &Json, plan: &mut Plan) {
             }
             // Each site looks for its policy.
             "automation" => {
-                plan.notes.list_others(value, &["policies"]);
+                value.note_unknown_keys(&["policies"], &mut plan.notes);
                 for policy in value.get("policies").map(Json::elements).unwrap_or_default() {
-                    plan.notes.list_others(policy, &["subjects", "issuers"]);
+                    policy.note_unknown_keys(&["subjects", "issuers"], &mut plan.notes);
                 }
             }
             "session_tickets"
@@ -40,7 +40,7 @@ pub(super) fn files(tls: &Json, plan: &mut Plan) {
 }
 
 fn file(certificate: &Json, plan: &mut Plan) {
-    plan.notes.list_others(certificate, &["certificate", "key", "tags"]);
+    certificate.note_unknown_keys(&["certificate", "key", "tags"], &mut plan.notes);
     let [chain, key] = ["certificate", "key"].map(|key| certificate.text_of(key).unwrap_or_default());
     plan.add_certificate(&certificate.place, chain, key);
 }
@@ -48,10 +48,10 @@ fn file(certificate: &Json, plan: &mut Plan) {
 /// Notes unknown settings in the TLS policies of a server.
 pub(super) fn policies(server: &Json, plan: &mut Plan) {
     for policy in server.get("tls_connection_policies").map(Json::elements).unwrap_or_default() {
-        plan.notes.list_others(policy, &["match", "certificate_selection", "client_authentication", "alpn"]);
+        policy.note_unknown_keys(&["match", "certificate_selection", "client_authentication", "alpn"], &mut plan.notes);
         let parts = [("match", "sni"), ("certificate_selection", "any_tag")];
         for (part, known) in parts.into_iter().filter_map(|(part, known)| Some((policy.get(part)?, known))) {
-            plan.notes.list_others(part, &[known]);
+            part.note_unknown_keys(&[known], &mut plan.notes);
         }
     }
 }
