@@ -8,12 +8,16 @@ mod overview;
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
+use std::ops::Range;
 use std::time::SystemTime;
 
+use comfy_table::CellAlignment;
+use comfy_table::presets::NOTHING;
 pub use overview::{Choice, event, explain, period, top};
 use scrimp_admin::view::{AppView, AppsView, BackendView, KeyView, MemberView, MembersView, StatusView};
 use scrimp_report::{CertificateReport, ListReport, ListenReport, StoreReport};
 use scrimp_sys::time::Time;
+use textwrap::{WordSeparator, WordSplitter, WrapAlgorithm};
 
 /// The width for output that does not go to a terminal: nothing is shortened or wrapped.
 pub const FULL: usize = usize::MAX;
@@ -321,18 +325,17 @@ fn shorten(words: &[String], room: usize, none: &str) -> String {
 
 /// Writes `first` and a sentence, and wraps it at spaces. Further lines are indented by the length of `first`.
 fn wrap(first: &str, sentence: &str, width: usize) -> String {
-    let (mut text, mut column) = (first.to_owned(), first.len());
-    for word in sentence.split_whitespace() {
-        let length = word.chars().count();
-        if column > first.len() && column + length > width {
-            text.truncate(text.trim_end().len());
-            let _ = write!(text, "\n{:1$}", "", first.len());
-            column = first.len();
-        }
-        let _ = write!(text, "{word} ");
-        column += length + 1;
-    }
-    text.trim_end().to_owned() + "\n"
+    let indent = " ".repeat(first.len());
+    // Names, paths and URLs stay in one piece, so that the user can copy them.
+    let options = textwrap::Options::new(width)
+        .initial_indent(first)
+        .subsequent_indent(&indent)
+        .word_separator(WordSeparator::AsciiSpace)
+        .word_splitter(WordSplitter::NoHyphenation)
+        .break_words(false)
+        .wrap_algorithm(WrapAlgorithm::FirstFit);
+    let sentence = clean(&sentence.split_whitespace().collect::<Vec<_>>().join(" "));
+    textwrap::fill(&sentence, options).trim_end().to_owned() + "\n"
 }
 
 /// Returns how long ago a time was, such as `2 h 5 min ago`.
@@ -388,13 +391,26 @@ impl Table {
 
     fn row<const N: usize>(&mut self, cells: [&str; N]) {
         // A line end in a cell would look like another row.
-        self.rows.push(cells.into_iter().map(|cell| cell.replace('\n', " ")).collect());
+        self.rows.push(cells.into_iter().map(|cell| clean(cell).replace('\n', " ")).collect());
     }
 
+    /// Lays out some of the columns, without borders. The columns with the indices `right` are aligned to the right.
+    fn layout(&self, columns: Range<usize>, right: &[usize]) -> comfy_table::Table {
+        let mut table = comfy_table::Table::new();
+        table.load_style(NOTHING).add_rows(self.rows.iter().map(|row| &row[columns.clone()]));
+        for (column, index) in table.column_iter_mut().zip(columns) {
+            column.set_padding((0, 2));
+            if right.contains(&index) {
+                column.set_cell_alignment(CellAlignment::Right);
+            }
+        }
+        table
+    }
+
+    /// Returns the width of each column on a terminal, without the gap.
     fn widths(&self) -> Vec<usize> {
         let columns = self.rows.first().map_or(0, Vec::len);
-        let width = |at: usize| self.rows.iter().filter_map(|row| row.get(at)).map(|cell| cell.chars().count()).max();
-        (0..columns).map(|at| width(at).unwrap_or(0)).collect()
+        self.layout(0..columns, &[]).column_max_content_widths().into_iter().map(usize::from).collect()
     }
 
     fn width(&self) -> usize {
@@ -423,27 +439,29 @@ impl Table {
     /// Formats the table. The columns with the indices `right` are aligned to the right, for numbers. Columns that do
     /// not fit into `width` continue in the next line.
     fn to_text(&self, right: &[usize], width: usize) -> String {
-        let widths = self.widths();
-        let mut text = String::new();
-        for row in &self.rows {
-            let mut line = self.indent.to_owned();
-            let mut column = line.len();
-            for (at, (cell, cell_width)) in row.iter().zip(&widths).enumerate() {
-                if at > 0 && column + cell_width > width {
-                    text.push_str(line.trim_end());
-                    line = format!("\n{}    ", self.indent);
-                    column = line.len() - 1;
+        const CONTINUATION: &str = "    ";
+        // Each group of columns gets one line per row.
+        let mut groups: Vec<Range<usize>> = Vec::new();
+        let mut used = self.indent.len();
+        for (index, column_width) in self.widths().into_iter().enumerate() {
+            match groups.last_mut() {
+                Some(group) if used + column_width <= width => group.end += 1,
+                Some(_) => {
+                    groups.push(index..index + 1);
+                    used = self.indent.len() + CONTINUATION.len();
                 }
-                let _ = match right.contains(&at) {
-                    true => write!(line, "{cell:>cell_width$}  "),
-                    false => write!(line, "{cell:<cell_width$}  "),
-                };
-                column += cell_width + 2;
+                None => groups.push(0..1),
             }
-            text.push_str(line.trim_end());
-            text.push('\n');
+            used += column_width + 2;
         }
-        text
+        let mut rows = vec![String::new(); self.rows.len()];
+        for columns in groups {
+            let continuation = if columns.start == 0 { "" } else { CONTINUATION };
+            for (row, line) in rows.iter_mut().zip(self.layout(columns, right).lines()) {
+                let _ = writeln!(row, "{}", format!("{}{continuation}{line}", self.indent).trim_end());
+            }
+        }
+        rows.concat()
     }
 }
 
@@ -647,5 +665,22 @@ mod tests {
         assert_eq!(shorten(&words, 17, "-"), "w0, w1 +3 more");
         assert_eq!(shorten(&words, 1, "-"), "w0 +4 more");
         assert_eq!(shorten(&[], 1, "-"), "-");
+    }
+
+    #[test]
+    fn wide_characters_take_two_columns() {
+        let mut table = Table::default();
+        table.row(["東京", "a"]);
+        table.row(["abcd", "b"]);
+        assert_eq!(table.to_text(&[], FULL), "東京  a\nabcd  b\n");
+        assert_eq!(wrap("- ", "東京 東京", 8), "- 東京\n  東京\n");
+    }
+
+    #[test]
+    fn wrapping_never_splits_a_word() {
+        assert_eq!(
+            wrap("- ", "/etc/scrimp/cluster-key\n is  missing", 12),
+            "- /etc/scrimp/cluster-key\n  is missing\n"
+        );
     }
 }
