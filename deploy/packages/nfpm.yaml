@@ -1,5 +1,5 @@
 # The content of the deb, rpm and apk packages. `deploy/packages/build` calls nfpm with it, once for each format and
-# architecture, in a folder that has the program and its completions. The variables come from there.
+# architecture, in a folder that has the program, its completions and man pages. The variables come from there.
 name: scrimp
 arch: ${ARCH}
 version: ${VERSION}
@@ -18,6 +18,7 @@ contents:
   - { src: scrimp.bash, dst: /usr/share/bash-completion/completions/scrimp, file_info: { mode: 0644 } }
   - { src: scrimp.fish, dst: /usr/share/fish/vendor_completions.d/scrimp.fish, file_info: { mode: 0644 } }
   - { src: scrimp.zsh, dst: /usr/share/zsh/site-functions/_scrimp, file_info: { mode: 0644 } }
+  - { src: "man/*.1.gz", dst: /usr/share/man/man1/, file_info: { mode: 0644 } }
 
   # There is no file in /etc/scrimp: nothing to merge at an upgrade, and nothing of yours is lost at a removal.
   - { src: deploy/changelog.md, dst: /usr/share/doc/scrimp/changelog.md, file_info: { mode: 0644 } }

@@ -18,6 +18,7 @@ mod ui;
 
 use std::io::Write as _;
 use std::net::SocketAddr;
+use std::path::Path;
 
 use anyhow::Context as _;
 use clap::CommandFactory as _;
@@ -81,6 +82,7 @@ pub async fn run(command: Command) -> Result<(), End> {
         Command::Join(args) => join::join(&args).await,
         Command::Addresses => addresses().await,
         Command::Completions { shell } => completions(shell),
+        Command::ManPages { directory } => man_pages(&directory),
         Command::Demo(_) | Command::DemoApp(_) | Command::Lb(_) | Command::Backend(_) => {
             Err(anyhow::anyhow!("this command does not belong here").into())
         }
@@ -150,4 +152,10 @@ fn completions(shell: clap_complete::Shell) -> Result<(), End> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "scrimp", &mut script);
     print(&String::from_utf8_lossy(&script))
+}
+
+/// Writes `scrimp.1`, and `scrimp-COMMAND.1` for each command that is not hidden.
+fn man_pages(directory: &Path) -> Result<(), End> {
+    let written = std::fs::create_dir_all(directory).and_then(|()| clap_mangen::generate_to(Cli::command(), directory));
+    Ok(written.with_context(|| format!("cannot write the man pages to {}", directory.display()))?)
 }

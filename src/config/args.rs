@@ -216,6 +216,13 @@ SPEC is described in `scrimp backend --help`. Allow UDP and TCP port 7377 betwee
         /// The shell
         shell: clap_complete::Shell,
     },
+    /// Write a man page for each command
+    #[command(hide = true)]
+    ManPages {
+        /// The directory for the pages; it is created if it is missing
+        #[arg(value_hint = ValueHint::DirPath)]
+        directory: PathBuf,
+    },
     /// Serve a small page, as the application of `scrimp demo`
     #[command(hide = true)]
     DemoApp(DemoApp),

@@ -628,6 +628,19 @@ fn exit_statuses_are_0_1_2_and_78() {
 }
 
 #[test]
+fn man_pages_describe_the_visible_commands() {
+    let root = tempfile::tempdir().unwrap();
+    let directory = root.path().join("man1");
+    assert_eq!(run_scrimp(&format!("man-pages {}", directory.display())), (0, String::new()));
+    let page = |name: &str| fs::read_to_string(directory.join(name));
+    assert!(page("scrimp.1").unwrap().contains(r"scrimp\-healthcheck(1)"));
+    assert!(page("scrimp-lb.1").unwrap().contains(r"\-\-seed"));
+    assert!(page("scrimp-demo-app.1").is_err() && page("scrimp-man-pages.1").is_err());
+    let (status, text) = run_scrimp("man-pages /dev/null/man1");
+    assert!(status == 1 && text.contains("cannot write the man pages to /dev/null/man1"), "{text}");
+}
+
+#[test]
 fn completions_name_commands_and_flags() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let (status, script) = run_scrimp(&format!("completions {shell}"));
