@@ -80,7 +80,7 @@ pub(super) struct Driver {
 }
 
 /// An event of the main loop.
-pub(super) enum Event {
+enum Event {
     Readable,
     Command(Command),
     Pulled {
@@ -126,6 +126,7 @@ impl Driver {
         let sealer = Arc::new(Sealer::new(&keyring));
         let (keys, keys_rx) = watch::channel(Keys { keyring, sealer });
         let (results_tx, results) = mpsc::channel(RESULTS_MAX);
+        let (asked_over_tcp_tx, asked_over_tcp) = mpsc::channel(RESULTS_MAX);
         let (served, served_rx) = watch::channel(Served::default());
         let counters = Arc::clone(&self.outputs.counters);
         let invitations = Arc::default();
@@ -135,7 +136,7 @@ impl Driver {
             served: served_rx,
             invitations: Arc::clone(&invitations),
             counters,
-            events: results_tx.clone(),
+            asked_over_tcp: asked_over_tcp_tx,
         };
         let server = tokio::spawn(server.run(tcp));
         tokio::spawn(heartbeat::beat());
@@ -164,6 +165,7 @@ impl Driver {
             commands: self.commands,
             results,
             results_tx,
+            asked_over_tcp,
             outputs: self.outputs,
             warnings: Limiter::new(WARN_EVERY),
             leaver: None,
@@ -197,6 +199,7 @@ struct Loop {
     commands: mpsc::Receiver<Command>,
     results: mpsc::Receiver<Event>,
     results_tx: mpsc::Sender<Event>,
+    asked_over_tcp: mpsc::Receiver<IpAddr>,
     outputs: Outputs,
     warnings: Limiter,
     /// The caller of [`super::Gossip::leave`].
@@ -302,6 +305,7 @@ impl Loop {
             biased;
             command = self.commands.recv() => command.map_or(Event::HandlesDropped, Event::Command),
             Some(event) = self.results.recv() => event,
+            Some(ip) = self.asked_over_tcp.recv() => Event::AskedOverTcp(ip),
             _ = self.udp.readable() => Event::Readable,
             () = sleep_until(deadline) => Event::Deadline,
         }

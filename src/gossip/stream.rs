@@ -24,7 +24,6 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout;
 use tracing::{debug, info, trace};
 
-use super::driver::Event;
 use super::invitation::{self, Invitation, Invitations, Welcome};
 use super::record::{AppsDigest, decode_apps, digest_of};
 use super::seal::{Channel, KeySet, Keyring, OVERHEAD_BYTES, Opener, Sealer};
@@ -108,7 +107,8 @@ pub(super) struct Server {
     pub(super) served: watch::Receiver<Served>,
     pub(super) invitations: Arc<Mutex<Invitations>>,
     pub(super) counters: Arc<GossipCounters>,
-    pub(super) events: mpsc::Sender<Event>,
+    /// Takes the address of each node that asks over TCP, because it gets no answer over UDP.
+    pub(super) asked_over_tcp: mpsc::Sender<IpAddr>,
 }
 
 impl Server {
@@ -157,7 +157,7 @@ impl Server {
         let served = self.served.get();
         let (key, kind, response) = respond(frame, &self.requests, &served)?;
         if kind == HELLO {
-            let _ = self.events.try_send(Event::AskedOverTcp(from));
+            let _ = self.asked_over_tcp.try_send(from);
         }
         Some(self.keys.get().sealer.seal(Channel::Stream, key, &response))
     }
