@@ -108,7 +108,7 @@ mod tests {
     use scrimp_model::app::{App, AppState, Offer, Protocol};
     use scrimp_model::member::{Member, MemberState, Reach, Role, Roster};
     use scrimp_model::name::Port;
-    use scrimp_model::pool::{Allow, AllowRule, Rules};
+    use scrimp_model::pool::{Allow, AllowRule, PoolInputs, PoolSettings};
 
     use super::*;
 
@@ -139,7 +139,11 @@ mod tests {
             offer: Some(Arc::new(Offer { apps })),
         };
         let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members: vec![member] };
-        Pools::default().next(&roster, &Rules { allow, ..Rules::default() }, Instant::now())
+        Pools::default().next(
+            &roster,
+            &PoolInputs { settings: PoolSettings { allow, ..PoolSettings::default() }, ..PoolInputs::default() },
+            Instant::now(),
+        )
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use scrimp_model::certificate::{CertificateName, Managed};
-use scrimp_model::pool::{Rules, SecureHosts};
+use scrimp_model::pool::SecureHosts;
 use scrimp_report::CertificateReport;
 use scrimp_report::events::EventLog;
 use scrimp_sys::time::Time;
@@ -13,18 +13,18 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Keeps [`Rules::secure_hosts`] up to date until `closed`, and adds renewed certificates to the events. `files` are the
+/// Keeps `published` up to date until `closed`, and adds renewed certificates to the events. `files` are the
 /// certificates in files.
 pub async fn watch(
     mut managed: watch::Receiver<Arc<Managed>>,
     mut files: watch::Receiver<Arc<Vec<CertificateReport>>>,
-    rules: watch::Sender<Rules>,
+    published: watch::Sender<SecureHosts>,
     events: Arc<EventLog>,
     closed: CancellationToken,
 ) {
     let mut known = ends(&managed.get(), &files.get());
     loop {
-        let (mut hosts, ends) = {
+        let (hosts, ends) = {
             let (managed, files) = (managed.get_and_update(), files.get_and_update());
             (secure_hosts(&managed, &files), ends(&managed, &files))
         };
@@ -33,14 +33,7 @@ pub async fn watch(
             events.add(SystemTime::now(), false, None, &text);
         }
         known = ends;
-        rules.send_if_modified(|rules| {
-            hosts.redirect = rules.secure_hosts.redirect;
-            let is_new = rules.secure_hosts != hosts;
-            if is_new {
-                rules.secure_hosts = hosts;
-            }
-            is_new
-        });
+        published.send_if_modified(|last| std::mem::replace(last, hosts) != *last);
         tokio::select! {
             // A channel without a sender disables its branch.
             Ok(()) = managed.changed() => {}

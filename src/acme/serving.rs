@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
+use scrimp_model::app::IpProtocol;
 use scrimp_model::certificate::CertificateName;
 use scrimp_model::member::{NodeId, Roster};
 use scrimp_model::name::Port;
@@ -33,7 +34,7 @@ impl Port443 {
     /// `listeners` are the open ports of the proxy. `None` stands for nginx.
     pub(super) fn of(pools: &Pools, listeners: Option<&[ListenReport]>) -> Self {
         let Some(listeners) = listeners else { return Self::Ours };
-        if let Some(app) = pools.local_ports.get(&(HTTPS, false)) {
+        if let Some(app) = pools.local_ports.get(&(HTTPS, IpProtocol::Tcp)) {
             return Self::Taken(format!("port 443 of this machine belongs to the application {}", app.name));
         }
         if let Some(PortRoutes::Tcp(_)) = pools.stream(HTTPS) {

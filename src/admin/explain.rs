@@ -326,7 +326,7 @@ mod tests {
 
     use scrimp_model::app::{App, AppState, Offer, Protocol};
     use scrimp_model::member::{MemberState, NodeId, Reach, Role};
-    use scrimp_model::pool::Rules;
+    use scrimp_model::pool::PoolInputs;
 
     use super::*;
 
@@ -350,7 +350,7 @@ mod tests {
             offer: Some(Arc::new(Offer { apps: apps.into_iter().map(|app| (app, AppState::Ready)).collect() })),
         };
         let roster = Roster { cluster: "c".parse().unwrap(), me: NodeId(1), members: vec![backend] };
-        Pools::default().next(&roster, &Rules::default(), Instant::now())
+        Pools::default().next(&roster, &PoolInputs::default(), Instant::now())
     }
 
     #[test]

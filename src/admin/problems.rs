@@ -383,7 +383,7 @@ mod tests {
     use scrimp_model::app::{App, Protocol};
     use scrimp_model::member::Reach;
     use scrimp_model::name::Port;
-    use scrimp_model::pool::Rules;
+    use scrimp_model::pool::PoolInputs;
     use scrimp_report::ContactReport;
 
     use super::*;
@@ -420,7 +420,7 @@ mod tests {
             let all = problems(|board| {
                 set_alone(board, role, JOIN_TIME, &roster, &JoinReport::default(), &[store()]);
                 set_stores(board, &[store()]);
-                set_offers(board, &roster, &Pools::default().next(&roster, &Rules::default(), Instant::now()));
+                set_offers(board, &roster, &Pools::default().next(&roster, &PoolInputs::default(), Instant::now()));
             });
             assert_eq!(all, [""; 0]);
         }

@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use scrimp_generate::TemplateSource;
 use scrimp_model::certificate::{BackendTls, Certificate};
 use scrimp_model::name::{AppName, DomainPattern};
-use scrimp_model::pool::{Allow, AllowRule, Rules, SecureHosts};
+use scrimp_model::pool::{Allow, AllowRule, PoolSettings};
 use scrimp_proxy::{Https, Limits, OnRemoval, RequestLog, RequestLogFormat, TemporaryFiles, Timeouts};
 
 use super::app::policy;
@@ -29,7 +29,7 @@ pub struct LbConfig {
     /// The settings of the proxy. Generate mode ignores them.
     pub proxy: scrimp_proxy::Config,
     /// The rules for offers of backends, and the default policy.
-    pub rules: Rules,
+    pub pools: PoolSettings,
     /// The settings of generate mode, `None` in proxy mode.
     pub generate: Option<scrimp_generate::Config>,
     /// Certificates, in order of preference.
@@ -64,15 +64,8 @@ impl LbConfig {
         let generate = read_generate(generate, mode, needs_files, &proxy);
         let https = super::https::read(section.section("https"), needs_files);
         section.finish();
-        let secure_hosts = SecureHosts { redirect: proxy.https.redirect, ..SecureHosts::default() };
-        Self {
-            mode,
-            proxy,
-            rules: Rules { allow, policy, secure_hosts, ..Rules::default() },
-            generate: generate.filter(|_| mode == Mode::Generate),
-            certificates,
-            https,
-        }
+        let pools = PoolSettings { allow, policy, https_redirect: proxy.https.redirect };
+        Self { mode, proxy, pools, generate: generate.filter(|_| mode == Mode::Generate), certificates, https }
     }
 }
 

@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::Path;
 
-use scrimp_model::app::Transport;
+use scrimp_model::app::{IpProtocol, Transport};
 use scrimp_model::certificate::BackendTls;
 use scrimp_model::name::{DomainPattern, PathPrefix};
 use scrimp_model::pool::{Pools, Route};
@@ -313,7 +313,8 @@ fn http_ports(
         }
     }
     let is_tcp = |listen| routes.iter().any(|r| r.listen.get() == listen && r.transport == Transport::Tcp);
-    let is_local = |listen| pools.local_ports.keys().any(|(port, is_udp)| port.get() == listen && !is_udp);
+    let is_local =
+        |listen| pools.local_ports.keys().any(|(port, protocol)| port.get() == listen && *protocol == IpProtocol::Tcp);
     for listen in standing_ports(tables.is_empty(), environment) {
         if !is_tcp(listen) && !is_local(listen) {
             tables.entry(listen).or_default();

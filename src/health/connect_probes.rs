@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 use scrimp_model::app::{AppState, Protocol, ProxyProtocol, Transport};
 use scrimp_model::backend::{BackendHealth, CONNECT_LIMIT, ConnectFailure, HealthReason, Load};
 use scrimp_model::backoff::Backoff;
-use scrimp_model::pool::{ConnectFailures, Endpoint, EndpointKey, Pools, Rules};
+use scrimp_model::pool::{ConnectFailures, Endpoint, EndpointKey, Pools};
 use scrimp_sys::sock_diag::{KernelSockets, Traffic};
 use scrimp_sys::watch::Watched as _;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -66,10 +66,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 const PROBES_MAX: usize = 16;
 
 /// Tests the endpoints of `pools` until `closed`. Notes those to which this balancer cannot connect in
-/// `rules`. `is_generating` means that nginx forwards the requests.
+/// `failures`. `is_generating` means that nginx forwards the requests.
 pub async fn run(
     mut pools: watch::Receiver<Arc<Pools>>,
-    rules: watch::Sender<Rules>,
+    failures: watch::Sender<Arc<ConnectFailures>>,
     is_generating: bool,
     closed: CancellationToken,
 ) {
@@ -87,14 +87,8 @@ pub async fn run(
                 (key, result)
             });
         }
-        rules.send_if_modified(|rules| {
-            let failures = probes.failures(&current, Instant::now());
-            let is_new = *rules.connect_failures != failures;
-            if is_new {
-                rules.connect_failures = Arc::new(failures);
-            }
-            is_new
-        });
+        let next = Arc::new(probes.failures(&current, Instant::now()));
+        failures.send_if_modified(|last| std::mem::replace(last, next) != *last);
         tokio::select! {
             Some(Ok((key, result))) = running.join_next() => probes.record(&key, result, &current, Instant::now()),
             changed = pools.changed() => if changed.is_err() { return },
@@ -393,6 +387,8 @@ mod tests {
     use scrimp_model::member::{Reach, Roster};
     use scrimp_model::name::Port;
 
+    use scrimp_model::pool::PoolInputs;
+
     use super::*;
 
     /// A balancer with one endpoint, whose connects have a given result.
@@ -406,7 +402,7 @@ mod tests {
         fn new(protocol: Protocol, reach: Reach) -> Self {
             let roster = Roster::of_one(([10, 0, 0, 1], 8080).into(), protocol, Port::new(8081).unwrap(), reach);
             let now = Instant::now();
-            Self { probes: Probes::default(), pools: Pools::default().next(&roster, &Rules::default(), now), now }
+            Self { probes: Probes::default(), pools: Pools::default().next(&roster, &PoolInputs::default(), now), now }
         }
 
         /// Runs for some time, with a look at the endpoints every 100 ms. Each test fails or succeeds after `takes`.

@@ -54,7 +54,26 @@ pub enum Transport {
     Udp,
 }
 
+/// TCP or UDP. Each has port numbers of its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum IpProtocol {
+    /// TCP, which also carries HTTP.
+    Tcp,
+    /// UDP.
+    Udp,
+}
+
 impl Transport {
+    /// Returns the protocol of its sockets.
+    #[must_use]
+    pub fn ip_protocol(self) -> IpProtocol {
+        match self {
+            Self::Http | Self::Tcp => IpProtocol::Tcp,
+            Self::Udp => IpProtocol::Udp,
+        }
+    }
+
     /// Returns the name used in tables and JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {

@@ -60,19 +60,36 @@ use offers::Offers;
 pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
 pub use snapshot::{MissingPool, Snapshot};
 
-use crate::app::{App, AppSettings, AppState, PolicyName};
+use crate::app::{App, AppSettings, AppState, IpProtocol, PolicyName};
 use crate::backend::{AppLoad, Backend, BackendHealth, HealthReason, Lease, Load};
 use crate::balance::Balancer;
 use crate::member::{Member, NodeId, Role, Roster};
 use crate::name::{AppName, Port};
 
-/// The balancer's own settings and observations for turning a roster into pools.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Rules {
+/// The settings in `[lb]` that decide how offers become pools. A reload replaces them as a whole.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PoolSettings {
     /// The claims that backends may make.
     pub allow: Allow,
     /// The policy of applications that name none.
     pub policy: PolicyName,
+    /// Whether port 80 redirects to HTTPS at all (`lb.https-redirect`).
+    pub https_redirect: bool,
+}
+
+impl Default for PoolSettings {
+    fn default() -> Self {
+        Self { allow: Allow::default(), policy: PolicyName::default(), https_redirect: true }
+    }
+}
+
+/// All that [`Pools::next`] needs besides the roster: the balancer's settings, and its observations.
+///
+/// Each field has one source. The node collects their newest values for each computation.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct PoolInputs {
+    /// The settings.
+    pub settings: PoolSettings,
     /// The machine on which this balancer runs.
     pub machine: Machine,
     /// The endpoints to which this balancer cannot connect. They get requests only as a last resort.
@@ -198,8 +215,8 @@ pub struct Refused {
 /// All routes that this balancer can serve now, and all endpoints.
 #[derive(Debug, Default)]
 pub struct Pools {
-    /// The routes of each listen port. `true` stands for UDP, whose ports are independent of TCP ports.
-    pub ports: BTreeMap<(Port, bool), PortRoutes>,
+    /// The routes of each listen port.
+    pub ports: BTreeMap<(Port, IpProtocol), PortRoutes>,
     /// All routes, sorted by port, host and path.
     pub routes: Vec<Route>,
     /// All refused offers, sorted.
@@ -215,7 +232,7 @@ pub struct Pools {
     pub former_loads: HashMap<EndpointKey, Vec<Arc<Load>>>,
     /// The applications whose backends run no scrimp.
     pub listed: Arc<Vec<ListedApp>>,
-    /// See [`SecureHosts::redirect`].
+    /// See [`PoolSettings::https_redirect`].
     pub https_redirect: bool,
     /// Time at which the pools must be computed again even if the roster does not change: an endpoint that is healthy
     /// only because of [`EVIDENCE`] may be suspected by then, a local port free, a route at its end, or the share of a new
@@ -238,19 +255,19 @@ impl Pools {
     /// Returns the routes of a listen port for HTTP or TCP.
     #[must_use]
     pub fn stream(&self, port: Port) -> Option<&PortRoutes> {
-        self.ports.get(&(port, false))
+        self.ports.get(&(port, IpProtocol::Tcp))
     }
 
     /// Computes the pools for a new roster. Takes over the state of everything that stays. Call [`Pools::update_loads`]
     /// after publishing the result.
     #[must_use]
-    pub fn next(&self, roster: &Roster, rules: &Rules, now: Instant) -> Self {
-        let map = ClusterMap::new(roster, &rules.machine);
+    pub fn next(&self, roster: &Roster, inputs: &PoolInputs, now: Instant) -> Self {
+        let map = ClusterMap::new(roster, &inputs.machine);
         let own_address = roster.this_node().map(|me| me.address.ip());
         let local_ports = local_ports::find(&self.local_ports, roster, &map, now);
-        let endpoints = Endpoints::new(&self.endpoints, &rules.connect_failures, now);
+        let endpoints = Endpoints::new(&self.endpoints, &inputs.connect_failures, now);
         let mut offers = Offers {
-            allow: &rules.allow,
+            allow: &inputs.settings.allow,
             map,
             endpoints,
             claims: BTreeMap::new(),
@@ -258,12 +275,12 @@ impl Pools {
             balancers: roster.active(Role::Balancer),
         };
         offers.add_all(roster);
-        offers.add_listed(&rules.listed, roster.me);
-        let mut assignment = Assignment::new(self, rules.policy, offers.refused, now);
+        offers.add_listed(&inputs.listed, roster.me);
+        let mut assignment = Assignment::new(self, inputs.settings.policy, offers.refused, now);
         assignment.add_routes(offers.claims, &local_ports);
         assignment.keep_routes(&local_ports);
         let Assignment { mut routes, mut refused, recheck_at: grows_at, .. } = assignment;
-        rules.secure_hosts.add_copies(&mut routes, &local_ports);
+        inputs.secure_hosts.add_copies(&mut routes, &local_ports, inputs.settings.https_redirect);
         refused.sort();
         refused.dedup();
         let (endpoints, recheck_at) = offers.endpoints.finish();
@@ -271,8 +288,8 @@ impl Pools {
         let route_ends = routes.iter().filter_map(|route| route.ends_at);
         let times = local_ports.values().filter_map(LocalApp::free_at).chain(route_ends);
         let recheck_at = times.chain(recheck_at).chain(grows_at).min();
-        let (ports, listed) = (routes::by_port(&routes), Arc::clone(&rules.listed));
-        let https_redirect = rules.secure_hosts.redirect;
+        let (ports, listed) = (routes::by_port(&routes), Arc::clone(&inputs.listed));
+        let https_redirect = inputs.settings.https_redirect;
         Self {
             ports,
             routes,

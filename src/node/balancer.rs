@@ -2,6 +2,7 @@
 
 pub(crate) mod acme;
 pub(crate) mod invitations;
+mod pool_inputs;
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -9,6 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use pool_inputs::InputChannels;
 use scrimp_acme::{Https, Inbox, certificate_files, secure_hosts};
 use scrimp_admin::ReloadAnswer;
 use scrimp_config::{AppConfig, Config, Mode};
@@ -17,11 +19,11 @@ use scrimp_generate::Generator;
 use scrimp_generate::workers::Program;
 use scrimp_gossip::Gossip;
 use scrimp_health::connect_probes;
-use scrimp_model::app::AppState;
+use scrimp_model::app::{AppState, IpProtocol};
 use scrimp_model::certificate::{Certificate, Managed};
 use scrimp_model::member::Role;
 use scrimp_model::name::Port;
-use scrimp_model::pool::{Machine, Pools, Rules, SecureHosts};
+use scrimp_model::pool::{ListedApp, Machine, PoolSettings, Pools, SecureHosts};
 use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback, OpenElsewhere};
 use scrimp_offer::offering::Offering;
 use scrimp_offer::{DRAIN_LIMIT, listed};
@@ -105,7 +107,7 @@ struct Balancer {
     pools: watch::Receiver<Arc<Pools>>,
     /// The open connections of older processes.
     elsewhere: watch::Receiver<OpenElsewhere>,
-    rules: watch::Sender<Rules>,
+    pool_settings: watch::Sender<PoolSettings>,
     /// The applications whose backends run no scrimp.
     listed: watch::Sender<Arc<Vec<AppConfig>>>,
     /// The applications of this machine.
@@ -126,13 +128,24 @@ impl Balancer {
         let output = Output::prepare(&config)?;
         let mut node = Node::start(config, Role::Balancer).await?;
         let is_successor = node.old.is_some();
-        let rules = watch::Sender::new(node.config.lb.rules.clone());
+        let pool_settings = watch::Sender::new(node.config.lb.pools.clone());
+        let connect_failures = watch::Sender::new(Arc::default());
+        let hosts = watch::Sender::new(SecureHosts::default());
+        let listed_backends = watch::Sender::new(Arc::default());
+        let inputs = InputChannels {
+            settings: pool_settings.subscribe(),
+            connect_failures: connect_failures.subscribe(),
+            secure_hosts: hosts.subscribe(),
+            listed: listed_backends.subscribe(),
+        };
         let (open, elsewhere) = watch::channel((!is_successor).then(HashMap::new));
-        let (listed, lists) = start_lists(&mut node, &rules)?;
+        let (listed, lists) = start_lists(&mut node, listed_backends)?;
         let (offering, open_here) = start_offering(&mut node).await;
         let generate = node.config.lb.generate.as_ref().filter(|_| node.config.lb.mode == Mode::Generate);
         let feedback = Feedback::new(generate.map(Program::of), elsewhere.clone(), Arc::clone(problem::board()));
-        let pools = start_pools(&mut node, &rules, feedback, lists.clone(), offering.clone(), open_here);
+        let pools = start_pools(&mut node, inputs, feedback, lists.clone(), offering.clone(), open_here);
+        let is_generating = node.config.lb.mode == Mode::Generate;
+        node.spawn(connect_probes::run(pools.clone(), connect_failures, is_generating, node.closed.clone()));
         let events = Arc::clone(&node.events);
         let mut sources = node.sources(Role::Balancer);
         sources.lists = Some(lists);
@@ -154,7 +167,7 @@ impl Balancer {
         node.spawn(certificate_files::watch(loaded, is_generating, reports, node.closed.clone()));
         let _ = certificate_reports.changed().await;
         let (files, closed) = (certificate_reports.clone(), node.closed.clone());
-        node.spawn(secure_hosts::watch(managed, files, rules.clone(), events, closed));
+        node.spawn(secure_hosts::watch(managed, files, hosts, events, closed));
         let inbox = https.as_ref().map(Https::inbox);
         let (generate, settings) = watch::channel(node.config.lb.generate.clone());
         if let Some(https) = https {
@@ -175,7 +188,7 @@ impl Balancer {
             output,
             pools,
             elsewhere,
-            rules,
+            pool_settings,
             listed,
             offering,
             is_successor,
@@ -190,18 +203,12 @@ impl Balancer {
         listed::check_input(&with_lists(&new), self.is_successor).map_err(|error| error.to_string())?;
         self.output.reload(&self.node.config, &new).await?;
         let keys = self.node.apply_keys(&new).await?;
-        self.rules.send_modify(|rules| {
-            let connect_failures = Arc::clone(&rules.connect_failures);
-            let redirect = new.lb.rules.secure_hosts.redirect;
-            let secure_hosts = SecureHosts { redirect, ..rules.secure_hosts.clone() };
-            let listed = Arc::clone(&rules.listed);
-            *rules = Rules { connect_failures, secure_hosts, listed, ..new.lb.rules.clone() };
-        });
+        self.pool_settings.send_replace(new.lb.pools.clone());
         self.node.config.apps = new.apps;
         self.listed.send_replace(Arc::new(with_lists(&self.node.config)));
         self.offering.replace_apps(of_this_machine(&self.node.config)).await;
         let lb = &mut self.node.config.lb;
-        lb.rules = new.lb.rules;
+        lb.pools = new.lb.pools;
         lb.generate = new.lb.generate;
         lb.certificates = new.lb.certificates;
         lb.proxy = scrimp_proxy::Config { bind: lb.proxy.bind.clone(), workers: lb.proxy.workers, ..new.lb.proxy };
@@ -278,13 +285,13 @@ fn of_this_machine(config: &Config) -> Vec<AppConfig> {
 
 /// Starts to follow the lists of backends that run no scrimp. Returns the applications with lists, which may change, and
 /// the state of the lists.
-fn start_lists(node: &mut Node, rules: &watch::Sender<Rules>) -> anyhow::Result<(Listed, ListReports)> {
+fn start_lists(node: &mut Node, backends: watch::Sender<Arc<Vec<ListedApp>>>) -> anyhow::Result<(Listed, ListReports)> {
     let with_lists = with_lists(&node.config);
     listed::check_input(&with_lists, node.old.is_some())?;
     let (listed, apps) = watch::channel(Arc::new(with_lists));
     let (reports, reports_rx) = watch::channel(Arc::default());
     let saved = SavedLists::new(&node.config.state);
-    node.spawn(listed::run(apps, saved, rules.clone(), reports, node.closed.clone()));
+    node.spawn(listed::run(apps, saved, backends, reports, node.closed.clone()));
     Ok((listed, reports_rx))
 }
 
@@ -314,18 +321,16 @@ async fn start_offering(node: &mut Node) -> (Offering, watch::Sender<Option<u32>
 /// Starts to compute the pools. If clients wait already, the first pools wait until all applications are known.
 fn start_pools(
     node: &mut Node,
-    rules: &watch::Sender<Rules>,
+    inputs: InputChannels,
     feedback: Feedback,
     lists: ListReports,
     offering: Offering,
     open_here: watch::Sender<Option<u32>>,
 ) -> watch::Receiver<Arc<Pools>> {
-    let is_generating = node.config.lb.mode == Mode::Generate;
     let known = node.old.as_ref().map(|(_, node)| node.members.clone());
     let places = with_lists(&node.config).iter().map(|app| app.backends.len()).sum();
     let (pools_tx, pools) = watch::channel(Arc::default());
     let (gossip, closed, own_ports) = (Arc::clone(&node.gossip), node.closed.clone(), node.own_ports.clone());
-    let new_rules = rules.subscribe();
     node.spawn(async move {
         if known.is_some() || !inherited::unused_ports().is_empty() {
             let offers = sockets::wait_for_offers(&gossip, known.as_deref());
@@ -333,18 +338,17 @@ fn start_pools(
             let all = async { tokio::join!(offers, own, listed::wait_until_read(lists, places)) };
             let _ = closed.run_until_cancelled(all).await;
         }
-        update_pools(gossip, new_rules, own_ports, pools_tx, feedback, open_here, closed).await;
+        update_pools(gossip, inputs, own_ports, pools_tx, feedback, open_here, closed).await;
     });
-    node.spawn(connect_probes::run(pools.clone(), rules.clone(), is_generating, node.closed.clone()));
     pools
 }
 
-/// Computes the pools again when the roster or the rules change, and when `recheck_at` of the last pools is due. Tells
+/// Computes the pools again when the roster or an input changes, and when `recheck_at` of the last pools is due. Tells
 /// the backends which of their applications are refused, and how much is open there while they drain.
 async fn update_pools(
     gossip: Arc<Gossip>,
-    mut rules: watch::Receiver<Rules>,
-    own_ports: Vec<(Port, bool)>,
+    mut inputs: InputChannels,
+    own_ports: Vec<(Port, IpProtocol)>,
     pools: watch::Sender<Arc<Pools>>,
     mut feedback: Feedback,
     open_here: watch::Sender<Option<u32>>,
@@ -357,8 +361,7 @@ async fn update_pools(
         let members = roster.get_and_update();
         let next = {
             let machine = Machine { addresses, ports: own_ports.clone() };
-            let rules = Rules { machine, ..rules.get_and_update() };
-            pools.get().next(&members, &rules, Instant::now())
+            pools.get().next(&members, &inputs.read(machine), Instant::now())
         };
         let next = Arc::new(next);
         pools.send_replace(Arc::clone(&next));
@@ -370,7 +373,7 @@ async fn update_pools(
             let recount_at = is_waiting.then(|| Instant::now() + COUNT_INTERVAL);
             tokio::select! {
                 changed = roster.changed() => if changed.is_err() { return } else { break },
-                changed = rules.changed() => if changed.is_err() { return } else { break },
+                has_changed = inputs.changed() => if has_changed { break } else { return },
                 () = sleep_until(next.recheck_at) => break,
                 () = sleep_until(recount_at) => {}
                 () = feedback.problems_changed() => {}
@@ -600,14 +603,20 @@ mod tests {
     #[tokio::test]
     async fn postponed_suspicion_takes_effect_without_a_new_roster() {
         let (rosters, roster_rx) = watch::channel(roster(Reach::Answers));
-        let (_rules, rules_rx) = watch::channel(Rules::default());
+        let (_settings, settings) = watch::channel(PoolSettings::default());
+        let inputs = InputChannels {
+            settings,
+            connect_failures: watch::channel(Arc::default()).1,
+            secure_hosts: watch::channel(SecureHosts::default()).1,
+            listed: watch::channel(Arc::default()).1,
+        };
         let (pools_tx, mut pools) = watch::channel(Arc::default());
         let closed = CancellationToken::new();
         let mut gossip = start_gossip();
         gossip.roster = roster_rx;
         let task = tokio::spawn(update_pools(
             Arc::new(gossip),
-            rules_rx,
+            inputs,
             Vec::new(),
             pools_tx,
             Feedback::new(None, watch::channel(Some(HashMap::new())).1, Arc::default()),

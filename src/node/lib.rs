@@ -26,6 +26,7 @@ pub use balancer::run as run_balancer;
 use scrimp_admin::{Admin, AdminAddr, Lifecycle, NodeInfo, ReloadAnswer, Sources};
 use scrimp_config::{AppConfig, Config, Mistakes};
 use scrimp_gossip::{Bound, ClusterKey, Gossip};
+use scrimp_model::app::IpProtocol;
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Member, Role, Roster};
 use scrimp_model::name::Port;
@@ -95,7 +96,7 @@ struct Node {
     /// The start of the first of all processes that have replaced each other.
     first_started: SystemTime,
     /// The ports of the gossip and the admin API, each with whether it is for UDP.
-    own_ports: Vec<(Port, bool)>,
+    own_ports: Vec<(Port, IpProtocol)>,
 }
 
 /// An event that the main loop of a node handles.
@@ -501,14 +502,14 @@ fn bind_admin(config: &Config) -> anyhow::Result<Option<Admin>> {
     }
 }
 
-/// Lists the ports at which this node itself answers; `true` stands for UDP. No offer may lead there.
-fn own_ports(gossip: SocketAddr, admin: Option<&Admin>) -> Vec<(Port, bool)> {
+/// Lists the ports at which this node itself answers. No offer may lead there.
+fn own_ports(gossip: SocketAddr, admin: Option<&Admin>) -> Vec<(Port, IpProtocol)> {
     let admin = admin.into_iter().flat_map(Admin::addresses).filter_map(|address| match address {
-        AdminAddr::Tcp(address) => Some((address.port(), false)),
+        AdminAddr::Tcp(address) => Some((address.port(), IpProtocol::Tcp)),
         AdminAddr::Unix(_) => None,
     });
-    let all = [(gossip.port(), false), (gossip.port(), true)].into_iter().chain(admin);
-    all.filter_map(|(port, is_udp)| Some((Port::new(port)?, is_udp))).collect()
+    let all = [(gossip.port(), IpProtocol::Tcp), (gossip.port(), IpProtocol::Udp)].into_iter().chain(admin);
+    all.filter_map(|(port, protocol)| Some((Port::new(port)?, protocol))).collect()
 }
 
 /// Binds the port of the gossip. If a balancer and a backend run on one machine and no port is configured, the second

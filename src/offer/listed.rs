@@ -13,7 +13,7 @@ use scrimp_health::Target;
 use scrimp_model::app::{App, AppState, Offer};
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role};
 use scrimp_model::name::{AppName, Port};
-use scrimp_model::pool::{ListedApp, ListedBackend, Rules};
+use scrimp_model::pool::{ListedApp, ListedBackend};
 use scrimp_report::{ListReport, LocalAppReport};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
@@ -25,12 +25,12 @@ use crate::offering;
 /// How long the first clients wait for the first lists, if their ports are already open.
 const FIRST_READ_LIMIT: Duration = Duration::from_secs(1);
 
-/// Follows the lists of `apps`, which may change, until `closed`. Notes the backends in `rules`, and the state of the lists
+/// Follows the lists of `apps`, which may change, until `closed`. Notes the backends in `backends`, and the state of the lists
 /// in `reports`. Keeps the last good lists in `saved`.
 pub async fn run(
     apps: watch::Receiver<Arc<Vec<AppConfig>>>,
     saved: SavedLists,
-    rules: watch::Sender<Rules>,
+    backends: watch::Sender<Arc<Vec<ListedApp>>>,
     reports: watch::Sender<Arc<Vec<ListReport>>>,
     closed: CancellationToken,
 ) {
@@ -38,7 +38,7 @@ pub async fn run(
     let (checks, checks_rx) = watch::channel(Arc::default());
     tokio::join!(
         scrimp_health::run(targets_rx, || None, checks, closed.clone()),
-        follow(apps, saved, (checks_rx, targets), rules, reports, closed),
+        follow(apps, saved, (checks_rx, targets), backends, reports, closed),
     );
 }
 
@@ -67,7 +67,7 @@ async fn follow(
     mut apps: watch::Receiver<Arc<Vec<AppConfig>>>,
     mut saved: SavedLists,
     (mut checks, targets): (watch::Receiver<Checks>, watch::Sender<Arc<Vec<Target>>>),
-    rules: watch::Sender<Rules>,
+    backends: watch::Sender<Arc<Vec<ListedApp>>>,
     reports: watch::Sender<Arc<Vec<ListReport>>>,
     closed: CancellationToken,
 ) {
@@ -96,7 +96,7 @@ async fn follow(
         let next: Vec<Target> = all.iter().flat_map(|(_, targets)| targets.clone()).collect();
         targets.send_if_modified(|last| replace(last, next));
         let listed: Vec<ListedApp> = all.into_iter().map(|(app, _)| app).collect();
-        rules.send_if_modified(|rules| replace(&mut rules.listed, listed));
+        backends.send_if_modified(|last| replace(last, listed));
         let now = lists.reports(&current);
         reports.send_if_modified(|last| replace(last, now));
         tokio::select! {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use nix::sys::socket::{setsockopt, sockopt};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use scrimp_model::app::IpProtocol;
 use scrimp_model::name::Port;
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
@@ -43,8 +44,8 @@ pub(super) enum Listening {
 
 /// Returns how many descriptors a listen port takes at each address. With TCP, that is one and another one for each
 /// worker; with UDP, one for each worker. The sign (see `holder`) takes one more.
-pub(super) fn descriptors(is_udp: bool, workers: usize) -> usize {
-    workers + if is_udp { 1 } else { 2 }
+pub(super) fn descriptors(protocol: IpProtocol, workers: usize) -> usize {
+    workers + if protocol == IpProtocol::Udp { 1 } else { 2 }
 }
 
 impl Listening {
@@ -97,7 +98,7 @@ pub(super) fn open(address: SocketAddr) -> Result<Signed<TcpListener>, ListenErr
     let given = inherited::take(Type::STREAM, &address.into());
     let is_kept = given.as_ref().is_some_and(|given| given.is_kept);
     let listener = given.map_or_else(|| bind(address), |given| Ok(given.socket)).and_then(listen);
-    let listener = listener.map_err(|error| explain(address, &error, false))?;
+    let listener = listener.map_err(|error| explain(address, &error, IpProtocol::Tcp))?;
     Ok(Signed { sign: Sign::create(&listener), sockets: listener, is_kept })
 }
 
@@ -107,7 +108,7 @@ pub(super) fn open_udp(address: SocketAddr, workers: usize) -> Result<Signed<Vec
         std::iter::from_fn(|| inherited::take(Type::DGRAM, &address.into())).take(workers).collect();
     let is_kept = given.iter().any(|given| given.is_kept);
     let given = given.into_iter().map(|given| given.socket).collect();
-    let sockets = open_shared(address, workers, given).map_err(|error| explain(address, &error, true))?;
+    let sockets = open_shared(address, workers, given).map_err(|error| explain(address, &error, IpProtocol::Udp))?;
     Ok(Signed { sign: sockets.first().and_then(Sign::create), sockets, is_kept })
 }
 
@@ -225,15 +226,15 @@ fn set_udp_options(socket: &Socket, address: SocketAddr) -> io::Result<()> {
 #[must_use]
 pub fn port_443_problem() -> Option<String> {
     let mut addresses = [SocketAddr::from(([0; 4], 443)), SocketAddr::from(([0_u16; 8], 443))].into_iter();
-    let address = addresses.find(|address| Holder::of(*address, false) != Holder::Nobody)?;
-    Some(format!("{}, or {LEAVE_HTTPS}", taken(address, false)))
+    let address = addresses.find(|address| Holder::of(*address, IpProtocol::Tcp) != Holder::Nobody)?;
+    Some(format!("{}, or {LEAVE_HTTPS}", taken(address, IpProtocol::Tcp)))
 }
 
-fn taken(address: SocketAddr, is_udp: bool) -> String {
-    let (port, ip, kind) = (address.port(), address.ip(), if is_udp { 'u' } else { 't' });
-    let program = match port_owner::process(address, is_udp) {
+fn taken(address: SocketAddr, protocol: IpProtocol) -> String {
+    let (port, ip, kind) = (address.port(), address.ip(), if protocol == IpProtocol::Udp { 'u' } else { 't' });
+    let program = match port_owner::process(address, protocol) {
         // A port for applications would have a sign.
-        Some(process) if process.is_scrimp() && Holder::of(address, is_udp) == Holder::Other => {
+        Some(process) if process.is_scrimp() && Holder::of(address, protocol) == Holder::Other => {
             return format!(
                 "port {port} is taken at {ip} by {process}, for its gossip or its admin API: change node.bind or admin.listen"
             );
@@ -245,7 +246,7 @@ fn taken(address: SocketAddr, is_udp: bool) -> String {
 }
 
 /// Explains an error.
-fn explain(address: SocketAddr, error: &io::Error, is_udp: bool) -> ListenError {
+fn explain(address: SocketAddr, error: &io::Error, protocol: IpProtocol) -> ListenError {
     use rustix::io::Errno;
     let code = error.raw_os_error();
     let is = |errno: Errno| code == Some(errno.raw_os_error());
@@ -255,7 +256,7 @@ fn explain(address: SocketAddr, error: &io::Error, is_udp: bool) -> ListenError 
     }
     let port = address.port();
     if error.kind() == io::ErrorKind::AddrInUse {
-        return ListenError::Taken(taken(address, is_udp));
+        return ListenError::Taken(taken(address, protocol));
     }
     ListenError::Failed(match error.kind() {
         io::ErrorKind::PermissionDenied => format!(
@@ -296,14 +297,14 @@ mod tests {
     #[test]
     fn listen_errors_name_the_remedy() {
         let address: SocketAddr = "0.0.0.0:1".parse().unwrap();
-        let reason = |errno: rustix::io::Errno| match explain(address, &errno.into(), false) {
+        let reason = |errno: rustix::io::Errno| match explain(address, &errno.into(), IpProtocol::Tcp) {
             ListenError::Failed(reason) | ListenError::Taken(reason) => reason,
             ListenError::NoSuchFamily => panic!("{errno:?}"),
         };
         assert!(reason(rustix::io::Errno::ADDRINUSE).contains("ss -ltnp 'sport = :1'"));
         assert!(reason(rustix::io::Errno::ACCESS).contains("CAP_NET_BIND_SERVICE"));
         assert!(reason(rustix::io::Errno::ADDRNOTAVAIL).contains("does not have that address"));
-        let nothing = explain("[::]:80".parse().unwrap(), &rustix::io::Errno::AFNOSUPPORT.into(), false);
+        let nothing = explain("[::]:80".parse().unwrap(), &rustix::io::Errno::AFNOSUPPORT.into(), IpProtocol::Tcp);
         assert!(matches!(nothing, ListenError::NoSuchFamily));
     }
 

@@ -366,7 +366,7 @@ mod tests {
     use scrimp_model::app::Protocol;
     use scrimp_model::certificate::Managed;
     use scrimp_model::member::{Reach, Roster};
-    use scrimp_model::pool::Rules;
+    use scrimp_model::pool::PoolInputs;
     use scrimp_report::ProxyCounters;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tracing::field::Field;
@@ -380,7 +380,7 @@ mod tests {
     /// Returns the pools for one application at `listen` whose backend refuses connections.
     fn pools(listen: Port) -> Pools {
         let roster = Roster::of_one(([127, 0, 0, 1], 9).into(), Protocol::Http, listen, Reach::Unknown);
-        Pools::default().next(&roster, &Rules::default(), std::time::Instant::now())
+        Pools::default().next(&roster, &PoolInputs::default(), std::time::Instant::now())
     }
 
     async fn until(what: &str, is_so: impl Fn() -> bool) {

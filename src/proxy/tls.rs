@@ -22,6 +22,7 @@ use backends::Backends;
 use bytes::{Bytes, BytesMut};
 use hello::Hello;
 pub use load::read_chain;
+use scrimp_model::app::IpProtocol;
 use scrimp_model::backend::Backend;
 use scrimp_model::certificate::Managed;
 use scrimp_model::name::{Hostname, Port};
@@ -152,8 +153,8 @@ impl Tls {
         let (https, table) = (&config.https, self.server.table());
         let has_site = matches!(pools.stream(https.tls_port), Some(PortRoutes::Http(_)));
         let is_needed = table.has_managed() || has_site && https.redirect && table.has_files();
-        let is_free =
-            pools.stream(https.clear_port).is_none() && !pools.local_ports.contains_key(&(https.clear_port, false));
+        let is_free = pools.stream(https.clear_port).is_none()
+            && !pools.local_ports.contains_key(&(https.clear_port, IpProtocol::Tcp));
         (is_needed && is_free).then_some(https.clear_port)
     }
 

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use scrimp_model::app::IpProtocol;
 use scrimp_model::name::Port;
 use scrimp_model::pool::{Pool, Pools, PortRoutes};
 use scrimp_sys::inherited;
@@ -171,7 +172,7 @@ impl Worker {
 
     /// Returns the pool of a UDP listen port.
     pub(super) fn udp_pool(&self, port: Port) -> Option<Arc<Pool>> {
-        self.with_pools(|pools| match pools.ports.get(&(port, true)) {
+        self.with_pools(|pools| match pools.ports.get(&(port, IpProtocol::Udp)) {
             Some(PortRoutes::Udp(pool)) => Some(Arc::clone(pool)),
             _ => None,
         })

@@ -38,7 +38,7 @@ use scrimp_model::backend::Load;
 use scrimp_model::certificate::ManagedSummary;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::Port;
-use scrimp_model::pool::{Pools, PortRoutes, Rules};
+use scrimp_model::pool::{PoolInputs, Pools, PortRoutes};
 
 const CONNECTIONS: usize = 64;
 const BULK_CONNECTIONS: usize = 4;
@@ -933,7 +933,7 @@ fn pools(backends: u16, policy: PolicyName) -> anyhow::Result<Pools> {
     let members: anyhow::Result<Vec<Member>> = (0..backends).map(member).collect();
     let cluster = "bench".parse().map_err(|_| anyhow::anyhow!("no name"))?;
     let roster = Roster { cluster, me: NodeId(0), members: members? };
-    Ok(Pools::default().next(&roster, &Rules::default(), Instant::now()))
+    Ok(Pools::default().next(&roster, &PoolInputs::default(), Instant::now()))
 }
 
 /// Returns the time in ns to find the route of a request, choose a backend and release it.

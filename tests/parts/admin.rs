@@ -15,7 +15,7 @@ use scrimp_model::app::{App, AppState, Offer, Protocol};
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::Port;
-use scrimp_model::pool::{Pools, Rules};
+use scrimp_model::pool::{PoolInputs, Pools};
 use scrimp_report::{
     CertificateReport, ContactReport, GenerateReport, GossipCounters, JoinReport, KeyId, KeyReport, ListenReport,
     LocalAppReport, MemberKeys, ProxyCounters, SeedReport, StoreReport,
@@ -89,7 +89,7 @@ fn members() -> Vec<Member> {
 
 fn balancer() -> (Sources, Reports) {
     let roster = roster(members());
-    let pools = Arc::new(Pools::default().next(&roster, &Rules::default(), Instant::now()));
+    let pools = Arc::new(Pools::default().next(&roster, &PoolInputs::default(), Instant::now()));
     let last_ok = Some(SystemTime::now().into());
     let store = StoreReport { url: "file:///seeds".into(), ok: true, last_ok, seeds: 2, ..StoreReport::default() };
     let (lifecycle_sender, lifecycle) = watch::channel(Lifecycle::Ready);
@@ -380,11 +380,11 @@ async fn each_backend_state_has_its_reason() {
         let now = Instant::now();
         let fine = roster.members.iter().map(|member| Member { state: Alive, reach: Reach::Answers, ..member.clone() });
         let fine = Roster { members: fine.collect(), ..(*roster).clone() };
-        let before = Pools::default().next(&fine, &Rules::default(), now);
+        let before = Pools::default().next(&fine, &PoolInputs::default(), now);
         if proven {
             before.loads().for_each(|load| load.record_success(now));
         }
-        server.reports.pools.send_replace(Arc::new(before.next(&roster, &Rules::default(), now)));
+        server.reports.pools.send_replace(Arc::new(before.next(&roster, &PoolInputs::default(), now)));
         server.reports.roster.send_replace(roster);
         let apps = server.client().apps().await.unwrap().apps;
         let words = |backend: &scrimp_admin::view::BackendView| {
@@ -481,7 +481,7 @@ async fn status_lists_all_problems() {
     let mut foreign = app("smtp", 25, &[]);
     foreign.listen = Port::new(25).unwrap();
     let refused = roster(vec![member(2, Role::Backend, MemberState::Alive, vec![(foreign, AppState::Ready)])]);
-    reports.pools.send_replace(Arc::new(Pools::default().next(&refused, &Rules::default(), Instant::now())));
+    reports.pools.send_replace(Arc::new(Pools::default().next(&refused, &PoolInputs::default(), Instant::now())));
     let reason = Some("cannot connect to 127.0.0.1:8080: connection refused".into());
     let local =
         LocalAppReport { app: app("web", 8080, &[]), address: None, state: AppState::Starting, reason, since: None };
@@ -653,7 +653,7 @@ async fn request_counter_does_not_fall_when_a_backend_leaves() {
     let name = "scrimp_app_requests_total{app=\"web\"}";
     assert_eq!(server.number(name).await, Some(20.0));
     let smaller = roster(members().into_iter().filter(|member| member.id != NodeId(3)).collect());
-    server.reports.pools.send_replace(Arc::new(before.next(&smaller, &Rules::default(), Instant::now())));
+    server.reports.pools.send_replace(Arc::new(before.next(&smaller, &PoolInputs::default(), Instant::now())));
     assert_eq!(server.number(name).await, Some(20.0));
 }
 

@@ -173,7 +173,7 @@ fn defaults_are_the_documented_ones() {
     assert_eq!(lb.mode, Mode::Proxy);
     assert_eq!(lb.proxy.bind, [IpAddr::from(Ipv4Addr::UNSPECIFIED), IpAddr::from(Ipv6Addr::UNSPECIFIED)]);
     assert_eq!((lb.proxy.workers, lb.proxy.on_removal), (0, OnRemoval::Drain));
-    assert_eq!((lb.rules.policy, lb.rules.allow), (PolicyName::RoundRobin, Allow::default()));
+    assert_eq!((lb.pools.policy, lb.pools.allow), (PolicyName::RoundRobin, Allow::default()));
     assert!(lb.generate.is_none() && lb.proxy.trusted_proxies.is_empty() && lb.certificates.is_empty());
     let seconds = Duration::from_secs;
     let timeouts = Timeouts {
@@ -249,13 +249,13 @@ fn all_settings_are_read() {
     let (file, format) = (Some(etc.path("requests.log")), RequestLogFormat::Combined);
     let log = RequestLog { file, format, sample: 0.005, query: true, size_max: 10 << 20 };
     assert_eq!(lb.proxy.request_log.as_deref(), Some(&log));
-    assert_eq!(lb.rules.policy, PolicyName::LeastConnections);
+    assert_eq!(lb.pools.policy, PolicyName::LeastConnections);
     let domains = vec!["*.example.com".parse().unwrap()];
     let rules = vec![
         AllowRule { domains, ports: vec![port(80), port(443)], networks: vec!["10.0.0.0/8".parse().unwrap()] },
         AllowRule { ports: vec![port(5432)], ..AllowRule::default() },
     ];
-    assert_eq!(lb.rules.allow, Allow { rules });
+    assert_eq!(lb.pools.allow, Allow { rules });
     let trusts = |ip: &str| lb.proxy.trusted_proxies.iter().any(|net| net.contains(&ip.parse::<IpAddr>().unwrap()));
     for ip in ["10.1.2.3", "fd00::1", "104.16.0.1", "2606:4700::1", "198.51.100.7", "203.0.113.9", "::1"] {
         assert!(trusts(ip), "{ip}");
@@ -801,7 +801,7 @@ fn small_limits_stay_consistent() {
         etc.mistakes(&Arguments::default()).contains(":3:16: lb.limits.target-bytes: more than header-bytes (2048)")
     );
     etc.write("scrimp.toml", "[lb]\nallow = []");
-    assert_eq!(etc.check(&Arguments::default()).unwrap().lb.rules.allow, Allow { rules: vec![] });
+    assert_eq!(etc.check(&Arguments::default()).unwrap().lb.pools.allow, Allow { rules: vec![] });
 }
 
 /// The examples are valid, apart from the files that the administrator creates.

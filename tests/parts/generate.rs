@@ -26,7 +26,7 @@ use scrimp_model::app::{App, AppLimits, AppSettings, AppState, Offer, PolicyName
 use scrimp_model::certificate::{CertificateName, Managed, ManagedCertificate};
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Roster};
 use scrimp_model::name::Weight;
-use scrimp_model::pool::{ListedApp, ListedBackend, Pools, Rules, SecureHosts};
+use scrimp_model::pool::{ListedApp, ListedBackend, PoolInputs, Pools, SecureHosts};
 use scrimp_report::GenerateReport;
 use support::nginx::*;
 use support::{Origin, PATIENCE, eventually, free_port, require, short_or_full, tls, until_ok};
@@ -572,8 +572,8 @@ fn nginx_answers_challenges_and_uses_managed_certificates() {
         ..SecureHosts::default()
     };
     let apps = vec![web("web", origin.port(), 80, &["held.example", "soon.example", "own.example"])];
-    let rules = Rules { secure_hosts, ..Rules::default() };
-    let (served, first) = (pools_by(vec![member(1, "127.0.0.1", apps.clone())], &rules), state("first"));
+    let inputs = PoolInputs { secure_hosts, ..PoolInputs::default() };
+    let (served, first) = (pools_by(vec![member(1, "127.0.0.1", apps.clone())], &inputs), state("first"));
     let preview = scrimp_generate::preview(&config, &served.snapshot().restore().unwrap(), &first.summary()).unwrap();
     let target = config.target.clone();
     let running = Running::start(config, served);
@@ -887,7 +887,7 @@ fn generated_file_does_not_depend_on_history() {
         for before in 0..=3 {
             let mut history = some_members(3, before);
             history[0].state = MemberState::Down;
-            let seen = pools(history).next(&roster(some_members(3, silent)), &Rules::default(), Instant::now());
+            let seen = pools(history).next(&roster(some_members(3, silent)), &PoolInputs::default(), Instant::now());
             assert_eq!(render(&seen), expected, "{silent} are silent, and {before} were");
         }
     }
@@ -970,7 +970,7 @@ fn restart_keeps_the_file_until_backends_are_known() {
     let listed = web("listed", 8080, 80, &["listed.com"]);
     let backend = ListedBackend { member: member(9, "127.0.0.9", vec![listed.clone()]), priority: 0 };
     let listed = Arc::new(vec![ListedApp { app: listed, backends: vec![backend] }]);
-    again.publish(pools_by(Vec::new(), &Rules { listed, ..Rules::default() }));
+    again.publish(pools_by(Vec::new(), &PoolInputs { listed, ..PoolInputs::default() }));
     // Changes are applied within 0.1 s, or 1 s after the last one if the cluster may still grow.
     let watched = Instant::now();
     while watched.elapsed() < Duration::from_millis(1400) {

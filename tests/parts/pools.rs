@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use scrimp_model::app::App;
 use scrimp_model::member::{NodeId, Roster};
-use scrimp_model::pool::{Pools, Rules};
+use scrimp_model::pool::{PoolInputs, Pools};
 use support::nginx::{member, web};
 use support::promise;
 
@@ -20,9 +20,9 @@ fn pools_of_900_routes_are_computed_quickly() {
         let members = (1..=backends).map(|number| member(number, &format!("10.0.0.{number}"), apps.clone())).collect();
         Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members }
     };
-    let (first, smaller) = (Pools::default().next(&roster(10), &Rules::default(), Instant::now()), roster(9));
+    let (first, smaller) = (Pools::default().next(&roster(10), &PoolInputs::default(), Instant::now()), roster(9));
     let start = Instant::now();
-    let second = first.next(&smaller, &Rules::default(), start);
+    let second = first.next(&smaller, &PoolInputs::default(), start);
     promise::time("pools of 900 routes after a backend has left", start.elapsed(), Duration::from_millis(500));
     assert_eq!(second.routes.len(), 900);
 }

@@ -53,13 +53,12 @@ impl Site {
     fn update(&mut self, change: impl FnOnce(&mut Managed), nodes: &[Node]) {
         change(&mut self.managed);
         let hosts = self.managed.certificates.iter().map(|one| one.name.to_string());
-        self.proxy.rules.secure_hosts = SecureHosts {
+        self.proxy.pool_inputs.secure_hosts = SecureHosts {
             clear_port: self.clear,
             tls_port: self.sealed,
             names: hosts.chain(self.managed.pending.iter().map(ToString::to_string)).collect(),
             has_address: self.managed.certificates.iter().any(|one| matches!(one.name, CertificateName::Address(_))),
             everywhere: self.managed.everywhere.iter().map(ToString::to_string).collect(),
-            redirect: true,
         };
         self.proxy.managed.send_replace(Arc::new(self.managed.clone()));
         self.proxy.publish(nodes);

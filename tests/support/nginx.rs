@@ -14,7 +14,7 @@ use scrimp_model::app::{App, AppState, Offer, PolicyName, Protocol};
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::Port;
-use scrimp_model::pool::{Pools, Rules};
+use scrimp_model::pool::{PoolInputs, PoolSettings, Pools};
 use scrimp_report::{GenerateCounters, GenerateReport};
 use scrimp_sys::watch::Watched as _;
 use tempfile::TempDir;
@@ -76,14 +76,17 @@ pub fn pools(members: Vec<Member>) -> Pools {
 
 /// Computes pools as [`pools`] does, with another default policy.
 pub fn pools_with(members: Vec<Member>, policy: PolicyName) -> Pools {
-    pools_by(members, &Rules { policy, ..Rules::default() })
+    pools_by(
+        members,
+        &PoolInputs { settings: PoolSettings { policy, ..PoolSettings::default() }, ..PoolInputs::default() },
+    )
 }
 
-/// Computes pools as [`pools`] does, with other rules.
-pub fn pools_by(members: Vec<Member>, rules: &Rules) -> Pools {
+/// Computes pools as [`pools`] does, with other inputs.
+pub fn pools_by(members: Vec<Member>, inputs: &PoolInputs) -> Pools {
     let members = std::iter::once(balancer()).chain(members).collect();
     let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members };
-    Pools::default().next(&roster, rules, Instant::now())
+    Pools::default().next(&roster, inputs, Instant::now())
 }
 
 // ---- the generator --------------------------------------------------------------------------------------------------

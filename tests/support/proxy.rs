@@ -10,7 +10,7 @@ use scrimp_model::app::{App, AppState, Offer, PolicyName, Protocol};
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::Port;
-use scrimp_model::pool::{Pools, Rules};
+use scrimp_model::pool::{PoolInputs, Pools};
 use scrimp_proxy::tls::TlsError;
 use scrimp_proxy::{Config, Proxy};
 use scrimp_report::{ListenReport, ProxyCounters};
@@ -93,7 +93,7 @@ pub struct TestProxy {
     pools: watch::Sender<Arc<Pools>>,
     /// The certificates that the balancer gets by itself.
     pub managed: watch::Sender<Arc<Managed>>,
-    pub rules: Rules,
+    pub pool_inputs: PoolInputs,
     control: tokio::runtime::Handle,
     _stop: oneshot::Sender<()>,
 }
@@ -135,7 +135,7 @@ impl TestProxy {
             proxy: Some(proxy),
             pools,
             managed,
-            rules: Rules::default(),
+            pool_inputs: PoolInputs::default(),
             control,
             _stop: stop,
         }
@@ -168,7 +168,7 @@ impl TestProxy {
         };
         let members = std::iter::once(me).chain(nodes.iter().map(Node::member)).collect();
         let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members };
-        let next = Arc::new(self.pools.get().next(&roster, &self.rules, Instant::now()));
+        let next = Arc::new(self.pools.get().next(&roster, &self.pool_inputs, Instant::now()));
         self.pools.send_replace(Arc::clone(&next));
         next
     }

@@ -9,7 +9,7 @@ use rustix::time::{ClockId, clock_gettime};
 use scrimp_model::app::AppState;
 use scrimp_model::backend::{BackendHealth, HealthReason};
 use scrimp_model::member::{Member, MemberState, NodeId, Role, Roster};
-use scrimp_model::pool::{Pools, Rules};
+use scrimp_model::pool::{PoolInputs, Pools};
 use scrimp_report::{JoinReport, KeyId};
 
 use super::baseline::Plain;
@@ -334,7 +334,7 @@ impl Host {
     /// Updates the pools of a balancer, if the simulation keeps them.
     pub(super) fn update_pools(&mut self, now: Instant, roster: &Roster) {
         let Some(pools) = &self.pools else { return };
-        let next = pools.next(roster, &Rules::default(), now);
+        let next = pools.next(roster, &PoolInputs::default(), now);
         let has_empty = |pools: &Pools| pools.routes.iter().any(|route| route.pool.backends.is_empty());
         let has_fewer_routes = next.routes.len() < pools.routes.len();
         self.pools_emptied += u64::from(has_fewer_routes || (has_empty(&next) && !has_empty(pools)));

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::destination::{CHOOSE_PORT, Refusal};
 use super::local_ports::LocalPorts;
 use super::{AutoHttps, Pool, Pools, PortRoutes, Refused, Route, slow_start};
-use crate::app::{AppSettings, PolicyName, Transport};
+use crate::app::{AppSettings, IpProtocol, PolicyName, Transport};
 use crate::backend::{Backend, BackendHealth};
 use crate::balance::Balancer;
 use crate::member::NodeId;
@@ -102,7 +102,7 @@ impl<'a> Assignment<'a> {
                 self.claimants.extend(claim.names.iter().map(|node| (app.clone(), node.clone())));
             }
             let (listen, transport) = (key.0, key.1);
-            if let Some(local) = local_ports.get(&(listen, transport == Transport::Udp)) {
+            if let Some(local) = local_ports.get(&(listen, transport.ip_protocol())) {
                 let reason =
                     format!("port {listen} is not opened on the balancer's machine: application {} has it", local.name);
                 self.refuse(&claims, &Refusal { reason, remedy: CHOOSE_PORT });
@@ -194,7 +194,7 @@ impl<'a> Assignment<'a> {
             route.transport == Transport::Http
                 && route.https != AutoHttps::Copy
                 && route.ends_at.is_none_or(|ends_at| ends_at > now)
-                && !local_ports.contains_key(&(route.listen, false))
+                && !local_ports.contains_key(&(route.listen, IpProtocol::Tcp))
         });
         if kept.is_empty() {
             return;

@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use super::Refused;
-use crate::app::{App, Transport};
+use crate::app::{App, IpProtocol};
 use crate::member::{Member, MemberState, NodeId, Role, Roster};
 use crate::name::{AppName, Port};
 
@@ -18,8 +18,8 @@ use crate::name::{AppName, Port};
 pub struct Machine {
     /// The addresses of its network interfaces.
     pub addresses: Vec<IpAddr>,
-    /// Ports at which this node itself answers, for gossip and the admin API; `true` stands for UDP.
-    pub ports: Vec<(Port, bool)>,
+    /// Ports at which this node itself answers, for gossip and the admin API.
+    pub ports: Vec<(Port, IpProtocol)>,
 }
 
 /// An address to which a balancer may connect.
@@ -99,7 +99,7 @@ impl<'a> ClusterMap<'a> {
         if ip.is_loopback() && !self.me.is_some_and(|me| me.is_loopback()) {
             return refuse(format!("{ip} is a loopback address, which leads each machine to itself"), ADVERTISE);
         }
-        let port = (app.port, app.protocol.transport() == Transport::Udp);
+        let port = (app.port, app.protocol.transport().ip_protocol());
         if self.gossip.contains(&address) || (self.machine.ports.contains(&port) && self.is_here(ip)) {
             return refuse(format!("{address} is a port of scrimp itself, for gossip or the admin API"), NAME_PORT);
         }
@@ -117,7 +117,7 @@ impl<'a> ClusterMap<'a> {
     pub(super) fn listed_destination(&self, member: &Member, app: &App) -> Result<Destination, Refusal> {
         let ip = plain(member.address.ip());
         let is_own = ip.is_loopback() || self.is_here(ip);
-        let port = (app.port, app.protocol.transport() == Transport::Udp);
+        let port = (app.port, app.protocol.transport().ip_protocol());
         let reason = match forbidden(ip) {
             Some(kind) => format!("{ip} {kind}"),
             None if is_own && self.machine.ports.contains(&port) => {

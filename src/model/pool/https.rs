@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::claims::RouteKey;
 use super::{LocalPorts, Route};
-use crate::app::Transport;
+use crate::app::{IpProtocol, Transport};
 use crate::name::{DomainPattern, Port};
 
 /// The hosts that are served over HTTPS although their applications claim port 80.
@@ -23,15 +23,13 @@ pub struct SecureHosts {
     pub has_address: bool,
     /// The names whose certificate every balancer has. Port 80 redirects their clients to HTTPS.
     pub everywhere: BTreeSet<String>,
-    /// Whether port 80 redirects at all (`lb.https-redirect`).
-    pub redirect: bool,
 }
 
 impl Default for SecureHosts {
     fn default() -> Self {
         let [clear_port, tls_port] = const { [Port::new(80).unwrap(), Port::new(443).unwrap()] };
         let (names, everywhere) = (BTreeSet::new(), BTreeSet::new());
-        Self { clear_port, tls_port, names, has_address: false, everywhere, redirect: true }
+        Self { clear_port, tls_port, names, has_address: false, everywhere }
     }
 }
 
@@ -50,11 +48,12 @@ pub enum AutoHttps {
 
 impl SecureHosts {
     /// Copies the routes of port 80 for these hosts to port 443. Routes that applications claim there themselves stay, and
-    /// so does a port 443 that is not for HTTP.
-    pub(super) fn add_copies(&self, routes: &mut Vec<Route>, local_ports: &LocalPorts) {
+    /// so does a port 443 that is not for HTTP. With `may_redirect`, routes whose certificate every balancer has redirect to
+    /// their copies.
+    pub(super) fn add_copies(&self, routes: &mut Vec<Route>, local_ports: &LocalPorts, may_redirect: bool) {
         let is_tcp = |route: &Route| route.listen == self.tls_port && route.transport == Transport::Tcp;
         if (self.names.is_empty() && !self.has_address)
-            || local_ports.contains_key(&(self.tls_port, false))
+            || local_ports.contains_key(&(self.tls_port, IpProtocol::Tcp))
             || routes.iter().any(is_tcp)
         {
             return;
@@ -68,7 +67,7 @@ impl SecureHosts {
             }
             let copy = Route { listen: self.tls_port, https: AutoHttps::Copy, ..route.clone() };
             if !claimed.contains(&copy.key()) {
-                if self.redirects(&route.domain) {
+                if may_redirect && self.is_everywhere(&route.domain) {
                     route.https = AutoHttps::Redirect;
                 }
                 copies.push(copy);
@@ -87,7 +86,7 @@ impl SecureHosts {
         self.names.contains(&domain) || wildcard().is_some_and(|wildcard| self.names.contains(&wildcard))
     }
 
-    fn redirects(&self, domain: &Option<DomainPattern>) -> bool {
-        self.redirect && domain.as_ref().is_some_and(|domain| self.everywhere.contains(&domain.to_string()))
+    fn is_everywhere(&self, domain: &Option<DomainPattern>) -> bool {
+        domain.as_ref().is_some_and(|domain| self.everywhere.contains(&domain.to_string()))
     }
 }

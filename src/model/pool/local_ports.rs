@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::destination::ClusterMap;
-use crate::app::Transport;
+use crate::app::IpProtocol;
 use crate::backend::{BackendHealth, HealthReason};
 use crate::member::{Member, MemberState, Roster};
 use crate::name::{AppName, Port};
@@ -17,8 +17,8 @@ use crate::name::{AppName, Port};
 /// Time for which the port of a local application stays reserved after its backend is gone, so that it can restart.
 pub const RESTART: Duration = Duration::from_secs(30);
 
-/// The local application at each port. `true` stands for UDP.
-pub type LocalPorts = BTreeMap<(Port, bool), LocalApp>;
+/// The local application at each port.
+pub type LocalPorts = BTreeMap<(Port, IpProtocol), LocalApp>;
 
 /// An application that a backend on the balancer's own machine offers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ pub(super) fn find(last: &LocalPorts, roster: &Roster, map: &ClusterMap<'_>, now
     let mut ports = LocalPorts::new();
     for member in roster.members.iter().filter(is_there).filter(|member| map.is_here(member.address.ip())) {
         for (app, _) in member.offer.iter().flat_map(|offer| &offer.apps) {
-            let port = (app.port, app.protocol.transport() == Transport::Udp);
+            let port = (app.port, app.protocol.transport().ip_protocol());
             ports.insert(port, LocalApp { name: app.name.clone(), gone_since: None });
         }
     }

@@ -9,7 +9,7 @@ use foldhash::{HashMap as FastMap, HashSet as FastSet};
 
 use super::claims::RouteKey;
 use super::{AutoHttps, Pool};
-use crate::app::Transport;
+use crate::app::{IpProtocol, Transport};
 use crate::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
 use crate::path::{RequestPath, UnclearPath};
 
@@ -181,8 +181,8 @@ fn parents(name: &str) -> impl Iterator<Item = &str> {
     std::iter::successors(name.split_once('.'), |(_, parent)| parent.split_once('.')).map(|(_, parent)| parent)
 }
 
-/// Groups routes by listen port. `true` stands for UDP.
-pub(super) fn by_port(routes: &[Route]) -> BTreeMap<(Port, bool), PortRoutes> {
+/// Groups routes by listen port.
+pub(super) fn by_port(routes: &[Route]) -> BTreeMap<(Port, IpProtocol), PortRoutes> {
     let mut http: BTreeMap<Port, HttpRoutes> = BTreeMap::new();
     let mut tcp: BTreeMap<Port, TcpRoutes> = BTreeMap::new();
     let mut ports = BTreeMap::new();
@@ -200,7 +200,7 @@ pub(super) fn by_port(routes: &[Route]) -> BTreeMap<(Port, bool), PortRoutes> {
                 }
             }
             Transport::Udp => {
-                ports.insert((route.listen, true), PortRoutes::Udp(pool));
+                ports.insert((route.listen, IpProtocol::Udp), PortRoutes::Udp(pool));
             }
             Transport::Http => {
                 let table = http.entry(route.listen).or_default();
@@ -224,12 +224,12 @@ pub(super) fn by_port(routes: &[Route]) -> BTreeMap<(Port, bool), PortRoutes> {
             }
         }
     }
-    ports.extend(tcp.into_iter().map(|(listen, table)| ((listen, false), PortRoutes::Tcp(Arc::new(table)))));
+    ports.extend(tcp.into_iter().map(|(listen, table)| ((listen, IpProtocol::Tcp), PortRoutes::Tcp(Arc::new(table)))));
     for (listen, mut table) in http {
         for paths in table.exact.values_mut().chain(table.wildcard.values_mut()).chain([&mut table.any]) {
             paths.0.sort_by_key(|(prefix, _)| std::cmp::Reverse(prefix.as_str().trim_end_matches('/').len()));
         }
-        ports.insert((listen, false), PortRoutes::Http(Arc::new(table)));
+        ports.insert((listen, IpProtocol::Tcp), PortRoutes::Http(Arc::new(table)));
     }
     ports
 }

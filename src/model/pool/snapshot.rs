@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{AutoHttps, LocalApp, Pool, Pools, Route, routes};
-use crate::app::{AppSettings, Transport};
+use crate::app::{AppSettings, IpProtocol, Transport};
 use crate::backend::Backend;
 use crate::balance::Balancer;
 use crate::name::{AppName, DomainPattern, PathPrefix, Port};
@@ -17,7 +17,7 @@ pub struct Snapshot {
     routes: Vec<SavedRoute>,
     /// Each pool once, although up to 1,024 routes can share it.
     pools: Vec<SavedPool>,
-    local_ports: Vec<((Port, bool), LocalApp)>,
+    local_ports: Vec<((Port, IpProtocol), LocalApp)>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -109,17 +109,17 @@ fn stream(name: &str, protocol: Protocol, listen: u16) -> App {
     App { protocol, listen: port(listen), ..app(name, &[], "/") }
 }
 
-fn next_at(last: &Pools, nodes: &[Node], rules: &Rules, now: Instant) -> Pools {
+fn next_at(last: &Pools, nodes: &[Node], inputs: &PoolInputs, now: Instant) -> Pools {
     let members = nodes.iter().map(Node::member).collect();
-    last.next(&Roster { cluster: "c".parse().unwrap(), me: NodeId(0), members }, rules, now)
+    last.next(&Roster { cluster: "c".parse().unwrap(), me: NodeId(0), members }, inputs, now)
 }
 
-fn next_with(last: &Pools, nodes: &[Node], rules: &Rules) -> Pools {
-    next_at(last, nodes, rules, Instant::now())
+fn next_with(last: &Pools, nodes: &[Node], inputs: &PoolInputs) -> Pools {
+    next_at(last, nodes, inputs, Instant::now())
 }
 
 fn next(last: &Pools, nodes: &[Node]) -> Pools {
-    next_with(last, nodes, &Rules::default())
+    next_with(last, nodes, &PoolInputs::default())
 }
 
 fn pools(nodes: &[Node]) -> Pools {

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use scrimp_model::app::Transport;
+use scrimp_model::app::{IpProtocol, Transport};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::Managed;
 use scrimp_model::name::Port;
@@ -56,7 +56,7 @@ pub(crate) struct Manager {
     /// When to open the ports from systemd that no application uses. `None` if they are open.
     open_unused_at: Option<Instant>,
     /// The state of each listen port, by port number, whether it is UDP, and address.
-    ports: BTreeMap<(Port, bool, SocketAddr), PortState>,
+    ports: BTreeMap<(Port, IpProtocol, SocketAddr), PortState>,
 }
 
 /// The state of one listen port at one address.
@@ -99,12 +99,12 @@ impl PortState {
 
     /// Checks whether to try a port that another program has or had. It must have been free for long enough, unless
     /// another balancer has it, which may be about to end. An optional port stays with the other program.
-    fn may_open(&mut self, address: SocketAddr, is_udp: bool, is_optional: bool, now: Instant) -> bool {
+    fn may_open(&mut self, address: SocketAddr, protocol: IpProtocol, is_optional: bool, now: Instant) -> bool {
         let Self::Yielded { check_at, free_since, .. } = self else {
             return true;
         };
         *check_at = now + CHECK_INTERVAL;
-        match Holder::of(address, is_udp) {
+        match Holder::of(address, protocol) {
             Holder::Balancer => true,
             Holder::Nobody => now.duration_since(*free_since.get_or_insert(now)) >= RESTART && !is_optional,
             Holder::Other => {
@@ -216,19 +216,19 @@ impl Manager {
     fn update_wanted_ports(&mut self) {
         let pools = self.pools.get();
         let config = self.shared.config.load_full();
-        let extra_port = self.shared.tls.extra_port(&config, &pools).map(|port| (port, false));
-        let wanted: BTreeSet<(Port, bool)> = pools.ports.keys().copied().chain(extra_port).collect();
+        let extra_port = self.shared.tls.extra_port(&config, &pools).map(|port| (port, IpProtocol::Tcp));
+        let wanted: BTreeSet<(Port, IpProtocol)> = pools.ports.keys().copied().chain(extra_port).collect();
         let is_kept = |state: &PortState| matches!(state, PortState::Open(listening) if listening.is_kept());
-        self.ports.retain(|(port, is_udp, _), state| wanted.contains(&(*port, *is_udp)) || is_kept(state));
-        for (port, is_udp) in &wanted {
+        self.ports.retain(|(port, protocol, _), state| wanted.contains(&(*port, *protocol)) || is_kept(state));
+        for (port, protocol) in &wanted {
             for ip in &config.bind {
-                let key = (*port, *is_udp, SocketAddr::new(*ip, port.get()));
+                let key = (*port, *protocol, SocketAddr::new(*ip, port.get()));
                 self.ports.entry(key).or_insert_with(PortState::new);
             }
         }
         let unused = if self.open_unused_at.is_none() { inherited::unused_ports() } else { Vec::new() };
         for (address, port) in unused.into_iter().filter_map(|address| Some((address, Port::new(address.port())?))) {
-            self.ports.entry((port, false, address)).or_insert_with(PortState::new);
+            self.ports.entry((port, IpProtocol::Tcp, address)).or_insert_with(PortState::new);
         }
     }
 
@@ -241,16 +241,16 @@ impl Manager {
         let now = Instant::now();
         let mut descriptors = self.descriptors();
         let optional = self.optional_port();
-        for ((port, is_udp, address), state) in &mut self.ports {
-            let is_optional = !*is_udp && optional == Some(*port);
-            if state.due().is_none_or(|due| due > now) || !state.may_open(*address, *is_udp, is_optional, now) {
+        for ((port, protocol, address), state) in &mut self.ports {
+            let is_optional = *protocol == IpProtocol::Tcp && optional == Some(*port);
+            if state.due().is_none_or(|due| due > now) || !state.may_open(*address, *protocol, is_optional, now) {
                 continue;
             }
             let wait = if let PortState::Failed { wait, .. } = state { *wait } else { BACKOFF.initial };
-            let more = listen::descriptors(*is_udp, self.worker_count);
+            let more = listen::descriptors(*protocol, self.worker_count);
             let opened = if let Err(reason) = self.shared.admission.check_listening(descriptors + more) {
                 Err(ListenError::Failed(format!("port {port} is not opened at {}: {reason}", address.ip())))
-            } else if *is_udp {
+            } else if *protocol == IpProtocol::Udp {
                 listen::open_udp(*address, self.worker_count).map(|sockets| Listening::Udp(Arc::new(sockets)))
             } else {
                 listen::open(*address).map(|socket| Listening::Tcp(Arc::new(socket)))
@@ -267,7 +267,7 @@ impl Manager {
                         false => "give the application another listen port",
                     };
                     let reason = format!("{reason}, or {other}");
-                    match Holder::of(*address, *is_udp) {
+                    match Holder::of(*address, *protocol) {
                         Holder::Other => {
                             PortState::Yielded { reason, check_at: now + CHECK_INTERVAL, free_since: None }
                         }
@@ -290,7 +290,7 @@ impl Manager {
     /// Returns how many descriptors the open listen ports take.
     fn descriptors(&self) -> usize {
         let open = self.ports.iter().filter(|(_, state)| matches!(state, PortState::Open(_)));
-        open.map(|((_, is_udp, _), _)| listen::descriptors(*is_udp, self.worker_count)).sum()
+        open.map(|((_, protocol, _), _)| listen::descriptors(*protocol, self.worker_count)).sum()
     }
 
     fn publish_ports(&self) {
@@ -304,9 +304,10 @@ impl Manager {
             })
             .collect();
         let open = self.ports.iter().filter(|(_, state)| matches!(state, PortState::Open(_)));
-        let (udp, tcp): (Vec<_>, Vec<_>) = open.map(|(key, _)| key).partition(|(_, is_udp, _)| *is_udp);
+        let (udp, tcp): (Vec<_>, Vec<_>) =
+            open.map(|(key, _)| key).partition(|(_, protocol, _)| *protocol == IpProtocol::Udp);
         for (listening, keys) in [(&self.shared.listening, tcp), (&self.shared.listening_udp, udp)] {
-            listening.store(Arc::new(keys.into_iter().map(|key: &(Port, bool, SocketAddr)| key.2).collect()));
+            listening.store(Arc::new(keys.into_iter().map(|key: &(Port, IpProtocol, SocketAddr)| key.2).collect()));
         }
         self.sockets.send_if_modified(|old| {
             let is_same = old.len() == sockets.len()
@@ -340,11 +341,11 @@ impl Manager {
     }
 
     fn report(&self, port: Port, transport: Transport, is_optional: bool) -> ListenReport {
-        let is_udp = transport == Transport::Udp;
+        let protocol = transport.ip_protocol();
         let mut addresses = Vec::new();
         let mut reasons = Vec::new();
-        let first = (port, is_udp, SocketAddr::from(([0, 0, 0, 0], 0)));
-        let is_same = |at: &(Port, bool, SocketAddr)| (at.0, at.1) == (port, is_udp);
+        let first = (port, protocol, SocketAddr::from(([0, 0, 0, 0], 0)));
+        let is_same = |at: &(Port, IpProtocol, SocketAddr)| (at.0, at.1) == (port, protocol);
         for ((_, _, address), state) in self.ports.range(first..).take_while(|(at, _)| is_same(at)) {
             match state {
                 PortState::Open(_) => addresses.push(*address),

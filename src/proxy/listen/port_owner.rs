@@ -17,6 +17,7 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr as UnixAddr, UnixDatagram};
 use std::sync::Arc;
 
+use scrimp_model::app::IpProtocol;
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
 use scrimp_sys::procfs::{self, Socket};
@@ -35,14 +36,14 @@ pub(crate) enum Holder {
 
 impl Holder {
     /// Returns which program keeps `address` from being opened. Binds nothing.
-    pub(crate) fn of(address: SocketAddr, is_udp: bool) -> Self {
-        let sockets = listening(address, is_udp);
+    pub(crate) fn of(address: SocketAddr, protocol: IpProtocol) -> Self {
+        let sockets = listening(address, protocol);
         // All sockets of one address belong to one process, which has a sign for one of them.
         let is_signed =
             |socket: &Socket| sockets.iter().any(|other| other.address == socket.address && has_sign(other.inode));
         let (balancers, others): (Vec<Socket>, Vec<Socket>) = sockets.iter().partition(|socket| is_signed(socket));
         // A socket may have been closed since it was listed, and its sign with it.
-        if !others.is_empty() && listening(address, is_udp).iter().any(|socket| others.contains(socket)) {
+        if !others.is_empty() && listening(address, protocol).iter().any(|socket| others.contains(socket)) {
             return Self::Other;
         }
         // IPv6 sockets of balancers take IPv6 alone.
@@ -73,8 +74,8 @@ impl fmt::Display for Process {
 
 /// Returns the process that keeps `address` from being opened. Returns `None` if this process may not see that: only root
 /// may look into the processes of other users.
-pub(crate) fn process(address: SocketAddr, is_udp: bool) -> Option<Process> {
-    let sockets = listening(address, is_udp);
+pub(crate) fn process(address: SocketAddr, protocol: IpProtocol) -> Option<Process> {
+    let sockets = listening(address, protocol);
     let process = procfs::processes().find(|process| process.has_any(&sockets))?;
     Some(Process { name: process.stat()?.name, id: process.id() })
 }
@@ -142,8 +143,11 @@ impl<T> Deref for Signed<T> {
 }
 
 /// Lists the sockets that keep `address` from being opened. The list is empty if `/proc` cannot be read.
-fn listening(address: SocketAddr, is_udp: bool) -> Vec<Socket> {
-    let found = if is_udp { procfs::udp_listeners(address.port()) } else { procfs::tcp_listeners(address.port()) };
+fn listening(address: SocketAddr, protocol: IpProtocol) -> Vec<Socket> {
+    let found = match protocol {
+        IpProtocol::Tcp => procfs::tcp_listeners(address.port()),
+        IpProtocol::Udp => procfs::udp_listeners(address.port()),
+    };
     let mut found = found.unwrap_or_default();
     // An IPv6 socket may take IPv4 as well, but an IPv4 socket never takes IPv6.
     found.retain(|socket| address.is_ipv4() || socket.address.is_ipv6());
@@ -168,27 +172,27 @@ mod tests {
         // No other test uses this address, so none takes the port.
         let program = TcpListener::bind("127.0.0.71:0").unwrap();
         let address = program.local_addr().unwrap();
-        assert_eq!(Holder::of(address, false), Holder::Other);
-        let process = process(address, false).unwrap().to_string();
+        assert_eq!(Holder::of(address, IpProtocol::Tcp), Holder::Other);
+        let process = process(address, IpProtocol::Tcp).unwrap().to_string();
         assert!(process.ends_with(&format!("(process {})", std::process::id())), "{process}");
-        assert_eq!(Holder::of(address, true), Holder::Nobody, "UDP has its own ports");
-        assert_eq!(Holder::of(([0, 0, 0, 0], address.port()).into(), false), Holder::Other);
-        assert_eq!(Holder::of(([127, 0, 0, 2], address.port()).into(), false), Holder::Nobody);
+        assert_eq!(Holder::of(address, IpProtocol::Udp), Holder::Nobody, "UDP has its own ports");
+        assert_eq!(Holder::of(([0, 0, 0, 0], address.port()).into(), IpProtocol::Tcp), Holder::Other);
+        assert_eq!(Holder::of(([127, 0, 0, 2], address.port()).into(), IpProtocol::Tcp), Holder::Nobody);
         let sign = Sign::create(&program).unwrap();
-        assert_eq!(Holder::of(address, false), Holder::Balancer);
+        assert_eq!(Holder::of(address, IpProtocol::Tcp), Holder::Balancer);
         drop(sign);
-        assert_eq!(Holder::of(address, false), Holder::Other);
+        assert_eq!(Holder::of(address, IpProtocol::Tcp), Holder::Other);
         drop(program);
-        assert_eq!(Holder::of(address, false), Holder::Nobody);
+        assert_eq!(Holder::of(address, IpProtocol::Tcp), Holder::Nobody);
     }
 
     #[test]
     fn udp_clients_hold_no_port_but_servers_do() {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = socket.local_addr().unwrap();
-        assert_eq!(Holder::of(address, true), Holder::Other);
+        assert_eq!(Holder::of(address, IpProtocol::Udp), Holder::Other);
         socket.connect("127.0.0.1:9").unwrap();
-        assert_eq!(Holder::of(address, true), Holder::Nobody);
+        assert_eq!(Holder::of(address, IpProtocol::Udp), Holder::Nobody);
     }
 
     #[test]
@@ -201,7 +205,7 @@ mod tests {
         socket.listen(1).unwrap();
         let port = socket.local_addr().unwrap().as_socket().unwrap().port();
         let _sign = Sign::create(&socket).unwrap();
-        assert_eq!(Holder::of(([0, 0, 0, 0], port).into(), false), Holder::Nobody);
-        assert_eq!(Holder::of(([0_u16; 8], port).into(), false), Holder::Balancer);
+        assert_eq!(Holder::of(([0, 0, 0, 0], port).into(), IpProtocol::Tcp), Holder::Nobody);
+        assert_eq!(Holder::of(([0_u16; 8], port).into(), IpProtocol::Tcp), Holder::Balancer);
     }
 }

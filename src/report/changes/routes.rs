@@ -149,7 +149,7 @@ fn node_names(pool: &Pool) -> String {
 mod tests {
     use scrimp_model::app::Protocol;
     use scrimp_model::member::{Reach, Roster};
-    use scrimp_model::pool::Rules;
+    use scrimp_model::pool::PoolInputs;
 
     use super::*;
 
@@ -162,7 +162,7 @@ mod tests {
         let backend = ([10, 0, 0, 1], 8080).into();
         let mut roster = Roster::of_one(backend, Protocol::Http, Port::new(80).unwrap(), Reach::Answers);
         roster.members.iter_mut().for_each(|member| member.name = Some("n2".parse().unwrap()));
-        let pools = Pools::default().next(&roster, &Rules::default(), Instant::now());
+        let pools = Pools::default().next(&roster, &PoolInputs::default(), Instant::now());
         let mut log = RouteLog::default();
         let mut update = |error: Option<&str>| {
             let addresses = vec!["[::]:80".parse().unwrap()];

@@ -75,7 +75,7 @@ fn istio_20135_last_resort_is_the_healthiest_that_is_left() {
 fn recent_data_keeps_a_backend_healthy_for_a_second() {
     let nodes = [1, 2].map(|id| node(id, &[app("a", &["h.com"], "/")]));
     let start = Instant::now();
-    let first = next_at(&Pools::default(), &nodes, &Rules::default(), start);
+    let first = next_at(&Pools::default(), &nodes, &PoolInputs::default(), start);
     let load = Arc::clone(&found(&first, "h.com", "/").unwrap().backends[0].load);
     let after = |millis| start + Duration::from_millis(millis);
     load.record_success(after(100));
@@ -83,7 +83,7 @@ fn recent_data_keeps_a_backend_healthy_for_a_second() {
         [(MemberState::Alive, Reach::Silent), (MemberState::Down, Reach::Silent), (MemberState::Down, Reach::Unknown)]
     {
         let doubted = [nodes[0].clone().is(state).reached(reach), nodes[1].clone()];
-        let at = |millis| next_at(&first, &doubted, &Rules::default(), after(millis));
+        let at = |millis| next_at(&first, &doubted, &PoolInputs::default(), after(millis));
         for millis in [100, 101, 600, 1098] {
             let held = at(millis);
             assert_eq!(served(&held, "h.com", "/"), "a 1 2", "{state:?} {reach:?} {millis}");
@@ -97,46 +97,46 @@ fn recent_data_keeps_a_backend_healthy_for_a_second() {
         assert_eq!((served(&over, "h.com", "/"), over.recheck_at), ("a 2".to_owned(), None), "{state:?} {reach:?}");
     }
     // Healthy backends need no recheck. A state that the backend reports itself counts in spite of recent data.
-    assert_eq!(next_at(&first, &nodes, &Rules::default(), after(200)).recheck_at, None);
+    assert_eq!(next_at(&first, &nodes, &PoolInputs::default(), after(200)).recheck_at, None);
     let draining = [nodes[0].clone().with(AppState::Draining).reached(Reach::Silent), nodes[1].clone()];
-    assert_eq!(served(&next_at(&first, &draining, &Rules::default(), after(200)), "h.com", "/"), "a 2");
+    assert_eq!(served(&next_at(&first, &draining, &PoolInputs::default(), after(200)), "h.com", "/"), "a 2");
 }
 
 #[test]
 fn backend_that_accepts_no_connection_is_the_last_resort() {
     let web = |id| node(id, &[app("a", &["h.com"], "/")]);
     let nodes = [balancer(0, "10.0.0.9"), web(1), web(2)];
-    let rules = |octets: &[u8]| Rules {
+    let inputs = |octets: &[u8]| PoolInputs {
         connect_failures: Arc::new(octets.iter().map(|octet| (key(*octet), ConnectFailure::Refused)).collect()),
-        ..Rules::default()
+        ..PoolInputs::default()
     };
     let start = Instant::now();
-    let first = next_at(&Pools::default(), &nodes, &Rules::default(), start);
-    let one = next_at(&first, &nodes, &rules(&[1]), start);
+    let first = next_at(&Pools::default(), &nodes, &PoolInputs::default(), start);
+    let one = next_at(&first, &nodes, &inputs(&[1]), start);
     assert_eq!((served(&one, "h.com", "/"), one.unreachable().len()), ("a 2".to_owned(), 1));
     let sentence = one.unreachable()[0].to_string();
     assert!(sentence.starts_with("cannot connect to a of n1 at 10.0.0.1:8080: connection refused: "), "{sentence}");
-    let both = next_at(&one, &nodes, &rules(&[1, 2]), start);
+    let both = next_at(&one, &nodes, &inputs(&[1, 2]), start);
     assert_eq!(served(&both, "h.com", "/"), "a 1 2");
     assert!(found(&both, "h.com", "/").unwrap().is_last_resort);
     // A backend that is not ready is expected to refuse connections.
     let starting = nodes.clone().map(|node| node.with(AppState::Starting));
-    assert_eq!(next_at(&one, &starting, &rules(&[1, 2]), start).unreachable(), []);
+    assert_eq!(next_at(&one, &starting, &inputs(&[1, 2]), start).unreachable(), []);
 }
 
 #[test]
 fn open_requests_stay_while_only_new_connections_fail() {
     let nodes = [node(1, &[app("a", &["h.com"], "/")])];
     let failures = [(key(1), ConnectFailure::NoAnswer)].into();
-    let rules = Rules { connect_failures: Arc::new(failures), ..Rules::default() };
+    let inputs = PoolInputs { connect_failures: Arc::new(failures), ..PoolInputs::default() };
     let start = Instant::now();
-    let first = next_at(&Pools::default(), &nodes, &Rules::default(), start);
+    let first = next_at(&Pools::default(), &nodes, &PoolInputs::default(), start);
     let load = Arc::clone(&first.endpoints[&key(1)].load);
     load.record_success(start);
-    let serving = next_at(&first, &nodes, &rules, start);
+    let serving = next_at(&first, &nodes, &inputs, start);
     first.update_loads(&serving);
     assert_eq!((load.health(), serving.unhealthy()), (BackendHealth::Healthy, 1));
-    let silent = next_at(&serving, &nodes, &rules, serving.recheck_at.unwrap() + Duration::from_millis(1));
+    let silent = next_at(&serving, &nodes, &inputs, serving.recheck_at.unwrap() + Duration::from_millis(1));
     serving.update_loads(&silent);
     assert_eq!((load.health(), silent.recheck_at), (BackendHealth::Suspected, None));
 }
@@ -207,7 +207,7 @@ fn load_is_renewed_once_when_a_node_goes_down() {
         lease.backend().load.record_success(now);
         for (after, is_out) in [(0, false), (2, true)] {
             let later = now + Duration::from_secs(after);
-            let pools = next_at(&last, std::slice::from_ref(&down), &Rules::default(), later);
+            let pools = next_at(&last, std::slice::from_ref(&down), &PoolInputs::default(), later);
             last.update_loads(&pools);
             assert_eq!(pools.endpoints[&key(1)].condition.health() != BackendHealth::Healthy, is_out);
             assert!(Arc::ptr_eq(&pools.endpoints[&key(1)].load, &lease.backend().load));
@@ -217,7 +217,7 @@ fn load_is_renewed_once_when_a_node_goes_down() {
     }
     // The node comes back and goes down again: the load is renewed again.
     let back = next(&last, std::slice::from_ref(&up));
-    let dead = next_at(&back, &[down], &Rules::default(), Instant::now() + Duration::from_secs(60));
+    let dead = next_at(&back, &[down], &PoolInputs::default(), Instant::now() + Duration::from_secs(60));
     back.update_loads(&dead);
     assert!(lease.backend().load.removed.is_cancelled());
 }
@@ -351,7 +351,7 @@ fn traefik_4845_new_backend_gets_its_full_share_after_10_s() {
     let nodes = [1, 2, 3].map(|id| node(id, &[app("a", &["h.com"], "/")]));
     let start = Instant::now();
     let at = |last: &Pools, nodes: &[Node], second| {
-        next_at(last, nodes, &Rules::default(), start + Duration::from_secs(second))
+        next_at(last, nodes, &PoolInputs::default(), start + Duration::from_secs(second))
     };
     let tenths = |pools: &Pools| {
         found(pools, "h.com", "/").unwrap().backends.iter().map(|backend| backend.tenths).collect::<Vec<_>>()
@@ -364,7 +364,7 @@ fn traefik_4845_new_backend_gets_its_full_share_after_10_s() {
     assert_eq!(tenths(&at(&pools, &nodes[2..], 61)), [10], "the only backend is not held back");
     let mut steps = Vec::new();
     while let Some(recheck_at) = pools.recheck_at {
-        pools = next_at(&pools, &nodes, &Rules::default(), recheck_at);
+        pools = next_at(&pools, &nodes, &PoolInputs::default(), recheck_at);
         steps.push(((recheck_at - start).as_secs() - 60, tenths(&pools)[2]));
     }
     assert_eq!(steps, [2, 3, 4, 5, 6, 7, 8, 9, 10].map(|second| (second, second as u8)));

@@ -13,13 +13,13 @@ fn claims_outside_of_lb_allow_are_refused() {
         networks: Vec::new(),
     };
     let allow = Allow { rules: vec![rule(&["*.example.com"], &[80]), rule(&[], &[22])] };
-    let rules = Rules { allow, ..Rules::default() };
+    let inputs = PoolInputs { settings: PoolSettings { allow, ..PoolSettings::default() }, ..PoolInputs::default() };
     let apps = [
         app("a", &["a.example.com", "*.b.example.com", "evil.com", "*.com", "example.com"], "/"),
         app("any", &[], "/"),
         stream("ssh", Protocol::Tcp, 22),
     ];
-    let pools = next_with(&Pools::default(), &[node(1, &apps)], &rules);
+    let pools = next_with(&Pools::default(), &[node(1, &apps)], &inputs);
     let hosts: Vec<String> =
         pools.routes.iter().filter_map(|route| route.domain.as_ref().map(ToString::to_string)).collect();
     assert_eq!(hosts, ["a.example.com", "*.b.example.com"]);
@@ -43,10 +43,10 @@ fn allow_rule_applies_only_to_its_networks() {
         ..AllowRule::default()
     };
     let allow = Allow { rules: vec![rule("a.com", "10.0.0.0/31"), rule("b.com", "fd00::/64")] };
-    let rules = Rules { allow, ..Rules::default() };
+    let inputs = PoolInputs { settings: PoolSettings { allow, ..PoolSettings::default() }, ..PoolInputs::default() };
     let apps = [app("a", &["a.com"], "/"), app("b", &["b.com"], "/")];
     let nodes = [node(1, &apps), node(2, &apps), node(3, &apps).at("fd00::3"), node(4, &apps).at("fd00:0:0:1::4")];
-    let pools = next_with(&Pools::default(), &nodes, &rules);
+    let pools = next_with(&Pools::default(), &nodes, &inputs);
     assert_eq!((served(&pools, "a.com", "/"), served(&pools, "b.com", "/")), ("a 1".into(), "b fd00::3".into()));
     let refused = refused(&pools);
     assert_eq!(refused.len(), 6, "{refused:?}");
@@ -115,9 +115,9 @@ fn offer_of_a_scrimp_port_is_refused() {
     let at_port = |number, protocol| App { port: port(number), ..stream("a", protocol, 5000) };
     let machine = Machine {
         addresses: vec!["10.1.0.9".parse().unwrap()],
-        ports: vec![(port(9377), false), (port(7377), false), (port(7377), true)],
+        ports: vec![(port(9377), IpProtocol::Tcp), (port(7377), IpProtocol::Tcp), (port(7377), IpProtocol::Udp)],
     };
-    let rules = Rules { machine, ..Rules::default() };
+    let inputs = PoolInputs { machine, ..PoolInputs::default() };
     for (ip, number, protocol, is_served) in [
         // Ports of this balancer, at each of its addresses.
         ("10.0.0.9", 9377, Protocol::Tcp, false),
@@ -132,7 +132,7 @@ fn offer_of_a_scrimp_port_is_refused() {
     ] {
         let offer = node(1, &[at_port(number, protocol)]).at(ip);
         let nodes = [balancer(0, "10.0.0.9"), balancer(8, "10.0.0.8"), offer];
-        let pools = next_with(&Pools::default(), &nodes, &rules);
+        let pools = next_with(&Pools::default(), &nodes, &inputs);
         assert_eq!(pools.routes.len(), usize::from(is_served), "{ip} {number} {protocol}: {:?}", refused(&pools));
     }
 }
@@ -172,30 +172,30 @@ fn port_of_a_local_application_stays_reserved_for_its_restart() {
     let local = node(1, &[app("shop", &[], "/")]);
     let other = node(2, &[stream("other", Protocol::Tcp, 8080), stream("fine", Protocol::Udp, 8080)]);
     let start = Instant::now();
-    let at = |last: &Pools, me: &str, rules: &Rules, nodes: &[&Node], after| {
+    let at = |last: &Pools, me: &str, inputs: &PoolInputs, nodes: &[&Node], after| {
         let nodes: Vec<Node> = [&balancer(0, me)].into_iter().chain(nodes.iter().copied()).cloned().collect();
-        next_at(last, &nodes, rules, start + after)
+        next_at(last, &nodes, inputs, start + after)
     };
-    let (rules, zero) = (Rules::default(), Duration::ZERO);
+    let (inputs, zero) = (PoolInputs::default(), Duration::ZERO);
     // Balancers on other machines serve both applications.
-    let elsewhere = at(&Pools::default(), "10.0.0.9", &rules, &[&local, &other], zero);
+    let elsewhere = at(&Pools::default(), "10.0.0.9", &inputs, &[&local, &other], zero);
     assert_eq!((served(&elsewhere, "h", "/"), tcp(&elsewhere, 8080)), ("shop 1".to_owned(), "other 2".to_owned()));
-    let here = at(&Pools::default(), "10.0.0.1", &rules, &[&local, &other], zero);
+    let here = at(&Pools::default(), "10.0.0.1", &inputs, &[&local, &other], zero);
     assert_eq!((served(&here, "h", "/"), tcp(&here, 8080)), ("shop 1".to_owned(), "nobody".to_owned()));
-    assert!(here.ports.contains_key(&(port(8080), true)), "the UDP port is free");
+    assert!(here.ports.contains_key(&(port(8080), IpProtocol::Udp)), "the UDP port is free");
     assert_eq!(refused(&here), ["2 other: port 8080 is not opened on the balancer's machine: application shop has it"]);
     // The backend may be at another address of the same machine.
     let machine = Machine { addresses: vec![local.ip], ports: Vec::new() };
-    let homed = Rules { machine, ..Rules::default() };
+    let homed = PoolInputs { machine, ..PoolInputs::default() };
     assert_eq!(tcp(&at(&Pools::default(), "10.0.0.9", &homed, &[&local, &other], zero), 8080), "nobody");
     // When the backend is gone, its port stays reserved for 30 s.
     for gone in [None, Some(local.clone().is(MemberState::Left)), Some(local.clone().is(MemberState::Down))] {
         let nodes: Vec<&Node> = gone.iter().chain([&other]).collect();
-        let first = at(&here, "10.0.0.1", &rules, &nodes, Duration::from_secs(1));
+        let first = at(&here, "10.0.0.1", &inputs, &nodes, Duration::from_secs(1));
         assert_eq!((tcp(&first, 8080), first.recheck_at), ("nobody".to_owned(), Some(start + Duration::from_secs(31))));
-        let later = at(&first, "10.0.0.1", &rules, &nodes, Duration::from_secs(30));
+        let later = at(&first, "10.0.0.1", &inputs, &nodes, Duration::from_secs(30));
         assert_eq!(tcp(&later, 8080), "nobody");
-        let over = at(&later, "10.0.0.1", &rules, &nodes, Duration::from_secs(31));
+        let over = at(&later, "10.0.0.1", &inputs, &nodes, Duration::from_secs(31));
         assert_eq!(tcp(&over, 8080), "other 2");
         // The route of the application that has left stays longer.
         assert!(over.recheck_at.is_none_or(|at| at == start + Duration::from_secs(61)), "{:?}", over.recheck_at);

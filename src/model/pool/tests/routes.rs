@@ -135,7 +135,7 @@ fn udp_and_tcp_can_share_a_port_number() {
     let pools_both = pools(&[node(1, &apps), node(2, &[stream("other", Protocol::Udp, 5353)])]);
     assert_eq!(tcp(&pools_both, 5353), "dns-t 1");
     assert!(
-        matches!(pools_both.ports.get(&(port(5353), true)), Some(PortRoutes::Udp(pool)) if shown(pool) == "dns-u 1")
+        matches!(pools_both.ports.get(&(port(5353), IpProtocol::Udp)), Some(PortRoutes::Udp(pool)) if shown(pool) == "dns-u 1")
     );
     assert_eq!(refused(&pools_both), ["2 other: UDP port 5353 belongs to application dns-u"]);
     let two = pools(&[node(1, &[stream("a", Protocol::Tcp, 5000)]), node(2, &[stream("b", Protocol::Tcp, 5000)])]);
@@ -164,9 +164,12 @@ fn unchanged_pool_is_reused_and_continues_its_turn() {
 fn application_policy_wins_over_balancer_policy() {
     let mut named = app("named", &["h.com"], "/");
     named.settings_mut().policy = Some(PolicyName::Hash);
-    let rules = Rules { policy: PolicyName::TwoChoices, ..Rules::default() };
+    let inputs = PoolInputs {
+        settings: PoolSettings { policy: PolicyName::TwoChoices, ..PoolSettings::default() },
+        ..PoolInputs::default()
+    };
     let nodes = [node(1, &[named, app("plain", &["p.com"], "/")])];
-    let pools = next_with(&Pools::default(), &nodes, &rules);
+    let pools = next_with(&Pools::default(), &nodes, &inputs);
     let policy = |pools: &Pools, host| found(pools, host, "/").unwrap().balancer.policy();
     assert_eq!((policy(&pools, "h.com"), policy(&pools, "p.com")), (PolicyName::Hash, PolicyName::TwoChoices));
     let changed = next(&pools, &nodes);
@@ -248,7 +251,7 @@ fn http_route_outlives_its_last_backend_by_a_minute() {
     let (web, db) = (app("web", &["h.com"], "/"), stream("db", Protocol::Tcp, 5432));
     let (first, start) = (pools(&[node(1, &[web.clone(), db])]), Instant::now());
     let at = |last: &Pools, nodes: &[Node], seconds| {
-        next_at(last, nodes, &Rules::default(), start + Duration::from_secs(seconds))
+        next_at(last, nodes, &PoolInputs::default(), start + Duration::from_secs(seconds))
     };
     let gone = at(&first, &[], 10);
     assert_eq!((served(&gone, "h.com", "/"), tcp(&gone, 5432)), ("web".to_owned(), "nobody".to_owned()));
@@ -276,7 +279,7 @@ fn route_returns_to_the_application_that_was_gone_for_some_minutes() {
     let (owner, other) = (node(2, &[app("shop", &["h.com"], "/")]), node(1, &[app("a-test", &["h.com"], "/")]));
     let (first, start) = (pools(std::slice::from_ref(&owner)), Instant::now());
     let at = |last: &Pools, nodes: &[Node], seconds| {
-        next_at(last, nodes, &Rules::default(), start + Duration::from_secs(seconds))
+        next_at(last, nodes, &PoolInputs::default(), start + Duration::from_secs(seconds))
     };
     let both = [owner, other.clone()];
     let taken = at(&at(&first, &both, 1), std::slice::from_ref(&other), 10);
@@ -316,10 +319,10 @@ fn ports(pools: &Pools, host: &str, path: &str) -> String {
     served.collect::<Vec<_>>().join(" ")
 }
 
-fn secure(names: &[&str], everywhere: &[&str]) -> Rules {
+fn secure(names: &[&str], everywhere: &[&str]) -> PoolInputs {
     let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
     let secure_hosts = SecureHosts { names: set(names), everywhere: set(everywhere), ..SecureHosts::default() };
-    Rules { secure_hosts, ..Rules::default() }
+    PoolInputs { secure_hosts, ..PoolInputs::default() }
 }
 
 #[test]
@@ -330,8 +333,8 @@ fn host_with_certificate_is_served_on_443_too() {
         app("any", &[], "/any"),
         App { listen: port(8080), ..app("admin", &["a.com"], "/") },
     ];
-    let rules = secure(&["a.com", "*.files.com"], &["a.com"]);
-    let pools = next_with(&Pools::default(), &[node(1, &apps)], &rules);
+    let inputs = secure(&["a.com", "*.files.com"], &["a.com"]);
+    let pools = next_with(&Pools::default(), &[node(1, &apps)], &inputs);
     assert_eq!(ports(&pools, "a.com", "/"), "80:web 443:web 8080:admin");
     assert_eq!(ports(&pools, "b.com", "/"), "80:web");
     assert_eq!(ports(&pools, "x.files.com", "/"), "80:files 443:files");
@@ -341,7 +344,8 @@ fn host_with_certificate_is_served_on_443_too() {
     // The copies end with the certificates.
     assert_eq!(ports(&next(&pools, &[node(1, &apps)]), "a.com", "/"), "80:web 8080:admin");
     // Clients without a host name need a certificate for the balancer's address.
-    let has_address = Rules { secure_hosts: SecureHosts { has_address: true, ..SecureHosts::default() }, ..rules };
+    let has_address =
+        PoolInputs { secure_hosts: SecureHosts { has_address: true, ..SecureHosts::default() }, ..inputs };
     assert_eq!(ports(&next_with(&pools, &[node(1, &apps)], &has_address), "c.com", "/any"), "80:any 443:any");
 }
 
@@ -350,30 +354,30 @@ fn application_on_443_keeps_its_routes() {
     let own = App { listen: port(443), ..app("own", &["a.com"], "/own") };
     let web = app("web", &["a.com"], "/");
     let other = app("other", &["a.com"], "/own");
-    let rules = secure(&["a.com"], &["a.com"]);
-    let first = next_with(&Pools::default(), &[node(1, &[web.clone(), other.clone()])], &rules);
+    let inputs = secure(&["a.com"], &["a.com"]);
+    let first = next_with(&Pools::default(), &[node(1, &[web.clone(), other.clone()])], &inputs);
     assert_eq!(ports(&first, "a.com", "/own"), "80:other 443:other");
-    let pools = next_with(&first, &[node(1, &[web.clone(), other, own])], &rules);
+    let pools = next_with(&first, &[node(1, &[web.clone(), other, own])], &inputs);
     assert_eq!(ports(&pools, "a.com", "/own"), "80:other 443:own");
     assert_eq!(ports(&pools, "a.com", "/"), "80:web 443:web");
     let redirects = |path| pools.redirects(port(80), port(443), "a.com", path);
     assert!(redirects("/") && !redirects("/own"), "another application answers there");
     assert!(pools.refused.is_empty());
     // A TCP application has the whole port.
-    let pools = next_with(&pools, &[node(1, &[web, stream("tls", Protocol::Tcp, 443)])], &rules);
+    let pools = next_with(&pools, &[node(1, &[web, stream("tls", Protocol::Tcp, 443)])], &inputs);
     assert_eq!((tcp(&pools, 443), ports(&pools, "a.com", "/")), ("tls 1".to_owned(), "80:web".to_owned()));
     assert!(pools.refused.is_empty());
 }
 
 #[test]
 fn copied_route_is_kept_as_long_as_its_original() {
-    let rules = secure(&["a.com"], &["a.com"]);
-    let present = next_with(&Pools::default(), &[node(1, &[app("web", &["a.com"], "/")])], &rules);
+    let inputs = secure(&["a.com"], &["a.com"]);
+    let present = next_with(&Pools::default(), &[node(1, &[app("web", &["a.com"], "/")])], &inputs);
     let now = Instant::now();
-    let kept = next_at(&present, &[], &rules, now);
+    let kept = next_at(&present, &[], &inputs, now);
     assert_eq!(ports(&kept, "a.com", "/"), "80:web 443:web");
-    assert_eq!(ports(&next_at(&kept, &[], &Rules::default(), now), "a.com", "/"), "80:web");
-    assert_eq!(ports(&next_at(&kept, &[], &rules, now + Duration::from_secs(61)), "a.com", "/"), "");
+    assert_eq!(ports(&next_at(&kept, &[], &PoolInputs::default(), now), "a.com", "/"), "80:web");
+    assert_eq!(ports(&next_at(&kept, &[], &inputs, now + Duration::from_secs(61)), "a.com", "/"), "");
 }
 
 #[test]
@@ -381,7 +385,11 @@ fn listed_backends_need_no_permission_and_may_be_on_this_machine() {
     let ssh = stream("a", Protocol::Tcp, 22);
     let served = |last: &Pools, backends: &[Node]| {
         let listed = ListedApp { app: ssh.clone(), backends: backends.iter().map(Node::listed).collect() };
-        next_with(last, &[balancer(0, "10.0.0.9")], &Rules { listed: Arc::new(vec![listed]), ..Rules::default() })
+        next_with(
+            last,
+            &[balancer(0, "10.0.0.9")],
+            &PoolInputs { listed: Arc::new(vec![listed]), ..PoolInputs::default() },
+        )
     };
     // The route stands without a backend.
     let empty = served(&Pools::default(), &[]);
@@ -411,7 +419,11 @@ fn spares_get_requests_that_no_backend_of_higher_priority_takes() {
             ListedBackend { priority, ..node.clone().reached(reach(is_well)).listed() }
         });
         let listed = ListedApp { app: app("web", &[], "/"), backends: backends.collect() };
-        next_with(last, &[balancer(0, "10.0.0.9")], &Rules { listed: Arc::new(vec![listed]), ..Rules::default() })
+        next_with(
+            last,
+            &[balancer(0, "10.0.0.9")],
+            &PoolInputs { listed: Arc::new(vec![listed]), ..PoolInputs::default() },
+        )
     };
     let pools = served(&Pools::default(), [true; 4]);
     let pool = Arc::clone(found(&pools, "h", "/").unwrap());
