@@ -1,15 +1,17 @@
 //! Reads and writes HTTP messages: their heads, header fields, bodies, and the proxy's own error pages.
 //!
-//! Both versions of HTTP use these modules. Connections are served in `http1` and `http2`.
+//! Both versions of HTTP use these modules. Connections are served in `server`.
 
+pub(super) mod answer;
 pub(super) mod body;
 pub(super) mod body_timeout;
 pub(super) mod chunked;
 pub(super) mod date;
 pub(super) mod head;
+pub(super) mod header_index;
+pub(super) mod headers;
 pub(super) mod names;
 pub(super) mod page;
-pub(super) mod page_body;
 pub(super) mod request;
 pub(super) mod request_id;
 #[cfg(feature = "testing")]

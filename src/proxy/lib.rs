@@ -2,8 +2,18 @@
 //!
 //! The manager opens and closes listen ports, and publishes pools and ports to the workers. Each worker is a thread
 //! with its own runtime. A connection stays on the worker that has accepted it. Workers share only listening sockets,
-//! counters, limits and the pools. The protocols are in `tcp`, `http1`, `http2` and `udp`; `http::forward` finds a
-//! backend for a request.
+//! counters, limits and the pools.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `listen` | opens and closes listen ports |
+//! | `server` | accepts clients, and speaks HTTP/1 and HTTP/2 with them |
+//! | `forward` | the phases of an HTTP request; `forward/route.rs` routes it |
+//! | `rules` | request and response rules, such as the HTTPS redirect |
+//! | `upstream` | connections to backends |
+//! | `tcp`, `udp` | applications that speak no HTTP |
+//! | `http`, `http2`, `tls` | the protocols, for both sides |
+//! | `limit`, `log`, `io` | resource limits, the request and failure logs, sockets and buffers |
 
 mod forward;
 mod http;
@@ -12,6 +22,7 @@ mod io;
 mod limit;
 mod listen;
 mod log;
+mod rules;
 mod server;
 mod settings;
 mod shared;

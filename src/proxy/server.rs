@@ -1,4 +1,6 @@
-//! The threads of the proxy. Each one accepts clients and hands them to their protocol.
+//! The side towards clients. Each worker thread accepts connections and hands them to their protocol: `http1`, `http2`,
+//! or the crate's modules `tcp` and `udp`. The HTTP servers parse requests and pass them to `forward`. `memory` returns
+//! freed memory to the kernel.
 
 pub(crate) mod http1;
 pub(crate) mod http2;

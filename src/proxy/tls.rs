@@ -2,7 +2,6 @@
 //! module and `stream` use rustls.
 
 mod backends;
-mod challenge;
 mod hello;
 mod load;
 mod names;
@@ -158,30 +157,9 @@ impl Tls {
         (is_needed && is_free).then_some(https.clear_port)
     }
 
-    /// Returns the HTTPS address for a request that is not answered on this port, if the host has a certificate and a
-    /// route there. `target` is the path and query of the request.
-    pub(super) fn redirect(
-        &self,
-        config: &Config,
-        pools: &Pools,
-        port: Port,
-        host: &str,
-        target: &str,
-    ) -> Option<String> {
-        let https = &config.https;
-        let is_wanted = https.redirect && port == https.clear_port && target.starts_with('/');
-        if !is_wanted || !self.server.table().is_secure(host) {
-            return None;
-        }
-        let Some(PortRoutes::Http(routes)) = pools.stream(https.tls_port) else { return None };
-        // Clients with a malformed path are redirected too, and get the error there.
-        if matches!(routes.route(host, target), Ok(None)) {
-            return None;
-        }
-        Some(match https.tls_port.get() {
-            443 => format!("https://{host}{target}"),
-            other => format!("https://{host}:{other}{target}"),
-        })
+    /// Whether clients may be sent to HTTPS for this host: it has a certificate that every balancer has.
+    pub(super) fn is_secure(&self, host: &str) -> bool {
+        self.server.table().is_secure(host)
     }
 
     /// Whether responses on this connection may tell the client to use only HTTPS.
@@ -195,10 +173,9 @@ impl Tls {
         }
     }
 
-    /// Returns the answer to the HTTP-01 challenge at `path` (RFC 8555, 8.3). Returns `None` if that is none, or if this
-    /// balancer gets no certificates by itself.
-    pub(super) fn challenge_answer(&self, path: &str) -> Option<String> {
-        let token = challenge::token(path)?;
+    /// Returns the answer to the HTTP-01 challenge with this token (RFC 8555, 8.1), or `None` if this balancer gets no
+    /// certificates by ACME.
+    pub(super) fn key_authorization(&self, token: &str) -> Option<String> {
         Some(format!("{token}.{}", self.server.table().thumbprint()?))
     }
 

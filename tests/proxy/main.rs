@@ -6,6 +6,7 @@ mod http1;
 mod http2;
 mod https;
 mod proxy_protocol;
+mod rules;
 mod tcp;
 mod tls;
 mod tools;

@@ -6,7 +6,8 @@
 use std::io;
 use std::task::{Context, Poll, ready};
 
-use crate::forward::attempt::{AttemptError, Downstream};
+use crate::forward::attempt::AttemptError;
+use crate::forward::downstream::Downstream;
 use crate::http::body::Body;
 use crate::io::buffer::BUFFER_BYTES;
 use crate::limit::temporary_file::{Reader, TemporaryFile};

@@ -5,7 +5,8 @@ use std::task::{Context, Poll, ready};
 
 use tokio::time::Instant;
 
-use crate::forward::attempt::{AttemptError, Downstream};
+use crate::forward::attempt::AttemptError;
+use crate::forward::downstream::Downstream;
 use crate::http::chunked::Output;
 use crate::http::head::{Length, ResponseHead};
 use crate::limit::throttle::Throttle;

@@ -10,7 +10,8 @@ use std::task::{Context, Poll, ready};
 use flate2::write::GzEncoder;
 use tokio::time::Instant;
 
-use crate::forward::attempt::{AttemptError, Downstream};
+use crate::forward::attempt::AttemptError;
+use crate::forward::downstream::Downstream;
 use crate::http::chunked::Output;
 use crate::http::head::{Field, Length, ResponseHead};
 use crate::http::names::tokens;
@@ -186,23 +187,19 @@ impl Downstream for Compressing<'_> {
     }
 }
 
-/// Returns the best coding that a request accepts. `head` is its text.
-pub(crate) fn accepted_coding(head: &[u8]) -> Option<Coding> {
-    let lines = head.split(|byte| *byte == b'\n').skip(1).take_while(|line| line.len() > 1);
-    let fields = lines.filter_map(|line| line.split_at_checked(line.iter().position(|byte| *byte == b':')?));
+/// Returns the best coding that a request accepts. `values` are those of its `Accept-Encoding` headers.
+pub(crate) fn accepted_coding<'b>(values: impl IntoIterator<Item = &'b [u8]>) -> Option<Coding> {
     let (mut gzip, mut zstd) = (false, false);
-    for (_, value) in fields.filter(|(name, _)| name.eq_ignore_ascii_case(b"accept-encoding")) {
-        for coding in tokens(value.get(1..).unwrap_or_default()) {
-            let mut parts = coding.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
-            let name = parts.next().unwrap_or_default();
-            // A quality of 0 means that the client refuses it.
-            let is_refused = parts.any(|part| {
-                let quality = part.strip_prefix(b"q=").or_else(|| part.strip_prefix(b"Q="));
-                quality.is_some_and(|quality| quality.iter().all(|byte| matches!(byte, b'0' | b'.')))
-            });
-            gzip |= name.eq_ignore_ascii_case(b"gzip") && !is_refused;
-            zstd |= name.eq_ignore_ascii_case(b"zstd") && !is_refused;
-        }
+    for coding in values.into_iter().flat_map(tokens) {
+        let mut parts = coding.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
+        let name = parts.next().unwrap_or_default();
+        // A quality of 0 means that the client refuses it.
+        let is_refused = parts.any(|part| {
+            let quality = part.strip_prefix(b"q=").or_else(|| part.strip_prefix(b"Q="));
+            quality.is_some_and(|quality| quality.iter().all(|byte| matches!(byte, b'0' | b'.')))
+        });
+        gzip |= name.eq_ignore_ascii_case(b"gzip") && !is_refused;
+        zstd |= name.eq_ignore_ascii_case(b"zstd") && !is_refused;
     }
     if zstd { Some(Coding::Zstd) } else { gzip.then_some(Coding::Gzip) }
 }
@@ -364,14 +361,12 @@ mod tests {
 
     #[test]
     fn best_accepted_coding_is_chosen() {
-        let choose = |value: &str| {
-            accepted_coding(format!("GET / HTTP/1.1\r\nA: b\r\nAccept-Encoding: {value}\r\n\r\nx: gzip").as_bytes())
-        };
+        let choose = |value: &str| accepted_coding([value.as_bytes()]);
         assert_eq!(choose("gzip, deflate, br, zstd"), Some(Coding::Zstd));
         assert_eq!(choose("deflate, GZIP;q=0.5"), Some(Coding::Gzip));
         assert_eq!(choose("gzip, zstd; q=0.0"), Some(Coding::Gzip));
         assert_eq!(choose("br, identity, gzip;q=0"), None);
-        assert_eq!(accepted_coding(b"GET / HTTP/1.1\r\n\r\nAccept-Encoding: gzip\r\n\r\n"), None, "this is the body");
+        assert_eq!(accepted_coding([]), None);
     }
 
     #[test]

@@ -8,11 +8,11 @@ use std::time::Duration;
 use tokio::io::AsyncWrite;
 use tokio::time::Instant;
 
-use crate::forward::attempt::{Attempt, AttemptError, AttemptResult, Downstream};
+use crate::forward::attempt::{Attempt, AttemptError, AttemptResult};
 use crate::forward::backlog::Backlog;
+use crate::forward::downstream::Downstream;
 use crate::http::body::Body;
 use crate::http::body_timeout::BodyTimeout;
-use crate::http::chunked::Output;
 use crate::http::head::{FIELDS_INLINE, Length, ResponseHead, Scan, parse_response};
 use crate::io::splice::Pipe;
 use crate::limit::temporary_file::{Reader, is_slow};
@@ -574,7 +574,7 @@ impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
             // Only if the client asked for it, and the request was sent whole: its rest would be taken for the new
             // protocol.
             101 if head.upgrade.is_some_and(|to| request.asked_for_protocols(to)) && self.up == Up::Done => {
-                self.downstream.send_upgrade(&ResponseHead { request_id: Some(request.id()), ..*head });
+                self.downstream.send_upgrade(&ResponseHead { request_id: Some(request.id_bytes()), ..*head });
                 Ok(Some(Down::Switched))
             }
             101 => Err(AttemptError::InvalidResponse("it switches to a protocol that the client did not ask for")),
@@ -594,9 +594,8 @@ impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
                 let is_early = self.up != Up::Done;
                 self.keeps_alive = head.keeps_alive
                     && length != Length::UntilClose
-                    && !(declares_body || is_early || request.ends_connection);
-                let head = ResponseHead { request_id: Some(request.id()), ..*head };
-                let output: Output = self.downstream.begin_response(&head, length);
+                    && !(declares_body || is_early || request.framing().ends_connection);
+                let output = self.attempt.begin_response(self.downstream, head, length);
                 Ok(Some(Down::Body(Body::new(length, output))))
             }
         }

@@ -1,23 +1,24 @@
 //! Sends one request over an HTTP/2 connection to a backend and relays the response, both at the same time.
 
 use std::future::poll_fn;
-use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use h2::client::ResponseFuture;
 use h2::{Reason, RecvStream, SendStream};
-use http::header::CONTENT_LENGTH;
+use http::header::{CONTENT_LENGTH, EXPECT};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Uri};
 use tokio::time::Instant;
 
-use crate::forward::attempt::{Attempt, AttemptError, AttemptResult, Downstream};
+use crate::forward::attempt::{Attempt, AttemptError, AttemptResult};
+use crate::forward::downstream::Downstream;
 use crate::http::body_timeout::BodyTimeout;
 use crate::http::chunked::{Decoder, Output};
 use crate::http::head::{Field, Length, ResponseHead};
 use crate::http::names::may_trail;
+use crate::http::request::Request;
 use crate::http::write::put_field;
 use crate::http2::frames::PIECE_BYTES;
 use crate::http2::incoming_body::IncomingBody;
@@ -28,8 +29,6 @@ use crate::upstream::http2_pool::StreamPermit;
 /// How many connections a request may be tried on before its backend counts as unreachable. All open ones may have been
 /// closed while they were idle, so there must be one more.
 const CONNECTIONS_MAX: usize = http2_pool::CONNECTIONS_PER_BACKEND + 1;
-/// Maximum number of header fields of a request as the proxy writes it: the client's, and a few of its own.
-const FIELDS_MAX: usize = 160;
 /// Maximum number of interim responses (1xx).
 const INTERIM_MAX: usize = 16;
 
@@ -49,7 +48,7 @@ pub(crate) async fn run<F: Downstream>(
             permit.connection.retire();
             continue;
         }
-        let (request, up) = Up::of(attempt.request.bytes()).ok_or(AttemptError::NotSent)?;
+        let (request, up) = Up::of(attempt.request).ok_or(AttemptError::NotSent)?;
         let is_whole = matches!(up.body, Coding::None);
         let Ok((response, send)) = permit.sender.send_request(request, is_whole) else {
             permit.connection.retire();
@@ -134,34 +133,29 @@ enum Down {
 }
 
 impl Up {
-    /// Converts a request that was written for HTTP/1.1. Returns `None` if HTTP/2 cannot express it.
-    fn of(bytes: &[u8]) -> Option<(http::Request<()>, Self)> {
-        let mut room = [const { MaybeUninit::uninit() }; FIELDS_MAX];
-        let mut head = httparse::Request::new(&mut []);
-        let Ok(httparse::Status::Complete(end)) = head.parse_with_uninit_headers(bytes, &mut room) else {
-            return None;
-        };
+    /// Builds the head for `h2`. Returns `None` if HTTP/2 cannot express it, or if it was freed.
+    fn of(from: &Request) -> Option<(http::Request<()>, Self)> {
         let mut request = http::Request::new(());
-        *request.method_mut() = Method::from_bytes(head.method?.as_bytes()).ok()?;
-        let (mut body, mut host) = (Coding::None, &b""[..]);
-        for field in head.headers.iter() {
-            match field.name {
-                "host" => host = field.value,
-                "transfer-encoding" => body = Coding::Chunks(Box::new(Decoder::new(Output::Plain))),
-                "connection" | "upgrade" => {}
-                name => {
-                    if name == "content-length" && field.value != b"0" {
-                        body = Coding::Plain;
-                    }
-                    let name = HeaderName::from_bytes(name.as_bytes()).ok()?;
-                    request.headers_mut().append(name, HeaderValue::from_bytes(field.value).ok()?);
-                }
-            }
-        }
-        let uri = Uri::builder().scheme("http").authority(host).path_and_query(target(head.path?)?);
+        *request.method_mut() = Method::from_bytes(from.method()?).ok()?;
+        let uri = Uri::builder().scheme("http").authority(from.authority()?).path_and_query(target(from.path()?)?);
         *request.uri_mut() = uri.build().ok()?;
         *request.version_mut() = http::Version::HTTP_2;
-        let raw = bytes.get(end..).unwrap_or_default().to_vec();
+        let (headers, framing) = (request.headers_mut(), from.framing());
+        for (name, value) in from.headers() {
+            headers.try_append(HeaderName::from_bytes(name).ok()?, HeaderValue::from_bytes(value).ok()?).ok()?;
+        }
+        if let Length::Known(length) = framing.length {
+            headers.try_insert(CONTENT_LENGTH, length.into()).ok()?;
+        }
+        if framing.expects_continue {
+            headers.try_insert(EXPECT, HeaderValue::from_static("100-continue")).ok()?;
+        }
+        let body = match framing.length {
+            Length::Chunked => Coding::Chunks(Box::new(Decoder::new(Output::Plain))),
+            length if length.has_body() => Coding::Plain,
+            _ => Coding::None,
+        };
+        let raw = from.body().to_vec();
         let is_done = matches!(body, Coding::None);
         Some((request, Self { body, raw, ready: Bytes::new(), has_taken: false, is_done }))
     }
@@ -416,9 +410,9 @@ impl<F: Downstream> Exchange<'_, '_, F> {
             Length::UntilClose if body.is_end_stream() => Length::Known(0),
             declared => declared,
         };
-        let (request_id, may_trail) = (Some(self.attempt.request.id()), !body.is_end_stream());
+        let may_trail = !body.is_end_stream();
         with_head(&response, declared, |head| {
-            self.downstream.begin_response(&ResponseHead { request_id, may_trail, ..*head }, length)
+            self.attempt.begin_response(self.downstream, &ResponseHead { may_trail, ..*head }, length)
         });
         // The body of a response that must not have one is never read: a client would take it for the next response.
         // Dropping the stream resets it.
@@ -489,6 +483,7 @@ fn with_head<T>(response: &Response<()>, length: Length, look: impl FnOnce(&Resp
         keeps_alive: true,
         upgrade: None,
         request_id: None,
+        added: &[],
     })
 }
 

@@ -3,8 +3,8 @@
 //! A held request looks for a backend every 100 ms. While the backends refuse connections, only one of the held requests
 //! tries each of them again, every 100 ms. The others follow as soon as a connection was accepted.
 //!
-//! If all backends have as many requests open as their limits allow (`connections`), each that ends lets one held request
-//! go on, the first one first.
+//! If all backends have as many requests open as their limits allow (`connections`), each finished request releases one
+//! queued request (FIFO).
 
 use std::future::{pending, poll_fn};
 use std::pin::pin;
@@ -16,7 +16,9 @@ use std::time::Duration;
 use scrimp_model::backend::Backend;
 use tokio::time::{Instant, sleep_until};
 
-use crate::forward::attempt::{Client, Downstream};
+use crate::forward::client::Client;
+use crate::forward::downstream::Downstream;
+use crate::forward::route;
 use crate::http::request::Request;
 use crate::shared::Shared;
 
@@ -61,7 +63,7 @@ impl Hold {
 
     /// Waits until a backend may be able to take the request.
     pub(crate) async fn wait<F: Downstream>(&self, client: &Client, request: &Request, downstream: &mut F) -> HoldEnd {
-        let full = client.current_pool(request).and_then(|pool| pool.limited_app(&[]).cloned());
+        let full = route::current_pool(client, request).and_then(|pool| pool.limited_app(&[]).cloned());
         let next_end = || async {
             match &full {
                 Some(app) => app.room.notified().await,
@@ -91,7 +93,7 @@ impl Hold {
                 return HoldEnd::ClientGone;
             }
             let now = Instant::now().into();
-            let pool = client.current_pool(request);
+            let pool = route::current_pool(client, request);
             let may_take = |backend: &Arc<Backend>| backend.has_room() && backend.load.may_connect(now);
             if pool.is_some_and(|pool| pool.all_backends().any(may_take)) {
                 return HoldEnd::TryAgain;

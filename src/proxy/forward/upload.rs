@@ -12,10 +12,13 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 
 use scrimp_model::app::Protocol;
+use scrimp_model::pool::Pool;
 use tokio::time::Instant;
 
-use crate::forward::attempt::{AttemptError, Client, Downstream};
+use crate::forward::attempt::AttemptError;
 use crate::forward::bandwidth::Limited;
+use crate::forward::client::Client;
+use crate::forward::downstream::Downstream;
 use crate::http::body_timeout::BodyTimeout;
 use crate::http::head::{Length, ResponseHead};
 use crate::http::request::Request;
@@ -43,19 +46,19 @@ const CONTINUE: ResponseHead<'static, 'static> = ResponseHead {
     keeps_alive: true,
     upgrade: None,
     request_id: None,
+    added: &[],
 };
 
-/// Receives the rest of the body into `request`, as far as that is useful.
+/// Receives the rest of the body into `request`, as far as that is useful for the backends of `pool`.
 ///
 /// # Errors
 /// The client has sent a malformed body, has stopped sending or is gone.
 pub(crate) async fn receive<F: Downstream>(
     client: &Client,
+    pool: &Pool,
     request: &mut Request,
     downstream: &mut F,
 ) -> Result<(), AttemptError> {
-    // Without a pool, the client gets a page at once.
-    let Some(pool) = client.current_pool(request) else { return Ok(()) };
     let backend = pool.all_backends().next();
     let is_h2c = backend.is_some_and(|backend| backend.protocol == Protocol::H2c);
     let mut file = None;

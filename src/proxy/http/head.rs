@@ -14,10 +14,12 @@ mod response;
 use std::borrow::Cow;
 
 pub(crate) use fields::parse_decimal;
-pub(crate) use host::Host;
+pub(crate) use host::{Host, lower_case};
 use memchr::memchr2;
 pub(crate) use request::parse_request;
 pub(crate) use response::parse_response;
+
+use crate::http::headers::Header;
 
 /// One field of a head: its name, which is a valid token, and its value without surrounding white space.
 pub(crate) type Field<'b> = httparse::Header<'b>;
@@ -70,6 +72,10 @@ pub(crate) struct RequestHead<'h, 'b> {
 }
 
 impl RequestHead<'_, '_> {
+    pub(crate) fn is_get_or_head(&self) -> bool {
+        matches!(self.method, "GET" | "HEAD")
+    }
+
     /// Whether there is a body that a backend may ignore and take for the next request, because requests with this
     /// method usually have none (RFC 9110, 9.3.1, 9.3.2 and 9.3.5). Some APIs need it, for example Elasticsearch's search.
     pub(crate) fn has_unusual_body(&self) -> bool {
@@ -98,7 +104,9 @@ pub(crate) struct ResponseHead<'h, 'b> {
     /// The protocol to which the backend switches.
     pub(crate) upgrade: Option<&'b [u8]>,
     /// The id that the client gets. It replaces that of the backend.
-    pub(crate) request_id: Option<&'b str>,
+    pub(crate) request_id: Option<&'b [u8]>,
+    /// The headers that response rules have set. They replace those of the backend with the same names.
+    pub(crate) added: &'h [Header<'b>],
 }
 
 /// Finds the end of a head that arrives in pieces. Looks at each byte only once.

@@ -1,18 +1,10 @@
-//! The proxy's own responses, mostly errors. Each has one line of text, which reveals nothing about the backends.
+//! The errors that the proxy reports to clients. Each has one line of text, which reveals nothing about the backends.
 
-use http::StatusCode;
-
-/// A response that the proxy generates itself.
+/// An error page. `Answer::page` makes the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Page {
-    /// The answer to a certificate authority that checks a name.
-    Challenge,
     /// The request is malformed or ambiguous, for this reason.
     BadRequest(&'static str),
-    /// Redirects a GET or HEAD request to HTTPS.
-    MovedPermanently,
-    /// Redirects another request to HTTPS. The client must keep its method and body.
-    PermanentRedirect,
     NoRoute,
     /// The TLS connection was opened for another host, whose certificate is not valid for the requested one.
     Misdirected,
@@ -36,10 +28,7 @@ pub(crate) enum Page {
 impl Page {
     pub(crate) fn status(self) -> u16 {
         match self {
-            Self::Challenge => 200,
             Self::BadRequest(_) => 400,
-            Self::MovedPermanently => 301,
-            Self::PermanentRedirect => 308,
             Self::NoRoute => 404,
             Self::Misdirected => 421,
             Self::MethodNotAllowed => 405,
@@ -56,18 +45,11 @@ impl Page {
         }
     }
 
-    /// Returns the reason phrase of the status.
-    pub(crate) fn reason(self) -> &'static str {
-        StatusCode::from_u16(self.status()).ok().and_then(|status| status.canonical_reason()).unwrap_or_default()
-    }
-
     /// Returns the explanation for users.
     pub(crate) fn text(self) -> &'static str {
         match self {
-            Self::Challenge => "",
             Self::BadRequest(reason) => reason,
             Self::NoRoute => "no application is served for this host and path",
-            Self::MovedPermanently | Self::PermanentRedirect => "this host is served over HTTPS",
             Self::Misdirected => "this connection was opened for another host; open a new one for this host",
             Self::MethodNotAllowed => "this method is not allowed here",
             Self::RequestTimeout => "the request body stopped arriving",

@@ -1,20 +1,19 @@
 //! A request in the form in which it is sent to backends.
+//!
+//! The head is written once, as HTTP/1.1, and never parsed or searched again. Its parts are found by their recorded
+//! positions ([`Written`]), also for backends that speak HTTP/2.
 
 use std::borrow::Cow;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use scrimp_model::name::Port;
-use scrimp_model::path::UnclearPath;
-use scrimp_model::pool::{Pool, Pools, PortRoutes};
-
 use crate::http::chunked::{Decoder, Output};
-use crate::http::head::{Length, RequestHead};
+use crate::http::head::{Length, RequestHead, lower_case};
+use crate::http::header_index;
 use crate::http::names::tokens;
-use crate::http::page::Page;
 use crate::http::request_id::RequestId;
-use crate::http::write::{ClientInfo, Written, write_request};
+use crate::http::write::{ClientInfo, RequestFraming, Written, write_request};
 use crate::io::buffer::Scratch;
 use crate::limit::body_memory::BodyMemory;
 use crate::limit::temporary_file::TemporaryFile;
@@ -27,8 +26,8 @@ const LOGGED_PATH_MAX: usize = 100;
 /// After a body of this length was freed, unused memory is returned to the kernel.
 const LONG_BYTES: usize = 1 << 20;
 
-/// The line with which a chunked body is declared to backends.
-const CHUNKED: &[u8] = b"transfer-encoding: chunked\r\n";
+/// Room for the headers of [`RequestFraming`] in a request with a body.
+const FRAMING_BYTES: usize = 96;
 
 /// Memory that is counted for the body of one request, until this is dropped.
 struct Upload {
@@ -54,10 +53,10 @@ impl Drop for Upload {
 
 /// A request as it is sent to every backend that is tried.
 pub(crate) struct Request {
-    /// The head, followed by the part of the body that was received already, framed as in HTTP/1.1.
+    /// The index of the headers, the head, and the part of the body that was received already, framed as in HTTP/1.1.
     bytes: Scratch,
-    /// Length of the head.
-    head_bytes: usize,
+    /// Position of the body.
+    body_at: usize,
     written: Written,
     /// Whether the method is HEAD. The response has no body then, even if it declares one.
     pub(crate) is_head: bool,
@@ -72,9 +71,8 @@ pub(crate) struct Request {
     upload: Upload,
     /// The part of the body that follows `bytes`, if the client is slow.
     pub(crate) file: Option<Box<TemporaryFile>>,
-    /// Whether the backend's connection must not be used again, since the backend may ignore the body and take it for
-    /// the next request.
-    pub(crate) ends_connection: bool,
+    /// Whether a trusted proxy says that its client has used HTTPS. The route depends on that.
+    pub(crate) is_from_https: bool,
     /// The protocols to which the client wants to switch.
     upgrade: Option<Box<[u8]>>,
     id: RequestId,
@@ -84,14 +82,19 @@ pub(crate) struct Request {
 
 impl Request {
     /// Writes the head for backends.
-    pub(crate) fn new(head: &RequestHead<'_, '_>, client: &ClientInfo<'_>, memory: &Arc<BodyMemory>) -> Self {
+    pub(crate) fn new(
+        head: &RequestHead<'_, '_>,
+        client: &ClientInfo<'_>,
+        is_from_https: bool,
+        memory: &Arc<BodyMemory>,
+    ) -> Self {
         const IDEMPOTENT: [&str; 5] = ["GET", "HEAD", "OPTIONS", "PUT", "DELETE"];
         let mut bytes = Scratch::new();
         let id = RequestId::of(head.fields, client.is_trusted);
-        let written = write_request(head, client, id.as_str(), &mut bytes);
+        let written = write_request(head, client, id.as_bytes(), &mut bytes);
         let is_idempotent = head.upgrade.is_none() && IDEMPOTENT.contains(&head.method);
         Self {
-            head_bytes: bytes.len(),
+            body_at: bytes.len(),
             bytes,
             written,
             is_head: head.method == "HEAD",
@@ -101,7 +104,7 @@ impl Request {
             has_moved: false,
             upload: Upload { memory: Arc::clone(memory), bytes: 0 },
             file: None,
-            ends_connection: head.has_unusual_body(),
+            is_from_https,
             upgrade: head.upgrade.map(Box::from),
             id,
             entry: None,
@@ -112,7 +115,7 @@ impl Request {
     pub(crate) fn begin_log(&mut self, head: &RequestHead<'_, '_>, config: &Arc<RequestLog>, lines: &Rc<Lines>) {
         let field = |name: &str| head.fields.iter().find(|field| field.name.eq_ignore_ascii_case(name));
         let facts = Facts {
-            client: self.text_at(self.written.client),
+            client: self.text_at(self.written.client).unwrap_or_default(),
             method: head.method,
             host: &self.host().unwrap_or_default(),
             target: self.path().unwrap_or_default(),
@@ -136,15 +139,16 @@ impl Request {
         }
     }
 
+    /// Takes the line in the request log, for a connection that outlives the request.
+    pub(crate) fn take_log_entry(&mut self) -> Option<Box<Entry>> {
+        self.entry.take()
+    }
+
     /// Declares a chunked body in a GET or HEAD request that was written without a body.
     pub(crate) fn declare_chunks(&mut self) {
-        let without_end = self.bytes.len() - 2;
-        self.bytes.truncate(without_end);
-        self.bytes.extend_from_slice(CHUNKED);
-        self.bytes.extend_from_slice(b"connection: close\r\n\r\n");
-        (self.head_bytes, self.length) = (self.bytes.len(), Length::Chunked);
+        self.set_framing(RequestFraming { length: Length::Chunked, ends_connection: true, ..self.framing() });
+        self.length = Length::Chunked;
         self.is_repeatable = false;
-        self.ends_connection = true;
     }
 
     /// Whether there is a body whose length is known.
@@ -181,17 +185,17 @@ impl Request {
     pub(crate) fn push_upload(&mut self, bytes: &[u8]) -> usize {
         self.push_body(bytes);
         self.upload.count(self.upload.bytes + bytes.len());
-        self.bytes.len() - self.head_bytes
+        self.bytes.len() - self.body_at
     }
 
     /// Returns the part of the body that is in memory.
     pub(crate) fn body(&self) -> &[u8] {
-        self.bytes.get(self.head_bytes..).unwrap_or_default()
+        self.bytes.get(self.body_at..).unwrap_or_default()
     }
 
     /// Frees the part of the body that is in memory.
     pub(crate) fn clear_body(&mut self) {
-        self.bytes.truncate(self.head_bytes);
+        self.bytes.truncate(self.body_at);
         self.bytes.shrink();
         self.upload.count(0);
     }
@@ -211,54 +215,69 @@ impl Request {
     /// bodies. It stays chunked only if it has trailers.
     pub(crate) fn finish_body(&mut self) {
         self.is_repeatable = self.is_idempotent;
-        let body = &mut self.bytes[self.head_bytes..];
+        let body = &mut self.bytes[self.body_at..];
         let has_trailers = body != b"0\r\n\r\n" && !body.ends_with(b"\r\n0\r\n\r\n");
         if self.length != Length::Chunked || has_trailers {
             return;
         }
         if let Ok(decoded) = Decoder::new(Output::Plain).step(body) {
-            self.bytes.truncate(self.head_bytes + decoded.produced);
-            self.replace_line(CHUNKED, format!("content-length: {}\r\n", decoded.produced).as_bytes());
+            self.bytes.truncate(self.body_at + decoded.produced);
+            self.set_framing(RequestFraming { length: Length::Known(decoded.produced as u64), ..self.framing() });
         }
     }
 
     /// Removes the field with which the client asks for `100 Continue`, after it got that from the proxy.
     pub(crate) fn remove_expectation(&mut self) {
-        self.replace_line(b"expect: 100-continue\r\n", b"");
+        self.set_framing(RequestFraming { expects_continue: false, ..self.framing() });
     }
 
-    /// Replaces a line of the head that the proxy has written.
-    fn replace_line(&mut self, old: &[u8], new: &[u8]) {
-        let Some(from) = find_line(&self.bytes[..self.head_bytes], old) else { return };
-        self.bytes.splice(from..from + old.len(), new.iter().copied());
-        let moved = |at: usize| if at > from { at + new.len() - old.len() } else { at };
-        self.head_bytes = moved(self.head_bytes);
-        let (start, end) = self.written.client;
-        self.written.client = (moved(start), moved(end));
+    /// Returns how the body is declared to backends.
+    pub(crate) fn framing(&self) -> RequestFraming {
+        self.written.framing
     }
 
-    /// Returns the head, followed by the part of the body that was received already.
+    /// Writes the end of the head anew.
+    fn set_framing(&mut self, framing: RequestFraming) {
+        let mut lines = Vec::with_capacity(FRAMING_BYTES);
+        framing.write(self.upgrade.as_deref(), &mut lines);
+        let old = self.written.framing_at..self.body_at;
+        self.body_at = old.start + lines.len();
+        self.bytes.splice(old, lines);
+        self.written.framing = framing;
+    }
+
+    /// Returns the head in HTTP/1.1, followed by the part of the body that was received already. Returns nothing after
+    /// [`Self::release`].
     pub(crate) fn bytes(&self) -> &[u8] {
-        &self.bytes
+        self.bytes.get(self.written.start..).unwrap_or_default()
     }
 
-    /// Returns the value of a header field, or `None` if there is no such field.
-    pub(crate) fn field(&self, name: &str) -> Option<&str> {
-        let lines = self.bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end);
-        let fields = lines.skip(1).take_while(|line| !line.is_empty());
-        fields
-            .filter_map(|line| std::str::from_utf8(line).ok()?.split_once(':'))
-            .find_map(|(field, value)| field.eq_ignore_ascii_case(name).then(|| value.trim_ascii()))
+    /// Returns the name and value of each header for backends, except `Host` and those of [`Self::framing`].
+    pub(crate) fn headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let Written { start, headers_at, framing_at, .. } = self.written;
+        let (index, lines) = (self.text_at((0, start)), self.text_at((headers_at, framing_at)));
+        header_index::headers(index.unwrap_or_default(), lines.unwrap_or_default())
+    }
+
+    /// Returns the values of those [`Self::headers`] that have this name.
+    pub(crate) fn header_values(&self, name: &str) -> impl Iterator<Item = &[u8]> {
+        self.headers().filter(move |(other, _)| other.eq_ignore_ascii_case(name.as_bytes())).map(|(_, value)| value)
     }
 
     /// Whether the client prefers a page for people to plain text.
     pub(crate) fn accepts_html(&self) -> bool {
-        self.field("accept").is_some_and(|types| types.to_ascii_lowercase().contains("text/html"))
+        let has_html = |types: &[u8]| memchr::memmem::find(&types.to_ascii_lowercase(), b"text/html").is_some();
+        self.header_values("accept").next().is_some_and(has_html)
     }
 
     /// Returns the id of the request, which is also in the head for backends, in error pages and in the log.
     pub(crate) fn id(&self) -> &str {
         self.id.as_str()
+    }
+
+    /// Returns the id as the value of a header.
+    pub(crate) fn id_bytes(&self) -> &[u8] {
+        self.id.as_bytes()
     }
 
     /// Returns how often another scrimp has already forwarded the request.
@@ -273,22 +292,29 @@ impl Request {
         tokens(protocols).next().is_some() && tokens(protocols).all(is_asked)
     }
 
-    fn text_at(&self, (from, to): (usize, usize)) -> &[u8] {
-        self.bytes.get(from..to).unwrap_or_default()
+    /// Returns a part of the head, or `None` after [`Self::release`].
+    fn text_at(&self, (from, to): (usize, usize)) -> Option<&[u8]> {
+        self.bytes.get(from..to)
     }
 
-    pub(crate) fn is_get_or_head(&self) -> bool {
-        self.is_head || self.bytes.starts_with(b"GET ")
+    /// Returns the method. Like the other parts of the head, it is `None` after [`Self::release`].
+    pub(crate) fn method(&self) -> Option<&[u8]> {
+        self.text_at((self.written.start, self.written.path.0 - " ".len()))
+    }
+
+    /// Returns the value of `Host`, including the port.
+    pub(crate) fn authority(&self) -> Option<&[u8]> {
+        self.text_at((self.written.host.0, self.written.headers_at - "\r\n".len()))
     }
 
     /// Returns the path with its query.
     pub(crate) fn path(&self) -> Option<&str> {
-        std::str::from_utf8(self.text_at(self.written.path)).ok()
+        std::str::from_utf8(self.text_at(self.written.path)?).ok()
     }
 
     /// Returns method, host and path for the log. Leaves out everything behind the path, which may contain secrets.
     pub(crate) fn summary(&self) -> String {
-        let method = self.bytes.split(|byte| *byte == b' ').next().unwrap_or_default();
+        let method = self.method().unwrap_or_default();
         let path = self.path().unwrap_or_default().split(['?', '#', ';']).next().unwrap_or_default();
         let end = path.char_indices().nth(LOGGED_PATH_MAX).map_or(path.len(), |(at, _)| at);
         let rest = if end < path.len() { "…" } else { "" };
@@ -298,25 +324,46 @@ impl Request {
 
     /// Returns the host in lower case, without port and final dot.
     pub(crate) fn host(&self) -> Option<Cow<'_, str>> {
-        let name = std::str::from_utf8(self.text_at(self.written.host)).ok()?;
-        let is_lower = !name.bytes().any(|byte| byte.is_ascii_uppercase());
-        Some(if is_lower { name.into() } else { name.to_ascii_lowercase().into() })
-    }
-
-    /// Finds the pool for the request by its host and path.
-    ///
-    /// # Errors
-    /// The page that the client gets instead: there is no route, or the path is unclear.
-    pub(crate) fn route<'p>(&self, pools: &'p Pools, port: Port) -> Result<&'p Arc<Pool>, Page> {
-        let Some(PortRoutes::Http(routes)) = pools.stream(port) else { return Err(Page::NoRoute) };
-        let path = self.path().ok_or(Page::NoRoute)?;
-        let host = self.host().ok_or(Page::NoRoute)?;
-        routes.route(&host, path).map_err(|_| Page::BadRequest(UnclearPath::REASON))?.ok_or(Page::NoRoute)
+        lower_case(self.text_at(self.written.host)?)
     }
 }
 
-/// Returns the position of a line, which must include its line end.
-fn find_line(head: &[u8], line: &[u8]) -> Option<usize> {
-    let is_line = |at: &usize| head[..*at].ends_with(b"\r\n");
-    memchr::memmem::find_iter(head, line).find(is_line)
+#[cfg(test)]
+mod tests {
+    use std::mem::MaybeUninit;
+
+    use super::*;
+    use crate::http::head::parse_request;
+    use crate::settings::Limits;
+
+    fn request(fields: &str) -> Request {
+        let text = format!("PUT /a?b HTTP/1.1\r\nHost: A.example:81\r\n{fields}\r\n\r\n");
+        let mut room = [const { MaybeUninit::uninit() }; 100];
+        let head = parse_request(text.as_bytes(), &mut room, &Limits::default(), false).unwrap();
+        let client = ClientInfo { address: "10.0.0.2", is_trusted: false, is_tls: false };
+        Request::new(&head, &client, false, &Arc::default())
+    }
+
+    #[test]
+    fn headers_are_found_in_the_head_only() {
+        let mut request = request("A: 1\r\nB:\r\na:2\r\nContent-Length: 25");
+        request.push_body(b"Accept-Encoding: gzip\r\n\r\n");
+        assert_eq!(request.header_values("a").collect::<Vec<_>>(), [b"1", b"2"]);
+        assert_eq!(request.header_values("accept-encoding").count(), 0, "this is the body");
+        assert_eq!((request.method().unwrap(), request.authority().unwrap()), (&b"PUT"[..], &b"A.example:81"[..]));
+        request.release();
+        assert_eq!((request.headers().count(), request.method(), request.host()), (0, None, None));
+    }
+
+    #[test]
+    fn new_framing_keeps_headers_and_body() {
+        let mut request = request("Expect: 100-continue\r\nTransfer-Encoding: chunked\r\nA: 1");
+        request.remove_expectation();
+        request.push_body(b"3\r\nabc\r\n0\r\n\r\n");
+        request.finish_body();
+        let text = String::from_utf8_lossy(request.bytes());
+        assert!(text.starts_with("PUT /a?b HTTP/1.1\r\nhost: A.example:81\r\nA: 1\r\n"), "{text}");
+        assert!(text.ends_with(&format!("x-request-id: {}\r\ncontent-length: 3\r\n\r\nabc", request.id())), "{text}");
+        assert_eq!((request.body(), request.headers().count()), (&b"abc"[..], 7));
+    }
 }

@@ -32,9 +32,14 @@ impl RequestId {
     }
 
     pub(crate) fn as_str(&self) -> &str {
+        std::str::from_utf8(self.as_bytes()).unwrap_or_default()
+    }
+
+    /// Returns the id without the check for UTF-8 that [`Self::as_str`] needs.
+    pub(crate) fn as_bytes(&self) -> &[u8] {
         match self {
-            Self::New(digits) => std::str::from_utf8(digits).unwrap_or_default(),
-            Self::Given(id) => id,
+            Self::New(digits) => digits,
+            Self::Given(id) => id.as_bytes(),
         }
     }
 }

@@ -71,7 +71,9 @@ pub fn check_request(bytes: &[u8], limits: &Limits) -> Result<Option<Request>, u
     let mut room = vec![MaybeUninit::uninit(); limits.header_fields.max(FIELDS_INLINE)];
     let head = parse_request(&bytes[..end], &mut room, limits, false).map_err(Page::status)?;
     let mut forwarded = Vec::new();
-    write_request(&head, &ClientInfo { address: "192.0.2.1", is_trusted: false, is_tls: false }, "1f", &mut forwarded);
+    let client = ClientInfo { address: "192.0.2.1", is_trusted: false, is_tls: false };
+    let written = write_request(&head, &client, b"1f", &mut forwarded);
+    forwarded.drain(..written.start);
     Ok(Some(Request { head_bytes: end, body: head.length.into(), keeps_alive: head.keeps_alive, forwarded }))
 }
 

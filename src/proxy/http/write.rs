@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::ptr;
 
 use crate::http::head::{Field, Length, RequestHead, ResponseHead};
+use crate::http::header_index::IndexWriter;
 use crate::http::names::{FieldKind, field_kind, tokens};
 use crate::http::request_id::REQUEST_ID;
 use crate::io::decimal::put_decimal;
@@ -15,6 +16,20 @@ pub(crate) struct ClientInfo<'a> {
     /// Whether the client is a trusted proxy. Its `X-Forwarded-…` fields are kept and extended.
     pub(crate) is_trusted: bool,
     pub(crate) is_tls: bool,
+}
+
+impl ClientInfo<'_> {
+    /// Whether the client is a trusted proxy, and says in `X-Forwarded-Proto` that its own client has used HTTPS.
+    #[inline]
+    pub(crate) fn reports_https(&self, fields: &[Field<'_>]) -> bool {
+        self.is_trusted && only_value(fields, FieldKind::XForwardedProto) == Some(b"https")
+    }
+}
+
+/// Returns the value of a field that occurs exactly once.
+fn only_value<'b>(fields: &[Field<'b>], kind: FieldKind) -> Option<&'b [u8]> {
+    let mut values = fields.iter().filter(|field| field_kind(field.name) == kind).map(|field| field.value);
+    values.next().filter(|_| values.next().is_none())
 }
 
 /// Maximum length of a forwarded `X-Forwarded-For`: enough for about 30 proxies in a row.
@@ -31,18 +46,14 @@ struct ForwardedHeaders<'b> {
 
 impl<'b> ForwardedHeaders<'b> {
     fn of(fields: &[Field<'b>]) -> Self {
-        // Returns the value of a field that occurs exactly once.
-        let only = |kind| {
-            let mut values = fields.iter().filter(|field| field_kind(field.name) == kind).map(|field| field.value);
-            values.next().filter(|_| values.next().is_none())
-        };
         let addresses = fields.iter().filter(|field| field_kind(field.name) == FieldKind::XForwardedFor);
         let addresses = addresses.map(|field| field.value).filter(|list| !list.is_empty());
         let addresses = addresses.collect::<Vec<_>>().join(&b", "[..]);
         Self {
             addresses: if addresses.len() > FORWARDED_FOR_BYTES_MAX { Vec::new() } else { addresses },
-            proto: only(FieldKind::XForwardedProto).filter(|proto| *proto == b"http" || *proto == b"https"),
-            host: only(FieldKind::XForwardedHost),
+            proto: only_value(fields, FieldKind::XForwardedProto)
+                .filter(|proto| *proto == b"http" || *proto == b"https"),
+            host: only_value(fields, FieldKind::XForwardedHost),
         }
     }
 
@@ -71,9 +82,52 @@ fn is_extra_of_proxy(name: &str) -> bool {
     beginning.eq_ignore_ascii_case("x-forwarded-") && !name.contains('_')
 }
 
-/// Result of [`write_request`].
+/// Maximum number of headers that the proxy adds to a request, without those of [`RequestFraming`].
+const OWN_HEADERS_MAX: usize = 7;
+
+/// The last headers of a request: those that can change while its body is received.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RequestFraming {
+    /// The length that is declared to the backend.
+    pub(crate) length: Length,
+    /// Whether the backend is asked for `100 Continue`.
+    pub(crate) expects_continue: bool,
+    /// Whether the backend's connection ends after the request. A backend that ignores the body then does not read it as
+    /// the next request.
+    pub(crate) ends_connection: bool,
+}
+
+impl RequestFraming {
+    /// Appends these headers, and the empty line that ends the head. `upgrade` is the protocol that the client wants.
+    #[inline]
+    pub(crate) fn write(self, upgrade: Option<&[u8]>, out: &mut Vec<u8>) {
+        put_length(out, self.length);
+        if self.expects_continue {
+            put(out, &[b"expect: 100-continue\r\n"]);
+        }
+        if self.ends_connection {
+            put(out, &[b"connection: close\r\n"]);
+        }
+        if let Some(protocol) = upgrade {
+            put(out, &[b"connection: upgrade\r\nupgrade: ", protocol, b"\r\n"]);
+        }
+        put(out, &[b"\r\n"]);
+    }
+}
+
+/// Result of [`write_request`]: where the parts of the head are in the buffer.
+///
+/// ```text
+/// index │ GET /path HTTP/1.1 │ host: name:port │ indexed headers │ framing, empty line
+///       start                                  headers_at        framing_at
+/// ```
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Written {
+    /// Position of the head. The index of its headers stands before it: see `header_index`.
+    pub(crate) start: usize,
+    pub(crate) headers_at: usize,
+    pub(crate) framing_at: usize,
+    pub(crate) framing: RequestFraming,
     /// Position of the path with its query.
     pub(crate) path: (usize, usize),
     /// Position of the host without port and final dot.
@@ -84,14 +138,16 @@ pub(crate) struct Written {
     pub(crate) passes: usize,
 }
 
-/// Appends a request head for a backend. `id` is the request's id.
+/// Writes a request head for a backend into an empty buffer. `id` is the request's id.
 pub(crate) fn write_request(
     head: &RequestHead<'_, '_>,
     client: &ClientInfo<'_>,
-    id: &str,
+    id: &[u8],
     out: &mut Vec<u8>,
 ) -> Written {
     let forwarded = if client.is_trusted { ForwardedHeaders::of(head.fields) } else { ForwardedHeaders::default() };
+    let mut index = IndexWriter::new(out, head.fields.len() + OWN_HEADERS_MAX);
+    let start = out.len();
     put(out, &[head.method.as_bytes(), b" "]);
     let path_from = out.len();
     let root: &[u8] = if head.path.starts_with('?') { b"/" } else { b"" };
@@ -100,30 +156,38 @@ pub(crate) fn write_request(
     put(out, &[b" HTTP/1.1\r\nhost: "]);
     let host = (out.len(), out.len() + head.host.name_bytes());
     put(out, &[head.host.field(), b"\r\n"]);
+    let headers_at = out.len();
     let options = ConnectionOptions::of(head.fields, head.has_connection_options);
     let (mut accepts_trailers, mut has_cdn_loop, mut passes) = (false, false, 0);
     let mut lines = FieldWriter::new(head.text, out);
     for field in head.fields {
-        match field_kind(field.name) {
-            FieldKind::Other if options.contains(field.name) => {}
-            FieldKind::Other | FieldKind::Protected | FieldKind::Date => lines.put(field),
-            FieldKind::Forwarded if client.is_trusted && is_extra_of_proxy(field.name) => lines.put(field),
+        let is_forwarded = match field_kind(field.name) {
+            FieldKind::Other => !options.contains(field.name),
+            FieldKind::Protected | FieldKind::Date => true,
+            FieldKind::Forwarded => client.is_trusted && is_extra_of_proxy(field.name),
             FieldKind::CdnLoop => {
                 has_cdn_loop = true;
                 passes += count_passes(field.value);
+                false
             }
             FieldKind::Te => {
                 accepts_trailers |= tokens(field.value).any(|coding| coding.eq_ignore_ascii_case(b"trailers"));
+                false
             }
-            _ => {}
+            _ => false,
+        };
+        if is_forwarded {
+            lines.put(field);
+            index.add(lines.out, field.name, field.value.len());
         }
     }
     lines.flush();
-    put_length(out, head.length);
     put(out, &[b"x-forwarded-for: "]);
+    let addresses_at = out.len();
     if !forwarded.addresses.is_empty() {
         put(out, &[&forwarded.addresses, b", "]);
     }
+    let addresses_bytes = out.len() - addresses_at + client.address.len();
     let proto = forwarded.proto.unwrap_or(if client.is_tls { b"https" } else { b"http" });
     let forwarded_host = forwarded.host.unwrap_or_else(|| head.host.field());
     put(out, &[client.address.as_bytes(), b"\r\nx-forwarded-proto: ", proto]);
@@ -131,27 +195,33 @@ pub(crate) fn write_request(
     put(out, &[b"\r\nx-forwarded-host: ", forwarded_host, b"\r\nx-real-ip: ", real_ip]);
     let client = (out.len() - real_ip.len(), out.len());
     put(out, &[b"\r\ncdn-loop: "]);
+    let proxies_at = out.len();
     if has_cdn_loop {
         let is_cdn_loop = |field: &&Field<'_>| field_kind(field.name) == FieldKind::CdnLoop && !field.value.is_empty();
         head.fields.iter().filter(is_cdn_loop).for_each(|field| put(out, &[field.value, b", "]));
     }
+    let proxies_bytes = out.len() - proxies_at + SCRIMP.len();
     put(out, &[SCRIMP, b"\r\n"]);
-    put_field(out, REQUEST_ID.as_bytes(), id.as_bytes());
+    put_field(out, REQUEST_ID.as_bytes(), id);
+    let written = out.as_mut_slice();
+    index.add(written, "x-forwarded-for", addresses_bytes);
+    index.add(written, "x-forwarded-proto", proto.len());
+    index.add(written, "x-forwarded-host", forwarded_host.len());
+    index.add(written, "x-real-ip", real_ip.len());
+    index.add(written, "cdn-loop", proxies_bytes);
+    index.add(written, REQUEST_ID, id.len());
     if accepts_trailers {
         put(out, &[b"te: trailers\r\n"]);
+        index.add(out, "te", "trailers".len());
     }
-    if head.expects_continue {
-        put(out, &[b"expect: 100-continue\r\n"]);
-    }
-    if head.has_unusual_body() {
-        // A backend that ignores the body then closes the connection, and does not read it as the next request.
-        put(out, &[b"connection: close\r\n"]);
-    }
-    if let Some(protocol) = head.upgrade {
-        put(out, &[b"connection: upgrade\r\nupgrade: ", protocol, b"\r\n"]);
-    }
-    put(out, &[b"\r\n"]);
-    Written { path, host, client, passes }
+    let framing_at = out.len();
+    let framing = RequestFraming {
+        length: head.length,
+        expects_continue: head.expects_continue,
+        ends_connection: head.has_unusual_body(),
+    };
+    framing.write(head.upgrade, out);
+    Written { start, headers_at, framing_at, framing, path, host, client, passes }
 }
 
 /// The `Connection` field of a response to a client.
@@ -166,16 +236,12 @@ pub(crate) enum ConnectionField {
     Upgrade,
 }
 
-/// Tells browsers to use only HTTPS for a host. If there are two such fields, browsers use the first (RFC 6797, 8.1).
-pub(crate) const HSTS: &str = "strict-transport-security";
-
-/// Appends a response head for an HTTP/1 client. `length` is the length of the body as the client receives it. `hsts`
-/// replaces the backend's own field. `date` is called if the response has no date.
+/// Appends a response head for an HTTP/1 client. `length` is the length of the body as the client receives it.
+/// `date` is called if the response has no date.
 pub(crate) fn write_response(
     head: &ResponseHead<'_, '_>,
     length: Length,
     connection: ConnectionField,
-    hsts: Option<&str>,
     date: impl FnOnce(&mut Vec<u8>),
     out: &mut Vec<u8>,
 ) {
@@ -183,15 +249,8 @@ pub(crate) fn write_response(
         [b'0' + (head.status / 100 % 10) as u8, b'0' + (head.status / 10 % 10) as u8, b'0' + (head.status % 10) as u8];
     put(out, &[b"HTTP/1.1 ", &status, b" ", head.reason, b"\r\n"]);
     let mut lines = FieldWriter::new(head.text, out);
-    let has_date = put_response_fields(head, |field| {
-        if hsts.is_none() || !field.name.eq_ignore_ascii_case(HSTS) {
-            lines.put(field);
-        }
-    });
+    let has_date = put_response_fields(head, |field| lines.put(field));
     lines.flush();
-    if let Some(hsts) = hsts {
-        put_field(out, HSTS.as_bytes(), hsts.as_bytes());
-    }
     put_length(out, length);
     if head.status >= 200 && !has_date {
         date(out);
@@ -208,7 +267,7 @@ pub(crate) fn write_response(
 }
 
 /// Calls `put` for each field of a response that is forwarded to clients of either version. `Content-Length` is not
-/// among them. The request's id comes last. Returns whether there is a date.
+/// among them. The headers of response rules and the request's id come last. Returns whether there is a date.
 pub(crate) fn put_response_fields(head: &ResponseHead<'_, '_>, mut put: impl FnMut(&Field<'_>)) -> bool {
     let options = ConnectionOptions::of(head.fields, head.has_connection_options);
     let mut has_date = false;
@@ -222,14 +281,18 @@ pub(crate) fn put_response_fields(head: &ResponseHead<'_, '_>, mut put: impl FnM
             | FieldKind::TransferEncoding
             | FieldKind::Upgrade => {}
             FieldKind::XRequestId if head.request_id.is_some() => {}
+            _ if head.added.iter().any(|added| added.name.eq_ignore_ascii_case(field.name)) => {}
             kind => {
                 has_date |= kind == FieldKind::Date;
                 put(field);
             }
         }
     }
+    for added in head.added {
+        put(&added.as_field());
+    }
     if let Some(id) = head.request_id {
-        put(&Field { name: REQUEST_ID, value: id.as_bytes() });
+        put(&Field { name: REQUEST_ID, value: id });
     }
     has_date
 }
@@ -332,6 +395,8 @@ mod tests {
 
     use super::*;
     use crate::http::head::{parse_request, parse_response};
+    use crate::http::header_index;
+    use crate::http::headers::Headers;
     use crate::settings::Limits;
 
     /// Returns the lines that follow `host` in the head for a backend.
@@ -342,10 +407,14 @@ mod tests {
         let head = parse_request(text.as_bytes(), &mut room, &limits, false).unwrap();
         let mut out = Vec::new();
         let positions =
-            write_request(&head, &ClientInfo { address: "10.0.0.2", is_trusted, is_tls: false }, "1f", &mut out);
+            write_request(&head, &ClientInfo { address: "10.0.0.2", is_trusted, is_tls: false }, b"1f", &mut out);
         assert_eq!(&out[positions.path.0..positions.path.1], b"/?q");
         assert_eq!(&out[positions.host.0..positions.host.1], b"a");
-        let text = String::from_utf8(out).unwrap();
+        let (index, lines) = (&out[..positions.start], &out[positions.headers_at..positions.framing_at]);
+        let mut indexed = Vec::new();
+        header_index::headers(index, lines).for_each(|(name, value)| put_field(&mut indexed, name, value));
+        assert_eq!(indexed, lines, "the index has every header");
+        let text = String::from_utf8(out.split_off(positions.start)).unwrap();
         text.strip_prefix("POST /?q HTTP/1.1\r\nhost: a\r\n").unwrap().to_owned()
     }
 
@@ -424,7 +493,7 @@ mod tests {
         let mut room = [const { MaybeUninit::uninit() }; 100];
         let head = parse_response(head.as_bytes(), &mut room).unwrap();
         let mut out = Vec::new();
-        write_response(&head, length, connection, None, |out| out.extend_from_slice(b"date: now\r\n"), &mut out);
+        write_response(&head, length, connection, |out| out.extend_from_slice(b"date: now\r\n"), &mut out);
         String::from_utf8(out).unwrap()
     }
 
@@ -449,6 +518,19 @@ mod tests {
             ),
             "HTTP/1.1 101 Go\r\nconnection: upgrade\r\nupgrade: x\r\n\r\n"
         );
+    }
+
+    #[test]
+    fn headers_of_rules_replace_those_of_backends() {
+        let mut room = [const { MaybeUninit::uninit() }; 100];
+        let text = b"HTTP/1.1 200 OK\r\nX-A: 1\r\nB: 2\r\nx-a: 3\r\nConnection: c\r\n\r\n";
+        let head = parse_response(text, &mut room).unwrap();
+        let mut added = Headers::default();
+        added.set("x-a", "4");
+        added.set("c", "5");
+        let (head, mut out) = (ResponseHead { added: added.as_slice(), ..head }, Vec::new());
+        write_response(&head, Length::None, ConnectionField::None, |_| {}, &mut out);
+        assert_eq!(String::from_utf8(out).unwrap(), "HTTP/1.1 200 OK\r\nB: 2\r\nx-a: 4\r\nc: 5\r\n\r\n");
     }
 
     #[test]

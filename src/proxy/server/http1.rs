@@ -1,4 +1,4 @@
-//! Serves a client's connection: reads one request after another and answers each.
+//! Serves a client's HTTP/1 connection: reads one request after another and answers each.
 
 use std::future::poll_fn;
 use std::io;
@@ -16,18 +16,18 @@ use tokio::io::AsyncWrite;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep};
 
-use crate::forward;
-use crate::forward::Outcome;
-use crate::forward::attempt::{AttemptError, Client, Downstream};
+use crate::forward::attempt::AttemptError;
+use crate::forward::client::Client;
+use crate::forward::downstream::{Downstream, Server};
+use crate::forward::{self, LaterPhases, Outcome, Upgrade};
+use crate::http::answer::Answer;
 use crate::http::body::Body;
 use crate::http::chunked::{Output, put_chunk};
 use crate::http::date::put_date;
 use crate::http::head::{FIELDS_INLINE, Length, ResponseHead, Scan, parse_request};
 use crate::http::page::Page;
-use crate::http::page_body::PageBody;
 use crate::http::request::Request;
-use crate::http::request_id::REQUEST_ID;
-use crate::http::write::{ConnectionField, HSTS, put_field, write_response};
+use crate::http::write::{ConnectionField, put_field, write_response};
 use crate::http2::frames::PREFACE;
 use crate::io::alarm::Alarm;
 use crate::io::buffer::{BUFFER_BYTES, Input, WriteQueue};
@@ -66,7 +66,7 @@ pub(crate) async fn serve(
             }
             Next::Refused(page) => Box::pin(connection.refuse(page)).await,
             // In a box, so that an idle connection needs no memory for it.
-            Next::Request(request) => Box::pin(connection.respond(request)).await,
+            Next::Request(phases) => Box::pin(connection.respond(phases)).await,
         };
         if action != ConnectionAction::Keep {
             break action;
@@ -80,8 +80,9 @@ pub(crate) async fn serve(
 }
 
 /// The next event on a connection.
-enum Next {
-    Request(Request),
+enum Next<P> {
+    /// A request, with the phases that are left of it.
+    Request(P),
     Refused(Page),
     /// The connection begins with the preface of HTTP/2.
     Http2,
@@ -181,7 +182,7 @@ impl Connection {
     }
 
     /// Ready when a whole request head has arrived, or when no request will follow.
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Next> {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Next<impl LaterPhases<Self> + use<>>> {
         loop {
             if let Some(is_whole) = self.read_preface() {
                 if is_whole {
@@ -191,7 +192,7 @@ impl Connection {
                 return Poll::Ready(Next::Closed);
             } else {
                 match self.read_head() {
-                    Ok(Some(request)) => return Poll::Ready(Next::Request(request)),
+                    Ok(Some(phases)) => return Poll::Ready(Next::Request(phases)),
                     Err(page) => return Poll::Ready(Next::Refused(page)),
                     Ok(None) => {}
                 }
@@ -253,8 +254,8 @@ impl Connection {
         (self.may_be_http2 && count > 0).then_some(count == PREFACE.len())
     }
 
-    /// Returns the next request, or `None` if its head is incomplete.
-    fn read_head(&mut self) -> Result<Option<Request>, Page> {
+    /// Parses the next request and begins its phases. Returns `None` if its head is incomplete.
+    fn read_head(&mut self) -> Result<Option<impl LaterPhases<Self> + use<>>, Page> {
         while let [b'\r', b'\n', ..] = self.input.filled()
             && self.scan.whole_lines() == 0
         {
@@ -287,7 +288,7 @@ impl Connection {
             &mut more[..]
         };
         let head = parse_request(bytes, room, limits, self.stream.is_tls())?;
-        let mut request = self.client.write_request(head);
+        let phases = forward::run_phases(&self.client, head);
         self.is_http11 = head.is_http11;
         self.keeps_alive = head.keeps_alive;
         self.wants_close = !head.keeps_alive;
@@ -297,74 +298,51 @@ impl Connection {
         self.empty_lines = 0;
         self.scan = Scan::default();
         self.input.consume(end);
-        // Refuse a malformed body before a backend gets the request.
-        let ready = self.body.ready(&mut self.input).map_err(Page::BadRequest)?;
-        if ready > 0 {
-            request.push_body(self.input.filled().get(..ready).unwrap_or_default());
-            self.body.consume(&mut self.input, ready);
-            self.awaits_continue = false;
-            if self.body.is_done() {
-                request.finish_body();
-            }
-        }
         self.input.release();
-        Ok(Some(request))
+        Ok(Some(phases))
     }
 
-    /// Answers a request with the response of a backend or with a page.
-    async fn respond(&mut self, mut request: Request) -> ConnectionAction {
-        let client = Rc::clone(&self.client);
-        match forward::answer(&client, None, self, &mut request).await {
-            Ok(Outcome::Complete) if self.keeps_alive && self.body.is_done() => self.keep(),
+    /// Runs the rest of a request, and decides what becomes of the connection.
+    async fn respond(&mut self, phases: impl LaterPhases<Self>) -> ConnectionAction {
+        match phases(self, None).await {
+            Outcome::Complete if self.keeps_alive && self.body.is_done() => self.keep(),
             // The client sends nothing more, so closing causes no reset.
-            Ok(Outcome::Complete) if self.wants_close && self.body.is_done() && !self.stream.is_tls() => {
+            Outcome::Complete if self.wants_close && self.body.is_done() && !self.stream.is_tls() => {
                 ConnectionAction::Close
             }
-            Ok(Outcome::Complete) => Box::pin(self.close()).await,
-            Ok(Outcome::Interrupted(
+            Outcome::Complete => Box::pin(self.close()).await,
+            Outcome::Interrupted(
                 AttemptError::ClientTimeout | AttemptError::BackendTimeout | AttemptError::BackendRemoved,
-            )) => ConnectionAction::Reset,
-            Ok(Outcome::Interrupted(_)) if self.framing == Framing::UntilClose => ConnectionAction::Reset,
-            Ok(Outcome::Interrupted(_) | Outcome::ClientGone | Outcome::Refused) => ConnectionAction::Close,
-            Ok(Outcome::Upgraded(switched)) => {
-                let (backend, lease) = *switched;
-                let ahead = Bytes::copy_from_slice(self.input.filled());
-                self.input = Input::default();
-                let (tunnel, shared) = (Tunnel { backend, lease }, &client.worker.shared);
-                Box::pin(tunnel.run(shared, client.peer, &mut self.stream, ahead)).await;
-                ConnectionAction::Close
-            }
-            Err(page) => {
-                let (page, location) = client.redirect(page, &request);
-                let body = client.page_body(page, Some(&request));
-                request.log(|entry| entry.set_page(page.status(), body.text.len()));
-                // In a box, since pages are rare and their futures are large.
-                Box::pin(self.send_page(page, body, location.as_deref(), request.is_head)).await
-            }
+            ) => ConnectionAction::Reset,
+            Outcome::Interrupted(_) if self.framing == Framing::UntilClose => ConnectionAction::Reset,
+            Outcome::Interrupted(_) | Outcome::ClientGone | Outcome::Refused => ConnectionAction::Close,
+            Outcome::Upgraded(upgrade) => Box::pin(self.relay(upgrade)).await,
+            // In a box, since these answers are rare and their futures are large.
+            Outcome::Answer(answer) => Box::pin(self.send_answer(&answer)).await,
         }
+    }
+
+    /// Relays both directions after the backend has switched to another protocol.
+    async fn relay(&mut self, upgrade: Box<Upgrade>) -> ConnectionAction {
+        let Upgrade { backend, lease, log_entry: _log_entry } = *upgrade;
+        let ahead = Bytes::copy_from_slice(self.input.filled());
+        self.input = Input::default();
+        Tunnel { backend, lease }.run(&self.client.worker.shared, self.client.peer, &mut self.stream, ahead).await;
+        ConnectionAction::Close
     }
 
     /// Answers a malformed request, then closes the connection: it is unclear where the next request would begin.
     async fn refuse(&mut self, page: Page) -> ConnectionAction {
         self.keeps_alive = false;
         let is_head = self.input.filled().starts_with(b"HEAD ");
-        self.send_page(page, self.client.page_body(page, None), None, is_head).await
+        self.send_answer(&forward::refuse(&self.client, page, is_head)).await
     }
 
-    /// Sends a page. `location` is the target of a redirect.
-    async fn send_page(
-        &mut self,
-        page: Page,
-        body: PageBody,
-        location: Option<&str>,
-        is_head: bool,
-    ) -> ConnectionAction {
-        self.client.worker.count(page);
-        self.keeps_alive &= self.body.is_done() && !page.closes_connection() && !self.client.worker.is_draining();
-        let connection = self.connection_field();
-        self.client.count_response(page.status());
-        let fields = [("location", location), (HSTS, self.client.hsts()), (REQUEST_ID, body.request_id.as_deref())];
-        page.write(&body, is_head, connection, &fields, self.output.bytes());
+    /// Sends one of the proxy's own responses.
+    async fn send_answer(&mut self, answer: &Answer) -> ConnectionAction {
+        let must_close = answer.page.is_some_and(Page::closes_connection) || self.client.worker.is_draining();
+        self.keeps_alive &= self.body.is_done() && !must_close;
+        write_answer(answer, self.connection_field(), self.output.bytes());
         let deadline = Instant::now() + self.client.config.timeouts.body_progress;
         let flushed = poll_fn(|cx| match self.poll_flush(cx) {
             Poll::Pending => self.alarm.poll(cx, deadline).map(|()| false),
@@ -412,6 +390,25 @@ impl Connection {
 fn is_broken(stream: &Stream) -> bool {
     let mut sockets = [PollFd::new(stream.tcp(), PollFlags::empty())];
     poll(&mut sockets, Some(&Timespec::default())).is_ok_and(|found| found > 0)
+}
+
+impl Server for Connection {
+    const IS_MULTIPLEXED: bool = false;
+
+    async fn begin_body(&mut self, request: &mut Request) -> Result<(), AttemptError> {
+        // Refuse a malformed body before a backend gets the request.
+        let ready = self.body.ready(&mut self.input).map_err(AttemptError::InvalidRequestBody)?;
+        if ready > 0 {
+            request.push_body(self.input.filled().get(..ready).unwrap_or_default());
+            self.body.consume(&mut self.input, ready);
+            self.awaits_continue = false;
+            if self.body.is_done() {
+                request.finish_body();
+            }
+        }
+        self.input.release();
+        Ok(())
+    }
 }
 
 impl Downstream for Connection {
@@ -467,7 +464,7 @@ impl Downstream for Connection {
         // HTTP/1.0 has no interim responses.
         if self.is_http11 {
             self.awaits_continue &= head.status != 100;
-            write_response(head, Length::None, ConnectionField::None, None, |_| {}, self.output.bytes());
+            write_response(head, Length::None, ConnectionField::None, |_| {}, self.output.bytes());
         }
     }
 
@@ -492,14 +489,14 @@ impl Downstream for Connection {
         let can_keep = self.body.is_done() && framing != Framing::UntilClose && !self.client.worker.is_draining();
         self.keeps_alive &= can_keep;
         let connection = self.connection_field();
-        write_response(head, declared, connection, self.client.hsts(), put_date, self.output.bytes());
+        write_response(head, declared, connection, put_date, self.output.bytes());
         output
     }
 
     fn send_upgrade(&mut self, head: &ResponseHead<'_, '_>) {
         self.client.count_response(head.status);
         self.framing = Framing::Unchanged;
-        write_response(head, Length::None, ConnectionField::Upgrade, None, |_| {}, self.output.bytes());
+        write_response(head, Length::None, ConnectionField::Upgrade, |_| {}, self.output.bytes());
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
@@ -564,33 +561,23 @@ impl Downstream for Connection {
     }
 }
 
-impl Page {
-    /// Appends the page as a response. Those of `fields` that have a value are added to its own.
-    fn write(
-        self,
-        body: &PageBody,
-        is_head: bool,
-        connection: ConnectionField,
-        fields: &[(&str, Option<&str>)],
-        out: &mut Vec<u8>,
-    ) {
-        out.extend_from_slice(format!("HTTP/1.1 {} {}\r\n", self.status(), self.reason()).as_bytes());
-        put_field(out, b"content-type", body.content_type.as_bytes());
-        out.extend_from_slice(b"content-length: ");
-        put_decimal(out, body.text.len() as u64);
-        out.extend_from_slice(b"\r\n");
-        put_date(out);
-        for (name, value) in fields.iter().filter_map(|(name, value)| Some((*name, (*value)?))).chain(self.field()) {
-            put_field(out, name.as_bytes(), value.as_bytes());
-        }
-        match connection {
-            ConnectionField::None | ConnectionField::Upgrade => {}
-            ConnectionField::KeepAlive => put_field(out, b"connection", b"keep-alive"),
-            ConnectionField::Close => put_field(out, b"connection", b"close"),
-        }
-        out.extend_from_slice(b"\r\n");
-        if !is_head {
-            out.extend_from_slice(body.text.as_bytes());
-        }
+/// Appends one of the proxy's own responses.
+fn write_answer(answer: &Answer, connection: ConnectionField, out: &mut Vec<u8>) {
+    out.extend_from_slice(format!("HTTP/1.1 {} {}\r\n", answer.status, answer.reason()).as_bytes());
+    for header in answer.headers.as_slice() {
+        put_field(out, header.name.as_bytes(), header.value.as_bytes());
+    }
+    out.extend_from_slice(b"content-length: ");
+    put_decimal(out, answer.body.len() as u64);
+    out.extend_from_slice(b"\r\n");
+    put_date(out);
+    match connection {
+        ConnectionField::None | ConnectionField::Upgrade => {}
+        ConnectionField::KeepAlive => put_field(out, b"connection", b"keep-alive"),
+        ConnectionField::Close => put_field(out, b"connection", b"close"),
+    }
+    out.extend_from_slice(b"\r\n");
+    if !answer.omits_body {
+        out.extend_from_slice(answer.body.as_bytes());
     }
 }

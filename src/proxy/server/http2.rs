@@ -1,4 +1,6 @@
-//! Serves a client's connection. Each request is a task of its own.
+//! Serves a client's HTTP/2 connection. Each request is a task of its own (`stream`).
+//!
+//! `validate` checks requests. `session` and `send_budget` hold the state that all streams of the connection share.
 
 pub(crate) mod send_budget;
 pub(crate) mod session;
@@ -18,7 +20,7 @@ use http::Request;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
-use crate::forward::attempt::Client;
+use crate::forward::client::Client;
 use crate::forward::http2::field_bytes;
 use crate::http2::frames::FRAME_BYTES_MAX;
 use crate::http2::receive_window::STREAM_BYTES_MIN;
@@ -144,7 +146,7 @@ impl Driver {
                 self.shut_down(reason);
                 continue;
             }
-            if self.must_make_way(cx) || self.must_free_memory() {
+            if self.is_evicted(cx) || self.must_free_memory() {
                 self.shut_down(Reason::NO_ERROR);
                 continue;
             }
@@ -184,7 +186,7 @@ impl Driver {
     }
 
     /// Whether to close the connection to make room for another client. It must have no request in progress.
-    fn must_make_way(&mut self, cx: &Context<'_>) -> bool {
+    fn is_evicted(&mut self, cx: &Context<'_>) -> bool {
         if self.shut_down_at.is_some() || self.session.open.get() > 0 || !self.session.budget.is_empty() {
             self.idle_client.set_busy();
             return false;
@@ -267,9 +269,9 @@ fn accept(session: &Rc<Session>, request: Request<RecvStream>, respond: SendResp
     let target_bytes = parts.uri.path_and_query().map_or(0, |target| target.as_str().len());
     let bytes = field_bytes(&parts.headers) + host_bytes + target_bytes;
     match Exchange::new(OpenRequest::new(session, bytes), &parts, body, respond) {
-        Ok((exchange, request)) => {
+        Ok((exchange, phases)) => {
             session.wire.with_meter(|meter| meter.count_accepted(bytes));
-            drop(tokio::task::spawn_local(stream::run(exchange, request)));
+            drop(tokio::task::spawn_local(stream::run(exchange, phases)));
         }
         Err(Refusal::Malformed) => session.wire.count_cancelled(),
         // Answered, like a request that a backend refuses.

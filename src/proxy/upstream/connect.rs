@@ -104,7 +104,7 @@ pub(crate) fn is_local_error(error: &io::Error) -> bool {
 }
 
 /// Whether a backend that has caused this error may accept a connection soon. A certificate does not change by itself.
-pub(crate) fn may_pass(error: &io::Error) -> bool {
+pub(crate) fn is_transient(error: &io::Error) -> bool {
     error.kind() != io::ErrorKind::InvalidData
 }
 

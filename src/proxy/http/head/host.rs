@@ -1,5 +1,6 @@
 //! The host of a request.
 
+use std::borrow::Cow;
 use std::net::Ipv6Addr;
 
 use memchr::memchr;
@@ -46,14 +47,21 @@ impl<'b> Host<'b> {
     }
 
     /// Returns the name in lower case.
-    pub(crate) fn name(&self) -> String {
-        String::from_utf8_lossy(&self.field[..self.name_bytes]).to_ascii_lowercase()
+    pub(crate) fn name(&self) -> Cow<'b, str> {
+        lower_case(&self.field[..self.name_bytes]).unwrap_or_default()
     }
 
     /// Returns the length of the name, with which [`Self::field`] begins. A final dot does not count.
     pub(crate) fn name_bytes(&self) -> usize {
         self.name_bytes
     }
+}
+
+/// Returns a host name in lower case. Copies it only if it has capital letters. Returns `None` if it is no text.
+pub(crate) fn lower_case(name: &[u8]) -> Option<Cow<'_, str>> {
+    let name = std::str::from_utf8(name).ok()?;
+    let is_lower = !name.bytes().any(|byte| byte.is_ascii_uppercase());
+    Some(if is_lower { name.into() } else { name.to_ascii_lowercase().into() })
 }
 
 /// Whether a name consists of non-empty labels with letters, digits, `-` and `_`.

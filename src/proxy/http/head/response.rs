@@ -40,6 +40,7 @@ pub(crate) fn parse_response<'h, 'b>(
         keeps_alive: message.keeps_alive(is_http11),
         upgrade: message.upgrade(),
         request_id: None,
+        added: &[],
     })
 }
 

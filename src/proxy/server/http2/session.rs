@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::forward::attempt::Client;
+use crate::forward::client::Client;
 use crate::http2::receive_window::ReceiveWindow;
 use crate::http2::wire::Wire;
 use crate::server::http2::send_budget::SendBudget;

@@ -14,18 +14,16 @@ use http::header::{CONTENT_LENGTH, DATE};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, request};
 use tokio::time::{Instant, Sleep};
 
-use crate::forward;
-use crate::forward::Outcome;
-use crate::forward::attempt::{AttemptError, Downstream, OtherRequests};
+use crate::forward::attempt::{AttemptError, OtherRequests};
+use crate::forward::downstream::{Downstream, Server};
 use crate::forward::http2::read_lines;
+use crate::forward::{self, LaterPhases, Outcome};
+use crate::http::answer::Answer;
 use crate::http::chunked::{Output, put_chunk, put_end};
 use crate::http::date::put_date;
-use crate::http::head::{Length, ResponseHead};
-use crate::http::page::Page;
-use crate::http::page_body::PageBody;
+use crate::http::head::{Field, Length, ResponseHead};
 use crate::http::request::Request;
-use crate::http::request_id::REQUEST_ID;
-use crate::http::write::{HSTS, put_response_fields};
+use crate::http::write::put_response_fields;
 use crate::http2::frames::PIECE_BYTES;
 use crate::http2::incoming_body::IncomingBody;
 use crate::io::alarm::Alarm;
@@ -39,21 +37,18 @@ use crate::server::http2::validate::Refusal;
 /// Maximum length of trailers, as for HTTP/1.1.
 const TRAILER_BYTES_MAX: usize = 8 * 1024;
 
-/// Answers a request with the response of a backend or with a page.
-pub(crate) async fn run(mut exchange: Exchange, mut request: Box<Request>) {
+/// Runs the rest of a request, and ends its stream.
+pub(crate) async fn run(mut exchange: Exchange, phases: Box<impl LaterPhases<Exchange>>) {
     let session = Rc::clone(&exchange.open.session);
     // The client has already cancelled the request.
     if poll_fn(|cx| Poll::Ready(exchange.poll_reset(cx).is_ready())).await {
-        return;
-    }
-    if exchange.may_have_body && exchange.wait_for_body(&mut request).await.is_err() {
         return;
     }
     let others = Some(OtherRequests { count: exchange.open.others, turn: &session.turn });
     let body = Rc::clone(&exchange.body);
     let answered = {
         // Always receive the body, even while connecting to a backend: see `incoming_body`.
-        let mut answering = pin!(forward::answer(&session.client, others, &mut exchange, &mut request));
+        let mut answering = pin!(phases(&mut exchange, others));
         poll_fn(|cx| {
             body.borrow_mut().fill(cx);
             answering.as_mut().poll(cx)
@@ -61,22 +56,16 @@ pub(crate) async fn run(mut exchange: Exchange, mut request: Box<Request>) {
         .await
     };
     match answered {
-        Ok(Outcome::Complete) => {}
-        Ok(Outcome::Interrupted(AttemptError::InvalidRequestBody(_))) => return exchange.reset(Reason::PROTOCOL_ERROR),
-        Ok(Outcome::Interrupted(AttemptError::ClientGone) | Outcome::ClientGone) => return,
-        Ok(Outcome::Refused) => return exchange.reset(Reason::REFUSED_STREAM),
+        Outcome::Complete => {}
+        Outcome::Answer(answer) => send_answer(&session, &mut exchange.respond, *answer),
+        Outcome::Interrupted(AttemptError::InvalidRequestBody(_)) => return exchange.reset(Reason::PROTOCOL_ERROR),
+        Outcome::Interrupted(AttemptError::ClientGone) | Outcome::ClientGone => return,
+        Outcome::Refused => return exchange.reset(Reason::REFUSED_STREAM),
         // An upgrade is impossible, since HTTP/2 requests never ask for one.
-        Ok(Outcome::Interrupted(_) | Outcome::Upgraded(_)) => exchange.reset(Reason::INTERNAL_ERROR),
-        Err(page) => {
-            let (page, location) = session.client.redirect(page, &request);
-            let body = session.client.page_body(page, Some(&request));
-            request.log(|entry| entry.set_page(page.status(), body.text.len()));
-            exchange.send_page(page, body, location.as_deref());
-        }
+        Outcome::Interrupted(_) | Outcome::Upgraded(_) => exchange.reset(Reason::INTERNAL_ERROR),
     }
     let bytes = exchange.open.header_bytes;
     session.wire.with_meter(|meter| meter.count_answered(bytes));
-    drop(request);
     exchange.discard_body().await;
 }
 
@@ -87,7 +76,6 @@ pub(crate) struct Exchange {
     is_body_read: bool,
     /// Whether the request declares no body, but the client has not ended the stream yet.
     may_have_body: bool,
-    is_head: bool,
     /// Whether the body has no known length, so that it is forwarded in chunks.
     is_chunked: bool,
     /// How much of a request body with known length is missing.
@@ -114,13 +102,14 @@ pub(crate) struct Exchange {
 }
 
 impl Exchange {
-    /// Checks a request. If it is refused, answers it with a page or a reset, and returns the reason.
+    /// Checks a request and begins its phases. If it is refused, answers it with a page or a reset, and returns the
+    /// reason.
     pub(crate) fn new(
         open: OpenRequest,
         parts: &request::Parts,
         body: RecvStream,
         mut respond: SendResponse<Piece>,
-    ) -> Result<(Self, Box<Request>), Refusal> {
+    ) -> Result<(Self, Box<impl LaterPhases<Self> + use<>>), Refusal> {
         let session = &open.session;
         let is_whole = body.is_end_stream();
         let cookies = validate::join_cookies(&parts.headers);
@@ -132,8 +121,8 @@ impl Exchange {
                 match refusal {
                     Refusal::Malformed => respond.send_reset(Refusal::REASON),
                     Refusal::Page(page) => {
-                        let page_body = session.client.page_body(page, None);
-                        send_page(session, &mut respond, page, page_body, None, parts.method == http::Method::HEAD);
+                        let answer = forward::refuse(&session.client, page, parts.method == http::Method::HEAD);
+                        send_answer(session, &mut respond, *answer);
                         let body = RefCell::new(IncomingBody::new(body, &session.window));
                         tokio::task::spawn_local(async move { discard_body(&body).await });
                     }
@@ -141,12 +130,11 @@ impl Exchange {
                 return Err(refusal);
             }
         };
-        let mut request = Box::new(session.client.write_request(head));
-        request.shrink();
+        // In a box, since the task would otherwise have room for it twice.
+        let phases = Box::new(forward::run_phases(&session.client, head));
         let exchange = Self {
             is_body_read: is_whole,
             may_have_body: !is_whole && !head.length.has_body(),
-            is_head: request.is_head,
             is_chunked: head.length == Length::Chunked,
             unread: if let Length::Known(length) = head.length { length } else { 0 },
             held_back: Bytes::new(),
@@ -163,31 +151,7 @@ impl Exchange {
             alarm: None,
             open,
         };
-        Ok((exchange, request))
-    }
-
-    /// Waits until it is known whether there is a body, and declares it in the request. Returns an error if the request
-    /// has failed.
-    async fn wait_for_body(&mut self, request: &mut Request) -> Result<(), ()> {
-        self.is_chunked = true;
-        let deadline = Instant::now() + self.open.session.client.config.timeouts.header;
-        let reading = poll_fn(|cx| self.poll_piece(cx));
-        match tokio::time::timeout_at(deadline, reading).await {
-            Ok(Ok(())) => {
-                if self.is_body_read {
-                    self.is_chunked = false;
-                    self.piece = Bytes::new();
-                } else {
-                    request.declare_chunks();
-                }
-                Ok(())
-            }
-            Ok(Err(_)) => Err(()),
-            Err(_) => {
-                self.reset(Reason::CANCEL);
-                Err(())
-            }
-        }
+        Ok((exchange, phases))
     }
 
     /// Ready when `piece` contains a framed piece of the body, or when the body has ended.
@@ -238,10 +202,6 @@ impl Exchange {
         }
     }
 
-    fn send_page(&mut self, page: Page, body: PageBody, location: Option<&str>) {
-        send_page(&self.open.session, &mut self.respond, page, body, location, self.is_head);
-    }
-
     /// Ready when the client has cancelled the request or closed the connection.
     fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.is_ended {
@@ -250,6 +210,35 @@ impl Exchange {
         match &mut self.send {
             Some(send) => send.poll_reset(cx).map(drop),
             None => self.respond.poll_reset(cx).map(drop),
+        }
+    }
+}
+
+impl Server for Exchange {
+    const IS_MULTIPLEXED: bool = true;
+
+    async fn begin_body(&mut self, request: &mut Request) -> Result<(), AttemptError> {
+        if !self.may_have_body {
+            return Ok(());
+        }
+        self.is_chunked = true;
+        let deadline = Instant::now() + self.open.session.client.config.timeouts.header;
+        let reading = poll_fn(|cx| self.poll_piece(cx));
+        match tokio::time::timeout_at(deadline, reading).await {
+            Ok(Ok(())) => {
+                if self.is_body_read {
+                    self.is_chunked = false;
+                    self.piece = Bytes::new();
+                } else {
+                    request.declare_chunks();
+                }
+                Ok(())
+            }
+            Ok(Err(_)) => Err(AttemptError::ClientGone),
+            Err(_) => {
+                self.reset(Reason::CANCEL);
+                Err(AttemptError::ClientGone)
+            }
         }
     }
 }
@@ -302,9 +291,6 @@ impl Downstream for Exchange {
         *response.status_mut() = StatusCode::from_u16(head.status).unwrap_or(StatusCode::BAD_GATEWAY);
         if !put_fields(head, response.headers_mut()) {
             put_our_date(response.headers_mut());
-        }
-        if let Some(hsts) = self.open.session.client.hsts().and_then(|hsts| HeaderValue::from_str(hsts).ok()) {
-            response.headers_mut().insert(HeaderName::from_static(HSTS), hsts);
         }
         if let (Length::Known(declared), true) = (head.length, head.status != 204) {
             response.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(declared));
@@ -409,38 +395,21 @@ fn poll_capacity(send: &mut SendStream<Piece>, wanted: usize, cx: &mut Context<'
     }
 }
 
-/// Sends a page. `location` is the target of a redirect.
-fn send_page(
-    session: &Session,
-    respond: &mut SendResponse<Piece>,
-    page: Page,
-    body: PageBody,
-    location: Option<&str>,
-    is_head: bool,
-) {
-    session.client.worker.count(page);
-    session.client.count_response(page.status());
-    let text = Bytes::from(body.text);
+/// Sends one of the proxy's own responses.
+fn send_answer(session: &Session, respond: &mut SendResponse<Piece>, answer: Answer) {
     let mut response = Response::new(());
-    *response.status_mut() = StatusCode::from_u16(page.status()).unwrap_or_default();
+    *response.status_mut() = StatusCode::from_u16(answer.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let fields = response.headers_mut();
-    fields.insert(http::header::CONTENT_TYPE, HeaderValue::from_static(body.content_type));
-    fields.insert(CONTENT_LENGTH, HeaderValue::from(text.len()));
+    for header in answer.headers.as_slice() {
+        append_field(fields, &header.as_field());
+    }
+    fields.insert(CONTENT_LENGTH, HeaderValue::from(answer.body.len()));
     put_our_date(fields);
-    if let Some((name, value)) = page.field() {
-        fields.insert(HeaderName::from_static(name), HeaderValue::from_static(value));
-    }
-    let more = [("location", location), (HSTS, session.client.hsts()), (REQUEST_ID, body.request_id.as_deref())];
-    for (name, value) in more {
-        if let Some(value) = value.and_then(|value| HeaderValue::from_str(value).ok()) {
-            fields.insert(HeaderName::from_static(name), value);
-        }
-    }
     // An error means that the client is gone.
-    if let Ok(mut send) = respond.send_response(response, is_head)
-        && !is_head
+    if let Ok(mut send) = respond.send_response(response, answer.omits_body)
+        && !answer.omits_body
     {
-        let _ = send.send_data(Piece::new(text, &session.budget), true);
+        let _ = send.send_data(Piece::new(Bytes::from(answer.body), &session.budget), true);
     }
 }
 
@@ -456,12 +425,14 @@ fn put_our_date(fields: &mut HeaderMap) {
 
 /// Copies the fields of a backend's response that are forwarded. Returns whether there is a date.
 fn put_fields(head: &ResponseHead<'_, '_>, fields: &mut HeaderMap) -> bool {
-    put_response_fields(head, |field| {
-        let (name, value) = (HeaderName::from_bytes(field.name.as_bytes()), HeaderValue::from_bytes(field.value));
-        if let (Ok(name), Ok(value)) = (name, value) {
-            fields.append(name, value);
-        }
-    })
+    put_response_fields(head, |field| append_field(fields, field))
+}
+
+fn append_field(fields: &mut HeaderMap, field: &Field<'_>) {
+    let (name, value) = (HeaderName::from_bytes(field.name.as_bytes()), HeaderValue::from_bytes(field.value));
+    if let (Ok(name), Ok(value)) = (name, value) {
+        fields.append(name, value);
+    }
 }
 
 /// Returns the last chunk of a body, with those trailers that may be forwarded.

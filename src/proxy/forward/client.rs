@@ -1,0 +1,127 @@
+//! The facts about a client's connection that all of its requests share.
+
+use std::cell::OnceCell;
+use std::fmt;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use scrimp_model::backend::{Backend, Pace, Way};
+use scrimp_model::name::{AppName, Port};
+use scrimp_model::pool::PortRoutes;
+
+use crate::forward::attempt::FailedAttempt;
+use crate::forward::route;
+use crate::http::page::Page;
+use crate::http::request::Request;
+use crate::http::write::ClientInfo;
+use crate::io::stream::Stream;
+use crate::limit::admission::BackendSlot;
+use crate::limit::temporary_file::TemporaryFile;
+use crate::limit::throttle::Throttle;
+use crate::tls;
+use crate::worker::{Settings, Worker};
+
+/// Temporary files get file descriptors at a low priority: that of a client with 100 open requests.
+const REQUESTS_BESIDE_FILES: usize = 100;
+
+/// A client that speaks HTTP, on one connection.
+pub(crate) struct Client {
+    pub(crate) worker: Rc<Worker>,
+    /// The settings at the time when the client connected.
+    pub(crate) config: Rc<Settings>,
+    pub(crate) peer: SocketAddr,
+    /// The listen port.
+    pub(crate) port: Port,
+    pub(crate) encryption: tls::ClientEncryption,
+    /// The client's address as text.
+    address: Box<str>,
+    is_trusted: bool,
+    /// How fast the client sends and receives, if an application limits that.
+    paces: OnceCell<[Arc<Pace>; 2]>,
+}
+
+impl Client {
+    pub(crate) fn new(worker: Rc<Worker>, stream: &Stream, peer: SocketAddr, port: Port) -> Self {
+        let config = worker.config();
+        let address = peer.ip().to_canonical();
+        Self {
+            is_trusted: config.trusts(address),
+            address: address.to_string().into_boxed_str(),
+            encryption: tls::ClientEncryption::of(stream),
+            worker,
+            config,
+            peer,
+            port,
+            paces: OnceCell::new(),
+        }
+    }
+
+    /// Creates the throttles for a request to `backend` and for its response.
+    pub(crate) fn throttles(&self, backend: &Backend) -> [Throttle; 2] {
+        // A trusted proxy forwards requests of many clients.
+        let client = (!self.is_trusted).then(|| self.peer.ip().to_canonical());
+        let [up, down] = self.paces.get_or_init(Default::default);
+        [(Way::Up, up), (Way::Down, down)].map(|(way, pace)| Throttle::new(backend, way, client, Arc::clone(pace)))
+    }
+
+    /// Creates a temporary file if a body of this length fits in.
+    pub(crate) fn temporary_file(&self, length: u64) -> Option<TemporaryFile> {
+        let shared = &self.worker.shared;
+        let slot = BackendSlot::take(&shared.admission, REQUESTS_BESIDE_FILES)?;
+        TemporaryFile::new(&self.config.temporary_files, &shared.temporary_files, Some(slot), length)
+    }
+
+    /// Whether the connection uses TLS.
+    pub(crate) fn is_tls(&self) -> bool {
+        !matches!(self.encryption, tls::ClientEncryption::Plain)
+    }
+
+    /// Returns the facts that backends get.
+    pub(crate) fn info(&self) -> ClientInfo<'_> {
+        ClientInfo { address: &self.address, is_trusted: self.is_trusted, is_tls: self.is_tls() }
+    }
+
+    /// Counts a response by the first digit of its status.
+    pub(crate) fn count_response(&self, status: u16) {
+        if let Some(class) = self.worker.shared.counters.responses.get(usize::from(status / 100)) {
+            class.inc();
+        }
+    }
+
+    /// Whether this balancer serves HTTP on port 443. If another program has the port, that program may be the one that
+    /// ends TLS, gets the certificates and forwards requests to port 80.
+    pub(crate) fn serves_https(&self) -> bool {
+        let port = self.config.https.tls_port;
+        self.worker.with_pools(|pools| matches!(pools.stream(port), Some(PortRoutes::Http(_))))
+            && self.worker.shared.listening.load().iter().any(|address| address.port() == port.get())
+    }
+
+    /// Logs a request that failed because of its application's backends.
+    pub(crate) fn log_failure(&self, request: &Request, app: &AppName, reason: impl fmt::Display) {
+        let line = || format!("{} for {}: {reason} (request {})", request.summary(), self.address, request.id());
+        self.worker.shared.failures.record(app, line);
+    }
+
+    /// Logs and counts a request that is answered with `page`, unless that is the client's own fault. `failed` is the last attempt.
+    pub(crate) fn log_page(&self, request: &Request, page: Page, failed: Option<&FailedAttempt>) {
+        let status = page.status();
+        let counts = &self.worker.shared.counters.unanswered;
+        if let (Page::BadGateway | Page::GatewayTimeout | Page::NoBackend, Some(failed)) = (page, failed) {
+            counts.inc(&failed.backend.app);
+            return self.log_failure(request, &failed.backend.app, format_args!("{status}: {failed}"));
+        }
+        let reason = match page {
+            Page::NoBackend => "has no backend that is ready",
+            Page::Busy => "has as many open requests as lb.limits.app-connections allows",
+            Page::Loop => "has a backend that leads back to a balancer",
+            _ => return,
+        };
+        if let Some(pool) = route::current_pool(self, request) {
+            let is_full = page == Page::NoBackend && pool.are_backends_full();
+            let reason = if is_full { "has as many open requests as its limit `connections` allows" } else { reason };
+            counts.inc(&pool.app);
+            self.log_failure(request, &pool.app, format_args!("{status}: {} {reason}", pool.app));
+        }
+    }
+}

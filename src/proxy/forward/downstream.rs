@@ -1,0 +1,98 @@
+//! The interface between the phases of a request and the server of the client's HTTP version.
+
+use std::io;
+use std::task::{Context, Poll};
+
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+
+use crate::forward::attempt::AttemptError;
+use crate::http::chunked::Output;
+use crate::http::head::{Length, ResponseHead};
+use crate::http::request::Request;
+
+/// A [`Downstream`] that a server implements itself, without body filters around it.
+pub(crate) trait Server: Downstream {
+    /// Whether one connection can have many requests in progress. Each then keeps only the memory that its head needs.
+    const IS_MULTIPLEXED: bool;
+
+    /// Tells `request` how its body begins: HTTP/1 appends the part that arrived with the head, and HTTP/2 finds out
+    /// whether an undeclared body follows. Called once, unless the body is done already.
+    ///
+    /// # Errors
+    /// The body is malformed, or the client is gone.
+    async fn begin_body(&mut self, request: &mut Request) -> Result<(), AttemptError>;
+}
+
+/// The client's side of a request: an HTTP/1 connection, or a stream of an HTTP/2 connection.
+pub(crate) trait Downstream {
+    /// Returns the next part of the request's body, or nothing at its end. The part that was pushed into the request is
+    /// not repeated. Bodies are framed as in HTTP/1.1: a body of unknown length consists of chunks and trailers.
+    fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<Result<&[u8], AttemptError>>;
+
+    /// Removes the first `count` bytes that [`Self::poll_body`] has returned, after they were sent.
+    fn consume_body(&mut self, count: usize);
+
+    /// Whether the whole body was read and consumed.
+    fn is_body_done(&self) -> bool;
+
+    /// Whether the client waits for `100 Continue` before it sends the body.
+    fn awaits_continue(&self) -> bool;
+
+    /// Records that a backend has the request's head. Returns whether to keep the head for another attempt.
+    fn head_sent(&mut self) -> bool {
+        true
+    }
+
+    /// Ready when the client is gone. May be called only after the whole body was read.
+    fn poll_client_gone(&mut self, cx: &mut Context<'_>) -> Poll<()>;
+
+    /// Like [`Self::poll_client_gone`], for the time in which the body is not read because it cannot be forwarded.
+    fn poll_client_reset(&mut self, cx: &mut Context<'_>) -> Poll<()>;
+
+    /// Forwards an interim response (1xx), if the client understands it.
+    fn send_interim(&mut self, head: &ResponseHead<'_, '_>);
+
+    /// Begins the response. `length` is that of its body, or [`Length::None`] if the response cannot have one. Returns
+    /// the form in which a chunked body must be passed to [`Self::poll_send`].
+    fn begin_response(&mut self, head: &ResponseHead<'_, '_>, length: Length) -> Output;
+
+    /// Forwards the response with which the backend switches to the protocol that the client wants.
+    fn send_upgrade(&mut self, head: &ResponseHead<'_, '_>);
+
+    /// Returns how much may be read at once while the head of the response is incomplete. The read may include a part
+    /// of the body, which is held in memory if the client does not accept it yet.
+    fn head_room(&self) -> usize {
+        usize::MAX
+    }
+
+    /// Ready when the client accepts more of the body. Returns how much of it may be read at once. HTTP/1 connections
+    /// are always ready, since [`Self::poll_send`] waits for them.
+    fn poll_room(&mut self, _cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        Poll::Ready(Ok(usize::MAX))
+    }
+
+    /// Accepts bytes of the body and returns their number. They may be written later.
+    fn poll_send(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>>;
+
+    /// Whether bytes were written since the last call.
+    fn has_written(&mut self) -> bool {
+        false
+    }
+
+    /// Returns the socket to which the kernel may splice the body, as soon as all accepted bytes were written. Returns
+    /// `None` if the body must go through [`Self::poll_send`].
+    fn poll_socket(&mut self, _cx: &mut Context<'_>) -> Poll<io::Result<Option<&TcpStream>>> {
+        Poll::Ready(Ok(None))
+    }
+
+    /// Ready when all accepted bytes were written.
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
+
+    /// Ends the body. `trailers` are lines, and empty if the body was already framed. Ready when everything was
+    /// written.
+    fn poll_finish(&mut self, cx: &mut Context<'_>, trailers: &[u8]) -> Poll<io::Result<()>>;
+
+    /// Ready at `deadline`, which replaces that of an earlier call.
+    fn poll_deadline(&mut self, cx: &mut Context<'_>, deadline: Instant) -> Poll<()>;
+}

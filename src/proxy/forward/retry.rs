@@ -1,0 +1,179 @@
+//! The attempt phase: tries one backend after another until one has answered.
+//!
+//! While nothing was sent, every request can go to another backend: the connect may have failed, or an idle connection
+//! turned out to be closed. After bytes were sent, only a request that may be sent twice is retried: its method is
+//! idempotent, and the proxy has received the whole body. That includes requests whose backend is suspected to be down
+//! before it has begun to answer, if another one is healthy. Failed retries count against the application's retry budget
+//! (`AppLoad::may_resend`). If no backend is left, the request is queued until one can take it (see `queue`).
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use scrimp_model::backend::Lease;
+use tokio::time::Instant;
+
+use crate::forward::attempt::{Attempt, AttemptError, AttemptResult, FailedAttempt, OtherRequests};
+use crate::forward::client::Client;
+use crate::forward::downstream::Downstream;
+use crate::forward::queue::{Hold, HoldEnd};
+use crate::forward::route::{self, Route};
+use crate::forward::{Outcome, Upgrade};
+use crate::http::page::Page;
+use crate::http::request::Request;
+use crate::log::requests::Entry;
+use crate::upstream::retries::Attempts;
+use crate::worker::is_full;
+
+/// Gets a response to `request` from a backend and sends it to `downstream`. The first attempt uses `first_route` if
+/// there is one. Each other attempt routes the request again, since backends may have changed.
+///
+/// # Errors
+/// The page that the client must get instead. Nothing was sent to it yet.
+pub(super) async fn until_answered<F: Downstream>(
+    client: &Client,
+    others: Option<OtherRequests<'_>>,
+    downstream: &mut F,
+    request: &mut Request,
+    mut first_route: Option<Route>,
+) -> Result<Outcome, Page> {
+    let mut failed = None;
+    let mut attempts = Attempts::default();
+    let mut hold = None;
+    let page = loop {
+        let picked = if attempts.allows_another() {
+            let route = first_route.take().map_or_else(|| route::find_again(client, request), Ok);
+            route.and_then(|route| pick(client, route, attempts.addresses()))
+        } else {
+            Ok(None)
+        };
+        let (lease, route) = match picked {
+            Ok(Some(picked)) => picked,
+            Ok(None) if !attempts.may_wait() || !failed.as_ref().is_none_or(FailedAttempt::is_transient) => {
+                break Page::BadGateway;
+            }
+            // No backend is left.
+            Ok(None) => {
+                hold = hold.or_else(|| Hold::begin(client, request));
+                let Some(hold) = &hold else {
+                    break if attempts.is_empty() { Page::NoBackend } else { Page::BadGateway };
+                };
+                // In a box, since this is rare.
+                match Box::pin(hold.wait(client, request, downstream)).await {
+                    HoldEnd::TryAgain => attempts.begin_again(),
+                    HoldEnd::TimedOut => break Page::NoBackend,
+                    HoldEnd::ClientGone => return Ok(Outcome::ClientGone),
+                }
+                continue;
+            }
+            Err(page) if attempts.is_empty() => break page,
+            // The route was removed in the meantime.
+            Err(_) => break Page::BadGateway,
+        };
+        if !attempts.is_empty() {
+            client.worker.shared.counters.retries.inc();
+        }
+        let has_filters = lease.backend().settings.compress || lease.backend().limits.has_bandwidth();
+        let mut attempt = Attempt::new(client, others, request, &lease, attempts.addresses(), route);
+        let result = match has_filters {
+            // In a box, so that other requests need no memory for it.
+            true => Box::pin(attempt.run_with_filters(downstream)).await,
+            false => attempt.run(downstream).await,
+        };
+        if result.is_ok() && attempts.received() > 0 {
+            lease.backend().load.app().resend_answered(attempts.received());
+        }
+        match result {
+            Ok(AttemptResult::Complete) => return Ok(Outcome::Complete),
+            Ok(AttemptResult::Interrupted(error)) => {
+                drop(attempt);
+                record_interrupted(client, request, &lease, error);
+                return Ok(Outcome::Interrupted(error));
+            }
+            Ok(AttemptResult::Upgraded(upstream)) => {
+                drop(attempt);
+                return Ok(Outcome::Upgraded(Box::new(Upgrade { backend: *upstream, lease, log_entry: None })));
+            }
+            Err(AttemptError::ClientGone) => return Ok(Outcome::ClientGone),
+            Err(AttemptError::Refused) => return Ok(Outcome::Refused),
+            Err(error) => {
+                let connect_error = attempt.connect_error.take();
+                drop(attempt);
+                failed = Some(FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error });
+                let was_given = !matches!(error, AttemptError::NotSent);
+                request.has_moved |= error == AttemptError::BackendSuspected;
+                if let Err(page) = retry_or_fail(client, error, &lease, request) {
+                    break page;
+                }
+                attempts.record_failure(
+                    lease.backend().address,
+                    was_given,
+                    client.config.timeouts.connect,
+                    Instant::now(),
+                );
+            }
+        }
+    };
+    client.log_page(request, page, failed.as_ref());
+    Err(page)
+}
+
+/// Picks a backend that is not in `tried`. Returns `None` if no such backend can take the request.
+fn pick(client: &Client, route: Route, tried: &[SocketAddr]) -> Result<Option<(Lease, Route)>, Page> {
+    if tried.is_empty() && is_full(&route.pool, client.config.limits.app_connections) {
+        return Err(Page::Busy);
+    }
+    Ok(route.pool.pick(client.peer, tried).map(|lease| (lease, route)))
+}
+
+/// Handles a failed attempt. Returns the page for the client if no other backend may be tried.
+fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &Request) -> Result<(), Page> {
+    if matches!(
+        error,
+        AttemptError::ConnectionLost
+            | AttemptError::InvalidResponse(_)
+            | AttemptError::BackendSuspected
+            | AttemptError::BackendTimeout
+    ) {
+        lease.record_failure(Instant::now().into());
+    }
+    match error {
+        AttemptError::NotSent => Ok(()),
+        AttemptError::ConnectionLost | AttemptError::BackendSuspected
+            if request.is_repeatable && lease.backend().load.app().may_resend(Instant::now().into()) =>
+        {
+            Ok(())
+        }
+        AttemptError::ConnectionLost
+        | AttemptError::BackendSuspected
+        | AttemptError::InvalidResponse(_)
+        | AttemptError::ClientGone
+        | AttemptError::FileUnreadable
+        | AttemptError::Refused => Err(Page::BadGateway),
+        AttemptError::ClientTimeout => Err(Page::RequestTimeout),
+        AttemptError::InvalidRequestBody(reason) => Err(Page::BadRequest(reason)),
+        AttemptError::BackendTimeout => Err(Page::GatewayTimeout),
+        AttemptError::BackendRemoved => {
+            client.worker.shared.counters.killed.inc();
+            Err(Page::BadGateway)
+        }
+    }
+}
+
+/// Counts and logs an incomplete response, unless that is the client's own fault.
+fn record_interrupted(client: &Client, request: &mut Request, lease: &Lease, error: AttemptError) {
+    let counters = &client.worker.shared.counters;
+    match error {
+        AttemptError::BackendRemoved => counters.killed.inc(),
+        AttemptError::ClientGone | AttemptError::InvalidRequestBody(_) => return,
+        _ => counters.broken.inc(),
+    }
+    if error == AttemptError::ClientTimeout {
+        return;
+    }
+    request.log(Entry::set_broken);
+    let failed = FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error: None };
+    client.log_failure(request, &failed.backend.app, format_args!("the response is incomplete: {failed}"));
+    if matches!(error, AttemptError::ConnectionLost | AttemptError::InvalidResponse(_)) {
+        lease.record_failure(Instant::now().into());
+    }
+}

@@ -1,0 +1,90 @@
+//! Routes a request: finds the pool of its application by listen port, host and path.
+//!
+//! The routing tables and their order of matching are in `scrimp_model::pool::HttpRoutes`.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use scrimp_model::name::Port;
+use scrimp_model::path::{UnclearPath, merge_first_slashes};
+use scrimp_model::pool::{Pool, Pools, PortRoutes};
+
+use crate::forward::client::Client;
+use crate::http::head::RequestHead;
+use crate::http::page::Page;
+use crate::http::request::Request;
+
+/// The parts of a request by which it is routed.
+pub(crate) struct Target<'b> {
+    /// The host in lower case, without port and final dot.
+    pub(crate) host: Cow<'b, str>,
+    /// The path with its query, as a backend gets it. Begins with `/`, or is `*`.
+    pub(crate) path: Cow<'b, str>,
+    /// Whether a trusted proxy says that its client has used HTTPS.
+    pub(crate) is_from_https: bool,
+}
+
+impl<'b> Target<'b> {
+    /// Reads the target of a head. If the host is routed by path, merges the slashes at the beginning of the path, in
+    /// `head` too: a backend could take `//a/b` for the path `/b` of the host `a`.
+    #[inline]
+    pub(super) fn read(client: &Client, head: &mut RequestHead<'_, 'b>) -> Self {
+        let host = head.host.name();
+        if head.path.starts_with("//") && has_path_rules(client, &host) {
+            head.path = merge_first_slashes(head.path);
+        }
+        let path = if head.path.starts_with('?') { format!("/{}", head.path).into() } else { head.path.into() };
+        Self { host, path, is_from_https: client.info().reports_https(head.fields) }
+    }
+}
+
+/// The result of routing a request.
+pub(crate) struct Route {
+    /// The backends of the request's application, as they were at that moment.
+    pub(crate) pool: Arc<Pool>,
+    /// The number of changes of the pools before that moment. An attempt watches for later ones.
+    pub(crate) changes_seen: u64,
+}
+
+/// Finds the route of a request in the newest pools. If a trusted proxy forwards requests from HTTPS to port 80, the
+/// applications on port 443 are served there too.
+///
+/// # Errors
+/// The page that the client gets instead: there is no route, or the path is ambiguous.
+pub(super) fn find(client: &Client, target: &Target<'_>) -> Result<Route, Page> {
+    let https = &client.config.https;
+    let changes_seen = client.worker.changes.notifications();
+    client.worker.with_pools(|pools| {
+        let pool = match find_on_port(pools, client.port, target) {
+            Err(Page::NoRoute) if client.port == https.clear_port && target.is_from_https => {
+                find_on_port(pools, https.tls_port, target)
+            }
+            found => found,
+        }?;
+        Ok(Route { pool: Arc::clone(pool), changes_seen })
+    })
+}
+
+/// Like [`find`], for a request whose head is written already. A request whose head was freed has no route.
+pub(super) fn find_again(client: &Client, request: &Request) -> Result<Route, Page> {
+    let (Some(host), Some(path)) = (request.host(), request.path()) else { return Err(Page::NoRoute) };
+    find(client, &Target { host, path: path.into(), is_from_https: request.is_from_https })
+}
+
+/// Returns the newest pool for a request, or `None` if it has no route.
+pub(super) fn current_pool(client: &Client, request: &Request) -> Option<Arc<Pool>> {
+    find_again(client, request).ok().map(|route| route.pool)
+}
+
+fn find_on_port<'p>(pools: &'p Pools, port: Port, target: &Target<'_>) -> Result<&'p Arc<Pool>, Page> {
+    let Some(PortRoutes::Http(routes)) = pools.stream(port) else { return Err(Page::NoRoute) };
+    let pool = routes.route(&target.host, &target.path).map_err(|_| Page::BadRequest(UnclearPath::REASON))?;
+    pool.ok_or(Page::NoRoute)
+}
+
+fn has_path_rules(client: &Client, host: &str) -> bool {
+    client.worker.with_pools(|pools| match pools.stream(client.port) {
+        Some(PortRoutes::Http(routes)) => routes.has_path_rules(host),
+        _ => false,
+    })
+}

@@ -1,0 +1,79 @@
+//! A complete response that the proxy makes itself: the answer of a rule, or an error page.
+
+use http::StatusCode;
+
+use crate::http::headers::Headers;
+use crate::http::page::Page;
+use crate::http::request::Request;
+
+/// The page for browsers if an application cannot answer. `lb.error-page` replaces it.
+const ERROR_PAGE: &str = "<!doctype html>
+<html lang=\"en\">
+<meta charset=\"utf-8\">
+<meta name=\"viewport\" content=\"width=device-width\">
+<title>{status}</title>
+<style>
+body { font: 1.1em/1.5 system-ui, sans-serif; max-width: 30em; margin: 20vh auto; padding: 0 1em }
+small { opacity: .7 }
+</style>
+<p>{message}
+<p>Please try again in a moment.
+<p><small>Error {status}, request {request-id}</small>
+";
+
+/// A response of the proxy, for a client of either HTTP version.
+pub(crate) struct Answer {
+    /// The status code, from 200 to 599.
+    pub(crate) status: u16,
+    /// All headers except `Content-Length`, `Date` and `Connection`, which the server adds.
+    pub(crate) headers: Headers<'static>,
+    pub(crate) body: String,
+    /// Whether only the length of the body is sent, because the request's method is HEAD.
+    pub(crate) omits_body: bool,
+    /// The error that this response reports, if it is an error page.
+    pub(crate) page: Option<Page>,
+}
+
+impl Answer {
+    /// Creates a response. It is in a box, so that it takes no room in the state of requests that a backend answers.
+    pub(crate) fn new(status: u16, content_type: &'static str, body: String) -> Box<Self> {
+        let mut headers = Headers::default();
+        headers.set("content-type", content_type);
+        Box::new(Self { status, headers, body, omits_body: false, page: None })
+    }
+
+    /// Creates a response with one line of plain text, such as `404: no application is served for this host and path`.
+    pub(crate) fn message(status: u16, message: &str) -> Box<Self> {
+        Self::new(status, "text/plain; charset=utf-8", format!("{status}: {message}\n"))
+    }
+
+    /// Creates an error page in plain text.
+    pub(crate) fn page(page: Page) -> Box<Self> {
+        Self::message(page.status(), page.text()).for_page(page)
+    }
+
+    /// Creates the error page for an application that cannot answer. Browsers get `error_page` or the built-in HTML
+    /// page. All clients get the request's id, which is in the log too.
+    pub(crate) fn application_failure(page: Page, request: &Request, error_page: Option<&str>) -> Box<Self> {
+        let (status, message) = (page.status(), page.text());
+        if !request.accepts_html() {
+            return Self::message(status, &format!("{message} (request {})", request.id())).for_page(page);
+        }
+        let html = error_page.unwrap_or(ERROR_PAGE).replace("{status}", &status.to_string());
+        let html = html.replace("{message}", message).replace("{request-id}", request.id());
+        Self::new(status, "text/html; charset=utf-8", html).for_page(page)
+    }
+
+    fn for_page(mut self: Box<Self>, page: Page) -> Box<Self> {
+        if let Some((name, value)) = page.field() {
+            self.headers.set(name, value);
+        }
+        self.page = Some(page);
+        self
+    }
+
+    /// Returns the reason phrase of the status. It is empty if the status has none.
+    pub(crate) fn reason(&self) -> &'static str {
+        StatusCode::from_u16(self.status).ok().and_then(|status| status.canonical_reason()).unwrap_or_default()
+    }
+}

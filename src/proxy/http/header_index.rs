@@ -1,0 +1,40 @@
+//! An index of the headers in a written request head, so that they can be read without parsing the text again.
+//!
+//! The index stands before the head in the same buffer, and so needs no allocation. Each entry holds the lengths of one
+//! name and its value. The lines follow each other as `name: value` and CR LF, so the lengths give all positions.
+
+/// Size of an entry: two little-endian `u32`. Unused entries are zero.
+const ENTRY_BYTES: usize = 8;
+
+/// Fills the index of a head that is being written.
+pub(crate) struct IndexWriter {
+    /// Position of the next entry.
+    at: usize,
+}
+
+impl IndexWriter {
+    /// Makes room for at most `headers` entries in an empty buffer.
+    pub(crate) fn new(out: &mut Vec<u8>, headers: usize) -> Self {
+        out.resize(headers * ENTRY_BYTES, 0);
+        Self { at: 0 }
+    }
+
+    /// Records the next line. The size limit of heads keeps both lengths far below 4 GiB.
+    #[inline]
+    pub(crate) fn add(&mut self, out: &mut [u8], name: &str, value_bytes: usize) {
+        let entry = name.len() as u64 | (value_bytes as u64) << 32;
+        out[self.at..self.at + ENTRY_BYTES].copy_from_slice(&entry.to_le_bytes());
+        self.at += ENTRY_BYTES;
+    }
+}
+
+/// Returns the name and value of each header in `index`. `lines` begins with the first of them.
+pub(crate) fn headers<'b>(index: &'b [u8], mut lines: &'b [u8]) -> impl Iterator<Item = (&'b [u8], &'b [u8])> {
+    index.chunks_exact(ENTRY_BYTES).map_while(move |entry| {
+        let entry = u64::from_le_bytes(entry.try_into().ok()?);
+        let (name, rest) = lines.split_at_checked(entry as u32 as usize).filter(|_| entry != 0)?;
+        let (value, rest) = rest.strip_prefix(b": ")?.split_at_checked((entry >> 32) as usize)?;
+        lines = rest.strip_prefix(b"\r\n")?;
+        Some((name, value))
+    })
+}

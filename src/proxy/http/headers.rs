@@ -1,0 +1,56 @@
+//! Headers that the proxy sets in a response.
+
+use std::borrow::Cow;
+
+use memchr::memchr3;
+
+use crate::http::head::Field;
+
+/// A header that the proxy sets.
+#[derive(Debug)]
+pub(crate) struct Header<'a> {
+    pub(crate) name: Cow<'a, str>,
+    pub(crate) value: Cow<'a, str>,
+}
+
+impl Header<'_> {
+    pub(crate) fn as_field(&self) -> Field<'_> {
+        Field { name: &self.name, value: self.value.as_bytes() }
+    }
+}
+
+/// Headers with different names. An empty list allocates nothing.
+#[derive(Debug, Default)]
+pub(crate) struct Headers<'a>(Vec<Header<'a>>);
+
+impl<'a> Headers<'a> {
+    /// Sets a header, in place of an earlier one with that name. The name must be a token, and must not concern the
+    /// message's length or its connection. A header with CR, LF or NUL is left out, since it could split the response.
+    pub(crate) fn set(&mut self, name: impl Into<Cow<'a, str>>, value: impl Into<Cow<'a, str>>) {
+        let (name, value) = (name.into(), value.into());
+        let is_one_line = |text: &str| memchr3(b'\r', b'\n', 0, text.as_bytes()).is_none();
+        if is_one_line(&name) && is_one_line(&value) {
+            self.0.retain(|header| !header.name.eq_ignore_ascii_case(&name));
+            self.0.push(Header { name, value });
+        }
+    }
+
+    pub(crate) fn as_slice(&self) -> &[Header<'a>] {
+        &self.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_valid_value_of_a_name_holds() {
+        let mut headers = Headers::default();
+        for (name, value) in [("a", "1"), ("b", "2"), ("A", "3"), ("b", "4\r\nc: 5"), ("d\n", "6"), ("e", "\0")] {
+            headers.set(name, value);
+        }
+        let set: Vec<_> = headers.as_slice().iter().map(|header| (&*header.name, &*header.value)).collect();
+        assert_eq!(set, [("b", "2"), ("A", "3")]);
+    }
+}

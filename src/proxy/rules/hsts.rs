@@ -1,0 +1,16 @@
+//! HTTP Strict Transport Security: tells browsers to use only HTTPS for a host (RFC 6797).
+
+use crate::http::headers::Headers;
+use crate::rules::ResponseContext;
+
+/// Sets `Strict-Transport-Security` on TLS connections whose certificate every balancer has. It replaces the backend's
+/// header, since browsers use only the first one (RFC 6797, 8.1).
+#[inline]
+pub(super) fn apply<'a>(response: &ResponseContext<'a>, headers: &mut Headers<'a>) {
+    let client = response.client;
+    if let Some(value) = &client.config.https.hsts
+        && client.worker.shared.tls.may_send_hsts(&client.encryption)
+    {
+        headers.set("strict-transport-security", value);
+    }
+}

@@ -1,0 +1,52 @@
+//! Redirects requests from port 80 to HTTPS.
+
+use scrimp_model::pool::PortRoutes;
+
+use crate::forward::route::Target;
+use crate::http::answer::Answer;
+use crate::http::page::Page;
+use crate::rules::{RequestContext, Verdict};
+
+/// Redirects a request on port 80 that has no route there, or whose application must be reached over HTTPS. The status
+/// is 301 for GET and HEAD, and otherwise 308, with which the client keeps its method and body. If the request has no
+/// URL on port 443 either, the status is 404.
+#[inline]
+pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
+    let https = &request.client.config.https;
+    // If a trusted proxy has terminated TLS, a redirect would lead back to that proxy.
+    if request.client.port != https.clear_port || !https.redirect || request.target.is_from_https {
+        return Verdict::Continue(());
+    }
+    if !matches!(request.pool, Err(Page::NoRoute)) && !must_use_https(request) {
+        return Verdict::Continue(());
+    }
+    let Some(location) = location(request) else { return Verdict::Break(Answer::page(Page::NoRoute)) };
+    let status = if request.head.is_get_or_head() { 301 } else { 308 };
+    let mut answer = Answer::message(status, "this host is served over HTTPS");
+    answer.headers.set("location", location);
+    Verdict::Break(answer)
+}
+
+/// Whether the application that has the route on port 80 is served on port 443, with a certificate that every balancer
+/// has.
+fn must_use_https(request: &RequestContext<'_>) -> bool {
+    let (client, Target { host, path, .. }) = (request.client, request.target);
+    let https = &client.config.https;
+    client.worker.with_pools(|pools| pools.redirects(https.clear_port, https.tls_port, host, path))
+        && client.serves_https()
+}
+
+/// Returns the HTTPS URL of the request, or `None` if its host has no certificate or no route on port 443.
+fn location(request: &RequestContext<'_>) -> Option<String> {
+    let (client, Target { host, path, .. }) = (request.client, request.target);
+    let port = client.config.https.tls_port;
+    let has_route = client.worker.with_pools(|pools| match pools.stream(port) {
+        // A client with an ambiguous path is redirected too, and gets the error there.
+        Some(PortRoutes::Http(routes)) => !matches!(routes.route(host, path), Ok(None)),
+        _ => false,
+    });
+    (has_route && path.starts_with('/') && client.worker.shared.tls.is_secure(host)).then(|| match port.get() {
+        443 => format!("https://{host}{path}"),
+        other => format!("https://{host}:{other}{path}"),
+    })
+}

@@ -1,0 +1,15 @@
+//! Refuses a request for a host that the certificate of its TLS connection does not cover (RFC 9110, 15.5.20).
+
+use crate::http::answer::Answer;
+use crate::http::page::Page;
+use crate::rules::{RequestContext, Verdict};
+
+/// Answers with status 421, so that the client opens a new connection with the host as its SNI name.
+#[inline]
+pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
+    let client = request.client;
+    if client.is_tls() && !client.worker.shared.tls.covers(&client.encryption, &request.target.host) {
+        return Verdict::Break(Answer::page(Page::Misdirected));
+    }
+    Verdict::Continue(())
+}
