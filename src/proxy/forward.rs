@@ -16,9 +16,9 @@
 //! phases use the [`Request`] that phase 4 has written, and a [`Downstream`](downstream::Downstream) that supplies the
 //! rest of the body and receives the response.
 //!
-//! An attempt (`attempt`) runs the exchange of the backend's HTTP version (`http1`, `http2`). `compress` and `bandwidth`
-//! change bodies on their way. `queue` holds a request while no backend can take it, and `backlog` buffers the response
-//! for a slow client.
+//! An attempt (`attempt`) runs the exchange of the backend's HTTP version (`http1`, `http2`), whose timeouts are in
+//! `progress`. `compress` and `bandwidth` are body filters (`filter`). `queue` holds a request while no backend can take
+//! it, and `backlog` buffers the response for a slow client.
 
 pub(crate) mod attempt;
 mod backlog;
@@ -26,8 +26,10 @@ mod bandwidth;
 pub(crate) mod client;
 mod compress;
 pub(crate) mod downstream;
+mod filter;
 mod http1;
 pub(crate) mod http2;
+mod progress;
 mod queue;
 mod retry;
 pub(crate) mod route;
@@ -89,7 +91,7 @@ const PASSES_MAX: usize = 7;
 #[cfg(test)]
 pub(super) const PANIC_PATH: &str = "/a-defect";
 
-/// Runs the phases of a request whose head a server has parsed. Those that need `head` run at once. The others are
+/// Runs the phases of a request whose head a server has parsed. Phases that need `head` run at once. The others are
 /// returned, so that the server can free its input before anything waits.
 pub(super) fn run_phases<S: Server>(
     client: &Rc<Client>,

@@ -48,7 +48,7 @@ fn redirect_answers_both_versions() {
     let answer = frames::Client::new(site.proxy.connect(site.clear)).ask(1, "/app?x");
     assert_eq!((answer.status, answer.field("location")), (301, Some(&*location)));
     assert!(answer.field("x-request-id").is_some());
-    assert_eq!(site.proxy.counters.no_route.get(), 0, "a redirect is no missing route");
+    assert_eq!(site.proxy.counters.no_route.get(), 0, "a redirect does not count as a missing route");
 }
 
 #[test]

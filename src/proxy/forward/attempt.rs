@@ -18,10 +18,11 @@ use scrimp_model::pool::Pool;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
-use crate::forward::bandwidth::Limited;
+use crate::forward::bandwidth::Bandwidth;
 use crate::forward::client::Client;
-use crate::forward::compress::{Compressing, accepted_coding};
+use crate::forward::compress::{Compression, accepted_coding};
 use crate::forward::downstream::Downstream;
+use crate::forward::filter::Filtered;
 use crate::forward::http1::Exchange;
 use crate::forward::http2;
 use crate::forward::route::{self, Route};
@@ -182,7 +183,10 @@ impl<'a> Attempt<'a> {
     }
 
     /// Sends the request over an idle connection, or over a new one if there is none.
-    pub(crate) async fn run<F: Downstream>(&mut self, downstream: &mut F) -> Result<AttemptResult, AttemptError> {
+    pub(crate) async fn run<F: Downstream + ?Sized>(
+        &mut self,
+        downstream: &mut F,
+    ) -> Result<AttemptResult, AttemptError> {
         // `check_backend` notices later changes only.
         if self.lease.backend().load.health() != BackendHealth::Healthy && self.has_better_backend() {
             return Err(AttemptError::NotSent);
@@ -227,24 +231,24 @@ impl<'a> Attempt<'a> {
         &mut self,
         downstream: &mut F,
     ) -> Result<AttemptResult, AttemptError> {
-        let backend = Arc::clone(self.lease.backend());
-        let coding = if backend.settings.compress {
-            accepted_coding(self.request.header_values("accept-encoding"))
-        } else {
-            None
-        };
-        let mut limited;
-        let downstream: &mut dyn Downstream = if backend.limits.has_bandwidth() {
-            limited = Limited::new(downstream, self.client.throttles(&backend));
-            &mut limited
-        } else {
-            downstream
-        };
-        self.run(&mut Compressing::new(downstream, backend.settings.compress, coding)).await
+        let backend = self.lease.backend();
+        let (mut limited, mut compressed);
+        let mut downstream: &mut dyn Downstream = downstream;
+        // The limit is nearer to the client, so that it counts compressed bytes.
+        if backend.limits.has_bandwidth() {
+            limited = Filtered::new(downstream, Bandwidth::new(self.client.throttles(backend)));
+            downstream = &mut limited;
+        }
+        if backend.settings.compress {
+            let coding = accepted_coding(self.request.header_values("accept-encoding"));
+            compressed = Filtered::new(downstream, Compression::new(coding));
+            downstream = &mut compressed;
+        }
+        self.run(downstream).await
     }
 
     /// Sends the request over an HTTP/1.1 connection and relays the response.
-    async fn send<F: Downstream>(
+    async fn send<F: Downstream + ?Sized>(
         &mut self,
         upstream: Box<Upstream>,
         downstream: &mut F,
@@ -255,7 +259,7 @@ impl<'a> Attempt<'a> {
     }
 
     /// Applies the response rules to the backend's final head, and passes it to [`Downstream::begin_response`].
-    pub(crate) fn begin_response<F: Downstream>(
+    pub(crate) fn begin_response<F: Downstream + ?Sized>(
         &mut self,
         downstream: &mut F,
         head: &ResponseHead<'_, '_>,

@@ -82,7 +82,7 @@ impl Backlog {
     }
 
     /// Sends some bytes to the client and returns their number. Returns 0 when the client has read everything.
-    pub(crate) fn poll_send<F: Downstream>(
+    pub(crate) fn poll_send<F: Downstream + ?Sized>(
         &mut self,
         cx: &mut Context<'_>,
         client: &mut F,

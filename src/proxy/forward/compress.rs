@@ -8,10 +8,9 @@ use std::io::{self, Write};
 use std::task::{Context, Poll, ready};
 
 use flate2::write::GzEncoder;
-use tokio::time::Instant;
 
-use crate::forward::attempt::AttemptError;
 use crate::forward::downstream::Downstream;
+use crate::forward::filter::{BodyFilter, Drain};
 use crate::http::chunked::Output;
 use crate::http::head::{Field, Length, ResponseHead};
 use crate::http::names::tokens;
@@ -45,72 +44,25 @@ pub(crate) enum Coding {
     Zstd,
 }
 
-/// A client whose response may be compressed.
-pub(crate) struct Compressing<'a> {
-    downstream: &'a mut dyn Downstream,
-    /// Whether the application asks for compression.
-    is_wanted: bool,
+/// The body filter that compresses a response.
+pub(crate) struct Compression {
     /// The coding that the client accepts.
     accepted: Option<Coding>,
     /// `None` if the response stays as it is.
     encoder: Option<Encoder>,
 }
 
-impl<'a> Compressing<'a> {
-    /// Wraps a client that accepts this coding. Unless `is_wanted`, the response stays as it is.
-    pub(crate) fn new(downstream: &'a mut dyn Downstream, is_wanted: bool, accepted: Option<Coding>) -> Self {
-        Self { downstream, is_wanted, accepted, encoder: None }
-    }
-
-    /// Ready when the client has taken all compressed bytes.
-    fn poll_output(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let Some(encoder) = &mut self.encoder {
-            while let Some(bytes @ [_, ..]) = encoder.writer.output().get(encoder.sent..) {
-                encoder.sent += ready!(self.downstream.poll_send(cx, bytes))?;
-            }
-            encoder.writer.output().clear();
-            encoder.sent = 0;
-        }
-        Poll::Ready(Ok(()))
+impl Compression {
+    /// Creates the filter for a client that accepts this coding, or none.
+    pub(crate) fn new(accepted: Option<Coding>) -> Self {
+        Self { accepted, encoder: None }
     }
 }
 
-impl Downstream for Compressing<'_> {
-    fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<Result<&[u8], AttemptError>> {
-        self.downstream.poll_body(cx)
-    }
-
-    fn consume_body(&mut self, count: usize) {
-        self.downstream.consume_body(count);
-    }
-
-    fn is_body_done(&self) -> bool {
-        self.downstream.is_body_done()
-    }
-
-    fn awaits_continue(&self) -> bool {
-        self.downstream.awaits_continue()
-    }
-
-    fn head_sent(&mut self) -> bool {
-        self.downstream.head_sent()
-    }
-
-    fn poll_client_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.downstream.poll_client_gone(cx)
-    }
-
-    fn poll_client_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.downstream.poll_client_reset(cx)
-    }
-
-    fn send_interim(&mut self, head: &ResponseHead<'_, '_>) {
-        self.downstream.send_interim(head);
-    }
-
-    fn begin_response(&mut self, head: &ResponseHead<'_, '_>, length: Length) -> Output {
-        if !self.is_wanted || !is_compressible(head, length) {
-            return self.downstream.begin_response(head, length);
+impl BodyFilter for Compression {
+    fn begin_response(&mut self, next: &mut dyn Downstream, head: &ResponseHead<'_, '_>, length: Length) -> Output {
+        if !is_compressible(head, length) {
+            return next.begin_response(head, length);
         }
         let mut weak_tag = b"W/".to_vec();
         // Caches must keep the compressed response apart from the other one.
@@ -118,7 +70,7 @@ impl Downstream for Compressing<'_> {
         fields.push(Field { name: "vary", value: b"accept-encoding" });
         self.encoder = self.accepted.and_then(Encoder::new);
         let Some(encoder) = &self.encoder else {
-            return self.downstream.begin_response(&ResponseHead { fields: &fields, ..*head }, length);
+            return next.begin_response(&ResponseHead { fields: &fields, ..*head }, length);
         };
         fields.push(Field { name: "content-encoding", value: encoder.coding.name() });
         // Ranges and strong tags refer to the bytes of the uncompressed response.
@@ -130,60 +82,38 @@ impl Downstream for Compressing<'_> {
             tag.value = &weak_tag;
         }
         let length = Length::UntilClose;
-        self.downstream.begin_response(&ResponseHead { fields: &fields, length, ..*head }, length);
+        next.begin_response(&ResponseHead { fields: &fields, length, ..*head }, length);
         Output::Plain
     }
 
-    fn send_upgrade(&mut self, head: &ResponseHead<'_, '_>) {
-        self.downstream.send_upgrade(head);
-    }
-
-    fn head_room(&self) -> usize {
-        self.downstream.head_room()
-    }
-
-    fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        ready!(self.poll_output(cx))?;
-        self.downstream.poll_room(cx)
-    }
-
-    fn poll_send(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        ready!(self.poll_output(cx))?;
-        let Some(encoder) = &mut self.encoder else { return self.downstream.poll_send(cx, bytes) };
+    fn poll_send(&mut self, cx: &mut Context<'_>, next: &mut dyn Downstream, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        ready!(self.poll_drain(cx, next, Drain::Ready))?;
+        let Some(encoder) = &mut self.encoder else { return next.poll_send(cx, bytes) };
         let piece = bytes.get(..PIECE_BYTES).unwrap_or(bytes);
         encoder.writer.write_all(piece)?;
         encoder.is_flushed = false;
-        // What the client does not take now is sent by the next call.
-        let _ = self.poll_output(cx)?;
+        // The next call sends the bytes that the client does not take now.
+        let _ = self.poll_drain(cx, next, Drain::Ready)?;
         Poll::Ready(Ok(piece.len()))
     }
 
-    fn has_written(&mut self) -> bool {
-        self.downstream.has_written()
-    }
-
-    fn poll_socket(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<&tokio::net::TcpStream>>> {
-        if self.encoder.is_some() { Poll::Ready(Ok(None)) } else { self.downstream.poll_socket(cx) }
-    }
-
-    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let Some(encoder) = &mut self.encoder {
-            encoder.flush()?;
+    fn poll_drain(&mut self, cx: &mut Context<'_>, next: &mut dyn Downstream, how: Drain) -> Poll<io::Result<()>> {
+        let Some(encoder) = &mut self.encoder else { return Poll::Ready(Ok(())) };
+        match how {
+            Drain::Ready => {}
+            Drain::Flush => encoder.flush()?,
+            Drain::End => encoder.finish()?,
         }
-        ready!(self.poll_output(cx))?;
-        self.downstream.poll_flush(cx)
-    }
-
-    fn poll_finish(&mut self, cx: &mut Context<'_>, trailers: &[u8]) -> Poll<io::Result<()>> {
-        if let Some(encoder) = &mut self.encoder {
-            encoder.finish()?;
+        while let Some(bytes @ [_, ..]) = encoder.writer.output().get(encoder.sent..) {
+            encoder.sent += ready!(next.poll_send(cx, bytes))?;
         }
-        ready!(self.poll_output(cx))?;
-        self.downstream.poll_finish(cx, trailers)
+        encoder.writer.output().clear();
+        encoder.sent = 0;
+        Poll::Ready(Ok(()))
     }
 
-    fn poll_deadline(&mut self, cx: &mut Context<'_>, deadline: Instant) -> Poll<()> {
-        self.downstream.poll_deadline(cx, deadline)
+    fn may_be_bypassed(&self) -> bool {
+        self.encoder.is_none()
     }
 }
 

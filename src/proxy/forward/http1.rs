@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use crate::forward::attempt::{Attempt, AttemptError, AttemptResult};
 use crate::forward::backlog::Backlog;
 use crate::forward::downstream::Downstream;
+use crate::forward::progress::{Progress, Stage};
 use crate::http::body::Body;
-use crate::http::body_timeout::BodyTimeout;
 use crate::http::head::{FIELDS_INLINE, Length, ResponseHead, Scan, parse_response};
 use crate::io::splice::Pipe;
 use crate::limit::temporary_file::{Reader, is_slow};
@@ -31,7 +31,7 @@ const LONG_BYTES: u64 = 128 * 1024;
 const SLOW_AFTER: Duration = Duration::from_millis(200);
 
 /// One request to a backend and its response.
-pub(crate) struct Exchange<'x, 'a, F> {
+pub(crate) struct Exchange<'x, 'a, F: ?Sized> {
     attempt: &'x mut Attempt<'a>,
     downstream: &'x mut F,
     /// `None` after the connection was handed on.
@@ -44,15 +44,7 @@ pub(crate) struct Exchange<'x, 'a, F> {
     interims: usize,
     /// Whether the backend's connection can be used for another request.
     keeps_alive: bool,
-    /// Until the response begins: whether the proxy waits for the client to send more, not for the backend.
-    waits_for_client: bool,
-    body_timeout: BodyTimeout,
-    /// Time of the last progress. The timeouts count from here.
-    since: Instant,
-    /// Something made progress since `since` was set.
-    has_moved: bool,
-    /// Whether the client has accepted all of the response's body that the backend has sent.
-    waits_for_backend: bool,
+    progress: Progress,
     /// The backend accepts no more of the request for now.
     is_blocked: bool,
     /// The pipe through which a long body is spliced.
@@ -94,15 +86,15 @@ enum Down {
     Switched,
 }
 
-impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
+impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
     pub(crate) fn new(
         attempt: &'x mut Attempt<'a>,
         upstream: Box<Upstream>,
         downstream: &'x mut F,
         now: Instant,
     ) -> Self {
-        let body_timeout = BodyTimeout::new(attempt.request.is_upload(), attempt.client.config.timeouts.body_progress);
         Self {
+            progress: Progress::new(attempt, now),
             attempt,
             downstream,
             upstream: Some(upstream),
@@ -112,11 +104,6 @@ impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
             scan: Scan::default(),
             interims: 0,
             keeps_alive: false,
-            waits_for_client: false,
-            body_timeout,
-            since: now,
-            has_moved: false,
-            waits_for_backend: false,
             is_blocked: false,
             pipe: None,
             has_no_pipe: false,
@@ -194,7 +181,7 @@ impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
                 Poll::Ready(Ok(AttemptResult::Upgraded(upstream)))
             }
             Poll::Ready(Ok(())) => {
-                self.keep(upstream, self.since);
+                self.keep(upstream, self.progress.since);
                 Poll::Ready(Ok(AttemptResult::Complete))
             }
         }
@@ -212,7 +199,7 @@ impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
     /// Ready when the client is slow and the rest of the response goes to a temporary file.
     fn poll_slow(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
         let Down::Body(body) = &self.down else { return Poll::Pending };
-        if self.up != Up::Done || self.waits_for_backend || self.backlog.is_some() {
+        if self.up != Up::Done || self.progress.waits_for_backend || self.backlog.is_some() {
             self.blocked = None;
             return Poll::Pending;
         }
@@ -254,7 +241,7 @@ impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
         };
         while let count @ 1.. = ready!(backlog.poll_send(cx, self.downstream))? {
             self.attempt.request.log(|entry| entry.add_bytes(count));
-            self.has_moved = true;
+            self.progress.has_moved = true;
         }
         if let Some(error) = self.interrupted {
             return Poll::Ready(Err(error));
@@ -283,29 +270,13 @@ impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
 
     /// Ready when the client or the backend has made no progress for too long.
     fn poll_deadline(&mut self, cx: &mut Context<'_>) -> Poll<AttemptError> {
-        let timeouts = &self.attempt.client.config.timeouts;
-        // Writing a response's last bytes may take a while and counts as progress. Writing interim responses does not.
-        let has_written = self.downstream.has_written() && !matches!(self.down, Down::Head);
-        if std::mem::take(&mut self.has_moved) || has_written {
-            let now = Instant::now();
-            self.body_timeout.begin_wait(now - self.since, self.waits_for_client);
-            self.since = now;
-        }
-        let (wait, error) = match self.down {
-            Down::Head if self.waits_for_client => (self.body_timeout.left(), AttemptError::ClientTimeout),
-            Down::Head => (timeouts.response, AttemptError::BackendTimeout),
-            // Events may be rare. TCP keepalive finds out whether both sides are still there.
-            Down::Body(_) if self.waits_for_backend && !self.is_upload_open() => {
-                (timeouts.response_pause, AttemptError::BackendTimeout)
+        let stage = match self.down {
+            Down::Head => Stage::Head { is_stream: false },
+            Down::Body(_) | Down::Switched => {
+                Stage::Body { is_upload_open: self.up == Up::Sending && self.attempt.request.is_upload() }
             }
-            Down::Body(_) | Down::Switched => (timeouts.body_progress, AttemptError::ClientTimeout),
         };
-        self.downstream.poll_deadline(cx, self.since + wait).map(|()| error)
-    }
-
-    /// Whether an upload goes on after the response has begun.
-    fn is_upload_open(&self) -> bool {
-        self.up == Up::Sending && self.attempt.request.is_upload()
+        self.progress.poll_deadline(cx, self.downstream, &self.attempt.client.config.timeouts, stage)
     }
 
     /// Sends the request. Ready when all of it was sent, or after [`PIECES_MAX`] pieces.
@@ -337,9 +308,7 @@ impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
                 match self.downstream.poll_body(cx)? {
                     Poll::Ready(bytes) => bytes,
                     Poll::Pending => {
-                        let waits_for_client = !self.downstream.awaits_continue();
-                        self.has_moved |= waits_for_client != self.waits_for_client;
-                        self.waits_for_client = waits_for_client;
+                        self.progress.set_waits_for_client(!self.downstream.awaits_continue());
                         let _ = Pin::new(&mut upstream.stream).poll_flush(cx);
                         return Poll::Pending;
                     }
@@ -347,10 +316,10 @@ impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
             };
             if bytes.is_empty() {
                 self.up = Up::Done;
-                self.has_moved |= std::mem::take(&mut self.waits_for_client);
+                self.progress.set_waits_for_client(false);
                 break;
             }
-            self.has_moved |= std::mem::take(&mut self.waits_for_client);
+            self.progress.set_waits_for_client(false);
             let Poll::Ready(written) = Pin::new(&mut upstream.stream).poll_write(cx, bytes) else {
                 self.is_blocked = true;
                 self.upload.shrink();
@@ -362,7 +331,7 @@ impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
                     let request = &mut *self.attempt.request;
                     let length = request.bytes().len();
                     // An upload takes several writes. Each of them counts as progress.
-                    self.has_moved |= count < length;
+                    self.progress.has_moved |= count < length;
                     if self.sent == length {
                         if !self.downstream.head_sent() {
                             request.release();
@@ -373,12 +342,12 @@ impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
                 }
                 Ok(count @ 1..) if is_stored => {
                     self.upload.consume(count);
-                    self.has_moved = true;
+                    self.progress.has_moved = true;
                 }
                 Ok(count @ 1..) => {
                     self.downstream.consume_body(count);
-                    self.body_timeout.add_bytes(count);
-                    self.has_moved = true;
+                    self.progress.add_request_bytes(count);
+                    self.progress.has_moved = true;
                 }
                 Ok(_) | Err(_) if self.sent == 0 => return Poll::Ready(Err(AttemptError::NotSent)),
                 Ok(_) | Err(_) => self.up = Up::Broken,
@@ -392,7 +361,7 @@ impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
 
     /// Relays the response. Ready when all of it was sent, or when the backend has switched protocols.
     fn poll_down(&mut self, cx: &mut Context<'_>, upstream: &mut Upstream) -> Poll<Result<(), AttemptError>> {
-        self.waits_for_backend = false;
+        self.progress.waits_for_backend = false;
         let mut turn_bytes = 0;
         loop {
             ready!(self.poll_splice(cx, upstream))?;
@@ -411,12 +380,12 @@ impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
                         self.attempt.request.log(|entry| entry.add_bytes(count));
                         self.accepted += count as u64;
                         body.consume(&mut upstream.input, count);
-                        self.has_moved = true;
+                        self.progress.has_moved = true;
                         turn_bytes += count;
                         if turn_bytes >= TURN_BYTES {
                             // Compression and TLS take time, in which no other connection is served.
                             cx.waker().wake_by_ref();
-                            self.waits_for_backend = true;
+                            self.progress.waits_for_backend = true;
                             return Poll::Pending;
                         }
                         continue;
@@ -435,10 +404,10 @@ impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
                         Poll::Pending => {
                             // Nothing more has arrived, so write the buffered bytes now.
                             ready!(self.downstream.poll_flush(cx)).map_err(|_| AttemptError::ClientGone)?;
-                            self.waits_for_backend = true;
+                            self.progress.waits_for_backend = true;
                             return Poll::Pending;
                         }
-                        Poll::Ready(Ok(1..)) => self.has_moved = true,
+                        Poll::Ready(Ok(1..)) => self.progress.has_moved = true,
                         Poll::Ready(Ok(0)) if body.finish() => {}
                         Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Err(AttemptError::ConnectionLost)),
                     }
@@ -450,17 +419,7 @@ impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
     /// Splices the rest of a long body: the kernel moves it from socket to socket. Ready when nothing is left, or when
     /// the rest has to be copied.
     fn poll_splice(&mut self, cx: &mut Context<'_>, upstream: &Upstream) -> Poll<Result<(), AttemptError>> {
-        let Self {
-            attempt,
-            downstream,
-            down: Down::Body(body),
-            pipe,
-            has_no_pipe,
-            has_moved,
-            accepted,
-            waits_for_backend,
-            ..
-        } = self
+        let Self { attempt, downstream, down: Down::Body(body), pipe, has_no_pipe, accepted, progress, .. } = self
         else {
             return Poll::Ready(Ok(()));
         };
@@ -488,13 +447,13 @@ impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
                 let count = ready!(current.poll_empty(cx, to)).map_err(|_| AttemptError::ClientGone)?;
                 attempt.request.log(|entry| entry.add_bytes(count));
                 *accepted += count as u64;
-                *has_moved = true;
+                progress.has_moved = true;
                 continue;
             }
             if turn_bytes >= TURN_BYTES {
                 cx.waker().wake_by_ref();
                 // At least, it does not wait for the client.
-                *waits_for_backend = true;
+                progress.waits_for_backend = true;
                 return Poll::Pending;
             }
             let filled = current.poll_fill(cx, from, usize::try_from(left).unwrap_or(usize::MAX));
@@ -502,12 +461,12 @@ impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
                 Poll::Ready(Ok(count @ 1..)) => {
                     body.skip(count);
                     turn_bytes += count;
-                    *has_moved = true;
+                    progress.has_moved = true;
                 }
                 // Other connections can use the pipe while nothing arrives.
                 Poll::Pending => {
                     *pipe = None;
-                    *waits_for_backend = true;
+                    progress.waits_for_backend = true;
                     return Poll::Pending;
                 }
                 // The end, an urgent byte, or a socket that cannot be spliced: a normal read tells which.
@@ -545,11 +504,7 @@ impl<'x, 'a, F: Downstream> Exchange<'x, 'a, F> {
                         self.attempt.request.file = None;
                     }
                     self.down = down;
-                    self.has_moved = false;
-                    let now = Instant::now();
-                    self.attempt.lease.backend().load.record_response(status, now.into(), now - self.since);
-                    self.attempt.request.log(|entry| entry.begin_response(status, now));
-                    self.since = now;
+                    self.progress.response_began(self.attempt, status);
                 }
                 return Poll::Ready(Ok(()));
             }

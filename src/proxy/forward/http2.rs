@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::forward::attempt::{Attempt, AttemptError, AttemptResult};
 use crate::forward::downstream::Downstream;
-use crate::http::body_timeout::BodyTimeout;
+use crate::forward::progress::{Progress, Stage};
 use crate::http::chunked::{Decoder, Output};
 use crate::http::head::{Field, Length, ResponseHead};
 use crate::http::names::may_trail;
@@ -33,7 +33,7 @@ const CONNECTIONS_MAX: usize = http2_pool::CONNECTIONS_PER_BACKEND + 1;
 const INTERIM_MAX: usize = 16;
 
 /// Sends the request of `attempt` to its backend and relays the response.
-pub(crate) async fn run<F: Downstream>(
+pub(crate) async fn run<F: Downstream + ?Sized>(
     attempt: &mut Attempt<'_>,
     downstream: &mut F,
 ) -> Result<AttemptResult, AttemptError> {
@@ -59,8 +59,8 @@ pub(crate) async fn run<F: Downstream>(
             attempt.request.release();
         }
         let now = Instant::now();
-        let body_timeout = BodyTimeout::new(attempt.request.is_upload(), attempt.client.config.timeouts.body_progress);
         let mut exchange = Exchange {
+            progress: Progress::new(attempt, now),
             attempt,
             downstream,
             permit,
@@ -69,12 +69,7 @@ pub(crate) async fn run<F: Downstream>(
             down: Down::Head(response),
             interims: 0,
             response_bytes: 0,
-            waits_for_client: false,
-            body_timeout,
             began: now,
-            since: now,
-            has_moved: false,
-            waits_for_backend: false,
             connection_ended: false,
         };
         match poll_fn(|cx| exchange.poll(cx)).await {
@@ -85,7 +80,7 @@ pub(crate) async fn run<F: Downstream>(
     Err(AttemptError::NotSent)
 }
 
-struct Exchange<'x, 'a, F> {
+struct Exchange<'x, 'a, F: ?Sized> {
     attempt: &'x mut Attempt<'a>,
     downstream: &'x mut F,
     permit: StreamPermit,
@@ -95,14 +90,8 @@ struct Exchange<'x, 'a, F> {
     interims: usize,
     /// Length of the response's heads and trailers, uncompressed.
     response_bytes: usize,
-    /// Until the response begins: whether the proxy waits for the client to send more, not for the backend.
-    waits_for_client: bool,
-    body_timeout: BodyTimeout,
+    progress: Progress,
     began: Instant,
-    since: Instant,
-    has_moved: bool,
-    /// Whether the client has accepted all of the response's body that the backend has sent.
-    waits_for_backend: bool,
     /// Whether the connection ended before a response began.
     connection_ended: bool,
 }
@@ -181,7 +170,7 @@ impl Up {
     }
 }
 
-impl<F: Downstream> Exchange<'_, '_, F> {
+impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
     /// Relays as much as possible. Returns an error only if no response has begun. Later errors are returned as
     /// `AttemptResult::Interrupted`.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<AttemptResult, AttemptError>> {
@@ -227,27 +216,14 @@ impl<F: Downstream> Exchange<'_, '_, F> {
         polled
     }
 
+    /// Ready when the client or the backend has made no progress for too long.
     fn poll_deadline(&mut self, cx: &mut Context<'_>) -> Poll<AttemptError> {
-        let timeouts = &self.attempt.client.config.timeouts;
-        let has_written = self.downstream.has_written() && !matches!(self.down, Down::Head(_));
-        if std::mem::take(&mut self.has_moved) || has_written {
-            let now = Instant::now();
-            self.body_timeout.begin_wait(now - self.since, self.waits_for_client);
-            self.since = now;
-        }
-        let (wait, error) = match self.down {
-            Down::Head(_) if self.waits_for_client && self.attempt.request.is_upload() => {
-                (self.body_timeout.left(), AttemptError::ClientTimeout)
-            }
-            // In a gRPC call, both sides may be silent for a long time.
-            Down::Head(_) if self.waits_for_client => (timeouts.response_pause, AttemptError::ClientTimeout),
-            Down::Head(_) => (timeouts.response, AttemptError::BackendTimeout),
-            Down::Body { .. } if self.waits_for_backend && (self.up.is_done || !self.attempt.request.is_upload()) => {
-                (timeouts.response_pause, AttemptError::BackendTimeout)
-            }
-            Down::Body { .. } => (timeouts.body_progress, AttemptError::ClientTimeout),
+        let is_upload = self.attempt.request.is_upload();
+        let stage = match self.down {
+            Down::Head(_) => Stage::Head { is_stream: !is_upload },
+            Down::Body { .. } => Stage::Body { is_upload_open: is_upload && !self.up.is_done },
         };
-        self.downstream.poll_deadline(cx, self.since + wait).map(|()| error)
+        self.progress.poll_deadline(cx, self.downstream, &self.attempt.client.config.timeouts, stage)
     }
 
     /// Sends the request. Ready when all of it was sent.
@@ -271,7 +247,7 @@ impl<F: Downstream> Exchange<'_, '_, F> {
                 let piece = self.up.ready.split_to(room.min(wanted));
                 self.permit.connection.wire.with_meter(|meter| meter.count_sent(piece.len()));
                 self.up.is_done = self.send.send_data(piece, false).is_err();
-                self.has_moved = true;
+                self.progress.has_moved = true;
                 continue;
             }
             let is_complete = match &self.up.body {
@@ -288,7 +264,7 @@ impl<F: Downstream> Exchange<'_, '_, F> {
                 };
                 let _ = sent;
                 self.up.is_done = true;
-                self.has_moved |= std::mem::take(&mut self.waits_for_client);
+                self.progress.set_waits_for_client(false);
                 break;
             }
             match self.downstream.poll_body(cx)? {
@@ -297,16 +273,14 @@ impl<F: Downstream> Exchange<'_, '_, F> {
                     self.up.raw.extend_from_slice(bytes.get(..count).unwrap_or_default());
                     self.up.has_taken |= count > 0;
                     self.downstream.consume_body(count);
-                    self.body_timeout.add_bytes(count);
-                    self.has_moved |= std::mem::take(&mut self.waits_for_client);
+                    self.progress.add_request_bytes(count);
+                    self.progress.set_waits_for_client(false);
                     if count == 0 && !self.downstream.is_body_done() {
                         return Poll::Ready(Err(AttemptError::ClientGone));
                     }
                 }
                 Poll::Pending => {
-                    let waits_for_client = !self.downstream.awaits_continue();
-                    self.has_moved |= waits_for_client != self.waits_for_client;
-                    self.waits_for_client = waits_for_client;
+                    self.progress.set_waits_for_client(!self.downstream.awaits_continue());
                     return Poll::Pending;
                 }
             }
@@ -316,7 +290,7 @@ impl<F: Downstream> Exchange<'_, '_, F> {
 
     /// Relays the response. Ready when all of it was sent.
     fn poll_down(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
-        self.waits_for_backend = false;
+        self.progress.waits_for_backend = false;
         loop {
             match &mut self.down {
                 Down::Head(response) => {
@@ -356,7 +330,7 @@ impl<F: Downstream> Exchange<'_, '_, F> {
                         self.attempt.request.log(|entry| entry.add_bytes(count));
                         consume(piece, count);
                         body.release_window(count);
-                        self.has_moved = true;
+                        self.progress.has_moved = true;
                         continue;
                     }
                     if *is_read {
@@ -369,7 +343,7 @@ impl<F: Downstream> Exchange<'_, '_, F> {
                     match body.poll_piece(cx) {
                         Poll::Ready(Ok(Some(bytes))) => {
                             *piece = bytes;
-                            self.has_moved = true;
+                            self.progress.has_moved = true;
                         }
                         Poll::Ready(Err(_)) => return Poll::Ready(Err(AttemptError::ConnectionLost)),
                         Poll::Ready(Ok(None)) => {
@@ -383,7 +357,7 @@ impl<F: Downstream> Exchange<'_, '_, F> {
                         }
                         Poll::Pending => {
                             ready!(self.downstream.poll_flush(cx)).map_err(|_| AttemptError::ClientGone)?;
-                            self.waits_for_backend = true;
+                            self.progress.waits_for_backend = true;
                             return Poll::Pending;
                         }
                     }
@@ -418,11 +392,7 @@ impl<F: Downstream> Exchange<'_, '_, F> {
         // Dropping the stream resets it.
         let body = IncomingBody::new(body, &self.permit.connection.window);
         self.down = Down::Body { body, piece: Bytes::new(), trailers: Vec::new(), is_read: has_no_body };
-        self.has_moved = false;
-        let now = Instant::now();
-        self.attempt.lease.backend().load.record_response(status, now.into(), now - self.since);
-        self.attempt.request.log(|entry| entry.begin_response(status, now));
-        self.since = now;
+        self.progress.response_began(self.attempt, status);
         Ok(())
     }
 

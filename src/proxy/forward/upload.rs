@@ -16,9 +16,10 @@ use scrimp_model::pool::Pool;
 use tokio::time::Instant;
 
 use crate::forward::attempt::AttemptError;
-use crate::forward::bandwidth::Limited;
+use crate::forward::bandwidth::Bandwidth;
 use crate::forward::client::Client;
 use crate::forward::downstream::Downstream;
+use crate::forward::filter::Filtered;
 use crate::http::body_timeout::BodyTimeout;
 use crate::http::head::{Length, ResponseHead};
 use crate::http::request::Request;
@@ -86,7 +87,7 @@ pub(crate) async fn receive<F: Downstream>(
     }
     match backend.filter(|backend| backend.limits.has_bandwidth()) {
         Some(backend) => {
-            let mut limited = Limited::new(downstream, client.throttles(backend));
+            let mut limited = Filtered::new(downstream, Bandwidth::new(client.throttles(backend)));
             receive_body(client, request, &mut limited, file, !is_h2c).await
         }
         None => receive_body(client, request, downstream, file, !is_h2c).await,

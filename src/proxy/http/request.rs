@@ -236,7 +236,7 @@ impl Request {
         self.written.framing
     }
 
-    /// Writes the end of the head anew.
+    /// Rewrites the end of the head.
     fn set_framing(&mut self, framing: RequestFraming) {
         let mut lines = Vec::with_capacity(FRAMING_BYTES);
         framing.write(self.upgrade.as_deref(), &mut lines);

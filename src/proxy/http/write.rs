@@ -85,7 +85,7 @@ fn is_extra_of_proxy(name: &str) -> bool {
 /// Maximum number of headers that the proxy adds to a request, without those of [`RequestFraming`].
 const OWN_HEADERS_MAX: usize = 7;
 
-/// The last headers of a request: those that can change while its body is received.
+/// The last headers of a request. They can change while its body is received.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RequestFraming {
     /// The length that is declared to the backend.

@@ -7,7 +7,7 @@
 //! client, for unused connections that are kept, for connections that many clients share, and for temporary files.
 //!
 //! When places for clients run out, idle clients are closed, and then clients of the address with the most connections
-//! (see `clients`). When places for further backend connections run out, HTTP/2 clients with many open requests wait
+//! (see `clients`). When places for extra backend connections run out, HTTP/2 clients with many open requests wait
 //! first.
 
 use std::net::IpAddr;
@@ -52,8 +52,8 @@ const SHARE_OF_CONNECTIONS: usize = 4;
 /// One in 16 places is for flows, however many connections there are.
 const SHARE_OF_FLOWS: usize = 16;
 
-/// One in 8 places is for further backend connections, however many clients there are.
-const SHARE_OF_FURTHER: usize = 8;
+/// One in 8 places is for extra backend connections, however many clients there are.
+const SHARE_OF_EXTRA: usize = 8;
 
 /// Counts open connections and flows, and limits their number.
 #[derive(Debug)]
@@ -68,8 +68,8 @@ pub(crate) struct Admission {
     pub(crate) peak: AtomicUsize,
     /// Number of client connections that wait for a place.
     waiting: AtomicUsize,
-    /// Number of backend connections with a place of their own.
-    further: AtomicUsize,
+    /// Number of backend connections beyond the one reserved per client.
+    extra: AtomicUsize,
     pub(crate) flows: AtomicUsize,
     /// Number of descriptors of listening sockets.
     listening: AtomicUsize,
@@ -109,7 +109,7 @@ impl Admission {
             late: AtomicUsize::new(0),
             peak: AtomicUsize::new(0),
             waiting: AtomicUsize::new(0),
-            further: AtomicUsize::new(0),
+            extra: AtomicUsize::new(0),
             flows: AtomicUsize::new(0),
             listening: AtomicUsize::new(0),
             limit: AtomicUsize::new(0),
@@ -180,7 +180,7 @@ impl Admission {
     /// Returns how many client connections the descriptors allow.
     fn allowed_connections(&self) -> usize {
         let all = self.connections();
-        all.saturating_sub(self.further.load(Ordering::Relaxed).max(all / SHARE_OF_FURTHER)) / 2
+        all.saturating_sub(self.extra.load(Ordering::Relaxed).max(all / SHARE_OF_EXTRA)) / 2
     }
 
     /// Returns the limit of client connections.
@@ -238,7 +238,7 @@ impl Admission {
     }
 
     pub(crate) fn enter_flow(&self) -> bool {
-        let places = self.places().saturating_sub(self.further.load(Ordering::Relaxed));
+        let places = self.places().saturating_sub(self.extra.load(Ordering::Relaxed));
         let left = places.saturating_sub(self.open.load(Ordering::Relaxed).saturating_mul(2));
         // Some places stay free for connections.
         let connections = match self.limit.load(Ordering::Relaxed) {
@@ -249,10 +249,10 @@ impl Admission {
         enter(&self.flows, self.flows_limit.load(Ordering::Relaxed).min(most).min(left))
     }
 
-    /// Returns the limit of further backend connections for a client with `others` other open requests. With 1 other
+    /// Returns the limit of extra backend connections for a client with `others` other open requests. With 1 other
     /// request, the client may fill 3/4 of the places, with 2 others 2/3, and with 99 others half. So clients with few
     /// requests still find places.
-    fn further_limit(&self, others: usize) -> usize {
+    fn extra_limit(&self, others: usize) -> usize {
         let all = self.connections();
         let half = all.saturating_sub(self.open.load(Ordering::Relaxed).saturating_mul(2)).min(all / 2) / 2;
         half + half / (others + 1)
@@ -339,20 +339,20 @@ impl Drop for Waiting {
     }
 }
 
-/// The place of one further backend connection or temporary file. Dropping it frees the place.
+/// The place of one extra backend connection or temporary file. Dropping it frees the place.
 #[derive(Debug)]
 pub(crate) struct BackendSlot(Arc<Admission>);
 
 impl BackendSlot {
     /// Takes a place for a request of a client with `others` other open requests.
     pub(crate) fn take(admission: &Arc<Admission>, others: usize) -> Option<Self> {
-        enter(&admission.further, admission.further_limit(others)).then(|| Self(Arc::clone(admission)))
+        enter(&admission.extra, admission.extra_limit(others)).then(|| Self(Arc::clone(admission)))
     }
 }
 
 impl Drop for BackendSlot {
     fn drop(&mut self) {
-        self.0.further.fetch_sub(1, Ordering::AcqRel);
+        self.0.extra.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
@@ -435,10 +435,10 @@ mod tests {
     #[test]
     fn client_with_many_requests_leaves_places_to_others() {
         let admission = with_places(400, None, 0);
-        let mut further = Vec::new();
+        let mut extra = Vec::new();
         let mut open = |others| {
-            further.extend((0..1000).map_while(|_| BackendSlot::take(&admission, others)));
-            further.len()
+            extra.extend((0..1000).map_while(|_| BackendSlot::take(&admission, others)));
+            extra.len()
         };
         assert_eq!([99, 2, 1, 0].map(&mut open), [101, 133, 150, 200]);
         // Each client connection takes another place for a connection to a backend.
@@ -446,10 +446,10 @@ mod tests {
     }
 
     #[test]
-    fn crowd_of_clients_leaves_places_for_further_connections() {
+    fn crowd_of_clients_leaves_places_for_extra_connections() {
         let admission = with_places(400, None, 0);
         let clients: Vec<Slot> = (0..1000).map_while(|_| Slot::take(&admission, None)).collect();
-        let further: Vec<BackendSlot> = (0..1000).map_while(|_| BackendSlot::take(&admission, 0)).collect();
-        assert_eq!((clients.len(), further.len()), (175, 50));
+        let extra: Vec<BackendSlot> = (0..1000).map_while(|_| BackendSlot::take(&admission, 0)).collect();
+        assert_eq!((clients.len(), extra.len()), (175, 50));
     }
 }

@@ -57,7 +57,7 @@ impl<'b> Host<'b> {
     }
 }
 
-/// Returns a host name in lower case. Copies it only if it has capital letters. Returns `None` if it is no text.
+/// Returns a host name in lower case. Copies it only if it has capital letters. Returns `None` if it is not UTF-8.
 pub(crate) fn lower_case(name: &[u8]) -> Option<Cow<'_, str>> {
     let name = std::str::from_utf8(name).ok()?;
     let is_lower = !name.bytes().any(|byte| byte.is_ascii_uppercase());

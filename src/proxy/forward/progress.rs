@@ -1,0 +1,90 @@
+//! The progress of an exchange with a backend, and the timeout that applies to it. Both HTTP versions use this.
+
+use std::task::{Context, Poll};
+
+use tokio::time::Instant;
+
+use crate::forward::attempt::{Attempt, AttemptError};
+use crate::forward::downstream::Downstream;
+use crate::http::body_timeout::BodyTimeout;
+use crate::settings::Timeouts;
+
+/// How far an exchange has come.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Stage {
+    /// No response has begun. If `is_stream`, the client may pause as long as a response may, as in a gRPC call.
+    Head { is_stream: bool },
+    /// The response has begun. If `is_upload_open`, the client still has to send a body of known length.
+    Body { is_upload_open: bool },
+}
+
+/// When an exchange last made progress, and for which side it waits.
+pub(crate) struct Progress {
+    /// Time of the last progress. The timeouts count from here.
+    pub(crate) since: Instant,
+    /// Whether something made progress after `since` was set. A flag saves reading the clock for each step.
+    pub(crate) has_moved: bool,
+    /// Whether the client has accepted all of the response's body that the backend has sent.
+    pub(crate) waits_for_backend: bool,
+    /// Until the response begins: whether the proxy waits for the client to send more, not for the backend.
+    waits_for_client: bool,
+    body_timeout: BodyTimeout,
+}
+
+impl Progress {
+    /// Begins the exchange of an attempt at `now`.
+    pub(crate) fn new(attempt: &Attempt<'_>, now: Instant) -> Self {
+        let body_timeout = BodyTimeout::new(attempt.request.is_upload(), attempt.client.config.timeouts.body_progress);
+        Self { since: now, has_moved: false, waits_for_backend: false, waits_for_client: false, body_timeout }
+    }
+
+    /// Records whether the proxy waits for more of the request's body. A change counts as progress.
+    pub(crate) fn set_waits_for_client(&mut self, waits_for_client: bool) {
+        self.has_moved |= waits_for_client != self.waits_for_client;
+        self.waits_for_client = waits_for_client;
+    }
+
+    /// Counts bytes of the request's body that the client has sent.
+    pub(crate) fn add_request_bytes(&mut self, count: usize) {
+        self.body_timeout.add_bytes(count);
+    }
+
+    /// Records that the response has begun: here, in the load of the backend and in the request log.
+    #[inline]
+    pub(crate) fn response_began(&mut self, attempt: &mut Attempt<'_>, status: u16) {
+        let now = Instant::now();
+        attempt.lease.backend().load.record_response(status, now.into(), now - self.since);
+        attempt.request.log(|entry| entry.begin_response(status, now));
+        self.since = now;
+        self.has_moved = false;
+    }
+
+    /// Ready when the client or the backend has made no progress for too long. The error tells which of them.
+    #[inline]
+    pub(crate) fn poll_deadline<F: Downstream + ?Sized>(
+        &mut self,
+        cx: &mut Context<'_>,
+        downstream: &mut F,
+        timeouts: &Timeouts,
+        stage: Stage,
+    ) -> Poll<AttemptError> {
+        // Writing a response's last bytes may take a while and counts as progress. Writing interim responses does not.
+        let has_written = downstream.has_written() && matches!(stage, Stage::Body { .. });
+        if std::mem::take(&mut self.has_moved) || has_written {
+            let now = Instant::now();
+            self.body_timeout.begin_wait(now - self.since, self.waits_for_client);
+            self.since = now;
+        }
+        let (wait, error) = match stage {
+            Stage::Head { .. } if !self.waits_for_client => (timeouts.response, AttemptError::BackendTimeout),
+            Stage::Head { is_stream: true } => (timeouts.response_pause, AttemptError::ClientTimeout),
+            Stage::Head { is_stream: false } => (self.body_timeout.left(), AttemptError::ClientTimeout),
+            // Events may be rare. TCP keepalive finds out whether both sides are still there.
+            Stage::Body { is_upload_open: false } if self.waits_for_backend => {
+                (timeouts.response_pause, AttemptError::BackendTimeout)
+            }
+            Stage::Body { .. } => (timeouts.body_progress, AttemptError::ClientTimeout),
+        };
+        downstream.poll_deadline(cx, self.since + wait).map(|()| error)
+    }
+}
