@@ -148,7 +148,7 @@ fn panic_in_a_part_ends_the_node() {
         ("lb", proxy, "sweep of UDP flows"),
         ("lb", generate, "generate"),
         ("backend", "", "health::run"),
-        ("backend", "", "node::drain::Offering::follow"),
+        ("backend", "", "offer::offering::Offering::follow"),
     ] {
         let (_cluster, mut node) = start_failing(role, config, part);
         let status = node.wait_end();
