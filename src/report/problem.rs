@@ -514,6 +514,7 @@ mod tests {
         assert!(all.last().unwrap().contains("490 more"), "{all:?}");
         assert!(all[0].len() <= TEXT_BYTES_MAX);
         board.set(DISK, problems(KEPT_MAX + 7));
-        assert_eq!((board.lock()[0].entries.len(), board.summary().counts["disk"]), (KEPT_MAX, KEPT_MAX + 7));
+        assert_eq!(board.lock()[0].entries.len(), KEPT_MAX);
+        assert_eq!(board.summary().counts["disk"], KEPT_MAX + 7);
     }
 }
