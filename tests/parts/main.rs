@@ -8,7 +8,7 @@ mod fuzz;
 mod generate;
 mod gossip;
 mod haproxy;
-mod layers;
+mod invariants;
 mod paths;
 mod pools;
 mod seed;

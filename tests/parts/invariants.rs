@@ -1,0 +1,139 @@
+//! Checks the invariants of `src/ARCHITECTURE.md` that the compiler cannot check.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// The sentence with which the documentation of a module promises to do no I/O.
+const NO_IO: &str = "This module does no I/O.";
+
+/// Names that do not appear in code without I/O.
+const IO_NAMES: &[&str] = &[
+    "tokio::net",
+    "tokio::time",
+    "tokio::fs",
+    "tokio::spawn",
+    "std::fs",
+    "std::net::TcpListener",
+    "UdpSocket",
+    "Instant::now",
+    "SystemTime::now",
+    "std::env",
+    "sleep(",
+    ".await",
+];
+
+/// Returns the path below `src` and the code of each file of the program, without its tests.
+fn sources() -> Vec<(String, String)> {
+    fn walk(directory: &Path, found: &mut Vec<PathBuf>) {
+        for entry in fs::read_dir(directory).unwrap() {
+            let path = entry.unwrap().path();
+            if path.is_dir() {
+                walk(&path, found);
+            } else if path.extension().is_some_and(|extension| extension == "rs") {
+                found.push(path);
+            }
+        }
+    }
+    let root = support::repository("src");
+    let mut found = Vec::new();
+    walk(&root, &mut found);
+    let mut files: Vec<_> = found.iter().map(|path| path.strip_prefix(&root).unwrap().to_str().unwrap()).collect();
+    let is_outside_program = |part: &str| matches!(part, "tests" | "testing" | "simulation" | "build");
+    files.retain(|file| !file.split(['/', '.']).any(is_outside_program));
+    files.sort_unstable();
+    assert!(files.len() > 200, "only {} files are in {}", files.len(), root.display());
+    let read = |file: &str| {
+        let text = fs::read_to_string(root.join(file)).unwrap();
+        let end = ["#[cfg(test)]\nmod tests {", "#[cfg(test)]\npub(crate) mod tests {"].iter().find_map(|start| text.find(start));
+        (file.to_owned(), text[..end.unwrap_or(text.len())].to_owned())
+    };
+    files.into_iter().map(read).collect()
+}
+
+/// Fails if the code of one of these files has one of `names` outside of comments.
+fn assert_absent(sources: &[(String, String)], names: &[&str]) {
+    let mut found = Vec::new();
+    for (file, code) in sources {
+        for (index, line) in code.lines().enumerate() {
+            let line = line.split("//").next().unwrap_or_default();
+            let here = names.iter().filter(|name| line.contains(**name));
+            found.extend(here.map(|name| format!("src/{file}:{} uses {name}", index + 1)));
+        }
+    }
+    assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
+/// Cargo refuses cycles. This test also refuses a dependency on a crate of the same or a higher layer.
+#[test]
+fn crates_use_only_lower_layers_of_the_map() {
+    let map = fs::read_to_string(support::repository("src/ARCHITECTURE.md")).unwrap();
+    let layer = |name: &str| -> u8 {
+        let row = map.lines().find(|row| row.contains(&format!("| [{name}]({name}) |")));
+        let row = row.unwrap_or_else(|| panic!("add the crate {name} to src/ARCHITECTURE.md"));
+        row.split('|').nth(1).unwrap().trim().parse().unwrap()
+    };
+    let mut checked = 0;
+    for (file, _) in sources() {
+        let Some(name) = file.strip_suffix("/lib.rs") else { continue };
+        let manifest = fs::read_to_string(support::repository(&format!("src/{name}/Cargo.toml"))).unwrap();
+        let manifest: toml::Table = manifest.parse().unwrap();
+        for (dependency, settings) in manifest["dependencies"].as_table().unwrap() {
+            // Only the feature `testing` has optional dependencies.
+            let Some(used) = dependency.strip_prefix("scrimp-").filter(|_| settings.get("optional").is_none()) else { continue };
+            assert!(layer(used) < layer(name), "{name} uses {used}, which is not in a lower layer");
+            checked += 1;
+        }
+    }
+    assert!(checked > 50, "only {checked} dependencies were recognised");
+}
+
+#[test]
+fn map_links_to_files_that_exist() {
+    let map = fs::read_to_string(support::repository("src/ARCHITECTURE.md")).unwrap();
+    let links: Vec<_> = map.split("](").skip(1).filter_map(|rest| rest.split(')').next()).collect();
+    assert!(links.len() > 20, "only {} links were recognised", links.len());
+    for link in links {
+        assert!(support::repository("src").join(link).exists(), "src/ARCHITECTURE.md links to {link}");
+    }
+}
+
+#[test]
+fn modules_without_io_keep_their_promise() {
+    let mut sources = sources();
+    sources.retain(|(file, code)| file.starts_with("model/") || file.starts_with("migrate/") || code.contains(NO_IO));
+    assert!(sources.len() > 100, "only {} files promise to do no I/O", sources.len());
+    assert_absent(&sources, IO_NAMES);
+}
+
+#[test]
+fn only_configuration_and_commands_read_the_environment() {
+    let allowed = [
+        "config/",
+        "cli/",
+        "report/log.rs",
+        // These read the variables of Amazon's own tools (`AWS_…`).
+        "seed/s3.rs",
+        "sys/address.rs",
+        // These read variables that an older process or systemd has set.
+        "node/upgrade",
+        "node/watchdog.rs",
+    ];
+    let mut sources = sources();
+    sources.retain(|(file, _)| !allowed.iter().any(|start| file.starts_with(start)));
+    assert_absent(&sources, &["env::var"]);
+}
+
+#[test]
+fn one_block_is_unsafe() {
+    let sources = sources();
+    let names = sources.iter().filter(|(_, code)| code.contains("unsafe_code")).map(|(file, _)| file.as_str());
+    assert_eq!(names.collect::<Vec<_>>(), ["proxy/server/memory.rs"]);
+    let blocks = |code: &str| code.matches("unsafe {").count();
+    assert_eq!(sources.iter().map(|(_, code)| blocks(code)).sum::<usize>(), 1);
+}
+
+/// These macros panic when the disk is full or the reader has gone. `log::complain` and `write_out` do not.
+#[test]
+fn nothing_prints_with_a_macro_that_panics() {
+    assert_absent(&sources(), &["println!(", "print!(", "dbg!("]);
+}
