@@ -1,7 +1,7 @@
-//! Finds the account of the cluster at the authority, moves it to a new key, or creates it.
+//! The cluster's ACME account: finds it, rolls its key over, or creates it.
 //!
-//! The ACME library can neither change to a given key nor create an account with a given key for a customer of the
-//! authority. So this module signs these requests itself (RFC 8555, 6.2).
+//! The ACME library can neither roll over to a given key nor combine a given key with external account binding. So this
+//! module signs these requests itself (JWS, RFC 8555, 6.2).
 
 use std::fmt;
 use std::str::FromStr;
@@ -20,10 +20,11 @@ use serde_json::{Value, json};
 use super::client::{Client, refused};
 use super::keys::{Keys, jwk};
 
-/// How often a request is repeated because the authority does not accept its nonce.
+/// Maximum number of attempts for a request whose nonce the CA rejects.
 const NONCES_MAX: usize = 9;
 
-/// Ties the account to a customer of the authority (external account binding, RFC 8555, 7.3.4).
+/// The key ID and HMAC key that tie the ACME account to a customer of the CA (external account binding, RFC 8555,
+/// 7.3.4). Parsed from the two values separated by whitespace, the key in base64url.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Binding {
     id: String,
@@ -74,10 +75,10 @@ pub(super) async fn open(
     Account::builder_with_http(http).from_parts(id, keys.account(), directory.to_owned()).await
 }
 
-/// The accounts of one authority.
+/// A client for the account endpoints of one CA.
 struct Registry {
     client: Client,
-    /// The directory of the authority.
+    /// The CA's ACME directory.
     urls: Value,
 }
 
@@ -113,7 +114,8 @@ impl Registry {
         id.map(str::to_owned).ok_or_else(|| broken("the authority does not name the account"))
     }
 
-    /// Moves the account of an old key to the new one (RFC 8555, 7.3.5). Returns `None` if no old key has an account.
+    /// Moves the account of an old key to the new one (key rollover, RFC 8555, 7.3.5). Returns `None` if no old key has
+    /// an account.
     async fn move_from(&self, old: &[Arc<Keys>], new: &Keys) -> Result<Option<String>, Error> {
         for keys in old {
             let Some(id) = self.find(keys).await? else { continue };
@@ -130,7 +132,7 @@ impl Registry {
         Ok(None)
     }
 
-    /// Sends a signed request, and returns the headers of the response. `signer` names the key for the authority.
+    /// Sends a signed request, and returns the headers of the response. `signer` names the key for the CA.
     async fn post(
         &self,
         name: &str,
@@ -151,7 +153,7 @@ impl Registry {
             let body = signed(&header, payload, with(key))?.to_string();
             let request = Request::post(url).header(USER_AGENT, "scrimp").header(CONTENT_TYPE, "application/jose+json");
             let answer = self.client.request(request.body(BodyWrapper::from(body.into_bytes()))?).await?;
-            // The client makes errors of all other refusals.
+            // `Client` has already turned every error response except `badNonce` into an `Err`.
             if answer.parts.status != StatusCode::BAD_REQUEST {
                 return Ok(answer.parts.headers);
             }
@@ -173,7 +175,7 @@ fn with(key: &PrivatePkcs8KeyDer<'_>) -> impl Fn(&[u8]) -> Result<Vec<u8>, Error
     }
 }
 
-/// Builds a signed message (RFC 7515, 7.2.2).
+/// Builds a JWS in the flattened JSON serialization (RFC 7515, 7.2.2).
 fn signed(header: &Value, payload: &Value, sign: impl Fn(&[u8]) -> Result<Vec<u8>, Error>) -> Result<Value, Error> {
     let [protected, payload] = [header, payload].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string()));
     let signature = BASE64_URL_SAFE_NO_PAD.encode(sign(format!("{protected}.{payload}").as_bytes())?);

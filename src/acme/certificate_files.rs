@@ -63,7 +63,7 @@ pub async fn watch(
     }
 }
 
-/// Describes one certificate. `loaded` is the chain in use, and `chain` the present content of its file.
+/// Describes one certificate. `loaded` is the chain in use, and `chain` the current content of its file.
 fn report(file: &Path, loaded: &Chain, chain: Result<&Chain, &String>, now: SystemTime) -> CertificateReport {
     let validity = loaded.first().and_then(certificate::validity);
     let remedy = match chain {

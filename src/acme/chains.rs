@@ -1,4 +1,4 @@
-//! The certificates of all names, and the rule by which a newer one replaces an older one.
+//! The certificate chains in memory, one per name: validates new ones and keeps the newest. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::keys::{Keys, public_half};
 
-/// A certificate stays in use until another one begins this long after its end. So no wrong clock removes a certificate,
-/// and all balancers remove the same ones.
+/// An expired certificate is evicted once any certificate's `notBefore` is 30 days past its `notAfter`. The rule reads
+/// no clock, so a wrong clock evicts nothing, and all balancers evict the same certificates.
 const KEPT_AFTER_END: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// A certificate without its key, as balancers exchange and store it. All of it is public.
@@ -26,37 +26,37 @@ pub(super) struct Issued {
     order: String,
     /// The chain as PEM, the leaf first.
     chain: String,
-    /// Shows that a balancer of this cluster has got the certificate from the authority.
+    /// A MAC that proves that a balancer of this cluster got the certificate from the CA.
     proof: String,
 }
 
 impl Issued {
-    /// Vouches for a certificate that has come from the authority.
+    /// Wraps a certificate from the CA and computes its proof.
     pub(super) fn new(keys: &Keys, name: CertificateName, order: String, chain: String) -> Self {
         let proof = keys.proof([&name.to_string(), &order, &chain]);
         Self { name, order, chain, proof }
     }
 
-    /// Whether a balancer with these keys vouches for the certificate.
+    /// Whether the proof was made with these keys.
     fn is_from(&self, keys: &Keys) -> bool {
         keys.is_proof(&self.proof, [&self.name.to_string(), &self.order, &self.chain])
     }
 }
 
-/// The certificates of a balancer in a store: `clusters/CLUSTER/certificates/NODE.json`.
+/// The certificates of a balancer in a certificate store: `clusters/CLUSTER/certificates/NODE.json`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Object {
     pub(super) version: u32,
     pub(super) certificates: Vec<Issued>,
 }
 
-/// A certificate that was refused.
+/// The reason why a certificate was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ChainError {
     /// The certificate does not come from a balancer of this cluster.
     #[error("the certificate is not from a balancer that has the same key")]
     Unproven,
-    /// The chain is empty, or its leaf has no valid dates.
+    /// The certificate is malformed or too large, its chain is empty, or its leaf has no valid dates.
     #[error("the certificate cannot be read")]
     Unreadable,
     /// The certificate is for other names.
@@ -98,7 +98,7 @@ impl Chains {
         Self { keys, all: BTreeMap::new() }
     }
 
-    /// Replaces the keys. Present certificates stay in use.
+    /// Replaces the keys. Existing certificates stay in use.
     pub(super) fn set_keys(&mut self, keys: Vec<Arc<Keys>>) {
         for held in self.all.values_mut() {
             let issued: Option<Issued> = postcard::from_bytes(&held.document).ok();
@@ -107,8 +107,8 @@ impl Chains {
         self.keys = keys;
     }
 
-    /// Adds a certificate. Returns whether it is in use now: `false` means that there is a newer one, or that it ended long
-    /// ago.
+    /// Adds a certificate. Returns whether it is in use now: `false` means that there is a newer one, or that it
+    /// expired long ago.
     ///
     /// # Errors
     /// If the certificate is not for its name, does not have the derived key, or does not come from this cluster.
@@ -167,7 +167,7 @@ impl Chains {
         self.all.values().map(|held| Arc::clone(&held.managed)).collect()
     }
 
-    /// Returns the first and the last moment at which each certificate is valid, and whether its key is an old one.
+    /// Returns each name with `notBefore`, `notAfter`, and whether its key comes from an old secret.
     pub(super) fn dates(&self) -> impl Iterator<Item = (&CertificateName, SystemTime, SystemTime, bool)> {
         self.all.iter().map(|(name, held)| (name, held.managed.not_before, held.managed.not_after, held.is_old))
     }
@@ -177,18 +177,18 @@ impl Chains {
         digest_of(&self.all.values().flat_map(|held| held.digest).collect::<Vec<u8>>())
     }
 
-    /// Returns the certificate of a name, without the rest of its chain.
+    /// Returns the leaf certificate of a name.
     pub(super) fn leaf(&self, name: &CertificateName) -> Option<CertificateDer<'static>> {
         self.all.get(name)?.managed.chain.first().cloned()
     }
 
-    /// Returns the certificates as an object for a store.
+    /// Serializes the certificates as JSON for a certificate store.
     pub(super) fn object(&self) -> Vec<u8> {
         let certificates = self.all.values().filter_map(|held| postcard::from_bytes(&held.document).ok()).collect();
         serde_json::to_vec(&Object { version: 1, certificates }).unwrap_or_default()
     }
 
-    /// Returns the first moment of a certificate's validity, and the certificate as a document with its digest.
+    /// Returns a certificate's `notBefore`, and the digest and bytes of the document that other balancers fetch.
     pub(super) fn document(&self, name: &CertificateName) -> Option<(SystemTime, DocumentDigest, &Arc<[u8]>)> {
         self.all.get(name).map(|held| (held.managed.not_before, held.digest, &held.document))
     }

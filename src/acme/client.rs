@@ -19,12 +19,12 @@ use super::clock::{Heard, LastHeard};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a response. Certificate chains have a few KiB.
 const BODY_BYTES_MAX: usize = 256 * 1024;
-/// Longest pause that the authority can ask for.
+/// Upper bound for the CA's `Retry-After`.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
-/// The type of the error that says that a nonce was not accepted. The same request with another nonce may pass.
+/// The ACME error type for a rejected nonce (RFC 8555, 6.5). A retry with a new nonce may succeed.
 const BAD_NONCE: &str = "urn:ietf:params:acme:error:badNonce";
 
-/// An HTTP client for one authority.
+/// An HTTP client for one CA.
 #[derive(Debug, Clone)]
 pub(super) struct Client {
     http: http_client::Client,
@@ -57,7 +57,7 @@ impl Client {
     }
 }
 
-/// Returns the date of a response, or this machine's date if it has none.
+/// Returns the `Date` header of a response, or the local time if it has none.
 fn heard(headers: &HeaderMap) -> Heard {
     let (instant, clock) = (Instant::now(), SystemTime::now());
     let date = headers.get(DATE).and_then(|date| parse_http_date(date.to_str().ok()?).ok());
@@ -70,7 +70,7 @@ pub(super) struct Refused {
     pub(super) status: StatusCode,
     /// The type of the error (RFC 8555, 6.7), without the common prefix.
     pub(super) kind: String,
-    /// The explanation for people.
+    /// The human-readable explanation.
     pub(super) detail: String,
     pub(super) retry_after: Option<Duration>,
 }
@@ -83,7 +83,7 @@ impl fmt::Display for Refused {
 
 impl std::error::Error for Refused {}
 
-/// Returns the refusal that an error is about, if the authority has answered.
+/// Returns the CA's error response behind `error`, or `None` if the error has another cause.
 pub(super) fn refused(error: &Error) -> Option<&Refused> {
     match error {
         Error::Other(cause) => cause.downcast_ref::<Refused>(),
@@ -101,8 +101,8 @@ impl HttpClient for Client {
     }
 }
 
-/// Turns error responses into a [`Refused`], which keeps `Retry-After`. Refused nonces are left to the ACME library,
-/// which repeats the request.
+/// Turns error responses into a [`Refused`], which keeps `Retry-After`. `badNonce` is left to the ACME library, which
+/// retries the request.
 fn check(response: Response<Bytes>) -> Result<BytesResponse, Error> {
     let status = response.status();
     if status.is_client_error() || status.is_server_error() {
@@ -120,7 +120,7 @@ fn check(response: Response<Bytes>) -> Result<BytesResponse, Error> {
     Ok(response.map(Full::new).into())
 }
 
-/// Returns the explanations in a problem.
+/// Joins the details of an ACME problem document and its subproblems.
 pub(super) fn describe(problem: &Problem) -> String {
     let more = problem.subproblems.iter().filter_map(|problem| problem.detail.clone());
     problem.detail.clone().into_iter().chain(more).collect::<Vec<_>>().join("; ")

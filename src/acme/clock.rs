@@ -1,5 +1,5 @@
-//! Tells the date by the authority's clock, because certificates go by it. The clock of a machine can be wrong for weeks,
-//! and can jump.
+//! Wall-clock time from the CA's `Date` header. Certificates are dated by the CA's clock, and the local clock can be
+//! wrong for weeks or jump. This module does no I/O.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -8,18 +8,18 @@ use tokio::sync::watch;
 /// A change of this machine's clock by more than this is a jump. Smaller changes come from corrections.
 const JUMP_MIN: Duration = Duration::from_secs(300);
 
-/// The present time.
+/// The current time.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Now {
-    /// The clock that never jumps.
+    /// The monotonic clock.
     pub(super) instant: Instant,
-    /// The date.
+    /// The wall-clock time.
     pub(super) clock: SystemTime,
-    /// Whether the date comes from the authority. Otherwise it is only what this machine believes.
+    /// Whether `clock` comes from the CA, not from the local clock.
     pub(super) is_sure: bool,
 }
 
-/// A date that the authority has told, and the clocks of this machine at that moment.
+/// A `Date` header from the CA, and the local clocks when it arrived.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Heard {
     pub(super) date: SystemTime,
@@ -27,12 +27,12 @@ pub(super) struct Heard {
     pub(super) clock: SystemTime,
 }
 
-/// The last date that the authority has told.
+/// The latest `Date` header from the CA.
 pub(super) type LastHeard = watch::Sender<Option<Heard>>;
 
 impl Now {
-    /// Computes the date from the last one that the authority has told, unless this machine's `clock` has jumped since:
-    /// then the machine may also have slept.
+    /// Extrapolates the time from the CA's latest `Date`. Falls back to the local `clock` if that has jumped since,
+    /// because the machine may have been suspended.
     pub(super) fn new(instant: Instant, clock: SystemTime, heard: Option<Heard>) -> Self {
         let date = heard.and_then(|heard| {
             let passed = instant.saturating_duration_since(heard.instant);

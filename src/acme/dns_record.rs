@@ -1,8 +1,8 @@
-//! The DNS record by which the owner of a domain allows the cluster to get certificates for a wildcard. It names the
-//! cluster's account, so one record is enough for all renewals.
+//! The DNS TXT record that authorizes wildcard certificates. It names the cluster's ACME account, so one record is
+//! enough for all renewals.
 //!
-//! The check is `dns-persist-01` (draft-ietf-acme-dns-persist). Until its second draft, the record had the URL of the account.
-//! Since then it has a hash, which the authority announces by `accountHashPrefix` in its directory.
+//! The challenge is `dns-persist-01` (draft-ietf-acme-dns-persist). Until its second draft, the record had the URL of
+//! the account. Since then it has a hash, which the CA announces by `accountHashPrefix` in its directory.
 
 use std::fmt;
 
@@ -11,20 +11,20 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use scrimp_model::name::Hostname;
 use serde_json::Value;
 
-/// A TXT record. Its text shows the name and the value, as a person copies them.
+/// A `dns-persist-01` TXT record. `Display` prints its name and value for the user to copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Record {
     /// The name behind `*.`.
     domain: Hostname,
-    /// The name by which the authority calls itself, such as `letsencrypt.org`.
+    /// The CA's issuer domain name, such as `letsencrypt.org`.
     issuer: String,
-    /// The account as the record names it. Later ones are from old keys, and still accepted.
+    /// The accepted values of `accounturi`: the current key's first, then those of old keys.
     accounts: Vec<String>,
 }
 
 impl Record {
-    /// Computes the record for a domain from the authority's directory, the URL of the account, and the thumbprints of its
-    /// keys, the present one first. Returns `None` if the directory lacks something.
+    /// Computes the record for a domain from the CA's directory, the URL of the account, and the thumbprints of its
+    /// keys, the current one first. Returns `None` if the directory lacks something.
     pub(super) fn new<'k>(
         domain: &Hostname,
         directory: &Value,

@@ -1,5 +1,6 @@
-//! Checks whether a name leads to this cluster: asks each of its addresses for the answer to a made-up challenge, which
-//! only balancers of this cluster know. Later, checks whether clients get its certificate there.
+//! Domain checks: whether a name points to this cluster, and whether port 443 serves its certificate.
+//!
+//! Before an order, each address of the name gets a made-up HTTP-01 challenge, which only this cluster can answer.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -23,20 +24,20 @@ use super::finding::{Answer, Finding};
 use super::redirects::TlsFinding;
 use crate::dns_record::Record;
 
-/// The port at which authorities ask for the answers to HTTP challenges.
+/// The port of HTTP-01 challenges (RFC 8555, 8.3).
 const CHALLENGE_PORT: u16 = 80;
-/// The port at which they check names over TLS (RFC 8737).
+/// The port of TLS-ALPN-01 challenges (RFC 8737).
 const TLS_PORT: u16 = 443;
 /// Maximum number of addresses that are asked for one name.
 const ADDRESSES_MAX: usize = 16;
-/// Timeout for the DNS.
+/// Timeout for a DNS lookup.
 const DNS_LIMIT: Duration = Duration::from_secs(10);
 /// Timeout for the answer of one address.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 /// Maximum size of the body. The right answer is shorter.
 const BODY_BYTES_MAX: usize = 1024;
 
-/// Returns the host that is asked about a name. Any host below a wildcard will do.
+/// Returns the host to probe for a name. For a wildcard, any subdomain will do.
 fn host_of(name: &CertificateName) -> String {
     name.wildcard_parent().map_or_else(|| name.to_string(), |parent| format!("scrimp-check.{parent}"))
 }
@@ -50,13 +51,14 @@ async fn resolve(host: &str) -> Result<BTreeSet<IpAddr>, String> {
     }
 }
 
-/// Whether the DNS has a record.
+/// Whether the TXT record is published. `false` also if the lookup fails.
 pub(super) async fn has_record(record: &Record) -> bool {
     let texts = timeout(DNS_LIMIT, txt_records(&record.name())).await;
     texts.is_ok_and(|texts| texts.is_ok_and(|texts| record.is_in(&texts)))
 }
 
-/// Asks all addresses of a name. If `needs_public`, private addresses get no request. `record` is needed too, if it is given.
+/// Runs the domain check on the addresses of a name. With `needs_public`, private addresses get no request. `record`,
+/// if given, must also be in the DNS.
 pub(super) async fn look(
     name: &CertificateName,
     thumbprint: &str,
@@ -78,10 +80,10 @@ pub(super) async fn look(
             let in_clear = timeout(ANSWER_LIMIT, ask_in_clear(&host, address, &thumbprint));
             let late = |_| Err(format!("no answer within {} s", ANSWER_LIMIT.as_secs()));
             let (answer, over_tls) = match in_clear.await.unwrap_or_else(late) {
-                // The authority follows redirects, as a proxy in front may send them.
+                // The CA follows redirects, as a proxy in front may send them.
                 Ok(Answer::Other(status @ 300..400)) => (Answer::Other(status), Answer::Ours),
                 Ok(answer) => return (address, answer),
-                // If port 80 is closed, the authority can check the name over TLS.
+                // If port 80 is closed, the CA can use TLS-ALPN-01.
                 Err(reason) => (Answer::Silent(reason), Answer::OursOverTls),
             };
             match timeout(ANSWER_LIMIT, ask_over_tls(&host, address, &thumbprint)).await {
@@ -131,9 +133,9 @@ async fn ask(
     Ok(if is_ours { Answer::Ours } else { Answer::Other(status) })
 }
 
-/// Checks whether each address of a name shows this certificate on port 443. If `needs_public`, private addresses prove
-/// nothing. A check of this machine's own address does not pass the firewall, so such an address must be in `visited`,
-/// unless that is `None`.
+/// Checks whether each address of a name serves this certificate on port 443. If `needs_public`, private addresses
+/// prove nothing. A check of this machine's own address does not pass the firewall, so such an address must be in
+/// `visited`, unless that is `None`.
 pub(super) async fn look_at_tls(
     name: &CertificateName,
     certificate: &CertificateDer<'static>,
@@ -170,7 +172,7 @@ pub(super) async fn look_at_tls(
         });
     }
     let all = tasks.join_all().await;
-    // A dead address harms neither HTTP nor HTTPS more than the other.
+    // An address that is down fails HTTP and HTTPS alike, so it does not speak against a redirect.
     let rank = |result: &TlsFinding| match result {
         TlsFinding::Silent => 0,
         TlsFinding::Secure => 1,

@@ -1,4 +1,4 @@
-//! Certificates that balancers exchange. Each balancer offers an index, and each certificate as a document of its own.
+//! Certificate exchange between balancers. Each balancer publishes an index, and one document per certificate.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use tokio::sync::watch;
 use super::chains::{ChainError, Chains, Object};
 use super::keys::{KeySource, Secret};
 
-/// The state of one name at a balancer, as it tells the others.
+/// One name in a balancer's index.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Entry {
     pub(super) name: CertificateName,
-    /// The certificate that the balancer has: the first second of its validity, since 1970, and its document.
+    /// The balancer's certificate: its `notBefore` in Unix seconds, and the digest of its document.
     pub(super) certificate: Option<(u64, DocumentDigest)>,
-    /// The digest that answers an open challenge over TLS (RFC 8737).
+    /// The digest that answers a pending TLS-ALPN-01 challenge (RFC 8737).
     pub(super) tls_challenge: Option<[u8; 32]>,
     /// Whether the balancer is ordering a certificate at the moment.
     pub(super) is_ordering: bool,
@@ -31,19 +31,19 @@ pub(super) struct Entry {
     pub(super) problem: Option<Remark>,
 }
 
-/// The state of a balancer, as it tells the others.
+/// A balancer's list of names and their certificates, which the other balancers fetch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
     /// The names that it knows.
     pub(super) entries: Vec<Entry>,
-    /// Why the balancer cannot serve HTTPS. Such a balancer orders no certificates. Older versions do not tell.
+    /// Why the balancer cannot serve HTTPS. Such a balancer orders no certificates. Older versions omit this field.
     pub(super) no_https: Option<Remark>,
 }
 
 /// The indexes of the other balancers, each with its digest.
 pub(super) type Others = BTreeMap<NodeId, (DocumentDigest, Arc<Index>)>;
 
-/// The digests that answer this balancer's open challenges over TLS.
+/// The digests that answer this balancer's pending TLS-ALPN-01 challenges.
 pub(super) type Challenges = BTreeMap<CertificateName, [u8; 32]>;
 
 /// Encodes what this balancer offers to the others. Names that do not fit into the index are left out.
@@ -71,7 +71,7 @@ fn seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO).as_secs()
 }
 
-/// Takes the certificates of other balancers and of stores.
+/// A handle that adds certificates from other balancers and from certificate stores.
 #[derive(Debug, Clone)]
 pub struct Inbox {
     pub(super) chains: watch::Sender<Arc<Chains>>,
@@ -116,7 +116,7 @@ impl Inbox {
         Ok((index, wanted))
     }
 
-    /// Adds a certificate. An older one than the present one is ignored.
+    /// Adds a certificate from another balancer, unless the current one is at least as new.
     ///
     /// # Errors
     /// If this cluster cannot use it.
@@ -130,7 +130,8 @@ impl Inbox {
         result.map(drop)
     }
 
-    /// Adds the certificates of an object from a store. Returns how many are in use now.
+    /// Adds the certificates from the JSON that [`Inbox::object`] wrote. Returns how many were accepted; 0 if the JSON
+    /// is malformed or has another version.
     #[must_use]
     pub fn restore(&self, object: &[u8]) -> usize {
         let Ok(Object { version: 1, certificates }) = serde_json::from_slice(object) else { return 0 };
@@ -144,7 +145,7 @@ impl Inbox {
         count
     }
 
-    /// Returns all certificates as an object for a store.
+    /// Serializes all certificates as JSON for a certificate store. The JSON holds no private key.
     #[must_use]
     pub fn object(&self) -> Vec<u8> {
         self.chains.get().object()
@@ -168,12 +169,12 @@ impl Inbox {
         self.chains.send_modify(|chains| Arc::make_mut(chains).set_keys(keys));
     }
 
-    /// Allows orders. Until then, the certificates may still be on their way from a store.
+    /// Allows orders. Call it after the certificate stores were read, so that no stored certificate is ordered again.
     pub fn start_orders(&self) {
         self.may_order.send_replace(true);
     }
 
-    /// Notes the index of another balancer, after its certificates were added.
+    /// Records the index of another balancer, after its certificates were added.
     pub fn note(&self, node: NodeId, digest: DocumentDigest, index: Index) {
         self.others.send_modify(|others| drop(Arc::make_mut(others).insert(node, (digest, Arc::new(index)))));
     }

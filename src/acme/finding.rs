@@ -1,4 +1,6 @@
-//! The result of a check whether a name leads to this cluster.
+//! The result of a domain check (`domain_check.rs`), and the messages that explain a failed one.
+//!
+//! This module does no I/O.
 
 use std::net::IpAddr;
 
@@ -11,7 +13,7 @@ pub(super) struct Finding {
     pub(super) answers: Vec<(IpAddr, Answer)>,
     /// Why the name could not be resolved.
     pub(super) dns_error: Option<String>,
-    /// Whether the record is missing without which the authority issues no certificate for the wildcard.
+    /// Whether the TXT record that a wildcard needs is missing.
     pub(super) lacks_record: bool,
 }
 
@@ -24,15 +26,15 @@ pub(super) enum Answer {
     OursOverTls,
     /// Something else has answered, with this status.
     Other(u16),
-    /// Nothing answers, for this reason.
+    /// The connection or the request failed, for this reason.
     Silent(String),
     /// The address is not part of the public internet. It was not asked.
     Private,
 }
 
 impl Finding {
-    /// Whether the authority can check the name: it reaches a balancer of this cluster, and finds the record for a wildcard.
-    /// A silent address does not prevent that, because the authority may choose another one.
+    /// Whether the CA can validate the name: it reaches a balancer of this cluster, and finds the record for a
+    /// wildcard. An unreachable address does not prevent that, because the CA may choose another one.
     pub(super) fn is_ready(&self) -> bool {
         let is_wrong = |answer: &Answer| matches!(answer, Answer::Other(_) | Answer::Private);
         !self.lacks_record && self.reaches_us() && !self.answers.iter().any(|(_, answer)| is_wrong(answer))
@@ -48,7 +50,7 @@ impl Finding {
         self.answers.iter().any(|(_, answer)| matches!(answer, Answer::Ours | Answer::OursOverTls))
     }
 
-    /// Whether the authority must check the name over TLS, because port 80 is closed.
+    /// Whether the order must use TLS-ALPN-01, because port 80 is closed.
     pub(super) fn needs_tls(&self) -> bool {
         self.answers.iter().any(|(_, answer)| *answer == Answer::OursOverTls)
     }
@@ -63,7 +65,7 @@ impl Finding {
         self.answers.iter().any(|(_, answer)| matches!(answer, Answer::Silent(_)))
     }
 
-    /// Returns a sentence about the first address that does not lead here, or about the missing addresses.
+    /// Returns a sentence about the first address that does not point to this cluster, or about the missing addresses.
     pub(super) fn problem(&self, name: &CertificateName) -> Option<String> {
         if let Some(error) = &self.dns_error {
             return Some(format!("{name} has no address in the DNS ({error}): let it lead to the balancers"));

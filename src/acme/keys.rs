@@ -1,5 +1,5 @@
-//! Derives the key of the account and the keys of the certificates from one secret, so that no balancer has to send or
-//! store a key.
+//! Key derivation (HKDF-SHA256, RFC 5869): the P-256 keys of the account and of all certificates come from one secret,
+//! so no balancer has to send or store a private key. This module does no I/O.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,13 +18,13 @@ const P256_ORDER: [u8; 32] = [
     0xff, 0xff, 0xff, 0xff, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xbc, 0xe6, 0xfa, 0xad, 0xa7,
     0x17, 0x9e, 0x84, 0xf3, 0xb9, 0xca, 0xc2, 0xfc, 0x63, 0x25, 0x51,
 ];
-/// PKCS#8 of a key for P-256 without its public half, up to the 32 bytes of the private key.
+/// PKCS#8 of a key for P-256 without its public key, up to the 32 bytes of the private key.
 const PKCS8_HEAD: [u8; 35] = [
     0x30, 0x41, 2, 1, 0, 0x30, 0x13, 6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1, 6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3,
     1, 7, 4, 0x27, 0x30, 0x25, 2, 1, 1, 4, 0x20,
 ];
 
-/// The secret from which all keys are derived.
+/// The 256-bit secret from which all keys are derived. `Debug` masks it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(pub [u8; 32]);
 
@@ -38,7 +38,7 @@ impl fmt::Debug for Secret {
 #[derive(Debug, Clone)]
 pub(super) struct KeySource {
     pub(super) cluster: ClusterName,
-    /// The URL of the authority's directory.
+    /// The URL of the CA's directory.
     pub(super) directory: Box<str>,
 }
 
@@ -48,10 +48,10 @@ impl KeySource {
     }
 }
 
-/// The keys that a cluster uses with one authority.
+/// The keys that a cluster uses with one CA.
 pub(super) struct Keys {
     secret: Prk,
-    /// The cluster and the directory of the authority, so that each pair has an account of its own.
+    /// The cluster and the directory of the CA, so that each pair has an account of its own.
     scope: String,
     thumbprint: Box<str>,
 }
@@ -87,8 +87,8 @@ impl Keys {
         self.derive(&[b"certificate ", order.as_bytes()])
     }
 
-    /// Returns a proof that a certificate comes from a balancer with these keys. `parts` are its name, its order and its
-    /// chain.
+    /// Returns a MAC that proves that a certificate comes from a balancer with these keys. `parts` are its name, its
+    /// order and its chain.
     pub(super) fn proof(&self, parts: [&str; 3]) -> String {
         BASE64_URL_SAFE_NO_PAD.encode(self.expand(&[b"proof ", parts.join("\n").as_bytes()]))
     }
@@ -118,14 +118,14 @@ impl Keys {
     }
 }
 
-/// Returns the public half of a derived key as an uncompressed point: 4, x, y.
+/// Returns the public key of a derived key as an uncompressed point: 4, x, y.
 pub(super) fn public_half(key: &PrivatePkcs8KeyDer<'_>) -> Vec<u8> {
     EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, key.secret_pkcs8_der())
         .map(|pair| pair.public_key().as_ref().to_vec())
         .expect("derived keys are valid")
 }
 
-/// Returns the public half of a derived key as JSON (RFC 7517).
+/// Returns the public key of a derived key as a JWK (RFC 7517).
 pub(super) fn jwk(key: &PrivatePkcs8KeyDer<'_>) -> Value {
     let point = public_half(key);
     let (x, y) = point[1..].split_at(32);

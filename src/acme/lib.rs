@@ -1,18 +1,22 @@
-//! Gets certificates for the domains of applications from an authority such as Let's Encrypt (ACME, RFC 8555).
+//! Automatic HTTPS: gets and renews certificates for the domains of applications from a certificate authority (CA) such
+//! as Let's Encrypt, through ACME (RFC 8555).
+//!
+//! A renewal is decided in `schedule.rs`; `schedule/name.rs` computes its time. [`Https::run`] starts the tasks that
+//! the schedule asks for, and `order.rs` carries out the ACME order. `chains.rs` keeps the new certificate.
 //!
 //! ```text
-//!  Pools, certificates in files ──► names ──► core ──► lookup   does the name lead here?
-//!                Roster ─────────────────────► │  ──► order    talks to the authority
-//!                                              ▼
-//!                        chains ──► Managed: the proxy answers challenges and clients with it
+//! Pools, certificate files ──► names ──► schedule ──► domain_check   does the name point to this cluster?
+//!                   Roster ───────────────► │     ──► order          talks to the CA
+//!                                           ▼
+//!                     chains ──► Managed: the proxy answers challenges and TLS handshakes with it
 //! ```
 //!
-//! The balancers of a cluster share one account. Its key, and the key of each certificate, are derived from a secret
-//! that all of them have ([`keys`]). So every balancer can answer every challenge, and only public chains need to get
-//! from one to the other. One balancer orders each name; the roster decides which.
+//! The balancers of a cluster share one ACME account. The account key and the key of each certificate are derived from
+//! a shared secret (`keys.rs`). So every balancer can compute the answer to an HTTP-01 challenge, and balancers
+//! exchange only public data (`exchange.rs`). One balancer orders each name; the roster decides which.
 //!
-//! The authority is contacted only after a request to the name's own address has reached a balancer of this cluster. For a
-//! wildcard, it must also find a record in the DNS ([`record`]). The first order tells which one.
+//! A name is ordered only after a domain check: a request to the name's own address must reach a balancer of this
+//! cluster. A wildcard also needs a TXT record (`dns_record.rs`), whose value the first order reveals.
 
 mod account;
 pub mod certificate_files;
@@ -73,48 +77,48 @@ use tracing::{info, warn};
 
 use crate::schedule::{Action, Core};
 
-/// The settings of `[lb.https]`, while it is on.
+/// The settings of `[lb.https]`, if automatic HTTPS is enabled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
-    /// When it is on.
+    /// When automatic HTTPS is enabled.
     pub mode: Mode,
-    /// The authority that issues the certificates.
+    /// The CA that issues the certificates.
     pub authority: Authority,
-    /// Ties the account to a customer of the authority, if the authority wants that.
+    /// The credentials for external account binding (EAB), if the CA requires it.
     pub binding: Option<Binding>,
-    /// The secrets from which all keys are derived, the one in use first. Without one, the cluster keys are used.
+    /// The secrets from which all keys are derived, the current one first. If empty, the cluster keys are used.
     pub keys: Vec<Secret>,
     /// The files with these secrets, and with the credentials for `binding`.
     pub files: Vec<PathBuf>,
 }
 
-/// Whether a balancer gets certificates by itself.
+/// When a balancer gets certificates automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Unless the cluster cannot be on the internet.
+    /// Only if the cluster may be reachable from the internet.
     Auto,
     /// Always.
     On,
 }
 
-/// An authority that issues certificates through ACME.
+/// A certificate authority (CA) that speaks ACME.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Authority {
     /// Let's Encrypt.
     #[default]
     LetsEncrypt,
-    /// The test service of Let's Encrypt. Browsers do not accept its certificates.
+    /// The staging environment of Let's Encrypt. Browsers do not accept its certificates.
     LetsEncryptStaging,
     /// ZeroSSL.
     ZeroSsl,
     /// Google Trust Services.
     Google,
-    /// Another authority, by the URL of its directory.
+    /// Another CA, by the URL of its ACME directory.
     Directory(Box<str>),
 }
 
 impl Authority {
-    /// Returns the URL of the directory.
+    /// Returns the URL of the ACME directory (RFC 8555, 7.1.1).
     #[must_use]
     pub fn directory(&self) -> &str {
         match self {
@@ -126,14 +130,14 @@ impl Authority {
         }
     }
 
-    /// Whether the authority serves only its customers, so that [`Settings::binding`] is needed.
+    /// Whether the CA requires external account binding ([`Settings::binding`]).
     #[must_use]
     pub fn needs_binding(&self) -> bool {
         matches!(self, Self::ZeroSsl | Self::Google)
     }
 
-    /// Whether the authority issues certificates only for names and addresses of the public internet. An authority that
-    /// is given by its URL may be private, so it decides itself.
+    /// Whether the CA issues certificates only for names and addresses of the public internet. A CA that is given by
+    /// its URL may be private, so it decides itself.
     fn is_public(&self) -> bool {
         !matches!(self, Self::Directory(_))
     }
@@ -177,14 +181,16 @@ pub struct Sources {
     pub files: watch::Receiver<Arc<Vec<CertificateReport>>>,
     /// The members, which decide who orders a name.
     pub roster: watch::Receiver<Arc<Roster>>,
-    /// The listen ports of the proxy, or port 443 of nginx. `None` if nginx has it for certain.
+    /// The proxy's listeners, or the state of port 443 for nginx or HAProxy. `None` if they are known to own that port.
     pub listeners: Option<watch::Receiver<Arc<Vec<ListenReport>>>>,
-    /// Whether certificates may be used only after `listeners` has port 443. Otherwise it opens when a name needs it.
+    /// Whether certificates may be used only after `listeners` reports port 443 as usable. If `false`, the port opens
+    /// when a name needs it.
     pub asks_first: bool,
-    /// The addresses of this machine at which clients from other networks have used HTTP or HTTPS. `None` if that does not
-    /// matter.
+    /// The addresses of this machine at which clients from other networks have used HTTP or HTTPS. `None` if they are
+    /// not tracked.
     pub visited: Option<watch::Receiver<Arc<BTreeSet<SocketAddr>>>>,
-    /// Whether the user vouches for the firewall, and for port 443.
+    /// Whether the user has declared that port 443 is reachable and meant for this balancer. If so, the port opens
+    /// without a delay at boot, and redirects to HTTPS do not wait for a client from outside.
     pub is_open: bool,
 }
 
@@ -210,22 +216,22 @@ async fn changed<T>(source: &mut Option<watch::Receiver<T>>) {
     }
 }
 
-/// Gets certificates and publishes them.
+/// The certificate manager: orders and renews certificates, and publishes them on watch channels.
 #[derive(Debug)]
 pub struct Https {
     authority: Authority,
     binding: Option<Binding>,
     uses_cluster_key: bool,
     keys: KeySource,
-    /// The certificates that exist. Other parts add certificates from other balancers and from stores.
+    /// The current certificates. [`Inbox`] adds those from other balancers and from certificate stores.
     chains: watch::Sender<Arc<Chains>>,
-    /// The names of the other balancers.
+    /// The certificate indexes of the other balancers.
     others: watch::Sender<Arc<Others>>,
     documents: watch::Sender<Arc<Documents>>,
     may_order: watch::Sender<bool>,
     /// Whether a name needs port 443.
     needs_port: watch::Sender<bool>,
-    /// The answers to this balancer's challenges over TLS.
+    /// The answers to this balancer's TLS-ALPN-01 challenges.
     challenges: watch::Sender<Challenges>,
     heard: LastHeard,
     managed: watch::Sender<Arc<Managed>>,
@@ -280,7 +286,7 @@ impl Https {
         self.documents.subscribe()
     }
 
-    /// Returns the place for certificates from other balancers.
+    /// Returns a handle that adds certificates from other balancers and from certificate stores.
     #[must_use]
     pub fn inbox(&self) -> Inbox {
         Inbox {
@@ -291,7 +297,7 @@ impl Https {
         }
     }
 
-    /// Returns whether a name needs port 443.
+    /// Returns a channel that tells whether any name needs port 443.
     #[must_use]
     pub fn needs_port(&self) -> watch::Receiver<bool> {
         self.needs_port.subscribe()
@@ -309,7 +315,7 @@ impl Https {
         self.report.subscribe()
     }
 
-    /// Gets and renews certificates until `closed`.
+    /// Orders and renews certificates until `closed` is cancelled or the pools, files or roster lose their sender.
     pub async fn run(self, mut sources: Sources, closed: CancellationToken) {
         let mut core = Core::new();
         let mut serving = Serving::new(!sources.is_open, sources.asks_first, Instant::now());
@@ -319,7 +325,7 @@ impl Https {
         let mut may_order = self.may_order.subscribe();
         let mut challenges = self.challenges.subscribe();
         let mut tasks = JoinSet::new();
-        // Exists only while there are orders: the authorities that this machine trusts take memory.
+        // Exists only while there are orders, because the root certificates take memory.
         let mut session: Option<Arc<Session>> = None;
         loop {
             let now = self.now();
@@ -365,7 +371,7 @@ impl Https {
         }
     }
 
-    /// Starts a task. `session` is shared by all orders at the same time.
+    /// Spawns the task for an action. Concurrent orders share `session`.
     fn begin(&self, action: Action, core: &Core, session: &mut Option<Arc<Session>>, tasks: &mut JoinSet<Done>) {
         match action {
             Action::Look(name) => {
@@ -398,7 +404,7 @@ impl Https {
         }
     }
 
-    /// Checks for names whose certificate is `everywhere` whether clients get it.
+    /// Spawns the checks whether port 443 serves the certificates of the names in `everywhere`.
     fn look_at_tls(
         &self,
         everywhere: Vec<CertificateName>,

@@ -1,5 +1,5 @@
-//! Decides which names get a certificate: those that a ready backend offers, and that the authority can check. An
-//! application without a domain gets one for the address of this machine.
+//! Decides which names get a certificate: those that a ready backend offers, and that the CA can validate. An
+//! application without a domain gets one for the address of this machine. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -18,8 +18,8 @@ pub(super) type Names = BTreeMap<CertificateName, NodeId>;
 /// The ports at which browsers look for a name.
 const WEB_PORTS: [u16; 2] = [80, 443];
 
-/// Top-level domains without certificates from public authorities: reserved by ICANN or by RFC 6761, RFC 6762, RFC 8375
-/// and RFC 9476.
+/// Top-level domains without certificates from public CAs: reserved by ICANN or by RFC 6761, RFC 6762, RFC 8375 and RFC
+/// 9476.
 const PRIVATE_ENDINGS: [&str; 15] = [
     "alt",
     "arpa",
@@ -40,14 +40,14 @@ const PRIVATE_ENDINGS: [&str; 15] = [
 /// Second-level domains that are reserved for documentation.
 const RESERVED: [&str; 3] = ["example.com", "example.net", "example.org"];
 
-/// The port at which authorities check addresses.
+/// The port at which CAs validate IP addresses (HTTP-01).
 const CHALLENGE_PORT: u16 = 80;
 
-/// Maximum number of addresses of each kind that get a certificate. A machine can have whole networks of IPv6.
+/// Maximum number of addresses per IP family that get a certificate. A machine can have whole networks of IPv6.
 const ADDRESSES_MAX: usize = 4;
 
-/// Returns the names that need a certificate. `files` are the certificates that the balancer already has. `visited` are the
-/// addresses of this machine at which clients from other networks have arrived, so an authority will too.
+/// Returns the names that need a certificate. `files` are the certificates that the balancer already has. `visited` are
+/// the addresses of this machine at which clients from other networks have arrived, so a CA will too.
 pub(super) fn wanted(
     pools: &Pools,
     files: &[CertificateReport],
@@ -90,7 +90,7 @@ fn is_link_local(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
-/// Whether a public authority can issue a certificate for a name.
+/// Whether a public CA can issue a certificate for a name.
 fn is_public(name: &Hostname) -> bool {
     let name = name.as_str();
     let Some((_, ending)) = name.rsplit_once('.') else { return false };

@@ -1,4 +1,5 @@
-//! Orders certificates: goes through the steps of an ACME order (RFC 8555, 7.1.6).
+//! Orders and renews certificates: runs an ACME order (RFC 8555, 7.1.6), and fetches renewal information (ARI, RFC
+//! 9773).
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -24,48 +25,47 @@ use super::keys::Keys;
 use crate::dns_record::Record;
 use crate::domain_check::has_record;
 
-/// Timeout for an order. Validations can take half a minute, and some authorities issue slowly.
+/// Timeout for an order. Validations can take half a minute, and some CAs issue slowly.
 const ORDER_LIMIT: Duration = Duration::from_secs(300);
-/// Time before the first question whether the authority has finished a step. It grows by half each time.
+/// Initial interval for polling an order's status. It grows by a factor of 1.5 up to `LAST_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LAST_PAUSE: Duration = Duration::from_secs(5);
-/// The longest wait that the authority may ask for in the middle of an order. After a longer one, the order fails and is
-/// repeated later.
+/// The longest `Retry-After` that an order waits for. With a longer one, the order fails and is retried later.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(20);
-/// Time in which the other balancers learn the answer to a challenge over TLS.
+/// Time for the other balancers to fetch the answer to a TLS-ALPN-01 challenge.
 const SPREAD_TIME: Duration = Duration::from_millis(500);
-/// The check of a domain that wildcards need. It takes no other step than one record in the DNS.
+/// The challenge type for wildcards. It needs only one permanent TXT record.
 const DNS_PERSIST_01: &str = "dns-persist-01";
-/// Time until the next attempt, if the authority issues no such certificates.
+/// Retry delay if the CA does not issue this kind of certificate.
 const REFUSED_PAUSE: Duration = Duration::from_secs(24 * 3600);
 /// The profile of Let's Encrypt for certificates that are valid for 160 hours.
 const SHORT_LIVED: &str = "shortlived";
-/// How many errors of the network or the authority each step of an order survives.
+/// Maximum number of retries for each step of an order, after network or CA errors.
 const ERRORS_MAX: u32 = 16;
 
-/// The time in which the authority wants a certificate to be renewed (RFC 9773).
+/// Start and end of the renewal window that the CA suggests (ARI, RFC 9773).
 pub(super) type Window = (SystemTime, SystemTime);
 
 /// The reason why an order has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct OrderError {
     pub(super) reason: String,
-    /// When the authority wants to be asked again.
+    /// The minimum delay before a retry, usually the CA's `Retry-After`.
     pub(super) retry_after: Option<Duration>,
-    /// Whether the authority has not answered, so that other orders would fail too.
+    /// Whether the CA has not answered, so that other orders would fail too.
     pub(super) is_outage: bool,
     /// The URL of the order, if it may still lead to a certificate.
     pub(super) unfinished: Option<String>,
-    /// The step that a person must take first.
+    /// The manual step that the user must take first.
     pub(super) todo: Option<Todo>,
 }
 
-/// A step that only a person can take. Wildcards need one.
+/// A manual step that a wildcard needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Todo {
     /// Add a record to the DNS.
     AddRecord(Box<Record>),
-    /// Use a certificate from a file, because the authority does not offer the check for wildcards.
+    /// Use a certificate from a file, because the CA does not offer `dns-persist-01`.
     UseFile,
 }
 
@@ -73,13 +73,13 @@ pub(super) enum Todo {
 struct Progress {
     /// The URL of the order, if it may still lead to a certificate.
     order: Option<String>,
-    /// Whether the authority has accepted it, or has shown its state.
+    /// Whether the CA has accepted it, or has shown its state.
     is_answered: bool,
 }
 
 impl OrderError {
     pub(super) fn new(reason: impl Into<String>) -> Self {
-        // The authority's words may be long or hold control characters.
+        // The CA's message may be long or hold control characters.
         Self {
             reason: Remark::from(reason.into()).to_string(),
             retry_after: None,
@@ -89,7 +89,7 @@ impl OrderError {
         }
     }
 
-    /// Returns the error of an order that waits for a person.
+    /// Returns the error of an order that waits for a manual step.
     pub(super) fn waits_for(todo: Todo) -> Self {
         let (reason, retry_after) = match &todo {
             Todo::AddRecord(record) => (format!("set the TXT record {record}"), None),
@@ -103,33 +103,33 @@ impl OrderError {
     }
 }
 
-/// The connection to the authority. It exists only while there are orders.
+/// The connection to the CA. It exists only while there are orders.
 pub(super) struct Session {
     pub(super) directory: Box<str>,
     pub(super) keys: Arc<Keys>,
     /// The keys of old secrets. The account may still have one of them.
     pub(super) old_keys: Vec<Arc<Keys>>,
     pub(super) binding: Option<Binding>,
-    /// Takes the answers to challenges over TLS.
+    /// Publishes the answers to TLS-ALPN-01 challenges.
     pub(super) challenges: watch::Sender<Challenges>,
     pub(super) client: Client,
     pub(super) account: OnceCell<Account>,
 }
 
 impl Session {
-    /// Asks the authority when a certificate should be renewed. Returns `None` if it does not say.
+    /// Fetches the suggested renewal window (ARI, RFC 9773). Returns `None` if the CA offers none or the request fails.
     pub(super) async fn renewal_window(&self, held: Option<&CertificateDer<'_>>) -> Option<Window> {
         let id = identifier(held?);
-        // The response also tells the date.
+        // Fetch the directory even without an ID: its `Date` header gives the CA's time.
         let directory = self.client.get(&self.directory).await?;
         let answer = self.client.get(&format!("{}/{}", directory["renewalInfo"].as_str()?, id?)).await?;
         let time = |key: &str| humantime::parse_rfc3339_weak(answer["suggestedWindow"][key].as_str()?).ok();
         Some((time("start")?, time("end")?))
     }
 
-    /// Orders a certificate for a name that leads to this cluster. `replaced` is the present one. With `over_tls` the
-    /// authority checks the name on port 443. `unfinished` is the URL of an earlier order, which is continued: it may have
-    /// led to a certificate already.
+    /// Orders a certificate for a name that points to this cluster. `replaced` is the certificate being renewed.
+    /// `over_tls` selects TLS-ALPN-01 in place of HTTP-01. `unfinished` is the URL of an earlier order to resume: it
+    /// may have produced a certificate already.
     pub(super) async fn order(
         &self,
         name: &CertificateName,
@@ -151,14 +151,14 @@ impl Session {
             ..OrderError::new("the authority did not finish the order within 5 minutes")
         };
         result.unwrap_or_else(|_| Err(late())).map_err(|error| OrderError {
-            // An order that has begun may count for the limits of the authority.
+            // An order that has begun may count against the CA's rate limits.
             is_outage: error.is_outage && !progress.is_answered,
             unfinished: progress.order,
             ..error
         })
     }
 
-    /// Goes through all steps.
+    /// Opens the account, creates or resumes the order, and completes it.
     async fn issue(
         &self,
         name: &CertificateName,
@@ -184,7 +184,7 @@ impl Session {
         let url = order.url().to_owned();
         *progress = Progress { order: Some(url.clone()), is_answered: true };
         let result = self.finish(&mut order, name, account, over_tls).await;
-        // The checks of an order never change, so only a new order may offer the one for wildcards.
+        // The challenges of an order never change, so only a new order may offer `dns-persist-01`.
         let lacks_check = result.as_ref().is_err_and(|error| error.todo == Some(Todo::UseFile));
         if lacks_check || order.state().status == OrderStatus::Invalid {
             progress.order = None;
@@ -264,7 +264,8 @@ impl Session {
         answer(order, ChallengeType::TlsAlpn01).await
     }
 
-    /// Checks that the authority can find the record for a wildcard. It counts failed checks, so it must not look in vain.
+    /// Checks that the TXT record for a wildcard exists before the CA looks for it: failed validations are
+    /// rate-limited.
     async fn check_record(&self, order: &mut Order, domain: &Hostname, account: &str) -> Result<(), OrderError> {
         let mut authorizations = order.authorizations();
         while let Some(Ok(mut authorization)) = authorizations.next().await {
@@ -280,7 +281,7 @@ impl Session {
         if has_record(&record).await { Ok(()) } else { Err(OrderError::waits_for(Todo::AddRecord(Box::new(record)))) }
     }
 
-    /// Builds the request for the certificate, signed with its derived key.
+    /// Builds the certificate signing request (CSR), signed with the certificate's derived key.
     fn request(&self, order: &str, name: &CertificateName) -> Result<Vec<u8>, OrderError> {
         let build = || {
             let key = KeyPair::try_from(&self.keys.certificate(order))?;
@@ -312,14 +313,14 @@ async fn begin(
 ) -> Result<Order, OrderError> {
     let address = name.address();
     let identifiers = [address.map_or_else(|| Identifier::Dns(name.to_string()), Identifier::Ip)];
-    // Let's Encrypt issues certificates for addresses only if they live for six days.
+    // Let's Encrypt issues certificates for IP addresses only if they live for six days.
     let is_short = address.is_some() && account.profiles().any(|profile| profile.name == SHORT_LIVED);
     loop {
         let mut wanted = NewOrder::new(&identifiers);
         if is_short {
             wanted = wanted.profile(SHORT_LIVED);
         }
-        // A renewal does not count against the authority's limits.
+        // A renewal does not count against the CA's rate limits.
         if let Some(replaces) = &replaces {
             wanted = wanted.replaces(replaces.clone());
         }
@@ -331,7 +332,7 @@ async fn begin(
     }
 }
 
-/// Tells the authority that it can ask for the answers to its challenges. Every balancer has them already.
+/// Tells the CA that the challenges are ready for validation. Every balancer can answer them already.
 async fn answer(order: &mut Order, kind: ChallengeType) -> Result<(), Error> {
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
@@ -348,7 +349,7 @@ async fn answer(order: &mut Order, kind: ChallengeType) -> Result<(), Error> {
     Ok(())
 }
 
-/// Asks the authority why it has refused an order.
+/// Asks the CA why it has refused an order.
 async fn why_invalid(order: &mut Order) -> OrderError {
     let of_order = order.state().error.as_ref().map(describe);
     let mut authorizations = order.authorizations();
@@ -362,13 +363,13 @@ async fn why_invalid(order: &mut Order) -> OrderError {
     OrderError::new(of_order.unwrap_or_else(|| "the authority has refused the order without a reason".to_owned()))
 }
 
-/// Returns the name of a certificate for the authority (RFC 9773, 4.1).
+/// Returns a certificate's ARI identifier (RFC 9773, 4.1).
 fn identifier(certificate: &CertificateDer<'_>) -> Option<CertificateIdentifier<'static>> {
     let (key, serial) = issuer_key_and_serial(certificate)?;
     Some(CertificateIdentifier::new(Der::from(key), Der::from(serial)).into_owned())
 }
 
-/// Whether the authority may accept the order if it is not called a renewal.
+/// Whether the CA may accept the order without its `replaces` field.
 fn is_about_renewal(error: &Error) -> bool {
     match refused(error) {
         Some(refused) => matches!(refused.status.as_u16(), 400 | 403 | 404 | 409),
@@ -383,14 +384,14 @@ fn explain(detail: &str) -> String {
     format!("the authority says: {detail}{hint}")
 }
 
-/// Counts the errors of one step that a repetition can mend.
+/// The retry count of one step of an order.
 #[derive(Debug, Default)]
 struct Patience {
     errors: u32,
 }
 
 impl Patience {
-    /// Waits a moment after an error. Fails if the authority has refused the order, or after too many errors.
+    /// Sleeps with exponential backoff after an error. Fails if the error is permanent, or after `ERRORS_MAX` retries.
     async fn bear(&mut self, error: Error) -> Result<(), OrderError> {
         let refused = refused(&error);
         let retry_after = refused.and_then(|refused| refused.retry_after);
@@ -406,8 +407,8 @@ impl Patience {
     }
 }
 
-/// Whether repeating the request now would be in vain. The state of an order can change between two requests, so errors
-/// about it are not final.
+/// Whether an immediate retry is pointless. The state of an order can change between two requests, so errors about it
+/// are transient.
 fn is_final(refused: &Refused) -> bool {
     let is_about_state = matches!(refused.kind.as_str(), "orderNotReady" | "malformed");
     match refused.retry_after {

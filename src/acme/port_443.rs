@@ -1,5 +1,5 @@
-//! Finds out whether nginx or HAProxy can have port 443 for names that get certificates by themselves. The user's own sites
-//! or another program may have it.
+//! Checks whether nginx or HAProxy may use port 443 for automatic HTTPS. The user's own sites or another program may
+//! already use it.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -19,9 +19,9 @@ use tracing::debug;
 
 const HTTP: u16 = 80;
 const HTTPS: Port = const { Port::new(443).unwrap() };
-/// Time between two looks at the clients of nginx. Connections of browsers stay open for a minute.
+/// Poll interval for the client connections of nginx or HAProxy. Connections of browsers stay open for a minute.
 const CLIENTS_INTERVAL: Duration = Duration::from_secs(5);
-/// Time until the next look, if another user of port 443 was found.
+/// Interval of further checks while something else uses port 443.
 const LOOK_AGAIN: Duration = Duration::from_secs(60);
 /// Maximum number of addresses that are taken from earlier runs.
 const VISITED_MAX: usize = 16;
@@ -29,8 +29,8 @@ const VISITED_MAX: usize = 16;
 /// The addresses of this machine at which clients have arrived.
 type VisitedAddresses = watch::Receiver<Arc<BTreeSet<SocketAddr>>>;
 
-/// Looks for other users of port 443 as soon as a name needs it, after each reload, and while there is one. Publishes the
-/// result as a listen port. Runs until a sender is dropped.
+/// Checks for other users of port 443 as soon as a name needs it, after each reload, and while there is one. Publishes
+/// the result as a `ListenReport`. Runs until a sender is dropped.
 pub async fn watch(
     mut needs_port: watch::Receiver<bool>,
     mut settings: watch::Receiver<Option<scrimp_generate::Config>>,
@@ -52,7 +52,7 @@ pub async fn watch(
     }
 }
 
-/// Returns why port 443 must be left alone, if so.
+/// Returns why port 443 cannot be used, or `None` if it can.
 async fn problem(config: &scrimp_generate::Config) -> Option<String> {
     match scrimp_generate::check_port_443(config).await {
         Ok(true) => None,
@@ -61,7 +61,8 @@ async fn problem(config: &scrimp_generate::Config) -> Option<String> {
     }
 }
 
-/// Notes at which addresses of this machine clients use nginx or HAProxy, which do not tell.
+/// Records in `visited` the local addresses at which clients reach ports 80 and 443. Asks the kernel every 5 s, because
+/// nginx and HAProxy do not report them. Never returns.
 pub async fn watch_clients(visited: Visited) {
     let mut times = interval(CLIENTS_INTERVAL);
     loop {

@@ -1,4 +1,6 @@
-//! Counts the orders that the authority limits. A backend with many names delays only itself.
+//! Keeps new orders below the CA's rate limit, and shares it fairly: a backend with many names delays only itself.
+//!
+//! This module does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -23,7 +25,7 @@ pub(super) struct Quota {
 }
 
 impl Quota {
-    /// Adds an order. A name counts only once, because this balancer hears of its own orders again.
+    /// Adds an order. A name counts only once, because this balancer also sees the results of its own orders.
     pub(super) fn add(&mut self, name: &CertificateName, backend: NodeId, now: Instant) {
         if !self.orders.iter().any(|(_, known, _)| known == name) {
             self.orders.push_back((now, name.clone(), backend));

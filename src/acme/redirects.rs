@@ -1,7 +1,9 @@
-//! Decides for which names port 80 redirects clients to HTTPS. It does no input or output.
+//! Decides for which names port 80 redirects clients to HTTPS.
 //!
-//! A firewall may leave port 443 closed, and a CDN may speak plain HTTP to the balancers. A redirect would then lock out
-//! all clients. So each address of a name must first show the name's certificate on port 443.
+//! A firewall may leave port 443 closed, and a CDN may speak plain HTTP to the balancers. A redirect would then lock
+//! out all clients. So each address of a name must first serve the name's certificate on port 443.
+//!
+//! This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -16,13 +18,14 @@ const CHECKS_MAX: usize = 2;
 const CHECK_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(60));
 /// Time between two checks after a success: the DNS may lead to a CDN later.
 const RECHECK: Duration = Duration::from_secs(600);
-/// Number of failures in a row that end a success. A renewed certificate needs a moment to reach all balancers.
+/// Number of failures in a row that turn the redirect off again. A renewed certificate needs a moment to reach all
+/// balancers.
 const FAILURES_MIN: u32 = 3;
 
 /// The result of a check of all addresses of a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum TlsFinding {
-    /// Each address shows the certificate.
+    /// Each address serves the certificate.
     Secure,
     /// Nothing has answered at all, so the earlier result counts.
     Silent,
@@ -40,7 +43,7 @@ pub(super) struct Redirects {
 
 #[derive(Debug)]
 struct Check {
-    /// The result that counts.
+    /// The result that decides about the redirect.
     result: TlsFinding,
     /// Number of checks since the last success.
     failures: u32,
@@ -58,7 +61,7 @@ impl Redirects {
         now: Instant,
     ) {
         self.names.retain(|name, _| has_certificate(name));
-        // Browsers that are sent to an address would notice when its short-lived certificate ends.
+        // No redirects for IP addresses: browsers would notice when such a short-lived certificate expires.
         for name in everywhere.into_iter().filter(|name| name.address().is_none()) {
             let check = || Check { result: TlsFinding::Silent, failures: 0, next_at: now, is_running: false };
             self.names.entry(name).or_insert_with(check);
@@ -97,14 +100,14 @@ impl Redirects {
         }
     }
 
-    /// Checks all names again that were not secure.
+    /// Schedules an immediate check of every name that is not `Secure`.
     pub(super) fn hurry(&mut self, now: Instant) {
         for check in self.names.values_mut().filter(|check| check.result != TlsFinding::Secure) {
             check.next_at = now;
         }
     }
 
-    /// Keeps those of `everywhere` whose clients may be redirected.
+    /// Returns the names in `everywhere` whose clients may be redirected.
     pub(super) fn filter(&self, everywhere: Vec<CertificateName>) -> Vec<CertificateName> {
         let secure = self.names.iter().filter(|(_, check)| check.result == TlsFinding::Secure);
         let secure: BTreeSet<&CertificateName> = secure.map(|(name, _)| name).collect();

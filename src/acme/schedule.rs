@@ -1,16 +1,16 @@
-//! Decides what to do for each name and when. It does no input or output.
+//! Decides when each name is checked, ordered and renewed, and by which balancer.
 //!
 //! ```text
-//!              leads here            certificate
-//!  elsewhere ─────────────► ordering ────────────► held
-//!      ▲  ▲                    │                     │
-//!      │  └─── failed ◄────────┘                     │
-//!      └─────────── time to renew ───────────────────┘
+//!             points here            certificate
+//!  checking ──────────────► ordering ────────────► held
+//!     ▲  ▲                     │                     │
+//!     │  └──── failed ◄────────┘                     │
+//!     └──────────── time to renew ───────────────────┘
 //! ```
 //!
-//! A name without a valid certificate is looked up again and again, at first quickly, later each minute. An order needs
-//! a look that has just found that the name leads to this cluster. A renewal also needs a date from the authority: by a
-//! wrong clock, each new certificate could seem old.
+//! A name without a valid certificate gets domain checks with exponential backoff, from 100 ms to 60 s. An order starts
+//! only after a check has found that the name points to this cluster. A renewal also needs the time from the CA: by a
+//! wrong local clock, each new certificate could seem old. This module does no I/O.
 
 mod name;
 
@@ -33,24 +33,24 @@ use super::order::{OrderError, Todo, Window};
 use super::quota::{self, Quota};
 use crate::dns_record::Record;
 
-/// Maximum number of names that are looked up at the same time.
+/// Maximum number of concurrent domain checks.
 const LOOKS_MAX: usize = 16;
 /// Maximum number of orders at the same time.
 const ORDERS_MAX: usize = 8;
-/// Authorities set the start of a certificate back by at most this much.
+/// CAs backdate a certificate's `notBefore` by at most this much.
 const BACKDATE_MAX: Duration = minutes(60);
-/// Time between the first two looks. It doubles after each look.
+/// Initial backoff between domain checks. It doubles after each check.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
-/// Maximum time between two looks.
+/// Maximum backoff between domain checks.
 const LAST_PAUSE: Duration = Duration::from_secs(60);
-/// Maximum time between two looks while the present certificate serves clients and all addresses answer.
+/// Maximum backoff between domain checks while the name has a certificate and all its addresses answer.
 const RELAXED_PAUSE: Duration = minutes(10);
-/// Time after a failed order until the next one, by the number of failures.
+/// Backoff after the first, second, third and any later failed order.
 const RETRIES: [Duration; 4] = [minutes(1), minutes(10), minutes(100), minutes(24 * 60)];
-/// Longest time until the next order while an address of the name is silent: another try may reach another address. Near
-/// the end of a certificate, failed orders are also repeated this often.
+/// Maximum backoff between orders while an address of the name is unreachable: a retry may reach another address. It
+/// also applies when the certificate is about to expire.
 const RETRY_OFTEN: Duration = minutes(60);
-/// Time after the end of a certificate in which failed orders are still repeated every [`RETRY_OFTEN`]. Let's Encrypt
+/// Time after a certificate's expiry in which failed orders are still retried every [`RETRY_OFTEN`]. Let's Encrypt
 /// blocks names that fail for months.
 const RETRY_AFTER_END: Duration = minutes(30 * 24 * 60);
 /// Backoff of the orders for all names while the CA does not answer.
@@ -58,16 +58,16 @@ const OUTAGE_BACKOFF: Backoff = Backoff::new(minutes(1), minutes(60));
 /// After the addresses of a name have changed, the next order may come this early. Let's Encrypt allows five failures an
 /// hour.
 const RETRY_AFTER_CHANGE: Duration = minutes(20);
-/// Time from a new certificate to the first question when it should be renewed.
+/// Delay from a new certificate to its first ARI request.
 const ASK_FIRST: Duration = Duration::from_secs(5);
-/// Time between two questions when a certificate should be renewed.
+/// Poll interval for ACME renewal information (ARI, RFC 9773).
 const ASK_INTERVAL: Duration = minutes(12 * 60);
 /// Average time between two certificates for the same name, if they live longer than 17 days. One more is allowed at any
 /// time. Let's Encrypt allows five a week.
 const ISSUE_INTERVAL: Duration = minutes(42 * 60);
-/// A balancer that has said nothing about its certificates for this long does not take part.
+/// Timeout for a balancer's first index. A balancer without an index owns no names.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// Time after which another balancer tries to get a certificate that is missing or urgent.
+/// Failover time: another balancer then takes over a certificate that is missing or about to expire.
 const TURN: Duration = minutes(60);
 /// How often the wall clock is read while nothing else happens. It may have been changed.
 const CLOCK_INTERVAL: Duration = minutes(60);
@@ -81,44 +81,44 @@ const fn minutes(count: u64) -> Duration {
 /// A task to start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Check whether the name leads here.
+    /// Run the domain check.
     Look(CertificateName),
     /// Order a certificate.
     Order(CertificateName),
-    /// Ask the authority for the date, and when the certificate should be renewed.
+    /// Fetch the certificate's renewal information (ARI), and with it the CA's time.
     Ask(CertificateName),
 }
 
-/// An authority that does not answer. All names wait for it.
+/// The backoff while the CA is unavailable. It applies to all names.
 #[derive(Debug, Clone, Copy)]
 struct Outage {
     pause: Duration,
     retry_at: Instant,
 }
 
-/// Returns what the other balancers say about their names.
+/// Returns the index entries of all other balancers.
 fn entries(others: &Others) -> impl Iterator<Item = &Entry> {
     others.values().flat_map(|(_, index)| &index.entries)
 }
 
-/// The state of all names.
+/// The scheduler: the state of all names and balancers.
 #[derive(Debug)]
 pub(super) struct Core {
     names: BTreeMap<CertificateName, Name>,
     me: NodeId,
-    /// The active balancers, each with the moment since which this node knows it.
+    /// The active balancers, and when this node first saw each.
     balancers: BTreeMap<NodeId, Instant>,
     /// The balancers that get certificates, sorted. They share the names among themselves.
     owners: Vec<NodeId>,
     others: Arc<Others>,
     /// Why this balancer cannot serve HTTPS, if it cannot.
     no_https: Option<Remark>,
-    /// Whether the stores of certificates have been read.
+    /// Whether orders may start: the certificate stores were read, and this balancer has port 443.
     may_order: bool,
     /// The orders for new names, by any balancer.
     quota: Quota,
     outage: Option<Outage>,
-    /// When the authority was last asked for the date in vain, and the pause after it.
+    /// When the CA's time was last requested, and the backoff until the next request.
     date_asked: Option<(Instant, Duration)>,
 }
 
@@ -143,7 +143,7 @@ impl Core {
         self.may_order = may_order;
     }
 
-    /// Looks up all names again that wait to be ordered.
+    /// Restarts the domain checks of all names without a certificate.
     pub(super) fn look_again(&mut self, now: Now) {
         for state in self.names.values_mut().filter(|state| state.held.is_none()) {
             (state.is_ready, state.looks, state.look_at) = (false, 0, now.instant);
@@ -166,10 +166,9 @@ impl Core {
         balancers.find_map(|node| Some((*node, self.no_https(*node)?)))
     }
 
-    /// Sets the active balancers, and what the others have said about their certificates. A balancer that says nothing
-    /// for some seconds gets no certificates by itself, so it cannot own names. Neither can one that cannot serve HTTPS. A
-    /// suspected balancer keeps only the orders that it has begun: it is probably dead, but the gossip needs two more
-    /// seconds to be sure.
+    /// Sets the active balancers and their indexes, and reassigns the names. A balancer owns no names if it sends no
+    /// index within `SILENCE_MAX` or cannot serve HTTPS. A suspected balancer keeps only the orders that it has begun:
+    /// it is probably dead, but failure detection needs two more seconds to confirm that.
     pub(super) fn set_balancers(&mut self, roster: &Roster, others: Arc<Others>, now: Now) {
         let active = roster.members.iter().filter(|member| member.state.is_active());
         // The role is unknown until the member's record has arrived.
@@ -205,7 +204,7 @@ impl Core {
         }
     }
 
-    /// Returns what this balancer tells the others about its names.
+    /// Returns this balancer's index for the other balancers.
     pub(super) fn index(&self) -> Index {
         let entry = |(name, state): (&CertificateName, &Name)| Entry {
             name: name.clone(),
@@ -218,7 +217,7 @@ impl Core {
         Index { entries: self.names.iter().map(entry).collect(), no_https: self.no_https.clone() }
     }
 
-    /// Sets the names that are offered now. Certificates of other names stay in use until they end.
+    /// Sets the names that are offered now. Certificates of other names stay in use until they expire.
     pub(super) fn set_names(&mut self, mut offered: Names, now: Now) {
         for (name, state) in &mut self.names {
             state.backend = offered.remove(name);
@@ -236,7 +235,7 @@ impl Core {
         }
     }
 
-    /// Sets all certificates that exist, each with the first and the last moment at which it is valid.
+    /// Sets all certificates, each as name, `notBefore`, `notAfter`, and whether its key comes from an old secret.
     pub(super) fn set_certificates<'a>(
         &mut self,
         certificates: impl Iterator<Item = (&'a CertificateName, SystemTime, SystemTime, bool)>,
@@ -284,7 +283,7 @@ impl Core {
         actions
     }
 
-    /// Chooses a name to look up: the longest waiting name of the backend with the fewest lookups in progress.
+    /// Picks the next domain check: the longest waiting name of the backend with the fewest checks in progress.
     fn next_look(&mut self, now: Now) -> Option<CertificateName> {
         let looking: Vec<NodeId> = self.in_progress(Task::Look).collect();
         let candidates = self.names.iter().filter(|(_, state)| state.look_due(now).is_some_and(|at| at <= now.instant));
@@ -295,7 +294,7 @@ impl Core {
         Some(name)
     }
 
-    /// Chooses a certificate about which the authority is asked. One question at a time is enough.
+    /// Picks the certificate for the next ARI request. Only one request runs at a time.
     fn next_question(&mut self, now: Now) -> Option<CertificateName> {
         let is_asking = self.in_progress(Task::Ask).next().is_some();
         let date_at = self.date_due(now);
@@ -306,13 +305,14 @@ impl Core {
         Some(name.clone())
     }
 
-    /// Returns when the authority can be asked for the date again. `None` if this balancer knows it, or has not asked yet:
-    /// then the first question about a certificate comes soon.
+    /// Returns when to retry the request for the CA's time. `None` if the time is known, or was not requested yet: the
+    /// first ARI request then follows soon.
     fn date_due(&self, now: Now) -> Option<Instant> {
         self.date_asked.filter(|_| !now.is_sure).map(|(at, pause)| at + pause)
     }
 
-    /// Records when the authority wants a certificate to be renewed, if it has said so.
+    /// Records the result of an ARI request. The renewal moves into the suggested window, but at the latest to the
+    /// start of the last tenth of the lifetime.
     pub(super) fn asked(&mut self, name: &CertificateName, window: Option<Window>, now: Now) {
         let last = self.date_asked.filter(|_| !now.is_sure).map(|(_, pause)| DATE_BACKOFF.after(pause));
         self.date_asked = Some((now.instant, last.unwrap_or(DATE_BACKOFF.initial)));
@@ -345,13 +345,13 @@ impl Core {
         Some(name)
     }
 
-    /// Whether all balancers have said which certificates they have. A balancer that has just started must not order those
-    /// again.
+    /// Whether every balancer's index has arrived or timed out. A balancer that has just started must not order
+    /// certificates that the others have.
     fn has_heard_all(&self, now: Now) -> bool {
         self.balancers.iter().filter_map(|balancer| self.silent_until(balancer)).all(|end| now.instant >= end)
     }
 
-    /// Returns until when a balancer's first index may still be missing. `None` if it has arrived.
+    /// Returns the deadline for a balancer's first index. `None` if it has arrived.
     fn silent_until(&self, (node, since): (&NodeId, &Instant)) -> Option<Instant> {
         let has_spoken = *node == self.me || self.others.contains_key(node);
         (!has_spoken).then(|| *since + SILENCE_MAX)
@@ -372,11 +372,11 @@ impl Core {
 
     /// Returns when [`Core::start`] must be called again at the latest.
     pub(super) fn due(&self, now: Now) -> Option<Instant> {
-        // Names that wait for a place get it when a task ends.
+        // Names that wait for a free slot get it when a task ends.
         let is_full = self.in_progress(Task::Look).count() >= LOOKS_MAX;
         let looks =
             self.names.values().filter_map(|state| state.look_due(now)).filter(|at| !is_full || *at > now.instant);
-        // The orders of the last three hours may be too many for a name.
+        // A waiting name may be held back by the quota, which frees up as time passes.
         let is_full = self.may_order && self.names.values().any(Name::is_waiting);
         let quota = is_full.then(|| now.instant + LAST_PAUSE);
         let silent = self.balancers.iter().filter_map(|balancer| self.silent_until(balancer));
@@ -388,7 +388,7 @@ impl Core {
         looks.chain(quota).chain(silence).chain(questions).chain(turn).min()
     }
 
-    /// Whether the authority must check a name over TLS.
+    /// Whether the order for a name must use TLS-ALPN-01.
     pub(super) fn needs_tls(&self, name: &CertificateName) -> bool {
         self.names.get(name).and_then(|state| state.finding.as_ref()).is_some_and(Finding::needs_tls)
     }
@@ -398,7 +398,7 @@ impl Core {
         self.names.get(name)?.failure.as_ref()?.unfinished.clone()
     }
 
-    /// Returns the record that a name needs before the next order, as far as this balancer knows.
+    /// Returns the TXT record that a name needs before the next order, as far as this balancer knows.
     pub(super) fn missing_record(&self, name: &CertificateName) -> Option<Record> {
         match self.names.get(name)?.failure.as_ref()?.todo.as_ref()? {
             Todo::AddRecord(record) => Some(record.as_ref().clone()),
@@ -406,13 +406,13 @@ impl Core {
         }
     }
 
-    /// Returns the open challenges of the other balancers that are answered over TLS.
+    /// Returns the pending TLS-ALPN-01 challenges of the other balancers.
     pub(super) fn challenges_of_others(&self) -> impl Iterator<Item = (&CertificateName, [u8; 32])> {
         let entries = entries(&self.others);
         entries.filter_map(|entry| Some((&entry.name, entry.tls_challenge?)))
     }
 
-    /// Records the result of a look.
+    /// Records the result of a domain check, and schedules the next one.
     pub(super) fn looked(&mut self, name: &CertificateName, finding: Finding, now: Now) {
         let outage = self.outage.filter(|outage| now.instant < outage.retry_at);
         let Some(state) = self.names.get_mut(name) else { return };
@@ -441,11 +441,11 @@ impl Core {
         }
     }
 
-    /// Records that an order has failed.
+    /// Records a failed order, and sets the backoff until its retry.
     pub(super) fn failed(&mut self, name: &CertificateName, error: OrderError, now: Now) {
         self.note_outage(&error, now);
         let Some(state) = self.names.get_mut(name) else { return };
-        // After another balancer has failed, this one tries less often from the start: the authority counts all failures.
+        // After another balancer has failed, this one tries less often from the start: the CA counts all failures.
         let others = usize::try_from(state.turn).unwrap_or(usize::MAX).min(2);
         let last = state.failure.as_ref().map_or(others, |last| last.count);
         let finding = state.finding.as_ref();
@@ -468,7 +468,7 @@ impl Core {
         });
     }
 
-    /// Lets all names wait while the authority does not answer.
+    /// Starts, extends or ends the backoff for all names while the CA is unavailable.
     fn note_outage(&mut self, error: &OrderError, now: Now) {
         if !error.is_outage {
             self.outage = None;
@@ -480,7 +480,7 @@ impl Core {
         }
     }
 
-    /// Returns the names that are offered and have no certificate. Names that lead nowhere on the internet are left out.
+    /// Returns the names that are offered and have no certificate. Names without a public address are left out.
     pub(super) fn pending(&self) -> Vec<CertificateName> {
         let is_pending = |(_, state): &(&CertificateName, &Name)| {
             state.was_public && state.backend.is_some() && state.held.is_none()
@@ -510,7 +510,7 @@ impl Core {
         let elsewhere = entries(&self.others);
         let elsewhere: BTreeMap<&CertificateName, String> =
             elsewhere.filter_map(|entry| Some((&entry.name, entry.problem.as_ref()?.to_string()))).collect();
-        // The addresses of other balancers are their business, and so are expired certificates of names that are gone.
+        // Leave out the IP addresses of other balancers, and expired certificates of names that are gone.
         let is_known = |(name, state): &(&CertificateName, &Name)| {
             let is_valid = state.held.is_some_and(|held| now.clock <= held.not_after);
             state.backend.is_some() || is_valid && name.address().is_none()
@@ -520,8 +520,9 @@ impl Core {
     }
 }
 
-/// Returns the balancer that orders a name. All balancers with the same roster agree on it. Addresses have no owner: each
-/// balancer orders a certificate for its own one.
+/// Returns the balancer that orders a name, by rendezvous hashing. Each `turn` moves on to the next balancer in the
+/// ranking. All balancers with the same roster agree on it. IP addresses have no owner: each balancer orders a
+/// certificate for its own one.
 fn owner(name: &CertificateName, balancers: &[NodeId], turn: u64) -> Option<NodeId> {
     if name.address().is_some() {
         return None;

@@ -56,7 +56,7 @@ fn secure_hosts(managed: &Managed, files: &[CertificateReport]) -> SecureHosts {
     hosts
 }
 
-/// Returns the end of each certificate, by its first name.
+/// Returns the expiry of each certificate, by its first name.
 fn ends(managed: &Managed, files: &[CertificateReport]) -> BTreeMap<String, Time> {
     let managed = managed.certificates.iter().map(|one| (one.name.to_string(), one.not_after.into()));
     let files = files.iter().filter_map(|file| Some((file.names.first()?.clone(), file.expires?)));

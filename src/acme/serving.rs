@@ -1,4 +1,4 @@
-//! Finds out whether this balancer serves HTTPS: another program on the machine may have port 443, or may want it.
+//! Decides whether this balancer serves HTTPS: another program on the machine may own port 443, or need it after boot.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -16,10 +16,10 @@ use super::redirects::Redirects;
 
 const HTTP: Port = const { Port::new(80).unwrap() };
 const HTTPS: Port = const { Port::new(443).unwrap() };
-/// Time after the start of the machine in which all of its services have started.
+/// Time after boot within which all services of the machine are assumed to have started.
 const BOOT_TIME: Duration = Duration::from_secs(60);
 
-/// The program that has port 443 of this machine.
+/// The owner of port 443 on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Port443 {
     /// This balancer, for HTTP. Also nginx, if it is configured by this balancer.
@@ -31,7 +31,7 @@ pub(super) enum Port443 {
 }
 
 impl Port443 {
-    /// `listeners` are the open ports of the proxy. `None` stands for nginx.
+    /// Determines the owner from the proxy's `listeners`. `None` means that nginx or HAProxy is known to own the port.
     pub(super) fn of(pools: &Pools, listeners: Option<&[ListenReport]>) -> Self {
         let Some(listeners) = listeners else { return Self::Ours };
         if let Some(app) = pools.local_ports.get(&(HTTPS, IpProtocol::Tcp)) {
@@ -70,25 +70,26 @@ impl Port443 {
 pub(super) struct Serving {
     port: Port443,
     pub(super) redirects: Redirects,
-    /// Says which balancer cannot serve HTTPS although others can. The DNS may lead clients to it.
+    /// Says which balancer cannot serve HTTPS although others can. The DNS may send clients to it.
     without_https: Option<String>,
-    /// Until then, port 443 stays free for other programs that start with this machine. A program that ends TLS in front
-    /// of this balancer could not start if the balancer were faster.
+    /// Until then, port 443 stays free for other programs that start with this machine. A program that terminates TLS
+    /// in front of this balancer could not start if the balancer were faster.
     free_until: Option<Instant>,
     /// Whether port 443 must be free before any certificate is used.
     asks_first: bool,
 }
 
 impl Serving {
-    /// `is_modest` leaves port 443 to others while the machine starts. `asks_first` is that of [`super::Sources`].
+    /// Creates the state. With `is_modest`, port 443 stays free for 60 s after boot. For `asks_first` see
+    /// [`super::Sources`].
     pub(super) fn new(is_modest: bool, asks_first: bool, now: Instant) -> Self {
         let uptime = clock_gettime(ClockId::Boottime).try_into().unwrap_or(BOOT_TIME);
         let free_until = BOOT_TIME.checked_sub(uptime).filter(|_| is_modest).map(|wait| now + wait);
         Self { port: Port443::Closed, redirects: Redirects::default(), without_https: None, free_until, asks_first }
     }
 
-    /// Sets the program that has port 443. Returns whether nginx may use the port from now on. Until then nginx has passed
-    /// challenges on to the applications, so earlier answers do not count.
+    /// Sets the owner of port 443. Returns whether nginx may use the port from now on. Until then nginx has passed
+    /// challenges on to the applications, so earlier domain checks do not count.
     pub(super) fn set_port(&mut self, port: Port443) -> bool {
         let is_new = self.port != port;
         self.port = port;
@@ -113,7 +114,7 @@ impl Serving {
         }
     }
 
-    /// Returns the program that has port 443.
+    /// Returns the owner of port 443.
     pub(super) fn port(&self) -> &Port443 {
         &self.port
     }

@@ -19,11 +19,11 @@ use crate::Inbox;
 
 /// Time for the first read. After that, the balancer orders certificates that it does not have.
 const LOAD_LIMIT: Duration = Duration::from_secs(5);
-/// Time between two reads.
+/// Interval between reads.
 const READ_INTERVAL: Duration = Duration::from_secs(3600);
 /// Changes are gathered for this long before they are written.
 const WRITE_DELAY: Duration = Duration::from_secs(1);
-/// Pause after a failed write.
+/// Delay before a failed write is retried.
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
 
 /// A store for the certificates. Each use opens it again, because the client of an S3 store takes memory.

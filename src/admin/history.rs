@@ -2,6 +2,8 @@
 //!
 //! The proxy's counters only grow. [`History::sample`] reads them every 2 s and keeps the differences: the last 5 minutes
 //! in steps of 2 s, and the last day in steps of 5 minutes. That takes at most 0.26 MB, and 0.2 kB for each backend.
+//!
+//! This module does no I/O.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;

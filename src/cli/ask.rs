@@ -1,4 +1,5 @@
-//! The commands that send a request to the running node.
+//! `scrimp status`, `members`, `apps`, `reload` and `healthcheck`: commands that call the admin API of the running
+//! node.
 
 use std::time::SystemTime;
 

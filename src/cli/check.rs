@@ -1,5 +1,5 @@
-//! `scrimp check`: checks the configuration. In generate mode, nginx also checks the file that would be written. If root
-//! runs it, it also checks that the user of the systemd unit can use the files.
+//! `scrimp check`: validates the configuration. In generate mode, nginx also checks the file that would be written. If
+//! root runs it, it also checks that the user of the systemd unit can use the files.
 //!
 //! A balancer serves all applications in its configuration, except those with port `auto`: only a backend starts programs.
 //! Both can share one file if they run on one machine. So a file with `[lb]` and such an application is accepted if this

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 const LIMIT: Duration = Duration::from_secs(5);
 /// Timeout for a `POST` request. It is longer than the server's timeout for a reload.
 const POST_LIMIT: Duration = Duration::from_secs(60);
-/// Maximum size of a response body. For 100 nodes with 256 applications each it has about 10 MB.
+/// Maximum size of a response body in bytes. For 100 nodes with 256 applications each it has about 10 MB.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// A client for one admin address. Each request opens a new connection.
@@ -29,7 +29,7 @@ pub struct Client {
     token: Option<String>,
 }
 
-/// The request failed. The message is for the user of the command.
+/// Why a request to the admin API failed. The message is for the user of the command.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// No process listens at the address.
@@ -58,7 +58,7 @@ pub enum ClientError {
 }
 
 impl Client {
-    /// Returns a client for `address`. `POST` requests contain `token`.
+    /// Returns a client for `address`. `POST` requests carry `token` as a bearer token.
     #[must_use]
     pub fn new(address: AdminAddr, token: Option<String>) -> Self {
         Self { address, token }

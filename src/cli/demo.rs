@@ -1,5 +1,5 @@
 //! `scrimp demo`: runs a cluster on this machine. A balancer and some backends run as processes on loopback, with
-//! encrypted gossip and a temporary folder as seed store. While requests run, the demo kills one backend and starts
+//! encrypted gossip and a temporary directory as seed store. While requests run, the demo kills one backend and starts
 //! another.
 
 pub mod app;
@@ -23,7 +23,7 @@ const START_LIMIT: Duration = Duration::from_secs(15);
 const KILL_AFTER: Duration = Duration::from_secs(5);
 /// Timeout for the new backend to answer a request.
 const REPLACE_LIMIT: Duration = Duration::from_secs(15);
-/// Interval between two lines with the counts, without `--for`.
+/// Interval between lines with the counts, without `--for`.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs the demo. Returns whether it succeeded: no request failed, and the new backend answered requests.
@@ -38,7 +38,7 @@ pub async fn run(args: &args::Demo) -> anyhow::Result<bool> {
     };
     let outcome = match outcome {
         Ok(outcome) => outcome,
-        // `scrimp demo | head -3` has read enough.
+        // The reader has closed the pipe, as in `scrimp demo | head -3`.
         Err(error) if error.is::<OutputClosed>() => {
             processes.stop().await;
             return Ok(true);

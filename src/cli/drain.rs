@@ -1,4 +1,5 @@
-//! The commands `drain` and `undrain`, which take the applications of this machine out of use and back, and `restart`.
+//! `scrimp drain`, `undrain` and `restart`: take the applications of this machine out of rotation and back, and restart
+//! its program gracefully.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -14,9 +15,9 @@ use super::ask::nodes;
 use super::{End, print};
 use crate::client::Client;
 
-/// Time that a node may take to answer after the deadline.
+/// Extra time for the node to respond after the deadline.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
-/// Time that a program may take to end.
+/// Timeout for a program to exit.
 const END_LIMIT: Duration = Duration::from_secs(40);
 /// How long `undrain` waits for the applications.
 const UNDRAIN_LIMIT: Duration = Duration::from_secs(30);
@@ -55,7 +56,7 @@ pub(super) async fn drain(args: args::Drain) -> Result<(), End> {
     }
 }
 
-/// The signals that would end this process. Those that `nohup` has turned off stay so, for the command too.
+/// The signals that would end this process. Those that `nohup` ignores stay ignored, for the command too.
 struct Signals(Vec<Signal>);
 
 impl Signals {

@@ -1,4 +1,4 @@
-//! The commands `explain` and `events`.
+//! `scrimp explain`, which shows how a URL is routed, and `scrimp events`, which prints the event log.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
@@ -17,9 +17,9 @@ use super::{End, print, write_out};
 use crate::client::{Client, ClientError};
 use crate::table;
 
-/// Time between two requests for new events.
+/// Poll interval for new events.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Timeout for the DNS.
+/// Timeout of a DNS lookup.
 const LOOKUP_LIMIT: Duration = Duration::from_secs(5);
 
 pub(super) async fn explain(args: &args::Explain) -> Result<(), End> {
@@ -31,7 +31,7 @@ pub(super) async fn explain(args: &args::Explain) -> Result<(), End> {
     print(&table::explain(&view, SystemTime::now(), columns()))
 }
 
-/// Explains what a request for a URL gets, and whether the DNS leads to this cluster.
+/// Explains how a request for a URL is routed, and whether its DNS records point to this cluster.
 pub(super) async fn explain_url(node: &Client, url: &str) -> Result<ExplainView, ClientError> {
     let mut view: ExplainView = node.get(&format!("/v1/explain?url={}", encode(url))).await?;
     let members = node.members().await?;
@@ -39,13 +39,13 @@ pub(super) async fn explain_url(node: &Client, url: &str) -> Result<ExplainView,
     Ok(view)
 }
 
-/// Escapes a text for the query of a URL.
+/// Percent-encodes a string for the query of a URL.
 fn encode(text: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
     utf8_percent_encode(text, ESCAPED).to_string()
 }
 
-/// Says whether the DNS leads to a balancer of this cluster. Returns `None` if the URL has an address.
+/// Describes whether the DNS records point to a balancer of this cluster. Returns `None` if the URL has an IP address.
 async fn resolve(view: &ExplainView, members: &MembersView) -> Option<String> {
     let host = &view.host;
     if host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {

@@ -1,4 +1,4 @@
-//! The commands `invite` and `join`: a new machine gets the cluster key and the seeds from a balancer.
+//! `scrimp invite` and `scrimp join`: a new machine gets the cluster key and the seeds from a balancer.
 
 use std::fs;
 use std::io::{BufRead as _, IsTerminal as _, Read as _};
@@ -23,7 +23,7 @@ use crate::client::Client;
 
 /// Timeout for a started service to join. It finds out why no balancer answers within 2 s.
 const JOIN_LIMIT: Duration = Duration::from_secs(8);
-/// Time between two looks at the state of the service.
+/// Poll interval for the state of the service.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Clocks that differ by less than this are considered equal.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
@@ -82,12 +82,12 @@ fn read_invitation(given: &str) -> anyhow::Result<Invitation> {
     word.unwrap_or_default().parse().map_err(anyhow::Error::msg)
 }
 
-/// Checks that the folder has no configuration yet, and that this user can write to it.
+/// Checks that the directory has no configuration yet, and that this user can write to it.
 fn check_folder(folder: &Path, role: Role) -> anyhow::Result<()> {
     let command = command(role);
     for name in ["scrimp.toml", "scrimp.json", "cluster.key"] {
         let file = folder.join(name);
-        // A link that leads nowhere exists too.
+        // A dangling symbolic link counts as existing.
         if file.symlink_metadata().is_ok() {
             return Err(anyhow!(
                 "{} exists, so this machine is configured already. Start it with `scrimp {command}`, or move the file away \
@@ -106,7 +106,7 @@ fn command(role: Role) -> &'static str {
     if role == Role::Balancer { "lb" } else { "backend" }
 }
 
-/// Says that this machine's clock differs from the balancer's, whose time is in seconds since 1970.
+/// Describes the clock skew between this machine and the balancer, if there is any. `theirs` is a Unix time in seconds.
 fn clock_problem(theirs: u64, ours: SystemTime) -> Option<String> {
     let ours = ours.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let difference = ours.abs_diff(theirs);
@@ -128,7 +128,7 @@ fn write(folder: &Path, role: Role, welcome: &Welcome, apps: &[String]) -> Resul
     let keys: Vec<String> = welcome.keys.iter().map(scrimp_config::key_line).collect();
     let (key, main) = (folder.join("cluster.key"), folder.join("scrimp.toml"));
     if !folder.exists() {
-        // The service has another user, who must be able to enter the folder whatever this process's mask is.
+        // The service has another user, who must be able to enter the directory whatever this process's umask is.
         let created = fs::create_dir_all(folder);
         let opened = created.and_then(|()| fs::set_permissions(folder, fs::Permissions::from_mode(0o755)));
         opened.with_context(|| format!("cannot create {}", folder.display()))?;

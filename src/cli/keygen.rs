@@ -34,7 +34,7 @@ pub(super) fn write(file: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
         _ => anyhow::anyhow!("cannot write {shown}: {error}"),
     })?;
     let written = writeln!(opened, "{text}").and_then(|()| {
-        // The process may have a mask that removes permissions.
+        // The umask may have removed permissions.
         opened.set_permissions(Permissions::from_mode(mode))?;
         opened.sync_all()
     });

@@ -1,4 +1,7 @@
-//! The commands that print a result and exit, such as `scrimp check` and `scrimp status`.
+//! The subcommands of `scrimp` that do not run a node, such as `scrimp check` and `scrimp status`.
+//!
+//! Most commands have a module of their name. `ask` holds `status`, `members`, `apps`, `reload` and `healthcheck`.
+//! [`client`] calls the admin API, and [`table`] formats its responses. The flags are defined in `scrimp_config::args`.
 
 mod ask;
 mod check;
@@ -33,7 +36,7 @@ use scrimp_sys::address::Advertise;
 pub enum End {
     /// An error at run time.
     Failed(anyhow::Error),
-    /// The configuration has mistakes.
+    /// The configuration is invalid.
     Mistakes(Mistakes),
     /// A file that the configuration names is invalid, such as a certificate.
     Invalid(String),
@@ -55,10 +58,10 @@ impl From<Mistakes> for End {
     }
 }
 
-/// Runs one of these commands.
+/// Runs a command that prints a result and exits.
 ///
 /// # Errors
-/// If the command fails.
+/// If the command fails, or if it is one that runs a node or the demo.
 pub async fn run(command: Command) -> Result<(), End> {
     match command {
         Command::Check(args) => check::run(&args).await,
@@ -95,7 +98,7 @@ pub fn environment(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
-/// Checks the address of a seed and returns its normal spelling, for [`Sources::read_seed`].
+/// Validates the address of a seed and returns its canonical form, for [`Sources::read_seed`].
 ///
 /// # Errors
 /// If the address is invalid.

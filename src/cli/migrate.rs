@@ -1,4 +1,4 @@
-//! `scrimp migrate`: prints the configuration that replaces that of nginx, Caddy or scrimplb.
+//! `scrimp migrate`: converts a configuration of nginx, Caddy or scrimplb, and prints the result.
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -42,7 +42,7 @@ fn read(path: &Path) -> anyhow::Result<Input> {
     Ok((Arc::from(name), String::from_utf8_lossy(&bytes).into_owned()))
 }
 
-/// Returns the notes as text for the user.
+/// Returns the records as text for the user.
 fn notes(notes: &Notes) -> String {
     let mut text = String::new();
     for (reason, settings) in &notes.unneeded {

@@ -1,4 +1,4 @@
-//! The systemd units of scrimp on this machine, and what the user of such a unit can access.
+//! Reads scrimp's systemd units on this machine, and checks the file permissions of a unit's user.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use scrimp_model::member::Role;
 use scrimp_seed::SeedUrl;
 use scrimp_sys::users;
 
-/// The folders with units. A unit in an earlier one replaces those in later ones.
+/// The directories with units. A unit in an earlier one replaces those in later ones.
 const FOLDERS: [&str; 4] =
     ["/etc/systemd/system", "/run/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
 
@@ -86,10 +86,10 @@ fn name(role: Role) -> &'static str {
     }
 }
 
-/// A file or folder that the configuration names.
+/// A file or directory that the configuration names.
 struct Named {
     path: PathBuf,
-    /// The path without symbolic links. Both paths must be open for the user.
+    /// The path without symbolic links. Both paths must be accessible to the user.
     real: PathBuf,
     needs: Access,
 }
@@ -99,7 +99,7 @@ impl Named {
     fn remedy(&self, group: &str) -> Option<String> {
         let paths = [&self.path, &self.real];
         let mut folders: Vec<&Path> = paths.into_iter().flat_map(|path| path.ancestors().skip(1)).collect();
-        // Begin with the topmost folder, because those in a closed one cannot be checked.
+        // Begin with the topmost directory, because those in an inaccessible one cannot be checked.
         folders.sort_by_key(|folder| folder.components().count());
         let is_closed = |folder: &&Path| !folder.as_os_str().is_empty() && access(*folder, Access::EXEC_OK).is_err();
         let (path, rights) = match folders.into_iter().find(is_closed) {
@@ -113,7 +113,7 @@ impl Named {
     }
 }
 
-/// Returns the existing files and folders that a node of this role uses.
+/// Returns the existing files and directories that a node of this role uses.
 fn files(config: &Config, role: Role) -> Vec<Named> {
     let mut paths = config.files.clone();
     paths.extend(config.cluster.key_path.clone());

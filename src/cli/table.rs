@@ -1,4 +1,4 @@
-//! Formats the answers of `scrimp status`, `members` and `apps` as plain text.
+//! Formats the output of `scrimp status`, `members` and `apps` as plain text.
 //!
 //! `width` is the number of columns of the terminal, or [`FULL`]. Long lists are shortened with the number of missing
 //! entries (`+3 more`). Long sentences and the rows of wide tables continue in the next line. Control characters are

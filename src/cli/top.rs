@@ -1,4 +1,4 @@
-//! The command `top`: applications, requests and response times, updated every 2 s.
+//! `scrimp top`: a live view of applications, requests and response times, updated every 2 s.
 
 use std::io::{self, IsTerminal as _, stdin, stdout};
 use std::net::SocketAddr;
@@ -23,7 +23,7 @@ use crate::explain::explain_url;
 use crate::table;
 use crate::table::Choice;
 
-/// Time between two updates.
+/// Interval between updates.
 const PAUSE: Duration = Duration::from_secs(2);
 const CANNOT_WRITE: &str = "cannot write to the terminal";
 

@@ -1,4 +1,5 @@
-//! The command `ui`: opens the status page of a node in the browser, also of a node on another machine.
+//! `scrimp ui`: opens the status page of a node in the browser, through an SSH tunnel if the node is on another
+//! machine.
 
 pub(crate) mod forwarder;
 
@@ -22,11 +23,11 @@ use super::{End, ask, environment, print};
 use crate::client::Client;
 use crate::ui::forwarder::Window;
 
-/// Time between two attempts to reach the node through ssh, which may be asking for a password.
+/// Interval between attempts to reach the node through ssh, which may be asking for a password.
 const PAUSE: Duration = Duration::from_millis(200);
 
 pub(super) async fn run(args: &args::Ui) -> Result<(), End> {
-    // Without this, Ctrl-C or a closed terminal would leave the private folders behind.
+    // Without this, Ctrl-C or a closed terminal would leave the private directories behind.
     let mut ends = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()].map(signal);
     let [Ok(interrupt), Ok(terminate), Ok(hangup)] = &mut ends else {
         return Err(anyhow!("cannot wait for signals").into());
@@ -74,15 +75,15 @@ async fn serve(args: &args::Ui, node: Client, has_display: bool) -> Result<(), E
     let window = Window::bind(address).await.with_context(|| format!("cannot listen at {address}"))?;
     let url = window.url();
     print(&format!("{url}\nCtrl-C ends this."))?;
-    // Kept until the end. Without a file or a browser, the person can still use the URL.
+    // Kept until the end. Without a file or a browser, the user can still use the URL.
     let _folder = if has_display && args.listen.is_none() { open_browser(&url).ok() } else { None };
     window.serve(node).await.map_err(|error| anyhow::Error::new(error).into())
 }
 
-/// Opens a URL with a secret in the browser. All users of this machine can see the arguments of the browser, so these only
-/// have the path of a file that leads to the URL. Returns the folder of that file.
+/// Opens a URL with a secret in the browser. All users of this machine can see the arguments of the browser, so these
+/// only have the path of a file that leads to the URL. Returns the directory of that file.
 fn open_browser(url: &str) -> std::io::Result<Folder> {
-    // Browsers from a snap can read the home folder, but not /tmp.
+    // Browsers from a snap can read the home directory, but not /tmp.
     let home = environment("HOME").map(PathBuf::from).filter(|home| home.is_absolute());
     let folder =
         home.and_then(|home| Folder::new(&home).ok()).map_or_else(|| Folder::new(&std::env::temp_dir()), Ok)?;
@@ -95,7 +96,7 @@ fn open_browser(url: &str) -> std::io::Result<Folder> {
     Ok(folder)
 }
 
-/// A connection of ssh that leads from two sockets in a private folder to those of the nodes on another machine.
+/// An SSH tunnel from two sockets in a private directory to the admin sockets on another machine.
 struct Tunnel {
     ssh: Child,
     host: String,
@@ -104,7 +105,7 @@ struct Tunnel {
     _folder: Folder,
 }
 
-/// A folder that only this user can enter. Removed on drop.
+/// A directory that only this user can enter. Removed on drop.
 struct Folder(PathBuf);
 
 impl Drop for Folder {

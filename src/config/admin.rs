@@ -13,8 +13,8 @@ use super::tree::{Node, quote};
 use super::{LIST_MAX, key, value};
 use crate::args;
 
-/// Returns the default admin socket of a role. Each role has a folder of its own, because systemd removes the
-/// folder of a service that stops.
+/// Returns the default admin socket of a role. Each role has a directory of its own, because systemd removes the
+/// directory of a service that stops.
 #[must_use]
 pub fn admin_socket(role: Role) -> AdminAddr {
     let path = match role {
@@ -32,7 +32,7 @@ pub struct AdminConfig {
     pub listen: Vec<AdminAddr>,
     /// Whether `listen` is the default. A node then also starts if it cannot open the socket.
     pub is_default: bool,
-    /// The file whose first line is the token for `POST` requests over TCP.
+    /// The file whose first line is the bearer token for `POST` requests over TCP.
     pub token: Option<PathBuf>,
     /// A hash of that file, which changes with the token.
     pub token_hash: u64,

@@ -1,4 +1,4 @@
-//! Reads the applications of a backend from `[[app]]`, `apps.d/` and `--app SPEC`.
+//! Reads the applications and their health checks from `[[app]]`, `apps.d/` and `--app SPEC`.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -39,10 +39,10 @@ pub struct AppConfig {
     pub backends: Vec<scrimp_discovery::Source>,
 }
 
-/// An application and the place in the configuration that defines it.
+/// An application and the source position in the configuration that defines it.
 pub(super) type Placed = (Place, AppConfig);
 
-/// Reads the table of one application. Returns `None` if it has mistakes, which are noted.
+/// Reads the table of one application. Returns `None` if it has errors, which are recorded.
 pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
     let name = section.require("name", "for example name = \"web\"", value::word::<AppName>);
     let port = section.require("port", "the port where the application runs on this machine", port_or_auto);
@@ -96,13 +96,13 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
     Some((place, AppConfig { app, has_auto_port, address: address?, health, health_interval, backends }))
 }
 
-/// An application, or an engine whose containers name their applications themselves.
+/// An application, or a container engine whose containers declare their applications in labels.
 pub(super) enum Given {
     App(Placed),
     Engine(Place, Engine),
 }
 
-/// Reads one `[[app]]`. Returns `None` if it has mistakes, which are noted.
+/// Reads one `[[app]]`. Returns `None` if it has errors, which are recorded.
 pub(super) fn read_given(mut section: Section<'_>) -> Option<Given> {
     if section.has("name") || !section.begins_with("backends", "docker:") {
         return read(section).map(Given::App);
@@ -116,7 +116,7 @@ pub(super) fn read_given(mut section: Section<'_>) -> Option<Given> {
 /// Reads an application from the label of a container. Its port is the one in the container.
 ///
 /// # Errors
-/// If the label has mistakes. The text names the first one.
+/// If the label has errors. The text names the first one.
 pub fn container_app(spec: &str) -> Result<AppConfig, String> {
     let mistakes = MistakeCollector::default();
     let place = Place::flag(format!("scrimp.app={}", quote(spec)));
@@ -165,8 +165,8 @@ fn port_or_auto(node: &Node) -> Result<Option<Port>, String> {
     }
 }
 
-/// Notes the applications whose port can only be chosen for a program that scrimp starts. `may_start` says whether this
-/// node may start one. It never starts the backends in lists.
+/// Records an error for applications whose port can only be chosen for a program that scrimp starts. `may_start` says
+/// whether this node may start one. It never starts the backends in lists.
 pub(super) fn check_auto_ports(apps: &[Placed], may_start: bool, mistakes: &MistakeCollector) {
     let is_wrong = |app: &AppConfig| app.has_auto_port && (!may_start || !app.backends.is_empty());
     for (place, _) in apps.iter().filter(|(_, app)| is_wrong(app)) {
@@ -283,8 +283,8 @@ fn check(node: &Node) -> Result<Check, String> {
     }
 }
 
-/// Converts `NAME:PORT[/PROTOCOL][,key=value]...` to the table that `[[app]]` would have. Notes each part that does not
-/// have this form. Returns `None` if there is not even a `NAME:PORT`.
+/// Converts `NAME:PORT[/PROTOCOL][,key=value]...` to the table that `[[app]]` would have. Records an error for each
+/// part that does not have this form. Returns `None` if there is not even a `NAME:PORT`.
 pub(super) fn spec_table(place: &Place, spec: &str, mistakes: &MistakeCollector) -> Option<Node> {
     const FORM: &str = "write NAME:PORT[/PROTOCOL][,key=value]..., for example web:8080,domain=example.com";
     let mut parts = spec.split(',');
@@ -355,7 +355,7 @@ impl Spec<'_> {
         self.mistakes.add(self.place.clone(), message);
     }
 
-    /// Returns the table. It is also read if a part of the SPEC was refused, so that all mistakes are reported at once.
+    /// Returns the table. It is also read if a part of the SPEC was refused, so that all errors are reported at once.
     fn table(mut self) -> Node {
         for (word, key, nodes) in [("domain", "domains", self.domains), ("backend", "backends", self.backends)] {
             if !nodes.is_empty() {
@@ -368,12 +368,12 @@ impl Spec<'_> {
     }
 }
 
-/// Notes conflicts between applications that are valid by themselves: exceeded limits, and names, ports or routes that
-/// two of them use.
+/// Records conflicts between applications that are valid by themselves: exceeded limits, and names, ports or routes
+/// that two of them use.
 pub(super) fn check_conflicts(apps: &[Placed], mistakes: &MistakeCollector) {
     let offer = Offer { apps: apps.iter().map(|(_, app)| (app.app.clone(), AppState::Ready)).collect() };
     match (offer.check(), apps.first()) {
-        // Duplicate names are noted below, together with their places.
+        // Duplicate names are recorded below, together with their source positions.
         (Ok(()) | Err(OfferError::SameName(..)), _) | (_, None) => {}
         (Err(limit), Some((place, _))) => mistakes.add(place.without_key(), limit.to_string()),
     }

@@ -29,12 +29,12 @@ pub struct ClusterConfig {
     pub key_path: Option<PathBuf>,
 }
 
-/// A seed and its place in the configuration.
+/// A seed and its source position in the configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seed {
-    /// `s3://…`, `file:///…` or `HOST:PORT`, in the spelling that [`Sources::read_seed`] returns.
+    /// `s3://…`, `file:///…` or `HOST:PORT`, in the canonical form that [`Sources::read_seed`] returns.
     pub url: String,
-    /// The place, for messages.
+    /// The source position, for error messages.
     pub place: Place,
 }
 
@@ -45,14 +45,14 @@ impl ClusterConfig {
     }
 }
 
-/// Decides whether the keys are read, and whether a missing key is a mistake.
+/// Decides whether the keys are read, and whether a missing key is an error.
 #[derive(Clone, Copy)]
 pub(super) enum KeysFor<'a> {
     /// Do not read the keys.
     None,
     /// Read the keys for this node. It needs one, unless only this machine can reach it.
     Node(&'a NodeConfig),
-    /// Read the keys. Whether the node needs one is unknown, because its settings have mistakes.
+    /// Read the keys. Whether the node needs one is unknown, because its settings have errors.
     Unknown,
 }
 
@@ -113,7 +113,7 @@ fn default_key(etc: &Path) -> Option<PathBuf> {
     (!is_missing).then_some(file)
 }
 
-/// Notes a mistake if other machines can reach a node that has no key: without one, anybody could join.
+/// Records an error if other machines can reach a node that has no key: without one, any machine could join.
 fn check_without_key(section: &Section<'_>, node: &NodeConfig, file: &Path) {
     let is_local = |ip: &IpAddr| ip.to_canonical().is_loopback();
     let open_to = match &node.advertise {

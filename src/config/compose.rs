@@ -15,7 +15,7 @@ use super::tree::{Entry, Node, Value};
 /// same settings as these arguments.
 ///
 /// # Errors
-/// If an application has mistakes.
+/// If an application has errors.
 pub fn compose(role: Role, cluster: &ClusterName, seeds: &[String], apps: &[String]) -> Result<String, Mistakes> {
     let mistakes = MistakeCollector::default();
     let seeds: Vec<String> = seeds.iter().map(|seed| quote(seed)).collect();
@@ -64,7 +64,7 @@ fn value(key: &str, node: &Node) -> String {
     }
 }
 
-/// Formats a text without control characters. For that, JSON and TOML have the same rules.
+/// Quotes a string without control characters. For that, JSON and TOML have the same rules.
 fn quote(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }

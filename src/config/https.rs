@@ -1,4 +1,4 @@
-//! Reads `[lb.https]`: how a balancer gets certificates by itself.
+//! Reads `[lb.https]`: the settings of automatic HTTPS with ACME.
 
 use std::path::{Path, PathBuf};
 
@@ -43,7 +43,7 @@ pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<Settin
     mode.map(|mode| Settings { mode, authority, binding, keys: secrets.unwrap_or_default(), files })
 }
 
-/// Reads the credentials for an authority that serves only its customers.
+/// Reads the credentials for ACME external account binding (EAB, RFC 8555, 7.3.4).
 fn read_binding(file: &Path) -> Result<Binding, String> {
     let text = key::read_secret(file).map_err(|error| format!("{error}{}", source::remedy(file)))?;
     text.parse::<Binding>().map_err(|error| format!("{}: {error}", file.display()))

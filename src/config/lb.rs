@@ -34,14 +34,14 @@ pub struct LbConfig {
     pub generate: Option<scrimp_generate::Config>,
     /// Certificates, in order of preference.
     pub certificates: Vec<Certificate>,
-    /// How the balancer gets certificates by itself. `None` if it does not.
+    /// The ACME settings. `None` if automatic HTTPS is off.
     pub https: Option<scrimp_acme::Settings>,
 }
 
 /// Which program forwards the requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// scrimp itself.
+    /// scrimp's own reverse proxy.
     #[default]
     Proxy,
     /// nginx or another program, whose configuration scrimp writes.
@@ -117,7 +117,7 @@ fn read_proxy(section: &mut Section<'_>, needs_files: bool) -> scrimp_proxy::Con
     }
 }
 
-/// Reads the page of one application (`APP=FILE`), or of all others (`FILE`).
+/// Reads the error page of one application (`APP=FILE`), or of all others (`FILE`).
 fn error_page(node: &Node) -> Result<(Option<AppName>, Arc<str>), String> {
     let given = value::text(node, "a path in quotes")?;
     let app = given.split_once('=').and_then(|(app, file)| Some((app.parse().ok()?, file)));
@@ -139,7 +139,7 @@ fn html_file(node: &Node) -> Result<Arc<str>, String> {
     String::from_utf8(bytes).map(Arc::from).map_err(|_| format!("{} is not UTF-8 text", path.display()))
 }
 
-/// Reads the value for `Strict-Transport-Security`: a duration, or the complete value.
+/// Reads the value of the HSTS header `Strict-Transport-Security`: a duration, or the complete value.
 fn hsts(node: &Node) -> Result<String, String> {
     const EXPECTED: &str = "a duration like \"2y\", or a complete value like \"max-age=63072000; includeSubDomains\"";
     const BYTES_MAX: usize = 256;
@@ -256,7 +256,7 @@ fn read_limits(mut section: Section<'_>) -> Limits {
             .take("target-bytes", |node| bytes(node, 256..=1024 * 1024))
             .unwrap_or(default.target_bytes),
     };
-    // The target is part of the header.
+    // The target is part of the request head.
     if limits.target_bytes > limits.header_bytes {
         if section.was_given("target-bytes") {
             let message = format!("more than header-bytes ({}), which include the target", limits.header_bytes);
@@ -294,7 +294,7 @@ fn allow(section: &mut Section<'_>) -> Vec<AllowRule> {
 
 const NETWORK: &str = "a network like \"10.0.0.0/8\"";
 
-/// Parses a network. A single address counts as a network with one address.
+/// Parses a network in CIDR notation. A single address counts as a network with one address.
 fn network(given: &str) -> Result<IpNet, String> {
     let address = || given.parse::<IpAddr>().ok().map(IpNet::from);
     let network = given.parse::<IpNet>().ok().or_else(address);
@@ -360,7 +360,7 @@ fn certificates(section: &mut Section<'_>, needs_files: bool) -> Vec<Certificate
     certificates
 }
 
-/// Returns `path`, or an error if the file does not exist. A file that this user cannot access is no mistake, because
+/// Returns `path`, or an error if the file does not exist. A file that this user cannot access is not an error, because
 /// nginx may be the program that reads it.
 fn existing(path: PathBuf) -> Result<PathBuf, String> {
     match std::fs::metadata(&path) {

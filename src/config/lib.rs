@@ -4,8 +4,12 @@
 //! (seeds, admin addresses, applications) are not merged: the first source that gives one replaces all others. The
 //! applications in the main file and in `apps.d/` beside it count as one source.
 //!
-//! Reading goes on after a mistake. [`Mistakes`] lists all of them, each with its place and a remedy. The environment
-//! is an argument, so that tests can replace it.
+//! Reading goes on after an error. [`Mistakes`] lists all of them, each with its source position and a remedy. The
+//! environment is an argument, so that tests can replace it.
+//!
+//! `args` defines the command line, and `source` finds the files. `tree` parses TOML and JSON, `section` and `value`
+//! read tables and values from that tree, and `mistake` collects the errors. `admin`, `app`, `cluster`, `https`, `lb`,
+//! `log` and `node` read one section each. `key` reads key files, and `compose` writes the file for `scrimp join`.
 
 mod admin;
 mod app;
@@ -45,12 +49,12 @@ use section::Section;
 use source::{Environment, specs_from_flag_or_env};
 use tree::Parsed;
 
-/// The folder of the default configuration files.
+/// The directory of the default configuration files.
 pub const ETC: &str = "/etc/scrimp";
 /// Maximum number of elements in lists such as seeds and admin addresses.
 const LIST_MAX: usize = 64;
 
-/// The settings of a node, checked.
+/// The validated settings of a node.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// The role that the configuration was checked for, or `None` if neither is configured.
@@ -73,7 +77,7 @@ pub struct Config {
     pub state: StateDirectory,
     /// The files that were read.
     pub files: Vec<PathBuf>,
-    /// The places of settings that this version no longer has. They are ignored.
+    /// The source positions of settings that this version no longer has. They are ignored.
     pub obsolete: Vec<Place>,
 }
 
@@ -84,7 +88,8 @@ pub enum Purpose {
     Run(Role),
     /// To check everything as for a run. Without a role, the sections of the configuration decide which one it is for.
     Check(Option<Role>),
-    /// To use some of the settings. Keys are not read, and settings that only a running node needs may be missing.
+    /// To use some of the settings in a command. Keys are not read, and settings that only a running node needs may be
+    /// missing.
     Inspect,
 }
 
@@ -101,9 +106,9 @@ pub struct Sources<'a> {
     pub has_program: bool,
     /// Returns the value of an environment variable. An empty value counts as not set.
     pub env: &'a dyn Fn(&str) -> Option<String>,
-    /// The folder of the default files. It is [`ETC`], except in tests.
+    /// The directory of the default files. It is [`ETC`], except in tests.
     pub etc: &'a Path,
-    /// Checks the address of a seed and returns it in its normal spelling. The error is a sentence for the user.
+    /// Validates the address of a seed and returns it in canonical form. The error is a sentence for the user.
     pub read_seed: fn(&str) -> Result<String, String>,
 }
 
@@ -114,7 +119,7 @@ impl<'a> Sources<'a> {
         Self { flags, apps: &[], restart: None, has_program: true, env, etc: Path::new(ETC), read_seed }
     }
 
-    /// Returns the path in `--config` or else in `SCRIMP_CONFIG`, with its place.
+    /// Returns the path in `--config` or else in `SCRIMP_CONFIG`, with its source position.
     fn named(&self) -> Option<(Place, PathBuf)> {
         let flag = self.flags.config.clone().map(|path| (Place::flag("--config"), path));
         let variable = || (self.env)("SCRIMP_CONFIG").filter(|path| !path.trim().is_empty());
@@ -125,7 +130,7 @@ impl<'a> Sources<'a> {
 /// Reads a configuration.
 ///
 /// # Errors
-/// If the configuration has mistakes. The error lists all of them.
+/// If the configuration has errors. The error lists all of them.
 pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, Mistakes> {
     let mistakes = MistakeCollector::default();
     let env = sources.env;
@@ -185,11 +190,11 @@ fn state_directory(admin: &AdminConfig, env: Environment<'_>) -> StateDirectory 
     StateDirectory { admin_socket, persistent }
 }
 
-/// Reads only the settings of `[admin]`, for a client of the running node. Mistakes in other sections do not matter,
-/// and a default file that this user cannot read counts as missing.
+/// Reads only the settings of `[admin]`, for a client of the running node. Errors in other sections do not matter, and
+/// a default file that this user cannot read counts as missing.
 ///
 /// # Errors
-/// If `[admin]` has mistakes, or if nothing in a file can be parsed.
+/// If `[admin]` has errors, or if nothing in a file can be parsed.
 pub fn admin(sources: &Sources<'_>) -> Result<AdminConfig, Mistakes> {
     let mistakes = MistakeCollector::default();
     let elsewhere = MistakeCollector::default();
@@ -219,7 +224,7 @@ impl Config {
     }
 }
 
-/// Returns the names of the changed settings that only a restart applies.
+/// Returns the names of the changed settings that need a restart.
 #[must_use]
 pub fn restart_needed(old: &Config, new: &Config) -> Vec<&'static str> {
     [

@@ -1,11 +1,11 @@
-//! Mistakes in the configuration, each with its place.
+//! Configuration errors, each with its source position: a file and line, a flag or an environment variable.
 
 use std::cell::RefCell;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The place where a setting is given, or where it is missing.
+/// The source position where a setting is given, or where it is missing.
 ///
 /// It is printed as `FILE:LINE:COLUMN: KEY` (TOML), `FILE: KEY` (JSON), `--flag` or `SCRIMP_VARIABLE`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,12 +48,12 @@ impl Place {
         Self { origin, line_column: None, key: String::new() }
     }
 
-    /// Returns this place with a line and a column, both counted from 1.
+    /// Returns this source position with a line and a column, both counted from 1.
     pub(super) fn at(&self, line: usize, column: usize) -> Self {
         Self { line_column: Some((line, column)), ..self.clone() }
     }
 
-    /// Returns the place of a key in the table at this place.
+    /// Returns the source position of a key in this table.
     pub(super) fn key(&self, key: &str) -> Self {
         let dot = if self.key.is_empty() { "" } else { "." };
         // Keys come from the file and are printed to a terminal, so control characters must be escaped.
@@ -61,7 +61,7 @@ impl Place {
         Self { key, ..self.clone() }
     }
 
-    /// Returns the place of an element of the list at this place, counted from 1.
+    /// Returns the source position of an element of this list, counted from 1.
     pub(super) fn element(&self, number: usize) -> Self {
         Self { key: format!("{}[{number}]", self.key), ..self.clone() }
     }
@@ -71,8 +71,8 @@ impl Place {
         &self.key
     }
 
-    /// Returns the folder that relative paths in a value at this place refer to: the folder of the configuration file,
-    /// or else the current one (an empty path).
+    /// Returns the directory that relative paths in a value at this source position refer to: the directory of the
+    /// configuration file, or else the current one (an empty path).
     pub(super) fn folder(&self) -> PathBuf {
         match &self.origin {
             Origin::File(file) => file.parent().map(Path::to_owned).unwrap_or_default(),
@@ -80,7 +80,7 @@ impl Place {
         }
     }
 
-    /// Returns this place without key and line, for a message about a whole file.
+    /// Returns this source position without key and line, for a message about a whole file.
     pub(super) fn without_key(&self) -> Self {
         Self::new(self.origin.clone())
     }
@@ -101,10 +101,10 @@ impl fmt::Display for Place {
     }
 }
 
-/// One mistake in the configuration.
+/// One configuration error.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Mistake {
-    /// The place of the wrong or missing setting.
+    /// The source position of the wrong or missing setting.
     pub place: Place,
     /// The problem and how to correct it.
     pub message: String,
@@ -116,7 +116,7 @@ impl fmt::Display for Mistake {
     }
 }
 
-/// All mistakes in a configuration, ordered by place: flags, environment, files. Never empty.
+/// All errors in a configuration, ordered by source: flags, environment, files. Never empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mistakes(pub Vec<Mistake>);
 
@@ -134,7 +134,7 @@ impl fmt::Display for Mistakes {
 
 impl std::error::Error for Mistakes {}
 
-/// Collects mistakes, so that reading goes on after the first one and all are reported together.
+/// Collects errors, so that reading goes on after the first one and all are reported together.
 #[derive(Debug, Default)]
 pub(super) struct MistakeCollector(RefCell<Vec<Mistake>>);
 
@@ -143,7 +143,7 @@ impl MistakeCollector {
         self.0.borrow_mut().push(Mistake { place, message: message.into() });
     }
 
-    /// Returns `value` if there were no mistakes, and the mistakes otherwise.
+    /// Returns `value` if there were no errors, and the errors otherwise.
     pub(super) fn into_result<T>(self, value: T) -> Result<T, Mistakes> {
         let mut mistakes = self.0.into_inner();
         if mistakes.is_empty() {

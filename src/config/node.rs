@@ -1,4 +1,4 @@
-//! Reads `[node]`: the name and the gossip addresses of the node, and where notices about its machine come from.
+//! Reads `[node]`: the name and the gossip addresses of the node, and the source of termination notices.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -27,9 +27,9 @@ pub struct NodeConfig {
     pub is_default_bind: bool,
     /// How the node finds the address at which others reach it.
     pub advertise: Advertise,
-    /// Where notices come from that this machine stops.
+    /// The source of termination notices, which announce that this machine stops.
     pub notices: Setting,
-    /// Whether a backend starts its program again after it has failed.
+    /// Whether a backend restarts its program after a failure.
     pub restarts_program: bool,
 }
 

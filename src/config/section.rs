@@ -1,5 +1,5 @@
-//! Reads one table of the configuration. The caller takes the keys that it knows. Wrong values are noted as mistakes,
-//! and so are the keys that remain at the end.
+//! Reads one table of the configuration. The caller takes the keys that it knows. Invalid values are recorded as
+//! errors, and so are the keys that remain at the end.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,8 @@ pub(super) struct Section<'n> {
     place: Place,
     /// The entries that were not taken yet.
     entries: BTreeMap<String, Entry>,
-    /// Every key that the caller has asked for, with the place of its value if it has one. These are all known keys.
+    /// Every key that the caller has asked for, with the source position of its value if it has one. These are all
+    /// known keys.
     asked: BTreeMap<&'static str, Option<Place>>,
     /// The keys whose value was wrong, at least in part.
     wrong: Vec<&'static str>,
@@ -19,7 +20,7 @@ pub(super) struct Section<'n> {
 }
 
 impl<'n> Section<'n> {
-    /// Begins to read a table. A value that is not a table is noted as a mistake and counts as an empty one.
+    /// Begins to read a table. A value that is not a table is recorded as an error and counts as an empty one.
     pub(super) fn new(node: Node, mistakes: &'n MistakeCollector) -> Self {
         let entries = match node.value {
             Value::Table(entries) => entries,
@@ -43,7 +44,7 @@ impl<'n> Section<'n> {
         self.entries.get(key).is_some_and(|entry| matches!(entry.node.value, Value::Table(_)))
     }
 
-    /// Returns whether the value of `key` is a text with this beginning.
+    /// Returns whether the value of `key` is a string with this beginning.
     pub(super) fn begins_with(&self, key: &str, beginning: &str) -> bool {
         let is_it =
             |node: &Node| matches!(&node.value, Value::Text(text) | Value::Word(text) if text.starts_with(beginning));
@@ -65,7 +66,7 @@ impl<'n> Section<'n> {
         self.entries.get(key).is_some_and(|entry| matches!(&entry.node.value, Value::List(list) if list.is_empty()))
     }
 
-    /// Returns the place of the value of `key`, or the place where it would be.
+    /// Returns the source position of the value of `key`, or where it would be.
     pub(super) fn place(&self, key: &'static str) -> Place {
         match self.asked.get(key) {
             Some(Some(place)) => place.clone(),
@@ -73,18 +74,18 @@ impl<'n> Section<'n> {
         }
     }
 
-    /// Returns the place of the table itself.
+    /// Returns the source position of the table itself.
     pub(super) fn own_place(&self) -> &Place {
         &self.place
     }
 
-    /// Takes the value of a key. Returns `None` if it is missing, or wrong, which is noted.
+    /// Takes the value of a key. Returns `None` if it is missing, or wrong, which is recorded.
     pub(super) fn take<T>(&mut self, key: &'static str, convert: impl FnOnce(&Node) -> Result<T, String>) -> Option<T> {
         let node = self.take_node(key)?;
         self.noted(key, &node, convert)
     }
 
-    /// Takes the value of a key, or `default` if it is missing. Returns `None` only if it is wrong, which is noted.
+    /// Takes the value of a key, or `default` if it is missing. Returns `None` only if it is wrong, which is recorded.
     pub(super) fn take_or<T>(
         &mut self,
         key: &'static str,
@@ -99,7 +100,7 @@ impl<'n> Section<'n> {
     }
 
     /// Like [`Section::take`], but a value from a flag or the environment (`over`) replaces the one in the file. Both
-    /// are checked for mistakes.
+    /// are checked for errors.
     pub(super) fn take_or_override<T>(
         &mut self,
         key: &'static str,
@@ -126,8 +127,8 @@ impl<'n> Section<'n> {
         self.take(key, convert)
     }
 
-    /// Takes a list and converts each element. Returns the elements with their places; wrong ones are noted and left
-    /// out. A single value counts as a list with one element.
+    /// Takes a list and converts each element. Returns the elements with their source positions; wrong ones are
+    /// recorded and left out. A single value counts as a list with one element.
     pub(super) fn take_list<T>(
         &mut self,
         key: &'static str,
@@ -137,7 +138,7 @@ impl<'n> Section<'n> {
     }
 
     /// Like [`Section::take_list`], but values from flags or the environment (`over`) replace the whole list. Both are
-    /// checked for mistakes.
+    /// checked for errors.
     pub(super) fn take_list_or_override<T>(
         &mut self,
         key: &'static str,
@@ -156,8 +157,8 @@ impl<'n> Section<'n> {
         if over.is_empty() { from_file } else { Some(read(over)) }
     }
 
-    /// Removes a key that earlier versions had, whatever its value is. Returns its place if it is given. Messages do
-    /// not list it among the known keys.
+    /// Removes a key that earlier versions had, whatever its value is. Returns its source position if it is given.
+    /// Messages do not list it among the known keys.
     pub(super) fn take_obsolete(&mut self, key: &str) -> Option<Place> {
         self.entries.remove(key).map(|entry| entry.place)
     }
@@ -181,7 +182,7 @@ impl<'n> Section<'n> {
         }
     }
 
-    /// Notes every remaining key as unknown. Call this after all known keys were taken.
+    /// Records every remaining key as unknown. Call this after all known keys were taken.
     pub(super) fn finish(self) {
         let known: Vec<&str> = self.asked.keys().copied().collect();
         for entry in self.entries.into_values() {
@@ -189,7 +190,7 @@ impl<'n> Section<'n> {
         }
     }
 
-    /// Returns this section with another collector for further mistakes.
+    /// Returns this section with another collector for further errors.
     pub(super) fn with_collector(self, mistakes: &'n MistakeCollector) -> Self {
         Self { mistakes, ..self }
     }

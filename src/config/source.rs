@@ -55,7 +55,7 @@ fn without_secrets(spec: &str) -> String {
 }
 
 /// Returns the application SPECs from `--app`, or else from `SCRIMP_APP`, where white space separates them. Each has a
-/// place that shows the SPEC.
+/// source position that shows the SPEC.
 pub(super) fn specs_from_flag_or_env(flags: &[String], env: Environment<'_>) -> Vec<(Place, String)> {
     let placed = |origin: &str, spec: &str| {
         (Place::flag(format!("{origin} {}", quote(&without_secrets(spec)))), spec.to_owned())
@@ -71,7 +71,7 @@ pub(super) fn specs_from_flag_or_env(flags: &[String], env: Environment<'_>) -> 
 pub(super) struct Files {
     /// The main file, if there is one.
     pub(super) main: Option<PathBuf>,
-    /// The folder `apps.d` beside it, which may not exist.
+    /// The directory `apps.d` beside it, which may not exist.
     pub(super) apps: PathBuf,
 }
 
@@ -95,7 +95,7 @@ pub(super) fn locate(named: Option<&Path>, etc: &Path, mistakes: &MistakeCollect
     Files { main, apps: etc.join("apps.d") }
 }
 
-/// Reads the main file. If that fails, notes a mistake at `named` (the flag or variable that names the file), or else
+/// Reads the main file. If that fails, records an error at `named` (the flag or variable that names the file), or else
 /// at the file itself.
 pub(super) fn read_main(main: Option<&Path>, named: Option<Place>, mistakes: &MistakeCollector) -> Parsed {
     let Some(path) = main else { return Parsed { root: Node::empty(Place::nowhere()), is_whole: true } };
@@ -111,7 +111,7 @@ pub(super) fn read_main(main: Option<&Path>, named: Option<Place>, mistakes: &Mi
     }
 }
 
-/// Reads the application files (`*.toml`, `*.json`) of a folder, sorted by name. Hidden files are ignored.
+/// Reads the application files (`*.toml`, `*.json`) of a directory, sorted by name. Hidden files are ignored.
 pub(super) fn read_apps(folder: &Path, mistakes: &MistakeCollector) -> Vec<(PathBuf, Parsed)> {
     let place = || Place::file(&Arc::from(folder));
     let mut files: Vec<PathBuf> = match std::fs::read_dir(folder) {

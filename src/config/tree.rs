@@ -1,4 +1,4 @@
-//! Parses TOML and JSON into the same tree, in which each value has its place in the file.
+//! Parses TOML and JSON into the same tree, in which each value has its source position in the file.
 
 use std::fmt;
 use std::path::Path;
@@ -9,7 +9,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::mistake::{MistakeCollector, Place};
 
-/// A value and its place.
+/// A value and its source position.
 #[derive(Debug, Clone)]
 pub(super) struct Node {
     pub(super) place: Place,
@@ -25,7 +25,7 @@ pub(super) enum Value {
     Other(&'static str),
     Table(Vec<Entry>),
     Text(String),
-    /// A value from a flag or the environment. It can stand for a text or for a number.
+    /// A value from a flag or the environment. It can stand for a string or for a number.
     Word(String),
 }
 
@@ -33,7 +33,7 @@ pub(super) enum Value {
 #[derive(Debug, Clone)]
 pub(super) struct Entry {
     pub(super) key: String,
-    /// The place of the key. The value has its own place, in `node`.
+    /// The source position of the key. The value has its own source position, in `node`.
     pub(super) place: Place,
     pub(super) node: Node,
 }
@@ -80,7 +80,7 @@ pub(super) struct Parsed {
 }
 
 impl Parsed {
-    /// Returns the tree, or an empty one if there were syntax errors. Checking an incomplete tree would report mistakes
+    /// Returns the tree, or an empty one if there were syntax errors. Checking an incomplete tree would report errors
     /// that the file does not have.
     pub(super) fn whole(self) -> Node {
         if self.is_whole { self.root } else { Node::empty(self.root.place) }
@@ -92,7 +92,7 @@ impl Parsed {
     }
 }
 
-/// Parses the text of `file`, as JSON if its name ends in `.json` and as TOML otherwise. Syntax errors are noted.
+/// Parses the text of `file`, as JSON if its name ends in `.json` and as TOML otherwise. Syntax errors are recorded.
 pub(super) fn parse(file: &Arc<Path>, text: &str, mistakes: &MistakeCollector) -> Parsed {
     let place = Place::file(file);
     if file.extension().is_some_and(|extension| extension == "json") {
@@ -184,7 +184,7 @@ fn parse_json(file: &Place, text: &str, mistakes: &MistakeCollector) -> Parsed {
     }
 }
 
-/// A JSON value without its place. Unlike `serde_json::Value`, it refuses a table that has a key twice.
+/// A JSON value without its source position. Unlike `serde_json::Value`, it refuses duplicate keys.
 enum Json {
     Leaf(Value),
     List(Vec<Self>),

@@ -14,7 +14,7 @@ use scrimp_model::name::Port;
 use super::section::unknown;
 use super::tree::{Node, Value, quote};
 
-/// Returns a text. `expected` describes it for the error message ("expected …, found …").
+/// Returns a string. `expected` describes it for the error message ("expected …, found …").
 pub(super) fn text<'n>(node: &'n Node, expected: &str) -> Result<&'n str, String> {
     match &node.value {
         Value::Text(text) | Value::Word(text) => Ok(text),
@@ -22,7 +22,7 @@ pub(super) fn text<'n>(node: &'n Node, expected: &str) -> Result<&'n str, String
     }
 }
 
-/// Parses a text with the type's own parser. The parser's error becomes the message for the user.
+/// Parses a string with the type's own parser. The parser's error becomes the message for the user.
 pub(super) fn word<T: FromStr<Err: std::fmt::Display>>(node: &Node) -> Result<T, String> {
     text(node, "a text in quotes")?.parse().map_err(|error: T::Err| error.to_string())
 }
@@ -45,7 +45,7 @@ pub(super) fn boolean(node: &Node) -> Result<bool, String> {
     }
 }
 
-/// Returns a whole number. From a flag or the environment it is text; in a file it must not be in quotes.
+/// Returns an integer. From a flag or the environment it is text; in a file it must not be in quotes.
 pub(super) fn integer(node: &Node, range: RangeInclusive<i64>) -> Result<i64, String> {
     let number = match &node.value {
         Value::Integer(number) => Some(*number),
@@ -122,8 +122,8 @@ fn bytes(node: &Node, range: RangeInclusive<u64>, expected: &str) -> Result<u64,
     bytes.filter(|bytes| range.contains(bytes)).ok_or_else(error)
 }
 
-/// Returns a path. A relative one refers to the configuration file's folder, or to the current folder if it comes from
-/// a flag or the environment.
+/// Returns a path. A relative one refers to the configuration file's directory, or to the current directory if it comes
+/// from a flag or the environment.
 pub(super) fn path(node: &Node) -> Result<PathBuf, String> {
     let given = text(node, "a path in quotes")?;
     if given.is_empty() || given.contains('\0') {

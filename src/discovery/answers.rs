@@ -1,4 +1,4 @@
-//! Reads the JSON answers of etcd, Consul and Kubernetes as lists.
+//! Reads the JSON answers of etcd, Consul and Kubernetes as lists. This module does no I/O.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

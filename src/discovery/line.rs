@@ -1,4 +1,6 @@
 //! The format of a list: one backend in each line, `HOST[:PORT][,weight=NUMBER][,priority=NUMBER]`.
+//!
+//! This module does no I/O.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

@@ -47,7 +47,7 @@ pub struct Apply {
     is_loaded: bool,
     /// Whether this run has searched nginx's configuration for servers that it ignores.
     is_searched: bool,
-    /// Problems that keep nothing from working now except the servers that they name.
+    /// Warnings about the active configuration, such as servers that nginx ignores.
     warnings: Vec<String>,
     /// How long the last check took.
     check_time: Duration,
@@ -56,7 +56,7 @@ pub struct Apply {
 }
 
 impl Apply {
-    /// Prepares everything without changing any file.
+    /// Chooses the check and reload commands, and validates the target's path. Changes no file.
     ///
     /// # Errors
     /// If `lb.generate.target` cannot be used.
@@ -101,7 +101,7 @@ impl Apply {
         }
     }
 
-    /// Returns problems of the configuration in use that keep nothing from working except the servers that they name.
+    /// Returns warnings about the active configuration, such as servers that nginx ignores.
     #[must_use]
     pub fn warnings(&self) -> &[String] {
         &self.warnings
@@ -129,7 +129,7 @@ impl Apply {
         self.recover_locked().await
     }
 
-    /// Waits until no other process replaces the file: during an upgrade, the old and the new one both do.
+    /// Takes the lock on the target's directory: during an upgrade, the old and the new process both write the file.
     async fn lock(&self) -> Result<File, Error> {
         let target = self.target.clone();
         blocking(move || target.lock()).await
@@ -148,7 +148,7 @@ impl Apply {
         Ok(())
     }
 
-    /// Checks a new configuration together with nginx's present one, without applying it.
+    /// Checks a new configuration together with nginx's current one, without applying it.
     ///
     /// # Errors
     /// If nginx would refuse it, or would not load the file. The error says what to do.
@@ -177,11 +177,11 @@ impl Apply {
         self.run_check(&self.target.path).await.map(|_| ())
     }
 
-    /// Checks whether the program can serve more names on port 443 without harm to the user's own sites. Returns whether the
-    /// generated file has the port already.
+    /// Checks whether the program can serve more names on port 443 without harm to the user's own sites. Returns
+    /// whether the generated file already listens on the port.
     ///
     /// # Errors
-    /// Other files have the port, or that cannot be found out. The message says what to do.
+    /// If another configuration file listens on the port, or if that cannot be determined. The message says what to do.
     pub async fn check_port_443(&self) -> Result<bool, String> {
         let target = self.target.clone();
         let present = blocking(move || target.read()).await.ok().flatten().unwrap_or_default();
@@ -213,10 +213,10 @@ impl Apply {
         }
     }
 
-    /// Applies a new configuration.
+    /// Writes, checks and loads a new configuration. Does not reload if the same text is already active.
     ///
     /// # Errors
-    /// If the configuration is not in use. The module's documentation says which file remains then.
+    /// If the write, the check or the reload fails. The old file is then restored, except after [`Error::NotRunning`].
     pub async fn apply(&mut self, text: &str) -> Result<Outcome, Error> {
         let _lock = self.lock().await?;
         // The last attempt may have failed to restore the old file.
@@ -224,7 +224,7 @@ impl Apply {
         let target = self.target.clone();
         let old = blocking(move || target.read()).await?;
         if old.as_deref() == Some(text.as_bytes()) {
-            // The program may not have started with the machine. Only a reload tells.
+            // The program may not have started at boot. Only a reload shows that.
             let is_seen = self.is_searched || self.present_workers().is_some() || !self.has_known_program();
             if self.in_use && is_seen {
                 return self.check_again().await.map(|()| Outcome::Unchanged);
@@ -292,7 +292,7 @@ impl Apply {
         }
     }
 
-    /// Restores the old file after `error`. Returns the error to report.
+    /// Rolls back to the old file after `error`. Returns the error to report.
     async fn undo(&self, text: &str, existed: bool, error: Error) -> Error {
         let target = self.target.clone();
         match blocking(move || target.restore(existed)).await {
@@ -416,7 +416,7 @@ impl Apply {
         Ok(())
     }
 
-    /// Returns the present worker processes of nginx or HAProxy, if they are visible here.
+    /// Returns the current worker processes of nginx or HAProxy, if they are visible here.
     ///
     /// `nginx -s reload` succeeds as soon as the signal is sent. Only new worker processes prove that the new
     /// configuration was loaded.
@@ -489,7 +489,7 @@ fn is_nginx(word: &str) -> bool {
     Path::new(word).file_name().is_some_and(|name| name == "nginx")
 }
 
-/// Runs work that waits for the disk or needs much processor time on a separate thread.
+/// Runs blocking I/O or CPU-heavy work on a separate thread.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {

@@ -1,4 +1,5 @@
-//! Certificates for nginx and HAProxy: the hosts of the balancer's own, and the authorities for those of backends.
+//! Reads and checks the configured TLS files for nginx and HAProxy: the host names in the server certificates, and the
+//! CA bundle that verifies backends.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ pub struct CertificateNames {
     pub files: Certificate,
     /// Its DNS names. Empty if this process has no permission to read the file.
     pub names: Vec<String>,
-    /// Whether the balancer gets it from an authority by itself.
+    /// Whether it comes from ACME, not from a configured file.
     pub is_managed: bool,
 }
 
@@ -55,7 +56,7 @@ impl CertificateNames {
     }
 }
 
-/// Files in which operating systems keep their certificate authorities.
+/// Paths of the system's CA bundle on common distributions.
 const SYSTEM_AUTHORITIES: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -63,7 +64,7 @@ const SYSTEM_AUTHORITIES: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// Adds the file of this machine's certificate authorities to the settings, if none is configured.
+/// Returns the settings with the system's CA bundle, if none is configured. `ca` is `None` if verification is off.
 ///
 /// # Errors
 /// The path of the configured file has a character with a special meaning in nginx.
@@ -80,7 +81,7 @@ pub fn with_authorities(tls: &BackendTls) -> Result<BackendTls, Error> {
 /// and `.key`.
 ///
 /// # Errors
-/// The key is in another place. The message has the command for a link.
+/// If the key is elsewhere. The message has the command that creates a symbolic link.
 pub fn check_haproxy_key(files: &Certificate) -> Result<(), Error> {
     let mut beside = files.chain.clone().into_os_string();
     beside.push(".key");
@@ -105,7 +106,7 @@ pub fn check_haproxy_key(files: &Certificate) -> Result<(), Error> {
 /// templates.
 ///
 /// # Errors
-/// There are no authorities, or OpenSSL cannot use the configured ones.
+/// If there is no CA bundle, or OpenSSL cannot use the configured one.
 pub fn for_openssl(tls: &BackendTls) -> Result<BackendTls, Error> {
     if let Some(file) = &tls.ca {
         check_authorities(file)?;
@@ -121,7 +122,7 @@ pub fn for_openssl(tls: &BackendTls) -> Result<BackendTls, Error> {
     Ok(tls)
 }
 
-/// Checks a file of authorities. The proxy trusts each certificate in it, but nginx only the self-signed ones.
+/// Checks a CA bundle. The proxy trusts each certificate in it, but nginx only the self-signed ones.
 fn check_authorities(file: &Path) -> Result<(), Error> {
     let chain = match std::fs::read(file) {
         Ok(pem) => certificate::read_chain(&pem),

@@ -1,7 +1,7 @@
 //! Finds and reloads the HAProxy that loads the generated file, and explains its errors.
 //!
-//! HAProxy has no include: it loads the files on its command line, so that shows whether it loads ours. A reload is the
-//! signal USR2 to its master process. The master then starts a new worker, and the old one finishes its connections.
+//! HAProxy has no include: it loads the files on its command line, so that shows whether it loads ours. A reload is
+//! SIGUSR2 to its master process. The master then starts a new worker, and the old one finishes its connections.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,13 +20,13 @@ pub const MAIN_FILE: &str = "/etc/haproxy/haproxy.cfg";
 struct Process {
     id: u32,
     parent: u32,
-    /// Clock ticks from the start of the machine to that of the process.
+    /// The process's start time, in clock ticks since boot.
     started: u64,
     loads_target: bool,
 }
 
-/// Returns the workers of the HAProxy that loads `target`. With `is_old`, returns the workers that finish connections
-/// with an earlier configuration, otherwise the newest one of each master.
+/// Returns the process ids of the workers of the HAProxy that loads `target`. With `is_old`, returns the workers that
+/// drain connections with an earlier configuration, otherwise the newest one of each master.
 pub fn workers(target: &Path, is_old: bool) -> BTreeSet<u32> {
     select(&processes(target), is_old)
 }
@@ -41,7 +41,7 @@ fn select(processes: &[Process], is_old: bool) -> BTreeSet<u32> {
     ours().filter(is_worker).filter(|worker| is_newest(worker) != is_old).map(|worker| worker.id).collect()
 }
 
-/// Tells the HAProxy that loads `target` to load it again. Returns before it has done so.
+/// Sends SIGUSR2 to the HAProxy that loads `target`. Returns before the reload has finished.
 ///
 /// # Errors
 /// No HAProxy runs with this file, or it has no master process. The message says what to do.
@@ -109,13 +109,13 @@ fn processes(target: &Path) -> Vec<Process> {
 fn loads(words: &[String], folder: impl FnOnce() -> PathBuf, target: &Path) -> bool {
     let files: Vec<&String> = words.windows(2).filter(|pair| pair[0] == "-f").map(|pair| &pair[1]).collect();
     let folder = if files.iter().any(|file| !file.starts_with('/')) { folder() } else { PathBuf::new() };
-    // HAProxy loads the files of a folder that end with .cfg.
+    // HAProxy loads the files of a directory that end with .cfg.
     let parent = target.parent().filter(|_| target.extension().is_some_and(|end| end == "cfg"));
     files.into_iter().map(|file| folder.join(file)).any(|file| file == target || Some(file.as_path()) == parent)
 }
 
-/// Returns a line of another file in the check command that opens one of the ports of `text` too, as `FILE:LINE`, and the
-/// port. HAProxy does not report this, and gives each of both a part of the connections.
+/// Returns a line of another file in the check command that opens one of the ports of `text` too, as `FILE:LINE`, and
+/// the port. HAProxy does not report this, and splits the connections between the two listeners.
 pub fn conflicting_port(check: &[String], target: &Path, text: &str) -> Option<(String, u16)> {
     let ours: BTreeSet<u16> = open_ports(text).into_iter().map(|(_, port)| port).collect();
     let files = check.windows(2).filter(|pair| pair[0] == "-f").map(|pair| &pair[1]);

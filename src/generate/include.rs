@@ -1,7 +1,7 @@
 //! Checks whether nginx loads the generated file, and in the right block. The input is the output of `nginx -T`, which
 //! is nginx's whole configuration, file by file.
 //!
-//! The checks find the common mistakes of a first installation. In unclear cases they report nothing.
+//! The checks find the common errors of a first installation. In unclear cases they report nothing.
 
 use std::path::{Path, PathBuf};
 
@@ -34,7 +34,7 @@ pub fn check_is_loaded(dump: &str, target: &Path, block: Option<Block>) -> Resul
 /// Checks that nginx would load a file at the path `target`, which need not exist yet, and in the right block.
 ///
 /// # Errors
-/// If no include covers the path, or an include in the wrong block does. The message says what to do.
+/// If no include covers the path, or the include is in the wrong block. The message says what to do.
 pub fn check_include(dump: &str, target: &Path, block: Option<Block>) -> Result<(), String> {
     // Lua code has its own quotes and braces, which `directives` cannot parse.
     if dump.contains("_by_lua_block") {
@@ -120,7 +120,7 @@ pub fn conflicting_servers(dump: &str, name: &str) -> String {
 }
 
 impl<'a> Directive<'a> {
-    /// Returns whether this is an include that covers `target`. Relative patterns refer to the folder of `main`.
+    /// Returns whether this is an include that covers `target`. Relative patterns refer to the directory of `main`.
     fn includes(&self, target: &Path, main: &Path) -> bool {
         let ["include", pattern] = self.words.as_slice() else { return false };
         let folder = main.parent().unwrap_or(main);
@@ -142,7 +142,7 @@ impl<'a> Directive<'a> {
     }
 }
 
-/// Resolves symbolic links in the folder of a path. Returns the path unchanged if the folder does not exist.
+/// Resolves symbolic links in the directory of a path. Returns the path unchanged if the directory does not exist.
 fn canonical(path: &Path) -> PathBuf {
     let folder = path.parent().and_then(|folder| folder.canonicalize().ok());
     folder.zip(path.file_name()).map_or_else(|| path.to_owned(), |(folder, name)| folder.join(name))
@@ -223,7 +223,7 @@ fn file_of(line: &str) -> Option<&str> {
     line.strip_prefix("# configuration file ").and_then(|path| path.strip_suffix(':'))
 }
 
-/// Returns the word at the beginning of a text, without its quotes, and the number of bytes that it takes with them.
+/// Returns the first word of a text without its quotes, and its length in bytes with them.
 fn word(text: &str) -> (&str, usize) {
     let quote = text.chars().next().filter(|first| matches!(first, '"' | '\''));
     let mut escaped = false;

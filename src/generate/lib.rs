@@ -1,10 +1,18 @@
-//! Generates a configuration for another balancer, such as nginx, and reloads it.
+//! Generate mode: writes a configuration file for nginx or HAProxy from a template, and reloads that program. It then
+//! forwards the traffic in place of the built-in proxy.
 //!
-//! A [`Model`] is made of the pools, and rendered with a template. [`apply`] checks the text, replaces the old file and
-//! reloads nginx. If a step fails, the old file stays unchanged and the report holds the reason. The next change starts
-//! a new attempt, and so does a timer with growing pauses.
+//! A [`Model`] is computed from the pools, and rendered with a Tera template. [`apply`] checks the text, replaces the
+//! old file and reloads nginx. If a step fails, the old file stays unchanged and the report holds the reason. The
+//! attempt is retried with exponential backoff, and on the next change.
 //!
 //! Changes within 0.1 s lead to one reload. Many changes in a row lead to about one reload in 2 s ([`reload_limiter`]).
+//!
+//! - Rendering: `template.rs`, with the variables of `variables.rs`, `pools.rs` and `paths.rs`. `omitted.rs` warns of
+//!   what a built-in template cannot serve.
+//! - Applying: `apply.rs`, which uses `target.rs` (atomic file replacement), `program.rs` (subprocesses) and
+//!   `workers.rs` (confirms the reload).
+//! - Specific to one program: `nginx.rs`, `include.rs` and `haproxy.rs`.
+//! - TLS: `certificate.rs` (configured files) and `managed.rs` (certificates from ACME).
 
 pub mod apply;
 pub mod certificate;
@@ -55,11 +63,11 @@ pub struct Config {
     /// The file to write.
     pub target: PathBuf,
     /// The command that checks the configuration after the new file is in place. If it contains `{candidate}`, it also
-    /// runs before that, with the path of the new file in this place. With `None`, the built-in templates have a
-    /// default, and other templates no check. An empty list turns the check off.
+    /// runs before that, with the path of the new file substituted. With `None`, the built-in templates have a default,
+    /// and other templates no check. An empty list disables the check.
     pub check: Option<Vec<String>>,
     /// The command that reloads the configuration. With `None`, the default of the template applies: for HAProxy, a
-    /// signal to its master process. An empty list turns reloads off.
+    /// signal to its master process. An empty list disables reloads.
     pub reload: Option<Vec<String>>,
     /// Certificates, in order of preference. If there are any, all HTTP ports except 80 speak TLS.
     pub certificates: Vec<Certificate>,
@@ -80,7 +88,7 @@ pub enum TemplateSource {
     File(PathBuf),
 }
 
-/// Errors of generate mode. Each message names the place and the remedy.
+/// Errors of generate mode. Each message names the file or setting, and the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The template has an error.
@@ -89,7 +97,7 @@ pub enum Error {
     /// There are too many routes.
     #[error(transparent)]
     Routes(#[from] variables::TooManyRoutes),
-    /// The file or its folder cannot be written.
+    /// The file or its directory cannot be written.
     #[error("{0}")]
     Target(String),
     /// A certificate cannot be used.
@@ -101,7 +109,7 @@ pub enum Error {
     /// The reload failed.
     #[error("{0}")]
     Reload(String),
-    /// nginx does not run. It will load the new file when it starts.
+    /// nginx or HAProxy is not running. It will load the new file when it starts.
     #[error("{0}")]
     NotRunning(String),
 }
@@ -116,7 +124,7 @@ const START_QUIET: Duration = Duration::from_secs(1);
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// Pause after which the configuration in use is checked again: others may change the file, or reload or stop nginx.
 const RECHECK: Duration = Duration::from_secs(10);
-/// Pause while nginx does not run.
+/// Retry interval while nginx or HAProxy is not running.
 const RETRY_NOT_RUNNING: Duration = Duration::from_secs(5);
 
 /// Renders the configuration for `pools` and the certificates from ACME, as [`Generator`] does. Writes nothing, and needs
@@ -129,11 +137,11 @@ pub fn preview(config: &Config, pools: &Pools, managed: &ManagedSummary) -> Resu
     Renderer::load(config)?.render(pools, &own).map(|rendered| rendered.text)
 }
 
-/// Checks whether nginx or HAProxy can serve more names on port 443 without harm to the user's own sites. Returns whether the
-/// generated file has the port already.
+/// Checks whether nginx or HAProxy can serve more names on port 443 without harm to the user's own sites. Returns
+/// whether the generated file already listens on the port.
 ///
 /// # Errors
-/// Other files have the port, or that cannot be found out. The message says what to do.
+/// If another configuration file listens on the port, or if that cannot be determined. The message says what to do.
 pub async fn check_port_443(config: &Config) -> Result<bool, String> {
     Apply::new(config, Arc::default()).map_err(|error| error.to_string())?.check_port_443().await
 }
@@ -144,12 +152,13 @@ pub struct Generator {
     target: PathBuf,
     renderer: Arc<Renderer>,
     apply: Apply,
-    /// Has the certificates that the balancer gets by itself.
+    /// The directory for the certificates from ACME.
     folder: Folder,
     counters: Arc<GenerateCounters>,
-    /// A hash of the files that nginx reads beside the generated one: certificates, keys and authorities.
+    /// A hash of the files that nginx reads beside the generated one: certificates, keys and CA bundles.
     files_hash: u64,
-    /// Whether other members offered applications before this start, as far as is known. If not, lists name all backends.
+    /// Whether other members offered applications before this start, as far as is known. If not, all backends come from
+    /// service discovery.
     pub expects_members: bool,
 }
 
@@ -193,7 +202,8 @@ impl Renderer {
     }
 }
 
-/// Returns a hash of the contents of certificates, keys and authorities. A file that only nginx can read counts as empty.
+/// Returns a hash of the contents of certificates, keys and CA bundles. A file that only nginx can read counts as
+/// empty.
 fn hash_files(config: &Config) -> u64 {
     let mut hasher = DefaultHasher::new();
     let certificates = config.certificates.iter().flat_map(|one| [&one.chain, &one.key]);
@@ -206,7 +216,7 @@ fn hash_files(config: &Config) -> u64 {
 /// A rendered configuration.
 struct Rendered {
     text: String,
-    /// Warnings for the applications that the configuration does not serve.
+    /// Warnings for the applications that the configuration does not serve as configured.
     omitted: Vec<String>,
 }
 
@@ -214,7 +224,7 @@ impl Generator {
     /// Loads the template and the names of the certificates. Changes nothing.
     ///
     /// # Errors
-    /// The template, a certificate or the target's folder cannot be used.
+    /// The template, a certificate or the target's directory cannot be used.
     pub fn new(config: Config, counters: Arc<GenerateCounters>) -> Result<Self, Error> {
         Ok(Self {
             renderer: Arc::new(Renderer::load(&config)?),
@@ -247,7 +257,7 @@ impl Generator {
         self.renderer.render(pools, &Own::default()).map(|rendered| rendered.text)
     }
 
-    /// Checks an empty configuration together with nginx's present one. Changes nothing.
+    /// Checks an empty configuration together with nginx's current one. Changes nothing.
     ///
     /// # Errors
     /// nginx would refuse it, or would not load the file.
@@ -321,7 +331,7 @@ impl Run {
                     }
                     Err(_) => return,
                 },
-                // A balancer that gets no certificates has no sender, which disables this branch.
+                // Without automatic HTTPS there is no sender, which disables this branch.
                 Ok(()) = managed.changed() => self.limiter.changed(Instant::now()),
                 () = sleep_until(due) => {
                     let newest = (pools.get_and_update(), managed.get_and_update());
@@ -349,8 +359,8 @@ impl Run {
         Some(if is_discovered { hold_until.min(self.changed_at + START_QUIET) } else { hold_until })
     }
 
-    /// Whether these pools can replace the file of an earlier run. Routes of applications in lists exist from the start, also
-    /// before a backend or another member is known.
+    /// Whether these pools can replace the file of an earlier run. Routes of applications with a discovery source exist
+    /// from the start, also before a backend or another member is known.
     fn is_discovered(&self, pools: &Pools) -> bool {
         let is_listed = |route: &&Route| pools.listed.iter().any(|listed| listed.app.name == route.pool.app);
         let (listed, others): (Vec<&Route>, Vec<&Route>) = pools.routes.iter().partition(is_listed);
@@ -358,7 +368,7 @@ impl Run {
         has_members && listed.iter().all(|route| !route.pool.backends.is_empty())
     }
 
-    /// Renders and applies the pools. Schedules the next attempt if that fails.
+    /// Renders and applies the pools. Schedules a retry if that fails.
     async fn apply(&mut self, pools: Arc<Pools>, managed: Arc<Managed>) {
         let (renderer, rendered) = (Arc::clone(&self.generator.renderer), Arc::clone(&pools));
         let folder = self.generator.folder.clone();
@@ -367,7 +377,7 @@ impl Run {
             Ok::<_, Error>((renderer.render(&rendered, &own)?, own))
         };
         self.generator.counters.renders.inc();
-        // The loads tell which backends get no new requests. From here on, nginx may use those that are ready.
+        // From here on, nginx may use the backends that are ready, so record that in their loads before the reload.
         let ready = pools.endpoints.values().filter(|endpoint| endpoint.condition.app_state == AppState::Ready);
         ready.for_each(|endpoint| endpoint.load.set_condition(&endpoint.condition));
         let (outcome, mut warnings) = match apply::blocking(render).await {
@@ -394,7 +404,7 @@ impl Run {
             warnings.extend_from_slice(self.generator.apply.warnings());
         }
         if matches!(outcome, Ok(_) | Err(Error::NotRunning(_))) {
-            // From here on, nginx does not use the others.
+            // From here on, nginx does not use the backends that are not ready.
             Pools::default().update_loads(&pools);
         }
         self.report(outcome, warnings);

@@ -1,8 +1,8 @@
-//! Writes the certificates that the balancer gets by itself to files, for nginx.
+//! Writes the certificates from ACME to PEM files, for nginx and HAProxy.
 //!
-//! They are in a hidden folder beside the generated file, because nginx needs both when it starts, also before scrimp
-//! does. Each file has a chain and its key. Its name has a hash of the chain, so that a file never changes: the old
-//! configuration stays valid until the new one is in use.
+//! They are in a hidden directory beside the generated file, because nginx needs both when it starts, also before
+//! scrimp does. Each file has a chain and its key. Its name has a hash of the chain, so that a file never changes: the
+//! old configuration stays valid until the new one is in use.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
@@ -17,23 +17,23 @@ use scrimp_sys::state_file::write_atomic;
 use super::Error;
 use super::certificate::CertificateNames;
 
-/// Name of the file for names that have no certificate yet.
+/// File name of the self-signed placeholder for names that have no certificate yet.
 const PLACEHOLDER: &str = "none-yet.pem";
 
-/// The certificates that the balancer gets by itself, as nginx needs them.
+/// The certificates from ACME, in the form that templates need.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Own {
-    /// Answers the challenges of the authority. Empty if the balancer gets no certificates by itself.
+    /// The thumbprint of the ACME account key, for HTTP-01 challenges. Empty if automatic HTTPS is off.
     pub(super) thumbprint: String,
-    /// The certificates. The first one is for clients that ask for no known name.
+    /// The certificates. The first one is for clients whose SNI is missing or unknown.
     pub(super) certificates: Vec<CertificateNames>,
-    /// The names without a certificate here whose challenges are answered.
+    /// The names without a certificate here whose ACME challenges are answered.
     pub(super) challenged: BTreeSet<String>,
     /// The names whose certificate every balancer has. Their clients may be redirected to HTTPS.
     pub(super) everywhere: BTreeSet<String>,
 }
 
-/// The folder with the files.
+/// The hidden directory with the certificate files.
 #[derive(Debug, Clone)]
 pub(super) struct Folder(PathBuf);
 
@@ -61,7 +61,7 @@ impl Folder {
             let path = self.path(name, leaf_hash);
             match name {
                 CertificateName::Host(name) => own.certificates.push(names(path, vec![name.to_string()])),
-                // Clients without a host name get the first one. IPv4 comes first, because more of them use it.
+                // Clients without SNI get the first certificate. IPv4 comes first, because more of them use it.
                 CertificateName::Address(_) => {
                     own.certificates.insert(addresses, names(path, Vec::new()));
                     addresses += 1;
@@ -115,7 +115,7 @@ impl Folder {
         Ok(())
     }
 
-    /// Writes a file that only this user can read, unless it exists. Other programs see all of it or nothing.
+    /// Writes a file atomically with mode 0600, unless it exists.
     fn create(&self, path: &Path, text: &str) -> io::Result<()> {
         if path.exists() {
             return Ok(());

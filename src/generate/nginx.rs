@@ -53,8 +53,8 @@ pub async fn check_alone(program: &str, block: Block, text: &str, shown_as: &Pat
 /// Returns the configuration before the checked text. It is a single line, so that nginx reports the right line
 /// numbers.
 ///
-/// All folders for temporary files are inside `folder`: as root, nginx creates them and changes their owner even if it
-/// only checks a configuration.
+/// All directories for temporary files are inside `directory`: as root, nginx creates them and changes their owner even
+/// if it only checks a configuration.
 fn preamble(block: Block, build: &str, folder: &Path) -> String {
     let folder = folder.display();
     let mut line = format!("daemon off; pid \"{folder}/pid\"; error_log stderr; ");
@@ -92,7 +92,7 @@ fn stream_module(build: &str) -> Option<String> {
     Path::new(&module).exists().then_some(module)
 }
 
-/// A temporary folder that only this user can enter. Removed on drop.
+/// A temporary directory that only this user can enter. Removed on drop.
 struct ScratchFolder(PathBuf);
 
 impl ScratchFolder {
@@ -214,7 +214,7 @@ pub fn remedy(output: &str, ours: &Path) -> Option<&'static str> {
             let unknown = output.contains("unknown directive");
             unknown.then_some("correct the template, or load the nginx module that knows the directive")
         } else {
-            // nginx names the place of an error as FILE:LINE.
+            // nginx names the location of an error as FILE:LINE.
             output.contains(".conf:").then_some("scrimp's own file is in order: correct the one that nginx names")
         }
     })

@@ -1,8 +1,10 @@
 //! The path rules of `scrimp_model::path` as regular expressions for nginx and HAProxy.
 //!
-//! nginx chooses a location by `$uri`, the decoded and resolved path. The template for HAProxy computes the same path. The
-//! expressions find out which path rule the request names in the form that the client sent. Requests that name another
-//! rule are refused. Change this file and `scrimp_model::path` together: `tests/parts/paths.rs` compares them.
+//! nginx chooses a location by `$uri`, the decoded and resolved path. The template for HAProxy computes the same path.
+//! The expressions find out which path rule the request names in the form that the client sent. Requests that name
+//! another rule are refused. Change this file and `scrimp_model::path` together: `tests/parts/paths.rs` compares them.
+//!
+//! This module does no I/O.
 
 use serde::Serialize;
 

@@ -1,4 +1,4 @@
-//! The backends of each application, as templates get them.
+//! Template variables for pools (nginx's upstreams, HAProxy's backends) and their servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -33,7 +33,7 @@ pub struct PoolModel {
     pub settings: SettingsModel,
     /// Bytes per second for all clients together, of which this balancer may use its part. 0 means no limit.
     pub bandwidth: u64,
-    /// Size of the memory zone that nginx needs for this pool.
+    /// Size in KiB of the shared memory zone that nginx needs for this pool.
     pub zone_kib: usize,
 }
 
@@ -63,9 +63,9 @@ impl SettingsModel {
 pub struct BackendModel {
     /// `IP:PORT`, an IPv6 address in brackets.
     pub address: String,
-    /// Its share of requests, relative to the other backends, as a small number.
+    /// Its share of requests relative to the other backends: 1 to 256, or 1 to 10 in a `hash` pool.
     pub weight: u16,
-    /// Whether it gets requests only while no other backend of the pool takes them.
+    /// Whether it is a backup for failover: it gets requests only while no other backend of the pool takes them.
     pub backup: bool,
     /// The node's name.
     pub node: String,
@@ -84,7 +84,7 @@ pub struct BackendModel {
 
 /// Maximum weight of a backend. HAProxy accepts no larger one.
 const WEIGHT_MAX: u16 = 256;
-/// Maximum weight in a `hash` pool. nginx creates 160 points on its ring for each unit.
+/// Maximum weight in a `hash` pool. nginx creates 160 points on its consistent hash ring for each unit of weight.
 const HASH_WEIGHT_MAX: u16 = 10;
 
 /// Maximum number that identifies a server in HAProxy.

@@ -1,4 +1,4 @@
-//! Runs a program without a shell, with a timeout and a limit on its output.
+//! Runs a subprocess without a shell, with a timeout and a limit on its output.
 
 use std::io::ErrorKind;
 use std::process::{ExitStatus, Stdio};
@@ -13,7 +13,7 @@ pub const TIME_MAX: Duration = Duration::from_secs(10);
 pub const SHOWN_BYTES_MAX: usize = 4 * 1024;
 /// Maximum length of the output that is kept from each of stdout and stderr. The rest is read and dropped.
 const KEPT_BYTES_MAX: usize = 16 * 1024;
-/// How long to read on after a program has ended, in case that a child process of it still has the output open.
+/// How long to keep reading after a program has exited, in case one of its child processes still has the pipes open.
 const OUTPUT_GRACE: Duration = Duration::from_millis(500);
 
 /// Why running a program failed.
@@ -25,10 +25,10 @@ pub enum ProgramError {
     /// The program could not be started. Holds its name and the reason.
     #[error("{0} could not be started: {1}")]
     Start(String, String),
-    /// The program did not end in time. Holds the command line and the timeout.
+    /// The program timed out. Holds the command line and the timeout.
     #[error("`{0}` did not end within {1:?} and was killed")]
     Time(String, Duration),
-    /// The program ended with an error status.
+    /// The program exited with an error status.
     #[error("`{command}` failed ({status}): {output}")]
     Failed {
         /// The command line.
@@ -43,7 +43,7 @@ pub enum ProgramError {
 /// Runs a command line, whose first word is the program. Returns its output (stderr, then stdout) in one line.
 ///
 /// # Errors
-/// If the program cannot be run or its exit status is not zero.
+/// If the program cannot be started, runs longer than [`TIME_MAX`], or exits with a status other than zero.
 pub async fn run(words: &[String]) -> Result<String, ProgramError> {
     run_within(words, TIME_MAX, KEPT_BYTES_MAX).await.map(|output| output.one_line())
 }
@@ -51,7 +51,7 @@ pub async fn run(words: &[String]) -> Result<String, ProgramError> {
 /// Like [`run`], but returns only the standard output, unchanged and up to `bytes_max`.
 ///
 /// # Errors
-/// If the program cannot be run or its exit status is not zero.
+/// If the program cannot be started, runs longer than [`TIME_MAX`], or exits with a status other than zero.
 pub async fn output(words: &[String], bytes_max: usize) -> Result<String, ProgramError> {
     let output = run_within(words, TIME_MAX, bytes_max).await?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())

@@ -1,14 +1,14 @@
-//! Decides when to apply changes: a single one after 100 ms, and many in a row with about one reload every 2 s. The
-//! caller passes the current time, so that tests need not wait.
+//! Debounces and rate-limits reloads: a single change is applied after 100 ms, and many in a row with about one reload
+//! every 2 s. The caller passes the current time, so that tests need not wait.
 
 use std::time::{Duration, Instant};
 
-/// How long a change waits for further ones, so that they are applied together.
+/// Debounce time: how long a change waits for further ones, so that they are applied together.
 pub const GATHER: Duration = Duration::from_millis(100);
-/// The time after which one more reload is allowed. Reloads are limited because each one leaves old worker processes
-/// running for a while and makes clients open new connections.
+/// Refill interval of the token bucket: one more reload is allowed after this time. Reloads are limited because each
+/// one leaves old worker processes running for a while and makes clients open new connections.
 pub const REFILL: Duration = Duration::from_secs(2);
-/// Maximum number of reloads that can be saved up: the size of the token bucket.
+/// Size of the token bucket: the maximum burst of reloads.
 const TOKENS_MAX: f64 = 2.0;
 
 /// A token bucket that limits reloads: it holds at most two tokens and gets a new one every 2 s.

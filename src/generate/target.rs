@@ -1,7 +1,7 @@
-//! Replaces the generated file safely. Other programs always see a complete file, and after a failure it is the old
-//! one, byte for byte.
+//! Replaces the generated file atomically, with rollback. Other programs always see a complete file, and after a
+//! failure it is the old one, byte for byte.
 //!
-//! Further files can exist in the same folder. They are hidden, so that nginx's `include *.conf` does not load them:
+//! Further files can exist in the same directory. They are hidden, so that nginx's `include *.conf` does not load them:
 //!
 //! - `.scrimp.conf.candidate`: the new file, while it is checked
 //! - `.scrimp.conf.previous`: the old file, from the replacement until the reload has succeeded
@@ -37,7 +37,7 @@ impl Target {
     /// Checks that the file can be written safely, without changing anything.
     ///
     /// # Errors
-    /// If the folder does not exist or all users may write to it, or if the target exists but is not a regular file.
+    /// If the directory does not exist or all users may write to it, or if the target exists but is not a regular file.
     pub fn new(path: &Path) -> Result<Self, Error> {
         let path = std::path::absolute(path).map_err(|error| Error::Target(error.to_string()))?;
         let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
@@ -69,7 +69,7 @@ impl Target {
                  create it (mkdir -p {folder}) or correct the path"
             ))
         })?;
-        // Refuse a folder that all users may write to, unless it has the sticky bit, which protects the file.
+        // Refuse a directory that all users may write to, unless it has the sticky bit, which protects the file.
         if metadata.mode() & 0o1002 == 0o002 {
             return Err(Error::Target(format!(
                 "all users may write to {folder}, so any of them could replace the file that nginx loads: \
@@ -79,10 +79,11 @@ impl Target {
         Ok(())
     }
 
-    /// Waits until no other process has locked the folder, and locks it until the returned file is closed.
+    /// Takes an exclusive lock on the directory, and blocks until it is free. The lock lasts until the returned file is
+    /// closed.
     ///
     /// # Errors
-    /// If the folder cannot be opened.
+    /// If the directory cannot be opened or locked.
     pub fn lock(&self) -> Result<File, Error> {
         let folder = File::open(&self.folder).map_err(|error| self.failed("open the folder of", &error))?;
         folder.lock().map_err(|error| self.failed("lock the folder of", &error))?;
@@ -139,7 +140,7 @@ impl Target {
     /// Writes the candidate and syncs it to the disk.
     ///
     /// # Errors
-    /// If it cannot be written. A part of it does not remain.
+    /// If it cannot be written. No partial file remains.
     pub fn stage(&self, text: &str) -> Result<(), Error> {
         write_whole(&self.candidate, text.as_bytes()).map_err(|error| {
             let _ = fs::remove_file(&self.candidate);
@@ -169,7 +170,8 @@ impl Target {
             })
     }
 
-    /// Creates the `previous` file. It is always complete, because [`Target::recover`] would restore a part of it too.
+    /// Creates the `previous` file. It appears atomically, because [`Target::recover`] would restore a partial file
+    /// too.
     fn keep_previous(&self) -> io::Result<()> {
         remove_if_exists(&self.previous)?;
         let content = match fs::hard_link(&self.path, &self.previous) {
@@ -187,7 +189,7 @@ impl Target {
     /// before (`existed` is false).
     ///
     /// # Errors
-    /// If that fails. [`Target::recover`] can try it again later.
+    /// If that fails. [`Target::recover`] can retry later.
     pub fn restore(&self, existed: bool) -> Result<(), Error> {
         let restored = if existed { fs::rename(&self.previous, &self.path) } else { remove_if_exists(&self.path) };
         // A rename does nothing if both names are links to the same file.
@@ -218,7 +220,7 @@ impl Target {
         Error::Target(format!("cannot {operation} {}: {error}; {}", self.path.display(), self.remedy(error)))
     }
 
-    /// Returns what the administrator can do about an error in the folder.
+    /// Returns what the administrator can do about an error in the directory.
     fn remedy(&self, error: &io::Error) -> String {
         let folder = self.folder.display();
         match error.kind() {

@@ -1,4 +1,4 @@
-//! Compiles templates, and renders a [`Model`] with them.
+//! Compiles Tera templates, and renders a [`Model`] with them.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -4,7 +4,7 @@
 //! `app`. So no value has white space, quotes, braces, semicolons or dollar signs. The same pools always give the same
 //! model, independent of the order of the members.
 //!
-//! The comment at the top of `templates/nginx.conf.tera` documents all fields.
+//! The comment at the top of `templates/nginx.conf.tera` documents all fields. This module does no I/O.
 
 mod secure;
 
@@ -28,16 +28,15 @@ use super::pools::{PoolModel, PoolTable, SettingsModel, Target, route_key};
 pub struct Environment {
     /// Whether sockets can be opened on `[::]`.
     pub ipv6: bool,
-    /// The configured certificates with their names, in order of preference. Then those that the balancer gets by itself.
+    /// The configured certificates with their names, in order of preference. Then those from ACME.
     pub certificates: Vec<CertificateNames>,
-    /// Answers the challenges of the certificate authority. Empty if the balancer gets no certificates by itself.
+    /// The thumbprint of the ACME account key, for HTTP-01 challenges. Empty if automatic HTTPS is off.
     pub thumbprint: String,
-    /// The names without a certificate whose challenges are answered.
+    /// The names without a certificate whose ACME challenges are answered.
     pub challenged: BTreeSet<String>,
-    /// The names whose certificate every balancer has got by itself.
+    /// The names whose ACME certificate every balancer has.
     pub everywhere: BTreeSet<String>,
-    /// Settings for the verification of backends' certificates. If no `ca` is configured, it is this machine's file of
-    /// authorities.
+    /// Settings for the verification of backends' certificates. If no `ca` is configured, it is the system's CA bundle.
     pub backend_tls: BackendTls,
 }
 
@@ -52,8 +51,8 @@ pub struct Model {
     pub protocols: BTreeSet<&'static str>,
     /// Verification of the certificates of `https` and `tls` backends.
     pub backend_tls: BackendTlsModel,
-    /// Ends the answer to a challenge of the certificate authority, which is `TOKEN.THUMBPRINT`. Empty if the balancer gets
-    /// no certificates by itself.
+    /// The thumbprint of the ACME account key. The answer to an HTTP-01 challenge is `TOKEN.THUMBPRINT` (RFC 8555,
+    /// 8.1). Empty if automatic HTTPS is off.
     pub thumbprint: String,
     /// The maps from requests to path rules, for hosts with several paths.
     pub path_maps: Vec<PathMap>,
@@ -63,7 +62,8 @@ pub struct Model {
     pub tcp: Vec<StreamPort>,
     /// UDP listen ports, in order.
     pub udp: Vec<StreamPort>,
-    /// The hash bucket size that nginx needs for the longest server name, or 0 if its default is enough.
+    /// The `server_names_hash_bucket_size` in bytes that nginx needs for the longest server name, or 0 if its default
+    /// is enough.
     pub names_bucket_bytes: u32,
     /// The hash bucket size for the longest host name of the TCP ports, or 0.
     pub stream_names_bucket_bytes: u32,
@@ -74,7 +74,7 @@ pub struct Model {
 pub struct BackendTlsModel {
     /// Whether certificates are verified.
     pub verify: bool,
-    /// The path of a PEM file with authorities. Empty if there is none.
+    /// The path of the CA bundle (PEM). Empty if there is none.
     pub ca: String,
 }
 
@@ -94,7 +94,7 @@ pub struct HttpPort {
     pub hosts: Vec<HostRule>,
 }
 
-/// A host, or all hosts below one, and its server.
+/// A host or a wildcard, and its server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct HostRule {
     /// The arguments of HAProxy's `-m`: `str example.com`, or `end .example.com` for a wildcard.
@@ -123,9 +123,9 @@ pub struct HttpServer {
     /// The number of the path map. A location refuses requests for which the map gives another path. 0 means that the
     /// server needs no map.
     pub path_map: usize,
-    /// Whether it answers the challenges of the certificate authority.
+    /// Whether it answers ACME HTTP-01 challenges.
     pub challenges: bool,
-    /// Whether clients must use HTTPS, unless a proxy in front says that they do.
+    /// Whether it redirects clients to HTTPS, unless a proxy in front says that they already use it.
     pub redirects: bool,
     /// The locations, sorted by path.
     pub locations: Vec<Location>,
@@ -173,7 +173,7 @@ pub struct StreamPort {
     pub names: Vec<StreamName>,
 }
 
-/// The pool for clients of a TCP port that ask for one host.
+/// The pool for the clients of a TCP port that send one host name as SNI.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct StreamName {
     /// The host, or a wildcard such as `*.example.com`.

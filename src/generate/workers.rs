@@ -12,9 +12,9 @@ use scrimp_sys::procfs;
 
 use super::{Config, TemplateSource, haproxy};
 
-/// Timeout for new workers to start after a reload, and for old ones to accept no more clients.
+/// Timeout for new workers to start after a reload, and for old ones to stop accepting clients.
 const WORKERS_LIMIT: Duration = Duration::from_secs(5);
-/// Time between two looks at the list of processes.
+/// Poll interval for the process list.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The program that serves clients with the generated file.
@@ -81,7 +81,7 @@ impl Workers {
     /// Waits until there is a new worker. The program needs about as long to load the configuration as it took to `check` it.
     ///
     /// # Errors
-    /// If there is none after 5 s and three times that long. The message is for the administrator.
+    /// If there is none after 5 s plus three times `check`. The message is for the administrator.
     pub async fn wait_for_new(&self, check: Duration) -> Result<(), String> {
         let limit = WORKERS_LIMIT + 3 * check;
         let deadline = tokio::time::Instant::now() + limit;
@@ -98,8 +98,8 @@ impl Workers {
         ))
     }
 
-    /// Waits until these workers accept no new clients, at most 5 s. nginx tells them 0.1 s after it has started new ones,
-    /// HAProxy before that.
+    /// Waits until these workers accept no new clients, at most 5 s. nginx signals them 0.1 s after it has started new
+    /// ones, HAProxy before that.
     pub async fn wait_until_old(self) {
         let deadline = tokio::time::Instant::now() + WORKERS_LIMIT;
         while !self.program.workers(false).is_disjoint(&self.pids) && tokio::time::Instant::now() < deadline {

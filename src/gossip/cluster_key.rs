@@ -1,11 +1,11 @@
-//! The cluster keys: their public ids, and the encryption keys that are derived from them.
+//! The cluster keys: their public ids, and the encryption keys that are derived from them. This module does no I/O.
 
 use aws_lc_rs::aead::{AES_256_GCM_SIV, LessSafeKey, UnboundKey};
 use aws_lc_rs::hmac;
 use scrimp_model::name::ClusterName;
 use scrimp_report::KeyId;
 
-/// A node has at most this many cluster keys: the present one, the next one, the last one and a spare one.
+/// Maximum number of cluster keys per node: enough for the current, the next, the previous and a spare one.
 pub const KEYS_MAX: usize = 4;
 
 /// The cluster key: 32 secret bytes.
@@ -76,7 +76,7 @@ impl Key {
     }
 }
 
-/// Derives 32 bytes with HKDF-Expand. They are a single block of HMAC-SHA256.
+/// Derives 32 bytes with HKDF-Expand (RFC 5869). They are a single block of HMAC-SHA256.
 pub(super) fn expand(extracted: &hmac::Key, info: &[&[u8]]) -> [u8; 32] {
     let mut context = hmac::Context::with_key(extracted);
     info.iter().for_each(|part| context.update(part));

@@ -1,4 +1,5 @@
-//! Encoding of foca's headers and members: compact, with a fixed order of fields, and without memory allocation.
+//! Wire format of the SWIM headers and members of the `foca` crate: compact, with a fixed order of fields, and without
+//! allocation. This module does no I/O.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 

@@ -2,23 +2,28 @@
 //! [`Core::handle`] together with the time, carries out the effects from [`Core::next_effect`], and wakes the core at
 //! [`Core::next_deadline`].
 //!
-//! The crate foca keeps the list of members (SWIM with suspicion). The submodules do what foca leaves to its user:
+//! The crate foca keeps the list of members (SWIM with suspicion: Das, Gupta and Motivala, 2002). The submodules do
+//! what foca leaves to its user:
 //!
-//! - `join`: without members foca does nothing at all, so the node itself sends join requests to its seeds until one is
-//!   answered. An isolated node joins again as a newcomer. A node whose clock went back learns the epoch to exceed.
+//! - `join`: sends join requests to the seeds with backoff, because foca does nothing without members. An isolated node
+//!   rejoins as a newcomer. A node whose clock went back learns the epoch to exceed.
 //! - `records`: each node sends its record (name, role, applications) directly to all members, which acknowledge it.
 //!   Every message names the record version of its sender, so a member that missed a change requests the record.
+//! - `limits`: sends the limits of applications, in a message of their own.
 //! - `address`: the advertised address changes only after another member has confirmed the new one.
-//! - `echo`: balancers check the backends themselves, twice a second.
-//! - `clock`: compares this machine's clock with those of other members.
-//! - `firewall`: names firewalls that block UDP between this node and another.
+//! - `echo`: fast failure detection: balancers ping the backends twice a second.
+//! - `clock`: detects clock skew between this machine and other members.
+//! - `firewall`: reports firewalls that block UDP between this node and another.
 //! - `feedback`: balancers tell a backend which problems they have with its applications.
-//! - `index`: balancers tell each other which documents they have.
+//! - `index`: balancers tell each other which certificates they have.
 //! - `guard`: a node that was paused, short of CPU time or unable to receive does not mark others as down. The number
 //!   of members that one node can introduce is limited.
-//! - `leave`: after its goodbye the node ignores all messages, because one of them could make it join again.
+//! - `leave`: graceful shutdown. After its leave message the node ignores all messages, because one of them could make
+//!   it join again.
 //! - `publish`: builds the roster for the rest of the program.
 //! - `extension`: names these extensions of foca's protocol, so that a simulation can disable one.
+//!
+//! This module does no I/O.
 
 mod address;
 mod clock;
@@ -66,8 +71,8 @@ use super::message::{self, Message, STAMP_BYTES_MAX, Stamp, Tag};
 use super::record::{Apps, AppsDigest, Record};
 use super::seal;
 
-/// The longest UDP payload that is sent: IPv6's minimum MTU of 1,280 bytes, minus 48 bytes of headers, minus some room
-/// for tunnels. QUIC uses the same number.
+/// The longest UDP payload that is sent: IPv6's minimum MTU of 1,280 bytes, minus 48 bytes of headers, minus a margin
+/// for tunnels. QUIC uses the same number (RFC 9000, 14).
 pub(crate) const DATAGRAM_BYTES_MAX: usize = 1200;
 
 /// The core accepts no more members than this. Clusters are much smaller; the limit protects the memory of all nodes
@@ -99,7 +104,7 @@ pub(crate) enum Input<'a> {
     Offer(Offer),
     /// This balancer has computed its pools from this roster, and has this feedback for each backend.
     OfferFeedback { roster: Arc<Roster>, feedback: HashMap<NodeId, OfferFeedback> },
-    /// This balancer has another index of documents.
+    /// The index of this balancer's documents changed to this digest.
     Index(DocumentDigest),
     /// This machine has these addresses that others may reach, the preferred one first.
     LocalAddresses(Vec<IpAddr>),
@@ -109,11 +114,11 @@ pub(crate) enum Input<'a> {
     Pulled { node: NodeId, digest: AppsDigest, result: Result<Vec<App>, String> },
     /// An [`Effect::DiagnoseSeed`] ended.
     Contacted { addr: SocketAddr, outcome: String },
-    /// A node with the cluster key and this address asked over TCP, because it gets no answer over UDP.
+    /// A node with the cluster key probed this node over TCP from this address, because it gets no answer over UDP.
     AskedOverTcp(IpAddr),
     /// The cluster keys of this node changed. The core then messages all members, which tells them the new keys.
     Rekeyed,
-    /// This node shuts down and should say goodbye.
+    /// This node shuts down and should leave the cluster gracefully.
     Leave,
     /// [`Core::next_deadline`] has passed.
     Wake,
@@ -128,7 +133,7 @@ pub(crate) enum Effect {
     FetchApps { from: SocketAddr, node: NodeId, digest: AppsDigest },
     /// Find out over TCP why a seed does not answer.
     DiagnoseSeed(SocketAddr),
-    /// Answer pulls with these bytes from now on.
+    /// Serve these encoded applications over TCP from now on.
     Serve { digest: AppsDigest, apps: Arc<[u8]> },
     /// Publish the changed roster.
     Roster(Arc<Roster>),
@@ -141,11 +146,11 @@ pub(crate) enum Effect {
     /// Count that this node took a newer epoch at the same address: others had marked it as down, knew another run at
     /// its address, or it was isolated and joined again.
     Renewed,
-    /// Seal under a new session, because other nodes may drop messages of the present one as replays.
+    /// Seal under a new session, because other nodes may drop messages of the current one as replays.
     NewSession,
     /// Warn that another node seems to use this node's address: the two keep replacing each other in the member list.
     AddressConflict(SocketAddr),
-    /// The goodbye is sent; the program may end.
+    /// The leave messages are sent; the program may exit.
     Left,
 }
 
@@ -172,7 +177,7 @@ enum Timer {
     PullApps(NodeId),
     Echo(NodeId),
     RepeatIndex,
-    /// Repeats messages, compares clocks, and forgets old reports.
+    /// Periodic work: resends messages, compares clocks, and expires old reports.
     Upkeep,
     /// The next step of leaving, by its number.
     Leave(u8),
@@ -194,7 +199,7 @@ struct Peer {
     last_heard: Option<Instant>,
     /// When its last reply to an echo request arrived.
     last_reply: Option<Instant>,
-    /// Whether it has repeated the random number of an echo request that was sent to its present address.
+    /// Whether it has echoed the nonce of an echo request that was sent to its current address.
     is_address_verified: bool,
     /// The member that named it first, until a message arrives from the node itself.
     introducer: Option<NodeId>,
@@ -204,7 +209,7 @@ struct Peer {
     push_attempts: Option<u32>,
     /// Whether it has acknowledged none of several copies of this node's record.
     ignores_record: bool,
-    /// The delay before its record is requested again. `None`: no request is planned.
+    /// The backoff before its record is requested again. `None`: no request is scheduled.
     request_delay: Option<Duration>,
     pull: Pull,
     /// Why the last attempt to fetch its applications failed.
@@ -234,7 +239,7 @@ pub(crate) struct Core {
     suspicions: Suspicions,
     clocks: Clocks,
     index: Index,
-    /// The addresses of nodes that asked over TCP why this node does not answer over UDP, and when they last did.
+    /// The nodes that probed this node over TCP because UDP got no answer, and when they last did.
     askers: BTreeMap<IpAddr, Instant>,
     /// The start of this core, by the monotonic clock and by the wall clock.
     started: (Instant, SystemTime),
@@ -394,7 +399,7 @@ impl Core {
 
     fn decide(&mut self, now: Instant, input: Input<'_>) -> Result<(), Dropped> {
         match input {
-            // After the goodbye any message could make this node join again.
+            // After the leave message, any received message could make this node join again.
             Input::Message { .. } if self.leaving == Some(true) => {}
             Input::Message { from, bytes } => return self.receive(now, from, bytes),
             Input::Seeds(found) => self.set_seeds(now, &found),
@@ -596,7 +601,7 @@ impl Core {
                 self.member_up(now, *id);
             }
             OwnedNotification::Active => self.note_joined(now),
-            // Without members, or under a new identity that no member has accepted yet, foca does nothing.
+            // Without members, or under a new identity that no member has accepted yet, foca is idle.
             OwnedNotification::Rejoin(_) => {
                 self.count_renewal(now);
                 self.begin_joining(now);

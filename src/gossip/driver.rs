@@ -1,5 +1,5 @@
-//! The loop of the gossip thread. It owns the sockets, passes each event to the core and carries out the core's
-//! effects. All decisions are in the core.
+//! The event loop of the gossip thread: all its I/O. It owns the sockets, passes each event to the core and carries out
+//! the core's effects. All decisions are in `core.rs`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -33,10 +33,10 @@ use super::{Bound, Command};
 /// before a timer declares their sender silent.
 pub(super) const DATAGRAMS_A_TURN: usize = 64;
 
-/// If one turn of the loop takes longer than this, other nodes may suspect this one.
+/// If one iteration of the loop takes longer than this, other nodes may suspect this one.
 const SLOW_TURN: Duration = Duration::from_millis(250);
 
-/// Interval between two warnings of the same kind, so that datagrams from strangers cannot fill the log.
+/// Interval between two warnings of the same kind, so that datagrams from unknown senders cannot fill the log.
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
 /// Capacity of the channel for the results of TCP requests. There are never more than a few at a time.
@@ -92,7 +92,7 @@ enum Event {
         addr: SocketAddr,
         outcome: String,
     },
-    /// A node of this cluster at this address asked over TCP, because it gets no answer over UDP.
+    /// A node of this cluster at this address probed over TCP, because it gets no answer over UDP.
     AskedOverTcp(IpAddr),
     Deadline,
     /// All handles to the gossip were dropped.
@@ -183,14 +183,14 @@ impl Driver {
 
 struct Loop {
     udp: UdpSocket,
-    /// A copy of the listener, for the process that replaces this one.
+    /// A duplicate of the listener, for the process that replaces this one in an upgrade.
     tcp: std::net::TcpListener,
     is_ipv6: bool,
     core: Core,
     /// Whether cluster keys are configured. Without one, a built-in key is used, which reports do not list.
     has_keys: bool,
     opener: Opener,
-    /// Opens requests over TCP.
+    /// Decrypts requests that arrive over TCP, and rejects replays.
     requests: Arc<Mutex<Opener>>,
     invitations: Arc<Mutex<Invitations>>,
     keys: watch::Sender<Keys>,
@@ -282,7 +282,7 @@ impl Loop {
                 });
             }
         }
-        // The goodbye messages are sent, so the thread can end.
+        // The leave messages are sent, so the thread can end.
         self.leaver.take().map(|done| done.send(()));
     }
 
@@ -390,7 +390,7 @@ impl Loop {
         }
     }
 
-    /// Answers the commands that wait for feedback once all balancers have judged the newest offer of this node.
+    /// Answers the commands that wait for feedback once all balancers have evaluated the newest offer of this node.
     fn report_feedback(&mut self) {
         self.feedback_waiters.retain(|waiter| !waiter.is_closed());
         if !self.feedback_waiters.is_empty() && self.core.is_offer_judged() {
@@ -425,7 +425,7 @@ impl Loop {
         match self.opener.open(envelope) {
             Ok(opened) => {
                 // Record the sender's keys only if the core accepts the message, and before the reply is sent, so that
-                // the reply is sealed with a key that the sender has.
+                // the reply is encrypted with a key that the sender has.
                 if self.handle(Input::Message { from, bytes: opened.message }) && self.peers.note(&opened) {
                     self.publish_keys();
                 }

@@ -1,4 +1,6 @@
-//! The identity of a node in foca's protocol: its address, its id and the epoch of its run.
+//! The identity of a node in the SWIM protocol (the `foca` crate): its address, its id and the epoch of its run.
+//!
+//! This module does no I/O.
 
 use std::net::SocketAddr;
 

@@ -1,16 +1,18 @@
-//! Invitations: the way in which a new machine gets the cluster key from a balancer.
+//! Invitations: one-time tokens with which a new machine gets the cluster key from a balancer.
 //!
-//! `scrimp invite` prints an invitation, and `scrimp join` on the new machine uses it. It has the balancer's address and
-//! 128 random bits, from which both sides derive the secret of a Noise handshake (`noise`). So the new machine knows that
-//! the answer is from that balancer, and nobody else can read it. Each changed character gives another secret.
+//! `scrimp invite` prints an invitation, and `scrimp join` on the new machine uses it. It has the balancer's address
+//! and 128 random bits, from which both sides derive the pre-shared key of a Noise handshake (`noise`). So the new
+//! machine knows that the answer is from that balancer, and no eavesdropper can read it. Each changed character gives
+//! another secret.
 //!
 //! ```text
 //!  request    version, 0x52; id of the invitation (16 bytes); request of the handshake
 //!  response   response of the handshake, with a Welcome
 //! ```
 //!
-//! A balancer keeps invitations only in memory, so a restart ends them. It forgets an invitation before it answers the
-//! first valid request for it. It closes the connection without an answer if the request is invalid, whatever the reason.
+//! A balancer keeps invitations only in memory, so a restart revokes them. It forgets an invitation before it answers
+//! the first valid request for it. It closes the connection without an answer if the request is invalid, whatever the
+//! reason. This module does no I/O.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -27,24 +29,24 @@ use super::noise;
 
 /// The first byte of a request. Requests of members begin with another one.
 pub(super) const VERSION: u8 = 0x52;
-/// The text of an invitation begins with this, so that tools which search for secrets can find it.
+/// The text of an invitation begins with this, so that secret scanners can find it.
 const PREFIX: &str = "scrimp1-";
 /// Maximum length of the text. The longest invitation has 75 characters.
 const TEXT_BYTES_MAX: usize = 128;
 const CHECKSUM_BYTES: usize = 4;
 const ID_BYTES: usize = 16;
-/// Maximum number of invitations that are open at a time.
+/// Maximum number of unused invitations.
 const OPEN_MAX: usize = 64;
 /// Maximum number of seeds in a [`Welcome`], and of bytes in each. The largest welcome must fit into one Noise
 /// message of 65,535 bytes.
 const SEEDS_MAX: usize = 64;
 const SEED_BYTES_MAX: usize = 1000;
 
-/// An invitation to a cluster. Its text is a secret.
+/// A one-time token for joining a cluster. Its text form is `scrimp1-` followed by base64url, and is a secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
     address: SocketAddr,
-    /// The end of its time, in seconds since 1970 by the balancer's clock. Only for messages: the balancer decides.
+    /// The expiry in Unix seconds by the balancer's clock. Only for error messages: the balancer enforces it.
     until: u64,
     secret: [u8; 16],
 }
@@ -61,7 +63,7 @@ impl Invitation {
         self.address
     }
 
-    /// Returns for how long it has been over at `now`, or `None` if it is still valid.
+    /// Returns how long ago the invitation expired, or `None` if it is still valid at `now`.
     #[must_use]
     pub fn expired_for(&self, now: SystemTime) -> Option<Duration> {
         now.duration_since(UNIX_EPOCH.checked_add(Duration::from_secs(self.until))?).ok()
@@ -118,12 +120,12 @@ impl FromStr for Invitation {
             return Err(DAMAGED);
         }
         let (invitation, rest) = postcard::take_from_bytes::<Self>(content).map_err(|_| DAMAGED)?;
-        // Exactly one text stands for each invitation.
+        // Accept only the canonical encoding.
         (rest.is_empty() && invitation.to_string() == text).then_some(invitation).ok_or(DAMAGED)
     }
 }
 
-/// Finds characters that were lost or mistyped.
+/// Computes the checksum that detects lost or mistyped characters.
 fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let [a, b, c, d, ..] = scrimp_model::document::digest_of(bytes);
     [a, b, c, d]
@@ -133,7 +135,7 @@ fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
 struct Keys {
     /// The version and the id, which precede the request.
     prologue: [u8; 1 + ID_BYTES],
-    /// The secret of the handshake.
+    /// The pre-shared key of the handshake.
     secret: [u8; 32],
 }
 
@@ -144,9 +146,9 @@ pub struct Welcome {
     pub cluster: ClusterName,
     /// The cluster keys, the one in use first.
     pub keys: Vec<ClusterKey>,
-    /// The addresses of seeds. They are not checked yet.
+    /// The addresses of seeds. They are not validated yet.
     pub seeds: Vec<String>,
-    /// The balancer's time in seconds since 1970.
+    /// The balancer's time in Unix seconds.
     pub time: u64,
 }
 

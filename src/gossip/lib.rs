@@ -1,11 +1,13 @@
-//! Cluster membership through encrypted gossip: finds the members, detects failures and distributes offers.
+//! Cluster membership through encrypted gossip (SWIM): finds the members, detects failures and distributes offers. An
+//! offer is the list of a backend's applications and their states.
 //!
-//! - `core` makes all decisions. It does no input or output.
-//! - `driver` owns the sockets, passes events to the core and carries out its effects.
-//! - `seal` encrypts messages and drops those that were not sealed with a cluster key (`cluster_key`).
-//! - `peer_keys` knows which keys each member accepts.
-//! - `stream` transfers offers that are too large for a datagram, and finds out why a seed does not answer.
-//! - `invitation` gives the cluster key to a new machine, through a handshake of `noise`.
+//! - `core.rs` and `core/` are the state machine that makes all decisions, including failure detection. It does no I/O.
+//! - `driver.rs` owns the sockets, passes events to the core and carries out its effects.
+//! - `seal.rs` encrypts ("seals") and decrypts ("opens") messages with a cluster key (`cluster_key.rs`), and drops
+//!   replays (`replay.rs`). `peer_keys.rs` tracks which keys each member accepts, for key rotation.
+//! - `message.rs`, `record.rs`, `codec.rs` and `identity.rs` are the wire format.
+//! - `stream.rs` uses TCP to transfer offers and certificates, and to find out why a seed does not answer.
+//! - `invitation.rs` gives the cluster key to a new machine through a Noise handshake (`noise.rs`).
 //!
 //! The rest of the program uses [`Gossip`]. The benchmark `gossip` measures the failure detection in a simulated
 //! network.
@@ -69,7 +71,7 @@ pub struct Config {
     pub role: Role,
     /// The address to bind, for UDP and TCP. Port 0 chooses a port that is free for both.
     pub bind: SocketAddr,
-    /// Whether the node finds its address by itself and may change it while it runs.
+    /// Whether the node chooses its advertised address, and may change it at runtime (`node.advertise = "auto"`).
     pub is_auto: bool,
 }
 
@@ -85,7 +87,7 @@ pub struct Bound {
 /// A handle to the running gossip.
 #[derive(Debug)]
 pub struct Gossip {
-    /// The id of this run of the node.
+    /// The node's random id. Each start of the process (a "run") gets a new one.
     pub id: NodeId,
     /// All members.
     pub roster: watch::Receiver<Arc<Roster>>,
@@ -93,7 +95,7 @@ pub struct Gossip {
     pub join: watch::Receiver<Arc<JoinReport>>,
     /// The cluster keys of this node and of the other members.
     pub keys: watch::Receiver<Arc<KeyReport>>,
-    /// The documents of the other balancers, each by the digest of its index.
+    /// The digest of each other balancer's certificate index.
     pub indexes: watch::Receiver<Arc<Indexes>>,
     /// The counters for the metrics.
     pub counters: Arc<GossipCounters>,
@@ -125,7 +127,7 @@ enum Command {
 pub struct Pause(Option<oneshot::Sender<()>>);
 
 impl Pause {
-    /// Ends the gossip without a word to the other members, because the other process is this node now.
+    /// Stops the gossip without telling the other members, because the new process has taken over as this node.
     pub fn end_gossip(mut self) {
         self.0 = None;
     }
@@ -160,8 +162,8 @@ impl Bound {
             "{} cluster keys, but at most {KEYS_MAX} are allowed",
             config.keys.len()
         );
-        // The first random bytes of a process take up to 0.3 s. They are needed before the first message, and an upgrade must
-        // not keep other nodes waiting for that.
+        // The first use of the random number generator takes up to 0.3 s. Do it now, so that it does not delay the
+        // first message during an upgrade.
         let _ = aws_lc_rs::rand::fill(&mut [0]);
         let config = Config { bind: without_missing_ipv6(config.bind), ..config };
         let is_any_port = config.bind.port() == 0;
@@ -220,7 +222,7 @@ impl Bound {
 }
 
 impl Gossip {
-    /// Passes on addresses of possible members, from the seed stores.
+    /// Replaces the seeds: the addresses of possible members, as read from the seed stores.
     pub async fn seeds(&self, found: Vec<SocketAddr>) {
         self.command(Command::Seeds(found)).await;
     }
@@ -230,8 +232,8 @@ impl Gossip {
         self.command(Command::Offer(offer)).await;
     }
 
-    /// Replaces the cluster keys, and returns when the new ones are in use. The first one seals messages. No message is
-    /// lost, and members that share a key with this node can still open its messages.
+    /// Rotates the cluster keys, and returns when the new ones are in use. The first one encrypts messages. No message
+    /// is lost, and members that share a key with this node can still decrypt its messages.
     ///
     /// # Errors
     /// If there are too many keys, or if this would change a node without a key to one with keys or the other way
@@ -253,7 +255,7 @@ impl Gossip {
     /// Creates an invitation that one new machine can use within `valid_for`. It will get the cluster keys and these seeds.
     ///
     /// # Errors
-    /// If this node has no cluster key, or if too many invitations are open.
+    /// If this node has no cluster key, or if too many invitations are unused and not yet expired.
     pub async fn invite(&self, seeds: Vec<String>, valid_for: Duration) -> Result<Invitation, String> {
         if !self.has_keys {
             return Err(NO_KEY_TO_GIVE.to_owned());
@@ -263,8 +265,8 @@ impl Gossip {
         invitation.await.unwrap_or_else(|_| Err("the node is shutting down".to_owned()))
     }
 
-    /// Waits until each member has confirmed the newest offer of this node or did not answer. Returns whether that
-    /// happened within `limit`.
+    /// Waits until each member has confirmed the newest offer of this node or did not answer. Returns `false` if the
+    /// timeout `limit` expires first.
     pub async fn wait_for_delivery(&self, limit: Duration) -> bool {
         let (done, finished) = oneshot::channel();
         self.command(Command::WaitForDelivery(done)).await;
@@ -277,7 +279,8 @@ impl Gossip {
         self.command(Command::OfferFeedback(roster, feedback)).await;
     }
 
-    /// Replaces the documents that other balancers can fetch from this one, and tells them the new index.
+    /// Replaces the documents (certificates and their index) that other balancers can fetch from this one, and tells
+    /// them the new index.
     pub async fn offer_documents(&self, documents: Arc<Documents>) {
         self.command(Command::Documents(documents)).await;
     }
@@ -293,15 +296,15 @@ impl Gossip {
         fetched.await.unwrap_or_else(|_| Err("the node is not a member".to_owned()))
     }
 
-    /// Waits until all balancers have judged the newest offer of this backend, and returns a report with their problems.
-    /// Returns `None` if that takes longer than `limit`.
+    /// Waits until all balancers have evaluated the newest offer of this backend, and returns a report with their
+    /// problems. Returns `None` if that takes longer than `limit`.
     pub async fn wait_for_feedback(&self, limit: Duration) -> Option<JoinReport> {
         let (done, feedback) = oneshot::channel();
         self.command(Command::WaitForFeedback(done)).await;
         tokio::time::timeout(limit, feedback).await.ok()?.ok()
     }
 
-    /// Passes on the addresses of this machine that others may reach, the preferred one first.
+    /// Sets the addresses of this machine that other nodes may reach, the preferred one first.
     pub async fn local_addresses(&self, addresses: Vec<IpAddr>) {
         self.command(Command::LocalAddresses(addresses)).await;
     }
@@ -311,10 +314,10 @@ impl Gossip {
         self.command(Command::Advertise(address)).await;
     }
 
-    /// Returns copies of the sockets, for the process that replaces this one.
+    /// Returns duplicates of the UDP and the TCP socket, for the process that replaces this one in an upgrade.
     ///
     /// # Errors
-    /// If all descriptors are in use, or the gossip has stopped.
+    /// If no file descriptor is free, or the gossip has stopped.
     pub async fn sockets(&self) -> std::io::Result<Vec<PassedSocket>> {
         let (done, sockets) = oneshot::channel();
         self.command(Command::Sockets(done)).await;
@@ -331,7 +334,7 @@ impl Gossip {
         Pause(Some(resume))
     }
 
-    /// Leaves the cluster and stops the gossip. Returns when the other members were told, after at most 2 s.
+    /// Leaves the cluster gracefully and stops the gossip. Returns when the other members were told, after at most 2 s.
     pub async fn leave(&self) {
         let (done, finished) = oneshot::channel();
         self.command(Command::Leave(done)).await;
@@ -360,7 +363,8 @@ fn without_missing_ipv6(bind: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Returns the socket for this address if it was open when this process started.
+/// Takes the inherited socket for this address, from systemd's socket activation or from an upgrade. `None` if there is
+/// none.
 fn take_inherited(kind: Type, address: SocketAddr) -> std::io::Result<Option<Socket>> {
     let Some(given) = inherited::take(kind, &address.into()) else { return Ok(None) };
     if address.ip() == Ipv6Addr::UNSPECIFIED && given.socket.only_v6()? {

@@ -1,4 +1,4 @@
-//! Messages between nodes, after decryption: a header ([`Stamp`]) and a body ([`Message`]).
+//! Messages between nodes, after decryption: a header ([`Stamp`]) and a body ([`Message`]). This module does no I/O.
 
 use std::net::SocketAddr;
 
@@ -63,7 +63,7 @@ pub(crate) enum Message<'a> {
     Feedback(&'a [u8]),
     /// Asks for the time of the receiver's clock.
     TimeRequest,
-    /// The time of the sender's clock in seconds since 1970.
+    /// The time of the sender's clock in Unix seconds.
     Time(u64),
     /// Tells a balancer the digest of the sender's newest index of documents.
     Index(DocumentDigest),

@@ -2,13 +2,15 @@
 //! one response between two machines that share a secret key.
 //!
 //! Only a holder of the secret can make a valid request, read the response, or make one. Both sides add an ephemeral
-//! X25519 key. So a recorded response stays closed, even to a machine that learns the secret later, and a repeated
-//! request gets a response that its sender cannot read.
+//! X25519 key. That gives forward secrecy: a recorded response cannot be decrypted even if the secret leaks later. A
+//! replayed request gets a response that its sender cannot read.
 //!
 //! ```text
 //!  request    ephemeral public key (32 bytes), tag (16)
 //!  response   ephemeral public key (32 bytes), encrypted payload, tag (16)
 //! ```
+//!
+//! This module does no I/O.
 
 use snow::{Builder, HandshakeState};
 

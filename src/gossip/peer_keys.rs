@@ -1,4 +1,5 @@
-//! Tracks which cluster keys other nodes have. Every datagram names the keys that its sender can open.
+//! Tracks which cluster keys other nodes have, for key rotation. Every datagram names the keys that its sender can
+//! decrypt with. This module does no I/O.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -10,8 +11,8 @@ use super::identity::plain;
 use super::message::{self, Tag};
 use super::seal::{KeySet, Opened};
 
-/// At most this many addresses are tracked, as many as there can be members. A message to any other address is sent
-/// once under each key.
+/// Maximum number of tracked addresses, the same as the maximum number of members. A message to any other address is
+/// sent once under each key.
 const PEERS_MAX: usize = 4096;
 
 /// The keys of other nodes, by address.
@@ -19,7 +20,7 @@ const PEERS_MAX: usize = 4096;
 pub(super) struct PeerKeyTable {
     known: HashMap<SocketAddr, PeerKeys>,
     /// The sender of the join request that is being handled, and the keys that it accepts. They are used only for the
-    /// reply, because the request may be a recording.
+    /// reply, because the request may be a replay.
     joining: Option<(SocketAddr, KeySet)>,
 }
 
@@ -33,7 +34,7 @@ struct PeerKeys {
 }
 
 impl PeerKeyTable {
-    /// Notes the keys that an accepted datagram names. Returns whether they changed.
+    /// Records the keys that an accepted datagram names. Returns whether they changed.
     pub(super) fn note(&mut self, opened: &Opened<'_>) -> bool {
         let Some((stamp, _)) = message::decode(opened.message) else {
             return false;

@@ -1,8 +1,10 @@
 //! The record with which a node describes itself to the others. Only the node itself writes it, and each change gets a
 //! new version.
 //!
-//! The record fits into one datagram. It contains the name, the role, the state of each application and, if there is
-//! room, the applications. Otherwise it contains a digest of them, and other nodes fetch them over TCP.
+//! The record fits into one datagram. It contains the name, the role, the state of each application and, if they fit,
+//! the applications. Otherwise it contains a digest of them, and other nodes fetch them over TCP.
+//!
+//! This module does no I/O.
 
 use std::sync::Arc;
 
@@ -19,7 +21,7 @@ pub(super) const RECORD_BYTES_MAX: usize = 1060;
 /// Identifies a list of applications: the first half of the SHA-256 digest of its encoding.
 pub(crate) type AppsDigest = [u8; 16];
 
-/// The description of a node by itself.
+/// A node's description of itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     /// The run of the node that this record describes.

@@ -1,4 +1,6 @@
-//! Recognises repeated message counters of a session with the sliding window of RFC 6479.
+//! Replay protection: detects repeated message counters of a session with the sliding window of RFC 6479.
+//!
+//! This module does no I/O.
 
 /// A datagram is accepted only if its counter is less than this much behind the newest one. A node that sends 250
 /// datagrams a second needs 4 s for 1,024.

@@ -1,5 +1,6 @@
-//! Encryption of datagrams and stream frames with the cluster key. Forged, damaged, foreign and replayed messages are
-//! refused.
+//! Authenticated encryption of datagrams and TCP frames with the cluster key. To "seal" is to encrypt, to "open" is to
+//! decrypt and verify, and an "envelope" is the encrypted message. Forged, damaged, foreign and replayed messages are
+//! rejected.
 //!
 //! ```text
 //! offset  length
@@ -18,7 +19,9 @@
 //! nonce is used twice, however many nodes share the cluster key.
 //!
 //! Each message names the keys that its sender can open. Two nodes with a common key can therefore always communicate,
-//! even if they prefer different ones, and a cluster can replace its keys node by node in any order.
+//! even if they prefer different ones, and a cluster can rotate its keys node by node in any order.
+//!
+//! This module does no I/O.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -40,11 +43,11 @@ const HEADER_BYTES: usize = 2 + SESSION_BYTES + 8;
 const TAG_BYTES: usize = 16;
 const ID_BYTES: usize = 4;
 
-/// Encryption makes a message longer by at most this.
+/// Maximum number of bytes that encryption adds to a message.
 pub(crate) const OVERHEAD_BYTES: usize = HEADER_BYTES + 1 + ID_BYTES * KEYS_MAX + TAG_BYTES;
 
-/// At most this many sessions of other nodes are remembered; then the oldest is forgotten. A node has one session for
-/// each key.
+/// Maximum number of remembered sessions of other nodes; the least recently used one is evicted. A node has one session
+/// for each key.
 const SESSIONS_MAX: usize = 8192;
 
 /// The transport of a message. A message that was sealed for one transport does not open on the other.
@@ -63,7 +66,7 @@ pub(crate) enum OpenError {
     UnknownKey,
     /// The envelope is damaged, or sealed with another key or for another cluster name.
     Unauthenticated,
-    /// The envelope was opened before, or is too old to tell.
+    /// The envelope is a replay, or is older than the replay window.
     Replayed,
 }
 
@@ -120,7 +123,7 @@ impl Keyring {
     }
 }
 
-/// Seals the messages of this process. All tasks share it.
+/// Encrypts the messages of this process. All tasks share it.
 pub(crate) struct Sealer {
     sessions: Vec<Arc<SendSession>>,
     /// The encoded list of this node's keys, which precedes each message.
@@ -205,12 +208,12 @@ pub(crate) struct Opened<'a> {
     pub(crate) accepted_keys: KeySet,
 }
 
-/// Opens received messages of one channel, each only once.
+/// Decrypts the received messages of one channel, and rejects replays.
 pub(crate) struct Opener {
     channel: Channel,
     cluster: ClusterName,
     keys: Vec<KeySessions>,
-    /// Removed keys. If such a key is used again, messages that were recorded before must still be refused.
+    /// Removed keys. If such a key is used again, replays of earlier messages must still be rejected.
     former: Vec<KeySessions>,
     /// The number of messages opened so far.
     opened: u64,
@@ -288,7 +291,7 @@ impl Opener {
         self.keys.iter().chain(&self.former).map(|entry| entry.sessions.len()).sum()
     }
 
-    /// Forgets the session whose last message is the oldest, if there are too many.
+    /// Evicts the least recently used session if there are more than `SESSIONS_MAX`.
     fn forget_oldest(&mut self) {
         if self.session_count() <= SESSIONS_MAX {
             return;
@@ -386,10 +389,10 @@ pub mod sealing {
 
     use super::{Channel, ClusterKey, Keyring, OpenError, Opener};
 
-    /// Seals messages with the first of its keys.
+    /// Encrypts messages with the first of its keys.
     pub struct Sender(super::Sealer, KeyId);
 
-    /// Opens datagrams, each only once.
+    /// Decrypts datagrams, and rejects replays.
     pub struct Receiver(Opener);
 
     fn keyring(cluster: &str, keys: &[ClusterKey]) -> Keyring {
@@ -404,7 +407,7 @@ pub mod sealing {
             Self(super::Sealer::new(&ring), ring.ids().as_slice()[0])
         }
 
-        /// Seals a message into a datagram.
+        /// Encrypts a message into a datagram.
         #[must_use]
         pub fn seal(&self, message: &[u8]) -> Vec<u8> {
             self.0.seal(Channel::Datagram, self.1, message)
@@ -418,7 +421,7 @@ pub mod sealing {
             Self(Opener::new(Channel::Datagram, &keyring(cluster, keys)))
         }
 
-        /// Opens a datagram.
+        /// Decrypts and verifies a datagram in place.
         ///
         /// # Errors
         /// Returns the reason if the datagram cannot be opened.

@@ -1,5 +1,5 @@
-//! The TCP side of the gossip. It transfers offers that do not fit into a datagram, and finds out why a seed does not
-//! answer over UDP.
+//! The TCP side of the gossip. It transfers documents (certificates) and offers that do not fit into a datagram, and
+//! finds out why a seed does not answer over UDP.
 //!
 //! A connection carries one request and one response. Each is a frame: a length of 4 bytes in big-endian order, then an
 //! envelope. A request begins with 16 random bytes, which the response repeats, so that a recorded response cannot be
@@ -33,7 +33,7 @@ const REQUEST_BYTES_MAX: usize = 256;
 pub(super) const RESPONSE_BYTES_MAX: usize = OFFER_BYTES_MAX + CHALLENGE_BYTES + 1 + OVERHEAD_BYTES;
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a new machine to connect. It tries only once, so it waits for a lost packet to be sent again.
+/// Timeout for a new machine to connect. It tries only once, so it waits for a lost packet to be retransmitted.
 const JOIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for a client to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -79,8 +79,8 @@ struct Connection {
 }
 
 impl Connections {
-    /// Makes room for one more connection from `ip`, and returns whether there is room. If a limit is reached, this
-    /// closes the oldest connection without a valid request: one from the same address if that address is at its limit.
+    /// Returns whether one more connection from `ip` can be accepted. At a limit, this evicts the oldest connection
+    /// without a valid request: one from the same address if that address is at its limit.
     fn make_room(&mut self, ip: IpAddr, counters: &GossipCounters) -> bool {
         self.0.retain(|connection| !connection.task.is_finished());
         let is_at_limit = self.0.iter().filter(|connection| connection.ip == ip).count() >= CONNECTIONS_OF_ADDRESS_MAX;
@@ -228,7 +228,7 @@ pub(super) async fn fetch(
     }
 }
 
-/// The port of the gossip if the configuration names no other.
+/// The default gossip port.
 const USUAL_PORT: u16 = 7377;
 
 /// Finds out why a seed does not answer over UDP. Returns a text for the administrator.
@@ -261,7 +261,7 @@ pub(super) async fn diagnose_seed(addr: SocketAddr, keys: &Keys) -> String {
     }
 }
 
-/// Uses an invitation.
+/// Redeems an invitation: connects to the balancer over TCP, and returns the cluster's name, keys and seeds.
 ///
 /// # Errors
 /// If the balancer cannot be reached or refuses the invitation. The error says what to do.

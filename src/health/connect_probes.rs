@@ -1,25 +1,26 @@
-//! Finds out whether this balancer can connect to the applications, even without requests.
+//! A balancer's active health checks: detects backends that are unreachable or hung, even without client requests.
 //!
-//! [`Probes`] decides which endpoints to test, and which of them count as unreachable. [`run`] opens the connections.
+//! `Probes` decides which endpoints to probe, and which of them count as unreachable. [`run`] opens the connections.
 //!
-//! A stopped or stuck application accepts connections but answers nothing. If requests have waited for 0.7 s while the
-//! application sent no data, the test is a request (`OPTIONS *`, see `greeting`). The application must answer within
-//! 1.1 s if it usually answers within 1 s, and otherwise within 10 s. A stopped application is found after about 2 s.
-//! A slow application stays in use: while it answers any request it is not tested, and an application that needs 5 s for
-//! each answer has 10 s for the test.
+//! A stopped or hung application accepts connections but answers nothing. If requests have waited for 0.7 s while the
+//! application sent no data, the probe is a request (`OPTIONS *`, see `greeting`). The application must answer within
+//! 1.1 s if it usually answers within 1 s, and otherwise within 10 s. A stopped application is found after about 2 s. A
+//! slow application stays in use: while it answers any request it is not probed, and an application that needs 5 s for
+//! each answer has 10 s for the probe.
 //!
-//! TCP applications get no request, since any byte could do harm. But nearly all of them close a connection
-//! whose client has ended it. So the test is a client that connects, sends nothing and ends the connection.
+//! TCP applications get no request, since any byte could do harm. But nearly all of them close a connection whose
+//! client has half-closed it. So the probe is a client that connects, sends nothing and half-closes.
 //!
-//! Some healthy applications never answer such a test: servers of WebSockets alone, for example. So each application is
-//! tested when it is new, and then every [`LEARN_PAUSE`] until it answers. Before that it is never taken for silent.
+//! Some healthy applications never answer such a probe: WebSocket-only servers, for example. So each application is
+//! probed when it is new, and then every 120 s until it answers. Until then, a missing answer does not count as a
+//! failure.
 //!
-//! Two kinds of TCP applications need care. The clients of syslog never get an answer and always seem to wait: the pauses
-//! between the tests of such applications grow. MySQL speaks first, and may lock out a client that ends the connection.
-//! Such applications are tested only after a client's connect has failed.
+//! Two kinds of TCP applications need care. The clients of syslog never get an answer and always seem to wait: probes
+//! of such applications use exponential backoff. MySQL speaks first, and may lock out a client that ends the
+//! connection. Such applications are probed only after a client's connect has failed.
 //!
-//! Whether requests to a TCP application wait, and in generate mode those of nginx, is known by the kernel
-//! ([`KernelSockets`]).
+//! For TCP applications, and for all applications in generate mode, the kernel's socket statistics (`KernelSockets`)
+//! show whether requests are waiting.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -40,29 +41,29 @@ use tokio::task::JoinSet;
 use tokio::time::{timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// How often the endpoints are looked at.
+/// Interval of the search for probes that are due.
 const TICK: Duration = Duration::from_millis(250);
-/// An endpoint is tested when it has sent nothing for this long.
+/// An endpoint is probed when it has sent nothing for this long.
 const SILENCE: Duration = Duration::from_secs(4);
-/// Silence after which an endpoint with open requests is tested. A firewall may have cut their connections, or the
-/// application may be stuck.
+/// Silence after which an endpoint with open requests is probed. A firewall may have cut their connections, or the
+/// application may be hung.
 const SILENCE_IN_USE: Duration = Duration::from_millis(700);
-/// Pause until the next test for requests that go on waiting, perhaps for an event in hours.
+/// Probe interval while the same requests keep waiting, as long polls may do for hours.
 const PAUSE_WHILE_WAITING: Duration = Duration::from_secs(10);
-/// Pause until the next test request for an application that has never answered one.
+/// Interval of probe requests for an application that has never answered one.
 const LEARN_PAUSE: Duration = Duration::from_secs(120);
 /// Backoff between test requests to a TCP application that reacts to them, but sends nothing to its clients.
 const MUTE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_secs(960));
 /// Time for the answer to a test request if the application usually answers within 1 s. A lost packet is sent again
 /// after 1 s.
 const ANSWER_LIMIT: Duration = Duration::from_millis(1100);
-/// Time for the answer of a slower application, and of an application that has already failed to answer.
+/// Timeout for a slower application, and for one that has already failed to answer.
 const SLOW_ANSWER_LIMIT: Duration = Duration::from_secs(10);
-/// Shortest pause between two tests of an endpoint.
+/// Minimum interval between probes of an endpoint.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// Longest pause between two tests of an endpoint that fails.
+/// Maximum backoff between probes of a failing endpoint.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Maximum number of tests at the same time. Each takes one of the descriptors that clients cannot use.
+/// Maximum number of concurrent probes. Each uses one of the file descriptors that are reserved from clients.
 const PROBES_MAX: usize = 16;
 
 /// Tests the endpoints of `pools` until `closed`. Notes those to which this balancer cannot connect in
@@ -98,7 +99,7 @@ pub async fn run(
     }
 }
 
-/// How an application has reacted to a test.
+/// How an application has reacted to a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reaction {
     Normal,
@@ -106,7 +107,7 @@ enum Reaction {
     SpeaksFirst,
 }
 
-/// The result of a test. `Err(None)` means that this machine could not test it.
+/// The result of a probe. `Err(None)` means that this machine could not probe it.
 type TestResult = Result<Reaction, Option<ConnectFailure>>;
 
 async fn test_connect(address: SocketAddr) -> TestResult {
@@ -119,12 +120,12 @@ async fn test_connect(address: SocketAddr) -> TestResult {
 #[derive(Debug)]
 struct TestRequest {
     bytes: Vec<u8>,
-    /// Whether to end the connection after the bytes. The application must close it.
+    /// Whether to half-close the connection after the bytes. The application must then close it.
     ends: bool,
     limit: Duration,
 }
 
-/// Sends a test request. Every answer counts, and so does the end of the connection: the application has reacted.
+/// Sends a probe request. Every answer counts, and so does the end of the connection: the application has reacted.
 async fn test_answer(address: SocketAddr, request: TestRequest) -> TestResult {
     let deadline = tokio::time::Instant::now() + request.limit;
     let connected = timeout(request.limit.min(CONNECT_LIMIT), TcpStream::connect(address)).await;
@@ -150,7 +151,7 @@ fn greeting(endpoint: &Endpoint) -> Vec<u8> {
         Protocol::Http | Protocol::Https => {
             b"OPTIONS * HTTP/1.1\r\nhost: localhost\r\nuser-agent: scrimp-health\r\nconnection: close\r\n\r\n"
         }
-        // With empty settings.
+        // The HTTP/2 connection preface, with an empty SETTINGS frame.
         Protocol::H2c => b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0",
         Protocol::Tcp | Protocol::Tls | Protocol::Udp => b"",
     };
@@ -163,7 +164,7 @@ fn greeting(endpoint: &Endpoint) -> Vec<u8> {
     [header, request].concat()
 }
 
-/// Returns whether an endpoint is tested: its application is ready, uses TCP, and is on a node that answers.
+/// Returns whether an endpoint is probed: its application is ready, uses TCP, and is on a node that answers.
 fn is_tested(endpoint: &Endpoint) -> bool {
     let condition = endpoint.condition;
     let is_up =
@@ -180,7 +181,7 @@ fn is_by_kernel(endpoint: &Endpoint, is_generating: bool) -> bool {
     is_generating || !is_http(endpoint)
 }
 
-/// The tests of all endpoints. The caller passes the time.
+/// The probe state of all endpoints. The caller passes the time.
 #[derive(Debug, Default)]
 struct Probes {
     all: HashMap<EndpointKey, Probe>,
@@ -191,29 +192,29 @@ struct Probes {
 
 #[derive(Debug, Default)]
 struct Probe {
-    /// When the test in progress began.
+    /// When the probe in progress began.
     started: Option<Instant>,
-    /// When the last test ended.
+    /// When the last probe ended.
     ended: Option<Instant>,
-    /// When the first of the last failed tests began, and how the last one failed. `None` after a success.
+    /// When the first of the last failed probes began, and how the last one failed. `None` after a success.
     failing: Option<(Instant, ConnectFailure)>,
-    /// The numbers of all requests and of failed ones when the last test began.
+    /// The numbers of all requests and of failed ones when the last probe began.
     requests: (u64, u64),
     /// Time since which requests have waited while the application sent no data.
     waiting_since: Option<Instant>,
-    /// Whether requests have come since the last test.
+    /// Whether requests have come since the last probe.
     has_new_requests: bool,
-    /// When the last test request was sent. `None` if all tests only connected.
+    /// When the last probe request was sent. `None` if all probes only connected.
     asked_at: Option<Instant>,
-    /// When the application last answered a test request within [`ANSWER_LIMIT`].
+    /// When the application last answered a probe request within [`ANSWER_LIMIT`].
     quick_at: Option<Instant>,
-    /// When the application last answered a test request, but needed more than [`ANSWER_LIMIT`].
+    /// When the application last answered a probe request, but needed more than [`ANSWER_LIMIT`].
     slow_at: Option<Instant>,
     /// Whether the application speaks first.
     speaks_first: bool,
     /// When data last came from the application to a client.
     heard: Option<Instant>,
-    /// How often a TCP application has reacted to a test request since `heard`, while clients seemed to wait.
+    /// How often a TCP application has reacted to a probe request since `heard`, while clients seemed to wait.
     mute_tests: u32,
 }
 
@@ -223,8 +224,8 @@ fn requests(load: &Load) -> (u64, u64) {
 }
 
 impl Probe {
-    /// Notes whether requests wait for the endpoint while nothing comes from it. `traffic` is set if only the kernel knows
-    /// that.
+    /// Records whether requests wait for the endpoint while nothing comes from it. `traffic` is set if only the kernel
+    /// knows that.
     fn look(&mut self, load: &Load, traffic: Option<Traffic>, now: Instant) {
         let last = load.since_success(now).and_then(|since| now.checked_sub(since));
         let waiting_since = match traffic {
@@ -251,7 +252,7 @@ impl Probe {
         self.waiting_since.is_some_and(|since| now.saturating_duration_since(since) >= SILENCE_IN_USE)
     }
 
-    /// Returns whether to test the endpoint now. A failed request may mean that connects fail.
+    /// Returns whether to probe the endpoint now. A failed request may mean that connects fail.
     fn is_due(&self, load: &Load, now: Instant) -> bool {
         let Some(ended) = self.ended else { return true };
         let pause = match self.failing {
@@ -268,11 +269,11 @@ impl Probe {
         now.saturating_duration_since(ended) >= pause
     }
 
-    /// Returns the request for the next test, or `None` if a connect is enough. `is_by_kernel` means that only the kernel
-    /// knows the endpoint's requests.
+    /// Returns the request for the next probe, or `None` if a connect is enough. `is_by_kernel` means that only the
+    /// kernel knows the endpoint's requests.
     fn test_request(&self, endpoint: &Endpoint, is_by_kernel: bool, now: Instant) -> Option<TestRequest> {
         let has_failed = matches!(self.failing, Some((_, ConnectFailure::Silent)));
-        // A client may wait for an event in hours. If only the kernel sees it, one test is enough for it.
+        // A client may wait hours for an event. If only the kernel sees the client, one probe is enough.
         let is_needed = self.can_judge() && self.is_awaited(now) && (self.has_new_requests || !is_by_kernel);
         if !has_failed && !is_needed && !self.must_learn(now) {
             return None;
@@ -283,12 +284,12 @@ impl Probe {
         Some(TestRequest { bytes: greeting(endpoint), ends: !is_http(endpoint), limit })
     }
 
-    /// Returns whether the application is silent if it does not answer a test request: it has answered one before.
+    /// Returns whether a missing answer counts as a failure: the application has answered a probe request before.
     fn can_judge(&self) -> bool {
         self.quick_at.max(self.slow_at).is_some()
     }
 
-    /// Returns whether to find out now if the application answers test requests.
+    /// Returns whether to find out now if the application answers probe requests.
     fn must_learn(&self, now: Instant) -> bool {
         !self.can_judge() && self.asked_at.is_none_or(|at| now.saturating_duration_since(at) >= LEARN_PAUSE)
     }
@@ -316,7 +317,7 @@ impl Probes {
         }
     }
 
-    /// Starts the tests that are due, the longest waiting first. Returns their endpoints, and the request to send if a
+    /// Starts the probes that are due, the longest waiting first. Returns their endpoints, and the request to send if a
     /// connect is not enough. Forgets endpoints that are gone, not ready, or on a node that does not answer.
     fn start_due(&mut self, pools: &Pools, free: usize, now: Instant) -> Vec<(EndpointKey, Option<TestRequest>)> {
         self.all.retain(|key, _| pools.endpoints.get(key).is_some_and(is_tested));
@@ -342,7 +343,7 @@ impl Probes {
         due.into_iter().map(start).collect()
     }
 
-    /// Records the result of a test.
+    /// Records the result of a probe.
     fn record(&mut self, key: &EndpointKey, result: TestResult, pools: &Pools, now: Instant) {
         let (Some(probe), Some(endpoint)) = (self.all.get_mut(key), pools.endpoints.get(key)) else { return };
         let Some(started) = probe.started.take() else { return };
@@ -359,7 +360,7 @@ impl Probes {
                 }
                 probe.failing = None;
             }
-            // The kernel accepts connections for a stopped application until its queue is full.
+            // The kernel accepts connections for a stopped application until its accept queue is full.
             (Err(Some(ConnectFailure::NoAnswer)), Some((_, ConnectFailure::Silent))) | (Err(None), _) => {}
             (Err(Some(failure)), failing) => {
                 probe.failing = Some((failing.map_or(started, |(since, _)| since), failure));
@@ -370,7 +371,8 @@ impl Probes {
         }
     }
 
-    /// Returns the endpoints that are unreachable. UDP applications are not tested: the flows of clients tell.
+    /// Returns the endpoints that are unreachable. UDP applications are not probed: refused datagrams of clients show
+    /// their failures.
     fn failures(&self, pools: &Pools, now: Instant) -> ConnectFailures {
         let tested = self.all.iter().filter_map(|(key, probe)| Some((key.clone(), probe.failure()?)));
         let is_refused =

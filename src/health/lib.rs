@@ -1,7 +1,8 @@
-//! Health checks of a backend's own applications.
+//! Active health checks: a node probes its own applications (this file and `udp.rs`), and a balancer probes the
+//! backends ([`connect_probes`]).
 //!
-//! [`Health`] decides whether an application is up, and when to probe it again. It does no input or output. [`run`]
-//! sends the probes. An application is up after the first successful probe, and down after two failures in a row, so
+//! [`Health`] decides whether an application is up, and when to probe it again. It does no I/O. [`run`] sends the
+//! probes. An application is up (healthy) after the first successful probe, and down after two failures in a row, so
 //! that a single lost probe does not take it out of service.
 //!
 //! Balancers connect to the address that this node advertises. An application that answers only at another address, such
@@ -62,22 +63,22 @@ pub enum Check {
         /// The path, optionally with a query.
         path: String,
     },
-    /// The application is up if a program on this machine has its UDP port.
+    /// The application is up if a process on this machine listens on its UDP port.
     Udp,
     /// Like [`Check::Udp`], and the application must answer a DNS query.
     Dns,
 }
 
-/// Maximum number of probes at the same time.
+/// Maximum number of concurrent probes.
 const PROBES_MAX: usize = 32;
 /// Longest timeout of a probe. With a shorter interval, the interval is the timeout.
 const PROBE_LIMIT_MAX: Duration = Duration::from_secs(2);
 /// Shortest time between two probes.
 const RETRY_MIN: Duration = Duration::from_millis(100);
-/// Longest time between two probes of an application that is down.
+/// Maximum backoff between probes of an application that is down.
 const RETRY_MAX: Duration = Duration::from_secs(2);
-/// Time until the next probe after the first failure of an application that is up. It gives the application time to
-/// recover from a short stall.
+/// Retry delay after the first failure of an application that is up. It gives the application time to recover from a
+/// short stall.
 const RECHECK_AFTER: Duration = Duration::from_millis(500);
 /// Number of failures in a row after which an application is down.
 const FAILURES_TO_DOWN: u32 = 2;
@@ -101,7 +102,7 @@ impl Health {
     }
 
     /// Records the result of a probe. When the application comes up, the next probe follows after `spread` (0 to 1) of
-    /// the interval. With different values, applications that start together are not always probed together.
+    /// the interval. This jitter keeps applications that start together from always being probed together.
     pub fn record(&mut self, outcome: Result<(), String>, now: Instant, spread: f64) {
         let wait = match (outcome, self.down_since) {
             (Ok(()), down_since) => {
@@ -111,8 +112,7 @@ impl Health {
             }
             (Err(reason), Some(since)) => {
                 self.reason = Some(reason);
-                // Wait for a fifth of the time that the application has been down. So it is detected as up at most 20 %
-                // late.
+                // Back off by a fifth of the downtime so far, so that a recovery is detected at most 20 % late.
                 (now.saturating_duration_since(since) / 5).clamp(RETRY_MIN, RETRY_MAX)
             }
             (Err(reason), None) => self.fail_while_up(reason, now),
@@ -156,7 +156,7 @@ impl Health {
 
 /// Probes all `targets`, which may change, until `shutdown`. Publishes their states in `out`, in the order of an offer.
 /// The first report comes before the first probe: it lists every application as `Starting`. `advertised` returns the
-/// address to which balancers connect at present.
+/// address to which balancers connect now.
 pub async fn run(
     mut targets: watch::Receiver<Arc<Vec<Target>>>,
     advertised: impl Fn() -> Option<IpAddr>,
@@ -222,7 +222,7 @@ impl Prober {
                 }
                 None => {
                     let new = Health::new(target.interval, now);
-                    // An application that was up stays up while only its check is new.
+                    // An application that was up stays up if only its check has changed.
                     let is_same = |old: &Key| (&old.0, old.1, old.2, old.4) == (&key.0, key.1, key.2, key.4);
                     let was_up = |(old, watched): (&Key, &Watched)| {
                         is_same(old) && (old.3 == Check::None || watched.health.is_up())
@@ -292,10 +292,11 @@ fn report(watched: &Watched) -> LocalAppReport {
     LocalAppReport { app: watched.target.app.clone(), address: watched.target.address, state, reason, since: None }
 }
 
-/// Checks an application once.
+/// Runs one health check of an application, with the timeout `limit`. `advertised` is the address to which balancers
+/// connect.
 ///
 /// # Errors
-/// If it does not answer as it should. The text is for people.
+/// If the application is unhealthy. The text tells the user why.
 pub async fn probe(target: &Target, advertised: Option<IpAddr>, limit: Duration) -> Result<(), String> {
     let at = |ip| SocketAddr::new(ip, target.app.port.get());
     trace!("started: health check of {}", target.app.name);
@@ -304,8 +305,8 @@ pub async fn probe(target: &Target, advertised: Option<IpAddr>, limit: Duration)
         return probe_udp(at(address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))), target, limit).await;
     }
     let configured = at(target.address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)));
-    // If a router has the advertised address, or if the application runs in a container, this machine cannot test what
-    // balancers can reach.
+    // If a NAT router has the advertised address, or if the application runs in a container, this machine cannot test
+    // what balancers can reach.
     let is_testable = |ip: &IpAddr| is_local(*ip) && is_local(configured.ip());
     let advertised = advertised.filter(is_testable).map(at).filter(|advertised| *advertised != configured);
     let mut address = configured;
@@ -370,14 +371,14 @@ async fn explain_refusal(advertised: SocketAddr, configured: SocketAddr) -> Stri
     format!("connection refused at {advertised}: does it run, and is its port {port}?")
 }
 
-/// Tests whether a connection to `address` can be opened. The application does not notice: the kernel resets the
-/// connection in place of the last packet of the handshake.
+/// Tests whether a connection to `address` can be opened. The application does not notice: the kernel sends an RST in
+/// place of the final ACK of the handshake.
 ///
 /// # Errors
 /// If the connection fails.
 pub async fn test_connect(address: SocketAddr) -> io::Result<()> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // Delay the last packet of the handshake. Closing the socket then sends a reset instead.
+    // Delay the final ACK of the handshake. Closing the socket then sends an RST instead.
     SockRef::from(&socket).set_tcp_quickack(false)?;
     socket.set_zero_linger()?;
     let stream = socket.connect(address).await?;
@@ -415,7 +416,8 @@ fn host(app: &App, address: SocketAddr) -> String {
     domain(app).unwrap_or_else(|| address.to_string())
 }
 
-/// Returns a host for which the application answers, if it has domains. For a wildcard, it is one below it.
+/// Returns a host name for the `Host` header and SNI, if the application has domains. For a wildcard, it is a
+/// subdomain.
 fn domain(app: &App) -> Option<String> {
     let exact = app.domains.iter().find(|domain| matches!(domain, DomainPattern::Exact(_)));
     exact.or_else(|| app.domains.first()).map(|domain| match domain {

@@ -1,4 +1,5 @@
-//! Health checks of UDP applications. Most cannot be asked anything, so the kernel tells whether a program has the port.
+//! Health checks of UDP applications: a DNS query, or a look at `/proc/self/net/udp` for a socket on the port. Most UDP
+//! protocols have no harmless request to send.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -15,11 +16,10 @@ pub(super) fn is_bound(port: Port) -> io::Result<bool> {
     Ok(!procfs::udp_listeners(port.get())?.is_empty())
 }
 
-/// Asks a DNS server for the servers of the root zone, which it need not look up elsewhere. Any answer counts, also a
-/// refusal.
+/// Sends an NS query for the root zone, which needs no recursion. Any response counts, also a refusal.
 ///
 /// # Errors
-/// If the question cannot be sent, or is refused by the network. Waits forever for an answer.
+/// If the query cannot be sent, or is refused by the network. There is no timeout: the caller sets one.
 pub(super) async fn ask_dns(server: SocketAddr) -> io::Result<()> {
     let any = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;

@@ -1,4 +1,4 @@
-//! Reads Caddy's configuration, as `caddy adapt` prints it.
+//! Translates Caddy's JSON configuration, as `caddy adapt` prints it.
 
 mod proxy;
 mod tls;
@@ -41,7 +41,7 @@ pub(super) fn read(root: &Json, plan: &mut Plan) {
     }
 }
 
-/// Notes a value, with its path in the JSON.
+/// Reports a value that was not translated exactly, with its path in the JSON.
 fn list(plan: &mut Plan, json: &Json, message: impl Into<String>) {
     plan.notes.list(&json.place, &json.setting(), message);
 }
@@ -127,7 +127,7 @@ fn server(server: &Json, clear: Port, tls: Option<&Json>, plan: &mut Plan) {
     start.sites(routes, plan);
 }
 
-/// Decisions of earlier handlers about a request.
+/// The state that enclosing routes and earlier handlers pass on to a route.
 #[derive(Debug, Clone)]
 struct Context<'j> {
     server: &'j Json,
@@ -135,20 +135,20 @@ struct Context<'j> {
     /// The port for HTTP without TLS.
     clear: Port,
     tls: Option<&'j Json>,
-    /// The lists of hosts in matchers that have the hosts of this site.
+    /// The `host` matchers that match the hosts of this site.
     hosts: Vec<&'j Json>,
     compress: bool,
-    /// The handler that has changed the path.
+    /// The handler that has rewritten the path.
     rewrite: Option<&'j Json>,
-    /// Whether a route on the way here has conditions that scrimp does not know.
+    /// Whether an enclosing route has matchers that scrimp does not support.
     is_partial: bool,
     /// The last path rule that does not end with `/*`.
     inexact: Option<&'j Json>,
 }
 
-/// The paths of a route that scrimp can have too.
+/// The path matchers of a route, translated to prefixes.
 struct Matched<'j> {
-    /// Never empty.
+    /// The prefixes. Never empty.
     paths: Vec<PathPrefix>,
     /// Whether the route has other conditions too.
     is_partial: bool,
@@ -189,7 +189,7 @@ impl<'j> Context<'j> {
     fn site(&self, domains: Vec<DomainPattern>) -> Site {
         let ports = self.ports.iter().map(|port| (*port, tls::is_secure(self.server, *port, self.clear, &domains)));
         let ports = ports.collect();
-        // A server that asks clients for certificates is not open to all.
+        // A server that requires client certificates (mTLS) is not open to all.
         let policies = self.server.get("tls_connection_policies").map(Json::elements).unwrap_or_default();
         let guards = policies.iter().filter_map(|policy| policy.get("client_authentication")).map(|asks| Guard {
             place: asks.place.clone(),
@@ -242,7 +242,7 @@ impl<'j> Context<'j> {
         false
     }
 
-    /// Returns the paths below `outer` for which a route is. Returns `None` if it is only for other hosts.
+    /// Returns the paths below `outer` that a route matches. Returns `None` if it matches only other hosts.
     fn matched(&self, route: &'j Json, outer: &PathPrefix) -> Option<Matched<'j>> {
         let all = route.get("match").map(Json::elements).unwrap_or_default();
         let is_mine = |matcher: &&Json| matcher.get("host").is_none_or(|hosts| self.hosts.contains(&hosts));
@@ -350,7 +350,7 @@ impl<'j> Context<'j> {
                 list(plan, handler, "an earlier route takes these requests");
                 continue;
             }
-            // An earlier handler also protects the paths below its own.
+            // Access control in an earlier handler also covers the paths below its own.
             if let Some(guard) = site.guards.iter().find(|guard| guard.path.covers(path.as_str())).cloned() {
                 site.guards.push(Guard { path: path.clone(), ..guard });
             }
@@ -361,7 +361,7 @@ impl<'j> Context<'j> {
     }
 }
 
-/// Notes that a handler keeps some clients away from these paths.
+/// Records that a handler restricts access to these paths.
 fn guard(handler: &Json, matched: &Matched, site: &mut Site) {
     for path in &matched.paths {
         let (place, setting) = (handler.place.clone(), handler.path.clone());
@@ -369,7 +369,7 @@ fn guard(handler: &Json, matched: &Matched, site: &mut Site) {
     }
 }
 
-/// Adds the lists of hosts in the matchers of these routes, and of the routes within them, each with its valid hosts.
+/// Collects the `host` matchers of these routes and their subroutes, each with its valid hosts.
 fn host_matchers<'j>(routes: &'j [Json], all: &mut Vec<(&'j Json, Vec<DomainPattern>)>, plan: &mut Plan) {
     for route in routes {
         let matchers = route.get("match").map(Json::elements).unwrap_or_default();

@@ -60,17 +60,18 @@ impl Json {
         self.entries().iter().find_map(|(name, value)| (name == key).then_some(value))
     }
 
-    /// Returns the keys and values of a table. Other values have none.
+    /// Returns the keys and values of an object. Other values have none.
     pub(super) fn entries(&self) -> &[(String, Self)] {
         if let Value::Table(entries) = &self.value { entries } else { &[] }
     }
 
-    /// Returns the elements of a list. Other values have none.
+    /// Returns the elements of an array. Other values have none.
     pub(super) fn elements(&self) -> &[Self] {
         if let Value::List(elements) = &self.value { elements } else { &[] }
     }
 
-    /// Returns a text, a number, `true`, `false` or `null` as it is written, and an empty text for others.
+    /// Returns the content of a string, or a number, `true`, `false` or `null` as written. Empty for arrays and
+    /// objects.
     pub(super) fn text(&self) -> &str {
         if let Value::Word(text) | Value::Text(text) = &self.value { text } else { "" }
     }
@@ -80,12 +81,12 @@ impl Json {
         self.get(key).map(Self::text).filter(|text| !text.is_empty())
     }
 
-    /// Returns the texts of a list.
+    /// Returns the text of each element of an array.
     pub(super) fn texts(&self) -> impl Iterator<Item = &str> {
         self.elements().iter().map(Self::text)
     }
 
-    /// Whether this is a value that stands for "not set": `null`, `false`, or an empty text, list or table.
+    /// Whether this is a value that stands for "not set": `null`, `false`, or an empty string, array or object.
     pub(super) fn is_unset(&self) -> bool {
         match &self.value {
             Value::Word(word) => word == "null" || word == "false",

@@ -1,13 +1,14 @@
 //! Translates the configuration of scrimplb, nginx and Caddy into one for scrimp (`scrimp migrate`).
 //!
 //! ```text
-//!  scrimplb's JSON ──► scrimplb ─┐
-//!  nginx -T ─────────► nginx ────┼──► plan ──► print ──► scrimp.toml, with what to run on which machine
-//!  caddy adapt ──────► caddy ────┘       └───► notes ──► the lines that could not be taken over
+//! scrimplb's JSON ──► scrimplb ─┐
+//! nginx -T ─────────► nginx ────┼──► plan ──► print ──► scrimp.toml, with what to run on which machine
+//! caddy adapt ──────► caddy ────┘       └───► notes ──► the lines that could not be translated
 //! ```
 //!
-//! Nothing here reads files or the network. Each setting of the input is translated, or known to be unneeded, or listed
-//! in [`Plan::notes`]. If scrimp cannot protect a path as the old configuration did, it does not serve that path.
+//! This crate does no I/O. Each setting of the input is translated, or known to be unneeded, or listed in
+//! [`Plan::notes`]. Access control fails closed: if scrimp cannot protect a path as the old configuration did, it does
+//! not serve that path.
 
 mod caddy;
 mod json;
@@ -29,23 +30,24 @@ pub enum MigrateError {
     /// The input is malformed.
     #[error("{place}: {message}")]
     Syntax {
-        /// The place of the error.
+        /// The file and line of the error.
         place: Place,
         /// The error.
         message: String,
     },
-    /// The input is of another kind.
+    /// The input's format is not supported. The text says what to do.
     #[error("{0}")]
     Unknown(&'static str),
 }
 
-/// A file with its name.
+/// An input file: its name, for messages, and its content.
 pub type Input = (Arc<str>, String);
 
-/// Translates a configuration, which may be in several files.
+/// Translates a configuration, which may be in several files. The format is detected from the content. The plan's
+/// `Display` prints the `scrimp.toml`.
 ///
 /// # Errors
-/// The files are malformed, or no configuration that this function knows.
+/// If the files are malformed, or their format is not supported.
 pub fn migrate(files: &[Input]) -> Result<Plan, MigrateError> {
     let mut plan = Plan::default();
     let is_json = files.iter().all(|(_, text)| text.trim_start().starts_with('{'));
@@ -65,7 +67,7 @@ fn json(files: &[Input], plan: &mut Plan) -> Result<(), MigrateError> {
     Ok(())
 }
 
-/// Returns what to do with files that are a Caddyfile, or for HAProxy.
+/// Returns advice if the files are a Caddyfile or an HAProxy configuration, which cannot be translated directly.
 fn other_format(files: &[Input]) -> Option<&'static str> {
     let lines = || files.iter().flat_map(|(_, text)| text.lines()).filter(|line| !line.trim_end().ends_with(';'));
     let has =

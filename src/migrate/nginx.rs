@@ -1,4 +1,5 @@
-//! Reads nginx's configuration.
+//! Translates nginx's configuration: the top level, and the `server` blocks of `http`. The files in `nginx/` handle the
+//! syntax and the other blocks.
 
 mod location;
 mod parse;
@@ -33,7 +34,7 @@ pub(super) fn read(inputs: &[Input], plan: &mut Plan) -> Result<(), MigrateError
     }
     let blocks =
         |name: &str| all.iter().filter(|one| one.name == name).map(|one| one.inner().to_vec()).collect::<Vec<_>>();
-    // A single file of a site has no `http`.
+    // A site's own file has no enclosing `http` block.
     let (fragment, main): (Vec<Directive>, Vec<Directive>) =
         all.iter().cloned().partition(|directive| matches!(&*directive.name, "server" | "upstream" | "map"));
     let http: Vec<Directive> = blocks("http").into_iter().flatten().chain(fragment).collect();
@@ -63,7 +64,8 @@ fn read_http(block: &[Directive], addresses: &Addresses, plan: &mut Plan) {
     }
 }
 
-/// Returns the server that gets requests for unknown hosts, for each port: its number, and whether it says so itself.
+/// Returns each port's default server, which gets requests for unknown hosts: its index, and whether it has
+/// `default_server`.
 fn defaults(servers: &[&Directive]) -> HashMap<Port, (usize, bool)> {
     let mut defaults: HashMap<Port, (usize, bool)> = HashMap::new();
     for (at, server) in servers.iter().enumerate() {
@@ -180,7 +182,8 @@ impl Server<'_, '_> {
             self.plan.notes.list(&server.place, &name(block), message);
         }
         if let Some((place, setting)) = scope.guard().filter(|_| site.routes.is_empty()) {
-            // It has only files, but its clients must not get to an application for a wildcard.
+            // The server has only static files, but its restricted clients must not reach the application of a
+            // wildcard.
             Matcher::Prefix("/").protect(place, setting, &mut site);
         }
         self.plan.add_site(site);
@@ -262,7 +265,7 @@ impl Server<'_, '_> {
         had_ports && site.ports.is_empty()
     }
 
-    /// Handles the answer of a server to all requests.
+    /// Handles a `return` that applies to all requests of a server.
     fn answer(&mut self, answer: &Directive, site: &mut Site) {
         let (place, text) = (&answer.place, answer.text());
         if answer.arg(0).starts_with('4') {
@@ -279,7 +282,8 @@ impl Server<'_, '_> {
     }
 }
 
-/// Returns the location that has the requests for which a server has no other one, if it says what to do with these.
+/// Builds an implicit `location /` from the server's own `root` and `try_files`. Returns `None` if it has neither, or
+/// has an explicit `location /`.
 fn own_location(block: &[Directive]) -> Option<Directive> {
     let is_root = |one: &Directive| one.name == "location" && matches!(matcher(one), Matcher::Prefix("/"));
     let is_own = |one: &&Directive| matches!(&*one.name, "root" | "try_files");
@@ -294,7 +298,7 @@ fn name(block: &[Directive]) -> String {
     format!("server {{ {} }}", names.unwrap_or_default())
 }
 
-/// nginx uses `location /api` for `/apix` too. Notes that if `/apix` now goes to another application.
+/// nginx uses `location /api` for `/apix` too. Reports that if `/apix` now goes to another application.
 fn check_open_end(place: &Place, text: &str, path: &PathPrefix, site: &Site, plan: &mut Plan) {
     let mine = site.routes.iter().find(|route| route.path == *path).map(|route| &route.upstream);
     let outer = site.routes.iter().filter(|route| route.path != *path && route.path.covers(path.as_str()));

@@ -1,4 +1,4 @@
-//! Notes of a migration: the lines that it could not take over, and settings that scrimp does not need.
+//! The report of a migration: the lines that could not be translated, and settings that scrimp does not need.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,7 +9,7 @@ pub(super) const UNKNOWN: &str = "`scrimp migrate` does not know this: see wheth
 /// Maximum length of a text from the input in a message.
 const SHOWN_CHARS_MAX: usize = 100;
 
-/// A place in the input.
+/// A file and line of the input. Prints as `FILE:LINE`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     /// The name of the file.
@@ -24,12 +24,12 @@ impl fmt::Display for Place {
     }
 }
 
-/// Settings with one message for all of them.
+/// A group of settings that were not translated exactly, and the message that they share.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     /// The difference, and the remedy.
     pub message: String,
-    /// The settings, each with its place.
+    /// The settings as written, each with its file and line.
     pub settings: Vec<(Place, String)>,
 }
 
@@ -45,14 +45,14 @@ impl fmt::Display for Finding {
 /// The notes of a migration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Notes {
-    /// The settings that change something, in the order of the input. Each of them has a message.
+    /// The settings whose behavior differs in scrimp, grouped by message, in the order in which they were found.
     pub findings: Vec<Finding>,
-    /// The settings that scrimp does not need, by the reason.
+    /// The settings that scrimp does not need, grouped by reason.
     pub unneeded: BTreeMap<&'static str, BTreeSet<String>>,
 }
 
 impl Notes {
-    /// Notes a setting that could not be taken over, or not exactly.
+    /// Reports a setting that could not be translated, or not exactly.
     pub(super) fn list(&mut self, place: &Place, setting: &str, message: impl Into<String>) {
         let (entry, message) = ((place.clone(), shown(setting)), message.into());
         match self.findings.iter_mut().find(|finding| finding.message == message) {
@@ -70,13 +70,13 @@ impl Notes {
         }
     }
 
-    /// Notes a setting that scrimp does not need.
+    /// Reports a setting that scrimp does not need.
     pub(super) fn skip(&mut self, setting: &str, reason: &'static str) {
         self.unneeded.entry(reason).or_default().insert(shown(setting));
     }
 }
 
-/// Returns the beginning of a text from the input, without characters that could disturb a terminal.
+/// Truncates a text from the input to 100 characters, and replaces control characters, which could disturb a terminal.
 pub(super) fn shown(text: &str) -> String {
     let plain = |char: char| if char.is_control() || char.is_whitespace() { ' ' } else { char };
     let mut short: String = text.chars().take(SHOWN_CHARS_MAX).map(plain).collect();

@@ -1,7 +1,7 @@
 //! The result of a migration: the applications and settings of a balancer, or of a backend.
 //!
-//! Readers of other configurations describe each site with a [`Site`]. This file turns these into applications, and
-//! leaves out what scrimp would refuse.
+//! The translators for nginx, Caddy and scrimplb describe each site with a [`Site`]. This file turns these into
+//! applications, and leaves out what scrimp would refuse.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -58,7 +58,7 @@ pub(super) struct Health {
     pub(super) interval: Option<Duration>,
 }
 
-/// Backends that serve the same, and how to speak to them.
+/// A group of equivalent backends, and their protocol and settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Upstream {
     /// A name for the application. It need not be valid or unique. Without one, host and path name it.
@@ -81,7 +81,7 @@ pub(super) struct Route {
     pub(super) compress: bool,
 }
 
-/// A path that the old configuration protects in a way that scrimp cannot, such as a password.
+/// A path with access control that scrimp cannot reproduce, such as a password.
 #[derive(Debug, Clone)]
 pub(super) struct Guard {
     pub(super) place: Place,
@@ -93,7 +93,7 @@ pub(super) struct Guard {
 }
 
 impl Guard {
-    /// Whether an application at `path` gets requests that this protects.
+    /// Whether an application at `path` would get requests that this guard restricts.
     fn affects(&self, path: &PathPrefix) -> bool {
         path.covers(self.path.as_str()) || (self.is_beginning && path.as_str().starts_with(self.path.as_str()))
     }
@@ -123,7 +123,7 @@ impl Site {
         other.domains.iter().find(is_mine).map(ToString::to_string).or_else(|| is_any.then(String::new))
     }
 
-    /// Returns what protects `path`, or a path below it.
+    /// Returns the guard of `path`, or of a path below it.
     fn guard(&self, path: &PathPrefix) -> Option<&Guard> {
         let within = |outer: &PathPrefix| self.guards.iter().find(|guard| guard.affects(outer));
         let is_open =
@@ -140,7 +140,7 @@ pub(super) struct Redirect {
     pub(super) setting: String,
     /// The hosts that clients ask for; empty for any host.
     pub(super) from: Vec<DomainPattern>,
-    /// The hosts to which clients are led: the same ones, or another one for all.
+    /// The hosts to which clients are redirected: the same ones, or another one for all.
     pub(super) to: Vec<DomainPattern>,
 }
 
@@ -156,7 +156,7 @@ pub(super) struct Service {
     pub(super) backends: Vec<Backend>,
 }
 
-/// Everything that was taken over from a configuration.
+/// The translated configuration. `Display` prints it as a `scrimp.toml`.
 #[derive(Debug, Clone, Default)]
 pub struct Plan {
     /// The program whose configuration was read.
@@ -177,13 +177,13 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Whether nothing was found that scrimp could do.
+    /// Whether the input had nothing that scrimp could serve.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.services.is_empty() && self.origin != Origin::ScrimplbBalancer
     }
 
-    /// Sets a value. Of two durations, the longer one counts, and of other values the first one.
+    /// Sets a value. On a conflict, the longer of two durations wins, and otherwise the first value; a note says so.
     pub(super) fn set(&mut self, place: &Place, setting: &str, table: &'static str, key: &'static str, value: Setting) {
         let entry = self.settings.entry(table).or_default();
         let next = match (entry.get(key), value) {
@@ -202,7 +202,7 @@ impl Plan {
         entry.insert(key, next);
     }
 
-    /// Sets a duration, within the limits that scrimp has for it.
+    /// Sets a key of `lb.timeouts`, clamped to between 1 ms and 24 h. Reports `None` as an invalid duration.
     pub(super) fn set_time(&mut self, place: &Place, setting: &str, key: &'static str, time: Option<Duration>) {
         const RANGE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(24 * 3600));
         match time {
@@ -216,7 +216,7 @@ impl Plan {
         self.sites.push(site);
     }
 
-    /// Adds a redirect of a whole site to these hosts, with HTTPS.
+    /// Adds a redirect of a whole site to HTTPS at the hosts `to`.
     pub(super) fn add_redirect(&mut self, place: &Place, setting: &str, site: &Site, to: Vec<DomainPattern>) {
         if to != site.domains {
             self.notes.list(place, setting, OTHER_HOST);
@@ -245,7 +245,7 @@ impl Plan {
         }
     }
 
-    /// Returns the address of a backend, `HOST:PORT` or `HOST`. Notes addresses that scrimp cannot use.
+    /// Returns the address of a backend, `HOST:PORT` or `HOST`. Reports addresses that scrimp cannot use.
     pub(super) fn address(&mut self, place: &Place, text: &str, default: Port) -> Option<SocketAddr> {
         let text = text.trim();
         if let Ok(address) = text.parse::<SocketAddr>() {
@@ -271,7 +271,7 @@ impl Plan {
         None
     }
 
-    /// Makes applications of the sites. Leaves out those that would open what the old server protected.
+    /// Turns the sites into applications. Leaves out those that would expose what the old server protected.
     fn add_services(&mut self) {
         let sites = std::mem::take(&mut self.sites);
         let guarded: Vec<&Site> = sites.iter().filter(|site| !site.guards.is_empty()).collect();
@@ -287,8 +287,9 @@ impl Plan {
         }
     }
 
-    /// Returns a message if `route` would open a path that `other` protects. That is `site` itself, or a site with a more
-    /// exact host: requests for a host without an application go to a wildcard, or to the application for any host.
+    /// Returns a message if `route` would expose a path that `other` protects. That is `site` itself, or a site with a
+    /// more specific host: requests for a host without an application go to a wildcard, or to the application for any
+    /// host.
     fn opened(&self, site: &Site, route: &Route, listen: Port, other: &Site) -> Option<String> {
         let is_http = route.upstream.protocol.transport() == Transport::Http;
         let host = site.shared_host(other).filter(|_| is_http)?;
@@ -339,7 +340,7 @@ impl Plan {
         self.services.push(Service { place, setting, app, is_secure, health: health.clone(), backends });
     }
 
-    /// Makes applications of the sites, and checks them against each other.
+    /// Turns the sites into applications, and resolves conflicts between them.
     pub(super) fn finish(&mut self) {
         if let Some(tls) = self.settings.get_mut("lb.backend-tls")
             && tls.get("verify") == Some(&Setting::Text("off".to_owned()))
@@ -364,7 +365,8 @@ impl Plan {
         }
     }
 
-    /// An application on port 80 is served on port 443 too if there is a certificate for its domain. So one is enough.
+    /// Drops applications on port 443 that duplicate one on port 80: scrimp serves that on both ports if there is a
+    /// certificate for its domain.
     fn join_ports(&mut self) {
         let clear: HashSet<String> =
             self.services.iter().filter(|one| one.app.listen == HTTP).map(Service::key).collect();
@@ -373,7 +375,7 @@ impl Plan {
         });
     }
 
-    /// With a certificate, every HTTP port except 80 speaks TLS.
+    /// Drops plain HTTP applications on ports other than 80 if there are certificates: these ports then speak TLS.
     fn drop_clear_ports(&mut self) {
         if self.certificates.is_empty() && !self.settings.contains_key("lb.https") {
             return;
@@ -390,7 +392,7 @@ impl Plan {
         });
     }
 
-    /// Each route belongs to the first application that has it, and each port to one transport.
+    /// Drops duplicate routes: each route belongs to the first application that has it, and each port to one transport.
     fn drop_taken_routes(&mut self) {
         let (mut routes, mut ports) = (HashSet::new(), BTreeMap::new());
         let notes = &mut self.notes;
@@ -414,7 +416,7 @@ impl Plan {
         });
     }
 
-    /// Makes one application of those that differ only in their domains.
+    /// Merges applications that differ only in their domains.
     fn join_domains(&mut self) {
         let mut joined: Vec<Service> = Vec::new();
         for service in std::mem::take(&mut self.services) {
@@ -435,7 +437,8 @@ impl Plan {
         self.services = joined;
     }
 
-    /// Port 80 redirects to port 443 by itself if the host is served only there.
+    /// Reports redirects to HTTPS that scrimp cannot reproduce, and turns `lb.https-redirect` off if the old server had
+    /// none. Port 80 redirects automatically if the host is served only on port 443.
     fn check_redirects(&mut self) {
         let secure: Vec<&App> = self.services.iter().filter(|one| one.is_secure).map(|one| &one.app).collect();
         let is_served = |domain: &DomainPattern| {
@@ -443,7 +446,7 @@ impl Plan {
                 app.listen == HTTPS && (app.domains.is_empty() || app.domains.iter().any(|mine| mine.covers(domain)))
             })
         };
-        // Caddy's redirects are in no line.
+        // Caddy's redirects are implicit, so there is no line to report.
         for Redirect { place, setting, to, .. } in self.redirects.iter().filter(|_| self.origin != Origin::Caddy) {
             if secure.is_empty() || !to.iter().all(is_served) {
                 let message = "scrimp redirects hosts to HTTPS only if it serves them on port 443, which is not so for all \
@@ -459,7 +462,7 @@ impl Plan {
     }
 
     fn drop_beyond_limits(&mut self) {
-        // Each application takes some bytes, so a longer list can only shrink.
+        // Cut to the maximum number of applications first. The loop below then drops more until the offer is valid.
         let rest = self.services.split_off(self.services.len().min(scrimp_model::app::APPS_MAX));
         let mut dropped: Vec<Service> = rest;
         let offer = |services: &[Service]| Offer {
@@ -499,7 +502,7 @@ impl Service {
     }
 }
 
-/// Makes a valid name of an application from another name.
+/// Converts any text into a valid application name.
 fn app_name(text: &str) -> AppName {
     let dashed: String =
         text.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' }).collect();

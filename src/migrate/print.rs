@@ -9,7 +9,7 @@ use scrimp_model::name::{PathPrefix, Port, Weight};
 
 use super::plan::{Backend, Health, Origin, Plan, Service, Setting};
 
-/// Weights of nginx and Caddy begin at 1, and scrimp's usual weight is 100.
+/// Weights of nginx and Caddy begin at 1, and scrimp's default weight is 100.
 const WEIGHT_UNIT: u32 = 100;
 const WEIGHT_MAX: u32 = 1000;
 
@@ -129,7 +129,7 @@ impl Plan {
     }
 }
 
-/// Returns the weights in scrimp's scale, in which 100 is usual and 1000 is the most.
+/// Returns the weights in scrimp's scale, in which 100 is the default and 1000 the maximum.
 fn weights(backends: &[Backend]) -> Vec<Weight> {
     let most = backends.iter().map(|backend| backend.weight).max().unwrap_or(1).max(1);
     let is_equal = backends.iter().all(|backend| backend.weight == most);
@@ -150,7 +150,7 @@ fn weights(backends: &[Backend]) -> Vec<Weight> {
 fn spec(app: &App, health: Option<&Health>) -> String {
     let mut spec = format!("{}:{}", app.name, app.port);
     let mut add = |text: String| spec.push_str(&text);
-    // At the ports of other services, `scrimp check` wants to know that an application speaks HTTP.
+    // On ports that other services commonly use, `scrimp check` wants the protocol HTTP to be explicit.
     let is_usual = matches!(app.port.get(), 80 | 443 | 3000 | 8000..=8999);
     if app.protocol != Protocol::Http || !is_usual {
         add(format!("/{}", app.protocol));
@@ -196,7 +196,7 @@ impl fmt::Display for Setting {
     }
 }
 
-/// Returns a text in quotes, as in TOML. JSON has the same escapes.
+/// Returns a quoted TOML string. JSON has the same escapes.
 fn text(value: &str) -> String {
     serde_json::Value::from(value.replace('\u{7f}', "")).to_string()
 }

@@ -1,4 +1,4 @@
-//! Reads the configuration of scrimplb: of a balancer or a backend, and the files with single applications.
+//! Translates scrimplb's JSON configuration: that of a balancer or a backend, and the files with single applications.
 
 use scrimp_model::app::Protocol;
 use scrimp_model::name::{DomainPattern, PathPrefix, Port};
@@ -10,7 +10,7 @@ use super::plan::{Backend, HTTP, Origin, Plan, Route, Setting, Site, Upstream};
 
 /// The port of scrimplb's gossip.
 const GOSSIP_PORT: &str = "9999";
-/// The fields that scrimplb's nginx adds to responses.
+/// The `Strict-Transport-Security` header that scrimplb's nginx adds to responses.
 const HSTS: &str = "max-age=31536000; includeSubDomains; preload";
 
 /// Whether a document is a configuration of scrimplb, or one of its applications.
@@ -71,7 +71,8 @@ fn node(node: &Json, has_apps: bool, plan: &mut Plan) {
     seeds(node, plan);
 }
 
-/// scrimp has another port than scrimplb, so that both can run at the same time. A port of the user's own stays.
+/// Translates the gossip address. scrimp's default port differs from scrimplb's, so that both can run at the same time.
+/// A custom port stays.
 fn bind(node: &Json, plan: &mut Plan) {
     let port = node.text_of("port").filter(|port| *port != GOSSIP_PORT);
     let address = node.text_of("bind-address").filter(|address| *address != "0.0.0.0");
@@ -145,7 +146,7 @@ fn balancer(config: &Json, plan: &mut Plan) {
     certificate(config, plan);
 }
 
-/// scrimplb has one certificate for all applications, and nginx sends the same fields with each response.
+/// scrimplb has one certificate for all applications, and nginx sends the same headers with each response.
 fn certificate(config: &Json, plan: &mut Plan) {
     let file = |key: &str, default: &str| config.text_of(key).unwrap_or(default).to_owned();
     let chain = file("tls-chain-location", "/etc/ssl/chain.pem");

@@ -1,4 +1,4 @@
-//! A backend of one application, and how much this balancer uses it.
+//! One backend of an application ([`Backend`]), its load counters ([`Load`]), and a request's use of it ([`Lease`]).
 
 mod app_load;
 mod bandwidth;
@@ -26,12 +26,12 @@ use crate::app::{AppLimits, AppSettings, AppState, Protocol, shared};
 use crate::member::NodeId;
 use crate::name::{AppName, Hostname, NodeName, Weight};
 
-/// Time between two attempts of held requests to connect to a backend that refuses connections.
+/// Interval between the connection attempts of queued requests while a backend refuses connections.
 const CONNECT_PAUSE_MS: u64 = 100;
 
-/// Load of one application at one address, and the part of its [`Condition`] that open requests watch. Kept while a
-/// member offers the application there, also while the backend is suspected. When its node goes down, the address gets
-/// a new `Load`.
+/// Load counters of one application at one address, and the part of its [`Condition`] that open requests watch. Kept
+/// while a member offers the application there, also while the backend is suspected. When its node goes down, the
+/// address gets a new `Load`.
 #[derive(Debug, Default)]
 pub struct Load {
     /// Open requests and connections.
@@ -53,19 +53,19 @@ pub struct Load {
     app: Arc<AppLoad>,
     /// A [`BackendHealth`] as a number.
     health: AtomicU8,
-    /// Time of the last sign of life, in milliseconds as counted by [`clock_ms`]; 0 means never.
+    /// Time of the last response or data from the backend, in milliseconds as counted by [`clock_ms`]; 0 means never.
     succeeded_ms: AtomicU64,
     /// Refused datagrams of a UDP application.
     pub refusals: Refusals,
-    /// Time of the last failed connect, counted in the same way; 0 if the backend has accepted a connection since.
+    /// Time of the last failed connect, as counted by [`clock_ms`]; 0 if the backend has accepted a connection since.
     refused_ms: AtomicU64,
     /// Time of the last response that began within [`QUICK`], counted like `succeeded_ms`.
     quick_ms: AtomicU64,
-    /// HTTP responses.
+    /// HTTP responses by status class and latency.
     pub responses: Responses,
 }
 
-/// A backend that answers a request within this time also answers a test request quickly.
+/// Latency up to which a response counts as quick: such a backend would also answer a probe in time.
 pub const QUICK: Duration = Duration::from_secs(1);
 
 impl Load {
@@ -81,7 +81,7 @@ impl Load {
         &self.app
     }
 
-    /// Shows a new condition of the backend to its open requests.
+    /// Publishes a new condition of the backend to its open requests.
     pub fn set_condition(&self, condition: &Condition) {
         self.health.store(condition.health_for_open_requests() as u8, Ordering::SeqCst);
         self.is_unready.store(condition.app_state != AppState::Ready, Ordering::Relaxed);
@@ -115,7 +115,7 @@ impl Load {
         self.removed.cancel();
     }
 
-    /// Records a sign of life at `now`: a response began, or bytes arrived from the backend.
+    /// Records that the backend is alive at `now`: a response began, or bytes arrived from it.
     pub fn record_success(&self, now: Instant) {
         self.succeeded_ms.store(clock_ms(now), Ordering::Relaxed);
     }
@@ -125,7 +125,7 @@ impl Load {
         self.refused_ms.store(if is_accepted { 0 } else { clock_ms(now) }, Ordering::Relaxed);
     }
 
-    /// Whether a held request may connect. While the backend refuses connections, this is true for one caller every
+    /// Whether a queued request may connect. While the backend refuses connections, this is true for one caller every
     /// 100 ms.
     #[must_use]
     pub fn may_connect(&self, now: Instant) -> bool {
@@ -167,7 +167,7 @@ impl Load {
         counts.filter(|count| (count >> 32) + 6 > period).map(|count| count & u64::from(u32::MAX)).sum()
     }
 
-    /// Returns the time since the last sign of life, or `None` if there was none.
+    /// Returns the time since the last [`Load::record_success`], or `None` if there was none.
     #[must_use]
     pub fn since_success(&self, now: Instant) -> Option<Duration> {
         since(&self.succeeded_ms, now)
@@ -199,7 +199,7 @@ pub struct Backend {
     pub node_name: NodeName,
     /// The address at which the application answers.
     pub address: SocketAddr,
-    /// The protocol that it speaks.
+    /// The protocol that the application speaks.
     pub protocol: Protocol,
     /// For protocols with TLS, the application's first exact domain: the backend's certificate may be issued for it.
     pub domain: Option<Hostname>,
@@ -211,9 +211,9 @@ pub struct Backend {
     /// This balancer's part of the limits in `settings`: see [`AppLimits::share`].
     #[serde(default, skip_serializing_if = "AppLimits::is_empty")]
     pub limits: AppLimits,
-    /// Its full share of requests, relative to the other backends of the pool.
+    /// The backend's full share of requests, relative to the other backends of the pool.
     pub weight: Weight,
-    /// Its priority. Backends with a larger number get requests only while none with a smaller one takes them.
+    /// The failover priority. Backends with a larger number get requests only while none with a smaller one takes them.
     pub priority: u16,
     /// How many tenths of its full share it gets now. Less than [`FULL_SHARE`] while it is new in its pool.
     #[serde(skip, default = "full_share")]
@@ -223,7 +223,7 @@ pub struct Backend {
     pub load: Arc<Load>,
 }
 
-/// All tenths of a backend's full share.
+/// The value of [`Backend::tenths`] after slow start.
 pub const FULL_SHARE: u8 = 10;
 
 fn full_share() -> u8 {
@@ -235,13 +235,13 @@ fn no_node() -> NodeId {
 }
 
 impl Backend {
-    /// Returns its present share of requests, relative to the other backends of the pool.
+    /// Returns the effective weight: the weight multiplied by [`Backend::tenths`].
     #[must_use]
     pub fn share(&self) -> u16 {
         self.weight.get().saturating_mul(self.tenths.into())
     }
 
-    /// Whether it has fewer requests and connections open than [`AppLimits::connections`] allows.
+    /// Whether the backend has fewer requests and connections open than [`AppLimits::connections`] allows.
     #[must_use]
     pub fn has_room(&self) -> bool {
         self.limits.connections.is_none_or(|limit| self.load.active.load(Ordering::Relaxed) < limit.get())
@@ -280,7 +280,7 @@ impl Lease {
         Self::begin(backend)
     }
 
-    /// Starts a use of `backend` if its limit of connections allows one more.
+    /// Like [`Lease::new`], but returns `None` if the backend has reached its connection limit.
     #[must_use]
     pub fn within_limit(backend: &Arc<Backend>) -> Option<Self> {
         let limit = backend.limits.connections.map_or(u32::MAX, NonZeroU32::get);
@@ -295,7 +295,7 @@ impl Lease {
         Self { backend, is_ended: Cell::new(false) }
     }
 
-    /// Ends the use before this is dropped, because the backend has done its part.
+    /// Ends the use before the lease is dropped, because the backend has done its part.
     pub fn end(&self) {
         if !self.is_ended.replace(true) {
             self.backend.load.active.fetch_sub(1, Ordering::Relaxed);

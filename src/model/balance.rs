@@ -55,8 +55,8 @@ impl Balancer {
         }
     }
 
-    /// Creates the policy for a changed list of backends. A round continues at the backend whose turn is next, if that
-    /// backend is still in the list.
+    /// Creates the policy for a changed list of backends. Round robin continues at the backend whose turn is next, if
+    /// that backend is still in the list.
     #[must_use]
     pub fn next(&self, policy: PolicyName, last: &[Arc<Backend>], backends: &[Arc<Backend>]) -> Self {
         let next = Self::new(policy, backends);

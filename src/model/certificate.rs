@@ -1,4 +1,4 @@
-//! Certificates: their names and their time of validity.
+//! TLS certificates: parses PEM chains, and reads their names, keys and validity periods.
 
 mod managed;
 mod self_signed;
@@ -35,8 +35,7 @@ pub type Chain = Vec<CertificateDer<'static>>;
 pub struct BackendTls {
     /// Whether certificates are verified.
     pub verify: bool,
-    /// A PEM file of authorities, or of the backends' own certificates. Without it, the authorities of this machine
-    /// count.
+    /// A CA bundle in PEM format, which may also hold the backends' own certificates. `None`: the system's trusted CAs.
     pub ca: Option<PathBuf>,
     /// The name that all certificates must have. Without it, each must have its application's first domain, its node's
     /// name or its node's address.
@@ -56,7 +55,7 @@ pub fn read_chain(pem: &[u8]) -> Option<Chain> {
     (!chain.is_empty() && chain.iter().all(|certificate| EndEntityCert::try_from(certificate).is_ok())).then_some(chain)
 }
 
-/// Returns the DNS names of a certificate in lower case, wildcards as `*.example.com`.
+/// Returns the DNS names (subject alternative names) of a certificate in lower case, wildcards as `*.example.com`.
 #[must_use]
 pub fn dns_names(certificate: &CertificateDer<'_>) -> Vec<String> {
     let Ok(certificate) = EndEntityCert::try_from(certificate) else { return Vec::new() };
@@ -89,8 +88,8 @@ pub fn issuer_key_and_serial(certificate: &CertificateDer<'_>) -> Option<(Vec<u8
     Some((key.0.to_vec(), parsed.raw_serial().to_vec()))
 }
 
-/// Returns the position of the first host certificate in a file of authorities that was signed neither by one of them
-/// nor by itself.
+/// Returns the index of the first host certificate in a CA bundle that is neither self-signed nor signed by a
+/// certificate of the bundle.
 #[must_use]
 pub fn position_without_issuer(authorities: &[CertificateDer<'_>]) -> Option<usize> {
     let parsed: Vec<EndEntityCert<'_>> =
@@ -121,7 +120,7 @@ pub fn validity(certificate: &CertificateDer<'_>) -> Option<(SystemTime, SystemT
 
 /// The remedy for a certificate that has expired or will soon.
 pub const RENEW: &str = "renew it, then scrimp reload";
-/// From this many days before its end on, a certificate is a problem.
+/// Number of days before its expiry from which a certificate is reported as a problem.
 const WARNING_DAYS: u64 = 14;
 
 /// Returns why clients refuse the certificate in `path` at `now`, or `None` if it is valid.

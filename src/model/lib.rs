@@ -1,6 +1,14 @@
-//! The types that all parts share, and the decisions about them: applications, members, pools and load balancing.
+//! The types that all crates share, and the decisions about them: applications, members, pools and load balancing.
 //!
-//! This crate does no I/O. Time and randomness are arguments.
+//! - [`app`]: an application and its settings, and the offer in which a node announces its applications.
+//! - [`member`]: the members of the cluster (the roster).
+//! - [`pool`]: turns the roster into routes and backend pools, and finds the pool for a request.
+//! - [`backend`]: one backend, with its health, load counters, retry budget and bandwidth limits.
+//! - [`balance`]: the load balancing policies, which pick one backend of a pool.
+//! - [`name`] and [`mod@path`]: validated names, and the normalization of request paths.
+//! - [`certificate`] and [`document`]: TLS certificates, and the documents in which balancers exchange them.
+//!
+//! This crate does no I/O. The current time is an argument.
 
 pub mod app;
 pub mod backend;

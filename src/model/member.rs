@@ -1,4 +1,4 @@
-//! The roster: all members of the cluster, as one immutable value.
+//! Cluster membership: the roster of all members with their roles and states, as one immutable snapshot.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -108,7 +108,7 @@ impl Reach {
 /// One member, as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// The run of the node.
+    /// Identifies this run of the node.
     pub id: NodeId,
     /// The name, or `None` until the member's record has arrived.
     pub name: Option<NodeName>,

@@ -1,5 +1,5 @@
-//! Types for names that are always valid. Every name from another machine or a file is parsed once, into one of these
-//! types.
+//! Validated names of applications, nodes and hosts, and path prefixes, ports and weights. Every name from another
+//! machine or a file is parsed once, into one of these types.
 //!
 //! A value can be written into a log line, a template or a file name without escapes: it never holds white space,
 //! quotes, braces, semicolons, dollar signs or control bytes.

@@ -1,11 +1,12 @@
-//! The path of a request, as it is routed and as other servers may read it.
+//! Normalizes the path of a request for routing, and detects ambiguous paths that could bypass a path rule.
 //!
 //! Servers do not agree on where a path leads: `/public/..%2fadmin` is `/admin` for one that decodes first, and a file
 //! below `/public` for another. Where path rules tell the applications of a host apart, a request is routed by the path
 //! as most servers read it: percent-decoded, `//` as one slash, dot segments resolved. It is refused if another server
 //! could find another application's path in it ([`RequestPath::is_unclear`], [`RequestPath::names`]).
 //!
-//! `generate/paths.rs` says the same in nginx's words. Change both together: `tests/parts/paths.rs` compares them.
+//! `generate/paths.rs` implements the same rules in nginx's configuration. Change both together: `tests/parts/paths.rs`
+//! compares them.
 
 use std::borrow::Cow;
 
@@ -33,7 +34,8 @@ pub struct RequestPath<'t> {
     climbs: bool,
 }
 
-/// The path of a request is malformed, or another server could read it as the path of another application.
+/// The error for a request path that is malformed, or that another server could read as the path of another
+/// application.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{}", Self::REASON)]
 pub struct UnclearPath;

@@ -1,4 +1,4 @@
-//! Assigns backends to routes.
+//! The routing table: computes the routes and their backend pools from the roster.
 //!
 //! A route is a listen port, a host and a path prefix. Its pool holds the backends that offer it. Backends of one
 //! application may offer different routes; each serves its own. If several applications claim one route, it belongs to
@@ -6,15 +6,15 @@
 //!
 //! The [`Condition`] of an endpoint decides whether it gets requests:
 //!
-//! - A state that the backend reports itself (starting, draining, leaving) counts at once.
-//! - A backend is suspected while it does not answer this balancer's probes. It is down if gossip also takes its node
-//!   for down. Data that it sent within the last second ([`EVIDENCE`]) outweighs both.
+//! - A state that the backend reports itself (starting, draining, leaving) takes effect immediately.
+//! - A backend is suspected while it does not answer this balancer's probes. It is down if gossip also reports its node
+//!   as down. Data that it sent within the last second ([`EVIDENCE`]) outweighs both.
 //! - A backend is also suspected while this balancer cannot connect to the application, or while the application
 //!   answers nothing.
 //! - If a route has no healthy backend left, the suspected ones serve it as a last resort, or else those that are down.
 //!
-//! Among these, the backends with the smallest priority number serve. The others are spares: a request goes to one of them
-//! if it cannot be sent to any of the first. Only lists name priorities.
+//! Among these, the backends with the smallest priority number serve. The others are backups: a request fails over to
+//! one of them if it cannot be sent to any of the first. Only service discovery lists set priorities.
 //!
 //! A backend that joins others gets its full share of requests only after 10 s (`slow_start`).
 //!
@@ -22,7 +22,7 @@
 //!
 //! An HTTP route of port 80 is copied to port 443 if there is a certificate for its host ([`SecureHosts`]).
 //!
-//! An HTTP route stays for a minute after its last backend has left, so that clients are not told that it never existed.
+//! An HTTP route stays for a minute after its last backend has left, so that clients get 503 and not 404.
 //!
 //! Offers are also refused if they lead to an address that a balancer must not connect to (`destination`), if
 //! `lb.allow` forbids them, if they require a setting that this version does not know, or if an application on the
@@ -71,7 +71,7 @@ use crate::name::{AppName, Port};
 pub struct PoolSettings {
     /// The claims that backends may make.
     pub allow: Allow,
-    /// The policy of applications that name none.
+    /// The default load balancing policy.
     pub policy: PolicyName,
     /// Whether port 80 redirects to HTTPS at all (`lb.https-redirect`).
     pub https_redirect: bool,
@@ -94,13 +94,13 @@ pub struct PoolInputs {
     pub machine: Machine,
     /// The endpoints to which this balancer cannot connect. They get requests only as a last resort.
     pub connect_failures: Arc<ConnectFailures>,
-    /// The hosts that are served on port 443 without a setting of their backends.
+    /// The hosts that get automatic HTTPS on port 443.
     pub secure_hosts: SecureHosts,
-    /// The applications whose backends run no scrimp.
+    /// The applications from service discovery, whose backends run no scrimp.
     pub listed: Arc<Vec<ListedApp>>,
 }
 
-/// An application whose backends run no scrimp. This balancer has their addresses from a list.
+/// An application whose backends run no scrimp. This balancer gets their addresses from a list (service discovery).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedApp {
     /// The application, with the port and the weight of backends for which the list has none.
@@ -114,7 +114,7 @@ pub struct ListedApp {
 pub struct ListedBackend {
     /// The backend as a member that offers only its application.
     pub member: Member,
-    /// Its priority: see [`Backend::priority`].
+    /// The failover priority: see [`Backend::priority`].
     pub priority: u16,
 }
 
@@ -127,11 +127,12 @@ pub struct Pool {
     pub settings: Arc<AppSettings>,
     /// The backends that get new requests, sorted by address. May be empty.
     pub backends: Vec<Arc<Backend>>,
-    /// The backends with larger priority numbers, the smallest first. They get the requests that none of `backends` takes.
+    /// The backup backends: those with larger priority numbers, the smallest first. They get the requests that none of
+    /// `backends` takes.
     pub spares: Vec<Arc<Backend>>,
     /// Whether `backends` are suspected or down, and used only because the route has no healthy one.
     pub is_last_resort: bool,
-    /// The policy and its state.
+    /// The load balancing policy and its state.
     pub balancer: Balancer,
 }
 
@@ -143,7 +144,7 @@ impl Pool {
     }
 
     /// Chooses a backend that is not in `tried`. Returns `None` if no such backend is left, or if all have as many
-    /// connections as their limits allow. The policy `hash` goes by the address of `client`.
+    /// connections as their limits allow. The policy `hash` hashes the IP address of `client`.
     pub fn pick(&self, client: SocketAddr, tried: &[SocketAddr]) -> Option<Lease> {
         let backend = self.choose(client, tried)?;
         match backend.limits.connections {
@@ -164,7 +165,7 @@ impl Pool {
         untried.min_by_key(|spare| (spare.priority, spare.load.active.load(Ordering::Relaxed)))
     }
 
-    /// Chooses another backend because `full` has reached its limit of connections.
+    /// Chooses another backend because `full` has reached its connection limit.
     #[cold]
     fn pick_with_room(&self, client: SocketAddr, tried: &[SocketAddr], full: SocketAddr) -> Option<Lease> {
         let mut tried = [tried, &[full]].concat();
@@ -183,7 +184,7 @@ impl Pool {
         self.backends.iter().chain(&self.spares)
     }
 
-    /// Returns the application's load if a backend that is not in `tried` has a limit of connections. If [`Pool::pick`] has
+    /// Returns the application's load if a backend that is not in `tried` has a connection limit. If [`Pool::pick`] has
     /// found no backend, that limit is reached, and requests can wait for [`AppLoad::room`].
     #[must_use]
     pub fn limited_app(&self, tried: &[SocketAddr]) -> Option<&Arc<AppLoad>> {
@@ -206,9 +207,9 @@ pub struct Refused {
     pub node: NodeId,
     /// The application.
     pub app: AppName,
-    /// The reason, for people to read.
+    /// The reason, as text for the user.
     pub reason: String,
-    /// The remedy, for people to read.
+    /// The remedy, as text for the user.
     pub remedy: &'static str,
 }
 
@@ -230,7 +231,7 @@ pub struct Pools {
     pub endpoints: HashMap<EndpointKey, Endpoint>,
     /// Earlier loads of endpoints whose node was gone or down, as long as they have open connections.
     pub former_loads: HashMap<EndpointKey, Vec<Arc<Load>>>,
-    /// The applications whose backends run no scrimp.
+    /// The applications from service discovery, whose backends run no scrimp.
     pub listed: Arc<Vec<ListedApp>>,
     /// See [`PoolSettings::https_redirect`].
     pub https_redirect: bool,
@@ -343,13 +344,13 @@ impl Pools {
         all
     }
 
-    /// Tells open requests the conditions of their backends in `next`. Cancels [`Load::removed`] of each load that
-    /// `next` does not have: its endpoint is gone, or its node went down.
+    /// Publishes the conditions of the backends in `next` to their open requests. Cancels [`Load::removed`] of each
+    /// load that `next` does not have: its endpoint is gone, or its node went down.
     pub fn update_loads(&self, next: &Self) {
         for (key, Endpoint { load, .. }) in &self.endpoints {
             let new = next.endpoints.get(key);
             if !new.is_some_and(|new| Arc::ptr_eq(&new.load, load)) {
-                // Before the removal: requests that are cut read the health to decide whether they can be repeated.
+                // Before the removal: requests that are cut read the health to decide whether they can be retried.
                 if let Some(new) = new.filter(|new| new.condition.health() == BackendHealth::Down) {
                     load.set_condition(&new.condition);
                 }

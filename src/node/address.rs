@@ -1,4 +1,4 @@
-//! Keeps the gossip and the seed stores informed of this machine's addresses, which may change while the node runs.
+//! Watches this machine's IP addresses, and publishes changes to the gossip and the seed stores.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -40,8 +40,8 @@ pub(super) async fn watch_addresses(
     }
 }
 
-/// Advertises the new address of an interface when the present one is gone. For a node whose setting names an interface or
-/// IPv6.
+/// Advertises the new address of an interface when the current one is gone. For a node whose setting names an interface
+/// or IPv6.
 pub(super) async fn follow_interface(
     gossip: Arc<Gossip>,
     setting: Advertise,

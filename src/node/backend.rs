@@ -18,7 +18,7 @@ use tracing::{error, warn};
 
 use super::{Node, NodeEvent, ReadConfig, Refusal, read_again};
 
-/// Timeout for telling all members that the program has ended.
+/// Timeout for telling all members that the program has exited.
 const ANNOUNCE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Runs a backend until a stop signal, or until its program exits. Returns the exit status of the program, or 0 without

@@ -43,10 +43,10 @@ use super::upgrade::{Executable, Successor, has_service_manager};
 use super::{Node, NodeEvent, ReadConfig, Refusal, notify_systemd, read_again};
 use crate::upgrade::sockets;
 
-/// How long a process that was replaced finishes its open connections.
+/// Timeout for a replaced process to finish its open connections.
 const FINISH_LIMIT: Duration = Duration::from_secs(3600);
 
-/// How long other balancers have at least to finish their requests to the applications of this machine.
+/// Minimum time for other balancers to finish their requests to the applications of this machine.
 const DRAIN_MIN: Duration = Duration::from_secs(5);
 
 /// A new binary could not replace this process. The next successful reload ends the problem.
@@ -116,9 +116,9 @@ struct Balancer {
     is_successor: bool,
     /// The certificates in use, for the reports about them.
     certificates: watch::Sender<Vec<Certificate>>,
-    /// The settings of generate mode, for the part that gets certificates.
+    /// The settings of generate mode, for the ACME client.
     generate: watch::Sender<Option<scrimp_generate::Config>>,
-    /// Takes new keys for the certificates that this balancer gets by itself, if it does.
+    /// Passes new keys to the ACME client. `None` if automatic HTTPS is off.
     inbox: Option<Inbox>,
 }
 
@@ -218,8 +218,8 @@ impl Balancer {
         Ok((format!("rules and limits are in use{keys}{note}"), report))
     }
 
-    /// Replaces this process by a new one of the program at its path. Returns `None` if that fails. Then nothing has
-    /// changed.
+    /// Upgrades the binary: replaces this process with a new one, started from the same path. Returns `None` if that
+    /// fails. Then nothing has changed.
     async fn upgrade(&self, program: &Executable, answer: Option<ReloadAnswer>) -> Option<Successor> {
         let path = program.path().display();
         info!("starting {path} to replace this process");
@@ -238,7 +238,7 @@ impl Balancer {
         new
     }
 
-    /// Starts the program with all sockets and makes its process this node. Also returns the id of the process.
+    /// Starts the binary with all sockets and makes its process this node. Also returns the id of the process.
     async fn start_successor(&self, program: &Executable) -> anyhow::Result<(u32, Successor)> {
         let node = &self.node;
         let admin = node.admin_sockets.iter().map(|one| PassedSocket::copy(&one.socket, one.is_kept));
@@ -283,7 +283,7 @@ fn of_this_machine(config: &Config) -> Vec<AppConfig> {
     config.apps.iter().filter(|app| app.backends.is_empty() && !app.has_auto_port).cloned().collect()
 }
 
-/// Starts to follow the lists of backends that run no scrimp. Returns the applications with lists, which may change, and
+/// Starts service discovery for backends that run no scrimp. Returns the applications with lists, which may change, and
 /// the state of the lists.
 fn start_lists(node: &mut Node, backends: watch::Sender<Arc<Vec<ListedApp>>>) -> anyhow::Result<(Listed, ListReports)> {
     let with_lists = with_lists(&node.config);
@@ -298,8 +298,8 @@ fn start_lists(node: &mut Node, backends: watch::Sender<Arc<Vec<ListedApp>>>) ->
 type Listed = watch::Sender<Arc<Vec<AppConfig>>>;
 type ListReports = watch::Receiver<Arc<Vec<ListReport>>>;
 
-/// Starts to offer the applications of this machine. The returned sender takes how much this balancer has open there while
-/// they drain.
+/// Starts to offer the applications of this machine. The returned sender takes the number of requests that this
+/// balancer has open to them while they drain.
 async fn start_offering(node: &mut Node) -> (Offering, watch::Sender<Option<u32>>) {
     let (open_here, open_here_rx) = watch::channel(None);
     let apps = of_this_machine(&node.config);
@@ -459,7 +459,7 @@ impl Output {
 }
 
 impl Running {
-    /// See [`Proxy::visited`]. nginx does not tell.
+    /// See [`Proxy::visited`]. Generate mode has no such data.
     fn visited(&self) -> Option<watch::Receiver<Arc<BTreeSet<SocketAddr>>>> {
         match self {
             Self::Proxy(proxy) => Some(proxy.visited()),
@@ -531,7 +531,7 @@ impl Running {
                     warn!("closed {cut} connections that were still open after {DRAIN_LIMIT:?}");
                 }
             }
-            // nginx goes on with the last valid file.
+            // nginx keeps running with the last valid file.
             Self::Generate(generating) => generating.end().await,
         }
     }

@@ -1,4 +1,4 @@
-//! Runs a node: starts the parts of its role, connects them, and stops them in order.
+//! Runs a node (`scrimp lb` or `scrimp backend`): starts the parts of its role, connects them, and stops them in order.
 //!
 //! ```text
 //!  balancer:  seed ──addresses──► gossip ──Roster──► pool ──Pools──► proxy or generate
@@ -8,6 +8,9 @@
 //!
 //! All sockets are bound before the first task starts, so that the error for a wrong address names its setting. The
 //! parts exchange their newest state through `watch` channels: a slow reader skips old states and never falls behind.
+//!
+//! `balancer` and `backend` wire the two roles. `upgrade` replaces a balancer's process without downtime. `supervisor`
+//! and `watchdog` detect parts that have stopped or hang.
 
 mod address;
 mod backend;
@@ -71,7 +74,7 @@ struct Node {
     seed_counters: Arc<SeedCounters>,
     /// The state of the configuration files.
     files: watch::Sender<Arc<ConfigReport>>,
-    /// The notices that this machine stops.
+    /// The termination notices for this machine.
     notices: watch::Sender<Arc<NoticeReport>>,
     /// The events of the last day.
     events: Arc<EventLog>,
@@ -79,7 +82,7 @@ struct Node {
     reload_requests: mpsc::Receiver<ReloadAnswer>,
     signals: Signals,
     started: SystemTime,
-    /// Cancelled when the shutdown begins.
+    /// Cancelled when the graceful shutdown begins.
     stopping: CancellationToken,
     /// Cancelled at the second stop signal, which aborts the shutdown steps in progress.
     abort: CancellationToken,
@@ -105,7 +108,7 @@ enum NodeEvent {
     Stop,
     /// A request to read the configuration again. If it came through the admin API, it has a channel for the answer.
     Reload(Option<ReloadAnswer>),
-    /// A request to replace this process by a new one of the program at its path.
+    /// A request for a binary upgrade: replace this process with a new one, started from the same path.
     Upgrade,
     /// A part that the node needs has stopped. The node must exit.
     PartFailed(anyhow::Error),
@@ -172,7 +175,7 @@ impl Node {
         };
         node.watch("gossip", node.gossip.stopped());
         let replaced = node.replaced.clone();
-        // systemd listens only to the newest process of a service.
+        // systemd accepts notifications only from the newest process of a service.
         node.spawn_until_closed(async move {
             replaced.run_until_cancelled(watchdog::run()).await;
         });
@@ -395,8 +398,9 @@ impl Node {
         roster.members.iter().filter(has_none).take(20).map(name).collect()
     }
 
-    /// Begins the shutdown: the node is no longer ready, and the seeker removes its seed object. A further stop signal
-    /// ends the process immediately, unless it comes within [`SAME_STOP`]: some supervisors and terminals send two.
+    /// Begins the graceful shutdown: the node is no longer ready, and the seeker removes its seed object. A further
+    /// stop signal ends the process immediately, unless it comes within [`SAME_STOP`]: some supervisors and terminals
+    /// send two.
     fn begin_shutdown(&mut self) {
         self.lifecycle.send_replace(Lifecycle::Draining);
         notify_systemd(&[sd_notify::NotifyState::Stopping]);
@@ -413,7 +417,7 @@ impl Node {
         });
     }
 
-    /// Waits until the signals to stop leave no more time for open connections: 30 s after the first, or at the second.
+    /// Waits for the drain deadline: 30 s after the first stop signal, or the second signal.
     async fn told_to_hurry(&mut self) {
         self.signals.stop().await;
         info!("stop signal: open connections have {DRAIN_LIMIT:?} to finish");

@@ -1,4 +1,5 @@
-//! The side of a balancer that is replaced by a new process, usually of a newer program. See [`crate::upgrade::link`].
+//! Zero-downtime binary upgrade of a balancer: the side of the old process. `takeover` is the side of the new process,
+//! `link` the protocol between them, and `sockets` takes the inherited sockets.
 
 pub(crate) mod link;
 pub(crate) mod sockets;
@@ -28,14 +29,14 @@ use tokio::time::{sleep, timeout};
 use crate::upgrade::link::{Link, VARIABLE};
 use crate::upgrade::takeover::{ATTACHED, DRAINED};
 
-/// How long the new process takes to read its configuration at most, and then to open its ports.
+/// Timeout for the new process to read its configuration, and again for it to open its ports.
 const STEP_LIMIT: Duration = Duration::from_secs(10);
-/// Time after which a proxy that finishes has closed all idle connections.
+/// Time after which a draining proxy has closed all idle connections.
 const IDLE_LIMIT: Duration = Duration::from_secs(2);
-/// How long the exit status of a process takes after its connection has ended.
+/// Timeout for the exit status of a process after its connection has closed.
 const STATUS_LIMIT: Duration = Duration::from_secs(1);
 
-/// The program file of this process.
+/// The path of this process's binary.
 pub(super) struct Executable(PathBuf);
 
 impl Executable {
@@ -52,13 +53,13 @@ impl Executable {
         &self.0
     }
 
-    /// Whether the path has another file than the one that this process runs.
+    /// Whether the file at the path differs from the running binary.
     pub(super) fn is_replaced(&self) -> bool {
         let file = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
         file(&self.0).is_some_and(|found| Some(found) != file(Path::new("/proc/self/exe")))
     }
 
-    /// Returns a note for users if the path has another file, or an empty text.
+    /// Returns a note for users if the binary was replaced, or an empty string.
     pub(super) fn note(&self) -> String {
         if self.is_replaced() {
             format!("; {} is another program now: restart this node to use it, or send it USR2", self.0.display())
@@ -82,7 +83,7 @@ pub(super) struct Successor {
 }
 
 impl Successor {
-    /// Starts the program with the arguments of this process, and waits until it serves.
+    /// Starts the binary with the arguments of this process, and waits until it serves.
     ///
     /// # Errors
     /// If the new process ends, hangs or refuses its configuration.
@@ -126,7 +127,7 @@ impl Successor {
         self.process.map_or(0, |process| process.as_raw_nonzero().get().unsigned_abs())
     }
 
-    /// Makes the new process this node. The gossip of this one ends without a goodbye.
+    /// Makes the new process this node. The gossip of this one stops without announcing a leave.
     ///
     /// # Errors
     /// If the new process has ended in the meantime.
@@ -139,8 +140,8 @@ impl Successor {
         Ok(())
     }
 
-    /// Tells the new process how much this one and older ones still have open, as long as it wants to know. It must not let
-    /// a backend go before that is finished.
+    /// Reports the open requests of this process and older ones to the new process, until that closes the link. The new
+    /// process must not confirm a backend's drain before they have finished.
     pub(super) async fn report_open(
         mut self,
         pools: watch::Receiver<Arc<Pools>>,

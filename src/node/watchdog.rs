@@ -1,4 +1,4 @@
-//! Tells systemd that this process works. If the messages stop, systemd restarts it (`WatchdogSec=` in the unit).
+//! Feeds the systemd watchdog. If the messages stop, systemd restarts the process (`WatchdogSec=` in the unit).
 
 use std::env;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::notify_systemd;
 
 /// A thread hangs if it has no heartbeat for this long. Even a machine that swaps is faster.
 const HANG_LIMIT: Duration = Duration::from_secs(30);
-/// Longest time between two messages.
+/// Maximum interval between messages.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 
 /// Sends messages for as long as all threads respond.

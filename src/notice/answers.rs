@@ -1,4 +1,6 @@
-//! Reads what metadata services and the firmware say.
+//! Parses the responses of cloud metadata services, and detects the cloud from the firmware's DMI data.
+//!
+//! This module does no I/O.
 
 use std::time::SystemTime;
 
@@ -10,7 +12,7 @@ use super::{Cloud, Event, Notice};
 
 /// The asset tag that Azure gives to the chassis of all its machines. Other machines on Hyper-V have other tags.
 const AZURE_CHASSIS: &str = "7783-7084-3265-9085-8269-3286-77";
-/// Maximum number of events of Azure that are read.
+/// Maximum number of Azure events that are read.
 const EVENTS_MAX: usize = 100;
 
 /// Returns the cloud that this machine belongs to. `read` returns the value of a file in `/sys/class/dmi/id`.
@@ -27,7 +29,7 @@ pub(super) fn cloud_of_machine(read: impl Fn(&str) -> Option<String>) -> Option<
     is_azure.then_some(Cloud::Azure)
 }
 
-/// Reads the body of an answer. Returns `None` if it announces nothing, and an error if it is not from the service.
+/// A parser for a response body. Returns `None` if it announces nothing, and an error if it is malformed.
 pub(super) type Read = fn(&str) -> Result<Option<Notice>, String>;
 
 fn notice(event: Event, text: &str, at: Option<SystemTime>, reason: &str) -> Option<Notice> {
@@ -46,7 +48,7 @@ fn field(body: &str, name: &str) -> Result<String, String> {
     text.map(str::to_owned).ok_or_else(|| strange(body))
 }
 
-/// Reads AWS's `spot/instance-action`: `{"action": "terminate", "time": "2026-12-18T12:03:10Z"}`.
+/// Parses AWS's `spot/instance-action`: `{"action": "terminate", "time": "2026-12-18T12:03:10Z"}`.
 pub(super) fn spot_action(body: &str) -> Result<Option<Notice>, String> {
     let text = match field(body, "action")?.as_str() {
         "hibernate" => "AWS hibernates this machine",
@@ -56,20 +58,20 @@ pub(super) fn spot_action(body: &str) -> Result<Option<Notice>, String> {
     Ok(notice(Event::Stop, text, at, "spot instance"))
 }
 
-/// Reads AWS's `autoscaling/target-lifecycle-state`: `InService`, `Terminated` and others.
+/// Parses AWS's `autoscaling/target-lifecycle-state`: `InService`, `Terminated` and others.
 pub(super) fn lifecycle_state(body: &str) -> Result<Option<Notice>, String> {
     let is_ending = body.trim().ends_with("Terminated");
     let stop = || notice(Event::Stop, "AWS stops this machine soon", None, "its Auto Scaling group removes it");
     Ok(is_ending.then(stop).flatten())
 }
 
-/// Reads AWS's `events/recommendations/rebalance`: `{"noticeTime": "2026-12-18T12:03:10Z"}`.
+/// Parses AWS's `events/recommendations/rebalance`: `{"noticeTime": "2026-12-18T12:03:10Z"}`.
 pub(super) fn rebalance(body: &str) -> Result<Option<Notice>, String> {
     field(body, "noticeTime")?;
     Ok(notice(Event::Disturbance, "AWS may stop this machine soon", None, "rebalance recommendation"))
 }
 
-/// Reads Google's `instance/preempted`: `TRUE` or `FALSE`.
+/// Parses Google's `instance/preempted`: `TRUE` or `FALSE`.
 pub(super) fn preempted(body: &str) -> Result<Option<Notice>, String> {
     match body.trim() {
         "TRUE" => Ok(notice(Event::Stop, "Google Cloud stops this machine within 30 s", None, "spot VM")),
@@ -78,7 +80,7 @@ pub(super) fn preempted(body: &str) -> Result<Option<Notice>, String> {
     }
 }
 
-/// Reads Google's `instance/maintenance-event`: `NONE` or what will happen.
+/// Parses Google's `instance/maintenance-event`: `NONE` or what will happen.
 pub(super) fn maintenance_event(body: &str) -> Result<Option<Notice>, String> {
     let reason = "maintenance of its host";
     match body.trim() {
@@ -93,7 +95,7 @@ pub(super) fn maintenance_event(body: &str) -> Result<Option<Notice>, String> {
     }
 }
 
-/// An answer of Azure's `scheduledevents`.
+/// A response of Azure's `scheduledevents`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ScheduledEvents {
@@ -112,7 +114,7 @@ struct ScheduledEvent {
     not_before: String,
 }
 
-/// Reads Azure's `scheduledevents`. Returns the events of the machine with this name: the list also has those of other
+/// Parses Azure's `scheduledevents`. Returns the events of the machine with this name: the list also has those of other
 /// machines in its group.
 pub(super) fn scheduled_events(body: &str, machine: &str) -> Result<Vec<Notice>, String> {
     let all: ScheduledEvents = serde_json::from_str(body).map_err(|_| strange(body))?;

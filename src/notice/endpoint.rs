@@ -1,4 +1,4 @@
-//! Asks a metadata service over HTTP.
+//! The HTTP client for cloud metadata services.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,7 +11,7 @@ use http::{Method, Request, StatusCode};
 use scrimp_sys::http_client::{Client, ExchangeError, Route};
 use scrimp_sys::tls_client::Trust;
 
-/// The address of the metadata service in all clouds.
+/// The link-local address of the metadata service in AWS, Google Cloud and Azure.
 const USUAL: &str = "169.254.169.254";
 /// Maximum size of a response body. Azure lists the events of a whole group of machines.
 const BODY_BYTES_MAX: usize = 256 * 1024;
@@ -25,7 +25,7 @@ pub struct Endpoint(Authority);
 pub(super) struct Answer {
     pub(super) status: StatusCode,
     pub(super) body: String,
-    /// Identifies the value in `body`. Google uses it to wait for the next one.
+    /// The `ETag` header. Google uses it for long polling.
     pub(super) etag: Option<String>,
 }
 
@@ -44,7 +44,7 @@ impl fmt::Display for Endpoint {
 impl FromStr for Endpoint {
     type Err = String;
 
-    /// Reads `http://HOST:PORT`. The scheme and the port can be missing.
+    /// Parses `http://HOST:PORT`. The scheme and the port are optional.
     fn from_str(text: &str) -> Result<Self, String> {
         let bare = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
         let authority = bare.parse::<Authority>().ok().filter(|authority| !authority.as_str().contains('@'));
@@ -60,7 +60,7 @@ impl Endpoint {
     /// machine and the request may carry a token.
     ///
     /// # Errors
-    /// If no complete answer arrives within `limit`. The text is for people.
+    /// If the connection fails, or no complete response arrives within the timeout `limit`. The text is for the user.
     pub(super) async fn ask(
         &self,
         method: Method,

@@ -1,13 +1,15 @@
-//! Notices that this machine will soon be stopped, moved or paused.
+//! Termination notices: warnings that this machine will soon be stopped, moved or paused, for example by a spot
+//! interruption or host maintenance.
 //!
-//! Clouds announce this in their metadata services. Elsewhere, a file can say it.
+//! AWS, Google Cloud and Azure announce these events in their instance metadata services. Elsewhere, a file can
+//! announce them.
 //!
 //! ```text
 //!  metadata service or file ──watch──► Heard ──Notice──► Planner ──Reaction──► the node
 //! ```
 //!
-//! `answers` reads what the services say, and [`Planner`] decides what the node does. Only `watch` and `endpoint` touch
-//! the world.
+//! `watch.rs` polls the source, through the HTTP client in `endpoint.rs`; only these two do I/O. `answers.rs` parses
+//! the responses. [`Planner`] (`planner.rs`) decides whether the node drains or reduces its weight.
 
 mod answers;
 mod endpoint;
@@ -27,9 +29,9 @@ pub use watch::{Heard, watch};
 pub enum Setting {
     /// Watch nothing.
     Off,
-    /// Watch the cloud that this machine's firmware names.
+    /// Detect the cloud from this machine's firmware (DMI), and watch its metadata service.
     Auto {
-        /// Whether `AWS_EC2_METADATA_DISABLED` leaves Amazon's service on.
+        /// Whether the EC2 metadata service may be used. `AWS_EC2_METADATA_DISABLED` forbids it.
         may_ask_aws: bool,
     },
     /// Watch this source.
@@ -41,9 +43,9 @@ pub enum Setting {
 pub enum Source {
     /// A cloud's metadata service.
     Cloud(Cloud, Endpoint),
-    /// A metadata service whose cloud is found out by asking it.
+    /// A metadata service whose cloud is detected by probing it.
     AnyCloud(Endpoint),
-    /// A file. A notice stands while it exists.
+    /// A file. A notice is active while the file exists.
     File(PathBuf),
 }
 
@@ -59,8 +61,7 @@ pub enum Cloud {
 }
 
 impl Setting {
-    /// Returns the source to watch, or `None` if there is none. Reads the firmware's description of this machine, but
-    /// sends nothing.
+    /// Returns the source to watch, or `None` if there is none. May read `/sys/class/dmi/id`, but does no network I/O.
     #[must_use]
     pub fn source(&self) -> Option<Source> {
         match self {
@@ -96,16 +97,16 @@ impl Cloud {
     }
 }
 
-/// A notice about this machine.
+/// A warning that this machine will be stopped, moved or paused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Notice {
     /// The announced event.
     pub event: Event,
     /// The beginning of a sentence about it: `AWS stops this machine`.
     pub text: String,
-    /// When it happens. `None`: soon, at a time that the source does not tell.
+    /// When the event happens. `None`: soon, but the source gives no time.
     pub at: Option<SystemTime>,
-    /// The reason, for people to read. May be empty.
+    /// The human-readable reason, such as `spot instance`. May be empty.
     pub reason: String,
 }
 

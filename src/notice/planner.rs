@@ -1,4 +1,6 @@
-//! Decides what a node does about notices.
+//! Decides how a node reacts to termination notices: drain, reduce its weight, wait, or keep serving.
+//!
+//! This module does no I/O.
 
 use std::mem;
 use std::time::{Duration, SystemTime};
@@ -9,22 +11,22 @@ use scrimp_report::Reaction;
 
 use super::{Event, Notice};
 
-/// Time before the event at which the node reacts. Some clouds announce events days before.
+/// How long before an event the node reacts. Some clouds announce events days ahead.
 const AHEAD: Duration = Duration::from_mins(5);
 /// Time after the event at which a notice no longer counts, since the machine still runs.
 const OVERDUE: Duration = Duration::from_mins(5);
-/// Minimum length of a sleep. Shorter ones are differences between two readings of the clocks.
+/// Minimum length of a suspend. Shorter differences between the clocks are measurement noise.
 const SLEEP_MIN: Duration = Duration::from_secs(1);
 
-/// Remembers what the node did about the notices so far.
+/// Decides how the node reacts to notices, and remembers its earlier decisions.
 #[derive(Debug, Default)]
 pub struct Planner {
     /// The notices of the last call.
     last: Vec<Notice>,
-    /// Notices from before the machine has slept. It has woken up, so they no longer count.
+    /// Notices from before the machine was suspended. It has resumed, so they no longer count.
     outlived: Vec<Notice>,
     slept: Duration,
-    /// Whether the node drains.
+    /// Whether the node is draining.
     is_draining: bool,
     /// Whether the node has drained and had to serve again, because no other node was left. It then serves until the end:
     /// two nodes that leave at the same time would otherwise hand the requests back and forth.
@@ -32,7 +34,7 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// Chooses the notice that matters most, and what to do about it. Returns `None` if no notice counts.
+    /// Returns the most urgent notice and the reaction to it. Returns `None` if no notice applies.
     ///
     /// `has_stand_in` says whether another node can take the requests of this one. `slept` is how long this machine has
     /// been suspended since it was started.
@@ -65,7 +67,7 @@ impl Planner {
     }
 }
 
-/// Returns whether the event should have happened long ago.
+/// Returns whether the event is more than 5 minutes overdue.
 fn is_overdue(notice: &Notice, now: SystemTime) -> bool {
     notice.at.is_some_and(|at| now.duration_since(at).is_ok_and(|late| late > OVERDUE))
 }

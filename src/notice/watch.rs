@@ -1,4 +1,4 @@
-//! Asks a cloud's metadata service for notices, or looks for a file.
+//! Polls a cloud's metadata service, or a file, for termination notices.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -15,49 +15,50 @@ use super::answers::{self, Read};
 use super::endpoint::{Answer, Endpoint};
 use super::{Cloud, Event, Notice, Source};
 
-/// Pause between two questions.
+/// Poll interval.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Timeout of a question that is answered at once.
+/// Timeout for a request, apart from long polls.
 const LIMIT: Duration = Duration::from_secs(2);
 /// Number of failures in a row after which a source counts as failing.
 const FAILURES_MIN: u32 = 3;
 /// Maximum number of bytes that are read from a file.
 const FILE_BYTES_MAX: u64 = 1024;
-/// The header field that Google's service wants in each request.
+/// The header that Google's metadata service requires in each request.
 const GOOGLE_FIELD: (&str, &str) = ("metadata-flavor", "Google");
-/// The header field that Azure's service wants in each request.
+/// The header that Azure's metadata service requires in each request.
 const AZURE_FIELD: (&str, &str) = ("metadata", "true");
-/// Where Google's service says whether it takes a spot VM back. Every machine has this value.
+/// The path at which Google reports the preemption of a spot VM. Every machine has this value.
 const GOOGLE_PREEMPTED: &str = "/computeMetadata/v1/instance/preempted";
-/// Where Azure's service says the name of the machine.
+/// The path at which Azure reports the name of the machine.
 const AZURE_NAME: &str = "/metadata/instance/compute/name?api-version=2021-02-01&format=text";
 
-/// The last answers of a source.
+/// The latest notices and errors of a source, for each value that is polled.
 #[derive(Debug, Clone, Default)]
 pub struct Heard(BTreeMap<&'static str, LastAnswer>);
 
 #[derive(Debug, Clone, Default)]
 struct LastAnswer {
-    /// The notices of the last answer. They stay while the service fails.
+    /// The notices of the last response. They stay active while the service fails.
     notices: Vec<Notice>,
     failures: u32,
     error: Option<String>,
 }
 
 impl Heard {
-    /// Returns all notices that stand.
+    /// Returns all active notices.
     #[must_use]
     pub fn notices(&self) -> Vec<Notice> {
         self.0.values().flat_map(|last| last.notices.iter().cloned()).collect()
     }
 
-    /// Returns the error of a question that has failed at least 3 times in a row.
+    /// Returns the error of a poll that has failed at least 3 times in a row.
     #[must_use]
     pub fn error(&self) -> Option<&str> {
         self.0.values().find(|last| last.failures >= FAILURES_MIN)?.error.as_deref()
     }
 
-    /// Records the answer to a question. Returns whether it is news.
+    /// Records the result of a poll. Returns whether the notices changed, or the poll began or ceased to count as
+    /// failing.
     fn record(&mut self, question: &'static str, answer: Result<Vec<Notice>, String>) -> bool {
         let last = self.0.entry(question).or_default();
         let was_failing = last.failures >= FAILURES_MIN;
@@ -75,7 +76,7 @@ impl Heard {
     }
 }
 
-/// Watches a source. Never returns.
+/// Polls a source every second (Google Cloud: with long polls), and publishes the results in `heard`. Never returns.
 pub async fn watch(source: &Source, heard: &Sender<Heard>) -> Infallible {
     match source {
         Source::File(path) => watch_file(path, heard).await,
@@ -96,8 +97,8 @@ async fn watch_cloud(cloud: Cloud, endpoint: &Endpoint, heard: &Sender<Heard>) -
     }
 }
 
-/// Finds out which cloud's metadata service is at an address. Google and Azure answer 200 only to questions with a field
-/// of their own.
+/// Detects which cloud's metadata service is at an address. Google and Azure answer 200 only to requests with their own
+/// header; any other service is taken for AWS.
 async fn recognize(endpoint: &Endpoint, heard: &Sender<Heard>) -> Cloud {
     const QUESTION: &str = "cloud";
     loop {
@@ -120,7 +121,7 @@ fn record(heard: &Sender<Heard>, question: &'static str, answer: Result<Vec<Noti
     heard.send_if_modified(|heard| heard.record(question, answer));
 }
 
-/// Returns the body of an answer, or `None` if the service has no such value.
+/// Returns the body of a response, or `None` if the service has no such value.
 fn body(answer: Answer, path: &str) -> Result<Option<String>, String> {
     match answer.status {
         StatusCode::OK => Ok(Some(answer.body)),
@@ -146,10 +147,10 @@ async fn watch_aws(endpoint: &Endpoint, heard: &Sender<Heard>) -> Infallible {
     }
 }
 
-/// The token that version 2 of Amazon's service wants in each request.
+/// The session token that EC2's IMDSv2 requires in each request.
 #[derive(Default)]
 struct AwsSession {
-    /// `None`: the service gives no token, and is asked in the way of version 1.
+    /// `None`: the service issues no token, so requests fall back to IMDSv1.
     token: Option<String>,
     renew_at: Option<Instant>,
 }
@@ -174,7 +175,7 @@ impl AwsSession {
         })
     }
 
-    /// Asks for a token. Without one, tries again after a minute.
+    /// Requests a token. On failure, the next retry is after a minute.
     async fn renew(&mut self, endpoint: &Endpoint) {
         const LIFETIME: (&str, &str) = ("x-aws-ec2-metadata-token-ttl-seconds", "21600");
         let answer = endpoint.ask(Method::PUT, "/latest/api/token", &[LIFETIME], LIMIT / 2).await;
@@ -184,10 +185,10 @@ impl AwsSession {
     }
 }
 
-/// Watches one value of Google's service, which answers when the value changes or after a minute.
+/// Long-polls one value of Google's service, which answers when the value changes or after a minute.
 async fn watch_google(endpoint: &Endpoint, key: &'static str, read: Read, heard: &Sender<Heard>) -> Infallible {
     const WAIT: Duration = Duration::from_mins(1);
-    // The service answers at once if this is not the etag of the present value.
+    // The service answers at once if this is not the ETag of the current value.
     let mut last = "NONE".to_owned();
     loop {
         let wait = WAIT.as_secs();
@@ -206,7 +207,7 @@ async fn watch_google(endpoint: &Endpoint, key: &'static str, read: Read, heard:
 
 async fn watch_azure(endpoint: &Endpoint, heard: &Sender<Heard>) -> Infallible {
     const EVENTS: &str = "/metadata/scheduledevents?api-version=2020-07-01";
-    /// The first request turns the events on, which takes up to two minutes.
+    /// Timeout for the first request. It enables Scheduled Events, which takes up to two minutes.
     const FIRST_LIMIT: Duration = Duration::from_secs(150);
     let (mut machine, mut limit) = (String::new(), FIRST_LIMIT);
     loop {
@@ -229,7 +230,7 @@ async fn watch_azure(endpoint: &Endpoint, heard: &Sender<Heard>) -> Infallible {
 async fn watch_file(path: &Path, heard: &Sender<Heard>) -> Infallible {
     loop {
         let file = path.to_owned();
-        // A file on a dead network disk must not block the other tasks.
+        // A file on a hung network file system must not block the other tasks.
         let notice = tokio::task::spawn_blocking(move || read_file(&file)).await;
         record(heard, "file", notice.unwrap_or_else(|error| Err(error.to_string())));
         sleep(PAUSE).await;
@@ -256,7 +257,7 @@ fn read_file(path: &Path) -> Result<Vec<Notice>, String> {
     Ok(vec![Notice { event: Event::Stop, text, at: None, reason: line }])
 }
 
-/// Returns the value of a file in which the kernel shows what the firmware says about this machine.
+/// Reads a DMI value of this machine's firmware from `/sys/class/dmi/id`.
 pub(super) fn read_firmware(name: &str) -> Option<String> {
     std::fs::read_to_string(Path::new("/sys/class/dmi/id").join(name)).ok()
 }

@@ -1,4 +1,5 @@
-//! Offers the applications in containers, whose label `scrimp.app` describes them like `--app`.
+//! Container discovery: offers the applications that containers declare in the label `scrimp.app`, in the format of
+//! `--app`.
 
 use std::sync::Arc;
 
@@ -38,7 +39,7 @@ pub async fn run(
     tokio::join!(scrimp_discovery::follow_containers(engine, containers, stopping), offer);
 }
 
-/// Returns the applications with the ports of this machine that lead to them, and a sentence for each wrong label.
+/// Returns the applications with their published ports, and an error message for each invalid label.
 fn apps(containers: &[Container]) -> (Vec<AppConfig>, Vec<String>) {
     let (mut apps, mut problems) = (Vec::new(), Vec::new());
     for container in containers.iter().filter(|container| container.is_healthy) {

@@ -1,5 +1,5 @@
-//! Feedback between balancers and backends: a balancer's problems with offers, how much is open at backends that drain,
-//! and what the backend does with the problems.
+//! Feedback from balancers to backends: problems with their offers, and the number of open requests while they drain.
+//! Also logs these problems on the backend.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use scrimp_report::{OfferFeedback, OfferProblem};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
-/// Timeout for the balancers to judge a changed offer.
+/// Timeout for the balancers to accept or refuse a changed offer.
 const FEEDBACK_LIMIT: Duration = Duration::from_secs(2);
 /// Maximum number of refusals in the answer to a reload.
 const REFUSALS_MAX: usize = 10;
@@ -26,8 +26,8 @@ pub const COUNT_INTERVAL: Duration = Duration::from_millis(100);
 /// Time after which no thread of the proxy chooses a backend from pools that have been replaced.
 const SETTLE: Duration = Duration::from_millis(100);
 
-/// How much older processes of this balancer still have open, by the address of the backend. `None` as long as one of them
-/// may still send new requests.
+/// The number of requests and connections that older processes of this balancer still have open, by backend address.
+/// `None` as long as one of them may still send new requests.
 pub type OpenElsewhere = Option<HashMap<SocketAddr, u32>>;
 
 /// The feedback of this balancer for the backends.
@@ -146,8 +146,9 @@ fn offer_problems(impacts: &[Impact], pools: &Pools) -> BTreeSet<(NodeId, OfferP
     all
 }
 
-/// Waits until the balancers have judged the newest offer of this backend, at most 2 s. Returns a text that names the
-/// applications that they refuse, to be added to the answer of a reload. It is empty if they refuse none.
+/// Waits until the balancers have accepted or refused the newest offer of this backend, at most 2 s. Returns a text
+/// that names the applications that they refuse, to be added to the answer of a reload. It is empty if they refuse
+/// none.
 pub async fn refusals(gossip: &Gossip) -> String {
     let Some(report) = gossip.wait_for_feedback(FEEDBACK_LIMIT).await else {
         return "; not all balancers have confirmed it yet: `scrimp status` will show what they refuse".to_owned();

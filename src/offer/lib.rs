@@ -12,5 +12,5 @@ pub mod program;
 
 use std::time::Duration;
 
-/// Timeout for a node to finish open requests, and for a backend's program to exit.
+/// Timeout of a graceful shutdown: for a node to finish open requests, and for a backend's program to exit.
 pub const DRAIN_LIMIT: Duration = Duration::from_secs(30);

@@ -1,4 +1,5 @@
-//! Applications whose backends run no scrimp: reads their lists, checks the backends, and gives both to the pools.
+//! Wires service discovery for applications whose backends run no scrimp: reads their lists, runs health checks on the
+//! backends, and passes both to the pools.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -124,7 +125,7 @@ struct Lists {
 }
 
 impl Lists {
-    /// Returns an application with its present backends, and the health checks for these.
+    /// Returns an application with its current backends, and the health checks for these.
     fn app(&self, config: &AppConfig) -> (ListedApp, Vec<Target>) {
         let checks: HashMap<(&AppName, Port, Option<IpAddr>), &LocalAppReport> =
             self.checks.iter().map(|check| ((&check.app.name, check.app.port, check.address), check)).collect();
@@ -141,7 +142,7 @@ impl Lists {
                 if is_ready || !answer.is_empty {
                     backends.push(ListedBackend { member: member(&app, line.host, check), priority: line.priority });
                 }
-                // While a list is empty, the backends of the last one stay if they answer. So their checks go on.
+                // While a list is empty, the backends of the last one stay if they are healthy. So their checks go on.
                 targets.push(Target { app, address: Some(line.host), ..offering::target(config) });
             }
         }

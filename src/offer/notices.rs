@@ -1,4 +1,4 @@
-//! Reacts to notices that this machine stops or pauses.
+//! Reacts to termination notices: announcements that this machine will stop or pause, as for spot instances.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -15,7 +15,7 @@ use tracing::info;
 
 /// Maximum time between two decisions. They also depend on the time.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Time before the end of the machine at which a balancer removes its address from the seed stores.
+/// Time before the machine's termination at which a balancer removes its address from the seed stores.
 const SEED_REMOVAL: Duration = Duration::from_secs(20);
 
 /// The machine is about to stop or pause.

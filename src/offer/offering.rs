@@ -1,6 +1,7 @@
-//! The applications that a node offers. Drains them: the balancers send them no new requests and finish the open ones.
+//! The applications that a node offers to the cluster, and their draining: the balancers send no new requests and
+//! finish the open ones.
 //!
-//! A user and a notice that the machine stops can each drain a backend. It serves again when neither wants that.
+//! A user and a termination notice can each drain a backend. It serves again when neither wants that.
 //!
 //! A balancer can offer applications of its own machine too. If a backend runs on the same machine and offers them, the
 //! balancer leaves them to it.
@@ -22,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-/// Pause between two looks at the feedback of the balancers, and between two probes of an application.
+/// Poll interval for the feedback of the balancers, and for probes of an application.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of one probe.
 const PROBE_LIMIT: Duration = Duration::from_secs(2);
@@ -31,7 +32,7 @@ const CONFIRM_LIMIT: Duration = Duration::from_secs(2);
 /// The answer to `scrimp restart` without a program.
 const NO_PROGRAM: &str = "this node runs no program that it could restart: use `scrimp drain -- COMMAND` with \
     the command that restarts yours, or start it with `scrimp backend ... -- ./server`";
-/// Number of requests to drain or to restart that can wait to be read.
+/// Capacity of the channel for drain and restart requests.
 pub const REQUESTS_MAX: usize = 1;
 
 /// The applications that this node offers, in the states that the health checks report or in one that is set here.
@@ -44,11 +45,12 @@ pub struct Offering {
     reports: watch::Receiver<Arc<Vec<LocalAppReport>>>,
     /// The state of all applications. `None`: each has the state that its health check reports.
     state: watch::Sender<Option<AppState>>,
-    /// The notices that this machine stops.
+    /// The termination notices for this machine.
     notices: watch::Receiver<Arc<NoticeReport>>,
     /// The applications with the states that are offered.
     offered: watch::Sender<Arc<Vec<LocalAppReport>>>,
-    /// How much this node itself has open at its applications while they drain. `None` as long as it may send new requests.
+    /// The number of requests and connections that this node itself has open to its applications while they drain.
+    /// `None` as long as it may send new requests.
     open_here: watch::Receiver<Option<u32>>,
 }
 
@@ -151,7 +153,7 @@ impl Offering {
         self.publish().await;
     }
 
-    /// Leaves applications to backends that run on this machine too, until `closed`.
+    /// Stops offering applications that a backend on this machine offers too. Runs until `closed`.
     pub async fn make_way(self, closed: CancellationToken) {
         let mut roster = self.gossip.roster.clone();
         loop {
@@ -205,7 +207,7 @@ impl Offering {
         Ok(())
     }
 
-    /// Waits until all applications of the new program answer their health checks.
+    /// Waits until all applications of the new program pass their health checks.
     ///
     /// # Errors
     /// If that takes longer than `limit`. The text names an application and the reason.
@@ -224,8 +226,8 @@ impl Offering {
         Err(format!("{name} does not answer within {limit:?}: {reason}"))
     }
 
-    /// Offers the applications at the ports of `to`, and drains them at their present ports. Returns the drained ones, for
-    /// [`Offering::remove_old`] or for a way back.
+    /// Offers the applications at the ports of `to`, and drains them at their current ports. Returns the drained ones,
+    /// for [`Offering::remove_old`] or for a rollback.
     pub async fn switch(&self, to: &[AppConfig]) -> Vec<AppConfig> {
         let mut drained = Vec::new();
         self.change_apps(|all| {
@@ -279,7 +281,7 @@ impl Offering {
         self.offered.subscribe()
     }
 
-    /// Offers the applications in their present states.
+    /// Offers the applications in their current states.
     pub async fn publish(&self) {
         let apps = self.apps.get();
         let mut reports = Vec::clone(&self.reports.get());
@@ -287,7 +289,7 @@ impl Offering {
         let reaction = self.notices.get().reaction;
         let drains = (reaction == Some(Reaction::Drain)).then_some(AppState::Draining);
         if let Some(state) = self.state.get().or(drains) {
-            // Whether it answers does not matter while it is out of use.
+            // The health of an application does not matter while it is out of rotation.
             reports.iter_mut().for_each(|report| (report.state, report.reason) = (state, None));
         }
         if reaction == Some(Reaction::ReduceWeight) {
@@ -322,7 +324,8 @@ impl Offering {
         self.state.get() == Some(AppState::Draining)
     }
 
-    /// Offers the applications whenever a health check reports a new state, or a notice matters, until `stopping`.
+    /// Offers the applications whenever a health check reports a new state, or a termination notice changes it, until
+    /// `stopping`.
     pub async fn follow(mut self, stopping: CancellationToken) {
         loop {
             self.reports.mark_unchanged();
@@ -390,8 +393,8 @@ impl Offering {
         }
     }
 
-    /// Tells the balancers to send nothing new, and waits until all that was open has ended. Balancers that are down are
-    /// ignored.
+    /// Tells the balancers to send no new requests, and waits until the open ones have finished. Balancers that are
+    /// down are ignored.
     ///
     /// # Errors
     /// If there is no application, or if that takes longer than `limit`. The text names the balancers that still use this
@@ -438,10 +441,10 @@ impl Offering {
         }
     }
 
-    /// Waits until all applications answer, and offers them again.
+    /// Waits until all applications are healthy, and offers them again.
     ///
     /// # Errors
-    /// If an application does not answer within `limit`. The other applications are offered all the same.
+    /// If an application is not healthy within `limit`. The other applications are offered all the same.
     pub async fn undrain(&self, limit: Duration) -> Result<String, String> {
         let deadline = Instant::now() + limit;
         let apps = self.apps.get();
@@ -492,7 +495,7 @@ fn note_changes(reports: &mut [LocalAppReport], last: &[LocalAppReport], now: Sy
     }
 }
 
-/// Names the balancers that use this node, and how much. `open_here` is what the node itself has open.
+/// Lists the balancers that use this node, with their numbers of open requests. `open_here` is the node's own number.
 fn users(report: &JoinReport, open_here: Option<u32>) -> String {
     let others = report.feedback.iter().map(|(balancer, feedback)| (format!("balancer {balancer}"), feedback.open));
     let users = others.chain([("this balancer".to_owned(), open_here)]).filter(|(_, open)| *open != Some(0));

@@ -1,4 +1,4 @@
-//! Runs the application that a backend starts itself: `scrimp backend -- COMMAND ARG...`.
+//! Starts, signals and stops the child process of a backend: `scrimp backend -- COMMAND ARG...`.
 //!
 //! The program runs in its own process group, for two reasons. Ctrl-C on a terminal then reaches only scrimp, which
 //! drains before it stops the program. And signals to the group also reach the program's child processes.
@@ -78,7 +78,7 @@ pub struct Program {
 }
 
 impl Program {
-    /// Starts a program without a shell. `words` are its name and its arguments, and `variables` are added to its
+    /// Spawns a program without a shell. `words` are its name and its arguments, and `variables` are added to its
     /// environment. Must be called in a tokio runtime.
     ///
     /// # Errors

@@ -1,8 +1,9 @@
-//! Keeps the program of a backend running (`scrimp backend -- COMMAND`), gives it free ports, and replaces it.
+//! Supervises the program of a backend (`scrimp backend -- COMMAND`): gives it free ports, restarts it with backoff,
+//! and replaces it without downtime.
 //!
-//! `scrimp restart` starts a new program beside the old one if they can have different ports. When the new one answers
+//! `scrimp restart` starts a new program beside the old one if they can have different ports. When the new one passes
 //! its health checks, the balancers get its ports. The old program ends when its last request has ended. If the new one
-//! fails soon, the old one takes over again.
+//! fails soon, the restart is rolled back to the old one.
 
 use std::ffi::OsString;
 use std::time::{Duration, SystemTime};
@@ -31,12 +32,13 @@ const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::
 /// Time after which a program runs well. Its next failure is then followed by the shortest pause again.
 const WELL_AFTER: Duration = Duration::from_secs(10);
 
-/// Time after which a new program has proven itself. A balancer needs up to 3 s to find that it cannot connect to it.
+/// Trial period in which a failure of a new program causes a rollback. A balancer needs up to 3 s to find that it
+/// cannot connect to it.
 const TRIAL: Duration = Duration::from_secs(4);
-/// Time for a new program to end after SIGTERM if it was not used.
+/// Timeout for an unused new program to exit after SIGTERM.
 const UNUSED_LIMIT: Duration = Duration::from_secs(5);
 
-/// Runs the program of a backend.
+/// Supervises the program of a backend.
 pub struct Keeper {
     /// The program and its arguments. Empty if there is none.
     words: Vec<OsString>,
@@ -45,7 +47,7 @@ pub struct Keeper {
     offering: Offering,
     /// `None` while the program does not run.
     program: Option<Program>,
-    /// When the program is started again. If it runs: when it counts as running well.
+    /// When the program is started again. If it runs: when it counts as stable.
     due: Option<Instant>,
     report: watch::Sender<ProgramReport>,
     /// The old program while the new one is on trial.
@@ -144,7 +146,7 @@ impl Keeper {
         self.program.replace(program)
     }
 
-    /// Logs a failure, and plans the next start.
+    /// Logs a failure, and schedules the restart.
     fn fail(&mut self, failure: String) {
         let now = SystemTime::now();
         self.report.send_modify(|report| {
@@ -157,7 +159,7 @@ impl Keeper {
         warn!("{}", self.report.get().problem(now).unwrap_or_default());
     }
 
-    /// Starts the program again. If it already runs, it has run well since its last failure.
+    /// Restarts the program. If it already runs, it now counts as stable.
     fn handle_due(&mut self) {
         if self.program.is_some() {
             self.forget_failures();
@@ -211,7 +213,7 @@ impl Keeper {
         !auto.is_empty() && !fixed.iter().any(has_port)
     }
 
-    /// Lets a new program at other ports take over. If it fails within [`TRIAL`], the old one takes over again.
+    /// Lets a new program at other ports take over. If it fails within [`TRIAL`], rolls back to the old one.
     async fn replace(&mut self, limit: Duration, mut answer: ReloadAnswer) {
         let started = self.start_next(limit, answer.closed()).await;
         let (new, new_apps) = match started {
@@ -284,8 +286,8 @@ impl Keeper {
         format!("the new {} exited with {}; its output is in the log of this node", self.name(), describe(status))
     }
 
-    /// Starts a new program beside the running one, and waits until it answers. Returns it with its applications. Stops it
-    /// if `cancelled` is done before.
+    /// Starts a new program beside the running one, and waits until it is healthy. Returns it with its applications.
+    /// Stops it if `cancelled` is done before.
     async fn start_next(
         &self,
         limit: Duration,

@@ -1,4 +1,4 @@
-//! Reads and writes HTTP messages: their heads, header fields, bodies, and the proxy's own error pages.
+//! Parses and writes HTTP messages: heads, headers, bodies, and the proxy's own error pages.
 //!
 //! Both versions of HTTP use these modules. Connections are served in `server`.
 

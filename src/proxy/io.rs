@@ -1,4 +1,4 @@
-//! Sockets, buffers and timers, and small tools for code that each request runs.
+//! I/O building blocks of the proxy: streams, buffer pools, splice, the PROXY protocol, timers and an LRU list.
 
 pub(crate) mod alarm;
 pub(crate) mod buffer;

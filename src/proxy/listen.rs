@@ -1,4 +1,4 @@
-//! Opens listen ports.
+//! Opens the listening sockets for TCP and UDP, and explains why a port cannot be opened.
 
 pub(crate) mod manager;
 pub(crate) mod port_owner;
@@ -20,7 +20,8 @@ use socket2::{Domain, Protocol, SockFilter, SockRef, Socket, Type};
 use crate::listen::port_owner::{Holder, Sign, Signed};
 use crate::upstream::connect::{keep_alive, set_options};
 
-/// How many clients may wait to be accepted. The kernel lowers it to net.core.somaxconn (4,096 on Linux).
+/// The listen backlog: how many clients may wait to be accepted. The kernel lowers it to net.core.somaxconn (4,096 on
+/// Linux).
 const BACKLOG: i32 = 4096;
 
 /// Advice if another program has port 443 and no application asks for it.
@@ -57,7 +58,7 @@ impl Listening {
         }
     }
 
-    /// Copies the descriptors of the port, for the process that replaces this one.
+    /// Copies the file descriptors of the port, for the process that replaces this one.
     pub(super) fn copy(&self) -> io::Result<Vec<PassedSocket>> {
         let (mut copies, sign) = match self {
             Self::Tcp(socket) => (vec![PassedSocket::copy(&socket.sockets, socket.is_kept)?], &socket.sign),
@@ -87,9 +88,9 @@ pub(super) type Sockets = Arc<Vec<ListenSocket>>;
 pub(super) enum ListenError {
     /// This machine does not support IPv4 or IPv6, which is fine.
     NoSuchFamily,
-    /// A program has the port. Holds the reason and a remedy, to which another can be added.
+    /// The port is in use. Holds the reason and a remedy, to which another can be added.
     Taken(String),
-    /// Holds the reason and a remedy.
+    /// Any other error. Holds the reason and a remedy.
     Failed(String),
 }
 
@@ -169,8 +170,9 @@ fn drop_syn_packets(listener: &TcpListener) -> io::Result<()> {
 /// kernel lowers it to net.core.rmem_max (208 KiB on Linux).
 const RECEIVE_BUFFER_BYTES: usize = 1024 * 1024;
 
-/// Opens a UDP port with one socket for each worker. The kernel gives all datagrams of one client to the same socket,
-/// as long as the number of sockets does not change. `given` are sockets that are bound to the port already.
+/// Opens a UDP port with one socket for each worker (`SO_REUSEPORT`). The kernel gives all datagrams of one client to
+/// the same socket, as long as the number of sockets does not change. `given` are sockets that are bound to the port
+/// already.
 pub(super) fn open_shared(
     address: SocketAddr,
     workers: usize,
@@ -222,7 +224,7 @@ fn set_udp_options(socket: &Socket, address: SocketAddr) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns why port 443 cannot be opened at all addresses, if a program has it. Opens nothing.
+/// Returns why port 443 cannot be opened at all addresses, if a program uses it. Opens nothing.
 #[must_use]
 pub fn port_443_problem() -> Option<String> {
     let mut addresses = [SocketAddr::from(([0; 4], 443)), SocketAddr::from(([0_u16; 8], 443))].into_iter();

@@ -1,4 +1,4 @@
-//! The request log, and the rate-limited log of failed requests.
+//! The request log (access log), and the rate-limited log of failed requests.
 
 pub(crate) mod failures;
 pub(crate) mod requests;

@@ -18,15 +18,15 @@ pub struct Config {
     pub workers: usize,
     /// Whether open connections of a removed backend may finish.
     pub on_removal: OnRemoval,
-    /// How long a request waits while no backend can take it. With 0, the client gets an error at once.
+    /// How long a request is queued while no backend can take it. With 0, the client gets an error at once.
     pub hold: Duration,
-    /// Proxies in front of this one. Their `X-Forwarded-…` fields are kept and extended; those of other clients are
+    /// Proxies in front of this one. Their `X-Forwarded-…` headers are kept and extended; those of other clients are
     /// replaced.
     pub trusted_proxies: Vec<IpNet>,
     /// Certificates for clients, in order of preference. If there are any, all HTTP ports except [`Https::clear_port`]
     /// use TLS. Without one, only [`Https::tls_port`] does, and refuses all clients.
     pub certificates: Vec<Certificate>,
-    /// Behaviour of HTTP ports if there are certificates.
+    /// HTTPS redirects and HSTS.
     pub https: Https,
     /// How certificates of backends are verified.
     pub backend_tls: BackendTls,
@@ -38,11 +38,11 @@ pub struct Config {
     pub error_pages: Vec<(Option<AppName>, Arc<str>)>,
     /// Where to log each request. `None`: nowhere.
     pub request_log: Option<Arc<RequestLog>>,
-    /// Where bodies wait for slow clients.
+    /// Where the bodies of slow clients are buffered on disk.
     pub temporary_files: Arc<TemporaryFiles>,
-    /// Deadlines.
+    /// Timeouts for clients and backends.
     pub timeouts: Timeouts,
-    /// Bounds.
+    /// Limits on connections and on the size of requests.
     pub limits: Limits,
 }
 
@@ -67,12 +67,13 @@ impl Default for Config {
     }
 }
 
-/// Behaviour of HTTP ports if there are certificates.
+/// HTTPS redirects and HSTS. They apply if there are certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Https {
     /// Whether requests at `clear_port` without a route there are redirected to `tls_port`.
     pub redirect: bool,
-    /// Value of `Strict-Transport-Security` in responses over TLS. Without it, the field is not sent.
+    /// Value of the HSTS header `Strict-Transport-Security` (RFC 6797) in responses over TLS. `None`: the header is not
+    /// sent.
     pub hsts: Option<String>,
     /// The HTTP port that never uses TLS. Always 80, except in tests.
     pub clear_port: Port,
@@ -100,7 +101,7 @@ impl Config {
     }
 }
 
-/// The log of requests (`[lb.request-log]`).
+/// The request log, or access log (`[lb.request-log]`).
 #[derive(Debug, Clone, PartialEq)]
 pub struct RequestLog {
     /// The file. `None` stands for standard output, which leads to the journal under systemd.
@@ -109,9 +110,9 @@ pub struct RequestLog {
     pub format: RequestLogFormat,
     /// The share of successful requests that are logged, from 0 to 1. Failed ones always are.
     pub sample: f64,
-    /// Whether paths are logged with their query, which may contain secrets.
+    /// Whether paths are logged with their query string, which may contain secrets.
     pub query: bool,
-    /// Maximum size of the file and of the older one beside it, in bytes.
+    /// Size in bytes at which the file is rotated. One older file is kept.
     pub size_max: u64,
 }
 
@@ -121,16 +122,16 @@ pub enum RequestLogFormat {
     /// One JSON object per line.
     #[default]
     Json,
-    /// The format of Apache and nginx that most tools can read.
+    /// The combined log format of Apache and nginx.
     Combined,
 }
 
 /// Temporary files for bodies that slow clients send or receive (`[lb.temporary-files]`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TemporaryFiles {
-    /// The folder for the files.
+    /// The directory for the files.
     pub folder: PathBuf,
-    /// Maximum size of all files together, in bytes. With 0, there are none.
+    /// Maximum size of all files together, in bytes. 0 turns them off. Default: 1 GiB.
     pub size_max: u64,
 }
 
@@ -155,24 +156,26 @@ pub enum OnRemoval {
 /// Timeouts (`[lb.timeouts]`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timeouts {
-    /// For a backend to accept a connection.
+    /// Timeout for a backend to accept a connection. Default: 2 s.
     pub connect: Duration,
-    /// For a client to send its first byte after it was accepted.
+    /// Timeout for a client to send its first byte after it was accepted. Default: 10 s.
     pub first_byte: Duration,
-    /// For a client to send a complete request header.
+    /// Timeout for a client to send all headers of a request. Default: 10 s.
     pub header: Duration,
-    /// For a client to send the next piece of a request's body, and for either side to accept the next piece of a body.
-    /// An upload with a `Content-Length` must also average 128 bytes per second; it may fall behind by this time.
+    /// Timeout for a client to send the next piece of a request's body, and for either side to accept the next piece of
+    /// a body. An upload with a `Content-Length` must also average 128 bytes per second; it may fall behind by this
+    /// time. Default: 30 s.
     pub body_progress: Duration,
-    /// For a client to send its next request.
+    /// Keep-alive timeout: for a client to send its next request. Default: 75 s.
     pub idle: Duration,
-    /// For a backend to send the response header after it has received the whole request.
+    /// Timeout for a backend to send the response headers after it has received the whole request. Default: 60 s.
     pub response: Duration,
-    /// For a backend to send the next piece of a response's body. Server-Sent Events may pause for a long time.
+    /// Timeout for a backend to send the next piece of a response's body. Server-Sent Events may pause for a long time.
+    /// Default: 1 h.
     pub response_pause: Duration,
-    /// For a TCP connection without any traffic.
+    /// Idle timeout of a TCP connection. Default: 1 h.
     pub tcp_idle: Duration,
-    /// For a UDP flow without any traffic.
+    /// Idle timeout of a UDP flow. Default: 30 s.
     pub udp_idle: Duration,
 }
 
@@ -198,15 +201,15 @@ pub struct Limits {
     /// Maximum number of client connections. Without it, the limit follows from the number of file descriptors, which
     /// is the upper bound in any case.
     pub connections: Option<u32>,
-    /// Maximum number of client connections and UDP flows for each application.
+    /// Maximum number of client connections and UDP flows for each application. `None`: no limit.
     pub app_connections: Option<u32>,
-    /// Maximum number of UDP flows. There may be fewer if there are not enough file descriptors.
+    /// Maximum number of UDP flows. There may be fewer if there are not enough file descriptors. Default: 10,000.
     pub udp_flows: u32,
-    /// Maximum length of a request's header in bytes.
+    /// Maximum length of a request's head in bytes. Default: 32 KiB.
     pub header_bytes: usize,
-    /// Maximum number of fields in a request's header.
+    /// Maximum number of headers in a request. Default: 100.
     pub header_fields: usize,
-    /// Maximum length of a request's target in bytes.
+    /// Maximum length of a request's target (path and query) in bytes. Default: 8 KiB.
     pub target_bytes: usize,
 }
 

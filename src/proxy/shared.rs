@@ -1,4 +1,4 @@
-//! State shared by the manager and all workers.
+//! State shared by all workers and the manager of the listen ports.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub(super) struct Shared {
     pub(super) admission: Arc<Admission>,
     pub(super) body_memory: Arc<BodyMemory>,
     pub(super) temporary_files: Arc<Usage>,
-    /// Memory of the requests that wait for a backend.
+    /// Bytes of memory that queued requests take while they wait for a backend.
     pub(super) held_bytes: AtomicUsize,
     /// Addresses of the open TCP listen ports.
     pub(super) listening: ArcSwap<Vec<SocketAddr>>,
@@ -39,7 +39,8 @@ pub(super) struct Shared {
     pub(super) listening_udp: ArcSwap<Vec<SocketAddr>>,
     /// Changes when new pools are published and the loads of their backends are updated.
     pub(super) loads_updated: watch::Sender<()>,
-    /// Cancelled when the proxy begins to drain: each connection ends after its next response. New ones are accepted.
+    /// Cancelled when the graceful shutdown (drain) begins: each connection ends after its next response. New ones are
+    /// accepted.
     pub(super) draining: CancellationToken,
     /// Cancelled when the listen ports close.
     pub(super) closing: CancellationToken,

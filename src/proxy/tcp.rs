@@ -1,4 +1,5 @@
-//! TCP applications: each client connection gets one backend connection.
+//! The TCP (layer 4) proxy: each client connection gets one backend connection. TLS is passed through, and can be
+//! routed by SNI.
 
 pub(super) mod relay;
 pub(crate) mod upgrade;
@@ -29,13 +30,13 @@ use crate::upstream::removal::run_until_removed;
 use crate::upstream::retries::Attempts;
 use crate::worker::{ConnectionGuard, Worker, is_full};
 
-/// How often a client that waits for a connection to end looks for a new backend.
+/// How often a client that is queued at the connection limit checks for a new backend.
 const ROOM_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Serves one client until its connection ends. With `is_by_name`, the server name in its first TLS message selects the
+/// Serves one client until its connection ends. With `is_by_name`, the SNI in its `ClientHello` selects the
 /// application.
 ///
-/// This is no `async fn`, since that reserves space for its arguments twice, and the future lives as long as the
+/// This is not an `async fn`, since that reserves space for its arguments twice, and the future lives as long as the
 /// connection.
 pub(super) fn serve(
     worker: Rc<Worker>,
@@ -103,7 +104,7 @@ fn connect(
             }
         }
         let current = || current_pool(&worker, port, name.as_ref());
-        // The pools may have changed while the client was slow to send its name.
+        // The pools may have changed while the client was slow to send its SNI.
         let Some(mut pool) = current() else {
             shared.counters.empty_pool.inc();
             log_unserved(&worker, peer, port, name.as_ref());
@@ -209,7 +210,7 @@ async fn pick(
     }
 }
 
-/// Returns the present pool for a client that asks for this name.
+/// Returns the current pool for a client with this SNI.
 fn current_pool(worker: &Worker, port: Port, name: Option<&Hostname>) -> Option<Arc<Pool>> {
     worker.with_pools(|pools| match pools.stream(port) {
         Some(PortRoutes::Tcp(routes)) => routes.find(name.map(Hostname::as_str)).cloned(),
@@ -217,7 +218,7 @@ fn current_pool(worker: &Worker, port: Port, name: Option<&Hostname>) -> Option<
     })
 }
 
-/// Logs that no application on this port is for the client. `name` is the host that it has asked for with TLS.
+/// Logs that no application on this port is for the client. `name` is its SNI.
 fn log_unserved(worker: &Worker, peer: SocketAddr, port: Port, name: Option<&Hostname>) {
     let app = worker.with_pools(|pools| match pools.stream(port) {
         Some(PortRoutes::Tcp(routes)) => {

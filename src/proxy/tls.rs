@@ -1,5 +1,5 @@
-//! TLS. Clients get a certificate for the name that they ask for; certificates of backends are verified. Only this
-//! module and `stream` use rustls.
+//! TLS termination for clients, with certificates selected by SNI, and TLS towards backends, whose certificates are
+//! verified. Within the proxy, only this module and `io::stream` use rustls.
 
 mod backends;
 mod hello;
@@ -96,7 +96,7 @@ impl Tls {
         Ok(())
     }
 
-    /// Replaces the certificates that the balancer gets by itself. New handshakes use them.
+    /// Replaces the ACME certificates. New handshakes use them.
     pub(super) fn replace_managed(&self, managed: Arc<Managed>) {
         self.server.replace_managed(managed);
     }
@@ -106,7 +106,8 @@ impl Tls {
         self.server.table().has_files()
     }
 
-    /// Whether an HTTP port uses TLS: all do that are not for clear text, if there are certificates in files. Port 443 does even without a certificate, so that it never serves clear text.
+    /// Whether an HTTP port uses TLS. With certificates from files, all except port 80 do. Port 443 does even without a
+    /// certificate, so that it never serves plain HTTP.
     pub(super) fn is_tls_port(&self, port: Port, config: &Config) -> bool {
         port != config.https.clear_port && (port == config.https.tls_port || self.server.table().has_files())
     }
@@ -132,7 +133,7 @@ impl Tls {
         backend: &Backend,
         host: Option<&str>,
     ) -> std::io::Result<Stream> {
-        // Holds the present settings, since new ones may come during the handshake.
+        // Holds the current settings, since new ones may come during the handshake.
         let backends = self.backends.load_full();
         backends.connect(tcp, backend, host).await
     }
@@ -146,8 +147,8 @@ impl Tls {
         }
     }
 
-    /// Returns port 80 if it must be open although no application is there: to redirect clients to HTTPS, or to answer the
-    /// authority that checks a name. Certificates from files need no answers.
+    /// Returns port 80 if it must be open although no application is there: to redirect clients to HTTPS, or to answer
+    /// ACME HTTP-01 challenges. Certificates from files need no challenges.
     pub(super) fn extra_port(&self, config: &Config, pools: &Pools) -> Option<Port> {
         let (https, table) = (&config.https, self.server.table());
         let has_site = matches!(pools.stream(https.tls_port), Some(PortRoutes::Http(_)));
@@ -162,7 +163,7 @@ impl Tls {
         self.server.table().is_secure(host)
     }
 
-    /// Whether responses on this connection may tell the client to use only HTTPS.
+    /// Whether responses on this connection may carry the HSTS header.
     pub(super) fn may_send_hsts(&self, client: &ClientEncryption) -> bool {
         let table = self.server.table();
         match client {
@@ -179,12 +180,12 @@ impl Tls {
         Some(format!("{token}.{}", self.server.table().thumbprint()?))
     }
 
-    /// Whether the balancer gets the certificate for this host by itself. It does so for all addresses.
+    /// Whether the certificate for this host comes from ACME. That is so for all IP addresses.
     pub(super) fn is_managed(&self, host: &str) -> bool {
         host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || self.server.table().is_managed(host)
     }
 
-    /// Whether another balancer gets the certificate for this host, although this one cannot serve it.
+    /// Whether another balancer obtains the certificate for this host with ACME, although this one cannot serve it.
     pub(super) fn is_challenged(&self, host: &str) -> bool {
         self.server.table().is_challenged(host)
     }
@@ -195,7 +196,7 @@ impl Tls {
 pub(super) enum ClientEncryption {
     /// Without TLS.
     Plain,
-    /// With TLS. `sni` is the name that the client has asked for, without a final dot.
+    /// With TLS. `sni` is the client's server name indication, without a final dot.
     Tls { sni: Option<Rc<str>> },
 }
 
@@ -213,13 +214,13 @@ impl ClientEncryption {
     }
 }
 
-/// How long a client is awaited that may be waiting for the server's first message, as with MySQL, SMTP and SSH.
+/// How long to wait for a `ClientHello` from a client that may expect the server to speak first, as with MySQL, SMTP
+/// and SSH.
 const GREETING_WAIT: Duration = Duration::from_secs(2);
 
-/// Reads the beginning of a TCP client's input, until it is known which name the client asks for, and whether it uses
-/// TLS at all. Returns all bytes that were read, for the backend. Returns `None` if the client has closed its
-/// connection, or has not sent enough in time, counted from `since`. If `may_be_silent`, a client that sends nothing for 2 s
-/// asks for no name.
+/// Reads the beginning of a TCP client's input, until its SNI is known, or that it does not use TLS. Returns all bytes
+/// that were read, for the backend. Returns `None` if the client has closed its connection, or has not sent enough in
+/// time, counted from `since`. If `may_be_silent`, a client that sends nothing for 2 s has no SNI.
 pub(super) async fn read_name(
     client: &TcpStream,
     since: Instant,
@@ -263,11 +264,11 @@ pub mod testing {
 
     use super::hello::{self, Hello};
 
-    /// Finds the server name in a client's first message. Returns `None` if the message is incomplete, and `Some(None)`
-    /// if it holds no name.
+    /// Finds the SNI in a `ClientHello`. Returns `None` if the message is incomplete, and `Some(None)` if it holds no
+    /// name.
     ///
     /// # Panics
-    /// When rustls finds another name.
+    /// If rustls finds another name.
     #[must_use]
     pub fn name_in_hello(bytes: &[u8]) -> Option<Option<String>> {
         let (ours, theirs) = (hello::read(bytes), by_rustls(bytes));

@@ -1,13 +1,13 @@
-//! UDP applications. The datagrams from one client address form a flow, and each flow has one backend.
+//! The UDP proxy. The datagrams from one client address form a flow, and each flow has one backend.
 //!
 //! Each worker has its own socket for each listen port. The kernel always gives a client's datagrams to the same
 //! socket, so that a flow belongs to one worker and needs no lock. Towards the backend, every flow has a connected
 //! socket: the kernel assigns answers to flows, drops datagrams from other senders, and reports unreachable backends.
-//! This takes one descriptor for each flow.
+//! This takes one file descriptor for each flow.
 //!
-//! The number of flows is limited. At the limit, a new flow replaces the one that has been quiet longest, unless that
-//! is proven (see `flows`) or may still get an answer. So a flood costs only a few lookups for each datagram, and known
-//! clients are still served. If all flows are proven, a client with few flows replaces one of a host that has a large
+//! The number of flows is limited. At the limit, a new flow evicts the one that has been idle longest, unless that is
+//! proven (see `flows`) or may still get an answer. So a flood costs only a few lookups for each datagram, and known
+//! clients are still served. If all flows are proven, a client with few flows evicts one of a host that has a large
 //! part of them.
 
 pub(super) mod flow;
@@ -46,8 +46,8 @@ use crate::worker::{Worker, is_full};
 
 /// After this many datagrams, other tasks run.
 const BATCH_MAX: usize = 64;
-/// How long an answer may take. A flow that is not proven is not replaced within this time, and the old socket of a
-/// flow that changes its backend stays open for it.
+/// How long an answer may take. A flow that is not proven is not evicted within this time, and the old socket of a flow
+/// that changes its backend stays open for it.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a backend that has answered may be silent while it is only suspected. Its machine may pause, and a game would lose
 /// its players.
@@ -86,7 +86,7 @@ fn watched<T: AsRawFd>(socket: T) -> io::Result<AsyncFd<T>> {
     AsyncFd::with_interest(socket, INTEREST)
 }
 
-/// Serves the datagrams that one socket receives, until it is aborted. `sign` marks the listen port.
+/// Serves the datagrams that one socket receives, until it is aborted. `sign` is the port marker of the socket.
 pub(super) async fn serve(
     worker: Rc<Worker>,
     port: Port,
@@ -286,7 +286,7 @@ impl ReadBatch<'_> {
         Some(flow)
     }
 
-    /// Takes a slot for a flow of `client`, and removes another flow if necessary.
+    /// Takes a slot for a flow of `client`, and evicts another flow if necessary.
     fn take_slot(&self, flows: &mut Flows<Entry>, client: IpAddr, now: Instant) -> Option<FlowSlot> {
         let take = || FlowSlot::take(&self.worker.shared.admission, &self.worker.shared.counters);
         take().or_else(|| {
@@ -365,7 +365,7 @@ impl ReadBatch<'_> {
                 false => watched(socket::connect(address)?),
             };
             let connected = open().or_else(|error| match flows.evictable(now.into(), ANSWER_TIMEOUT) {
-                // There may be no descriptor left. Removing a flow frees one.
+                // There may be no file descriptor left. Evicting a flow frees one.
                 Some(id) if is_local_error(&error) => {
                     flows.remove(id);
                     open()
@@ -420,8 +420,8 @@ impl Flow {
     }
 }
 
-/// Chooses a backend that is not in `tried`. A backend that has refused datagrams is chosen only if no other is left, or
-/// to try it again after a pause.
+/// Chooses a backend that is not in `tried`. A backend that has refused datagrams is chosen only if no other is left,
+/// or to try it again after its backoff.
 fn pick(pool: &Pool, client: SocketAddr, tried: &[SocketAddr], now: Instant) -> Option<Lease> {
     let mut avoided = tried.to_vec();
     while let Some(lease) = pool.pick(client, &avoided) {
@@ -511,7 +511,7 @@ fn end_flow(worker: &Worker, flow: &Flow) {
     }
 }
 
-/// Whether `client` may be answered. A forged datagram can carry our own address as its source: then the proxy would
+/// Whether `client` may be answered. A spoofed datagram can carry our own address as its source: then the proxy would
 /// talk to itself forever.
 fn is_answerable(client: SocketAddr, local: SocketAddr) -> bool {
     client.port() != 0 && (client.ip(), client.port()) != (local.ip(), local.port())

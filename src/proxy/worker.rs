@@ -1,4 +1,4 @@
-//! A worker: one thread, its runtime, and the connections that it has accepted.
+//! A worker of the proxy: one thread, its runtime, and the connections that it has accepted.
 
 use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
@@ -45,7 +45,7 @@ pub(super) struct Worker {
     pub(super) drain_started: Rc<LocalNotify>,
     /// Clients without a request.
     pub(super) idle_clients: Rc<IdleClients>,
-    /// Held by the client that gets the next place. Other waiting clients queue for this lock.
+    /// Held by the client that gets the next slot. Other waiting clients queue for this lock.
     pub(super) next: Mutex<()>,
     /// When the proxy began to drain.
     pub(super) draining_since: Cell<Option<Instant>>,
@@ -96,7 +96,7 @@ impl Worker {
         self.draining_since.get().map(|since| since.max(idle_since) + DRAIN_IDLE)
     }
 
-    /// Returns the present settings.
+    /// Returns the current settings.
     pub(super) fn config(&self) -> Rc<Settings> {
         let newest = self.shared.config.load();
         let mut config = self.config.borrow_mut();
@@ -106,7 +106,7 @@ impl Worker {
         Rc::clone(&config)
     }
 
-    /// Counts one of the proxy's own responses.
+    /// Counts a response that the proxy has generated itself.
     pub(super) fn count(&self, page: Page) {
         let counters = &self.shared.counters;
         match page {
@@ -119,14 +119,15 @@ impl Worker {
         }
     }
 
-    /// Closes an idle client of this worker. Returns whether there is one.
+    /// Evicts an idle client of this worker. Returns whether there was one.
     pub(super) fn close_idle(&self) -> bool {
         let clients = &self.shared.admission.clients;
         self.idle_clients.close_one(Instant::now(), |address| clients.count(address))
     }
 
-    /// Finds a place for a client from `address`: a free one, or that of an idle client, or that of a client whose
-    /// address has the most connections. Busy clients are cut only if `has_waited` is true, or if no client is idle.
+    /// Finds a slot for a client from `address`: a free one, or that of an idle client, or that of a client whose
+    /// address has the most connections. Busy clients are evicted only if `has_waited` is true, or if no client is
+    /// idle.
     pub(super) fn find_place(&self, address: Option<IpAddr>, has_waited: bool) -> Option<Slot> {
         let admission = &self.shared.admission;
         if let Some(slot) = Slot::take(admission, address) {
@@ -141,14 +142,14 @@ impl Worker {
         Slot::take_over(admission, address)
     }
 
-    /// Waits for a place, behind the clients of this worker that came before. Returns `None` if the ports close.
+    /// Waits for a slot, behind the clients of this worker that came before. Returns `None` if the ports close.
     pub(super) async fn wait_for_place(&self, address: Option<IpAddr>) -> Option<Slot> {
         let (admission, began) = (&self.shared.admission, Instant::now());
         let mut next = pin!(self.next.lock());
         let _is_next = match timeout(idle::IDLE_MIN, &mut next).await {
             Ok(is_next) => is_next,
             Err(_) => {
-                // The clients before it may be many from one address, which get no places of others.
+                // The clients ahead in the queue may all come from one address, and cannot evict others.
                 if let Some(slot) = self.find_place(address, true) {
                     return Some(slot);
                 }
@@ -156,7 +157,7 @@ impl Worker {
             }
         };
         loop {
-            // Register before the check, so that a place that becomes free in between is not missed.
+            // Register before the check, so that a slot that becomes free in between is not missed.
             let mut room = pin!(admission.room.notified());
             room.as_mut().enable();
             if self.shared.closing.is_cancelled() && !inherited::has_successor() {

@@ -1,4 +1,4 @@
-//! The events of the last day: members that come and go, applications, ports and certificates.
+//! The events of the last day: members that come and go, applications, ports and certificates. This module does no I/O.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};

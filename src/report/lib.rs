@@ -1,7 +1,7 @@
 //! Counters and reports of all parts of the program.
 //!
 //! This module depends on none of them, so that `admin` can show all of them without depending on them either. Reports
-//! that can be serialized are part of the JSON of the admin API.
+//! that can be serialized are part of the JSON of the admin API. This module does no I/O.
 
 pub mod changes;
 pub mod events;

@@ -1,4 +1,4 @@
-//! A folder as a seed store, on a local disk or on one that several machines share.
+//! A directory as a seed store, on a local disk or on one that several machines share.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read};
@@ -14,16 +14,16 @@ use super::{
     OBJECT_BYTES_MAX, OBJECTS_MAX, RETRIED, SeedError, SeedErrorKind, SeedObject, file_name_of, node_of,
 };
 
-/// Maximum number of directory entries that one read looks at. A seeds folder normally has fewer than ten.
+/// Maximum number of directory entries that one read looks at. A seeds directory normally has fewer than ten.
 const ENTRIES_MAX: usize = 4096;
 
-/// A folder of objects.
+/// A directory of objects.
 #[derive(Debug)]
 pub(super) struct FileStore {
-    /// The configured folder. It must exist: if a shared disk is not mounted, a new folder in its place would be seen by
-    /// this machine only.
+    /// The configured directory. It must exist: if a shared disk is not mounted, a new directory in its place would be
+    /// seen by this machine only.
     root: PathBuf,
-    /// The folder of this cluster's objects below it.
+    /// The directory of this cluster's objects below it.
     folder: PathBuf,
     disk: Blocking,
 }
@@ -121,7 +121,7 @@ fn list(folder: &Path) -> io::Result<Listing> {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         match (node_of(&name), fs::metadata(&path)) {
-            // The file was removed since the folder was read.
+            // The file was removed since the directory was read.
             (_, Err(_)) => {}
             // Hidden files are temporary files of writes in progress.
             (None, _) if name.starts_with('.') => {}
@@ -143,7 +143,7 @@ fn list(folder: &Path) -> io::Result<Listing> {
     Ok(listing)
 }
 
-/// Returns the content of the newest certificate objects in a folder.
+/// Returns the content of the newest certificate objects in a directory.
 fn read_newest(folder: &Path) -> io::Result<Vec<Vec<u8>>> {
     let entries = match fs::read_dir(folder) {
         Err(error) if is_absent(&error) => return Ok(Vec::new()),
@@ -179,8 +179,8 @@ fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     write_atomic(path, bytes, 0o644)
 }
 
-/// Creates missing folders. Other users may read them and the objects, which hold no secrets: another node on this machine or
-/// on the same disk may run as another user.
+/// Creates missing directories. Other users may read them and the objects, which hold no secrets: another node on this
+/// machine or on the same disk may run as another user.
 fn create_folders(folder: &Path) -> io::Result<()> {
     if folder.is_dir() {
         return Ok(());

@@ -1,4 +1,5 @@
-//! Seed stores: the places where nodes find the addresses of their cluster.
+//! Cluster discovery: seed stores (an S3 bucket, a directory or a fixed host) from which a node learns the gossip
+//! addresses of its cluster.
 //!
 //! Each balancer keeps one object in the store, `clusters/CLUSTER/seeds/NODE.json`, which holds its gossip addresses.
 //! It writes only this object, so two balancers never overwrite each other and the store needs no transactions.
@@ -8,7 +9,8 @@
 //! The content of a store is only a hint. A wrong address delays joining but does no other harm, because only members
 //! with the cluster key answer.
 //!
-//! The balancers also keep their certificates there, without keys, in `clusters/CLUSTER/certificates/NODE.json`.
+//! The stores also serve as certificate stores: balancers keep their certificates, without private keys, in
+//! `clusters/CLUSTER/certificates/NODE.json`.
 //!
 //! # Layout
 //! - [`SeedUrl`]: the address of a store, as written in the configuration
@@ -48,9 +50,9 @@ pub const OBJECTS_MAX: usize = 256;
 /// Maximum number of objects that one call of [`SeedStore::prune`] removes.
 pub const PRUNED_MAX: usize = 16;
 
-/// Maximum size of an object with certificates. 1,000 certificates take about 5 MB.
+/// Maximum size of a certificate object. 1,000 certificates take about 5 MB.
 pub const CERTIFICATES_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Maximum number of objects with certificates that are read. The most recently written ones are read first.
+/// Maximum number of certificate objects that are read. The most recently written ones are read first.
 const CERTIFICATE_OBJECTS_MAX: usize = 8;
 
 /// Timeout for listing a store and reading its objects. This can take several S3 operations of up to 5 s each.
@@ -58,7 +60,7 @@ const LIST_LIMIT: Duration = Duration::from_secs(15);
 /// Timeout for writing or removing one object.
 const WRITE_LIMIT: Duration = Duration::from_secs(8);
 
-/// A seed store.
+/// A seed store: an S3 bucket, a directory or a fixed host.
 ///
 /// Opening one does no work: connections and the S3 client are created at the first use. Reading a store takes at most
 /// 15 s, writing or removing one object at most 8 s. Cancelling a call leaves either the old object or the new one in
@@ -70,7 +72,7 @@ pub struct SeedStore(Kind);
 enum Kind {
     /// An S3 bucket.
     S3(Box<S3Store>),
-    /// A folder.
+    /// A directory.
     File(FileStore),
     /// A fixed host and port from the configuration. It stores no objects.
     Fixed(FixedStore),
@@ -156,8 +158,7 @@ impl SeedStore {
         Ok(removed)
     }
 
-    /// Returns the certificates that the balancers keep in this store, as they have written them, the newest objects
-    /// first.
+    /// Returns the raw certificate objects of the balancers, at most 8, the newest first.
     ///
     /// # Errors
     /// If the store cannot be read.
@@ -240,7 +241,8 @@ pub struct Listing {
     pub objects: Vec<ListedObject>,
     /// The addresses of a fixed host.
     pub fixed: Vec<SocketAddr>,
-    /// Files or keys in the seeds folder that are not valid seed objects. They are ignored and never removed.
+    /// Files or keys in the seeds directory or S3 prefix that are not valid seed objects. They are ignored and never
+    /// removed.
     pub invalid: Vec<InvalidObject>,
 }
 
@@ -329,7 +331,7 @@ pub struct SeedError {
 pub enum SeedErrorKind {
     /// The store denies access: wrong credentials or missing permissions.
     Forbidden,
-    /// The bucket does not exist, or the path is not a folder.
+    /// The bucket does not exist, or the path is not a directory.
     Missing,
     /// This machine has no credentials for the store.
     NoCredentials,
@@ -337,11 +339,11 @@ pub enum SeedErrorKind {
     Unreachable,
     /// The store refuses requests because this machine's clock is wrong.
     Clock,
-    /// The store did not respond in time.
+    /// A request to the store timed out.
     Slow,
     /// The store responded with an error that is not covered by the other kinds.
     Failing,
-    /// The region or the endpoint in the seed's address is wrong.
+    /// The region or the endpoint in the seed URL is wrong.
     Settings,
 }
 
@@ -368,7 +370,7 @@ fn printable(text: &str, chars_max: usize) -> String {
 /// The result of reading one of several stores.
 #[derive(Debug)]
 pub struct StoreContent {
-    /// The address of the store, as configured.
+    /// The URL of the store, as configured.
     pub url: SeedUrl,
     /// Its content, or why it could not be read.
     pub result: Result<Listing, SeedError>,
@@ -386,8 +388,8 @@ pub async fn read_all(urls: &[SeedUrl], cluster: &ClusterName) -> Vec<StoreConte
     contents.into_iter().map(|(_, content)| content).collect()
 }
 
-/// Runs blocking closures (file access, name resolution) on a thread of their own, one at a time. If a dead network
-/// disk blocks one of them forever, the later ones wait for it and do not block further threads.
+/// Runs blocking closures (file access, name resolution) on a thread of their own, one at a time. If a hung network
+/// file system blocks one of them forever, the later ones wait for it and do not block further threads.
 #[derive(Debug, Default)]
 struct Blocking(Arc<tokio::sync::Mutex<()>>);
 
@@ -401,8 +403,8 @@ impl Blocking {
         });
         match task.await {
             Ok(result) => result,
-            // Continue a panic in the caller. The other error occurs only while the runtime shuts down; nothing waits
-            // for a result then.
+            // Resume a panic in the caller. The other error occurs only while the runtime shuts down; nothing waits for
+            // a result then.
             Err(error) => match error.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
                 Err(_) => std::future::pending().await,

@@ -18,7 +18,7 @@ pub const ADDRESSES_MAX: usize = 16;
 pub struct SeedObject {
     /// The balancer's name. The file name is `NODE.json`.
     pub node: NodeName,
-    /// The balancer's gossip addresses: at least one, at most [`ADDRESSES_MAX`].
+    /// The balancer's gossip addresses (IP and port): at least one, at most [`ADDRESSES_MAX`].
     pub addresses: Vec<SocketAddr>,
     /// Identifies the run of the balancer that wrote the object. It grows with each start.
     pub epoch: u64,

@@ -34,7 +34,7 @@ use super::{
     OBJECT_BYTES_MAX, OBJECTS_MAX, RETRIED, SeedError, SeedErrorKind, SeedObject, file_name_of, node_of,
 };
 
-/// Maximum number of pages in one listing. A page has up to 1,000 keys; a seeds folder normally has fewer than ten.
+/// Maximum number of pages in one listing. A page has up to 1,000 keys; a seeds prefix normally has fewer than ten.
 const PAGES_MAX: usize = 4;
 /// Maximum number of objects that are fetched at the same time.
 const FETCHES_MAX: usize = 8;
@@ -47,7 +47,7 @@ const METADATA_LIMIT: Duration = Duration::from_secs(2);
 /// Timeout for one operation with all its attempts.
 const OPERATION_LIMIT: Duration = Duration::from_secs(5);
 
-/// The seeds folder of one cluster in a bucket.
+/// The seed objects of one cluster in an S3 bucket.
 #[derive(Debug)]
 pub(super) struct S3Store {
     location: Location,
@@ -56,7 +56,7 @@ pub(super) struct S3Store {
     /// It is created again after the store has refused the credentials. The SDK reads credentials only once, but a
     /// running node must notice when an administrator corrects the credentials file.
     bucket: Mutex<Option<Arc<Bucket>>>,
-    /// The objects of the last listing. An object whose tag has not changed is not fetched again.
+    /// The objects of the last listing. An object whose ETag has not changed is not fetched again.
     cache: Mutex<HashMap<NodeName, CachedObject>>,
 }
 
@@ -87,7 +87,7 @@ impl S3Store {
                     candidates.push((node, object.e_tag.unwrap_or_default()));
                 }
                 Some(_) => listing.invalid.push(InvalidObject::new(name, "larger than 64 KiB")),
-                // Some tools create an empty object for the folder itself.
+                // Some tools create an empty object for the prefix itself.
                 None if name.is_empty() => {}
                 None => listing.invalid.push(InvalidObject::new(name, "not a seed object")),
             }
@@ -138,7 +138,7 @@ impl S3Store {
         self.check_credentials(removed)
     }
 
-    /// Returns the content of the `candidates` (node and tag), from the cache where the tag matches. Objects that
+    /// Returns the content of the `candidates` (node and ETag), from the cache where the ETag matches. Objects that
     /// cannot be fetched are left out. If none can be fetched, this returns the last error.
     async fn contents(
         &self,
@@ -211,7 +211,7 @@ async fn fetch_all(bucket: &Arc<Bucket>, batch: &[(NodeName, String)]) -> Vec<(N
     fetches.join_all().await
 }
 
-/// The bucket and the folder in it.
+/// The bucket and the key prefix in it.
 #[derive(Debug, Clone)]
 struct Location {
     url: S3Url,
@@ -262,7 +262,7 @@ impl Bucket {
             // Older compatible stores refuse the checksums that the SDK sends by default.
             .request_checksum_calculation(RequestChecksumCalculation::WhenRequired)
             .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
-            // Compatible stores seldom have a host name for each bucket, so the bucket goes into the path.
+            // Compatible stores seldom have a host name for each bucket, so use path-style addressing.
             .force_path_style(url.endpoint.is_some());
         // Do not set `None`: it would remove an endpoint that the SDK has read from AWS_ENDPOINT_URL_S3.
         if let Some(endpoint) = &url.endpoint {
@@ -275,7 +275,7 @@ impl Bucket {
         format!("{}{}", self.location.folder, file_name_of(node))
     }
 
-    /// Lists the keys in a folder, most recently written first.
+    /// Lists the keys below a prefix, most recently written first.
     async fn keys(&self, folder: &str) -> Result<Vec<Object>, SeedError> {
         let mut keys = Vec::new();
         let mut next = None;
@@ -355,8 +355,8 @@ fn time_limits() -> TimeoutConfig {
         .build()
 }
 
-/// Returns credentials from the file in the seed's address, or else from the usual sources: environment, AWS profile,
-/// container role, instance role.
+/// Returns credentials from the file in the seed URL, or else from the default AWS credential chain: environment, AWS
+/// profile, container role, instance role.
 async fn credentials(url: &S3Url, region: Region, http: SharedHttpClient) -> SharedCredentialsProvider {
     let settings = ProviderConfig::without_region().with_http_client(http);
     if let Some(file) = &url.credentials {
@@ -393,7 +393,7 @@ async fn read_body(mut body: ByteStream, bytes_max: usize) -> Result<Vec<u8>, St
 }
 
 impl Location {
-    /// Returns the folder for certificates, which is beside the one for seeds.
+    /// Returns the key prefix for certificates, which is beside the one for seeds.
     fn certificates(&self) -> String {
         self.folder.strip_suffix("seeds/").unwrap_or(&self.folder).to_owned() + "certificates/"
     }
@@ -528,7 +528,7 @@ impl Location {
 const NOT_S3: &str =
     "sent a response that does not come from an S3 service; check the endpoint and any proxy in front of it";
 
-/// Returns a hint about a likely mistake in the endpoint, found from words in the SDK's error messages.
+/// Returns a hint about a likely error in the endpoint, found from words in the SDK's error messages.
 fn connection_hint(messages: &str) -> &'static str {
     if messages.contains("invalidcontenttype") {
         "; the server does not use TLS: write endpoint=http://…"

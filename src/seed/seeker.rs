@@ -1,4 +1,5 @@
-//! The task of a running node that reads the seed stores. On a balancer it also keeps the node's own object in them.
+//! Polls the seed stores of a running node, with backoff and jitter. On a balancer it also refreshes the node's own
+//! object, and prunes stale ones.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -18,27 +19,28 @@ use tracing::{debug, info, trace, warn};
 
 use super::{Listing, SeedError, SeedObject, SeedStore, SeedUrl};
 
-/// How often a node reads and writes its seed stores.
+/// The poll intervals and backoffs for reading and writing seed stores. Average intervals get a jitter of ±20 %.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pace {
-    /// Longest first pause between two reads while the node is alone. The n-th pause is random in `[0, min(alone_max,
-    /// alone_first * 2^n)]`, so that the nodes of a cluster that starts at once do not read in step.
+    /// Initial backoff between reads while the node is alone. The n-th delay is random in `[0, min(alone_max,
+    /// alone_first * 2^n)]` ("full jitter"), so that the nodes of a cluster that starts at once do not read in step.
     pub alone_first: Duration,
-    /// Longest pause between two reads while the node is alone.
+    /// Maximum backoff between reads while the node is alone.
     pub alone_max: Duration,
-    /// Average pause between two reads of a balancer that knows other members. It goes on reading so that clusters that
-    /// started apart merge.
+    /// Average poll interval of a balancer that knows other members. It goes on reading so that clusters that started
+    /// apart merge.
     pub balancer: Duration,
-    /// Average pause between two reads of a backend that knows other members. It is long, because a cluster can have a
-    /// thousand backends and stores charge for each read.
+    /// Average poll interval of a backend that knows other members. It is long, because a cluster can have a thousand
+    /// backends and stores charge for each read.
     pub backend: Duration,
-    /// Average pause between two writes of a balancer's object.
+    /// Average interval between writes of a balancer's object.
     pub refresh: Duration,
-    /// Average pause between two searches for old objects to remove. Only balancers that know other members do this.
+    /// Average interval between searches for stale objects to remove. Only balancers that know other members do this.
     pub prune: Duration,
-    /// An object is old if the newest one was written this much later.
+    /// An object is stale, and is pruned, if the newest one was written this much later.
     pub forget_after: Duration,
-    /// After the n-th failed write in a row, the pause is random in `[0, min(refresh, rewrite_first * 2^n)]`.
+    /// Initial backoff for retrying a write. After the n-th failure in a row, the delay is random in `[0, min(refresh,
+    /// rewrite_first * 2^n)]`.
     pub rewrite_first: Duration,
 }
 
@@ -58,7 +60,7 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// Returns the pause after a read. `reads_alone` counts the earlier reads since this node is alone.
+    /// Returns the delay until the next read. `reads_alone` counts the earlier reads since this node became alone.
     fn after_read(&self, role: Role, is_alone: bool, reads_alone: u32, rng: &mut fastrand::Rng) -> Duration {
         match (is_alone, role) {
             (true, _) => full_jitter(self.alone_first, self.alone_max, reads_alone, rng),
@@ -67,7 +69,7 @@ impl Pace {
         }
     }
 
-    /// Returns the pause after a write. `failures` counts the failed writes since the last successful one.
+    /// Returns the delay until the next write. `failures` counts the failed writes since the last successful one.
     fn after_write(&self, failures: u32, rng: &mut fastrand::Rng) -> Duration {
         match failures {
             0 => about(self.refresh, rng),
@@ -76,12 +78,12 @@ impl Pace {
     }
 }
 
-/// Returns a random duration between 80 and 120 % of `pause`.
+/// Adds jitter: returns a random duration between 80 and 120 % of `pause`.
 fn about(pause: Duration, rng: &mut fastrand::Rng) -> Duration {
     pause.mul_f64(0.8 + 0.4 * rng.f64())
 }
 
-/// Returns a random duration between zero and `first * 2^tries`, but at most `longest`.
+/// Returns an exponential backoff with full jitter: a random duration between zero and `min(longest, first * 2^tries)`.
 fn full_jitter(first: Duration, longest: Duration, tries: u32, rng: &mut fastrand::Rng) -> Duration {
     Backoff::new(first, longest).delay(tries).mul_f64(rng.f64())
 }
@@ -89,13 +91,13 @@ fn full_jitter(first: Duration, longest: Duration, tries: u32, rng: &mut fastran
 /// Reads the seed stores for as long as the node runs. On a balancer it also keeps the node's object in them.
 #[derive(Debug)]
 pub struct Seeker {
-    /// The addresses of the stores.
+    /// The URLs of the stores.
     pub urls: Vec<SeedUrl>,
     /// The cluster to look for.
     pub cluster: ClusterName,
     /// This node's name.
     pub me: NodeName,
-    /// The id of this run of the node. It seeds the random pauses, so that each node has others.
+    /// The id of this run of the node. It seeds the jitter, so that nodes differ.
     pub id: NodeId,
     /// This node's role.
     pub role: Role,
@@ -114,8 +116,8 @@ impl Seeker {
     /// - `publish` holds the object to keep in the stores: `None` on a backend, and on a balancer while its address is
     ///   unknown. A change is written immediately. `written_at` is set at each write.
     /// - `alone` says whether this node knows no other member.
-    /// - `found` receives the addresses of possible members, never this node's own; see [`addresses`] for their order.
-    ///   If the queue is full, a list is dropped: the next read finds its addresses again.
+    /// - `found` receives the addresses of possible members, never this node's own; the most recently written come
+    ///   first. If the queue is full, a list is dropped: the next read finds its addresses again.
     ///
     /// Each store has its own task, so a slow store does not delay the others.
     pub async fn run(
@@ -160,9 +162,9 @@ impl Seeker {
 
 /// How long the first read waits for the first write. A store that accepts no writes can still be read.
 const FIRST_WRITE_LIMIT: Duration = Duration::from_millis(500);
-/// Timeout for removing the old objects of one store. The next search removes the rest.
+/// Timeout for removing the stale objects of one store. The next search removes the rest.
 const PRUNE_LIMIT: Duration = Duration::from_secs(8);
-/// How many of the newest addresses come first in each list. The others take turns in the places after them.
+/// How many of the newest addresses come first in each list. The others rotate through the positions after them.
 const FIRST: usize = 8;
 /// Timeout for removing this node's object. At shutdown, a write in progress may take half of it.
 const REMOVE_LIMIT: Duration = Duration::from_secs(3);
@@ -194,8 +196,7 @@ struct StoreStatus {
     read_error: Option<SeedError>,
     /// The error of the last write.
     write_error: Option<SeedError>,
-    /// Whether a conflict of names was logged. It is logged once, because the two nodes keep replacing each other's
-    /// object.
+    /// Whether a name conflict was logged. It is logged once, because the two nodes keep replacing each other's object.
     is_conflict_logged: bool,
 }
 
@@ -220,7 +221,7 @@ impl StoreTask {
         tasks.join_all().await;
     }
 
-    /// Reads the store again and again, until shutdown.
+    /// Polls the store until shutdown.
     async fn read(
         self: Arc<Self>,
         publish: watch::Receiver<Option<SeedObject>>,

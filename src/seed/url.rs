@@ -1,4 +1,4 @@
-//! Parses and prints the addresses of seed stores.
+//! Parses and prints the URLs of seed stores.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -8,7 +8,7 @@ use std::str::FromStr;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use scrimp_model::name::{Hostname, Port};
 
-/// The address of a seed store. It never contains a secret: access keys in it are refused.
+/// The URL of a seed store. It never contains a secret: a URL with access keys is rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SeedUrl {
     /// `s3://BUCKET[/PREFIX][?region=…&endpoint=…&profile=…&credentials=…]`
@@ -19,20 +19,20 @@ pub enum SeedUrl {
     Fixed(FixedHost, Port),
 }
 
-/// The parts of an `s3://` address.
+/// The parts of an `s3://` URL.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct S3Url {
     /// The bucket.
     pub bucket: String,
-    /// The folder in the bucket under which scrimp keeps its objects, without slashes at its ends. It may be empty.
+    /// The key prefix under which scrimp keeps its objects, without slashes at its ends. It may be empty.
     pub prefix: String,
     /// The region. If it is `None`, it comes from the environment or the AWS profile.
     pub region: Option<String>,
-    /// The server of a store that is not Amazon's: `http://HOST[:PORT]` or `https://HOST[:PORT]`.
+    /// The endpoint of an S3-compatible service: `http://HOST[:PORT]` or `https://HOST[:PORT]`.
     pub endpoint: Option<String>,
     /// The profile in the AWS configuration files.
     pub profile: Option<String>,
-    /// A file with credentials, in the format of `~/.aws/credentials`. It replaces the usual sources.
+    /// A file with credentials, in the format of `~/.aws/credentials`. It replaces the default AWS credential chain.
     pub credentials: Option<PathBuf>,
 }
 
@@ -45,7 +45,7 @@ pub enum FixedHost {
     Name(Hostname),
 }
 
-/// A seed's address is invalid. The message says why, and what to write instead.
+/// A seed URL is invalid. The message says why, and what to write instead.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("seed {given}: {problem}")]
 pub struct SeedUrlError {
@@ -110,7 +110,7 @@ fn parse(text: &str) -> Result<SeedUrl, String> {
     match scheme.to_ascii_lowercase().as_str() {
         "s3" => {
             let url = SeedUrl::S3(s3(rest)?);
-            // Printing adds % codes, and the printed address must be valid too.
+            // Printing adds percent-encoding, and the printed URL must be valid too.
             if url.to_string().len() > URL_BYTES_MAX {
                 return Err(format!(
                     "the address is longer than {URL_BYTES_MAX} bytes with % codes; shorten its settings"
@@ -217,7 +217,7 @@ fn unknown_key(key: &str) -> String {
     format!("unknown setting {key:?}; the settings are {}{hint}", KEYS.join(", "))
 }
 
-/// Returns whether a setting with this name probably has a secret as its value.
+/// Returns whether a query parameter with this name probably has a secret as its value.
 fn is_secret(key: &str) -> bool {
     let key = key.to_ascii_lowercase();
     ["key", "secret", "token", "password"].iter().any(|word| key.contains(word))

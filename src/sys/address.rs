@@ -22,13 +22,13 @@ pub enum Advertise {
     Auto,
     /// This address, with the port that the gossip is bound to.
     Ip(IpAddr),
-    /// This address and port, for a port that a router forwards.
+    /// This address and port, for a port that a router forwards (NAT).
     Addr(SocketAddr),
     /// The address of a network interface.
     Interface(String),
     /// The machine's public IPv6 address.
     Ipv6,
-    /// The address from Amazon's instance metadata service.
+    /// The address from the EC2 instance metadata service (IMDS).
     Ec2,
 }
 
@@ -46,7 +46,7 @@ pub struct LocalAddress {
 pub struct Ec2Metadata {
     /// The value of `AWS_EC2_METADATA_SERVICE_ENDPOINT`, which replaces Amazon's address.
     pub endpoint: Option<String>,
-    /// Whether `AWS_EC2_METADATA_DISABLED=true` forbids to use the service.
+    /// Whether `AWS_EC2_METADATA_DISABLED=true` disables the service.
     pub is_disabled: bool,
 }
 
@@ -262,7 +262,7 @@ fn public_ipv6(bind: SocketAddr, local: &[LocalAddress]) -> Result<(IpAddr, Stri
     Ok((best.ip, format!("interface {} has it", best.interface)))
 }
 
-/// Returns whether only machines on the same network link can reach the address.
+/// Returns whether the address is link-local: only machines on the same link can reach it.
 #[must_use]
 pub fn is_link_local(ip: IpAddr) -> bool {
     match ip {
@@ -271,8 +271,8 @@ pub fn is_link_local(ip: IpAddr) -> bool {
     }
 }
 
-/// Returns whether the address belongs to a private network (RFC 1918, RFC 4193), or to the range for providers and
-/// overlay networks (RFC 6598).
+/// Returns whether the address belongs to a private network (RFC 1918, RFC 4193), or to the range for carrier-grade
+/// NAT, which overlay networks use too (RFC 6598).
 #[must_use]
 pub fn is_private(ip: IpAddr) -> bool {
     match ip {
@@ -282,7 +282,7 @@ pub fn is_private(ip: IpAddr) -> bool {
 }
 
 /// Asks the instance metadata service for the private IPv4 address of the instance, or for its IPv6 address if it has
-/// no IPv4 address. Uses version 2 of the service, which requires a token.
+/// no IPv4 address. Uses IMDSv2, which requires a token.
 async fn from_metadata(bind: SocketAddr, metadata: &Ec2Metadata) -> Result<(IpAddr, String), AddressError> {
     let refuse = |problem: String| AddressError(format!("advertise \"ec2\": {problem}; or write auto"));
     if metadata.is_disabled {

@@ -1,4 +1,4 @@
-//! Heartbeats of threads, by which the rest of the program notices that one hangs.
+//! Thread heartbeats, with which the watchdog detects a thread that hangs.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::{self, ThreadId};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
-/// Time between two heartbeats.
+/// Interval between heartbeats.
 const PAUSE: Duration = Duration::from_secs(5);
 
 /// The threads that have a heartbeat.
@@ -18,7 +18,7 @@ struct Thread {
     last_beat: Instant,
 }
 
-/// Removes a thread that ends.
+/// Unregisters a thread when it exits.
 struct Guard(ThreadId);
 
 impl Drop for Guard {
@@ -45,7 +45,7 @@ pub async fn beat() {
     }
 }
 
-/// Returns the name of a thread whose last heartbeat is longer ago than `limit`.
+/// Returns the name of a thread whose last heartbeat is older than `limit`, or `None` if all are alive.
 #[must_use]
 pub fn hanging_thread(limit: Duration) -> Option<String> {
     threads().iter().find(|thread| thread.last_beat.elapsed() > limit).map(|thread| thread.name.clone())

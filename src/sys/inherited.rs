@@ -1,7 +1,8 @@
-//! Sockets that systemd or an older process has opened and passed to this process.
+//! Inherited sockets: those that systemd (socket activation) or the old process of an upgrade has passed to this
+//! process.
 //!
-//! Like the descriptors themselves, their list belongs to the whole process. Each part takes the socket with its address
-//! from the list, or opens a new one if the list has none.
+//! Like the file descriptors themselves, their list belongs to the whole process. Each part takes the socket with its
+//! address from the list, or opens a new one if the list has none.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -15,7 +16,7 @@ use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, recvmsg};
 use socket2::{SockAddr, Socket, Type};
 
-/// Maximum number of descriptors in one message. The kernel allows 253.
+/// Maximum number of file descriptors in one message. The kernel allows 253 (`SCM_MAX_FD`).
 const BATCH_MAX: usize = 128;
 
 /// Labels of the messages that carry sockets to another process.
@@ -49,7 +50,7 @@ pub fn has_successor() -> bool {
     HAS_SUCCESSOR.load(Ordering::Acquire)
 }
 
-/// Whether the process before this one still uses the sockets, in case that this one fails.
+/// Whether the process before this one still uses the sockets, in case this one fails.
 static HAS_PREDECESSOR: AtomicBool = AtomicBool::new(false);
 
 /// Records whether the process before this one still uses its sockets. They must stay as they are while it does.
@@ -70,7 +71,7 @@ fn sockets() -> MutexGuard<'static, Vec<PassedSocket>> {
 /// Adds sockets that were passed to this process.
 ///
 /// # Errors
-/// If a descriptor is not a socket.
+/// If a file descriptor is not a socket.
 pub fn add(given: Vec<OwnedFd>, is_kept: bool) -> io::Result<()> {
     for socket in given.into_iter().map(Socket::from) {
         socket.r#type()?;
@@ -96,7 +97,7 @@ pub fn has(kind: Type, address: &SockAddr) -> bool {
 /// Returns copies of the sockets that no part of this process has taken.
 ///
 /// # Errors
-/// If all descriptors are in use.
+/// If all file descriptors are in use.
 pub fn copy_unused() -> io::Result<Vec<PassedSocket>> {
     sockets().iter().map(|one| PassedSocket::copy(&one.socket, one.is_kept)).collect()
 }
@@ -133,10 +134,10 @@ pub fn dual_stack() -> Vec<SocketAddr> {
 }
 
 impl PassedSocket {
-    /// Copies the descriptor of a socket.
+    /// Copies the file descriptor of a socket.
     ///
     /// # Errors
-    /// If all descriptors are in use.
+    /// If all file descriptors are in use.
     pub fn copy(socket: impl AsFd, is_kept: bool) -> io::Result<Self> {
         Ok(Self { socket: socket.as_fd().try_clone_to_owned()?.into(), is_kept })
     }
@@ -150,8 +151,8 @@ impl PassedSocket {
     }
 }
 
-/// Takes ownership of descriptors of which only the numbers are known. A message to this process itself turns them into
-/// owned ones.
+/// Takes ownership of file descriptors of which only the numbers are known. A message to this process itself turns them
+/// into owned ones.
 ///
 /// # Errors
 /// If one of them is not open.
@@ -203,7 +204,7 @@ fn send_batch(to: &UnixStream, label: u8, batch: &[RawFd]) -> io::Result<()> {
     Ok(())
 }
 
-/// Receives one byte and the descriptors that came with it, if any.
+/// Receives one byte and the file descriptors that came with it, if any.
 fn receive(from: &UnixStream) -> io::Result<(u8, Vec<OwnedFd>)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(BATCH_MAX))];
     let (mut control, mut label) = (RecvAncillaryBuffer::new(&mut space), [0]);

@@ -1,4 +1,5 @@
-//! Which addresses belong to this machine, and which to the internet. The kernel's routing table tells; nothing is sent.
+//! Classifies IP addresses as local to this machine or as public. Asks only the kernel's routing table, and sends no
+//! packet.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};

@@ -1,4 +1,4 @@
-//! Times in reports, and waiting.
+//! Time helpers: RFC 3339 timestamps for reports, parsing of HTTP dates, and sleeping until an optional deadline.
 
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

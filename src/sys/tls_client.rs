@@ -54,7 +54,7 @@ impl Trust {
     }
 }
 
-/// Does the handshake as a client that asks for `host`. It accepts every certificate.
+/// Does the handshake as a client, with `host` as SNI. It accepts every certificate.
 ///
 /// # Errors
 /// The host is neither a name nor an address, or the handshake fails.

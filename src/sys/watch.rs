@@ -1,4 +1,4 @@
-//! Reading `watch` channels without holding their locks.
+//! Reads tokio `watch` channels without holding their locks, which prevents deadlocks.
 
 use tokio::sync::watch::{Receiver, Sender};
 

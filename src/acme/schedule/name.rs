@@ -1,4 +1,6 @@
-//! The state of one name, and the times at which it needs something.
+//! The schedule of one name: when its certificate is renewed, and when its next check, retry or ARI request is due.
+//!
+//! This module does no I/O.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant, SystemTime};
@@ -33,20 +35,20 @@ pub(super) struct Name {
     pub(super) task: Option<Task>,
     /// The dates of the certificate.
     pub(super) held: Option<Dates>,
-    /// When the authority wants the certificate to be renewed.
+    /// The renewal time chosen from the CA's ARI window.
     pub(super) suggested: Option<SystemTime>,
     pub(super) ask_at: Instant,
     /// When the name may get another certificate. `None` if this balancer has not ordered one yet.
     pub(super) free_at: Option<Instant>,
-    /// The result of the last look.
+    /// The result of the last domain check.
     pub(super) finding: Option<Finding>,
-    /// Whether any balancer has found an address of the name on the internet. This stays true if that balancer stops: the
-    /// others must go on answering the authority, which may be checking the name.
+    /// Whether any balancer has found an address of the name on the internet. This stays true if that balancer stops:
+    /// the others must go on answering the CA, which may be validating the name.
     pub(super) was_public: bool,
-    /// Number of looks since the name was new or its certificate was to be renewed.
+    /// Number of domain checks since the name was added or got a certificate. It is the exponent of the backoff.
     pub(super) looks: u32,
     pub(super) look_at: Instant,
-    /// Whether the name leads here and waits for its turn to be ordered.
+    /// Whether the name has passed its domain check and waits to be ordered.
     pub(super) is_ready: bool,
     pub(super) failure: Option<Failure>,
 }
@@ -70,7 +72,7 @@ pub(super) struct Failure {
     pub(super) reason: String,
     /// The URL of the order, if it may still lead to a certificate.
     pub(super) unfinished: Option<String>,
-    /// The step that a person must take before the next order.
+    /// The manual step that the user must take before the next order.
     pub(super) todo: Option<Todo>,
 }
 
@@ -79,14 +81,14 @@ pub(super) fn hash(name: &CertificateName, salt: u64) -> u64 {
     digest.as_ref().iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
-/// Returns a number between 0 and 1, which is always the same for a name.
+/// Returns a stable jitter between 0 and 1 for a name.
 pub(super) fn share_of(name: &CertificateName) -> f64 {
     (hash(name, 0) % 1000) as f64 / 1000.0
 }
 
 impl Dates {
-    /// Chooses the moment of the renewal: after 2/3 of the lifetime, or after half of a lifetime under 10 days. Names
-    /// differ by up to 2 % of the lifetime, so that they are not all renewed at once.
+    /// Chooses the renewal time: after 2/3 of the lifetime, or after half of a lifetime under 10 days. A jitter of ±1 %
+    /// of the lifetime keeps the names from being renewed all at once.
     pub(super) fn new(name: &CertificateName, not_before: SystemTime, not_after: SystemTime, is_old: bool) -> Self {
         const SHORT: Duration = minutes(10 * 24 * 60);
         let lifetime = not_after.duration_since(not_before).unwrap_or_default();
@@ -126,7 +128,7 @@ impl Name {
         self.backend.is_some() || self.task.is_some() || self.held.is_some() || must_wait
     }
 
-    /// Returns how many balancers have had their turn to get a certificate. The authority may not answer one of them, or its
+    /// Returns how many balancers have had their turn to get a certificate. The CA may not answer one of them, or its
     /// clock may be wrong. A turn is an hour, but for a renewal a tenth of the lifetime until the last tenth begins.
     pub(super) fn turn(&self, now: Now) -> u64 {
         let Some(held) = self.held else {
@@ -144,7 +146,7 @@ impl Name {
         self.is_mine && self.is_ready && self.task.is_none()
     }
 
-    /// Whether the authority limits the orders for the name. Renewals in time are exempt.
+    /// Whether an order for the name counts against the CA's rate limit. Regular renewals are exempt.
     pub(super) fn is_limited(&self) -> bool {
         self.held.is_none_or(|held| held.is_old)
     }
@@ -161,7 +163,7 @@ impl Name {
         Some(if now.is_sure { wait.max(until_free) } else { wait.max(CLOCK_INTERVAL) })
     }
 
-    /// Returns the longest time until the next order after a failure. It is short near the end of the certificate.
+    /// Returns the maximum backoff after a failed order. It shrinks as the certificate's expiry comes closer.
     pub(super) fn longest_pause(&self, now: Now) -> Duration {
         let has_silent = self.finding.as_ref().is_some_and(Finding::has_silent);
         match self.held.map(|held| held.not_after.duration_since(now.clock)) {
@@ -172,21 +174,21 @@ impl Name {
         }
     }
 
-    /// Returns when the authority is asked about the certificate, or for the date at `date_at`. `None` if there is no
-    /// certificate, or if this balancer does not ask.
+    /// Returns when the next ARI request is due, at the latest at `date_at`. `None` if there is no certificate, or if
+    /// this balancer need not ask.
     pub(super) fn ask_due(&self, date_at: Option<Instant>, now: Now) -> Option<Instant> {
         let is_due = self.backend.is_some() && self.task.is_none() && self.held.is_some() && !self.is_ready;
-        // Without the date, this balancer does not know when its turn comes.
+        // Without the CA's time, this balancer does not know when its turn comes.
         (is_due && (self.is_mine || !now.is_sure)).then(|| date_at.map_or(self.ask_at, |at| at.min(self.ask_at)))
     }
 
-    /// Returns when the name must be looked up next. `None` if another task or another balancer comes first.
+    /// Returns when the next domain check is due. `None` if another task or another balancer comes first.
     pub(super) fn look_due(&self, now: Now) -> Option<Instant> {
         if !self.is_mine || self.backend.is_none() || self.task.is_some() || self.is_ready {
             return None;
         }
         match self.until_renewal(now) {
-            // A dead address also harms clients, so it is looked up until that is mended.
+            // An unreachable address also harms clients, so the checks go on until it is fixed.
             Some(wait) if !wait.is_zero() && self.finding.as_ref().is_some_and(Finding::has_silent) => {
                 Some(self.look_at.min(now.instant + wait))
             }
@@ -195,7 +197,7 @@ impl Name {
         }
     }
 
-    /// Whether the name has an address on the internet, as far as this balancer has looked.
+    /// Whether this balancer's last domain check found a public address.
     pub(super) fn is_public(&self) -> bool {
         self.finding.as_ref().is_some_and(Finding::is_public)
     }
@@ -212,15 +214,15 @@ impl Name {
         let mut report = CertificateReport { names: vec![name.to_string()], ..CertificateReport::default() };
         match self.held {
             None => {
-                // Another proxy may serve a name that leads only elsewhere. A wildcard may do without HTTPS, because it needs
-                // a step by a person. Both are not problems.
+                // Another proxy may serve a name that points only elsewhere. A wildcard may do without HTTPS, because
+                // it needs a manual step. Neither is a problem.
                 let is_partly_here = || self.finding.as_ref().is_some_and(Finding::reaches_us);
                 let is_problem = self.failure.as_ref().map_or_else(is_partly_here, |failure| failure.todo.is_none());
                 report.problem = self.reason(name).filter(|_| is_problem);
                 report.problem = report.problem.map(|reason| format!("{name} has no certificate: {reason}"));
                 report.waits = Some(reason().unwrap_or_else(|| "it is being ordered".to_owned()));
             }
-            // No backend offers the name any more, so its certificate may end.
+            // No backend offers the name any more, so its certificate may expire.
             Some(held) if self.backend.is_none() => report.expires = Some(held.not_after.into()),
             Some(held) => {
                 report.expires = Some(held.not_after.into());
@@ -240,7 +242,7 @@ impl Name {
                         humantime::format_rfc3339_seconds(held.not_after)
                     ));
                 } else if self.is_mine {
-                    // Only the balancer that orders a name still looks it up.
+                    // Only the balancer that orders a name still checks it.
                     report.problem =
                         self.finding.as_ref().filter(|last| last.has_silent()).and_then(|last| last.problem(name));
                 }

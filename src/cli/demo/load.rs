@@ -1,4 +1,4 @@
-//! The demo's clients: they send requests continuously and count the answers of each backend.
+//! The demo's load generator: sends requests continuously and counts the responses of each backend.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Starts and stops the demo's processes, which share a temporary folder.
+//! Starts and stops the demo's processes, which share a temporary directory.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -20,14 +20,14 @@ const END_LIMIT: Duration = Duration::from_secs(5);
 /// Number of lines of each log that are shown if a process does not start.
 const LOG_LINES: usize = 15;
 
-/// The balancer, the backends and their folder.
+/// The balancer, the backends and their directory.
 pub(super) struct Processes {
     folder: PathBuf,
-    /// The path of the running `scrimp` program.
+    /// The path of the running `scrimp` binary.
     program: PathBuf,
     /// The address at which the balancer serves the application.
     listen: SocketAddr,
-    /// Prevents that another demo chooses the same listen port: see [`reserve`].
+    /// Keeps another demo from choosing the same listen port: see [`reserve`].
     _reservation: UdpSocket,
     balancer: Option<Child>,
     /// The running backends with their names, oldest first.
@@ -37,7 +37,7 @@ pub(super) struct Processes {
 }
 
 impl Processes {
-    /// Creates the folder with the configuration. Starts no process yet.
+    /// Creates the directory with the configuration. Starts no process yet.
     pub(super) fn prepare() -> anyhow::Result<Self> {
         let program = std::env::current_exe().context("cannot find the path of the running program")?;
         let folder =
@@ -118,7 +118,7 @@ impl Processes {
         Ok(path)
     }
 
-    /// Prepares a `scrimp` command for a node of the demo's cluster. Its output goes to `NAME.log` in the folder.
+    /// Prepares a `scrimp` command for a node of the demo's cluster. Its output goes to `NAME.log` in the directory.
     fn scrimp(&self, role: &str, name: &str) -> anyhow::Result<Command> {
         let log = fs::File::create(self.folder.join(format!("{name}.log"))).context("cannot create a log file")?;
         let mut command = Command::new(&self.program);
@@ -171,7 +171,7 @@ impl Processes {
         names.iter().map(|path| tail(path)).collect()
     }
 
-    /// Ends all processes and removes the folder.
+    /// Ends all processes and removes the directory.
     pub(super) async fn stop(&mut self) {
         let children = self.backends.drain(..).map(|(_, child)| child).chain(self.balancer.take());
         let mut children: Vec<Child> = children.collect();

@@ -1,4 +1,4 @@
-//! Formats the answers of `scrimp top`, `explain` and `events`.
+//! Formats the output of `scrimp top`, `explain` and `events`.
 
 use std::fmt::Write;
 use std::time::SystemTime;
@@ -95,7 +95,7 @@ fn millis(time: Option<f64>) -> String {
     }
 }
 
-/// Draws the last minute of a history, whose entries are 2 s apart. Each bar has two entries.
+/// Draws a sparkline of the last minute of a history, whose entries are 2 s apart. Each bar has two entries.
 fn bars(history: &[u32]) -> String {
     let last = history.get(history.len().saturating_sub(2 * BARS_MAX)..).unwrap_or_default();
     let sums: Vec<u64> = last.chunks(2).map(|pair| pair.iter().map(|count| u64::from(*count)).sum()).collect();

@@ -1,4 +1,4 @@
-//! Serves the status page of a node on a loopback port of another machine, for `scrimp ui`.
+//! A small reverse proxy for `scrimp ui`: serves the status page of a node on a loopback port of the user's machine.
 //!
 //! Every user of that machine can connect to the port. So the first URL has a secret, for which the browser gets a
 //! cookie.
@@ -26,7 +26,7 @@ pub(crate) struct Window {
 #[derive(Debug)]
 struct Shared {
     node: Client,
-    /// `NAME=SECRET`. Cookies do not know ports, so the name has it.
+    /// `NAME=SECRET`. Cookies are not scoped by port, so the name contains the port.
     cookie: String,
     /// Path and query of the first URL.
     entry: String,
@@ -50,7 +50,7 @@ impl Window {
         format!("http://{}/?{}", self.address, self.secret)
     }
 
-    /// Passes on `GET` requests to `node`, until an error.
+    /// Forwards `GET` requests to `node`, until an error.
     ///
     /// # Errors
     /// If the port cannot be served any more.

@@ -1,5 +1,6 @@
-//! HTTPS that needs no setting, in generate mode: redirects from port 80, and names whose certificates the balancer gets
-//! by itself.
+//! Automatic HTTPS in generate mode: redirects from port 80, and the servers that answer ACME challenges.
+//!
+//! This module does no I/O.
 
 use std::collections::HashSet;
 
@@ -54,7 +55,7 @@ impl Environment {
         self.certificates.iter().any(|one| !one.is_managed)
     }
 
-    /// Whether this balancer or another one gets the certificate for this host by itself.
+    /// Whether this balancer or another one gets the certificate for this host through ACME.
     pub(super) fn is_managed(&self, domain: &DomainPattern) -> bool {
         let own = self.certificates.iter().find(|one| one.covers(domain));
         own.map_or_else(|| self.challenged.contains(&domain.to_string()), |one| one.is_managed)

@@ -3,6 +3,8 @@
 //! Other nodes send gossip and requests to the advertised address, so a wrong one breaks them too. The address
 //! therefore changes only after a member has confirmed the new one: it answers a join request at the address that the
 //! request came from, and names that address. An address from the seed store proves nothing, because it may be wrong or forged.
+//!
+//! This module does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,13 +16,13 @@ use scrimp_sys::address::{is_link_local, is_private};
 use super::{Core, Identity, NodeId, Stamp, Timer};
 use crate::identity::plain;
 
-/// A node with several addresses waits this long for replies from all seeds before it chooses an address.
+/// How long a node with several addresses waits for replies from all seeds before it chooses an address.
 const REPLIES_WAIT: Duration = Duration::from_millis(300);
-/// At most this many members' replies are compared. Join requests go to fewer seeds than that.
+/// Maximum number of members whose replies are compared. Join requests go to fewer seeds than that.
 const MEMBERS_MAX: usize = 32;
-/// At most this many addresses are remembered for each member.
+/// Maximum number of addresses remembered per member.
 const ADDRESSES_MAX: usize = 8;
-/// At most this many lost addresses of this machine are remembered.
+/// Maximum number of lost local addresses that are remembered.
 const LOST_MAX: usize = 4;
 /// After this many changes in a row the node keeps an address at which members answer, even if another looks better.
 const CHANGES_MAX: u32 = 3;
@@ -38,7 +40,7 @@ pub(super) struct ObservedAddresses {
     join_replies: BTreeMap<NodeId, SocketAddr>,
     /// Changes of the advertised address since this node last joined.
     changes: u32,
-    /// An address at which members see this node but which it cannot advertise, most likely that of a router.
+    /// An address at which members see this node but which it cannot advertise, most likely that of a NAT router.
     foreign: Option<SocketAddr>,
     is_choice_scheduled: bool,
 }
@@ -54,7 +56,7 @@ impl ObservedAddresses {
     }
 
     /// Returns the address that most members see. If several are equal, prefers a private address, which keeps traffic
-    /// off the public network, then the present address, then the order of this machine's addresses.
+    /// off the public network, then the current address, then the order of this machine's addresses.
     fn best(&self, present: SocketAddr) -> Option<SocketAddr> {
         let all: BTreeSet<SocketAddr> = self.by_member.values().flatten().copied().collect();
         let members = |addr: &SocketAddr| self.by_member.values().filter(|seen| seen.contains(addr)).count();
@@ -142,7 +144,7 @@ impl Core {
         }
     }
 
-    /// Takes the best address. If that is the present one, joins the members whose replies arrived there.
+    /// Switches to the best address. If that is the current one, joins the members whose replies arrived there.
     pub(super) fn choose_address(&mut self, now: Instant) {
         self.observed.is_choice_scheduled = false;
         let present = self.foca.identity().addr;
@@ -161,7 +163,7 @@ impl Core {
         }
     }
 
-    /// Notes the addresses of this machine. If the advertised one is gone, advertises another one until it is back.
+    /// Sets the addresses of this machine. If the advertised one is gone, advertises another one until it is back.
     pub(super) fn set_local_addresses(&mut self, now: Instant, addresses: Vec<IpAddr>) {
         let present = self.foca.identity().addr.ip();
         let was_local = present.is_loopback() || self.observed.local.contains(&present);
@@ -182,7 +184,7 @@ impl Core {
         let next = match observed.lost.iter().position(|lost| local.contains(lost)) {
             Some(at) => observed.lost.drain(at..).next(),
             None if local.contains(&present) => None,
-            // There may be none for a moment.
+            // The machine may briefly have no address.
             None => local.iter().find(is_similar).or_else(|| local.first()).copied(),
         };
         if let Some(next) = next {

@@ -1,5 +1,5 @@
-//! Compares this machine's clock with those of other members. The gossip itself works with any clock, but certificates
-//! and S3 stores do not.
+//! Detects clock skew between this machine and other members. The gossip itself works with any clock, but certificates
+//! and S3 stores do not. This module does no I/O.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -33,7 +33,7 @@ impl Clocks {
 }
 
 impl Core {
-    /// Sets the present time of the wall clock, which may have been changed since the last call.
+    /// Sets the current time of the wall clock, which may have been changed since the last call.
     pub(crate) fn set_wall_clock(&mut self, now: Instant, wall: SystemTime) {
         self.clocks.wall = (now, wall);
     }

@@ -1,10 +1,10 @@
-//! Echo requests from balancers to backends: a fast check of whether a backend is reachable.
+//! Fast failure detection: balancers send echo requests (pings) to the backends.
 //!
 //! Gossip needs seconds to mark a member as down, because all members act on it. A balancer's own check affects only
-//! that balancer, which can correct a mistake at once, so it may be faster. The balancer sends each backend an echo
-//! request every 500 ms. It repeats an unanswered request at ever shorter intervals, more than 30 times in 1.2 s; then
-//! the backend counts as silent until it replies. At 30 % loss in each direction all these attempts fail once in
-//! 10,000,000,000 times, so a silent backend is dead or disconnected.
+//! that balancer, which can correct a false positive at once, so it may be faster. The balancer sends each backend an
+//! echo request every 500 ms. It retries an unanswered request at ever shorter intervals, more than 30 times in 1.2 s;
+//! then the backend counts as silent until it replies. At 30 % loss in each direction all these attempts fail once in
+//! 10,000,000,000 times, so a silent backend is dead or disconnected. This module does no I/O.
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +21,7 @@ const LARGE_CLUSTER: usize = 200;
 /// Interval of requests to a silent backend that gossip has marked as down. A reply brings it back sooner than gossip.
 const INTERVAL_DOWN: Duration = Duration::from_secs(2);
 
-/// Time until an unanswered request is first repeated. Most round trips are shorter.
+/// Timeout before the first retry of a request. Most round trips are shorter.
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 /// Interval of the further retries.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -35,22 +35,22 @@ const SILENT_AFTER: Duration = Duration::from_millis(1200);
 #[derive(Debug)]
 pub(super) struct Echo {
     pub(super) reach: Reach,
-    /// The random number of the present request; 0 before the first. Only a node that receives the request at its
-    /// address can repeat the number.
+    /// The nonce of the current request; 0 before the first. Only a node that receives the request at its address can
+    /// echo it.
     number: u32,
-    /// When the present request was first sent.
+    /// When the current request was first sent.
     began: Instant,
     unanswered_since: Option<Instant>,
 }
 
 impl Echo {
-    /// Drops the present request after the backend's address changed, because a reply to it would not prove the new
+    /// Drops the current request after the backend's address changed, because a reply to it would not prove the new
     /// one.
     pub(super) fn drop_request(&mut self) {
         (self.number, self.unanswered_since) = (0, None);
     }
 
-    /// Adds a pause of this node, during which it could not receive replies, to the time that the backend has.
+    /// Extends the backend's timeout by a stall of this node, during which it could not receive replies.
     pub(super) fn extend(&mut self, gap: Duration) {
         self.unanswered_since = self.unanswered_since.map(|since| since + gap);
     }

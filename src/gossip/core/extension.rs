@@ -1,4 +1,6 @@
 //! Names for this core's extensions of foca's protocol. A simulation disables one of them to measure its effect.
+//!
+//! This module does no I/O.
 
 use super::Core;
 
@@ -15,11 +17,11 @@ pub(crate) enum Extension {
     Announcements,
     /// After a pause of this node, the pause does not count as silence of the others.
     StallCorrection,
-    /// A suspected member is marked as down only if this node hears other members.
+    /// A suspected member is marked as down only if this node hears from other members.
     DownConfirmation,
-    /// A node that has heard too few members for 20 s joins again as a newcomer.
+    /// A node that has heard from too few members for 20 s joins again as a newcomer.
     Rejoin,
-    /// A node that is not a member repeats its join requests.
+    /// A node that is not a member retries its join requests.
     JoinRetries,
     /// A node that restarted with its clock set back is told the epoch that it must exceed.
     NewerEpochNotice,

@@ -1,9 +1,9 @@
 //! Feedback from balancers to backends: the problems that a balancer has with the applications of a backend, and how
-//! much is still open at a backend that drains.
+//! many requests and connections are still open at a backend that drains.
 //!
-//! A balancer sends its feedback when it has judged a new offer, also if there are no problems, and when it changes. It
-//! repeats problems and open requests every 5 s. A backend forgets them if they are not repeated for 15 s, or if the
-//! balancer is down. Nodes of an earlier version ignore the message and send none.
+//! A balancer sends its feedback when it has evaluated a new offer, also if there are no problems, and when it changes.
+//! It repeats problems and open requests every 5 s. A backend forgets them if they are not repeated for 15 s, or if the
+//! balancer is down. Nodes of an earlier version ignore the message and send none. This module does no I/O.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{Apps, Core, Dropped, Message, NodeId, Offer, Peer, Roster};
 use crate::record::{RECORD_BYTES_MAX, postcard_bytes};
 
-/// A backend forgets problems that were not repeated for this long.
+/// Time after which a backend forgets problems that the balancer has not repeated.
 const FORGET_AFTER: Duration = Duration::from_secs(15);
 
 /// Maximum length of a feedback message without its problems but with [`OfferProblem::More`].
@@ -25,7 +25,7 @@ const FRAME_BYTES_MAX: usize = 24;
 /// The body of a feedback message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Feedback {
-    /// The version of the backend's record that the balancer has judged.
+    /// The version of the backend's record that the balancer has evaluated.
     version: u32,
     offer: OfferFeedback,
 }
@@ -51,7 +51,7 @@ fn shorten(mut problems: Vec<OfferProblem>) -> Vec<OfferProblem> {
 /// The feedback between this node and another. A balancer uses the first two fields, a backend the last one.
 #[derive(Debug, Default)]
 pub(super) struct PeerFeedback {
-    /// The last offer of the backend that this balancer has judged, and the feedback about it.
+    /// The last offer of the backend that this balancer has evaluated, and the feedback about it.
     judged: Option<(Arc<Offer>, OfferFeedback)>,
     /// The last message to the backend.
     sent: Vec<u8>,
@@ -60,7 +60,8 @@ pub(super) struct PeerFeedback {
 }
 
 impl Core {
-    /// Takes the feedback of this balancer about the offers in `roster`, and tells each backend what is new to it.
+    /// Stores the feedback of this balancer about the offers in `roster`, and sends it to each backend whose feedback
+    /// has changed.
     pub(super) fn set_offer_feedback(&mut self, roster: &Roster, mut all: HashMap<NodeId, OfferFeedback>) {
         for member in &roster.members {
             if let (Some(peer), Some(offer)) = (self.peers.get_mut(&member.id), &member.offer) {
@@ -72,8 +73,8 @@ impl Core {
         }
     }
 
-    /// Sends the feedback for a backend if it has changed, or if `is_repetition` is set and it says more than that there is
-    /// no problem.
+    /// Sends the feedback for a backend if it has changed. With `is_repetition`, also resends feedback that is not
+    /// empty.
     pub(super) fn send_feedback(&mut self, node: NodeId, is_repetition: bool) {
         let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.state.0.is_active()) else { return };
         let Some(feedback) = peer.judge() else { return };
@@ -108,7 +109,7 @@ impl Core {
             return Err(Dropped::Invalid);
         }
         let Some(peer) = self.peers.get_mut(&node) else { return Ok(()) };
-        // Datagrams may arrive in another order.
+        // Datagrams may arrive out of order.
         if peer.feedback.received.as_ref().is_none_or(|(_, last)| last.version <= feedback.version) {
             peer.feedback.received = Some((now, feedback));
             self.schedule_publish(now);
@@ -135,8 +136,8 @@ impl Core {
         all
     }
 
-    /// Returns whether all active balancers have judged the newest offer of this node. Ignores balancers of earlier
-    /// versions, which never send feedback. Balancers do not judge an empty offer.
+    /// Returns whether all active balancers have evaluated the newest offer of this node. Ignores balancers of earlier
+    /// versions, which never send feedback. Balancers do not evaluate an empty offer.
     pub(crate) fn is_offer_judged(&self) -> bool {
         if matches!(&self.record.apps, Apps::Inline(apps) if apps.is_empty()) {
             return true;
@@ -148,7 +149,7 @@ impl Core {
 }
 
 impl Peer {
-    /// Returns this balancer's feedback for the backend, or `None` if its present offer is not judged yet.
+    /// Returns this balancer's feedback for the backend, or `None` if its current offer is not evaluated yet.
     fn judge(&self) -> Option<Feedback> {
         let version = self.record.as_ref()?.version;
         if let Some(error) = self.fetch_error() {

@@ -1,5 +1,6 @@
-//! Names firewalls that block the gossip. The address and port of each side are known, so the report can say what to
-//! allow where.
+//! Detects firewalls that block the gossip's UDP, and tells the user which port to open between which machines.
+//!
+//! This module does no I/O.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -8,18 +9,18 @@ use scrimp_report::problem::Problem;
 
 use super::{Core, MemberState, Peer, Reach};
 
-/// A member that does not answer requests for its record gets them at ever longer intervals. After this interval, five
-/// requests within 3 s had no answer.
+/// Requests for a record use exponential backoff. A backoff above this value means that five requests within 3 s had no
+/// answer.
 const SILENT_REQUEST_DELAY: Duration = Duration::from_secs(3);
-/// A node that cannot join asks over TCP every 10 to 15 s. Its problem is forgotten after this time.
+/// A node that cannot join probes over TCP every 10 to 15 s. Its problem is forgotten after this time.
 const FORGET_AFTER: Duration = Duration::from_secs(20);
-/// A node that has just joined may have asked before that. Its question is ignored for this long.
+/// Time after a new member has joined in which TCP probes are ignored: it may have sent them before it joined.
 const JOIN_TIME: Duration = Duration::from_secs(1);
-/// At most this many nodes are remembered that asked over TCP.
+/// Maximum number of remembered nodes that probed over TCP.
 const ASKERS_MAX: usize = 16;
 
 impl Core {
-    /// Notes that a node with the cluster key asked over TCP, which it does if it gets no answer over UDP.
+    /// Records a TCP probe from a node with the cluster key, which it sends if it gets no answer over UDP.
     pub(super) fn note_asker(&mut self, now: Instant, ip: IpAddr) {
         let has_room = self.askers.len() < ASKERS_MAX || self.askers.contains_key(&ip);
         if has_room && now - self.joining.last_new_member > JOIN_TIME {
@@ -28,7 +29,7 @@ impl Core {
         }
     }
 
-    /// Forgets old questions. A node that still cannot join asks again.
+    /// Expires old TCP probes. A node that still cannot join probes again.
     pub(super) fn forget_askers(&mut self, now: Instant) {
         let count = self.askers.len();
         self.askers.retain(|_, last| now - *last < FORGET_AFTER);
@@ -44,7 +45,7 @@ impl Core {
             let text = format!("a node at {ip} reaches this node over TCP but not over UDP, so it cannot join");
             Problem::new(ip, text).with_remedy(allow_udp(port))
         });
-        // With a single other member, no other one can hear it.
+        // With only one other member, no third node can confirm that it is alive.
         let peers = self.peers.values().filter(|_| self.foca.num_members() > 1);
         askers.chain(peers.filter_map(Peer::silence_problem))
     }

@@ -1,8 +1,10 @@
-//! Protection against wrong verdicts and against members that introduce too many others.
+//! Guards failure detection against false positives, and limits how many members one node can introduce.
 //!
 //! Lifeguard (arXiv:1707.00788) found that most false positives of SWIM come from nodes that are themselves in trouble.
 //! A node here therefore checks itself before it marks a member as down: did it run all the time, and did it hear other
 //! members while the suspect was silent?
+//!
+//! This module does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -21,15 +23,15 @@ const STALL: Duration = Duration::from_millis(50);
 /// Time in which a suspected member can refute the suspicion before it is marked as down.
 pub(super) const SUSPICION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Interval at which a postponed verdict is checked again.
+/// Interval at which a postponed decision to mark a suspect as down is checked again.
 const RECHECK: Duration = Duration::from_millis(250);
 
 /// A node marks a suspect as down only if it has heard this many other members since the suspicion began, or all of
 /// them if there are fewer. A node that hears fewer may be in trouble itself: it waits, and joins again if that lasts.
 pub(super) const HEARD_MEMBERS_MIN: usize = 3;
 
-/// At most this many members introduced by the same member may be unheard themselves. A newcomer to a large cluster
-/// learns of 1,000 members from its first contact, and hears from them within seconds.
+/// Maximum number of members that one member has introduced and that have sent no message yet. A newcomer to a large
+/// cluster learns of 1,000 members from its first contact, and hears from them within seconds.
 pub(super) const UNHEARD_MEMBERS_MAX: usize = 1024;
 
 /// The members that this node itself suspects, by id and incarnation.
@@ -46,7 +48,7 @@ struct Suspicion {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     First,
-    /// This node has heard too few other members for a verdict.
+    /// This node has heard from too few other members to mark the suspect as down.
     Postponed,
     /// This node sends echo requests to the suspect.
     Asked,
@@ -93,11 +95,11 @@ impl Core {
         self.joining.joined_at += gap;
     }
 
-    /// Decides what happens when the timeout of a suspicion expires. Returns how long to postpone the verdict. On
+    /// Decides what happens when the timeout of a suspicion expires. Returns how long to postpone the decision. On
     /// `None` foca decides: it marks the suspect as down, or drops the suspicion if the suspect has refuted it.
     ///
     /// The suspect may have answered all other members while this node was cut off. If this node had heard too few of
-    /// them for a while, or has heard the suspect since, it sends echo requests to the suspect before the verdict. The
+    /// them for a while, or has heard the suspect since, it sends echo requests to the suspect before it decides. The
     /// suspect remains a member as long as it replies. Other messages from it prove little, because a node that cannot
     /// receive still sends.
     pub(super) fn postpone_down(&mut self, now: Instant, suspect: Identity, incarnation: u16) -> Option<Duration> {
@@ -177,7 +179,7 @@ impl Core {
 }
 
 impl Timer {
-    /// Returns whether this timer may lead to a verdict on another node.
+    /// Returns whether this timer belongs to failure detection.
     fn detects_failures(&self) -> bool {
         use foca::Timer::{ChangeSuspectToDown, ProbeRandomMember, SendIndirectProbe};
         matches!(

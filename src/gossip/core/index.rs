@@ -1,5 +1,5 @@
-//! Indexes of documents. Each balancer tells the others the digest of its newest index. They fetch the index and the
-//! documents in it over TCP.
+//! Announces which documents (certificates) a balancer has. Each balancer tells the others the digest of its newest
+//! index. They fetch the index and the documents in it over TCP.
 //!
 //! A change is sent at once, and repeated after 0.2 s and every 5 s, because datagrams may get lost. Nodes of an earlier
 //! version ignore the message.

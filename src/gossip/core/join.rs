@@ -3,6 +3,8 @@
 //! A newcomer sends join requests to the addresses of its seeds. It does not know which nodes are there: a join request
 //! is foca's `Announce` to an unknown node. The reply names the id of that node, which the newcomer needs to join. So a
 //! node can only join if it is reached at the address that it advertises, and a recorded join request is useless.
+//!
+//! This module does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,12 +29,12 @@ use crate::identity::plain;
 const JOIN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 /// Replies to join requests are accepted for this long after the last request.
 const JOIN_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// At most this many seeds are tried at once.
+/// Maximum number of seeds that are tried at once.
 const SEEDS_MAX: usize = 16;
-/// At most this many addresses are remembered because a node has answered there.
+/// Maximum number of remembered addresses at which a node has answered.
 const ANSWERED_MAX: usize = 256;
-/// A node that tries to join seals under a new session this often. A virtual machine that was restored with its memory
-/// repeats its old message counters, and other nodes drop such messages as replays.
+/// A node that tries to join seals under a new session this often. A virtual machine that was restored from a memory
+/// snapshot repeats its old message counters, and other nodes drop such messages as replays.
 const SESSION_AGE_MAX: Duration = Duration::from_secs(20);
 /// Join requests go to at most this many known nodes in addition to the seeds.
 const PEERS_TRIED_MAX: usize = 3;
@@ -44,28 +46,28 @@ const CONTACT_INTERVAL: Duration = Duration::from_secs(10);
 /// A node that has heard fewer than [`HEARD_MEMBERS_MIN`] members for this long is isolated. The others are most likely
 /// healthy, so the node does not mark them as down but joins again as a newcomer.
 pub(super) const ISOLATED_AFTER: Duration = Duration::from_secs(20);
-/// The limit that applies when a join request arrives. It is shorter because of cases like this: three of five members
-/// die, and one of the two others forgets them after 20 s and joins again. If the last one did not forget them first,
-/// it would introduce the dead members again, and the two would go on like this forever.
+/// The shorter isolation timeout that applies when a join request arrives. Example: three of five members die, and one
+/// survivor forgets them after 20 s and rejoins. If the other survivor did not forget them first, it would introduce
+/// the dead members again, and the two would loop forever.
 const ISOLATED_AFTER_ON_REQUEST: Duration = Duration::from_secs(15);
 
 /// A node that has met no new member for this long announces itself less often. The reply to an announcement is a
 /// datagram full of members, which costs more than everything else that a quiet node sends.
 const SETTLED_AFTER: Duration = Duration::from_secs(30);
 
-/// Epochs are milliseconds of Unix time. A claimed epoch beyond this one (the year 4199) is ignored, so that there is
-/// always room for a newer one.
+/// Epochs are milliseconds of Unix time. A claimed epoch beyond this one (the year 4199) is ignored, so that a newer
+/// one cannot overflow.
 const EPOCH_MAX: u64 = 1 << 46;
 
-/// After this many renewals, each within [`RENEWAL_GAP_MAX`] of the last, another node seems to use the same address. A
-/// member that was marked as down, or whose clock went back, renews itself only once or twice.
+/// After this many renewals (new epochs), each within [`RENEWAL_GAP_MAX`] of the last, another node seems to use the
+/// same address. A member that was marked as down, or whose clock went back, renews itself only once or twice.
 const CONTESTED_RENEWALS: u32 = 10;
 const RENEWAL_GAP_MAX: Duration = Duration::from_secs(10);
 
 /// The progress of joining.
 #[derive(Debug)]
 pub(super) struct Joining {
-    /// Whether a member has accepted this node under its present identity.
+    /// Whether a member has accepted this node under its current identity.
     pub(super) has_joined: bool,
     pub(super) joined_at: Instant,
     /// When the last join request was sent.
@@ -78,7 +80,7 @@ pub(super) struct Joining {
     seeds: BTreeMap<SocketAddr, Seed>,
     /// The addresses at which a node has answered a join request, at most [`ANSWERED_MAX`].
     answered: BTreeSet<SocketAddr>,
-    /// The delay before the next join request.
+    /// The backoff before the next join request.
     delay: Duration,
 }
 
@@ -220,7 +222,7 @@ impl Core {
         }
     }
 
-    /// Notes that a request of this node has come back to it.
+    /// Marks a seed as this node itself, after a join request to it has come back.
     pub(super) fn note_own_request(&mut self, mut packet: &[u8]) {
         if let Ok(header) = Codec.decode_header(&mut packet)
             && let Some(seed) = self.joining.seeds.get_mut(&header.dst.addr)
@@ -229,7 +231,7 @@ impl Core {
         }
     }
 
-    /// Notes why a seed does not answer.
+    /// Records why a seed does not answer.
     pub(super) fn note_contact(&mut self, now: Instant, addr: SocketAddr, outcome: String) {
         if let Some(seed) = self.joining.seeds.get_mut(&addr) {
             seed.outcome = Some(outcome);
@@ -273,7 +275,7 @@ impl Core {
         self.joining.last_request.is_some_and(|last_request| now - last_request < JOIN_REPLY_TIMEOUT)
     }
 
-    /// Notes which member answered at a seed's address.
+    /// Records which member answered at a seed's address.
     pub(super) fn note_seed_reply(&mut self, from: SocketAddr, stamp: &Stamp) {
         let from = plain(from);
         if self.joining.answered.len() < ANSWERED_MAX {

@@ -1,12 +1,13 @@
-//! Leaving the cluster: first the node's last record, which members acknowledge, then foca's own notice.
+//! Leaves the cluster on graceful shutdown: first sends the node's last record, which members acknowledge, then foca's
+//! own leave message. This module does no I/O.
 
 use std::time::{Duration, Instant};
 
 use super::{Core, Effect, Timer};
 
-/// Longest wait for acknowledgements of the last record.
+/// Timeout for the acknowledgements of the last record.
 const LEAVE_DELAY: Duration = Duration::from_secs(1);
-/// foca's notice is sent until this round, at intervals of [`LEAVE_ROUND`].
+/// foca's leave message is sent until this round, at intervals of [`LEAVE_ROUND`].
 const LEAVE_ROUNDS: u8 = 4;
 const LEAVE_ROUND: Duration = Duration::from_millis(60);
 
@@ -34,7 +35,8 @@ impl Core {
         self.schedule(now, LEAVE_ROUND, Timer::Leave(1));
     }
 
-    /// Takes the next step of leaving. Step 0 ends the wait for acknowledgements, the others repeat foca's notice.
+    /// Takes the next step of leaving. Step 0 ends the wait for acknowledgements, the others repeat foca's leave
+    /// message.
     pub(super) fn continue_leaving(&mut self, now: Instant, round: u8) {
         match round {
             0 if self.is_alone() && self.leaving == Some(false) => self.effects.push_back(Effect::Left),

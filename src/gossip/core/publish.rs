@@ -1,4 +1,4 @@
-//! Builds what the rest of the program sees: the roster of all members, and the report on joining.
+//! Builds the gossip's output: the roster of all members, and the join report. This module does no I/O.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use scrimp_model::member::Member;
 use super::{Apps, Core, Effect, Extension, Identity, MemberState, NodeId, Peer, Reach, Role, Roster, Timer};
 use crate::record::build_offer;
 
-/// Changes are gathered for this long before a new roster is published.
+/// Debounce time: changes are batched before a new roster is published.
 const PUBLISH_DELAY: Duration = Duration::from_millis(20);
 
 /// Members that are down or have left remain in the roster for this long.

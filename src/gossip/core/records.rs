@@ -2,7 +2,7 @@
 //!
 //! A change goes to the balancers first. Each member is sent the record up to six times until it acknowledges it. If a
 //! member still misses the change, it notices the newer version in a later message and requests the record.
-//! Applications that do not fit into a record are fetched from their owner over TCP.
+//! Applications that do not fit into a record are fetched from their owner over TCP. This module does no I/O.
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;
@@ -35,11 +35,11 @@ const PUSH_BURST: u32 = 64;
 const PULL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 /// Wait while [`PULLS_MAX`] pulls are running.
 const PULL_PAUSE: Duration = Duration::from_millis(20);
-/// At most this many pulls run at once. They hold at most 512 KiB, and fetch 64 KiB from each of 100 backends within
-/// seconds.
+/// Maximum number of concurrent pulls (fetches of applications over TCP). They hold at most 512 KiB, and fetch 64 KiB
+/// from each of 100 backends within seconds.
 const PULLS_MAX: usize = 8;
 
-/// Whether applications are being fetched from a node. The durations are the delay before the next attempt.
+/// Whether applications are being fetched from a node. The durations are the backoff before the next retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pull {
     Idle,
@@ -77,7 +77,7 @@ impl Core {
         if !self.peers.contains_key(&stamp.node) && self.peers.len() >= 2 * MEMBERS_MAX {
             return Err(Dropped::Excess);
         }
-        // After a machine was restored with its memory, its next versions are old ones for others.
+        // A machine that was restored from a memory snapshot reuses versions that the others have already seen.
         let known = match &self.peer_entry(now, stamp.node, stamp.addr).record {
             Some(known) if known.version == record.version && *known != record => {
                 Some(record.version.saturating_add(1))
@@ -106,7 +106,7 @@ impl Core {
         Ok(())
     }
 
-    /// Requests a node's record, and plans the next request.
+    /// Requests a node's record, and schedules the next request.
     pub(super) fn request_record(&mut self, now: Instant, node: NodeId) {
         let Some(peer) = self.peers.get_mut(&node) else {
             return;
@@ -219,7 +219,7 @@ impl Core {
         self.schedule_publish(now);
     }
 
-    /// Sends this node's record to a member that has not acknowledged it, and plans the next attempt.
+    /// Sends this node's record to a member that has not acknowledged it, and schedules a retry.
     pub(super) fn push_record(&mut self, now: Instant, node: NodeId) {
         let Some(peer) = self.peers.get_mut(&node) else {
             return;
@@ -247,8 +247,8 @@ impl Core {
         ignoring.into_iter().for_each(|id| self.send_record(id.addr, id.node));
     }
 
-    /// Handles an acknowledgement. It names a higher version if this machine was restored with its memory: then the member
-    /// ignores the record until it has a new version.
+    /// Handles an acknowledgement. It names a higher version if this machine was restored from a memory snapshot: then
+    /// the member ignores the record until it has a new version.
     pub(super) fn handle_record_ack(&mut self, now: Instant, node: NodeId, version: u32) {
         let own = self.record.version;
         if version > own && version - own <= VERSION_JUMP_MAX {
@@ -311,7 +311,7 @@ impl Peer {
         Some(Problem::new(addr, format!("cannot fetch the offer of {name}{addr}: {error}")))
     }
 
-    /// Notes the node's present address. After a change the new address is not verified yet.
+    /// Sets the node's current address. After a change the new address is not verified yet.
     pub(super) fn set_address(&mut self, addr: SocketAddr) {
         if self.addr != addr {
             self.addr = addr;

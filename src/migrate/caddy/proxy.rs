@@ -1,4 +1,4 @@
-//! Translates the handler `reverse_proxy`.
+//! Translates Caddy's `reverse_proxy` handler: upstreams, transport, load balancing, health checks and headers.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::plan::{Backend, HTTP, Health, Plan, Setting, Upstream};
 /// Longest path of a health check.
 const HEALTH_PATH_BYTES_MAX: usize = 256;
 
-/// Request fields that scrimp sends with the same values.
+/// Request headers that scrimp sends with the same values.
 const SAME_FIELDS: [(&str, &str); 7] = [
     ("host", "{http.request.host}"),
     ("host", "{http.request.hostport}"),
@@ -23,7 +23,7 @@ const SAME_FIELDS: [(&str, &str); 7] = [
     ("x-forwarded-host", "{http.request.hostport}"),
 ];
 
-/// Returns the backends and how to speak to them. Returns `None` if scrimp can use none, with a note.
+/// Returns the handler's backends and their settings. Returns `None`, and adds a note, if scrimp can use none.
 pub(super) fn upstream(handler: &Json, plan: &mut Plan) -> Option<Upstream> {
     let mut upstream = Upstream {
         name: String::new(),
@@ -127,7 +127,7 @@ fn backend_tls(tls: &Json, plan: &mut Plan) {
     }
 }
 
-/// Sets the policy, and returns the weights of the backends.
+/// Sets the load balancing policy, and returns the weights of the backends.
 fn balancing(balancing: &Json, upstream: &mut Upstream, plan: &mut Plan) -> Vec<u32> {
     balancing.note_unknown_keys(
         &["selection_policy", "retries", "try_duration", "try_interval", "retry_match"],

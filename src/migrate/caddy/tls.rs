@@ -1,4 +1,4 @@
-//! Decides where Caddy speaks TLS, and with which certificates.
+//! Translates Caddy's TLS settings: which ports use TLS, certificate files, and automatic HTTPS.
 
 use scrimp_model::name::{DomainPattern, Port};
 
@@ -7,7 +7,7 @@ use crate::json::Json;
 use crate::notes::{Place, UNKNOWN};
 use crate::plan::{Plan, Setting};
 
-/// Adds the certificates in files, and notes other settings of certificates.
+/// Adds the certificates in files, and reports other TLS settings.
 pub(super) fn files(tls: &Json, plan: &mut Plan) {
     for (key, value) in tls.entries() {
         match key.as_str() {
@@ -20,7 +20,7 @@ pub(super) fn files(tls: &Json, plan: &mut Plan) {
                     }
                 }
             }
-            // Each site looks for its policy.
+            // `certificates` looks up the automation policy of each site.
             "automation" => {
                 value.note_unknown_keys(&["policies"], &mut plan.notes);
                 for policy in value.get("policies").map(Json::elements).unwrap_or_default() {
@@ -45,7 +45,7 @@ fn file(certificate: &Json, plan: &mut Plan) {
     plan.add_certificate(&certificate.place, chain, key);
 }
 
-/// Notes unknown settings in the TLS policies of a server.
+/// Reports unknown settings in the TLS policies of a server.
 pub(super) fn policies(server: &Json, plan: &mut Plan) {
     for policy in server.get("tls_connection_policies").map(Json::elements).unwrap_or_default() {
         policy.note_unknown_keys(&["match", "certificate_selection", "client_authentication", "alpn"], &mut plan.notes);
@@ -67,7 +67,7 @@ pub(super) fn is_secure(server: &Json, port: Port, clear: Port, domains: &[Domai
     port != clear && (has_policy || (!is_off && !is_skipped))
 }
 
-/// Lets scrimp get the certificates that Caddy gets by itself for these hosts.
+/// Enables automatic HTTPS for the hosts for which Caddy uses ACME, and reports those that scrimp cannot handle.
 pub(super) fn certificates(
     server: &Json,
     tls: Option<&Json>,
@@ -102,7 +102,7 @@ pub(super) fn certificates(
     }
 }
 
-/// Returns the policy for a name: one that names it, or else the first one for all names.
+/// Returns the automation policy for a name: one that names it, or else the first one for all names.
 fn policy<'j>(tls: &'j Json, name: &str) -> Option<&'j Json> {
     let policies = tls.get("automation")?.get("policies")?.elements();
     let named = |policy: &&Json| policy.get("subjects").is_some_and(|subjects| subjects.texts().any(|one| one == name));

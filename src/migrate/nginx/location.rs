@@ -9,7 +9,7 @@ use super::upstream::{Upstreams, upstream};
 use crate::notes::Place;
 use crate::plan::{Guard, Plan, Route, Setting, Site};
 
-/// Directives that a `location` does not pass on, because this file translates them.
+/// Directives of a `location` that this file translates, so that `Scope` skips them.
 const OWN: [&str; 10] =
     ["location", "proxy_pass", "grpc_pass", "try_files", "return", "rewrite", "if", "set", "root", "include"];
 
@@ -23,7 +23,7 @@ pub(super) struct Locations<'a, 'd> {
     pub(super) plan: &'a mut Plan,
 }
 
-/// The requests that a location gets.
+/// The kind and pattern of a `location`.
 pub(super) enum Matcher<'d> {
     Prefix(&'d str),
     Exact(&'d str),
@@ -32,7 +32,8 @@ pub(super) enum Matcher<'d> {
 }
 
 impl Matcher<'_> {
-    /// Protects the paths of these requests. Returns false for names of files, which can have any path.
+    /// Marks the matched paths as access-restricted. Returns `false` if they are unknown: for a named location, or a
+    /// pattern for file names, which can have any path.
     pub(super) fn protect(&self, place: &Place, setting: &str, site: &mut Site) -> bool {
         let paths = match self {
             Self::Prefix(path) | Self::Exact(path) => vec![path.parse().unwrap_or_else(|_| PathPrefix::root())],
@@ -46,7 +47,7 @@ impl Matcher<'_> {
     }
 }
 
-/// Where a location passes requests on: the `proxy_pass`, and the block in which it is.
+/// A location's `proxy_pass` or `grpc_pass`, and the block that contains it.
 struct Target<'d> {
     pass: &'d Directive,
     block: &'d [Directive],
@@ -75,7 +76,7 @@ impl<'d> Locations<'_, 'd> {
             Some(target) => {
                 let mut scope = self.enter(block, outer, site);
                 if !std::ptr::eq(target.block, block) {
-                    // `try_files` leads to a location with a name, whose directives count too.
+                    // `try_files` falls back to a named location, whose directives count too.
                     scope = self.enter(target.block, &scope, site);
                     for files in block.iter().filter(|directive| directive.name == "try_files") {
                         let message = "scrimp serves no files: the application gets the requests for these too, so let it \
@@ -108,7 +109,7 @@ impl<'d> Locations<'_, 'd> {
         scope
     }
 
-    /// Returns the `proxy_pass` of a block, or that of the named location to which `try_files` leads.
+    /// Returns the `proxy_pass` of a block, or that of the named location to which `try_files` falls back.
     fn target(&self, block: &'d [Directive]) -> Option<Target<'d>> {
         let pass = |block: &'d [Directive]| {
             let pass = block.iter().find(|one| matches!(&*one.name, "proxy_pass" | "grpc_pass"))?;
@@ -178,7 +179,7 @@ impl<'d> Locations<'_, 'd> {
         site.routes.push(Route { place, setting: text, path: prefix, upstream, compress });
     }
 
-    /// Translates a location that passes nothing on: it answers itself, serves files or refuses clients.
+    /// Translates a location without `proxy_pass` or `grpc_pass`: it answers itself, serves files or denies access.
     fn without_backend(&mut self, location: &Directive, matcher: &Matcher<'_>, site: &mut Site) {
         let (place, text, block) = (&location.place, location.text(), location.inner());
         let is_whole = matches!(matcher, Matcher::Prefix("/"));
@@ -209,14 +210,14 @@ impl<'d> Locations<'_, 'd> {
     }
 }
 
-/// Whether a directive keeps clients away from its location.
+/// Whether a directive restricts access to its location.
 fn refuses(directive: &Directive) -> bool {
     let is_error = directive.name == "return" && directive.arg(0).starts_with('4');
     is_error || scope::guard(directive).is_some_and(|(_, is_on)| is_on)
 }
 
-/// Returns the beginnings of the paths that a regular expression matches: `/a` and `/b` for `^/(a|b)$`, and `/` if they can
-/// begin with anything. Returns none for names of files, such as `/\.git` and `\.sql$`.
+/// Returns the prefixes of the paths that a regular expression matches: `/a` and `/b` for `^/(a|b)$`, and `/` if they
+/// can begin with anything. Returns none for patterns of file names, such as `/\.git` and `\.sql$`.
 fn beginnings(pattern: &str) -> Vec<PathPrefix> {
     const OPTIONAL: [char; 3] = ['?', '*', '{'];
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-_".contains(c);
@@ -253,8 +254,8 @@ fn split<'d>(pass: &'d Directive, plan: &mut Plan) -> Option<(Protocol, &'d str,
     Some((protocol, &rest[..end], &rest[end..]))
 }
 
-/// Returns the hosts to which a directive leads the clients of `domains`, if it leads all of them to the same path with
-/// `https`. The list is empty for any host.
+/// Returns the hosts to which a directive redirects the clients of `domains`, if it redirects all of them to the same
+/// path over HTTPS. An empty list means any host.
 pub(super) fn https_redirect(directive: &Directive, domains: &[DomainPattern]) -> Option<Vec<DomainPattern>> {
     const ALL_PATHS: [&str; 7] = ["^", ".*", "^.*$", "^(.*)", "^(.*)$", "^/(.*)", "^/(.*)$"];
     const SAME_PATH: [&str; 6] = ["$request_uri", "$request_uri?", "$1", "/$1", "$uri", "$uri$is_args$args"];

@@ -1,4 +1,4 @@
-//! Parses nginx's configuration: one file, or the output of `nginx -T`, which has all files behind each other.
+//! Parses nginx's configuration: one file, or the output of `nginx -T`, which concatenates all files.
 
 use std::collections::VecDeque;
 use std::iter::Peekable;
@@ -24,7 +24,7 @@ pub(crate) struct Directive {
 }
 
 impl Directive {
-    /// Returns an argument, or an empty text.
+    /// Returns an argument, or an empty string.
     pub(crate) fn arg(&self, at: usize) -> &str {
         self.args.get(at).map_or("", String::as_str)
     }
@@ -40,8 +40,7 @@ impl Directive {
     }
 }
 
-/// Parses all files and puts included files in the place of their `include`. An `include` stays if it names a file that
-/// is not there.
+/// Parses all files and expands each `include`. An `include` stays if it names a file that is not among the inputs.
 pub(super) fn parse(inputs: &[Input]) -> Result<Vec<Directive>, MigrateError> {
     let mut files = Vec::new();
     for (name, text) in inputs {
@@ -83,7 +82,7 @@ fn split<'t>(name: &Arc<str>, text: &'t str) -> Vec<(Arc<str>, usize, &'t str)> 
 
 struct Includes<'f> {
     files: &'f [(Arc<str>, Vec<Directive>)],
-    /// The folder of the main file, to which relative names refer.
+    /// The directory of the main file, to which relative names refer.
     folder: &'f str,
 }
 
@@ -115,7 +114,7 @@ impl Includes<'_> {
     }
 }
 
-/// Whether a file name matches a pattern with `*` and `?`, which stand for no slash.
+/// Whether a file name matches a glob with `*` and `?`, which do not match a slash.
 fn matches(pattern: &str, name: &str) -> bool {
     let (pattern, name): (Vec<char>, Vec<char>) = (pattern.chars().collect(), name.chars().collect());
     // The position after the last star, and how much of the name it has taken.

@@ -1,4 +1,5 @@
-//! The directives that a block of `http` passes on to the blocks in it, and those that need no translation.
+//! Inheritance of nginx directives from `http` to `server` to `location`, and the tables of directives that are
+//! unneeded or unsupported.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,13 +17,13 @@ pub(super) struct Scope {
     pub(super) compress: bool,
     /// The value of `proxy_set_header Host`.
     host: Option<String>,
-    /// The directives that let only some clients in, by their kind.
+    /// The access control directives in effect, by their kind.
     guards: BTreeMap<&'static str, (Place, String)>,
-    /// Whether the certificates of backends are checked.
+    /// Whether the certificates of backends are verified.
     pub(super) verifies: bool,
 }
 
-/// Directives that scrimp does not need, by the reason.
+/// Directives that scrimp does not need, grouped by reason.
 const UNNEEDED: &[(&str, &[&str])] = &[
     (
         "scrimp does this by itself",
@@ -228,7 +229,7 @@ const UNNEEDED: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Directives that scrimp has nothing for, by the remedy.
+/// Unsupported directives, grouped by remedy.
 const LISTED: &[(&str, &[&str])] = &[
     (
         "scrimp has no cache: the application gets all requests. If it needs a cache, put that in front of it",
@@ -282,7 +283,7 @@ const LISTED: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Request fields that scrimp sets itself, with the values of nginx that mean the same.
+/// Request headers that scrimp sets itself, with the equivalent values in nginx.
 const SAME_FIELDS: &[(&str, &[&str])] = &[
     ("host", &["$host", "$http_host", "$host:$server_port"]),
     ("x-real-ip", &["$remote_addr", "$realip_remote_addr"]),
@@ -296,7 +297,7 @@ const SAME_FIELDS: &[(&str, &[&str])] = &[
 ];
 
 impl Scope {
-    /// Returns the scope of a block in this one. Takes over all of its directives that `is_own` does not name.
+    /// Returns the scope of a nested block. Translates all of its directives that `is_own` does not name.
     pub(super) fn enter(&self, block: &[Directive], plan: &mut Plan, is_own: impl Fn(&str) -> bool) -> Self {
         let mut scope = self.clone();
         let sets_fields = |directive: &Directive| matches!(&*directive.name, "proxy_set_header" | "grpc_set_header");
@@ -314,7 +315,8 @@ impl Scope {
         scope
     }
 
-    /// Notes a condition. If it refuses clients, the locations in this scope are left out: they would be open to them.
+    /// Handles an `if`. If it denies access, the locations in this scope are left out: they would be open to all
+    /// clients.
     pub(super) fn condition(&mut self, directive: &Directive, plan: &mut Plan) {
         const HARMLESS: [&str; 4] = ["$http_user_agent", "$request_method", "$http_referer", "$host"];
         let refuses = directive.inner().iter().any(|one| one.name == "return" && one.arg(0).starts_with('4'));
@@ -326,12 +328,12 @@ impl Scope {
         }
     }
 
-    /// Whether applications get the client's `Host`, as from scrimp.
+    /// Whether `proxy_set_header Host` is set. Without it, nginx sends the upstream's name.
     pub(super) fn passes_host(&self) -> bool {
         self.host.is_some()
     }
 
-    /// Returns a directive that lets only some clients in.
+    /// Returns an access control directive that is in effect, with its file and line.
     pub(super) fn guard(&self) -> Option<&(Place, String)> {
         self.guards.values().next()
     }
@@ -397,8 +399,8 @@ impl Scope {
     }
 }
 
-/// Returns the kind of a directive that lets only some clients in, and whether it begins or ends such a rule. `allow`
-/// alone lets everybody in, and `satisfy` only says how the others are combined.
+/// Returns the kind of an access control directive, and whether it turns the restriction on or off. `allow` alone
+/// restricts nothing, and `satisfy` only says how the others are combined.
 pub(super) fn guard(directive: &Directive) -> Option<(&'static str, bool)> {
     const KINDS: [&str; 8] = [
         "auth_basic",
@@ -453,7 +455,7 @@ pub(super) fn global(directive: &Directive, plan: &mut Plan) -> bool {
     true
 }
 
-/// Notes a directive that is in one of the tables, or in none.
+/// Reports a directive as unneeded, unsupported or unknown, by the tables above.
 pub(super) fn known(directive: &Directive, plan: &mut Plan) {
     let name = directive.name.as_str();
     let is_off = directive.args.first().is_some_and(|value| value == "off") && directive.args.len() == 1;
@@ -470,7 +472,7 @@ pub(super) fn known(directive: &Directive, plan: &mut Plan) {
     }
 }
 
-/// Adds a proxy in front of this one.
+/// Adds the network of a `set_real_ip_from` to `lb.trusted-proxies`.
 fn trust(directive: &Directive, plan: &mut Plan) {
     let network = directive.arg(0);
     if network.parse::<IpNet>().is_err() && network.parse::<IpAddr>().is_err() {

@@ -1,4 +1,4 @@
-//! Translates `stream`: TCP and UDP.
+//! Translates nginx's `stream` block: TCP and UDP proxying.
 
 use scrimp_model::app::{Protocol, ProxyProtocol};
 use scrimp_model::name::PathPrefix;

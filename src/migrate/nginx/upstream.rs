@@ -19,8 +19,8 @@ pub(super) fn upstreams(block: &[Directive]) -> Upstreams<'_> {
     named.map(|directive| (directive.arg(0), directive)).collect()
 }
 
-/// Returns the backends at `target`, which is the name of an upstream or an address. Returns `None` if there are none,
-/// with a note.
+/// Returns the backends at `target`, which is the name of an upstream or an address. Returns `None`, and adds a note,
+/// if there are none.
 pub(super) fn upstream(
     all: &Upstreams<'_>,
     pass: &Directive,
@@ -112,7 +112,7 @@ fn server(directive: &Directive, port: Port, plan: &mut Plan) -> Option<Backend>
 /// A port at which a server listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Listen {
-    /// The address, if it is not every one.
+    /// The IP address. `None` for the wildcard address.
     pub(super) ip: Option<IpAddr>,
     pub(super) port: Port,
     pub(super) is_tls: bool,

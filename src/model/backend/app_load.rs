@@ -1,4 +1,4 @@
-//! Load of one application at all its addresses, and the limit for requests that are sent twice.
+//! The load of one application across all its backends, and its retry budget.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -8,15 +8,16 @@ use tokio::sync::Notify;
 
 use super::bandwidth::{SharedPace, Way};
 
-/// Second sends that get no answer either may be this share of an application's requests,
+/// Failed retries may be this share of an application's requests.
 const RESEND_SHARE: f64 = 0.2;
-/// or this many a second, if that is more.
+/// Failed retries that are allowed per second, if that is more than `RESEND_SHARE` allows.
 const RESENDS_PER_SECOND: f64 = 10.0;
-/// Most second sends at once. When a backend is killed, all its open requests move at the same moment.
+/// Maximum retry budget. When a backend is killed, all its open requests are retried at the same moment.
 const RESENDS_MAX: f64 = 1000.0;
-/// The first budget is that of this time. It is enough for the open requests of a small site whose only backend is killed.
+/// The initial retry budget is the one earned in this time. It is enough for the open requests of a small site whose
+/// only backend is killed.
 const FIRST: Duration = Duration::from_secs(30);
-/// How often the budget grows.
+/// Minimum interval between refills of the retry budget.
 const GROWS_AFTER: Duration = Duration::from_millis(100);
 
 /// Load of one application at all its addresses.
@@ -25,7 +26,7 @@ pub struct AppLoad {
     /// Open requests and connections in the lower 32 bits, and the number of all that have begun in the upper ones. One
     /// number, so that a request changes it once.
     counts: AtomicU64,
-    /// Notified when a request or connection to a backend with a limit of connections ends. Wakes the one that has waited
+    /// Notified when a request or connection to a backend with a connection limit ends. Wakes the task that has waited
     /// longest.
     pub room: Notify,
     uploads: SharedPace,
@@ -33,11 +34,11 @@ pub struct AppLoad {
     resends: Mutex<ResendBudget>,
 }
 
-/// How many requests may be sent a second time.
+/// The retry budget: a token bucket for requests that a backend has already received.
 #[derive(Debug, Default)]
 struct ResendBudget {
     left: f64,
-    /// The number of requests when the budget last grew.
+    /// The number of requests at the last refill.
     requests: u32,
     grew_at: Option<Instant>,
 }
@@ -49,7 +50,7 @@ impl AppLoad {
         (self.counts.load(Ordering::Relaxed) & u64::from(u32::MAX)) as u32
     }
 
-    /// Returns the pace that all transfers in one direction share.
+    /// Returns the rate limiter that all transfers in one direction share.
     pub(super) fn pace(&self, way: Way) -> &SharedPace {
         match way {
             Way::Up => &self.uploads,
@@ -65,16 +66,17 @@ impl AppLoad {
         self.counts.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Returns whether a request that a backend has received may be sent again, and counts it. Without a limit, each
-    /// request would cost an overloaded application several times its work. See also [`Self::resend_answered`].
+    /// Takes one retry from the retry budget, for a request that a backend has already received. Returns `false` if the
+    /// budget is used up. Without a budget, retries would multiply the work of an overloaded application. See also
+    /// [`Self::resend_answered`].
     #[must_use]
     pub fn may_resend(&self, now: Instant) -> bool {
         let requests = (self.counts.load(Ordering::Relaxed) >> 32) as u32;
         self.resends.lock().unwrap_or_else(PoisonError::into_inner).take(requests, now)
     }
 
-    /// Takes `count` second sends out of the count, because the request was answered. So one broken backend among good
-    /// ones fails no request that can be repeated.
+    /// Refunds `count` retries to the retry budget, because the request was answered. So one broken backend among
+    /// healthy ones fails no request that can be retried.
     pub fn resend_answered(&self, count: usize) {
         let mut resends = self.resends.lock().unwrap_or_else(PoisonError::into_inner);
         resends.left = (resends.left + count as f64).min(RESENDS_MAX);
@@ -89,7 +91,7 @@ impl ResendBudget {
             let earned = (new * RESEND_SHARE).max(since.as_secs_f64() * RESENDS_PER_SECOND);
             *self = Self { left: (self.left + earned).min(RESENDS_MAX), requests, grew_at: Some(now) };
         }
-        // A second send is itself counted as a request.
+        // A retry is itself counted as a request, and earns its share.
         let price = 1.0 + RESEND_SHARE;
         let is_allowed = self.left >= price;
         if is_allowed {

@@ -1,4 +1,4 @@
-//! Spreads the bytes of an application over time, so that they keep its limits of bandwidth.
+//! Bandwidth limits: paces the bytes of an application, and shares the rate fairly among its clients.
 //!
 //! A transfer reserves time for its next piece, and sends the piece when that time has come. The transfers of an
 //! application reserve one after another, so they take turns. A client with several transfers gets smaller pieces for each
@@ -17,7 +17,7 @@ use super::AppLoad;
 const LATE_MAX: Duration = Duration::from_millis(100);
 /// A piece takes about 1/100 s at the full rate. Larger ones would make turns long.
 const PIECES_PER_SECOND: u64 = 100;
-/// Smaller pieces cost more than they help.
+/// Minimum size of a piece in bytes. Smaller pieces cost more than they help.
 const PIECE_MIN: u64 = 1024;
 /// Maximum size of a piece. Connections are read in portions of this size, or multiples of it.
 const PIECE_MAX: u64 = 16 * 1024;
@@ -25,13 +25,13 @@ const PIECE_MAX: u64 = 16 * 1024;
 /// The direction of a transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Way {
-    /// From the client.
+    /// From the client to the backend.
     Up,
-    /// To the client.
+    /// From the backend to the client.
     Down,
 }
 
-/// Spreads bytes over time. Holds the time up to which everything is reserved, in nanoseconds since the first use.
+/// A rate limiter for bytes. Holds the time up to which the bandwidth is reserved, in nanoseconds since the first use.
 #[derive(Debug, Default)]
 pub struct Pace(AtomicU64);
 
@@ -52,14 +52,14 @@ impl Pace {
     }
 }
 
-/// Returns the maximum size of a piece at this rate. It is a power of two, so that the 16 KiB that are read at once divide
-/// into full pieces.
+/// Returns the maximum size of a piece at `rate` bytes per second. It is a power of two, so that the 16 KiB that are
+/// read at once divide into full pieces.
 #[must_use]
 pub fn piece_bytes(rate: NonZeroU64) -> usize {
     1 << (rate.get() / PIECES_PER_SECOND).clamp(PIECE_MIN, PIECE_MAX).ilog2()
 }
 
-/// One direction of an application, which its clients share.
+/// The rate limiter for one direction of an application, which its clients share.
 #[derive(Debug, Default)]
 pub(super) struct SharedPace {
     pace: Pace,
@@ -73,7 +73,7 @@ impl SharedPace {
     }
 }
 
-/// A transfer between a client and an application with a limit of bandwidth.
+/// A transfer between a client and an application with a bandwidth limit.
 #[derive(Debug)]
 pub struct Transfer {
     app: Arc<AppLoad>,
@@ -94,8 +94,8 @@ impl Transfer {
         Self { app: Arc::clone(app), way, client, waiting, is_waiting: false }
     }
 
-    /// Reserves time for the next piece, at `rate` for the whole application. Returns when it may be sent, and its size,
-    /// which is at most `wanted`.
+    /// Reserves time for the next piece, at `rate` bytes per second for the whole application. Returns when it may be
+    /// sent, and its size, which is at most `wanted`.
     pub fn reserve(&mut self, wanted: usize, rate: NonZeroU64, now: Instant) -> (Instant, usize) {
         if !std::mem::replace(&mut self.is_waiting, true) {
             self.waiting.fetch_add(1, Ordering::Relaxed);
@@ -105,7 +105,7 @@ impl Transfer {
         (self.app.pace(self.way).pace.reserve(bytes, rate, now), bytes)
     }
 
-    /// Notes that the piece was sent.
+    /// Records that the piece was sent.
     pub fn finish_piece(&mut self) {
         if std::mem::take(&mut self.is_waiting) {
             self.waiting.fetch_sub(1, Ordering::Relaxed);
@@ -118,7 +118,7 @@ impl Drop for Transfer {
         self.finish_piece();
         if let Some(client) = self.client {
             let mut clients = self.app.pace(self.way).clients();
-            // The list and this transfer.
+            // The two references are those of the map and of this transfer.
             if Arc::strong_count(&self.waiting) <= 2 {
                 clients.remove(&client);
             }

@@ -1,4 +1,4 @@
-//! Condition of a backend: whether this balancer uses it, why, and since when.
+//! The health of a backend: whether this balancer uses it, why, and since when.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -13,9 +13,9 @@ use crate::member::{Member, MemberState, Reach};
 /// no such backend, the ready ones with the best health are its last resort.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Condition {
-    /// The state that the backend reports itself. It counts at once.
+    /// The state that the backend reports itself. It takes effect immediately.
     pub app_state: AppState,
-    /// The facts that decide about its health.
+    /// The reason for the backend's health.
     pub reason: HealthReason,
     /// Time at which `app_state` or the health last changed.
     pub since: Instant,
@@ -28,14 +28,14 @@ pub enum BackendHealth {
     /// The backend answers, even if it is draining. Requests may wait for it.
     #[default]
     Healthy,
-    /// The backend does not answer this balancer's probes. It may come back: requests that can be repeated move to
+    /// The backend does not answer this balancer's probes. It may come back: requests that can be retried fail over to
     /// another backend, all others wait.
     Suspected,
     /// The backend's node is down. Open requests are moved or cut once, when the node goes down.
     Down,
 }
 
-/// The facts that decide about the health of a backend.
+/// The observations from which the health of a backend follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HealthReason {
     /// Its node is alive in gossip, and this balancer's probes have not failed.
@@ -59,7 +59,7 @@ pub enum HealthReason {
     },
 }
 
-/// Timeout of a connect that tests whether an application can be reached.
+/// Timeout of a TCP connect that probes whether an application is reachable.
 pub const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
 /// Why an application cannot be used although its node answers.
@@ -95,7 +95,8 @@ impl Condition {
 }
 
 impl HealthReason {
-    /// Judges a member that has not left by gossip and probes alone. Both must agree before a node counts as down.
+    /// Returns the reason for a member that has not left, from gossip and probes alone. Both must agree before a node
+    /// counts as down.
     #[must_use]
     pub fn of(member: &Member) -> Self {
         match (member.state, member.reach) {
@@ -119,7 +120,7 @@ impl HealthReason {
         }
     }
 
-    /// Returns the explanation that the status shows, or `None` if all is well.
+    /// Returns the explanation that the status shows, or `None` if there is nothing to explain.
     #[must_use]
     pub fn explanation(self) -> Option<&'static str> {
         match self {
@@ -139,7 +140,7 @@ impl HealthReason {
 
 impl ConnectFailure {
     /// Returns the failure behind a connect error. Returns `None` for errors that say nothing about the other side: for
-    /// example, this machine has run out of descriptors, ports or memory.
+    /// example, this machine has run out of file descriptors, ports or memory.
     #[must_use]
     pub fn of(error: &io::Error) -> Option<Self> {
         match error.kind() {

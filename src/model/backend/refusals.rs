@@ -1,7 +1,7 @@
-//! Evidence against a UDP backend: the network reports that its port is closed or unreachable.
+//! Passive health check of a UDP backend: the network reports (by ICMP) that its port is closed or unreachable.
 //!
-//! After such a report, new flows leave the backend out for a while. Then one flow tries it again. If that flow is
-//! refused too, the next pause is twice as long.
+//! After such a report, new flows skip the backend for 1 s. Then one flow tries it again. If that flow is refused too,
+//! the backoff doubles, up to 32 s.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -50,7 +50,7 @@ impl Refusals {
         }
     }
 
-    /// Returns whether new flows leave the backend out at `now`.
+    /// Returns whether new flows skip the backend at `now`.
     #[must_use]
     pub fn is_paused(&self, now: Instant) -> bool {
         self.pauses.load(Ordering::Relaxed) > 0 && clock_ms(now) < self.until_ms.load(Ordering::Relaxed)

@@ -1,12 +1,12 @@
-//! Counts the responses of a backend by the class of their status and by the time until they began.
+//! Response metrics of a backend: counts by status class, and a histogram of the time to the first byte.
 
 use std::ops::AddAssign;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Upper bounds of the times that are counted together, in milliseconds. Longer times have a count of their own.
+/// Upper bounds of the latency histogram's buckets, in milliseconds. One more bucket holds longer times.
 pub const BOUNDS_MS: [u64; 10] = [1, 3, 10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000];
-/// The bounds, and the times behind the last one.
+/// Number of buckets: one for each bound, and one for longer times.
 const TIMES: usize = BOUNDS_MS.len() + 1;
 /// The classes of status codes from 1xx to 5xx. Higher codes, which have no meaning, count as 5xx.
 const CLASSES: usize = 5;
@@ -31,7 +31,7 @@ impl Responses {
         self.micros.fetch_add(micros, Ordering::Relaxed);
     }
 
-    /// Returns the present counts.
+    /// Returns the current counts.
     #[must_use]
     pub fn get(&self) -> ResponseCounts {
         let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
@@ -42,7 +42,7 @@ impl Responses {
     }
 }
 
-/// The responses of one backend or of several ones, at one moment.
+/// A snapshot of the response metrics of one backend, or the sum for several.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct ResponseCounts {
     counts: [[u64; TIMES]; CLASSES],
@@ -56,8 +56,8 @@ impl ResponseCounts {
         self.counts.map(|times| times.iter().sum())
     }
 
-    /// Returns the number of responses that began within each of [`BOUNDS_MS`], but not within the bound before it. The
-    /// last number is that of all others.
+    /// Returns the number of responses in each bucket of [`BOUNDS_MS`] (not cumulative). The last number counts those
+    /// that took longer than the last bound.
     #[must_use]
     pub fn by_time(&self) -> [u64; TIMES] {
         std::array::from_fn(|time| self.counts.iter().filter_map(|times| times.get(time)).sum())

@@ -1,4 +1,5 @@
-//! The `hash` policy: each client address gets the same backend, as long as that backend is available.
+//! The `hash` policy, for sticky sessions: each client address gets the same backend, as long as that backend is
+//! available.
 //!
 //! This is multi-probe consistent hashing (Appleton and O'Reilly 2015). Each backend has about [`POINTS`] points on a
 //! ring. A client has [`PROBES`] positions on the ring and gets the backend whose point follows one of them most

@@ -1,6 +1,7 @@
-//! The `two-choices` policy: the less loaded of two random backends (Mitzenmacher, 1996).
+//! The `two-choices` policy ("power of two choices"): the less loaded of two random backends (Mitzenmacher, 1996).
 //!
-//! The load is nearly as even as with a look at all backends. Bursts of clients are not all sent to the same idle one.
+//! The load is nearly as even as if all backends were compared. Bursts of clients are not all sent to the same idle
+//! one.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,5 +1,5 @@
-//! Certificates that the balancers get from an authority by themselves. The rooms that order them publish a [`Managed`],
-//! and those that serve clients read it.
+//! Certificates that the balancers obtain from a CA with ACME (RFC 8555). The ACME client publishes a [`Managed`], and
+//! the modules that serve clients read it.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -14,28 +14,29 @@ use tokio::sync::watch;
 use super::Chain;
 use crate::name::{DomainPattern, Hostname, NameError};
 
-/// The certificates that this balancer gets from an authority by itself, as of one moment.
+/// A snapshot of this balancer's ACME certificates and challenges.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Managed {
     /// The certificates that exist. There is at most one for each name.
     pub certificates: Vec<Arc<ManagedCertificate>>,
-    /// Names that have no certificate yet, also those that do not lead to this cluster. Port 443 is open for them with a
-    /// self-signed certificate, because a proxy in front may send the authority there.
+    /// Names that have no certificate yet, also those whose DNS records do not point to this cluster. Port 443 is open
+    /// for them with a self-signed certificate, because a proxy in front may forward the CA's validation there.
     pub pending: Vec<CertificateName>,
-    /// Names whose certificate every live balancer has and shows on port 443: their clients may be redirected to HTTPS.
+    /// Names whose certificate every live balancer has and serves on port 443: their clients may be redirected to
+    /// HTTPS.
     pub everywhere: Vec<CertificateName>,
-    /// Thumbprint of the account's key (RFC 8555, 8.1). The answer to the challenge with the token `TOKEN` is
-    /// `TOKEN.THUMBPRINT`. `None` if this balancer gets no certificates by itself.
+    /// Thumbprint of the ACME account key (RFC 8555, 8.1). The response to the HTTP-01 challenge with the token `TOKEN`
+    /// is `TOKEN.THUMBPRINT`. `None` if this balancer does not use ACME.
     pub thumbprint: Option<Box<str>>,
     /// Names that other balancers serve over HTTPS, but not this one, because another program has its port 443. Their
-    /// challenges are answered on port 80.
+    /// HTTP-01 challenges are answered on port 80.
     pub challenged: Vec<CertificateName>,
     /// Open TLS-ALPN-01 challenges (RFC 8737): the name, and the SHA-256 digest of the key authorization.
     pub alpn: Vec<(CertificateName, [u8; 32])>,
 }
 
 impl Managed {
-    /// Returns a watch for a balancer that gets no certificates by itself. Its value never changes.
+    /// Returns a watch channel for a balancer that does not use ACME. Its value never changes.
     #[must_use]
     pub fn none() -> watch::Receiver<Arc<Self>> {
         watch::channel(Arc::default()).1
@@ -69,7 +70,7 @@ pub struct ManagedSummary {
     pub challenged: Vec<CertificateName>,
 }
 
-/// A certificate from an authority, with its key.
+/// A certificate from a CA, with its key.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ManagedCertificate {
     /// The only name in the certificate.
@@ -114,7 +115,7 @@ impl CertificateName {
         }
     }
 
-    /// Returns the address, or `None` if this is a name.
+    /// Returns the address, or `None` for a host name.
     #[must_use]
     pub fn address(&self) -> Option<IpAddr> {
         match self {

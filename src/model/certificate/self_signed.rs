@@ -1,9 +1,9 @@
-//! Certificates that sign themselves, for names that have no other one yet.
+//! Self-signed certificates, for names that have no certificate from a CA yet.
 
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 
-/// A certificate that signs itself, with its key. Clients refuse it, whatever name it has.
+/// A self-signed certificate with its key. Clients reject it, whatever name it has.
 #[derive(Debug)]
 pub struct SelfSigned {
     /// The certificate.
@@ -13,7 +13,8 @@ pub struct SelfSigned {
 }
 
 impl SelfSigned {
-    /// Makes the certificate for all names that have none yet. Returns `None` if the system gives no random numbers.
+    /// Creates the placeholder certificate for all names that have none yet. Returns `None` if the system gives no
+    /// random numbers.
     #[must_use]
     pub fn placeholder() -> Option<Self> {
         let mut wanted = CertificateParams::default();
@@ -22,7 +23,7 @@ impl SelfSigned {
         Self::sign(&wanted)
     }
 
-    /// Signs a certificate with a new key.
+    /// Creates a certificate with a new key and signs it with that key. Returns `None` if either step fails.
     #[must_use]
     pub fn sign(wanted: &CertificateParams) -> Option<Self> {
         let key = KeyPair::generate().ok()?;

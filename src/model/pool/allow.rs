@@ -1,4 +1,4 @@
-//! The rules of `lb.allow`: which listen ports and domains backends may claim.
+//! The allowlist `lb.allow`: which listen ports and domains backends may claim.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! Assigns each claimed route to one application, and chooses its backends.
+//! Resolves conflicting claims: assigns each route to one application, and builds the pool of its backends.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -46,7 +46,7 @@ impl Claim {
         self.ready.iter().any(|ready| ready.health == BackendHealth::Healthy)
     }
 
-    /// Whether a node makes the claim that is not down. Any such claim beats all others.
+    /// Whether a node that is not down makes the claim. Such a claim beats those of down nodes.
     fn is_active(&self) -> bool {
         !self.nodes.is_empty()
     }

@@ -1,8 +1,8 @@
-//! Addresses and ports to which an offer may send a balancer.
+//! Validates the addresses of backends, against forwarding loops and server-side request forgery (SSRF).
 //!
-//! A backend says itself at which address and port its application runs. Unchecked, an offer could lead a balancer to
-//! another balancer's listen port, so that one request goes round without end, to a service that listens on the
-//! balancer's loopback address, or to a cloud's metadata service. [`ClusterMap::destination`] is the only way to get a
+//! A backend announces at which address and port its application runs. Unchecked, an offer could lead a balancer to
+//! another balancer's listen port, so that one request loops forever, to a service that listens on the balancer's
+//! loopback address, or to a cloud's metadata service. [`ClusterMap::destination`] is the only way to get a
 //! [`Destination`], and only a [`Destination`] becomes a backend of a pool.
 
 use std::collections::HashSet;
@@ -32,7 +32,7 @@ impl Destination {
     }
 }
 
-/// The reason for a refusal, and its remedy, in words for a person.
+/// The reason for a refusal, and its remedy, as text for the user.
 #[derive(Debug, Clone)]
 pub(super) struct Refusal {
     pub(super) reason: String,
@@ -46,7 +46,7 @@ impl Refusal {
     }
 }
 
-/// Remedy for an application whose port is in the way of a listen port.
+/// Remedy for an application whose port conflicts with a listen port.
 pub(super) const CHOOSE_PORT: &str = "choose another `listen` or `port` for one of the two";
 const CHOOSE_OWN_PORT: &str = "choose another `listen` or `port` for the application";
 const NAME_PORT: &str = "set `port` to the port at which the application runs";
@@ -84,10 +84,10 @@ impl<'a> ClusterMap<'a> {
         self.me == Some(ip) || self.machine.addresses.contains(&ip)
     }
 
-    /// The place where `member` says that `app` runs.
+    /// Returns the validated address at which `member` offers `app`.
     ///
     /// # Errors
-    /// When no balancer, or not this one, may connect to it.
+    /// If this balancer must not connect to that address.
     pub(super) fn destination(&self, member: &Member, app: &App) -> Result<Destination, Refusal> {
         let ip = plain(member.address.ip());
         let address = SocketAddr::new(ip, app.port.get());
@@ -110,10 +110,10 @@ impl<'a> ClusterMap<'a> {
         Ok(Destination(SocketAddr::new(member.address.ip(), app.port.get())))
     }
 
-    /// Returns the place of a backend that is in a list of this balancer's own. It may also be on this machine.
+    /// Returns the validated address of a backend from service discovery. It may also be on this machine.
     ///
     /// # Errors
-    /// When it leads to a service of the cloud, to scrimp itself, or back to this balancer.
+    /// If the address leads to a cloud's metadata service, to scrimp itself, or back to this balancer.
     pub(super) fn listed_destination(&self, member: &Member, app: &App) -> Result<Destination, Refusal> {
         let ip = plain(member.address.ip());
         let is_own = ip.is_loopback() || self.is_here(ip);
@@ -147,7 +147,7 @@ fn forbidden(ip: IpAddr) -> Option<&'static str> {
     }
 }
 
-/// Whether a cloud answers its own machines at this address, with their credentials perhaps.
+/// Whether this is the address of a cloud's metadata service, which may hand out credentials.
 fn is_cloud_service(ip: IpAddr) -> bool {
     const V4: [Ipv4Addr; 4] = [
         // Most clouds.

@@ -1,4 +1,4 @@
-//! Endpoints: each application at each address, with its condition and its load.
+//! Endpoints: each application at each address, with its health and its load counters.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -13,8 +13,8 @@ use crate::name::{AppName, NodeName};
 
 /// Time for which data from a backend outweighs gossip and probes.
 pub const EVIDENCE: Duration = Duration::from_secs(1);
-/// Minimum time until the pools are computed again because such a time ends. With many backends, one ends after
-/// another.
+/// Minimum delay until the pools are recomputed because [`EVIDENCE`] expires. With many backends, it expires for one
+/// after another.
 pub(super) const RECHECK_MIN: Duration = Duration::from_millis(20);
 
 /// An application and the address at which it runs.
@@ -36,7 +36,7 @@ pub struct Endpoint {
     pub settings: Arc<AppSettings>,
     /// Whether this balancer uses it, why, and since when.
     pub condition: Condition,
-    /// How much this balancer uses it.
+    /// The load counters of this balancer for the endpoint.
     pub load: Arc<Load>,
     /// Whether `load` is new since the node went down. A backend that is down can still serve as a last resort. Each
     /// response then makes it healthy for [`EVIDENCE`]. Requests are not cut whenever such a time ends.
@@ -103,7 +103,7 @@ impl<'a> Endpoints<'a> {
         let failure = self.connect_failures.get(key).copied();
         match (reason.health(), failure) {
             (BackendHealth::Healthy, None) => reason,
-            // It has answered since the test.
+            // The backend has answered since the probe.
             (BackendHealth::Healthy, Some(ConnectFailure::Silent)) if self.is_serving(key) => reason,
             (BackendHealth::Healthy, Some(failure)) => {
                 HealthReason::CannotConnect { failure, is_serving: self.is_serving(key) }

@@ -1,5 +1,4 @@
-//! HTTPS without a setting of the backends: what an application offers on port 80 is served on port 443 too, as soon as
-//! there is a certificate for its host.
+//! Automatic HTTPS: a route on port 80 is also served on port 443 as soon as there is a certificate for its host.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -37,7 +36,7 @@ impl Default for SecureHosts {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AutoHttps {
-    /// Not at all.
+    /// The route is neither a copy nor redirected.
     #[default]
     None,
     /// A copy on port 443 of a route of port 80.

@@ -38,10 +38,10 @@ impl Offers<'_> {
         }
     }
 
-    /// Adds the applications whose backends are in lists. `me` is this balancer.
+    /// Adds the applications from service discovery. `me` is this balancer.
     pub(super) fn add_listed(&mut self, listed: &[ListedApp], me: NodeId) {
         for ListedApp { app, backends } in listed {
-            // The routes also stand without a backend, so that clients are told to try again.
+            // The routes also exist without a backend, so that clients get 503 and not 404.
             for (host, path) in claimed_routes(app) {
                 self.claim(app, host, path).nodes.push(me);
             }
@@ -53,8 +53,8 @@ impl Offers<'_> {
         }
     }
 
-    /// Adds an application of a member. `allow` is `None` if it is in a list of this balancer's own, which may use any port
-    /// and this machine too.
+    /// Adds an application of a member. `allow` is `None` if it comes from this balancer's service discovery, which may
+    /// use any port and this machine too.
     fn add_app(
         &mut self,
         member: &Member,

@@ -1,4 +1,4 @@
-//! Finds the pool of a request or connection by listen port, host and path.
+//! Routing: finds the pool of a request or connection by listen port, host (or SNI) and path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ptr;
@@ -18,7 +18,7 @@ use crate::path::{RequestPath, UnclearPath};
 pub struct Route {
     /// The port at which clients connect.
     pub listen: Port,
-    /// The kind of that port.
+    /// The transport of that port: HTTP, TCP or UDP.
     pub transport: Transport,
     /// The host. `None` stands for any host. Always `None` for UDP.
     pub domain: Option<DomainPattern>,
@@ -32,7 +32,7 @@ pub struct Route {
     pub ends_at: Option<Instant>,
     /// The application that had the route until all of its members were gone, and until when it gets the route back.
     pub former: Option<(AppName, Instant)>,
-    /// Whether it was copied from port 80 to port 443, or leads clients there.
+    /// Whether the route is a copy from port 80 to port 443, or redirects clients there.
     pub https: AutoHttps,
 }
 
@@ -47,7 +47,7 @@ impl Route {
 pub enum PortRoutes {
     /// HTTP requests, routed by host and path.
     Http(Arc<HttpRoutes>),
-    /// TCP connections, routed by the name that a TLS client asks for.
+    /// TCP connections, routed by the server name (SNI) in the TLS `ClientHello`.
     Tcp(Arc<TcpRoutes>),
     /// UDP flows. All go to one pool.
     Udp(Arc<Pool>),
@@ -122,7 +122,7 @@ impl HttpRoutes {
         self.redirected.contains(host) || !self.exact.contains_key(host) && is_below()
     }
 
-    /// Whether the path of a request decides about the application for a host.
+    /// Whether a host has routes by path, so that the path selects the application.
     #[must_use]
     pub fn has_path_rules(&self, host: &str) -> bool {
         self.depth(host) > 0
@@ -134,7 +134,7 @@ impl HttpRoutes {
         self.exact.get(host).into_iter().chain(wildcards).chain([&self.any])
     }
 
-    /// Returns how many segments of a path can decide about the application for a host; 0 if there are no path rules.
+    /// Returns how many segments of a path can select the application for a host; 0 if there are no path rules.
     fn depth(&self, host: &str) -> usize {
         let mut depth = 0;
         for (prefix, _) in self.layers(host).flat_map(|routes| &routes.0) {
@@ -151,7 +151,7 @@ impl HttpRoutes {
 /// The routes of one TCP listen port.
 #[derive(Debug, Default)]
 pub struct TcpRoutes {
-    /// Pools by the name that a TLS client asks for.
+    /// Pools by exact server name (SNI).
     pub exact: FastMap<String, Arc<Pool>>,
     /// Pools for wildcards, by the name after `*.`. The longest match wins.
     pub wildcard: FastMap<String, Arc<Pool>>,
@@ -160,14 +160,14 @@ pub struct TcpRoutes {
 }
 
 impl TcpRoutes {
-    /// Whether the balancer must read the client's TLS handshake to choose the pool.
+    /// Whether the balancer must read the SNI from the client's TLS handshake to choose the pool.
     #[must_use]
     pub fn is_by_name(&self) -> bool {
         !self.exact.is_empty() || !self.wildcard.is_empty()
     }
 
-    /// Finds the pool for a client that asks for `name` (lower case, no final dot), or for no name. Exact names are
-    /// tried first, then wildcards, then the pool for all others.
+    /// Finds the pool for the SNI `name` (lower case, no final dot), or for a client without SNI. Exact names are tried
+    /// first, then wildcards, then the pool for all others.
     #[must_use]
     pub fn find(&self, name: Option<&str>) -> Option<&Arc<Pool>> {
         let exact = || self.exact.get(name?);

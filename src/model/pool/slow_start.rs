@@ -11,8 +11,8 @@ use crate::backend::FULL_SHARE;
 /// Time until a new backend gets its full share.
 const WARM_UP: Duration = Duration::from_secs(10);
 
-/// Returns how many tenths of its full share a backend gets that is ready since `since`, and when they change. `oldest`
-/// is the time since which the oldest backend of the pool is ready.
+/// Returns the tenths of its full share for a backend that has been ready since `since`, and when they change next.
+/// `oldest` is the time since which the oldest backend of the pool has been ready.
 pub(super) fn share(since: Instant, oldest: Instant, now: Instant) -> (u8, Option<Instant>) {
     let age = now.saturating_duration_since(since);
     if age >= WARM_UP || since.saturating_duration_since(oldest) < WARM_UP {

@@ -16,8 +16,8 @@ use tracing::warn;
 
 use crate::Node;
 
-/// Prepares to get certificates from an authority. Returns `None` if that is off or the cluster has no key: the
-/// balancers derive their common keys from it.
+/// Prepares the ACME client. Returns `None` if automatic HTTPS is off or the cluster has no key: the balancers derive
+/// their common keys from it.
 pub(crate) fn prepare(config: &Config) -> Option<Https> {
     let settings = config.lb.https.as_ref()?;
     let generate = config.lb.generate.as_ref().filter(|_| config.lb.mode == scrimp_config::Mode::Generate);
@@ -41,8 +41,9 @@ pub(crate) fn secrets(config: &Config) -> Vec<Secret> {
     if own.is_empty() { config.cluster.keys.iter().map(|key| Secret(key.0)).collect() } else { own }
 }
 
-/// Starts to get certificates, to keep them and to exchange them with the other balancers. `files` are those in files,
-/// `visited` is what the proxy tells about clients, and `generate` has the settings of generate mode.
+/// Starts the tasks that order certificates, store them and exchange them with the other balancers. `files` are the
+/// certificates from files, `visited` is what the proxy tells about clients, and `generate` has the settings of
+/// generate mode.
 pub(crate) fn start(
     https: Https,
     node: &mut Node,

@@ -1,4 +1,4 @@
-//! Creates invitations for new machines.
+//! Answers `scrimp invite`: creates the invitations with which new machines join the cluster.
 
 use std::sync::Arc;
 

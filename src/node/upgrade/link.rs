@@ -1,4 +1,5 @@
-//! The connection between a balancer and the process that replaces it. After the sockets, both send lines of text.
+//! The protocol of a binary upgrade, between the old process and the new one. After the sockets, both send lines of
+//! text.
 //!
 //! ```text
 //!  old process                               new process
@@ -21,7 +22,7 @@ use tokio::net::UnixStream;
 /// Environment variable of a process that must replace its parent. Its standard input is the connection.
 pub(crate) const VARIABLE: &str = "SCRIMP_REPLACES";
 
-/// The longest line. The addresses of 4,096 members take at most half of it.
+/// Maximum length of a line. The addresses of 4,096 members take at most half of it.
 const LINE_BYTES_MAX: u64 = 512 * 1024;
 
 /// One end of the connection.

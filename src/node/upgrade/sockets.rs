@@ -1,4 +1,5 @@
-//! The sockets that systemd or an older process has opened for a balancer. Clients wait in their queues meanwhile.
+//! Takes the listening sockets that a balancer inherits from systemd (socket activation) or from the old process of an
+//! upgrade. Clients wait in the listen backlog meanwhile.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -15,15 +16,15 @@ use tokio::time::{sleep, timeout};
 
 use super::takeover::Takeover;
 
-/// How long the first clients wait until all members have told their applications.
+/// Timeout for the offers of all members to arrive, while the first clients wait.
 const OFFERS_LIMIT: Duration = Duration::from_secs(3);
-/// How long it takes after that to use all sockets.
+/// Timeout for all inherited sockets to be in use after that.
 const USE_LIMIT: Duration = Duration::from_secs(4);
-/// Pause between two looks at the unused sockets.
+/// Poll interval for unused sockets.
 const USE_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Takes the sockets that systemd (`LISTEN_FDS`) or an older process has opened for this process. Returns the connection to
-/// the older process, if there is one.
+/// Takes the sockets that systemd (`LISTEN_FDS`) or an older process has opened for this process. Returns the
+/// connection to the older process, if there is one.
 pub(crate) fn take() -> anyhow::Result<Option<Takeover>> {
     let take = || {
         let numbers: Vec<RawFd> = sd_notify::listen_fds()?.collect();

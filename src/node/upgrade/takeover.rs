@@ -1,4 +1,5 @@
-//! The side of a process that replaces an older one: takes its sockets and its place in the cluster. See [`super::link`].
+//! Zero-downtime binary upgrade of a balancer: the side of the new process, which takes over the sockets and the
+//! cluster membership of the old one. See [`super::link`].
 
 use std::collections::HashMap;
 use std::env;
@@ -24,7 +25,7 @@ pub(crate) const ATTACHED: &str = "attached";
 /// The value of [`VARIABLE`] after that.
 const DETACHED: &str = "detached";
 
-/// How long the old process takes for each step at most.
+/// Timeout for each step of the old process.
 const STEP_LIMIT: Duration = Duration::from_secs(10);
 
 /// The word for a node whose applications are drained, among the addresses of its members. Earlier versions ignore it.
@@ -33,8 +34,9 @@ pub(crate) const DRAINED: &str = "drained";
 /// The connection to the old process, as long as this one may still fail.
 static OLD_PROCESS: Mutex<Option<UnixStream>> = Mutex::new(None);
 
-/// Starts the program again and ends, if an older process has started this one to be replaced. The second process is a
-/// child of systemd: systemd would not notice the end of a grandchild. Returns `None` if there is nothing to do.
+/// Re-executes the binary as a detached process if this one was started for an upgrade, and returns the exit code for
+/// this one. The second process becomes a child of systemd, which would not notice the exit of a grandchild. Returns
+/// `None` if there is nothing to do.
 #[must_use]
 pub fn detach() -> Option<ExitCode> {
     if env::var(VARIABLE).as_deref() != Ok(ATTACHED) {
@@ -115,7 +117,7 @@ impl Takeover {
         })
     }
 
-    /// Takes the place of the old process, which finishes its connections from then on.
+    /// Takes over from the old process, which finishes its connections from then on.
     pub(crate) async fn finish(&mut self) -> anyhow::Result<()> {
         self.0.send("ready", "").await.context(GONE)?;
         self.wait_for("finish").await?;
@@ -124,7 +126,7 @@ impl Takeover {
         Ok(())
     }
 
-    /// Publishes how much the old process still has open, until it ends.
+    /// Publishes the open requests of the old process, until it exits.
     pub(crate) async fn follow(mut self, open: watch::Sender<OpenElsewhere>) {
         while let Ok(Some((word, text))) = self.0.receive().await {
             if word == "open" {

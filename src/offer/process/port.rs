@@ -1,4 +1,4 @@
-//! Chooses free ports for programs.
+//! Chooses free ports for applications with port `auto`, and checks whether a program listens on a port.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
@@ -8,20 +8,20 @@ use rustix::process::Pid;
 use scrimp_model::name::Port;
 use scrimp_sys::procfs;
 
-/// The ports from which [`free_port`] chooses. The kernel gives ports from 32768 on to connections. Below that, nothing takes a port by chance
-/// before the program opens it.
+/// The ports from which [`free_port`] chooses. The kernel's ephemeral ports begin at 32768 by default. Below that,
+/// nothing takes a port by chance before the program opens it.
 pub const FREE_PORTS: RangeInclusive<u16> = 20_000..=32_767;
 /// Number of random ports to try.
 const TRIES: usize = 1000;
 
-/// Returns a port that no program on this machine has, and that is not in `reserved`. Returns `None` if it finds none.
+/// Returns a port that no program on this machine uses, and that is not in `reserved`. Returns `None` if it finds none.
 #[must_use]
 pub fn free_port(reserved: &[Port]) -> Option<Port> {
     let random = (0..TRIES).filter_map(|_| Port::new(fastrand::u16(FREE_PORTS)));
     random.filter(|port| !reserved.contains(port)).find(|port| is_free(*port))
 }
 
-/// Returns whether no program on this machine has the port, for TCP or UDP.
+/// Returns whether no program on this machine uses the port, for TCP or UDP.
 #[must_use]
 pub fn is_free(port: Port) -> bool {
     // An error such as "no IPv6" does not mean that the port is in use.

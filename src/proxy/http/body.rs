@@ -1,4 +1,6 @@
-//! A message body as it passes through a connection's read buffer.
+//! Tracks the framing of an HTTP/1 message body as it passes through a connection's read buffer.
+//!
+//! This module does no I/O.
 
 use crate::http::chunked::{Decoder, Output};
 use crate::http::head::Length;

@@ -1,4 +1,4 @@
-//! The timeout for a client that sends a request body.
+//! The timeout and minimum rate for request bodies, against slow POST attacks.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ pub(crate) struct BodyTimeout {
     is_upload: bool,
     full: Duration,
     left: Duration,
-    /// Bytes that arrived during the present wait.
+    /// Bytes that arrived during the current wait.
     received: u64,
     /// Whether the proxy waits for the client, not for the backend.
     waits_for_client: bool,
@@ -44,7 +44,7 @@ impl BodyTimeout {
         self.waits_for_client = waits_for_client;
     }
 
-    /// Returns how long the present wait for the client may take.
+    /// Returns how long the current wait for the client may take.
     pub(crate) fn left(&self) -> Duration {
         self.left
     }

@@ -1,7 +1,7 @@
-//! Decodes chunked bodies strictly, and rewrites their framing in place.
+//! Decodes the chunked transfer coding (RFC 9112, 7.1) strictly, and rewrites its framing in place.
 //!
 //! The output is never longer than the input: extensions, leading zeros of sizes and forbidden trailers are removed. So
-//! no second buffer is needed.
+//! no second buffer is needed. This module does no I/O.
 
 use memchr::{memchr, memchr2};
 
@@ -261,7 +261,7 @@ fn quoted_bytes(text: &[u8]) -> Option<usize> {
     None
 }
 
-/// Whether a trailer may be forwarded. Returns an error if the line is not a header field.
+/// Whether a trailer may be forwarded. Returns an error if the line is not a valid header.
 fn check_trailer(line: &[u8]) -> Result<bool, &'static str> {
     let colon = memchr(b':', line).ok_or("a trailer without a colon")?;
     let (name, value) = line.split_at(colon);

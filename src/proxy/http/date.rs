@@ -1,11 +1,11 @@
-//! The `date` header field.
+//! Formats the `Date` header.
 
 use std::cell::RefCell;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::http::write::put_field;
 
-/// Appends the `date` field. Its text is made once per second and thread.
+/// Appends the `Date` header. Its text is formatted once per second and thread.
 pub(crate) fn put_date(out: &mut Vec<u8>) {
     thread_local! {
         static LAST: RefCell<(u64, String)> = const { RefCell::new((u64::MAX, String::new())) };

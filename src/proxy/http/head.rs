@@ -1,9 +1,10 @@
-//! Heads of requests and responses, in a form that both versions of HTTP share.
+//! Parsed heads (start line and headers) of requests and responses, shared by HTTP/1 and HTTP/2.
 //!
-//! If two servers disagree about where a message ends, an attacker can hide a request in the body of another one. So a
-//! head is accepted only if it has exactly one meaning (RFC 9110, RFC 9112). `httparse` splits the head of an HTTP/1
-//! message into fields. `request` and `response` refuse what `httparse` still accepts: repeated lengths, invalid hosts, and
-//! in requests bare line feeds. Nothing is copied: a head points into the bytes from which it was read.
+//! If two servers disagree about where a message ends, an attacker can hide a request in the body of another one
+//! (request smuggling). So a head is accepted only if it has exactly one meaning (RFC 9110, RFC 9112). `httparse`
+//! splits the head of an HTTP/1 message into headers. `request` and `response` refuse what `httparse` still accepts:
+//! repeated lengths, invalid hosts, and in requests bare line feeds. Nothing is copied: a head points into the bytes
+//! from which it was read. This module does no I/O.
 
 pub(crate) mod checks;
 mod fields;
@@ -24,13 +25,13 @@ use crate::http::headers::Header;
 /// One field of a head: its name, which is a valid token, and its value without surrounding white space.
 pub(crate) type Field<'b> = httparse::Header<'b>;
 
-/// Number of fields that are parsed without an allocation.
+/// Number of headers that are parsed without an allocation.
 pub(crate) const FIELDS_INLINE: usize = 128;
 
 /// Length of a body, as declared by the head.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Length {
-    /// There is no body, and no field that declares a length.
+    /// There is no body, and no header that declares a length.
     None,
     /// `Content-Length`, in bytes.
     Known(u64),
@@ -54,18 +55,18 @@ pub(crate) struct RequestHead<'h, 'b> {
     /// A path with an optional query, a query alone (for the path `/`), or `*`.
     pub(crate) path: &'b str,
     pub(crate) host: Host<'b>,
-    /// The text that contains the fields. Empty for HTTP/2, where fields are not text.
+    /// The raw text of the headers. Empty for HTTP/2, where headers are not text.
     pub(crate) text: &'b [u8],
-    /// All fields, including `Host` and those that concern only the connection.
+    /// All headers, including `Host` and hop-by-hop headers.
     pub(crate) fields: &'h [Field<'b>],
-    /// Whether `Connection` may name further fields that must not be forwarded.
+    /// Whether `Connection` may name further headers that must not be forwarded.
     pub(crate) has_connection_options: bool,
     pub(crate) length: Length,
     /// Whether the client speaks HTTP/1.1 or later.
     pub(crate) is_http11: bool,
-    /// Whether the client may send another request on this connection.
+    /// Whether the client may send another request on this connection (keep-alive).
     pub(crate) keeps_alive: bool,
-    /// The protocol to which the client wants to switch.
+    /// The protocol that the client requests in `Upgrade`.
     pub(crate) upgrade: Option<&'b [u8]>,
     /// Whether the client waits for `100 Continue` before it sends the body.
     pub(crate) expects_continue: bool,
@@ -90,12 +91,12 @@ pub(crate) struct ResponseHead<'h, 'b> {
     pub(crate) status: u16,
     /// The reason phrase that follows the status code.
     pub(crate) reason: &'b [u8],
-    /// The text that contains the fields. Empty for HTTP/2, where fields are not text.
+    /// The raw text of the headers. Empty for HTTP/2, where headers are not text.
     pub(crate) text: &'b [u8],
     pub(crate) fields: &'h [Field<'b>],
-    /// Whether `Connection` may name further fields that must not be forwarded.
+    /// Whether `Connection` may name further headers that must not be forwarded.
     pub(crate) has_connection_options: bool,
-    /// The length that the fields declare. The response to a HEAD request declares a length but has no body.
+    /// The length that the headers declare. The response to a HEAD request declares a length but has no body.
     pub(crate) length: Length,
     /// Whether trailers may follow a body of known length, as in HTTP/2.
     pub(crate) may_trail: bool,

@@ -1,11 +1,13 @@
-//! Finds out from a header field's name how a proxy must treat the field.
+//! Classifies headers by name: hop-by-hop, forwarding and framing headers, and lookalikes that could smuggle a request.
+//!
+//! This module does no I/O.
 
 use memchr::memchr;
 
-/// How a proxy treats a header field.
+/// How a proxy treats a header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FieldKind {
-    /// Lists the proxies that have forwarded a request (RFC 8586).
+    /// Lists the proxies that have forwarded a request (`CDN-Loop`, RFC 8586).
     CdnLoop,
     Connection,
     ContentLength,
@@ -22,7 +24,7 @@ pub(crate) enum FieldKind {
     XRequestId,
     /// Concerns a single connection and is never forwarded, even if `Connection` does not name it (RFC 9110, 7.6.1).
     HopByHop,
-    /// Another field from which some programs read the address of the original client. A client could forge it.
+    /// Another header from which some programs read the address of the original client. A client could forge it.
     Forwarded,
     /// Looks like `Content-Length` or `Transfer-Encoding` to some backends, for example `Content_Length` behind CGI.
     Lookalike,
@@ -31,7 +33,7 @@ pub(crate) enum FieldKind {
     Other,
 }
 
-/// The name of a field that needs special treatment.
+/// The name of a header that needs special treatment.
 struct Name {
     key: (u64, u64),
     name: &'static [u8],
@@ -106,7 +108,7 @@ static NAMES: [&[Name]; 20] = [
     &[Name::new(b"proxy-authorization", FieldKind::HopByHop)],
 ];
 
-/// Returns how the field with this name must be treated. The name must be a valid token.
+/// Returns how the header with this name must be treated. The name must be a valid token.
 pub(crate) fn field_kind(name: &str) -> FieldKind {
     let name = name.as_bytes();
     let key = key(name);
@@ -164,12 +166,12 @@ fn skip_common<'a>(name: &'a [u8], word: &[u8]) -> &'a [u8] {
     name.get(same..).unwrap_or_default()
 }
 
-/// Whether a byte may appear in a token, such as a method or the name of a field (RFC 9110, 5.6.2).
+/// Whether a byte may appear in a token, such as a method or the name of a header (RFC 9110, 5.6.2).
 pub(crate) fn is_token_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
 }
 
-/// Whether a byte may appear in the value of a field (RFC 9110, 5.5).
+/// Whether a byte may appear in the value of a header (RFC 9110, 5.5).
 pub(crate) fn is_value_byte(byte: u8) -> bool {
     byte == b'\t' || (byte >= b' ' && byte != 0x7f)
 }
@@ -188,7 +190,7 @@ pub(crate) fn tokens(mut list: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Whether a field may appear in trailers. Fields that frame, route or authorize a message may not, nor fields that a
+/// Whether a header may appear in trailers. Headers that frame, route or authorize a message may not, nor those that a
 /// receiver needs before it reads the body (RFC 9110, 6.5.1).
 pub(crate) fn may_trail(name: &str) -> bool {
     const NEVER: [&str; 28] = [

@@ -1,4 +1,6 @@
 //! The errors that the proxy reports to clients. Each has one line of text, which reveals nothing about the backends.
+//!
+//! This module does no I/O.
 
 /// An error page. `Answer::page` makes the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,7 +73,7 @@ impl Page {
         matches!(self, Self::BadGateway | Self::NoBackend | Self::Busy | Self::GatewayTimeout)
     }
 
-    /// Returns an additional header field, if the page has one.
+    /// Returns an additional header, if the page has one.
     pub(crate) fn field(self) -> Option<(&'static str, &'static str)> {
         match self {
             Self::MethodNotAllowed => Some(("allow", "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS")),

@@ -1,9 +1,9 @@
-//! The id of a request, with which people find it in the logs of the balancer and of the application.
+//! Request ids (`X-Request-Id`), which correlate the logs of the balancer and of the application.
 
 use crate::http::head::Field;
 use crate::http::names::{FieldKind, field_kind};
 
-/// The field that carries the id to the backend and to the client.
+/// The header that carries the id to the backend and to the client.
 pub(crate) const REQUEST_ID: &str = "x-request-id";
 /// Maximum length of the id of another proxy.
 const BYTES_MAX: usize = 64;
@@ -19,7 +19,7 @@ pub(crate) enum RequestId {
 
 impl RequestId {
     /// Returns the `X-Request-Id` of a trusted proxy if that is a short word. Other clients could use the id of another
-    /// request, or change the log with it, so their requests get a new one.
+    /// request, or inject text into the log, so their requests get a new one.
     pub(crate) fn of(fields: &[Field<'_>], is_trusted: bool) -> Self {
         let is_word_byte = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
         let is_word = |id: &&[u8]| (1..=BYTES_MAX).contains(&id.len()) && id.iter().all(is_word_byte);

@@ -1,4 +1,6 @@
 //! Writes the heads that backends and HTTP/1 clients receive: selects the fields to forward and adds the proxy's own.
+//!
+//! This module does no I/O.
 
 use std::ops::Range;
 use std::ptr;

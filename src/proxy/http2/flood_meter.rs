@@ -1,8 +1,9 @@
-//! Ends connections whose peer causes useless work, as in a flood of PINGs.
+//! Protection against HTTP/2 floods, such as PING floods (CVE-2019-9512) and Rapid Reset (CVE-2023-44487): closes
+//! connections whose peer causes useless work.
 //!
 //! Every frame costs credit, and more if it must be answered. Useful work earns credit: answered requests, and bytes
 //! sent or received. `h2` has limits of its own, but it does not count streams that it has handed over. A stream that
-//! is opened and reset at once, however, has already caused work at a backend.
+//! is opened and reset at once, however, has already caused work at a backend. This module does no I/O.
 
 use std::time::{Duration, Instant};
 
@@ -66,7 +67,7 @@ impl Meter {
     /// Counts a frame that has arrived.
     ///
     /// # Errors
-    /// When the peer has no credit left for it.
+    /// If the peer has no credit left for it.
     pub(crate) fn count_frame(&mut self, head: &FrameHead, now: Instant) -> Result<(), Reason> {
         let cost = match head.kind {
             DATA if head.length > 0 => {
@@ -101,7 +102,7 @@ impl Meter {
     /// Counts a cancelled stream: cancelled by the peer, or by the proxy because of what the peer has sent.
     ///
     /// # Errors
-    /// When there were too many.
+    /// If the peer has cancelled too many streams.
     pub(crate) fn count_cancelled(&mut self, now: Instant) -> Result<(), Reason> {
         self.refill(now);
         self.resets = self.resets.checked_sub(1).ok_or(Reason::ENHANCE_YOUR_CALM)?;

@@ -1,12 +1,14 @@
-//! Reads the heads of HTTP/2 frames as they pass (RFC 9113, 4.1), and finds mistakes in header blocks that `h2` hides.
+//! Parses HTTP/2 frame headers as they pass (RFC 9113, 4.1), and finds errors in header blocks that `h2` hides.
+//!
+//! This module does no I/O.
 
 use h2::Reason;
 
 use crate::http2::hpack::{has_fragment, has_pseudo_field};
 
-/// The first bytes of a client's connection.
+/// The client connection preface (RFC 9113, 3.4).
 pub(crate) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Maximum length of a frame: the one that every peer must accept.
+/// Maximum length of a frame's payload: the initial `SETTINGS_MAX_FRAME_SIZE` (RFC 9113, 6.5.2).
 pub(crate) const FRAME_BYTES_MAX: u32 = 16 * 1024;
 /// Largest piece of a body that is forwarded at once: one frame.
 pub(crate) const PIECE_BYTES: usize = FRAME_BYTES_MAX as usize;
@@ -33,7 +35,7 @@ const TRAILER_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of requests with a fragment that were not taken yet: `h2` may have refused them on its own.
 const FRAGMENTS_MAX: usize = 100;
 
-/// The head of a frame.
+/// The 9-byte header of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FrameHead {
     pub(crate) length: u32,
@@ -89,11 +91,11 @@ pub(crate) struct FrameReader {
     read: usize,
     has_settings: bool,
     is_in_block: bool,
-    /// Whether the present frame belongs to a header block.
+    /// Whether the current frame belongs to a header block.
     is_of_block: bool,
     /// The last stream that the client has opened. `None` for a backend, which opens none.
     opened: Option<u32>,
-    /// The present frame if it holds trailers or begins a request, and the part of its payload that arrived earlier.
+    /// The current frame if it holds trailers or begins a request, and the part of its payload that arrived earlier.
     passing: Option<(FrameHead, Vec<u8>)>,
     /// Streams of requests whose target has a fragment.
     fragments: Vec<u32>,
@@ -119,7 +121,7 @@ impl FrameReader {
         }
     }
 
-    /// Whether the peer has sent its settings, which must come first.
+    /// Whether the peer has sent its SETTINGS frame, which must come first.
     pub(crate) fn has_settings(&self) -> bool {
         self.has_settings
     }
@@ -137,7 +139,7 @@ impl FrameReader {
         mut ask: impl FnMut(&FrameHead) -> Result<(), Reason>,
     ) -> Result<(), (usize, Reason)> {
         let mut at = 0;
-        // Start of the present frame.
+        // Start of the current frame.
         let mut before = 0;
         while let Some(rest) = bytes.get(at..).filter(|rest| !rest.is_empty()) {
             if self.skip > 0 {
@@ -177,7 +179,7 @@ impl FrameReader {
     }
 
     /// Handles the end of a frame. `payload` is the part that arrived last. Complete trailers are checked for
-    /// pseudo-header fields, which make a message malformed (RFC 9113, 8.1): `h2` would only drop them.
+    /// pseudo-headers, which make a message malformed (RFC 9113, 8.1): `h2` would only drop them.
     fn end_frame(&mut self, payload: &[u8]) -> Result<(), Reason> {
         let Some((head, mut earlier)) = self.passing.take() else {
             return Ok(());

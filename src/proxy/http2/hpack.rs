@@ -1,33 +1,33 @@
-//! Looks into compressed header blocks (RFC 7541) for mistakes that `h2` hides. Only `h2` knows the dynamic table, so
-//! what a block takes from there is not found.
+//! Inspects HPACK header blocks (RFC 7541) for errors that `h2` hides. Only `h2` knows the dynamic table, so headers
+//! that come from it are not checked. This module does no I/O.
 
-/// Positions of pseudo-header fields in the static table.
+/// Indices of pseudo-headers in the static table.
 const PSEUDO: std::ops::RangeInclusive<u64> = 1..=14;
-/// Positions of `:method`, whose value may contain a `#`.
+/// Indices of `:method`, whose value may contain a `#`.
 const METHODS: std::ops::RangeInclusive<u64> = 2..=3;
 
-/// One field of a header block.
+/// One header of a header block.
 struct Field<'b> {
-    /// The position of the field, or of its name, in the table. 0 if the name is written out.
+    /// The table index of the header, or of its name. 0 if the name is a literal.
     index: u64,
     name: Option<Text<'b>>,
     value: Option<Text<'b>>,
 }
 
-/// Text that may be Huffman-coded.
+/// A string literal, which may be Huffman-coded.
 struct Text<'b> {
     bytes: &'b [u8],
     is_packed: bool,
 }
 
-/// Iterates over the fields of a block. Stops where it is malformed, which `h2` will find out.
+/// Iterates over the headers of a block. Stops where it is malformed, which `h2` will find out.
 fn fields(mut block: &[u8]) -> impl Iterator<Item = Field<'_>> {
     std::iter::from_fn(move || {
         loop {
             let (bits, is_literal) = match *block.first()? {
                 0x80.. => (7, false),
                 0x40.. => (6, true),
-                // A new size of the table.
+                // A dynamic table size update.
                 0x20.. => {
                     take_number(&mut block, 5)?;
                     continue;
@@ -43,7 +43,7 @@ fn fields(mut block: &[u8]) -> impl Iterator<Item = Field<'_>> {
 }
 
 impl Field<'_> {
-    /// Whether the field's name begins with a colon.
+    /// Whether the header's name begins with a colon.
     fn is_pseudo(&self) -> bool {
         // In Huffman code, a colon is the seven bits 101_1100.
         let has_colon = |name: &Text<'_>| {
@@ -53,13 +53,13 @@ impl Field<'_> {
     }
 }
 
-/// Whether a block has a pseudo-header field.
+/// Whether a block has a pseudo-header.
 pub(crate) fn has_pseudo_field(block: &[u8]) -> bool {
     fields(block).any(|field| field.is_pseudo())
 }
 
 /// Whether the target or the host of a request contains a `#`. `block` is the beginning of its header block, where its
-/// pseudo-header fields are.
+/// pseudo-headers are.
 pub(crate) fn has_fragment(block: &[u8]) -> bool {
     let mut fields = fields(block).take_while(Field::is_pseudo).filter(|field| !METHODS.contains(&field.index));
     fields.any(|field| field.value.is_some_and(|value| value.has_hash()))

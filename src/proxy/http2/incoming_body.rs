@@ -1,4 +1,4 @@
-//! Receives the body of a request or response.
+//! Receives the body of an HTTP/2 request or response, with flow control.
 //!
 //! `h2` adds a fixed overhead for each frame that waits to be taken, and ends the connection if the sum is too high. So
 //! a single stream with small frames and a slow receiver would break all others. To avoid that, frames are taken as

@@ -1,4 +1,4 @@
-//! Flow-control windows that grow with the distance to the peer.
+//! Auto-tuning of HTTP/2 flow-control windows: they grow with the bandwidth-delay product of the connection.
 //!
 //! A peer can send one window in each round trip. 64 KiB are enough in a local network, but allow only 1.3 MB a second
 //! if a round trip takes 50 ms. So windows grow while bodies are passed on as quickly as they arrive. They shrink when
@@ -23,7 +23,7 @@ pub(crate) const STREAM_BYTES_MIN: u32 = 64 * 1024;
 const STREAM_BYTES_MAX: u32 = 8 << 20;
 /// A window that is used up faster does not slow down its sender.
 const FAST: Duration = Duration::from_millis(1);
-/// A window that lasts longer than this is large enough for any distance.
+/// A window that lasts longer than this is large enough for any round-trip time.
 const SLOW: Duration = Duration::from_millis(250);
 
 /// The windows of one connection.

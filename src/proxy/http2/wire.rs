@@ -1,4 +1,4 @@
-//! A connection that watches the frames of its peer.
+//! The transport below `h2`: a connection that inspects the peer's frames for floods and protocol errors.
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, IoSlice};
@@ -98,7 +98,7 @@ impl Wire {
         self.0.reader.borrow_mut().take_fragment(stream)
     }
 
-    /// Whether the peer has sent its settings.
+    /// Whether the peer has sent its SETTINGS frame.
     pub(crate) fn has_settings(&self) -> bool {
         self.0.reader.borrow().has_settings()
     }

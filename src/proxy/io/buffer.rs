@@ -1,4 +1,4 @@
-//! Buffers, pooled by each worker. A connection takes a buffer when bytes arrive and returns it when it is empty, so
+//! Buffer pools, one set per worker. A connection takes a buffer when bytes arrive and returns it when it is empty, so
 //! that idle connections hold none.
 
 use std::cell::RefCell;

@@ -1,4 +1,4 @@
-//! Reads and drops what a client still sends after its response.
+//! Lingering close: reads and discards what a client still sends after its response.
 //!
 //! Many clients look at a response only after they have sent the whole request. If the proxy closed the connection at
 //! once, the kernel would answer their next bytes with a reset, and they would lose the response. Some HTTP/2 clients
@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-/// How long a client may pause that has not sent its whole request.
+/// Timeout between reads from a client that has not sent its whole request.
 pub(crate) const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How long the proxy reads in all.
+/// Maximum total time for discarding.
 const TIME_MAX: Duration = Duration::from_secs(30);
-/// How many bytes the proxy reads in all.
+/// Maximum number of bytes to discard.
 const BYTES_MAX: usize = 256 << 20;
 
 /// Calls `poll_read`, which drops bytes and returns their number, until it returns 0 or the client exceeds a limit.

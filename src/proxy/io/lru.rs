@@ -1,7 +1,7 @@
-//! Lists of entries in the order of their last use. All entries live in one table, so that each step takes the same
-//! time however long the lists are.
+//! LRU lists: doubly linked lists in the order of last use. All entries live in one table, and each operation takes
+//! constant time.
 
-/// The position of no entry.
+/// The null index.
 const NONE: u32 = u32::MAX;
 
 /// Entries, each of which can be in one [`List`].

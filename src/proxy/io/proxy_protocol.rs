@@ -1,8 +1,8 @@
 //! Reads and writes headers of the PROXY protocol, versions 1 and 2 (haproxy.org, `proxy-protocol.txt`, 2020). With
-//! such a header, a proxy tells the client's address before anything else. Pure: no input or output.
+//! such a header, a proxy passes on the client's address at the start of a connection. Does no I/O.
 //!
 //! The parser is strict: it accepts only one spelling of each value, and no header above the maximum length. It does
-//! not guess whether there is a header: callers must know.
+//! not guess whether there is a header: callers must know. This module does no I/O.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -10,7 +10,7 @@ use scrimp_model::app::ProxyProtocol;
 
 /// Maximum length of a header of version 1, with its line end.
 const V1_BYTES_MAX: usize = 107;
-/// Maximum length of a header of version 2: enough for addresses and some kilobytes of additional fields.
+/// Maximum length of a header of version 2: enough for addresses and some kilobytes of TLVs.
 pub(crate) const V2_BYTES_MAX: usize = 4096;
 /// The first bytes of a header of version 2.
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
@@ -114,8 +114,8 @@ fn parse_v2(bytes: &[u8]) -> Parsed {
     source.map_or(Parsed::Invalid, |source| Parsed::Whole { length, source })
 }
 
-/// Returns the source from a pair of addresses of `N` bytes. `None` if they are incomplete, or if malformed additional
-/// fields (type, length, value) follow.
+/// Returns the source from a pair of addresses of `N` bytes. `None` if they are incomplete, or if malformed TLVs (type,
+/// length, value) follow.
 fn v2_addresses<const N: usize>(payload: &[u8]) -> Option<([u8; N], u16)> {
     let (source, rest) = payload.split_first_chunk::<N>()?;
     let (_, rest) = rest.split_first_chunk::<N>()?;

@@ -1,4 +1,4 @@
-//! Moves bytes from one socket to another through a pipe in the kernel (splice), without copying them.
+//! Zero-copy forwarding with `splice(2)`: moves bytes from one socket to another through a pipe in the kernel.
 //!
 //! A pipe is filled only when it is empty. Otherwise, the kernel's answer "would block" could mean a full pipe as well
 //! as an empty socket, and the end of a connection could be seen before all its bytes are written. A pipe only holds
@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 /// Requested size of a pipe: 64 slots, each for a packet or more. The kernel's default of 16 slots is full with 23 KiB
 /// from a network card.
 const PIPE_BYTES: usize = 256 * 1024;
-/// Smaller pipes are not worth their descriptors. This is the kernel's default size.
+/// Smaller pipes are not worth their file descriptors. This is the kernel's default size.
 const PIPE_BYTES_MIN: usize = 64 * 1024;
 /// How many empty pipes a worker keeps.
 const PIPES_KEPT: usize = 16;
@@ -44,7 +44,7 @@ struct Ends {
     writer: OwnedFd,
 }
 
-/// Sets how many pipes this thread may have. Each takes two descriptors.
+/// Sets how many pipes this thread may have. Each takes two file descriptors.
 pub(crate) fn set_pipe_limit(limit: usize) {
     PIPES.with_borrow_mut(|pipes| pipes.limit = limit);
 }
@@ -56,7 +56,8 @@ pub(crate) struct Pipe {
 }
 
 impl Pipe {
-    /// Takes an empty pipe. Returns `None` if the worker has too many, or if there are no descriptors or memory left.
+    /// Takes an empty pipe. Returns `None` if the worker has too many, or if there are no file descriptors or memory
+    /// left.
     pub(crate) fn take() -> Option<Self> {
         PIPES.with_borrow_mut(|pipes| {
             if let Some(ends) = pipes.kept.pop() {

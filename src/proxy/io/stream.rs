@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::task::coop::has_budget_remaining;
 use tokio_rustls::TlsStream;
 
-/// The name of HTTP/2 in TLS handshakes.
+/// The ALPN identifier of HTTP/2.
 pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
 
 /// A connection.
@@ -44,7 +44,7 @@ impl Stream {
         }
     }
 
-    /// Returns the protocol on which both sides agreed during the TLS handshake, if any.
+    /// Returns the protocol that was negotiated with ALPN, if any.
     pub(crate) fn alpn(&self) -> Option<&[u8]> {
         match self {
             Self::Plain(_) => None,
@@ -120,7 +120,7 @@ impl AsyncWrite for Stream {
         StreamRef::of(self.get_mut()).poll_flush(cx)
     }
 
-    /// Ends the direction towards the peer. With TLS, sends `close_notify` first.
+    /// Shuts down the write side (half-close). With TLS, sends `close_notify` first.
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Plain(tcp) => Pin::new(tcp).poll_shutdown(cx),
@@ -209,7 +209,7 @@ impl<'a> StreamRef<'a> {
         }
     }
 
-    /// Ends the direction towards the peer.
+    /// Shuts down the write side (half-close).
     pub(crate) fn poll_close_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
             Self::Plain(tcp) => Poll::Ready(SockRef::from(*tcp).shutdown(Shutdown::Write)),
@@ -221,8 +221,8 @@ impl<'a> StreamRef<'a> {
 /// Reads from a TLS connection. Also sends what the TLS layer answers itself, such as the alert that refuses a renegotiation:
 /// otherwise the peer would wait for it until the next response.
 ///
-/// Some programs close the connection without the message that TLS has for that. This counts as its end, as with nginx: the
-/// length of a response tells whether it is complete.
+/// Some programs close the connection without a `close_notify` alert. This counts as EOF, as with nginx: the length of
+/// a response tells whether it is complete.
 fn read_tls(
     mut tls: Pin<&mut TlsStream<TcpStream>>,
     cx: &mut Context<'_>,
@@ -303,7 +303,7 @@ fn call_if_ready(
     }
 }
 
-/// Makes the close of a connection a reset, so that its peer does not take it for an orderly end.
+/// Makes closing the connection send a TCP reset (RST), so that its peer does not take it for an orderly end.
 pub(crate) fn reset_on_close(stream: &TcpStream) {
     let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }

@@ -1,10 +1,12 @@
-//! Limits for connections and flows. Every file descriptor that clients can make the proxy open takes a place.
+//! Admission control: limits connections and UDP flows by file descriptors. Every file descriptor that clients can make
+//! the proxy open takes a slot.
 //!
-//! Some descriptors are reserved for seed stores, gossip, health checks, the admin API and logs. Of the others,
+//! Some file descriptors are reserved for seed stores, gossip, health checks, the admin API and logs. Of the others,
 //! listening sockets take theirs first. UDP flows may take most of the rest, but connections and flows always leave
-//! each other some. A client connection takes two places, its own and one for a connection to a backend, so that every
-//! accepted client can be served. Further backend connections take one place each: for parallel requests of one HTTP/2
-//! client, for unused connections that are kept, for connections that many clients share, and for temporary files.
+//! each other some. A client connection takes two slots, its own and one for a connection to a backend, so that every
+//! accepted client can be served. Extra backend connections, beyond the one reserved per client, take one slot each:
+//! for parallel requests of one HTTP/2 client, for idle pooled connections, for connections that many clients share,
+//! and for temporary files.
 //!
 //! When places for clients run out, idle clients are closed, and then clients of the address with the most connections
 //! (see `clients`). When places for extra backend connections run out, HTTP/2 clients with many open requests wait
@@ -26,30 +28,31 @@ use crate::settings::Limits;
 /// How often a drain checks whether connections have ended.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(20);
 
-/// One in 8 descriptors is reserved, but at least 64 and at most 512.
+/// One in 8 file descriptors is reserved, but at least 64 and at most 512.
 const RESERVE_PART: u64 = 8;
 const RESERVE: (u64, u64) = (64, 512);
 
-/// Number of descriptors of one worker's event queue.
+/// Number of file descriptors of one worker's event loop.
 const DESCRIPTORS_PER_WORKER: u64 = 4;
 
-/// There may be one pipe for every 64 descriptors. A pipe takes two.
+/// There may be one pipe for every 64 file descriptors. A pipe takes two.
 const DESCRIPTORS_PER_PIPE: u64 = 64;
 
 /// Maximum number of pipes of all workers. The kernel allows one user no more of their size.
 const PIPES_MAX: u64 = 256;
 
-/// One in 32 descriptors is for clients that wait for a place, but at most as many as the kernel's queue holds.
+/// One in 32 file descriptors is for clients that wait for a slot, but at most as many as the kernel's listen backlog
+/// holds.
 const WAITING_PART: u64 = 32;
 const WAITING_MAX: u64 = 4096;
 
-/// Listening sockets leave one in 4 descriptors to clients.
+/// Listening sockets leave one in 4 file descriptors to clients.
 const SHARE_OF_CLIENTS: usize = 4;
 
-/// One in 4 places is for connections, however many flows there are.
+/// One in 4 slots is for connections, however many flows there are.
 const SHARE_OF_CONNECTIONS: usize = 4;
 
-/// One in 16 places is for flows, however many connections there are.
+/// One in 16 slots is for flows, however many connections there are.
 const SHARE_OF_FLOWS: usize = 16;
 
 /// One in 8 places is for extra backend connections, however many clients there are.
@@ -66,19 +69,19 @@ pub(crate) struct Admission {
     late: AtomicUsize,
     /// Highest value of `open` or `flows` since the last call of [`Self::take_peak`].
     pub(crate) peak: AtomicUsize,
-    /// Number of client connections that wait for a place.
+    /// Number of client connections that wait for a slot.
     waiting: AtomicUsize,
     /// Number of backend connections beyond the one reserved per client.
     extra: AtomicUsize,
     pub(crate) flows: AtomicUsize,
-    /// Number of descriptors of listening sockets.
+    /// Number of file descriptors of listening sockets.
     listening: AtomicUsize,
     /// Limit of client connections in the settings, or 0 for none.
     pub(crate) limit: AtomicUsize,
     pub(crate) flows_limit: AtomicUsize,
-    /// Descriptor limit of this process, for messages.
+    /// The file descriptor limit of this process (`RLIMIT_NOFILE`), for messages.
     descriptors_max: u64,
-    /// Number of descriptors for listening sockets, connections and flows.
+    /// Number of file descriptors for listening sockets, connections and flows.
     pub(crate) descriptors: usize,
     /// How many client connections may wait, and how many may exceed the limit because they replace a connection that
     /// is still closing.
@@ -86,14 +89,14 @@ pub(crate) struct Admission {
     /// Maximum number of pipes of one worker.
     pub(crate) pipes: usize,
     pub(crate) clients: Clients,
-    /// Notified when a place becomes free.
+    /// Notified when a slot becomes free.
     pub(crate) room: Notify,
-    /// Notified when a client waits for a place and its worker has no idle client to close.
+    /// Notified when a client waits for a slot and its worker has no idle client to evict.
     pub(crate) room_requested: Notify,
 }
 
 impl Admission {
-    /// Derives the limits from the settings and the descriptor limit.
+    /// Derives the limits from the settings and the file descriptor limit.
     pub(crate) fn new(limits: &Limits, workers: usize) -> Self {
         let descriptors_max = raise_descriptor_limit();
         let workers = workers.max(1) as u64;
@@ -145,12 +148,12 @@ impl Admission {
         self.pipes
     }
 
-    /// Records how many descriptors the listening sockets take. Clients get the others.
+    /// Records how many file descriptors the listening sockets take. Clients get the others.
     pub(crate) fn set_listening(&self, descriptors: usize) {
         self.listening.store(descriptors, Ordering::Relaxed);
     }
 
-    /// Checks whether listening sockets may take this many descriptors.
+    /// Checks whether listening sockets may take this many file descriptors.
     ///
     /// # Errors
     /// The reason and a remedy, as a message for users.
@@ -165,19 +168,19 @@ impl Admission {
         ))
     }
 
-    /// Returns the number of places for connections and flows.
+    /// Returns the number of slots for connections and flows.
     fn places(&self) -> usize {
         self.descriptors.saturating_sub(self.listening.load(Ordering::Relaxed))
     }
 
-    /// Returns the number of places for connections.
+    /// Returns the number of slots for connections.
     fn connections(&self) -> usize {
         let places = self.places();
         let kept_for_flows = self.flows_limit.load(Ordering::Relaxed).min(places / SHARE_OF_FLOWS);
         places.saturating_sub(self.flows.load(Ordering::Relaxed).max(kept_for_flows))
     }
 
-    /// Returns how many client connections the descriptors allow.
+    /// Returns how many client connections the file descriptors allow.
     fn allowed_connections(&self) -> usize {
         let all = self.connections();
         all.saturating_sub(self.extra.load(Ordering::Relaxed).max(all / SHARE_OF_EXTRA)) / 2
@@ -191,12 +194,12 @@ impl Admission {
         }
     }
 
-    /// Makes every worker close an idle client.
+    /// Makes every worker evict an idle client.
     pub(crate) fn request_room(&self) {
         self.room_requested.notify_waiters();
     }
 
-    /// Waits until an idle client should be closed.
+    /// Waits until an idle client should be evicted.
     pub(crate) async fn room_requested(&self) {
         self.room_requested.notified().await;
     }
@@ -211,7 +214,7 @@ impl Admission {
         self.open.load(Ordering::Acquire)
     }
 
-    /// Begins to count new connections as late.
+    /// Marks the start of a graceful shutdown: connections accepted from now on count as late.
     pub(crate) fn begin_drain(&self) {
         self.is_draining.store(true, Ordering::Release);
     }
@@ -240,7 +243,7 @@ impl Admission {
     pub(crate) fn enter_flow(&self) -> bool {
         let places = self.places().saturating_sub(self.extra.load(Ordering::Relaxed));
         let left = places.saturating_sub(self.open.load(Ordering::Relaxed).saturating_mul(2));
-        // Some places stay free for connections.
+        // Some slots stay free for connections.
         let connections = match self.limit.load(Ordering::Relaxed) {
             0 => usize::MAX,
             some => some.saturating_mul(2),
@@ -269,7 +272,7 @@ fn enter(count: &AtomicUsize, limit: usize) -> bool {
     count.fetch_update(Ordering::AcqRel, Ordering::Acquire, |open| (open < limit).then_some(open + 1)).is_ok()
 }
 
-/// The place of one client connection. Dropping it frees the place.
+/// The slot of one client connection. Dropping it frees the slot.
 #[derive(Debug)]
 pub(crate) struct Slot {
     admission: Arc<Admission>,
@@ -280,13 +283,13 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
-    /// Takes a free place for a client at `address`, which is `None` for a trusted proxy, since that forwards many
+    /// Takes a free slot for a client at `address`, which is `None` for a trusted proxy, since that forwards many
     /// clients.
     pub(crate) fn take(admission: &Arc<Admission>, address: Option<IpAddr>) -> Option<Self> {
         Self::take_below(admission, address, admission.limit())
     }
 
-    /// Takes the place of a connection that was told to close, before it is closed.
+    /// Takes the slot of an evicted connection before that has closed.
     pub(crate) fn take_over(admission: &Arc<Admission>, address: Option<IpAddr>) -> Option<Self> {
         Self::take_below(admission, address, admission.limit() + admission.waiting_max)
     }
@@ -322,7 +325,7 @@ impl Drop for Slot {
     }
 }
 
-/// A client connection that waits for a place. It is counted until this is dropped.
+/// A client connection that waits for a slot. It is counted until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Waiting(Arc<Admission>);
 
@@ -344,7 +347,7 @@ impl Drop for Waiting {
 pub(crate) struct BackendSlot(Arc<Admission>);
 
 impl BackendSlot {
-    /// Takes a place for a request of a client with `others` other open requests.
+    /// Takes a slot for a request of a client with `others` other open requests.
     pub(crate) fn take(admission: &Arc<Admission>, others: usize) -> Option<Self> {
         enter(&admission.extra, admission.extra_limit(others)).then(|| Self(Arc::clone(admission)))
     }
@@ -356,7 +359,7 @@ impl Drop for BackendSlot {
     }
 }
 
-/// The place of one UDP flow. Dropping it frees the place.
+/// The slot of one UDP flow. Dropping it frees the slot.
 #[derive(Debug)]
 pub(crate) struct FlowSlot {
     pub(crate) admission: Arc<Admission>,
@@ -379,7 +382,7 @@ impl Drop for FlowSlot {
     }
 }
 
-/// Raises the descriptor limit as far as the system allows, and returns it.
+/// Raises the file descriptor limit as far as the system allows, and returns it.
 fn raise_descriptor_limit() -> u64 {
     let now = getrlimit(Resource::Nofile);
     let most = Rlimit { current: now.maximum, maximum: now.maximum };

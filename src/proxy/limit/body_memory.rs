@@ -1,19 +1,19 @@
-//! The memory that all clients may take together: for bodies and headers of HTTP/2, beyond the little that each connection
-//! may always use, and for request bodies that the proxy receives before a backend gets them.
+//! Memory budgets that all clients share: for HTTP/2 bodies and headers beyond the small allowance of each connection,
+//! and for buffered request bodies.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
-/// Limits for each purpose. They are apart, so that fast uploads do not slow down downloads.
+/// Limits for each purpose. They are separate, so that fast uploads do not slow down downloads.
 #[derive(Debug)]
 pub(crate) struct BodyMemory {
-    /// Memory for data that clients must accept.
+    /// Memory for data that waits to be sent to clients.
     pub(crate) sending: Budget,
     /// Memory for data that clients and backends may send.
     pub(crate) receiving: Budget,
-    /// Memory for whole request bodies. See `upload`.
+    /// Memory for buffered request bodies. See `forward::upload`.
     pub(crate) uploads: Budget,
-    /// Whether a long request body was freed since the last look.
+    /// Whether a long request body was freed since the last check.
     pub(crate) has_freed_upload: AtomicBool,
 }
 

@@ -1,4 +1,4 @@
-//! The client connections of all workers. When places run out, the address with the most connections loses one.
+//! The table of all client connections. When slots run out, it evicts a connection of the IP address that has the most.
 
 use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -25,7 +25,7 @@ struct Table {
 
 #[derive(Debug)]
 struct Client {
-    /// `None` for a trusted proxy, which forwards many clients, and for a connection that was ended.
+    /// `None` for a trusted proxy, which forwards many clients, and for a connection that was evicted.
     address: Option<IpAddr>,
     /// The task that serves the connection.
     task: Option<AbortHandle>,
@@ -55,7 +55,7 @@ impl Clients {
         table.hosts.add(address);
     }
 
-    /// Remembers the task that serves a connection from now on, so that it can be ended.
+    /// Remembers the task that serves a connection from now on, so that it can be evicted.
     pub(crate) fn set_task(&self, at: u32, task: AbortHandle) {
         let before = match self.lock().client(at) {
             Some(client) if !client.is_ended => client.task.replace(task),
@@ -86,7 +86,7 @@ impl Clients {
         self.lock().hosts.count(address)
     }
 
-    /// Ends a connection of the address with the most, if the newcomer has fewer. Returns whether one was ended.
+    /// Evicts a connection of the address with the most, if the newcomer has fewer. Returns whether it evicted one.
     pub(crate) fn end_one_of_busiest(&self, newcomer: Option<IpAddr>) -> bool {
         let ended = self.lock().take_one_of_busiest(newcomer);
         ended.inspect(AbortHandle::abort).is_some()

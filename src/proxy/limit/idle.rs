@@ -1,4 +1,4 @@
-//! The idle clients of one worker. They are closed to make room for other clients.
+//! The idle keep-alive clients of one worker, which are evicted when connection slots run out.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::io::lru::{List, Table};
 
-/// Clients that have been idle for less time are not closed: they may be about to send another request.
+/// Clients that have been idle for less time are not evicted: they may be about to send another request.
 pub(crate) const IDLE_MIN: Duration = Duration::from_secs(1);
 /// How many of the clients that have been idle longest are compared.
 const COMPARED: usize = 32;
@@ -56,7 +56,7 @@ impl IdleClients {
         inner.clients.iter(&inner.idle).filter_map(|(_, client)| client.waker.as_ref()).for_each(Waker::wake_by_ref);
     }
 
-    /// Closes an idle client. The clients that have been idle longest are compared, and the address with the most
+    /// Evicts an idle client. The clients that have been idle longest are compared, and the address with the most
     /// `connections` loses one. Returns false if no client has been idle for long enough.
     pub(crate) fn close_one(&self, now: Instant, connections: impl Fn(IpAddr) -> usize) -> bool {
         let mut inner = self.inner.borrow_mut();
@@ -121,7 +121,7 @@ impl IdleClient {
         }
     }
 
-    /// Whether the client was chosen to close, and has sent nothing since.
+    /// Whether the client was chosen for eviction, and has sent nothing since.
     pub(crate) fn must_close(&self) -> bool {
         let inner = self.idle_clients.inner.borrow();
         self.at.and_then(|at| inner.clients.get(at)).is_some_and(|client| client.state == State::Closing)

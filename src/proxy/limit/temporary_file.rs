@@ -1,5 +1,4 @@
-//! Temporary files for bodies that slow clients send or receive, so that these clients keep no process of an application
-//! busy.
+//! Buffers the bodies of slow clients in temporary files, so that these clients do not tie up an application's workers.
 //!
 //! A file has no name, so the kernel deletes it when it is closed, also after a crash. Threads of the runtime read and write
 //! it: a slow disk must not stop the other clients of a worker.
@@ -26,11 +25,11 @@ const FAST_BYTES_PER_SECOND: u128 = 8 << 20;
 const PIECE_BYTES: usize = 64 * 1024;
 /// How much of a piece stays in memory while its receiver accepts nothing.
 const KEPT_BYTES: usize = 1024;
-/// The disk gets back this much at once from the part of a file that was read.
+/// The part of a file that was read is freed on disk in steps of this many bytes.
 const FREED_BYTES: u64 = 1 << 20;
 /// This share of the disk stays free: a tenth.
 const FREE_SHARE: u64 = 10;
-/// After a failed write, no file is created for this time.
+/// Backoff after a failed write: no file is created for this time.
 const FAILURE_PAUSE: Duration = Duration::from_secs(10);
 /// Minimum time between two warnings.
 const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
@@ -57,7 +56,7 @@ struct Storage {
     usage: Arc<Usage>,
     /// Up to this length, `usage` counts the file.
     counted: AtomicU64,
-    /// The disk and `usage` have got back the part before this place.
+    /// The part before this offset is freed, on disk and in `usage`.
     freed: AtomicU64,
 }
 
@@ -289,7 +288,7 @@ impl Reader {
     }
 }
 
-/// An operation of the disk on another thread. If it has not begun when this is dropped, it never does.
+/// A disk operation on another thread. Dropping it cancels it if it has not begun.
 struct Operation<T>(JoinHandle<io::Result<T>>);
 
 impl<T: Send + 'static> Operation<T> {

@@ -1,4 +1,4 @@
-//! Keeps one direction of a connection or request within the bandwidth that its application allows.
+//! Throttles one direction of a connection or request to the bandwidth limits of its application.
 
 use std::net::IpAddr;
 use std::num::NonZeroU64;
@@ -24,8 +24,8 @@ pub(crate) struct Throttle {
 }
 
 impl Throttle {
-    /// Creates the throttle for a transfer with `backend`. `connection` is the pace of the client's connection. Transfers
-    /// with the same `client` share one part of the application's bandwidth.
+    /// Creates the throttle for a transfer with `backend`. `connection` is the rate limiter of the client's connection.
+    /// Transfers with the same `client` share one part of the application's bandwidth.
     pub(crate) fn new(backend: &Backend, way: Way, client: Option<IpAddr>, connection: Arc<Pace>) -> Self {
         let limits = &backend.limits;
         Self {
@@ -51,7 +51,7 @@ impl Throttle {
         Poll::Ready(self.permitted.min(wanted))
     }
 
-    /// Notes that `count` bytes were sent.
+    /// Records that `count` bytes were sent.
     pub(crate) fn record(&mut self, count: usize) {
         self.permitted = self.permitted.saturating_sub(count);
         if let (0, Some((_, transfer))) = (self.permitted, &mut self.app) {

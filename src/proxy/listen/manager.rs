@@ -279,15 +279,15 @@ impl Manager {
         }
     }
 
-    /// Returns port 443 for TCP if no application and no certificate in a file asks for it. A program that ends TLS in front of
-    /// this balancer may need it again, even after a long time.
+    /// Returns port 443 for TCP if no application and no certificate in a file asks for it. A program that terminates
+    /// TLS in front of this balancer may need it again, even after a long time.
     fn optional_port(&self) -> Option<Port> {
         let (pools, port) = (self.pools.get(), self.shared.config.load().https.tls_port);
         let mut routes = pools.routes.iter().filter(|route| route.listen == port && route.transport != Transport::Udp);
         (routes.all(|route| route.https == AutoHttps::Copy) && !self.shared.tls.has_files()).then_some(port)
     }
 
-    /// Returns how many descriptors the open listen ports take.
+    /// Returns how many file descriptors the open listen ports take.
     fn descriptors(&self) -> usize {
         let open = self.ports.iter().filter(|(_, state)| matches!(state, PortState::Open(_)));
         open.map(|((_, protocol, _), _)| listen::descriptors(*protocol, self.worker_count)).sum()

@@ -1,4 +1,4 @@
-//! Finds out which program has a port that could not be opened.
+//! Finds out which program owns a port that could not be opened.
 //!
 //! A balancer leaves a port to a program that had it before, because that program may only be restarting. Another
 //! balancer is the exception: it may be the old process of a restart or an upgrade, whose ports the new one takes over
@@ -23,7 +23,7 @@ use scrimp_sys::inherited::PassedSocket;
 use scrimp_sys::procfs::{self, Socket};
 use socket2::{SockAddr, Type};
 
-/// The program that has a port.
+/// The kind of program that owns a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Holder {
     /// No program listens there, or none can be seen.
@@ -52,7 +52,7 @@ impl Holder {
     }
 }
 
-/// A process that has a port.
+/// A process that owns a port.
 #[derive(Debug)]
 pub(crate) struct Process {
     name: String,
@@ -88,7 +88,7 @@ pub(crate) struct Sign {
 }
 
 impl Sign {
-    /// Creates the sign of a listening socket. On `None`, another balancer waits for the port as it would for any
+    /// Creates the marker of a listening socket. On `None`, another balancer waits for the port as it would for any
     /// program's.
     pub(crate) fn create(listening: impl AsFd) -> Option<Arc<Self>> {
         let inode = rustix::fs::fstat(listening).ok()?.st_ino;
@@ -101,10 +101,10 @@ impl Sign {
         Some(Arc::new(Self { socket }))
     }
 
-    /// Copies the descriptor, for the process that replaces this one.
+    /// Copies the file descriptor, for the process that replaces this one.
     ///
     /// # Errors
-    /// If all descriptors are in use.
+    /// If all file descriptors are in use.
     pub(crate) fn copy(&self) -> io::Result<PassedSocket> {
         PassedSocket::copy(&self.socket, false)
     }
@@ -123,8 +123,8 @@ fn has_sign(inode: u64) -> bool {
     ask().is_ok()
 }
 
-/// Listening sockets with their sign. The sockets are declared first, so that they close first: the sign must exist as
-/// long as the port is taken.
+/// Listening sockets with their marker. The sockets are declared first, so that they close first: the marker must exist
+/// as long as the port is taken.
 #[derive(Debug)]
 pub(crate) struct Signed<T> {
     pub(crate) sockets: T,

@@ -1,5 +1,5 @@
-//! Notes at which addresses and ports of this machine clients from other networks have arrived. A balancer cannot find that
-//! out itself: its own packets to such an address never pass the firewall.
+//! Records the local addresses and ports at which external clients have connected, which proves that they are
+//! reachable. A balancer cannot test that itself: its own packets to such an address never pass the firewall.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -9,15 +9,15 @@ use scrimp_sys::local_address::is_public;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
-/// Maximum number of noted addresses. Machines have fewer, but IPv6 allows whole networks.
+/// Maximum number of recorded addresses. Machines have fewer, but IPv6 allows whole networks.
 const ADDRESSES_MAX: usize = 64;
 
-/// The addresses of this machine at which clients from elsewhere have used HTTP or HTTPS.
+/// The addresses of this machine at which external clients have used HTTP or HTTPS.
 #[derive(Debug, Default)]
 pub struct Visited(watch::Sender<Arc<BTreeSet<SocketAddr>>>);
 
 impl Visited {
-    /// Notes a client at `peer` that has connected to `local`.
+    /// Records a client at `peer` that has connected to `local`.
     pub fn note(&self, peer: SocketAddr, local: SocketAddr) {
         let local = SocketAddr::new(local.ip().to_canonical(), local.port());
         let is_news = |known: &BTreeSet<SocketAddr>| known.len() < ADDRESSES_MAX && !known.contains(&local);
@@ -26,7 +26,7 @@ impl Visited {
         }
     }
 
-    /// Returns a watch of the addresses.
+    /// Returns a watch channel with the addresses.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<BTreeSet<SocketAddr>>> {
         self.0.subscribe()

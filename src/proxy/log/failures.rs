@@ -1,5 +1,4 @@
-//! Logs requests, connections and datagrams of clients that failed because of a backend, with a limit on the number of
-//! lines.
+//! The rate-limited log of requests, connections and datagrams that failed because of a backend.
 //!
 //! Failures are collected in a [`Batch`], and each batch is logged at once: the first failure after a quiet time
 //! immediately, later ones once per second. A batch describes at most [`DESCRIBED_MAX`] failures and counts the others.
@@ -12,7 +11,7 @@ use scrimp_model::name::AppName;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// Interval between two batches.
+/// Interval between batches.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of failures that one batch describes. With the line that counts the others, and one for a panic, the
 /// log gets at most 10 lines per second.
@@ -85,7 +84,7 @@ struct AppFailures {
 impl Batch {
     /// Counts a failure. Returns whether the caller must add its description to `lines`.
     ///
-    /// If there is no room, a description of the application with the most descriptions makes way, so that in the end
+    /// If there is no room, a description of the application with the most descriptions is evicted, so that in the end
     /// no application has two fewer than another with as many failures.
     fn count(&mut self, app: &AppName) -> bool {
         let apps = self.apps.len();

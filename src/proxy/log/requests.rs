@@ -1,4 +1,4 @@
-//! The request log: one line for each request, written when its response has ended.
+//! The request log (access log): one line for each request, written when its response has ended.
 //!
 //! ```text
 //!  Entry ──line──► Lines of the worker ──0.2 s or 128 KiB──► queue ──► Writer ──► file or standard output
@@ -138,7 +138,7 @@ pub(crate) struct Entry {
     bytes: u64,
     /// When the response was complete.
     duration: Option<Duration>,
-    /// Whether a backend broke the response off.
+    /// Whether a backend aborted the response.
     is_broken: bool,
 }
 
@@ -177,7 +177,7 @@ impl Entry {
         self.bytes += count as u64;
     }
 
-    /// Records that the client gets a page of the proxy.
+    /// Records that the client gets a response that the proxy generates itself.
     pub(crate) fn set_page(&mut self, status: u16, bytes: usize) {
         (self.status, self.bytes) = (status, bytes as u64);
         self.complete();
@@ -188,7 +188,7 @@ impl Entry {
         self.duration = Some(self.began.elapsed());
     }
 
-    /// Records that a backend broke the response off.
+    /// Records that a backend aborted the response.
     pub(crate) fn set_broken(&mut self) {
         self.is_broken = true;
     }
@@ -210,7 +210,7 @@ impl Drop for Entry {
             first_byte: self.first_byte,
             backend: self.backend.as_deref(),
             attempts: self.attempts,
-            // After a change of protocols, the connection ends when either side wants that.
+            // After a protocol upgrade, the connection ends when either side wants that.
             is_incomplete: self.duration.is_none() && status != 101,
         };
         let (before, after) = self.text.split_at(self.outcome_at);

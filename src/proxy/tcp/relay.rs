@@ -1,4 +1,4 @@
-//! Relays bytes in both directions between two connections. Each direction ends on its own.
+//! Relays bytes in both directions between two connections. Each direction ends on its own (half-close).
 //!
 //! Small pieces are copied through a buffer. Bulk data between two connections without TLS is moved through a pipe in
 //! the kernel ([`crate::io::splice`]). The size of its pieces decides which way a direction takes.
@@ -193,8 +193,8 @@ impl<'a> Relay<'a> {
         }
     }
 
-    /// Ends the connection to a machine that is down if it does not acknowledge bytes for 20 s. The kernel would try for a
-    /// quarter of an hour.
+    /// Closes the connection to a machine that is down if it does not acknowledge bytes for 20 s. The kernel would try
+    /// for a quarter of an hour.
     fn limit_silence(&mut self) {
         if !self.is_backend_down && self.load.is_removed() && self.load.health() == BackendHealth::Down {
             self.is_backend_down = true;
@@ -303,7 +303,7 @@ struct Direction<'a> {
     end: usize,
     pipe: Option<Pipe>,
     bulk: Bulk,
-    /// `None` if the application has no limit of bandwidth.
+    /// `None` if the application has no bandwidth limit.
     throttle: Option<Box<Throttle>>,
     /// The receiver's TLS layer may still hold written bytes.
     needs_flush: bool,

@@ -1,4 +1,4 @@
-//! Relays bytes after an HTTP upgrade, without looking at them.
+//! Relays bytes after an HTTP upgrade, such as WebSocket, without inspecting them.
 
 use std::net::SocketAddr;
 

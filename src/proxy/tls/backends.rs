@@ -25,7 +25,7 @@ use tokio_rustls::{TlsConnector, TlsStream};
 use crate::io::stream::Stream;
 use crate::tls::{TlsError, load};
 
-/// The protocol that HTTP backends are asked for.
+/// The ALPN protocol that is offered to HTTP backends.
 const ALPN_HTTP: &[u8] = b"http/1.1";
 
 /// TLS towards backends.
@@ -34,15 +34,15 @@ pub(super) struct Backends {
     /// The name that the certificates of all backends must have, if it is set.
     name: Option<Hostname>,
     source: Source,
-    /// Created for the first backend with TLS: most clusters have none, and the authorities of a machine take memory.
+    /// Created for the first backend with TLS: most clusters have none, and the system's CA certificates take memory.
     clients: OnceCell<Clients>,
 }
 
 #[derive(Debug)]
 enum Source {
-    /// The authorities that this machine trusts.
+    /// The CAs that the system trusts.
     System,
-    /// Authorities, or the backends' own certificates, from a file.
+    /// A CA bundle, which may also hold the backends' own certificates.
     File(Vec<CertificateDer<'static>>),
     /// Certificates are not verified.
     Unverified,
@@ -98,8 +98,8 @@ impl Backends {
         Ok(Stream::from(TlsStream::from(stream)))
     }
 
-    /// Returns the names that a backend's certificate may have. The first one is sent in the handshake. The backend
-    /// itself announces them, but only members with the cluster's key can do that.
+    /// Returns the names that a backend's certificate may have. The first one is sent as SNI. The backend itself
+    /// announces them, but only members with the cluster's key can do that.
     fn names(&self, backend: &Backend, host: Option<&str>) -> Vec<ServerName<'static>> {
         let name = |name: &str| ServerName::try_from(name.to_owned()).ok();
         if let Some(one) = &self.name {
@@ -118,7 +118,7 @@ impl Backends {
     }
 }
 
-/// Loads a file of authorities.
+/// Loads a CA bundle.
 fn load_authorities(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let wrong = |error| TlsError(vec![format!("lb.backend-tls.ca: {error}")]);
     let all = load::read_chain(file).map_err(wrong)?;
@@ -174,14 +174,14 @@ fn client_config(provider: Arc<CryptoProvider>, verifier: Arc<Verifier>) -> Resu
 #[derive(Debug)]
 struct Verifier {
     roots: RootCertStore,
-    /// Certificates that are trusted without an authority, for example self-signed ones of backends.
+    /// Pinned certificates, which are trusted without a CA: for example self-signed ones of backends.
     pins: Vec<CertificateDer<'static>>,
     is_off: bool,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Verifier {
-    /// Whether a certificate is accepted without an authority.
+    /// Whether a certificate is pinned, and so accepted without a CA.
     fn is_pinned(&self, leaf: &CertificateDer<'_>) -> bool {
         self.is_off || self.pins.iter().any(|pin| pin == leaf)
     }

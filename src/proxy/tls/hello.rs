@@ -1,6 +1,8 @@
-//! Finds the server name in a client's first TLS message (RFC 8446, 4.1.2; RFC 6066, 3). Pure: no input or output.
+//! Parses the SNI (server name indication) from a TLS `ClientHello` (RFC 8446, 4.1.2; RFC 6066, 3). Does no I/O.
 //!
 //! Nothing is decrypted. The rest of the message is for the backend that gets it, and is not checked.
+//!
+//! This module does no I/O.
 
 use NoMessage::{Incomplete, Invalid};
 use scrimp_model::name::Hostname;
@@ -23,7 +25,7 @@ const HOST_NAME: u8 = 0;
 pub(super) enum Hello {
     /// More bytes are needed.
     Incomplete,
-    /// A TLS client, and the host that it asks for, if any.
+    /// A TLS client, and its SNI, if any.
     Tls(Option<Hostname>),
     /// Another protocol, or a malformed message.
     Other,
@@ -79,7 +81,7 @@ fn split_header(message: &[u8]) -> Option<(u8, [u8; 3], &[u8])> {
     Some((*kind, [*high, *middle, *low], body))
 }
 
-/// Returns the host that the client asks for, `Some(None)` if it asks for none, or `None` if the message is malformed.
+/// Returns the SNI, `Some(None)` if there is none, or `None` if the message is malformed.
 fn server_name(message: &[u8]) -> Option<Option<Hostname>> {
     let mut fields = Fields(message);
     fields.take(2 + 32)?;
@@ -151,7 +153,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// Returns the first message of a client that asks for `host`.
+    /// Returns a `ClientHello` with the SNI `host`.
     pub(crate) fn hello(host: &str) -> Vec<u8> {
         let name = [&[HOST_NAME], &length(host.len())[..], host.as_bytes()].concat();
         let list = [&length(name.len())[..], &name].concat();

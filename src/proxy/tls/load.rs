@@ -13,7 +13,7 @@ use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{Error, InconsistentKeys};
 
-/// Maximum length of a file. Certificate chains and bundles of authorities are far shorter.
+/// Maximum length of a file. Certificate chains and CA bundles are far shorter.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// A certificate with its key. All checks have passed, except that it may have expired.

@@ -1,4 +1,6 @@
-//! Selects certificates by host name. Pure: works with lists of names, and returns indices.
+//! Selects certificates by host name (SNI). Does no I/O: it takes lists of names, and returns indices.
+//!
+//! This module does no I/O.
 
 use std::collections::HashMap;
 
@@ -42,8 +44,8 @@ impl Names {
     }
 
     /// Whether a request for `host` may come over a connection that was opened for `sni`. That is so if both names are
-    /// equal or have the same certificate: browsers use one connection for several hosts. Clients without `sni`, such as an
-    /// nginx in front, get the first certificate whatever they request.
+    /// equal or have the same certificate: browsers use one connection for several hosts (connection coalescing).
+    /// Clients without `sni`, such as an nginx in front, get the first certificate whatever they request.
     pub(super) fn covers(&self, sni: Option<&str>, host: &str) -> bool {
         const DEFAULT: &[usize] = &[0];
         let Some(sni) = sni.filter(|sni| *sni != host) else { return true };

@@ -1,4 +1,4 @@
-//! Answers clients that speak HTTP without TLS to a port with TLS. Pure: no input or output.
+//! The error response for clients that send plain HTTP to an HTTPS port. Does no I/O. This module does no I/O.
 
 use scrimp_model::name::{Hostname, Port};
 

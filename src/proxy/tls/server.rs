@@ -1,4 +1,4 @@
-//! TLS towards clients: selects certificates by name, replaces them while running, and does the handshake.
+//! TLS termination: does the handshake with clients, selects certificates by SNI, and reloads them without a restart.
 
 use std::io;
 use std::net::Shutdown;
@@ -26,9 +26,9 @@ use crate::tls::hello::HANDSHAKE;
 use crate::tls::table::{Files, Own, Table, answer_to_challenge, host_of};
 use crate::tls::{TlsError, refusal};
 
-/// Protocols inside TLS, the preferred one first.
+/// The ALPN protocols, the preferred one first.
 const ALPN: &[&[u8]] = &[ALPN_HTTP2, b"http/1.1"];
-/// The protocol of a certificate authority that checks a name at port 443 (RFC 8737).
+/// The ALPN protocol of the ACME TLS-ALPN-01 challenge (RFC 8737).
 const ALPN_ACME: &[u8] = b"acme-tls/1";
 /// The cipher suites of Mozilla's intermediate profile in its order, without DHE, which no client needs any more. The
 /// server's order counts: OpenSSL clients prefer AES with 256 bits, which takes more work and protects no better.
@@ -101,7 +101,7 @@ impl Server {
     /// Replaces the certificates from files.
     ///
     /// # Errors
-    /// A new certificate is not valid today. The present ones stay in use then.
+    /// A new certificate is not valid today. The current ones stay in use then.
     pub(super) fn replace_files(&self, files: Files) -> Result<(), TlsError> {
         self.update(|sources| {
             sources.files.check_replacement(&files)?;
@@ -110,7 +110,7 @@ impl Server {
         })
     }
 
-    /// Replaces the certificates that the balancer gets by itself.
+    /// Replaces the ACME certificates.
     pub(super) fn replace_managed(&self, managed: Arc<Managed>) {
         self.update(|sources| sources.own = sources.own.next(managed));
     }
@@ -171,8 +171,8 @@ impl Server {
         (before < limit).then_some(count)
     }
 
-    /// Returns the configuration for a client. Only two kinds of clients need a special one: those that name no host and
-    /// get the certificate for this balancer's address, and authorities that check a name.
+    /// Returns the configuration for a client. Only two kinds of clients need a special one: those without SNI, which
+    /// get the certificate for this balancer's address, and CAs that validate a TLS-ALPN-01 challenge.
     fn config_for(&self, hello: &ClientHello<'_>, client: &TcpStream) -> Arc<ServerConfig> {
         let table = self.table();
         let special = match hello.server_name().map(host_of) {
@@ -234,7 +234,7 @@ fn config(certificates: Arc<Certificates>) -> Result<ServerConfig, rustls::Error
         .with_cert_resolver(certificates);
     config.ignore_client_order = true;
     config.alpn_protocols = ALPN.iter().map(|protocol| protocol.to_vec()).collect();
-    // Clients keep their sessions, encrypted with a key that changes every few hours. The proxy stores none.
+    // Session resumption uses tickets, encrypted with a key that rotates every few hours. The proxy stores no sessions.
     config.ticketer = aws_lc_rs::Ticketer::new()?;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     Ok(config)
@@ -248,7 +248,7 @@ enum Failure {
     NoAnswer,
     /// The client gets these bytes as the last answer. They are empty if an answer was sent already.
     Answer(TcpStream, Vec<u8>),
-    /// The client is a certificate authority, which has seen what it wanted. These bytes end the connection.
+    /// The client is a CA that has validated a TLS-ALPN-01 challenge. These bytes close the connection.
     Validated(TcpStream, Vec<u8>),
 }
 
@@ -261,7 +261,7 @@ impl Drop for HandshakeCount<'_> {
     }
 }
 
-/// Why a client's first message could not be read.
+/// Why a `ClientHello` could not be read.
 enum HelloError {
     Closed,
     TimedOut,
@@ -269,7 +269,7 @@ enum HelloError {
     Answer(Vec<u8>),
 }
 
-/// Reads a client's first message. Its first bytes must arrive by `first`, all of it by `whole`.
+/// Reads a `ClientHello`. Its first bytes must arrive by `first`, all of it by `whole`.
 async fn read_hello(
     client: &TcpStream,
     port: Port,

@@ -1,4 +1,4 @@
-//! The certificates in use: those from files, those that the balancer gets by itself, and a self-signed one.
+//! The table of certificates in use: those from files, those from ACME, and a self-signed fallback.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -48,12 +48,12 @@ impl Files {
 /// A managed certificate, ready for use.
 type Ready = (Arc<ManagedCertificate>, Arc<CertifiedKey>);
 
-/// The certificates that the balancer gets by itself.
+/// The certificates from ACME.
 #[derive(Debug, Default)]
 pub(super) struct Own {
     managed: Arc<Managed>,
     ready: Vec<Ready>,
-    /// For names that have no certificate yet. `None` if the balancer gets none by itself.
+    /// For names that have no certificate yet. `None` if the balancer does not use ACME.
     self_signed: Option<Arc<CertifiedKey>>,
 }
 
@@ -86,7 +86,7 @@ fn certified(one: &ManagedCertificate) -> Option<Arc<CertifiedKey>> {
     }
 }
 
-/// Makes the certificate that answers a TLS-ALPN-01 challenge (RFC 8737, 3).
+/// Creates the certificate that answers a TLS-ALPN-01 challenge (RFC 8737, 3).
 pub(super) fn answer_to_challenge(name: &str, digest: &[u8; 32]) -> Option<Arc<CertifiedKey>> {
     let mut wanted = CertificateParams::new([name.to_owned()]).ok()?;
     wanted.distinguished_name = DistinguishedName::new();
@@ -154,9 +154,9 @@ impl Table {
         }
     }
 
-    /// Returns the first certificate for the requested name whose key the client supports, and prefers the exact name to
-    /// a wildcard. Without a name, or without a certificate for it, returns the first certificate from a file, or else
-    /// the self-signed one.
+    /// Returns the first certificate for the SNI whose key the client supports, and prefers the exact name to a
+    /// wildcard. Without SNI, or without a certificate for it, returns the first certificate from a file, or else the
+    /// self-signed one.
     pub(super) fn resolve(&self, hello: &ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let (places, others) = match hello.server_name().map(host_of).map(|name| (name, self.names.find(name))) {
             None | Some((_, [])) => (&[0][..], &[][..]),
@@ -167,8 +167,8 @@ impl Table {
         keys.clone().find(suits).or_else(|| keys.next()).cloned()
     }
 
-    /// Returns the certificate for a client that has connected to `local` without naming a host. Behind a router,
-    /// `local` is a private address. Then a certificate for an address of the same kind is taken.
+    /// Returns the certificate for a client that has connected to `local` without SNI. Behind NAT, `local` is a private
+    /// address. Then a certificate for an address of the same family is taken.
     pub(super) fn of_address(&self, local: IpAddr) -> Option<&Arc<CertifiedKey>> {
         let local = local.to_canonical();
         let best = self.addresses.iter().min_by_key(|(ip, _)| (*ip != local, ip.is_ipv4() != local.is_ipv4()));
@@ -195,18 +195,18 @@ impl Table {
         self.file_count > 0
     }
 
-    /// Whether the balancer gets certificates by itself, and has or wants one.
+    /// Whether the balancer uses ACME, and has or wants a certificate.
     pub(super) fn has_managed(&self) -> bool {
         let Managed { certificates, pending, thumbprint, .. } = &*self.managed;
         thumbprint.is_some() && !(certificates.is_empty() && pending.is_empty())
     }
 
-    /// Whether the balancer gets the certificate for this host by itself.
+    /// Whether the certificate for this host comes from ACME.
     pub(super) fn is_managed(&self, host: &str) -> bool {
         self.names.find(host).iter().any(|at| *at >= self.file_count)
     }
 
-    /// Whether another balancer gets the certificate for this host, although this one cannot serve it.
+    /// Whether another balancer obtains the certificate for this host with ACME, although this one cannot serve it.
     pub(super) fn is_challenged(&self, host: &str) -> bool {
         self.managed.challenged.iter().any(|name| name.to_string() == host)
     }

@@ -1,4 +1,4 @@
-//! The UDP flows of one worker.
+//! A UDP flow (one client and its backend), and the UDP state of a worker.
 
 use std::cell::{Cell, RefCell};
 use std::net::{IpAddr, SocketAddr, UdpSocket};

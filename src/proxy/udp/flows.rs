@@ -1,9 +1,10 @@
-//! The UDP flows of one worker. At the limit, one of them is chosen for removal to make room for another. Pure: no
-//! input or output.
+//! The table of a worker's UDP flows, and the choice of the flow to evict when it is full. Does no I/O.
 //!
-//! A flow is *proven* when its client has sent another datagram after an answer: senders with a forged address do not
+//! A flow is *proven* when its client has sent another datagram after an answer: senders with a spoofed address do not
 //! receive answers. (The kernel's connection tracking calls such flows "assured", and keeps them too when its table is
 //! full.)
+//!
+//! This module does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -35,7 +36,7 @@ const DRAWS: usize = 8;
 
 #[derive(Debug)]
 pub(crate) struct Flows<T> {
-    /// Uses the standard library's hash, which has a secret, since clients choose the keys.
+    /// Uses the standard library's keyed hash against hash flooding, since clients choose the keys.
     index: HashMap<Key, u32>,
     /// The number of flows of each host.
     hosts: Hosts,
@@ -136,16 +137,16 @@ impl<T> Flows<T> {
         Some(entry.value)
     }
 
-    /// Finds the flow that a new one may replace: in the group with the most unproven flows, the unproven flow that has
-    /// been quiet longest. Returns `None` if its last datagram came within the last `quiet`.
+    /// Finds the flow that a new one may evict: in the group with the most unproven flows, the unproven flow that has
+    /// been idle longest. Returns `None` if its last datagram came within the last `quiet`.
     pub(super) fn evictable(&self, now: Instant, quiet: Duration) -> Option<FlowId> {
         let lists = self.groups.iter().flatten().max_by_key(|lists| lists.unproven.len())?;
         self.oldest_if_quiet(&lists.unproven, now, quiet)
     }
 
-    /// Finds a flow that a new one of `newcomer` may replace if [`Flows::evictable`] finds none. It may be proven, but
+    /// Finds a flow that a new one of `newcomer` may evict if [`Flows::evictable`] finds none. It may be proven, but
     /// its host has at least 1/16 of all flows, and at least 2 more than the newcomer. Hosts with fewer flows lose
-    /// none: the newcomers may be forged, with any number of addresses.
+    /// none: the newcomers may be spoofed, with any number of addresses.
     ///
     /// Compares a few random flows, so that the cost does not grow with their number. A host with a quarter of all
     /// flows is found nine times out of ten.
@@ -160,13 +161,13 @@ impl<T> Flows<T> {
         Hosts::is_evictable(most, self.len(), self.hosts.count(newcomer)).then_some(FlowId(at))
     }
 
-    /// Finds a flow that has been quiet for `idle`.
+    /// Finds a flow that has been idle for `idle`.
     pub(super) fn idle(&self, now: Instant, idle: Duration) -> Option<FlowId> {
         let mut lists = self.groups.iter().flatten().flat_map(|lists| [&lists.unproven, &lists.proven]);
         lists.find_map(|list| self.oldest_if_quiet(list, now, idle))
     }
 
-    /// Returns all flows that have been quiet for `quiet`.
+    /// Returns all flows that have been idle for `quiet`.
     pub(super) fn all_quiet(&self, now: Instant, quiet: Duration) -> impl Iterator<Item = (FlowId, &T)> {
         let lists = self.groups.iter().flatten().flat_map(|lists| [&lists.unproven, &lists.proven]);
         let is_quiet = move |entry: &Entry<T>| now.saturating_duration_since(entry.last_active) >= quiet;

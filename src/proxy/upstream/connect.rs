@@ -1,4 +1,4 @@
-//! Connects to backends.
+//! Opens TCP and TLS connections to backends, and classifies connect errors.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,8 +20,8 @@ use crate::shared::Shared;
 /// TCP keepalive: the silence before the first probe, the interval between probes, and their number.
 pub(crate) const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(60), Duration::from_secs(15), 4);
 
-/// Connects to the backend of `lease`. `server_name` is the name for the TLS handshake, if it depends on the request. Counts
-/// an error, and records it as the backend's failure unless this machine caused it.
+/// Connects to the backend of `lease`. `server_name` is the SNI, if it depends on the request. Counts an error, and
+/// records it as the backend's failure unless this machine caused it.
 pub(crate) async fn backend(
     shared: &Shared,
     lease: &Lease,
@@ -67,8 +67,8 @@ async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Whether `address` is one of our own listen ports. Traffic to it would come back to the proxy without end. Checked
-/// before a connect, since the connection itself would start the next round.
+/// Whether `address` is one of our own listen ports. Traffic to it would loop forever. Checked before a connect, since
+/// the connection itself would start the next round.
 pub(crate) fn is_own_listener(listening: &[SocketAddr], address: SocketAddr) -> bool {
     let ip = address.ip().to_canonical();
     listening.iter().any(|own| {
@@ -77,14 +77,14 @@ pub(crate) fn is_own_listener(listening: &[SocketAddr], address: SocketAddr) -> 
     })
 }
 
-/// Returns the ports that the kernel assigns to outgoing connections.
+/// Returns the kernel's range of ephemeral ports.
 fn local_ports() -> &'static RangeInclusive<u16> {
     static PORTS: OnceLock<RangeInclusive<u16>> = OnceLock::new();
     PORTS.get_or_init(|| procfs::ephemeral_ports().unwrap_or(0..=u16::MAX))
 }
 
-/// Sends small pieces at once, and keeps urgent bytes in the stream instead of dropping them. Accepted connections
-/// inherit this from the listening socket.
+/// Sets `TCP_NODELAY`, and `SO_OOBINLINE` so that urgent bytes are not dropped. Accepted connections inherit both from
+/// the listening socket.
 pub(crate) fn set_options<'a>(socket: impl Into<SockRef<'a>>) {
     let socket = socket.into();
     // A connection works without these options too.
@@ -98,7 +98,7 @@ pub(crate) fn keep_alive<'a>(socket: impl Into<SockRef<'a>>) {
     let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(after).with_interval(every).with_retries(times));
 }
 
-/// Whether this machine has caused the error and not the backend: it has run out of descriptors, ports or memory.
+/// Whether this machine has caused the error and not the backend: it has run out of file descriptors, ports or memory.
 pub(crate) fn is_local_error(error: &io::Error) -> bool {
     is_out_of_descriptors(error) || is_one_of(error, &[Errno::NOMEM, Errno::NOBUFS, Errno::ADDRNOTAVAIL])
 }

@@ -1,4 +1,4 @@
-//! HTTP/1.1 connections to backends. Each worker keeps idle ones for later requests.
+//! The keep-alive pool of HTTP/1.1 connections to backends. Each worker has its own.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -20,11 +20,10 @@ use crate::limit::admission::{Admission, BackendSlot};
 
 /// Maximum number of idle connections of one worker to one backend.
 const IDLE_MAX: usize = 32;
-/// How long an idle connection is kept.
+/// Idle timeout of a pooled connection.
 const IDLE_AGE_MAX: Duration = Duration::from_secs(60);
-/// How long a connection may have been idle for a request that must not be sent twice. Applications close idle
-/// connections, some after a second. If a request arrives just then, the proxy cannot know whether
-/// it was processed.
+/// How long a connection may have been idle for a request that must not be retried. Applications close idle
+/// connections, some after a second. If a request arrives just then, the proxy cannot know whether it was processed.
 pub(crate) const IDLE_AGE_MAX_ONCE: Duration = Duration::from_millis(900);
 
 /// A connection to a backend that is free for one request. Kept in a box, since each request moves it about ten times.
@@ -34,7 +33,7 @@ pub(crate) struct Upstream {
     pub(crate) input: Input,
     /// `None` for the one connection that each client may always have.
     pub(crate) slot: Option<BackendSlot>,
-    /// The name in the TLS handshake, if it depends on the request.
+    /// The SNI of the connection, if it depends on the request.
     pub(crate) server_name: Option<Box<str>>,
 }
 
@@ -58,8 +57,9 @@ struct Idle {
 
 impl Idle {
     /// Whether a request can be sent over the connection. It must be young, and the backend must not have closed it or
-    /// sent unexpected bytes. The kernel is asked if the request is not repeatable, because the runtime hears of a closed
-    /// connection a little later. Otherwise this makes a system call only if something has happened on the socket.
+    /// sent unexpected bytes. The kernel is asked if the request cannot be retried, because the runtime learns of a
+    /// closed connection a little later. Otherwise this makes a system call only if something has happened on the
+    /// socket.
     fn is_usable(&mut self, is_repeatable: bool, now: Instant) -> bool {
         let Upstream { stream, input, .. } = &mut *self.upstream;
         let mut is_silent = || {
@@ -78,8 +78,8 @@ impl Idle {
 }
 
 impl UpstreamPool {
-    /// Takes an idle connection to this backend out of the pool. Only a connection that was
-    /// used [just now](IDLE_AGE_MAX_ONCE) is good for a request that is not repeatable.
+    /// Takes an idle connection to this backend out of the pool. Only a connection that was used [just
+    /// now](IDLE_AGE_MAX_ONCE) is good for a request that cannot be retried.
     pub(crate) fn take(
         &self,
         backend: &Backend,

@@ -1,4 +1,4 @@
-//! HTTP/2 connections to backends. Each worker has a few connections to each backend, and many requests share one.
+//! The pool of HTTP/2 connections to backends. Each worker has a few per backend, and multiplexes requests over them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -37,9 +37,10 @@ const LARGE_STREAMS_MAX: u32 = 2;
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum length of a response head, as for HTTP/1.1.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
-/// How long an idle connection is kept.
+/// Idle timeout of a pooled connection.
 const IDLE_AGE_MAX: Duration = Duration::from_secs(60);
-/// How long sent bytes may remain without a TCP acknowledgement. After that the connection is lost.
+/// How long sent bytes may remain without a TCP acknowledgement (`TCP_USER_TIMEOUT`). After that the connection is
+/// lost.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(20);
 
 /// All connections of a worker, by backend.
@@ -146,7 +147,7 @@ impl Connections {
     }
 
     /// Returns a permit for a connection to this backend. Opens one with `connect` if necessary. Returns `None` if that
-    /// fails. A request that is not repeatable gets no connection that has been idle: the backend may be closing it.
+    /// fails. A request that cannot be retried gets no connection that has been idle: the backend may be closing it.
     pub(crate) async fn take<C>(&self, backend: &Backend, is_repeatable: bool, connect: C) -> Option<StreamPermit>
     where
         C: Future<Output = Option<Upstream>>,
@@ -164,7 +165,7 @@ impl Connections {
             return Some(permit);
         }
         if connections.failures.get() != failures {
-            // Another request has just tried in vain.
+            // Another request has just failed to connect.
             return None;
         }
         let connection = match connect.await {
@@ -194,7 +195,7 @@ impl Connections {
     }
 }
 
-/// Begins the protocol on a new connection. Returns `None` if that fails.
+/// Does the HTTP/2 handshake on a new connection. Returns `None` if that fails.
 async fn open(upstream: Upstream, load: &Arc<Load>, memory: &Arc<BodyMemory>) -> Option<Connection> {
     // A machine that has lost its power does not close its connections. If the option cannot be set, the loss is
     // noticed later.

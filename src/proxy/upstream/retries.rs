@@ -1,15 +1,15 @@
-//! The failed attempts of one request or connection, and how many more it may make.
+//! Retry limits: the failed attempts of one request or connection, and whether it may fail over to another backend.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Most failed backends; more than most pools have.
+/// Maximum number of failed backends; more than most pools have.
 const BACKENDS_MAX: usize = 10;
-/// Most failed backends if the failures take longer than one connect timeout.
+/// Maximum number of failed backends if the failures take longer than one connect timeout.
 const SLOW_MAX: usize = 3;
-/// Most failed backends that received the request: perhaps the request itself makes them fail.
+/// Maximum number of failed backends that received the request: perhaps the request itself makes them fail.
 const RECEIVED_MAX: usize = 3;
 
 /// The backends on which one request or connection has failed. Backends that refuse a connection do so at once, so that

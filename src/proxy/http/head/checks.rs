@@ -1,4 +1,6 @@
-//! Rules for requests that are the same in both versions of HTTP.
+//! Validation of requests that is the same for HTTP/1 and HTTP/2: method, target and size limits.
+//!
+//! This module does no I/O.
 
 use crate::http::page::Page;
 use crate::settings::Limits;

@@ -1,13 +1,14 @@
-//! The fields of a head that concern the message's length and its connection.
+//! Parses the headers that control framing and the connection, such as `Content-Length`, `Transfer-Encoding`,
+//! `Connection` and `Upgrade`. This module does no I/O.
 
 use crate::http::head::{Field, Length};
 use crate::http::names;
 use crate::http::names::{FieldKind, is_token_byte};
 
-/// Maximum number of names in `Connection`. Each of them is compared with each field.
+/// Maximum number of names in `Connection`. Each of them is compared with each header.
 const CONNECTION_TOKENS_MAX: usize = 64;
 
-/// Values of the fields that concern the message's length and its connection.
+/// Values of the headers that control framing and the connection.
 #[derive(Default)]
 pub(super) struct MessageFields<'b> {
     pub(super) host: Option<&'b [u8]>,
@@ -25,7 +26,7 @@ pub(super) struct MessageFields<'b> {
 }
 
 impl<'b> MessageFields<'b> {
-    /// Reads all fields. Returns an error if one of them is invalid or contradicts another one.
+    /// Reads all headers. Returns an error if one of them is invalid or contradicts another one.
     pub(super) fn read(fields: &[Field<'b>]) -> Result<Self, &'static str> {
         let mut message = Self::default();
         for field in fields {
@@ -77,7 +78,7 @@ impl<'b> MessageFields<'b> {
         Ok(())
     }
 
-    /// Returns the length of the body, or `default` if no field declares one.
+    /// Returns the length of the body, or `default` if no header declares one.
     pub(super) fn length(&self, is_http11: bool, default: Length) -> Result<Length, &'static str> {
         match (self.length, self.is_chunked) {
             (Some(_), true) => Err("there are both Content-Length and Transfer-Encoding"),
@@ -98,7 +99,7 @@ impl<'b> MessageFields<'b> {
         self.upgrade().filter(|protocol| self.is_upgrade && may_switch_to(protocol))
     }
 
-    /// Returns the value of `Upgrade`, or `None` if there is not exactly one such field.
+    /// Returns the value of `Upgrade`, or `None` if there is not exactly one such header.
     pub(super) fn upgrade(&self) -> Option<&'b [u8]> {
         self.upgrade.filter(|_| !self.has_more_upgrades)
     }

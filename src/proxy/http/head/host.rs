@@ -1,4 +1,4 @@
-//! The host of a request.
+//! Parses and validates the host of a request (`Host` or `:authority`). This module does no I/O.
 
 use std::borrow::Cow;
 use std::net::Ipv6Addr;

@@ -1,4 +1,4 @@
-//! Parses the heads of HTTP/1 requests.
+//! Parses the heads of HTTP/1 requests. This module does no I/O.
 
 use std::mem::MaybeUninit;
 
@@ -105,7 +105,7 @@ fn read_request<'h, 'b>(
     Ok(RequestHead {
         method,
         path,
-        // A host in the target takes precedence over the `Host` field (RFC 9112, 3.2.2).
+        // A host in the target takes precedence over the `Host` header (RFC 9112, 3.2.2).
         host: authority.unwrap_or(host),
         text,
         fields,
@@ -139,7 +139,7 @@ fn split_target<'b>(target: &'b str, method: &str, is_tls: bool) -> Result<(Opti
     Ok((Some(authority), if path.is_empty() { empty } else { path }))
 }
 
-/// Converts an error of `httparse` to a page.
+/// Converts an error of `httparse` to an error page.
 fn refusal(error: httparse::Error, bytes: &[u8]) -> Page {
     match error {
         httparse::Error::TooManyHeaders => Page::HeaderTooLarge,

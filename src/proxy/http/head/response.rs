@@ -1,4 +1,4 @@
-//! Parses the heads of HTTP/1 responses.
+//! Parses the heads of HTTP/1 responses. This module does no I/O.
 
 use std::mem::MaybeUninit;
 

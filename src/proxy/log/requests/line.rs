@@ -1,4 +1,5 @@
-//! Formats the lines of the request log. Text of clients is shortened, and escaped so that it cannot forge lines.
+//! Formats the lines of the request log, as JSON or in the combined format. Text from clients is truncated, and escaped
+//! against log injection. This module does no I/O.
 
 use std::cell::RefCell;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Writes the request log to a file of limited size, or to standard output.
+//! Writes the request log to a file that is rotated by size, or to standard output.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -14,7 +14,7 @@ use tracing::{info, warn};
 
 use crate::log::requests::Batch;
 
-/// Time after which the log says that a write hangs.
+/// Time after which a hanging write is logged.
 const HANGS_AFTER: Duration = Duration::from_secs(5);
 
 /// Writes batches until all workers have ended.
@@ -88,7 +88,7 @@ struct Open {
     id: (u64, u64),
 }
 
-/// Appends to a file. If it would grow beyond `size_max`, it is renamed first, and replaces the older one.
+/// Appends to a file. If it would grow beyond `size_max`, it is rotated first, which replaces the older file.
 fn write_to_file(open: &mut Option<Open>, path: &Path, size_max: u64, text: &[u8]) -> io::Result<()> {
     // Another program may have moved or deleted the file.
     let is_current = |open: &Open| path.metadata().is_ok_and(|now| (now.dev(), now.ino()) == open.id);
@@ -110,7 +110,7 @@ impl Open {
     }
 }
 
-/// Returns the path of the older file: the same with `.1` at its end.
+/// Returns the path of the rotated file: `path` with the suffix `.1`.
 fn older(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".1");

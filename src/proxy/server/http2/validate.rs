@@ -2,7 +2,7 @@
 //!
 //! `h2` has already checked that names and values are valid, that pseudo-header fields are complete and come first, and
 //! that no field is about the connection. This module does the rest, as strictly as for HTTP/1.1: a request that two
-//! readers could understand differently is refused.
+//! readers could understand differently is refused. This module does no I/O.
 
 use bytes::{BufMut, BytesMut};
 use h2::Reason;
