@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::Parser as _;
 use scrimp_cli::demo;
 use scrimp_config::args::{Cli, Command, EXIT_CONFIG};
-use scrimp_config::{Config, Mistakes, Purpose, Sources, args};
+use scrimp_config::{Config, ConfigErrors, Purpose, Sources, args};
 use scrimp_model::member::Role;
 use scrimp_report::log;
 
@@ -88,7 +88,7 @@ fn sources(common: &args::Common) -> Sources<'_> {
 }
 
 /// Reads the configuration and starts the log with its settings.
-fn start(load: &impl Fn() -> Result<Config, Mistakes>) -> Result<Config, ExitCode> {
+fn start(load: &impl Fn() -> Result<Config, ConfigErrors>) -> Result<Config, ExitCode> {
     let config = load().map_err(|mistakes| {
         complain(mistakes);
         ExitCode::from(EXIT_CONFIG)
@@ -123,7 +123,7 @@ fn invalid(error: &str) -> ExitCode {
 fn end(end: scrimp_cli::End) -> ExitCode {
     match end {
         scrimp_cli::End::Failed(error) => failed(format!("{error:#}")),
-        scrimp_cli::End::Mistakes(mistakes) => {
+        scrimp_cli::End::ConfigErrors(mistakes) => {
             complain(mistakes);
             ExitCode::from(EXIT_CONFIG)
         }

@@ -40,7 +40,7 @@ impl fmt::Debug for Binding {
 impl FromStr for Binding {
     type Err = &'static str;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const EXPECTED: &str = "expected two lines: the key ID and the HMAC key, as the authority shows them";
+        const EXPECTED: &str = "expected two lines: the key ID and the HMAC key, as the CA shows them";
         let mut words = text.split_whitespace();
         let (Some(id), Some(key), None) = (words.next(), words.next(), words.next()) else { return Err(EXPECTED) };
         let key = BASE64_URL_SAFE_NO_PAD.decode(key.trim_end_matches('=')).map_err(|_| EXPECTED)?;
@@ -63,7 +63,7 @@ pub(super) async fn open(
         let account = Account::builder_with_http(http).create_from_key(key, directory.to_owned()).await;
         return account.map(|(account, _)| account);
     }
-    let urls = client.get(directory).await.ok_or_else(|| broken("cannot read the directory of the authority"))?;
+    let urls = client.get(directory).await.ok_or_else(|| broken("cannot read the directory of the CA"))?;
     let registry = Registry { client, urls };
     let id = match registry.find(keys).await? {
         Some(id) => id,
@@ -84,7 +84,7 @@ struct Registry {
 
 impl Registry {
     fn url(&self, name: &str) -> Result<&str, Error> {
-        self.urls[name].as_str().ok_or_else(|| broken("the directory of the authority is incomplete"))
+        self.urls[name].as_str().ok_or_else(|| broken("the directory of the CA is incomplete"))
     }
 
     /// Returns the URL of the account that has this key.
@@ -111,7 +111,7 @@ impl Registry {
         let key = keys.account();
         let headers = self.post("newAccount", &key, &json!({ "jwk": jwk(&key) }), payload).await?;
         let id = headers.get(LOCATION).and_then(|id| id.to_str().ok());
-        id.map(str::to_owned).ok_or_else(|| broken("the authority does not name the account"))
+        id.map(str::to_owned).ok_or_else(|| broken("the CA does not name the account"))
     }
 
     /// Moves the account of an old key to the new one (key rollover, RFC 8555, 7.3.5). Returns `None` if no old key has
@@ -126,7 +126,7 @@ impl Registry {
                 // Another balancer may have been faster.
                 return self.find(new).await?.ok_or(error).map(Some);
             }
-            tracing::info!("the account at the authority has the new key");
+            tracing::info!("the account at the CA has the new key");
             return Ok(Some(id));
         }
         Ok(None)
@@ -145,7 +145,7 @@ impl Registry {
             let ask = Request::head(self.url("newNonce")?).header(USER_AGENT, "scrimp").body(BodyWrapper::default())?;
             let answer = self.client.request(ask).await?;
             let nonce = answer.parts.headers.get("replay-nonce").and_then(|nonce| nonce.to_str().ok());
-            let nonce = nonce.ok_or_else(|| broken("the authority gives no nonce"))?;
+            let nonce = nonce.ok_or_else(|| broken("the CA gives no nonce"))?;
             let mut header = json!({ "alg": "ES256", "url": url, "nonce": nonce });
             for (field, value) in signer.as_object().into_iter().flatten() {
                 header[field] = value.clone();
@@ -158,7 +158,7 @@ impl Registry {
                 return Ok(answer.parts.headers);
             }
         }
-        Err(broken("the authority accepts no nonce"))
+        Err(broken("the CA accepts no nonce"))
     }
 }
 

@@ -11,7 +11,7 @@ use scrimp_model::certificate::{CertificateName, ManagedCertificate};
 use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, digest_of};
 use serde::{Deserialize, Serialize};
 
-use super::keys::{Keys, public_half};
+use super::keys::{Keys, public_key_of};
 
 /// An expired certificate is evicted once any certificate's `notBefore` is 30 days past its `notAfter`. The rule reads
 /// no clock, so a wrong clock evicts nothing, and all balancers evict the same certificates.
@@ -126,7 +126,7 @@ impl Chains {
             return Err(ChainError::OtherName);
         }
         let key = self.keys[at].certificate(order);
-        if !certificate::has_public_key(leaf, &public_half(&key)) {
+        if !certificate::has_public_key(leaf, &public_key_of(&key)) {
             return Err(ChainError::OtherKey);
         }
         let newest = self.all.values().map(|held| held.managed.not_before).max();

@@ -16,7 +16,7 @@ pub(super) struct Now {
     /// The wall-clock time.
     pub(super) clock: SystemTime,
     /// Whether `clock` comes from the CA, not from the local clock.
-    pub(super) is_sure: bool,
+    pub(super) is_from_ca: bool,
 }
 
 /// A `Date` header from the CA, and the local clocks when it arrived.
@@ -40,7 +40,7 @@ impl Now {
             let jump = clock.duration_since(expected).unwrap_or_else(|error| error.duration());
             (jump < JUMP_MIN).then(|| heard.date + passed)
         });
-        Self { instant, clock: date.unwrap_or(clock), is_sure: date.is_some() }
+        Self { instant, clock: date.unwrap_or(clock), is_from_ca: date.is_some() }
     }
 }
 
@@ -56,7 +56,7 @@ mod tests {
         let heard = Some(Heard { date, instant: start, clock: wrong });
         let at = |passed: Duration, clock: SystemTime| {
             let now = Now::new(start + passed, clock, heard);
-            (now.clock, now.is_sure)
+            (now.clock, now.is_from_ca)
         };
         assert_eq!(at(day, wrong + day), (date + day, true));
         assert_eq!(at(day, wrong + day + JUMP_MIN / 2), (date + day, true));

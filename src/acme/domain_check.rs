@@ -31,9 +31,9 @@ const TLS_PORT: u16 = 443;
 /// Maximum number of addresses that are asked for one name.
 const ADDRESSES_MAX: usize = 16;
 /// Timeout for a DNS lookup.
-const DNS_LIMIT: Duration = Duration::from_secs(10);
+const DNS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the answer of one address.
-const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of the body. The right answer is shorter.
 const BODY_BYTES_MAX: usize = 1024;
 
@@ -44,7 +44,7 @@ fn host_of(name: &CertificateName) -> String {
 
 /// Resolves a host.
 async fn resolve(host: &str) -> Result<BTreeSet<IpAddr>, String> {
-    match timeout(DNS_LIMIT, lookup_host((host, CHALLENGE_PORT))).await {
+    match timeout(DNS_TIMEOUT, lookup_host((host, CHALLENGE_PORT))).await {
         Ok(Ok(found)) => Ok(found.map(|address| address.ip().to_canonical()).take(ADDRESSES_MAX).collect()),
         Ok(Err(error)) => Err(error.to_string()),
         Err(_) => Err("no answer".to_owned()),
@@ -53,7 +53,7 @@ async fn resolve(host: &str) -> Result<BTreeSet<IpAddr>, String> {
 
 /// Whether the TXT record is published. `false` also if the lookup fails.
 pub(super) async fn has_record(record: &Record) -> bool {
-    let texts = timeout(DNS_LIMIT, txt_records(&record.name())).await;
+    let texts = timeout(DNS_TIMEOUT, txt_records(&record.name())).await;
     texts.is_ok_and(|texts| texts.is_ok_and(|texts| record.is_in(&texts)))
 }
 
@@ -77,8 +77,8 @@ pub(super) async fn look(
             if needs_public && !is_public(address) {
                 return (address, Answer::Private);
             }
-            let in_clear = timeout(ANSWER_LIMIT, ask_in_clear(&host, address, &thumbprint));
-            let late = |_| Err(format!("no answer within {} s", ANSWER_LIMIT.as_secs()));
+            let in_clear = timeout(RESPONSE_TIMEOUT, ask_in_clear(&host, address, &thumbprint));
+            let late = |_| Err(format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()));
             let (answer, over_tls) = match in_clear.await.unwrap_or_else(late) {
                 // The CA follows redirects, as a proxy in front may send them.
                 Ok(Answer::Other(status @ 300..400)) => (Answer::Other(status), Answer::Ours),
@@ -86,7 +86,7 @@ pub(super) async fn look(
                 // If port 80 is closed, the CA can use TLS-ALPN-01.
                 Err(reason) => (Answer::Silent(reason), Answer::OursOverTls),
             };
-            match timeout(ANSWER_LIMIT, ask_over_tls(&host, address, &thumbprint)).await {
+            match timeout(RESPONSE_TIMEOUT, ask_over_tls(&host, address, &thumbprint)).await {
                 Ok(Ok(Answer::Ours)) => (address, over_tls),
                 _ => (address, answer),
             }
@@ -136,7 +136,7 @@ async fn ask(
 /// Checks whether each address of a name serves this certificate on port 443. If `needs_public`, private addresses
 /// prove nothing. A check of this machine's own address does not pass the firewall, so such an address must be in
 /// `visited`, unless that is `None`.
-pub(super) async fn look_at_tls(
+pub(super) async fn check_tls(
     name: &CertificateName,
     certificate: &CertificateDer<'static>,
     needs_public: bool,
@@ -155,7 +155,7 @@ pub(super) async fn look_at_tls(
             if needs_public && !is_public(address) {
                 return TlsFinding::Uncertain(format!("{host} leads to {address} here, which is not on the internet"));
             }
-            match timeout(ANSWER_LIMIT, leaf_at(&host, address)).await.unwrap_or_else(|_| Err("no answer".to_owned())) {
+            match timeout(RESPONSE_TIMEOUT, leaf_at(&host, address)).await.unwrap_or_else(|_| Err("no answer".to_owned())) {
                 Ok(leaf) if leaf != certificate => TlsFinding::Uncertain(format!(
                     "{address} shows another certificate, perhaps that of a CDN, which can redirect by itself"
                 )),
@@ -196,5 +196,5 @@ async fn leaf_at(host: &str, address: IpAddr) -> Result<CertificateDer<'static>,
 
 /// Whether port 80 accepts connections.
 async fn answers(address: IpAddr) -> bool {
-    matches!(timeout(ANSWER_LIMIT, TcpStream::connect((address, CHALLENGE_PORT))).await, Ok(Ok(_)))
+    matches!(timeout(RESPONSE_TIMEOUT, TcpStream::connect((address, CHALLENGE_PORT))).await, Ok(Ok(_)))
 }

@@ -119,7 +119,7 @@ impl Keys {
 }
 
 /// Returns the public key of a derived key as an uncompressed point: 4, x, y.
-pub(super) fn public_half(key: &PrivatePkcs8KeyDer<'_>) -> Vec<u8> {
+pub(super) fn public_key_of(key: &PrivatePkcs8KeyDer<'_>) -> Vec<u8> {
     EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, key.secret_pkcs8_der())
         .map(|pair| pair.public_key().as_ref().to_vec())
         .expect("derived keys are valid")
@@ -127,7 +127,7 @@ pub(super) fn public_half(key: &PrivatePkcs8KeyDer<'_>) -> Vec<u8> {
 
 /// Returns the public key of a derived key as a JWK (RFC 7517).
 pub(super) fn jwk(key: &PrivatePkcs8KeyDer<'_>) -> Value {
-    let point = public_half(key);
+    let point = public_key_of(key);
     let (x, y) = point[1..].split_at(32);
     let [x, y] = [x, y].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part));
     json!({ "crv": "P-256", "kty": "EC", "x": x, "y": y })
@@ -146,7 +146,7 @@ mod tests {
         // Balancers of different versions share the account and the certificates.
         let keys = keys(7, "default", "https://ca.example/directory");
         assert_eq!(keys.thumbprint(), "fGkCmN0rk4GGMNBarbzplMamDpmolTQ_hBSnPZpi8lg");
-        let public = public_half(&keys.certificate("https://ca.example/order/1"));
+        let public = public_key_of(&keys.certificate("https://ca.example/order/1"));
         assert_eq!(BASE64_URL_SAFE_NO_PAD.encode(&public[1..9]), "tZi4oCGs2lM");
     }
 

@@ -244,7 +244,7 @@ enum Done {
     Looked(CertificateName, Finding),
     Ordered(CertificateName, Result<Issued, OrderError>),
     Asked(CertificateName, Option<Window>),
-    LookedAtTls(CertificateName, TlsFinding),
+    CheckedTls(CertificateName, TlsFinding),
 }
 
 impl Https {
@@ -330,7 +330,7 @@ impl Https {
         loop {
             let now = self.now();
             if serving.set_port(sources.port_443()) {
-                core.look_again(now);
+                core.restart_domain_checks(now);
             }
             core.set_no_https(serving.port().problem());
             core.set_balancers(&sources.roster.get_and_update(), others.get_and_update(), now);
@@ -347,7 +347,7 @@ impl Https {
                 session = None;
             }
             let everywhere = core.everywhere(now);
-            self.look_at_tls(everywhere.clone(), &mut serving, &sources, &mut tasks);
+            self.check_tls(everywhere.clone(), &mut serving, &sources, &mut tasks);
             self.publish(&core, &serving, everywhere, &challenges.get_and_update());
             let due = core.due(self.now()).into_iter().chain(serving.due(Instant::now())).min();
             tokio::select! {
@@ -405,7 +405,7 @@ impl Https {
     }
 
     /// Spawns the checks whether port 443 serves the certificates of the names in `everywhere`.
-    fn look_at_tls(
+    fn check_tls(
         &self,
         everywhere: Vec<CertificateName>,
         serving: &mut Serving,
@@ -419,8 +419,8 @@ impl Https {
             let is_public = self.authority.is_public();
             let visited = (!sources.is_open).then(|| sources.visited());
             tasks.spawn(async move {
-                let finding = domain_check::look_at_tls(&name, &leaf, is_public, visited).await;
-                Done::LookedAtTls(name, finding)
+                let finding = domain_check::check_tls(&name, &leaf, is_public, visited).await;
+                Done::CheckedTls(name, finding)
             });
         }
     }
@@ -456,7 +456,7 @@ impl Https {
     fn finish(&self, core: &mut Core, serving: &mut Serving, done: Done) {
         let now = self.now();
         match done {
-            Done::LookedAtTls(name, finding) => serving.redirects.checked(&name, finding, Instant::now()),
+            Done::CheckedTls(name, finding) => serving.redirects.checked(&name, finding, Instant::now()),
             Done::Looked(name, finding) => core.looked(&name, finding, now),
             Done::Asked(name, window) => core.asked(&name, window, now),
             Done::Ordered(name, Ok(issued)) => {

@@ -26,10 +26,10 @@ use crate::dns_record::Record;
 use crate::domain_check::has_record;
 
 /// Timeout for an order. Validations can take half a minute, and some CAs issue slowly.
-const ORDER_LIMIT: Duration = Duration::from_secs(300);
-/// Initial interval for polling an order's status. It grows by a factor of 1.5 up to `LAST_PAUSE`.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LAST_PAUSE: Duration = Duration::from_secs(5);
+const ORDER_TIMEOUT: Duration = Duration::from_secs(300);
+/// Initial interval for polling an order's status. It grows by a factor of 1.5 up to `BACKOFF_MAX`.
+const BACKOFF_INITIAL: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The longest `Retry-After` that an order waits for. With a longer one, the order fails and is retried later.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(20);
 /// Time for the other balancers to fetch the answer to a TLS-ALPN-01 challenge.
@@ -57,12 +57,12 @@ pub(super) struct OrderError {
     /// The URL of the order, if it may still lead to a certificate.
     pub(super) unfinished: Option<String>,
     /// The manual step that the user must take first.
-    pub(super) todo: Option<Todo>,
+    pub(super) todo: Option<ManualStep>,
 }
 
 /// A manual step that a wildcard needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Todo {
+pub(super) enum ManualStep {
     /// Add a record to the DNS.
     AddRecord(Box<Record>),
     /// Use a certificate from a file, because the CA does not offer `dns-persist-01`.
@@ -90,11 +90,11 @@ impl OrderError {
     }
 
     /// Returns the error of an order that waits for a manual step.
-    pub(super) fn waits_for(todo: Todo) -> Self {
+    pub(super) fn waits_for(todo: ManualStep) -> Self {
         let (reason, retry_after) = match &todo {
-            Todo::AddRecord(record) => (format!("set the TXT record {record}"), None),
-            Todo::UseFile => {
-                let reason = "the authority does not offer dns-persist-01, the check for wildcards: use a certificate from a \
+            ManualStep::AddRecord(record) => (format!("set the TXT record {record}"), None),
+            ManualStep::UseFile => {
+                let reason = "the CA does not offer dns-persist-01, the check for wildcards: use a certificate from a \
                               file ([[lb.certificate]])";
                 (reason.to_owned(), Some(REFUSED_PAUSE))
             }
@@ -138,18 +138,16 @@ impl Session {
         unfinished: Option<String>,
     ) -> Result<Issued, OrderError> {
         if name.to_string().contains('_') {
-            let reason = "authorities issue none for a name with an underscore: use another name, or a wildcard certificate \
+            let reason = "CAs issue none for a name with an underscore: use another name, or a wildcard certificate \
                           from a file ([[lb.certificate]])";
             return Err(OrderError { retry_after: Some(REFUSED_PAUSE), ..OrderError::new(reason) });
         }
         let mut progress = Progress { order: unfinished, is_answered: false };
         let issue = self.issue(name, replaced.and_then(identifier), over_tls, &mut progress);
-        let result = timeout(ORDER_LIMIT, issue).await;
+        let result = timeout(ORDER_TIMEOUT, issue).await;
         self.challenges.send_if_modified(|challenges| challenges.remove(name).is_some());
-        let late = || OrderError {
-            is_outage: true,
-            ..OrderError::new("the authority did not finish the order within 5 minutes")
-        };
+        let late =
+            || OrderError { is_outage: true, ..OrderError::new("the CA did not finish the order within 5 minutes") };
         result.unwrap_or_else(|_| Err(late())).map_err(|error| OrderError {
             // An order that has begun may count against the CA's rate limits.
             is_outage: error.is_outage && !progress.is_answered,
@@ -166,11 +164,11 @@ impl Session {
         over_tls: bool,
         progress: &mut Progress,
     ) -> Result<Issued, OrderError> {
-        let mut patience = Patience::default();
+        let mut patience = StepRetries::default();
         let account = loop {
             match self.account.get_or_try_init(|| self.open_account()).await {
                 Ok(account) => break account,
-                Err(error) => patience.bear(error).await?,
+                Err(error) => patience.back_off(error).await?,
             }
         };
         let earlier = match &progress.order {
@@ -185,7 +183,7 @@ impl Session {
         *progress = Progress { order: Some(url.clone()), is_answered: true };
         let result = self.finish(&mut order, name, account, over_tls).await;
         // The challenges of an order never change, so only a new order may offer `dns-persist-01`.
-        let lacks_check = result.as_ref().is_err_and(|error| error.todo == Some(Todo::UseFile));
+        let lacks_check = result.as_ref().is_err_and(|error| error.todo == Some(ManualStep::UseFile));
         if lacks_check || order.state().status == OrderStatus::Invalid {
             progress.order = None;
         }
@@ -205,7 +203,7 @@ impl Session {
         account: &Account,
         over_tls: bool,
     ) -> Result<String, OrderError> {
-        let (mut has_answered, mut pause, mut patience) = (false, FIRST_PAUSE, Patience::default());
+        let (mut has_answered, mut pause, mut patience) = (false, BACKOFF_INITIAL, StepRetries::default());
         loop {
             let step = match order.state().status {
                 OrderStatus::Pending if !has_answered => {
@@ -221,11 +219,11 @@ impl Session {
                 }
                 OrderStatus::Pending | OrderStatus::Processing => {
                     sleep(pause).await;
-                    pause = (pause + pause / 2).min(LAST_PAUSE);
+                    pause = (pause + pause / 2).min(BACKOFF_MAX);
                     order.refresh().await.map(drop)
                 }
                 OrderStatus::Ready => {
-                    pause = FIRST_PAUSE;
+                    pause = BACKOFF_INITIAL;
                     let request = self.request(order.url(), name)?;
                     order.finalize_csr(&request).await
                 }
@@ -237,10 +235,10 @@ impl Session {
             };
             let mut error = step.err();
             if error.is_none() {
-                patience = Patience::default();
+                patience = StepRetries::default();
             }
             while let Some(last) = error {
-                patience.bear(last).await?;
+                patience.back_off(last).await?;
                 has_answered = false;
                 error = order.refresh().await.err();
             }
@@ -271,14 +269,18 @@ impl Session {
         while let Some(Ok(mut authorization)) = authorizations.next().await {
             let is_pending = authorization.status == AuthorizationStatus::Pending;
             if is_pending && authorization.challenge(ChallengeType::Unknown(DNS_PERSIST_01.to_owned())).is_none() {
-                return Err(OrderError::waits_for(Todo::UseFile));
+                return Err(OrderError::waits_for(ManualStep::UseFile));
             }
         }
         let directory = self.client.get(&self.directory).await.unwrap_or_default();
         let thumbprints = std::iter::once(&self.keys).chain(&self.old_keys).map(|keys| keys.thumbprint());
         let record = Record::new(domain, &directory, account, thumbprints)
-            .ok_or_else(|| OrderError::new("the authority does not say which record a wildcard needs"))?;
-        if has_record(&record).await { Ok(()) } else { Err(OrderError::waits_for(Todo::AddRecord(Box::new(record)))) }
+            .ok_or_else(|| OrderError::new("the CA does not say which record a wildcard needs"))?;
+        if has_record(&record).await {
+            Ok(())
+        } else {
+            Err(OrderError::waits_for(ManualStep::AddRecord(Box::new(record))))
+        }
     }
 
     /// Builds the certificate signing request (CSR), signed with the certificate's derived key.
@@ -294,12 +296,12 @@ impl Session {
 }
 
 /// Finds an order that was not finished. Returns `None` if it can no longer lead to a certificate.
-async fn resume(account: &Account, url: &str, patience: &mut Patience) -> Result<Option<Order>, OrderError> {
+async fn resume(account: &Account, url: &str, patience: &mut StepRetries) -> Result<Option<Order>, OrderError> {
     loop {
         match account.order(url.to_owned()).await {
             Ok(mut order) => return Ok((order.state().status != OrderStatus::Invalid).then_some(order)),
             Err(error) if refused(&error).is_some_and(|refused| refused.status.is_client_error()) => return Ok(None),
-            Err(error) => patience.bear(error).await?,
+            Err(error) => patience.back_off(error).await?,
         }
     }
 }
@@ -309,7 +311,7 @@ async fn begin(
     account: &Account,
     name: &CertificateName,
     mut replaces: Option<CertificateIdentifier<'static>>,
-    patience: &mut Patience,
+    patience: &mut StepRetries,
 ) -> Result<Order, OrderError> {
     let address = name.address();
     let identifiers = [address.map_or_else(|| Identifier::Dns(name.to_string()), Identifier::Ip)];
@@ -327,7 +329,7 @@ async fn begin(
         match account.new_order(&wanted).await {
             Ok(order) => return Ok(order),
             Err(error) if replaces.is_some() && is_about_renewal(&error) => replaces = None,
-            Err(error) => patience.bear(error).await?,
+            Err(error) => patience.back_off(error).await?,
         }
     }
 }
@@ -360,7 +362,7 @@ async fn why_invalid(order: &mut Order) -> OrderError {
             return OrderError::new(explain(&describe(problem)));
         }
     }
-    OrderError::new(of_order.unwrap_or_else(|| "the authority has refused the order without a reason".to_owned()))
+    OrderError::new(of_order.unwrap_or_else(|| "the CA has refused the order without a reason".to_owned()))
 }
 
 /// Returns a certificate's ARI identifier (RFC 9773, 4.1).
@@ -380,28 +382,28 @@ fn is_about_renewal(error: &Error) -> bool {
 /// Adds an explanation to a phrase of Let's Encrypt that few people understand.
 fn explain(detail: &str) -> String {
     let is_remote = detail.to_ascii_lowercase().contains("secondary validation");
-    let hint = if is_remote { " (the authority asks from several countries: port 80 must be open to all)" } else { "" };
-    format!("the authority says: {detail}{hint}")
+    let hint = if is_remote { " (the CA asks from several countries: port 80 must be open to all)" } else { "" };
+    format!("the CA says: {detail}{hint}")
 }
 
 /// The retry count of one step of an order.
 #[derive(Debug, Default)]
-struct Patience {
+struct StepRetries {
     errors: u32,
 }
 
-impl Patience {
+impl StepRetries {
     /// Sleeps with exponential backoff after an error. Fails if the error is permanent, or after `ERRORS_MAX` retries.
-    async fn bear(&mut self, error: Error) -> Result<(), OrderError> {
+    async fn back_off(&mut self, error: Error) -> Result<(), OrderError> {
         let refused = refused(&error);
         let retry_after = refused.and_then(|refused| refused.retry_after);
         self.errors += 1;
         if self.errors > ERRORS_MAX || refused.is_some_and(is_final) {
             let is_outage = refused.is_none_or(|refused| refused.status.is_server_error());
-            let reason = format!("the authority fails: {error}");
+            let reason = format!("the CA fails: {error}");
             return Err(OrderError { retry_after, is_outage, ..OrderError::new(reason) });
         }
-        let pause = Backoff::new(FIRST_PAUSE, LAST_PAUSE).delay(self.errors);
+        let pause = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX).delay(self.errors);
         sleep(pause.max(retry_after.unwrap_or_default())).await;
         Ok(())
     }

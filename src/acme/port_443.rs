@@ -22,7 +22,7 @@ const HTTPS: Port = const { Port::new(443).unwrap() };
 /// Poll interval for the client connections of nginx or HAProxy. Connections of browsers stay open for a minute.
 const CLIENTS_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval of further checks while something else uses port 443.
-const LOOK_AGAIN: Duration = Duration::from_secs(60);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of addresses that are taken from earlier runs.
 const VISITED_MAX: usize = 16;
 
@@ -43,7 +43,7 @@ pub async fn watch(
             None => return,
         };
         let addresses = if error.is_none() { vec![SocketAddr::from(([0; 4], HTTPS.get()))] } else { Vec::new() };
-        let again = if error.is_some() { LOOK_AGAIN } else { Duration::MAX };
+        let again = if error.is_some() { RECHECK_INTERVAL } else { Duration::MAX };
         let report = ListenReport { port: HTTPS, transport: "http".to_owned(), addresses, error, optional: true };
         ports.send_replace(Arc::new(vec![report]));
         if let Ok(Err(_)) = timeout(again, settings.changed()).await {

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use name::{Dates, Failure, Name, Task, hash, share_of};
+use name::{Dates, Failure, Name, Task, hash, jitter_of};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::CertificateName;
 use scrimp_model::member::{MemberState, NodeId, Role, Roster};
@@ -29,22 +29,22 @@ use super::clock::Now;
 use super::exchange::{Entry, Index, Others};
 use super::finding::Finding;
 use super::names::Names;
-use super::order::{OrderError, Todo, Window};
+use super::order::{ManualStep, OrderError, Window};
 use super::quota::{self, Quota};
 use crate::dns_record::Record;
 
 /// Maximum number of concurrent domain checks.
-const LOOKS_MAX: usize = 16;
+const DOMAIN_CHECKS_MAX: usize = 16;
 /// Maximum number of orders at the same time.
 const ORDERS_MAX: usize = 8;
 /// CAs backdate a certificate's `notBefore` by at most this much.
 const BACKDATE_MAX: Duration = minutes(60);
 /// Initial backoff between domain checks. It doubles after each check.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
 /// Maximum backoff between domain checks.
-const LAST_PAUSE: Duration = Duration::from_secs(60);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Maximum backoff between domain checks while the name has a certificate and all its addresses answer.
-const RELAXED_PAUSE: Duration = minutes(10);
+const BACKOFF_MAX_WITH_CERTIFICATE: Duration = minutes(10);
 /// Backoff after the first, second, third and any later failed order.
 const RETRIES: [Duration; 4] = [minutes(1), minutes(10), minutes(100), minutes(24 * 60)];
 /// Maximum backoff between orders while an address of the name is unreachable: a retry may reach another address. It
@@ -59,14 +59,14 @@ const OUTAGE_BACKOFF: Backoff = Backoff::new(minutes(1), minutes(60));
 /// hour.
 const RETRY_AFTER_CHANGE: Duration = minutes(20);
 /// Delay from a new certificate to its first ARI request.
-const ASK_FIRST: Duration = Duration::from_secs(5);
+const ARI_FIRST_DELAY: Duration = Duration::from_secs(5);
 /// Poll interval for ACME renewal information (ARI, RFC 9773).
-const ASK_INTERVAL: Duration = minutes(12 * 60);
+const ARI_INTERVAL: Duration = minutes(12 * 60);
 /// Average time between two certificates for the same name, if they live longer than 17 days. One more is allowed at any
 /// time. Let's Encrypt allows five a week.
 const ISSUE_INTERVAL: Duration = minutes(42 * 60);
 /// Timeout for a balancer's first index. A balancer without an index owns no names.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+const INDEX_TIMEOUT: Duration = Duration::from_secs(3);
 /// Failover time: another balancer then takes over a certificate that is missing or about to expire.
 const TURN: Duration = minutes(60);
 /// How often the wall clock is read while nothing else happens. It may have been changed.
@@ -144,7 +144,7 @@ impl Core {
     }
 
     /// Restarts the domain checks of all names without a certificate.
-    pub(super) fn look_again(&mut self, now: Now) {
+    pub(super) fn restart_domain_checks(&mut self, now: Now) {
         for state in self.names.values_mut().filter(|state| state.held.is_none()) {
             (state.is_ready, state.looks, state.look_at) = (false, 0, now.instant);
         }
@@ -167,7 +167,7 @@ impl Core {
     }
 
     /// Sets the active balancers and their indexes, and reassigns the names. A balancer owns no names if it sends no
-    /// index within `SILENCE_MAX` or cannot serve HTTPS. A suspected balancer keeps only the orders that it has begun:
+    /// index within `INDEX_TIMEOUT` or cannot serve HTTPS. A suspected balancer keeps only the orders that it has begun:
     /// it is probably dead, but failure detection needs two more seconds to confirm that.
     pub(super) fn set_balancers(&mut self, roster: &Roster, others: Arc<Others>, now: Now) {
         let active = roster.members.iter().filter(|member| member.state.is_active());
@@ -253,7 +253,7 @@ impl Core {
                 if state.is_limited() && now.clock < not_before + BACKDATE_MAX + quota::PERIOD {
                     self.quota.add(name, state.backend.unwrap_or(NodeId(0)), now.instant);
                 }
-                (state.held, state.suggested, state.ask_at) = (Some(dates), None, now.instant + ASK_FIRST);
+                (state.held, state.suggested, state.ask_at) = (Some(dates), None, now.instant + ARI_FIRST_DELAY);
                 (state.looks, state.is_ready, state.failure) = (0, false, None);
             }
         }
@@ -269,10 +269,10 @@ impl Core {
         if self.names.values().any(|state| state.turn(now) != state.turn) {
             self.share_names(|state| state.turn(now) != state.turn, now);
         }
-        while let Some(name) = self.next_look(now) {
+        while let Some(name) = self.next_domain_check(now) {
             actions.push(Action::Look(name));
         }
-        actions.extend(self.next_question(now).map(Action::Ask));
+        actions.extend(self.next_ari_request(now).map(Action::Ask));
         self.quota.expire(now.instant);
         while self.may_order
             && self.has_heard_all(now)
@@ -284,18 +284,19 @@ impl Core {
     }
 
     /// Picks the next domain check: the longest waiting name of the backend with the fewest checks in progress.
-    fn next_look(&mut self, now: Now) -> Option<CertificateName> {
+    fn next_domain_check(&mut self, now: Now) -> Option<CertificateName> {
         let looking: Vec<NodeId> = self.in_progress(Task::Look).collect();
         let candidates = self.names.iter().filter(|(_, state)| state.look_due(now).is_some_and(|at| at <= now.instant));
         let rank = |state: &Name| (looking.iter().filter(|node| state.backend == Some(**node)).count(), state.look_at);
-        let (name, _) = candidates.min_by_key(|(_, state)| rank(state)).filter(|_| looking.len() < LOOKS_MAX)?;
+        let (name, _) =
+            candidates.min_by_key(|(_, state)| rank(state)).filter(|_| looking.len() < DOMAIN_CHECKS_MAX)?;
         let name = name.clone();
         self.names.get_mut(&name)?.task = Some(Task::Look);
         Some(name)
     }
 
     /// Picks the certificate for the next ARI request. Only one request runs at a time.
-    fn next_question(&mut self, now: Now) -> Option<CertificateName> {
+    fn next_ari_request(&mut self, now: Now) -> Option<CertificateName> {
         let is_asking = self.in_progress(Task::Ask).next().is_some();
         let date_at = self.date_due(now);
         let is_due = |state: &Name| state.ask_due(date_at, now).is_some_and(|at| at <= now.instant);
@@ -308,20 +309,20 @@ impl Core {
     /// Returns when to retry the request for the CA's time. `None` if the time is known, or was not requested yet: the
     /// first ARI request then follows soon.
     fn date_due(&self, now: Now) -> Option<Instant> {
-        self.date_asked.filter(|_| !now.is_sure).map(|(at, pause)| at + pause)
+        self.date_asked.filter(|_| !now.is_from_ca).map(|(at, pause)| at + pause)
     }
 
     /// Records the result of an ARI request. The renewal moves into the suggested window, but at the latest to the
     /// start of the last tenth of the lifetime.
     pub(super) fn asked(&mut self, name: &CertificateName, window: Option<Window>, now: Now) {
-        let last = self.date_asked.filter(|_| !now.is_sure).map(|(_, pause)| DATE_BACKOFF.after(pause));
+        let last = self.date_asked.filter(|_| !now.is_from_ca).map(|(_, pause)| DATE_BACKOFF.after(pause));
         self.date_asked = Some((now.instant, last.unwrap_or(DATE_BACKOFF.initial)));
         let Some(state) = self.names.get_mut(name) else { return };
-        (state.task, state.ask_at) = (None, now.instant + ASK_INTERVAL);
+        (state.task, state.ask_at) = (None, now.instant + ARI_INTERVAL);
         if let (Some((start, end)), Some(held)) = (window, state.held) {
             let length = end.duration_since(start).unwrap_or_default();
             let latest = held.not_after - held.lifetime / 10;
-            state.suggested = Some((start + length.mul_f64(share_of(name))).min(latest));
+            state.suggested = Some((start + length.mul_f64(jitter_of(name))).min(latest));
         }
     }
 
@@ -354,7 +355,7 @@ impl Core {
     /// Returns the deadline for a balancer's first index. `None` if it has arrived.
     fn silent_until(&self, (node, since): (&NodeId, &Instant)) -> Option<Instant> {
         let has_spoken = *node == self.me || self.others.contains_key(node);
-        (!has_spoken).then(|| *since + SILENCE_MAX)
+        (!has_spoken).then(|| *since + INDEX_TIMEOUT)
     }
 
     /// Returns the backends of the names with such a task.
@@ -373,12 +374,12 @@ impl Core {
     /// Returns when [`Core::start`] must be called again at the latest.
     pub(super) fn due(&self, now: Now) -> Option<Instant> {
         // Names that wait for a free slot get it when a task ends.
-        let is_full = self.in_progress(Task::Look).count() >= LOOKS_MAX;
+        let is_full = self.in_progress(Task::Look).count() >= DOMAIN_CHECKS_MAX;
         let looks =
             self.names.values().filter_map(|state| state.look_due(now)).filter(|at| !is_full || *at > now.instant);
         // A waiting name may be held back by the quota, which frees up as time passes.
         let is_full = self.may_order && self.names.values().any(Name::is_waiting);
-        let quota = is_full.then(|| now.instant + LAST_PAUSE);
+        let quota = is_full.then(|| now.instant + BACKOFF_MAX);
         let silent = self.balancers.iter().filter_map(|balancer| self.silent_until(balancer));
         let silence = silent.filter(|end| *end > now.instant);
         let is_asking = self.in_progress(Task::Ask).next().is_some();
@@ -401,8 +402,8 @@ impl Core {
     /// Returns the TXT record that a name needs before the next order, as far as this balancer knows.
     pub(super) fn missing_record(&self, name: &CertificateName) -> Option<Record> {
         match self.names.get(name)?.failure.as_ref()?.todo.as_ref()? {
-            Todo::AddRecord(record) => Some(record.as_ref().clone()),
-            Todo::UseFile => None,
+            ManualStep::AddRecord(record) => Some(record.as_ref().clone()),
+            ManualStep::UseFile => None,
         }
     }
 
@@ -416,8 +417,9 @@ impl Core {
     pub(super) fn looked(&mut self, name: &CertificateName, finding: Finding, now: Now) {
         let outage = self.outage.filter(|outage| now.instant < outage.retry_at);
         let Some(state) = self.names.get_mut(name) else { return };
-        let longest = if state.held.is_some() && !finding.has_silent() { RELAXED_PAUSE } else { LAST_PAUSE };
-        let pause = Backoff::new(FIRST_PAUSE, longest).delay(state.looks);
+        let longest =
+            if state.held.is_some() && !finding.has_silent() { BACKOFF_MAX_WITH_CERTIFICATE } else { BACKOFF_MAX };
+        let pause = Backoff::new(BACKOFF_INITIAL, longest).delay(state.looks);
         // While the authority does not answer, a name that leads here needs no more looks.
         let again_at = outage.filter(|_| finding.is_ready()).map_or(now.instant + pause, |outage| outage.retry_at);
         (state.task, state.looks, state.look_at) = (None, state.looks + 1, again_at);
@@ -450,10 +452,10 @@ impl Core {
         let last = state.failure.as_ref().map_or(others, |last| last.count);
         let finding = state.finding.as_ref();
         // An outage is not the name's fault. A record that is missing is looked up in the DNS before the next order.
-        let (count, pause) = if error.is_outage || matches!(error.todo, Some(Todo::AddRecord(_))) {
+        let (count, pause) = if error.is_outage || matches!(error.todo, Some(ManualStep::AddRecord(_))) {
             (last, Duration::ZERO)
         } else {
-            let pause = RETRIES[last.min(RETRIES.len() - 1)].min(state.longest_pause(now));
+            let pause = RETRIES[last.min(RETRIES.len() - 1)].min(state.backoff_max(now));
             (last + 1, pause.max(error.retry_after.unwrap_or_default()))
         };
         state.task = None;

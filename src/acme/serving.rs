@@ -80,11 +80,11 @@ pub(super) struct Serving {
 }
 
 impl Serving {
-    /// Creates the state. With `is_modest`, port 443 stays free for 60 s after boot. For `asks_first` see
+    /// Creates the state. With `defer_443_at_boot`, port 443 stays free for 60 s after boot. For `asks_first` see
     /// [`super::Sources`].
-    pub(super) fn new(is_modest: bool, asks_first: bool, now: Instant) -> Self {
+    pub(super) fn new(defer_443_at_boot: bool, asks_first: bool, now: Instant) -> Self {
         let uptime = clock_gettime(ClockId::Boottime).try_into().unwrap_or(BOOT_TIME);
-        let free_until = BOOT_TIME.checked_sub(uptime).filter(|_| is_modest).map(|wait| now + wait);
+        let free_until = BOOT_TIME.checked_sub(uptime).filter(|_| defer_443_at_boot).map(|wait| now + wait);
         Self { port: Port443::Closed, redirects: Redirects::default(), without_https: None, free_until, asks_first }
     }
 

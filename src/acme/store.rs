@@ -18,7 +18,7 @@ use tracing::{debug, info, warn};
 use crate::Inbox;
 
 /// Time for the first read. After that, the balancer orders certificates that it does not have.
-const LOAD_LIMIT: Duration = Duration::from_secs(5);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between reads.
 const READ_INTERVAL: Duration = Duration::from_secs(3600);
 /// Changes are gathered for this long before they are written.
@@ -73,7 +73,7 @@ pub async fn run(
         reads.spawn(async move { read(&store, &inbox).await });
     }
     // A slow store must not delay the first certificate for long.
-    let _ = timeout(LOAD_LIMIT, async { while reads.join_next().await.is_some() {} }).await;
+    let _ = timeout(LOAD_TIMEOUT, async { while reads.join_next().await.is_some() {} }).await;
     reads.detach_all();
     inbox.start_orders();
     let mut tasks = JoinSet::new();
@@ -83,7 +83,7 @@ pub async fn run(
     let first = documents.wait_for(|_| !inbox.is_empty());
     if !is_persistent && closed.run_until_cancelled(first).await.is_some_and(|first| first.is_ok()) {
         warn!(
-            "the certificates are lost when this machine or container restarts: set STATE_DIRECTORY to a folder that \
+            "the certificates are lost when this machine or container restarts: set STATE_DIRECTORY to a directory that \
              stays, such as a volume, or use a seed store"
         );
     }

@@ -227,7 +227,7 @@ impl World {
                 core.failed(&name, OrderError { is_outage: true, ..OrderError::new("no answer") }, time);
             }
             Action::Order(name) if !is_reachable => {
-                core.failed(&name, OrderError::new("the authority does not reach the name"), time);
+                core.failed(&name, OrderError::new("the CA does not reach the name"), time);
                 self.refused.entry(name).or_default().push(now.instant);
             }
             Action::Order(name) if self.random.u8(..) < self.refusals => {

@@ -121,7 +121,7 @@ fn bind_unix(path: &Path) -> Result<Listener, AdminError> {
     }
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
     fs::create_dir_all(parent).map_err(fail)?;
-    let lock = lock_folder(parent);
+    let lock = lock_directory(parent);
     remove_stale_socket(path, &name, lock.is_some())?;
     let bind = || {
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
@@ -146,7 +146,7 @@ fn unix_listener(socket: Socket, path: &Path, is_kept: bool) -> io::Result<Liste
 /// Locks the folder of a socket. Without the lock, two nodes that start at the same time could each take the other's
 /// new socket for a stale one. Returns `None` if the folder is still locked after 1 s, because other programs may lock
 /// it too.
-fn lock_folder(folder: &Path) -> Option<File> {
+fn lock_directory(folder: &Path) -> Option<File> {
     let file = File::open(folder).ok()?;
     for _ in 0..100 {
         if file.try_lock().is_ok() {
@@ -230,7 +230,7 @@ mod tests {
     fn socket_in_the_making_is_not_replaced() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("s.sock");
-        let _lock = lock_folder(folder.path()).unwrap();
+        let _lock = lock_directory(folder.path()).unwrap();
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
         socket.bind(&SockAddr::unix(&path).unwrap()).unwrap();
         assert!(matches!(unix(&path), Err(AdminError::SocketInUse(_))));

@@ -455,7 +455,7 @@ fn proxy(of: &ProxyCounters) -> Vec<Family> {
         counter("scrimp_connections", "Client connections accepted", &of.connections),
         gauge("scrimp_connections_open", "Client connections open now", open as f64),
         counter("scrimp_accept_failures", "Accepts that failed", &of.accept_failures),
-        counters("scrimp_crowded_out", "What had to make way while places were short", "what", crowded_out),
+        counters("scrimp_crowded_out", "Connections and flows that were evicted at a limit", "what", crowded_out),
         counter("scrimp_tls_handshakes", "TLS handshakes with clients finished", &of.tls_handshakes),
         counter("scrimp_tls_resumptions", "Those that went on with an earlier session", &of.tls_resumed),
         counter("scrimp_tls_failures", "TLS handshakes with clients that failed", &of.tls_failures),
@@ -541,9 +541,13 @@ fn own_certificates(sources: &Sources) -> Option<Vec<Family>> {
     let next = reports.iter().filter(|one| one.renews.is_some()).filter_map(|one| one.expires).min();
     let next = next.map(|end| (Vec::new(), seconds(end.get())));
     Some(vec![
-        gauges("scrimp_certificates", "Names for which this balancer gets certificates by itself, by state", states),
+        gauges(
+            "scrimp_certificates",
+            "Names for which this balancer gets certificates automatically, by state",
+            states,
+        ),
         gauges("scrimp_certificate_next_expiry_timestamp_seconds", "When the first of them expires", next),
-        counters("scrimp_certificate_orders", "Orders at the authority, by result", "result", orders),
+        counters("scrimp_certificate_orders", "Orders at the CA, by result", "result", orders),
     ])
 }
 

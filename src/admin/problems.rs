@@ -216,7 +216,9 @@ fn set_generate(board: &Board, report: &GenerateReport) {
     const PENDING: Kind = Kind::new("generate-pending").not_logged();
     const WARNING: Kind = Kind::new("generate-warning");
     let target = &report.target;
-    let problem = |reason: &str| Problem::new(target, format!("the newest state is not in use in {target}: {reason}"));
+    let problem = |reason: &str| {
+        Problem::new(target, format!("the last configuration stays active: cannot update {target}: {reason}"))
+    };
     let failed = report.error.as_deref().filter(|_| !report.ok).map(|error| problem(error).logged_again_with_text());
     board.set(PENDING, (!report.ok && failed.is_none()).then(|| problem("it is not written yet")));
     board.set_with_endings(FAILED, failed, |_| report.ok.then(|| format!("the newest state is in use in {target}")));

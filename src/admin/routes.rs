@@ -30,7 +30,7 @@ use super::{BackendAction, BackendRequest, InviteRequest, Lifecycle, Sources, ex
 /// Maximum size of a request body. No request needs a body so far.
 const BODY_BYTES_MAX: usize = 4 * 1024;
 /// Timeout for a reload. It can include a check of a large nginx configuration.
-const RELOAD_LIMIT: Duration = Duration::from_secs(50);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// Default and maximum time that an invitation is valid.
 const INVITATION_LIMITS: [Duration; 2] = [Duration::from_secs(3600), Duration::from_secs(24 * 3600)];
@@ -313,7 +313,7 @@ async fn reload(State(shared): Node, _: Bytes) -> Response {
             return failure(StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down");
         }
     }
-    match timeout(RELOAD_LIMIT, answered).await {
+    match timeout(RELOAD_TIMEOUT, answered).await {
         Ok(Ok(Ok(message))) => Json(DoneView { message }).into_response(),
         Ok(Ok(Err(error))) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
         Ok(Err(_)) => failure(StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down"),

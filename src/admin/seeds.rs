@@ -48,7 +48,7 @@ pub(super) fn why_alone(role: Role, join: &JoinReport, stores: &[StoreReport]) -
     } else if stores.iter().all(|store| !store.ok) {
         return "this node is alone, and no seed store works".to_owned();
     } else {
-        "the seed stores name no other node: if a balancer runs, it must use the same store and cluster.name (a folder must \
+        "the seed stores name no other node: if a balancer runs, it must use the same store and cluster.name (a directory must \
          be shared by all machines)"
     };
     format!("this node is alone: {reason}")
@@ -98,6 +98,6 @@ mod tests {
         let store = |contact: Option<Contact>| StoreReport { ok: true, contact, ..StoreReport::default() };
         let why = |stores: &[StoreReport]| why_alone(Role::Backend, &JoinReport::default(), stores);
         assert!(why(&[store(Some(Contact::Itself))]).contains("its own address"));
-        assert!(why(&[store(Some(Contact::Itself)), store(None)]).contains("a folder must be shared"));
+        assert!(why(&[store(Some(Contact::Itself)), store(None)]).contains("a directory must be shared"));
     }
 }

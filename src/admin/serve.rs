@@ -27,10 +27,10 @@ use super::{Admin, Sources};
 /// Maximum number of connections at one address. Further ones wait in the kernel's queue.
 const CONNECTIONS_MAX: usize = 64;
 /// Timeout for a client to send a request head, and for the pause between two requests.
-const HEADER_LIMIT: Duration = Duration::from_secs(5);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum duration of a connection, unless the node is still working on a request, such as one to drain. Otherwise clients
 /// that read slowly could occupy all connections.
-const CONNECTION_LIMIT: Duration = Duration::from_secs(60);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of a request head. hyper does not allow less than 8 KiB.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 /// How long open requests can continue after the shutdown.
@@ -168,11 +168,11 @@ async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Unpin, router: R
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_LIMIT)
+        .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(HEAD_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service);
     let time_is_up = async {
-        sleep(CONNECTION_LIMIT).await;
+        sleep(CONNECTION_TIMEOUT).await;
         drop(answering.lock().await);
     };
     let mut connection = std::pin::pin!(connection);
@@ -195,13 +195,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn long_request_is_answered_and_idle_connection_ends() {
         let drain = || async {
-            sleep(3 * CONNECTION_LIMIT).await;
+            sleep(3 * CONNECTION_TIMEOUT).await;
             "drained"
         };
         let router = Router::new().route("/drain", post(drain));
         for (request, answer, limit) in [
-            ("POST /drain HTTP/1.1\r\nHost: a\r\n\r\n", "drained", 3 * CONNECTION_LIMIT),
-            ("POST /dr", "", HEADER_LIMIT),
+            ("POST /drain HTTP/1.1\r\nHost: a\r\n\r\n", "drained", 3 * CONNECTION_TIMEOUT),
+            ("POST /dr", "", HEADER_TIMEOUT),
         ] {
             let start = tokio::time::Instant::now();
             let (mut client, server) = tokio::io::duplex(1000);

@@ -41,7 +41,7 @@ pub(super) async fn run(args: &args::Check) -> Result<(), End> {
         }
     }
     for role in &roles {
-        if let Some(closed) = Unit::of(*role).and_then(|unit| unit.closed_files(&config, *role)) {
+        if let Some(closed) = Unit::of(*role).and_then(|unit| unit.inaccessible_files(&config, *role)) {
             return Err(End::Invalid(closed));
         }
     }

@@ -16,9 +16,9 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
 /// Timeout for connecting, and for a `GET` request.
-const LIMIT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a `POST` request. It is longer than the server's timeout for a reload.
-const POST_LIMIT: Duration = Duration::from_secs(60);
+const POST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of a response body in bytes. For 100 nodes with 256 applications each it has about 10 MB.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
@@ -73,8 +73,8 @@ impl Client {
     /// Returns whether a node listens at the address. This is also true if this user has no permission to connect.
     pub async fn is_running(&self) -> bool {
         let connected = match &self.address {
-            AdminAddr::Unix(socket) => within(LIMIT, UnixStream::connect(socket)).await.map(drop),
-            AdminAddr::Tcp(address) => within(LIMIT, TcpStream::connect(address)).await.map(drop),
+            AdminAddr::Unix(socket) => within(REQUEST_TIMEOUT, UnixStream::connect(socket)).await.map(drop),
+            AdminAddr::Tcp(address) => within(REQUEST_TIMEOUT, TcpStream::connect(address)).await.map(drop),
         };
         !connected.is_err_and(|error| matches!(self.connect_error(&error), ClientError::NotRunning(_)))
     }
@@ -125,7 +125,7 @@ impl Client {
     /// # Errors
     /// If the node does not answer.
     pub async fn fetch(&self, path: &str) -> Result<Response<Bytes>, ClientError> {
-        self.send(Method::GET, path, LIMIT).await
+        self.send(Method::GET, path, REQUEST_TIMEOUT).await
     }
 
     /// Checks that the node is ready.
@@ -147,7 +147,7 @@ impl Client {
     /// # Errors
     /// If the request fails.
     pub async fn post(&self, path: &str) -> Result<String, ClientError> {
-        self.post_within(path, POST_LIMIT).await
+        self.post_within(path, POST_TIMEOUT).await
     }
 
     /// Like [`Client::post`], with another timeout.
@@ -174,13 +174,15 @@ impl Client {
         let exchange = async {
             match &self.address {
                 AdminAddr::Unix(socket) => {
-                    let stream =
-                        within(LIMIT, UnixStream::connect(socket)).await.map_err(|e| self.connect_error(&e))?;
+                    let stream = within(REQUEST_TIMEOUT, UnixStream::connect(socket))
+                        .await
+                        .map_err(|e| self.connect_error(&e))?;
                     self.exchange(stream, method, path).await
                 }
                 AdminAddr::Tcp(address) => {
-                    let stream =
-                        within(LIMIT, TcpStream::connect(address)).await.map_err(|e| self.connect_error(&e))?;
+                    let stream = within(REQUEST_TIMEOUT, TcpStream::connect(address))
+                        .await
+                        .map_err(|e| self.connect_error(&e))?;
                     self.exchange(stream, method, path).await
                 }
             }
@@ -218,7 +220,7 @@ impl Client {
         match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => ClientError::NotRunning(address),
             io::ErrorKind::PermissionDenied => ClientError::NotAllowed(address),
-            io::ErrorKind::TimedOut => ClientError::Timeout(address, LIMIT),
+            io::ErrorKind::TimedOut => ClientError::Timeout(address, REQUEST_TIMEOUT),
             _ => ClientError::Connection(address, error.to_string()),
         }
     }

@@ -18,11 +18,11 @@ use scrimp_config::args;
 use crate::write_out;
 
 /// Timeout for the nodes to find each other.
-const START_LIMIT: Duration = Duration::from_secs(15);
+const START_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time until the backend is killed, without `--for`.
 const KILL_AFTER: Duration = Duration::from_secs(5);
 /// Timeout for the new backend to answer a request.
-const REPLACE_LIMIT: Duration = Duration::from_secs(15);
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between lines with the counts, without `--for`.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -62,13 +62,13 @@ async fn run_steps(args: &args::Demo, processes: &mut Processes) -> anyhow::Resu
     for _ in 0..args.backends {
         processes.start_backend()?;
     }
-    printer.print(&format!("started a balancer and {} backends; they share only this folder:", args.backends))?;
+    printer.print(&format!("started a balancer and {} backends; they share only this directory:", args.backends))?;
     printer.print(&format!("  {}", processes.seed_url()))?;
     let target = processes.target();
-    load::first_answer(target, START_LIMIT).await.context("the balancer does not route to any backend")?;
+    load::first_answer(target, START_TIMEOUT).await.context("the balancer does not route to any backend")?;
     let first_request = began.elapsed();
     printer.print(&format!("first request answered after {} ms", first_request.as_millis()))?;
-    load::answers_from(target, args.backends.into(), START_LIMIT).await.context("not every backend serves")?;
+    load::answers_from(target, args.backends.into(), START_TIMEOUT).await.context("not every backend serves")?;
     let all_backends = began.elapsed();
     printer.print(&format!(
         "all {} backends serve, found by gossip, after {} ms",
@@ -103,7 +103,7 @@ async fn replace_backend(
     printer.print(&format!("killed {killed} without warning (kill -9), requests go on"))?;
     let replacement = processes.start_backend()?;
     let began = Instant::now();
-    load.answered_by(&replacement, REPLACE_LIMIT)
+    load.answered_by(&replacement, REPLACE_TIMEOUT)
         .await
         .with_context(|| format!("{replacement}, started in place of {killed}, does not serve"))?;
     printer.print(&format!("started {replacement}; it serves after {} ms", began.elapsed().as_millis()))?;

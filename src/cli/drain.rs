@@ -16,11 +16,11 @@ use super::{End, print};
 use crate::client::Client;
 
 /// Extra time for the node to respond after the deadline.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a program to exit.
-const END_LIMIT: Duration = Duration::from_secs(40);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long `undrain` waits for the applications.
-const UNDRAIN_LIMIT: Duration = Duration::from_secs(30);
+const UNDRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn drain(args: args::Drain) -> Result<(), End> {
     let node = backend(&args.client).await?;
@@ -40,7 +40,7 @@ pub(super) async fn drain(args: args::Drain) -> Result<(), End> {
         return Err(error.context("the command was not run, and the applications are offered again").into());
     }
     let status = process::run(&args.command).await;
-    let offered = post(&node, "undrain", args.deadline.max(UNDRAIN_LIMIT)).await;
+    let offered = post(&node, "undrain", args.deadline.max(UNDRAIN_TIMEOUT)).await;
     let status = status.unwrap_or_else(|error| {
         log::complain(format_args!("scrimp: {error}"));
         error.exit_status()
@@ -79,14 +79,14 @@ impl Signals {
 }
 
 pub(super) async fn undrain(args: &args::Client) -> Result<(), End> {
-    print(&post(&backend(args).await?, "undrain", UNDRAIN_LIMIT).await?)
+    print(&post(&backend(args).await?, "undrain", UNDRAIN_TIMEOUT).await?)
 }
 
 /// Restarts the program of the backend.
 pub(super) async fn restart(args: args::Restart) -> Result<(), End> {
     let node = backend(&args.client).await?;
     // First the new program may take that long to answer, then the balancers to finish with the old one.
-    let limit = args.deadline.saturating_mul(2).saturating_add(END_LIMIT);
+    let limit = args.deadline.saturating_mul(2).saturating_add(EXIT_TIMEOUT);
     print(&post_within(&node, "restart", args.deadline, limit).await?)
 }
 
@@ -104,6 +104,6 @@ async fn post(node: &Client, action: &str, deadline: Duration) -> anyhow::Result
 /// Sends a request with this deadline, and waits for the answer for up to `limit`.
 async fn post_within(node: &Client, action: &str, deadline: Duration, limit: Duration) -> anyhow::Result<String> {
     let path = format!("/v1/{action}?deadline={}ms", deadline.as_millis());
-    let limit = limit.saturating_add(ANSWER_LIMIT);
+    let limit = limit.saturating_add(ANSWER_TIMEOUT);
     node.post_within(&path, limit).await.map_err(anyhow::Error::new)
 }

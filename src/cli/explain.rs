@@ -20,7 +20,7 @@ use crate::table;
 /// Poll interval for new events.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Timeout of a DNS lookup.
-const LOOKUP_LIMIT: Duration = Duration::from_secs(5);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn explain(args: &args::Explain) -> Result<(), End> {
     let node = client(&args.show.client).await?;
@@ -51,7 +51,7 @@ async fn resolve(view: &ExplainView, members: &MembersView) -> Option<String> {
     if host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
         return None;
     }
-    let found = match timeout(LOOKUP_LIMIT, lookup_host((host.as_str(), view.port))).await {
+    let found = match timeout(LOOKUP_TIMEOUT, lookup_host((host.as_str(), view.port))).await {
         Ok(Ok(found)) => found.map(|address| address.ip().to_canonical()).collect::<Vec<_>>(),
         Ok(Err(error)) => return Some(format!("{host} cannot be resolved, so no client finds it: {error}")),
         Err(_) => return Some(format!("{host} cannot be resolved: the DNS does not answer")),

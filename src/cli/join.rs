@@ -22,7 +22,7 @@ use super::{End, ask, keygen, print, read_seed};
 use crate::client::Client;
 
 /// Timeout for a started service to join. It finds out why no balancer answers within 2 s.
-const JOIN_LIMIT: Duration = Duration::from_secs(8);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
 /// Poll interval for the state of the service.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Clocks that differ by less than this are considered equal.
@@ -54,7 +54,7 @@ pub(super) async fn join(args: &args::Join) -> Result<(), End> {
     let role = if args.lb { Role::Balancer } else { Role::Backend };
     // Find all problems of this machine first, because an invitation works only once.
     scrimp_config::compose(role, &"default".parse().map_err(anyhow::Error::new)?, &[], &args.apps)?;
-    check_folder(Path::new(scrimp_config::ETC), role)?;
+    check_directory(Path::new(scrimp_config::ETC), role)?;
     if Client::new(scrimp_config::admin_socket(role), None).is_running().await {
         return Err(anyhow!("a {} runs on this machine already: stop it first", role.as_str()).into());
     }
@@ -83,7 +83,7 @@ fn read_invitation(given: &str) -> anyhow::Result<Invitation> {
 }
 
 /// Checks that the directory has no configuration yet, and that this user can write to it.
-fn check_folder(folder: &Path, role: Role) -> anyhow::Result<()> {
+fn check_directory(folder: &Path, role: Role) -> anyhow::Result<()> {
     let command = command(role);
     for name in ["scrimp.toml", "scrimp.json", "cluster.key"] {
         let file = folder.join(name);
@@ -167,12 +167,12 @@ async fn start(role: Role) -> Result<(), End> {
     wait_until_joined(&Client::new(scrimp_config::admin_socket(role), None), &name).await
 }
 
-/// Waits until the service has joined the cluster and reports no problem, for at most [`JOIN_LIMIT`]. Prints the problems
+/// Waits until the service has joined the cluster and reports no problem, for at most [`JOIN_TIMEOUT`]. Prints the problems
 /// that it has then.
 async fn wait_until_joined(node: &Client, name: &str) -> Result<(), End> {
     let began = Instant::now();
     let view = loop {
-        let is_late = began.elapsed() > JOIN_LIMIT;
+        let is_late = began.elapsed() > JOIN_TIMEOUT;
         match node.status().await {
             Ok(view) if is_late || (!view.alone.alone && view.problems.is_empty()) => break view,
             Err(error) if is_late => {

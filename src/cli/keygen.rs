@@ -23,7 +23,7 @@ pub(super) fn run(args: &args::Keygen) -> Result<(), End> {
 pub(super) fn write(file: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     let shown = file.display();
     if let Some(folder) = file.parent() {
-        fs::create_dir_all(folder).with_context(|| format!("cannot create the folder {}", folder.display()))?;
+        fs::create_dir_all(folder).with_context(|| format!("cannot create the directory {}", folder.display()))?;
     }
     let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(file);
     let mut opened = opened.map_err(|error| match error.kind() {

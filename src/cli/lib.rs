@@ -26,7 +26,7 @@ use std::path::Path;
 use anyhow::Context as _;
 use clap::CommandFactory as _;
 use scrimp_config::args::{Cli, Command};
-use scrimp_config::{Config, Mistakes, Purpose, Sources, args};
+use scrimp_config::{Config, ConfigErrors, Purpose, Sources, args};
 use scrimp_seed::SeedUrl;
 use scrimp_sys::address;
 use scrimp_sys::address::Advertise;
@@ -37,7 +37,7 @@ pub enum End {
     /// An error at run time.
     Failed(anyhow::Error),
     /// The configuration is invalid.
-    Mistakes(Mistakes),
+    ConfigErrors(ConfigErrors),
     /// A file that the configuration names is invalid, such as a certificate.
     Invalid(String),
     /// The command has already printed the reason.
@@ -52,9 +52,9 @@ impl From<anyhow::Error> for End {
     }
 }
 
-impl From<Mistakes> for End {
-    fn from(mistakes: Mistakes) -> Self {
-        Self::Mistakes(mistakes)
+impl From<ConfigErrors> for End {
+    fn from(mistakes: ConfigErrors) -> Self {
+        Self::ConfigErrors(mistakes)
     }
 }
 
@@ -107,7 +107,7 @@ pub fn read_seed(url: &str) -> Result<String, String> {
 }
 
 /// Reads the configuration for a command that uses some of its settings.
-fn inspect(common: &args::Common) -> Result<Config, Mistakes> {
+fn inspect(common: &args::Common) -> Result<Config, ConfigErrors> {
     let sources = Sources { read_seed, ..Sources::new(common, &environment) };
     scrimp_config::load(&sources, Purpose::Inspect)
 }

@@ -14,7 +14,7 @@ use scrimp_seed::SeedUrl;
 use scrimp_sys::users;
 
 /// The directories with units. A unit in an earlier one replaces those in later ones.
-const FOLDERS: [&str; 4] =
+const UNIT_DIRECTORIES: [&str; 4] =
     ["/etc/systemd/system", "/run/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
 
 /// An installed systemd unit.
@@ -36,9 +36,10 @@ impl Unit {
     /// Reads the unit of a role. Returns `None` if it is not installed.
     pub(super) fn of(role: Role) -> Option<Self> {
         let name = name(role);
-        let mut text = FOLDERS.iter().find_map(|folder| fs::read_to_string(Path::new(folder).join(name)).ok())?;
+        let mut text =
+            UNIT_DIRECTORIES.iter().find_map(|folder| fs::read_to_string(Path::new(folder).join(name)).ok())?;
         let mut drop_ins = BTreeMap::new();
-        for folder in FOLDERS.iter().rev() {
+        for folder in UNIT_DIRECTORIES.iter().rev() {
             let entries = fs::read_dir(Path::new(folder).join(format!("{name}.d")));
             drop_ins.extend(entries.into_iter().flatten().flatten().map(|entry| (entry.file_name(), entry.path())));
         }
@@ -56,7 +57,7 @@ impl Unit {
 
     /// Returns a message with all files of the configuration that the unit's user cannot use. Returns `None` if there
     /// are none, if the unit runs as root, and if this process is not root and cannot find out.
-    pub(super) fn closed_files(&self, config: &Config, role: Role) -> Option<String> {
+    pub(super) fn inaccessible_files(&self, config: &Config, role: Role) -> Option<String> {
         let name = self.values("User").last().filter(|name| !name.is_empty())?;
         let user = users::user(name).filter(|user| user.id != 0)?;
         let named = ["Group", "SupplementaryGroups"].map(|setting| self.values(setting));

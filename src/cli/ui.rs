@@ -21,7 +21,7 @@ use tokio::time::sleep;
 
 use super::{End, ask, environment, print};
 use crate::client::Client;
-use crate::ui::forwarder::Window;
+use crate::ui::forwarder::Forwarder;
 
 /// Interval between attempts to reach the node through ssh, which may be asking for a password.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -72,7 +72,7 @@ async fn serve(args: &args::Ui, node: Client, has_display: bool) -> Result<(), E
             anyhow!("--listen {address}: only an address of this machine alone is allowed, such as 127.0.0.1").into()
         );
     }
-    let window = Window::bind(address).await.with_context(|| format!("cannot listen at {address}"))?;
+    let window = Forwarder::bind(address).await.with_context(|| format!("cannot listen at {address}"))?;
     let url = window.url();
     print(&format!("{url}\nCtrl-C ends this."))?;
     // Kept until the end. Without a file or a browser, the user can still use the URL.
@@ -82,11 +82,12 @@ async fn serve(args: &args::Ui, node: Client, has_display: bool) -> Result<(), E
 
 /// Opens a URL with a secret in the browser. All users of this machine can see the arguments of the browser, so these
 /// only have the path of a file that leads to the URL. Returns the directory of that file.
-fn open_browser(url: &str) -> std::io::Result<Folder> {
+fn open_browser(url: &str) -> std::io::Result<PrivateDirectory> {
     // Browsers from a snap can read the home directory, but not /tmp.
     let home = environment("HOME").map(PathBuf::from).filter(|home| home.is_absolute());
-    let folder =
-        home.and_then(|home| Folder::new(&home).ok()).map_or_else(|| Folder::new(&std::env::temp_dir()), Ok)?;
+    let folder = home
+        .and_then(|home| PrivateDirectory::new(&home).ok())
+        .map_or_else(|| PrivateDirectory::new(&std::env::temp_dir()), Ok)?;
     let file = folder.0.join("open.html");
     let mut opened = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&file)?;
     write!(opened, "<!doctype html><title>scrimp</title><meta http-equiv=refresh content=\"0; url={url}\">")?;
@@ -102,19 +103,19 @@ struct Tunnel {
     host: String,
     nodes: Vec<Client>,
     /// Kept for its drop.
-    _folder: Folder,
+    _folder: PrivateDirectory,
 }
 
 /// A directory that only this user can enter. Removed on drop.
-struct Folder(PathBuf);
+struct PrivateDirectory(PathBuf);
 
-impl Drop for Folder {
+impl Drop for PrivateDirectory {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
-impl Folder {
+impl PrivateDirectory {
     fn new(parent: &Path) -> std::io::Result<Self> {
         let path = parent.join(format!("scrimp-ui-{:016x}", fastrand::u64(..)));
         // Fails if the path exists.
@@ -127,7 +128,8 @@ impl Tunnel {
         if host.starts_with('-') {
             return Err(anyhow!("{host} is not the name of a machine"));
         }
-        let folder = Folder::new(&std::env::temp_dir()).context("cannot create a folder for the connection")?;
+        let folder =
+            PrivateDirectory::new(&std::env::temp_dir()).context("cannot create a directory for the connection")?;
         let roles = role.map_or_else(|| vec![Role::Balancer, Role::Backend], |role| vec![role]);
         let mut ssh = Command::new("ssh");
         ssh.args(["-N", "-T", "-o", "ExitOnForwardFailure=yes"]);

@@ -13,7 +13,7 @@ use scrimp_model::app::{
 };
 use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 
-use super::mistake::{MistakeCollector, Place};
+use super::error::{ErrorCollector, Place};
 use super::section::{Section, unknown};
 use super::tree::{Entry, Node, Value, quote};
 use super::value;
@@ -118,7 +118,7 @@ pub(super) fn read_given(mut section: Section<'_>) -> Option<Given> {
 /// # Errors
 /// If the label has errors. The text names the first one.
 pub fn container_app(spec: &str) -> Result<AppConfig, String> {
-    let mistakes = MistakeCollector::default();
+    let mistakes = ErrorCollector::default();
     let place = Place::flag(format!("scrimp.app={}", quote(spec)));
     let app = spec_table(&place, spec, &mistakes).and_then(|table| read(Section::new(table, &mistakes)));
     match mistakes.into_result(app) {
@@ -167,7 +167,7 @@ fn port_or_auto(node: &Node) -> Result<Option<Port>, String> {
 
 /// Records an error for applications whose port can only be chosen for a program that scrimp starts. `may_start` says
 /// whether this node may start one. It never starts the backends in lists.
-pub(super) fn check_auto_ports(apps: &[Placed], may_start: bool, mistakes: &MistakeCollector) {
+pub(super) fn check_auto_ports(apps: &[Placed], may_start: bool, mistakes: &ErrorCollector) {
     let is_wrong = |app: &AppConfig| app.has_auto_port && (!may_start || !app.backends.is_empty());
     for (place, _) in apps.iter().filter(|(_, app)| is_wrong(app)) {
         let message = "scrimp starts no program here, so it cannot choose the port: write the port, or name the program \
@@ -285,7 +285,7 @@ fn check(node: &Node) -> Result<Check, String> {
 
 /// Converts `NAME:PORT[/PROTOCOL][,key=value]...` to the table that `[[app]]` would have. Records an error for each
 /// part that does not have this form. Returns `None` if there is not even a `NAME:PORT`.
-pub(super) fn spec_table(place: &Place, spec: &str, mistakes: &MistakeCollector) -> Option<Node> {
+pub(super) fn spec_table(place: &Place, spec: &str, mistakes: &ErrorCollector) -> Option<Node> {
     const FORM: &str = "write NAME:PORT[/PROTOCOL][,key=value]..., for example web:8080,domain=example.com";
     let mut parts = spec.split(',');
     let head = parts.next().unwrap_or_default();
@@ -315,7 +315,7 @@ struct Spec<'a> {
     entries: Vec<Entry>,
     domains: Vec<Node>,
     backends: Vec<Node>,
-    mistakes: &'a MistakeCollector,
+    mistakes: &'a ErrorCollector,
 }
 
 impl Spec<'_> {
@@ -370,7 +370,7 @@ impl Spec<'_> {
 
 /// Records conflicts between applications that are valid by themselves: exceeded limits, and names, ports or routes
 /// that two of them use.
-pub(super) fn check_conflicts(apps: &[Placed], mistakes: &MistakeCollector) {
+pub(super) fn check_conflicts(apps: &[Placed], mistakes: &ErrorCollector) {
     let offer = Offer { apps: apps.iter().map(|(_, app)| (app.app.clone(), AppState::Ready)).collect() };
     match (offer.check(), apps.first()) {
         // Duplicate names are recorded below, together with their source positions.

@@ -1,6 +1,6 @@
 //! The command line arguments and their help texts. [`crate`] checks the values.
 //!
-//! clap does not read the environment variables. [`crate::load`] does, so that it can report mistakes in them
+//! clap does not read the environment variables. [`crate::load`] does, so that it can report errors in them
 //! together with those in the file, each with its place.
 
 use std::ffi::{OsStr, OsString};
@@ -91,7 +91,7 @@ Examples:
                      chooses a free port, which ./server finds in the variable PORT
                      (with several such applications also PORT_WEB, PORT_API, ...)")]
     Backend(Backend),
-    /// Check the configuration and list all mistakes
+    /// Check the configuration and list all errors
     #[command(after_help = "\
 Examples:
   scrimp check

@@ -8,7 +8,7 @@ use scrimp_gossip::ClusterKey;
 use scrimp_model::name::ClusterName;
 use scrimp_sys::address::Advertise;
 
-use super::mistake::Place;
+use super::error::Place;
 use super::node::NodeConfig;
 use super::section::Section;
 use super::source::{from_flag_or_env, list_from_flag_or_env};

@@ -7,7 +7,7 @@ use scrimp_model::member::Role;
 use scrimp_model::name::ClusterName;
 
 use super::app;
-use super::mistake::{MistakeCollector, Mistakes, Place};
+use super::error::{ConfigErrors, ErrorCollector, Place};
 use super::section::Section;
 use super::tree::{Entry, Node, Value};
 
@@ -16,8 +16,8 @@ use super::tree::{Entry, Node, Value};
 ///
 /// # Errors
 /// If an application has errors.
-pub fn compose(role: Role, cluster: &ClusterName, seeds: &[String], apps: &[String]) -> Result<String, Mistakes> {
-    let mistakes = MistakeCollector::default();
+pub fn compose(role: Role, cluster: &ClusterName, seeds: &[String], apps: &[String]) -> Result<String, ConfigErrors> {
+    let mistakes = ErrorCollector::default();
     let seeds: Vec<String> = seeds.iter().map(|seed| quote(seed)).collect();
     let mut text = format!(
         "# Written by `scrimp join`. Every setting that is not here has its default.\n\n\

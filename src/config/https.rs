@@ -12,7 +12,7 @@ use super::{key, source, value};
 pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<Settings> {
     let modes = [("auto", Some(Mode::Auto)), ("on", Some(Mode::On)), ("off", None)];
     let mode = section.take("mode", |node| value::choice(node, &modes)).unwrap_or(Some(Mode::Auto));
-    let authority = section.take("authority", |node| value::text(node, "the name or the URL of an authority")?.parse());
+    let authority = section.take("authority", |node| value::text(node, "the name or the URL of a CA")?.parse());
     let file = section.take("key", |node: &Node| key::path_of_secret("key", node)).filter(|_| needs_files);
     let mut files: Vec<PathBuf> = file.clone().into_iter().collect();
     let secrets = file.and_then(|file| match key::read(&file) {

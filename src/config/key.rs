@@ -58,7 +58,7 @@ pub(super) fn open_secret(file: &Path) -> Result<File, String> {
     let opened = File::open(file).map_err(|error| format!("cannot read {shown}: {error}"))?;
     let metadata = opened.metadata().map_err(|error| format!("cannot read {shown}: {error}"))?;
     if metadata.is_dir() {
-        return Err(format!("{shown} is a folder"));
+        return Err(format!("{shown} is a directory"));
     }
     let mode = metadata.permissions().mode();
     if mode & 0o007 != 0 {
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn secret_in_place_of_its_path_is_not_shown() {
-        use crate::mistake::Place;
+        use crate::error::Place;
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("k".repeat(40));
         std::fs::write(&file, "").unwrap();
@@ -204,6 +204,6 @@ mod tests {
                 Err(errors) => assert!(!is_allowed && errors[0].contains("chmod o="), "{mode:o} {errors:?}"),
             }
         }
-        assert!(read(folder.path()).unwrap_err()[0].contains("is a folder"));
+        assert!(read(folder.path()).unwrap_err()[0].contains("is a directory"));
     }
 }

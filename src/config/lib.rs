@@ -4,7 +4,7 @@
 //! (seeds, admin addresses, applications) are not merged: the first source that gives one replaces all others. The
 //! applications in the main file and in `apps.d/` beside it count as one source.
 //!
-//! Reading goes on after an error. [`Mistakes`] lists all of them, each with its source position and a remedy. The
+//! Reading goes on after an error. [`ConfigErrors`] lists all of them, each with its source position and a remedy. The
 //! environment is an argument, so that tests can replace it.
 //!
 //! `args` defines the command line, and `source` finds the files. `tree` parses TOML and JSON, `section` and `value`
@@ -16,11 +16,11 @@ mod app;
 pub mod args;
 mod cluster;
 mod compose;
+mod error;
 mod https;
 mod key;
 mod lb;
 mod log;
-mod mistake;
 mod node;
 mod section;
 mod source;
@@ -35,11 +35,11 @@ pub use app::{AppConfig, container_app};
 use cluster::KeysFor;
 pub use cluster::{ClusterConfig, Seed};
 pub use compose::compose;
+use error::ErrorCollector;
+pub use error::{ConfigError, ConfigErrors, Place};
 pub use key::{key_line, keygen};
 pub use lb::{LbConfig, Mode};
 pub use log::LogConfig;
-use mistake::MistakeCollector;
-pub use mistake::{Mistake, Mistakes, Place};
 pub use node::{GOSSIP_PORT, NodeConfig};
 use scrimp_admin::AdminAddr;
 use scrimp_discovery::Engine;
@@ -131,8 +131,8 @@ impl<'a> Sources<'a> {
 ///
 /// # Errors
 /// If the configuration has errors. The error lists all of them.
-pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, Mistakes> {
-    let mistakes = MistakeCollector::default();
+pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErrors> {
+    let mistakes = ErrorCollector::default();
     let env = sources.env;
     let named = sources.named();
     let files = source::locate(named.as_ref().map(|(_, path)| path.as_path()), sources.etc, &mistakes);
@@ -195,9 +195,9 @@ fn state_directory(admin: &AdminConfig, env: Environment<'_>) -> StateDirectory 
 ///
 /// # Errors
 /// If `[admin]` has errors, or if nothing in a file can be parsed.
-pub fn admin(sources: &Sources<'_>) -> Result<AdminConfig, Mistakes> {
-    let mistakes = MistakeCollector::default();
-    let elsewhere = MistakeCollector::default();
+pub fn admin(sources: &Sources<'_>) -> Result<AdminConfig, ConfigErrors> {
+    let mistakes = ErrorCollector::default();
+    let elsewhere = ErrorCollector::default();
     let named = sources.named();
     let files = source::locate(named.as_ref().map(|(_, path)| path.as_path()), sources.etc, &elsewhere);
     let is_closed = named.is_none() && files.main.as_deref().is_some_and(|file| std::fs::File::open(file).is_err());
@@ -257,7 +257,7 @@ fn read_apps(
     sources: &Sources<'_>,
     root: &mut Section<'_>,
     files: Vec<(PathBuf, Parsed)>,
-    mistakes: &MistakeCollector,
+    mistakes: &ErrorCollector,
 ) -> (Vec<app::Placed>, Option<Engine>) {
     let mut written: Vec<Given> = root.sections("app").into_iter().filter_map(app::read_given).collect();
     for (_, parsed) in files.into_iter().filter(|(_, parsed)| parsed.is_whole) {

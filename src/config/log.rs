@@ -59,7 +59,7 @@ fn log_filter(node: &Node) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mistake::Place;
+    use crate::error::Place;
 
     #[test]
     fn misspelled_level_is_not_taken_for_a_target() {

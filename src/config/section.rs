@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::mistake::{MistakeCollector, Place};
+use super::error::{ErrorCollector, Place};
 use super::tree::{Entry, Node, Value, quote};
 
 /// A table that is being read.
@@ -16,12 +16,12 @@ pub(super) struct Section<'n> {
     asked: BTreeMap<&'static str, Option<Place>>,
     /// The keys whose value was wrong, at least in part.
     wrong: Vec<&'static str>,
-    mistakes: &'n MistakeCollector,
+    mistakes: &'n ErrorCollector,
 }
 
 impl<'n> Section<'n> {
     /// Begins to read a table. A value that is not a table is recorded as an error and counts as an empty one.
-    pub(super) fn new(node: Node, mistakes: &'n MistakeCollector) -> Self {
+    pub(super) fn new(node: Node, mistakes: &'n ErrorCollector) -> Self {
         let entries = match node.value {
             Value::Table(entries) => entries,
             other => {
@@ -191,7 +191,7 @@ impl<'n> Section<'n> {
     }
 
     /// Returns this section with another collector for further errors.
-    pub(super) fn with_collector(self, mistakes: &'n MistakeCollector) -> Self {
+    pub(super) fn with_collector(self, mistakes: &'n ErrorCollector) -> Self {
         Self { mistakes, ..self }
     }
 

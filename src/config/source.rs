@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::mistake::{MistakeCollector, Place};
+use super::error::{ErrorCollector, Place};
 use super::tree::{self, Node, Parsed, quote};
 
 /// Maximum size of a configuration file, enough for about 10,000 applications.
@@ -76,7 +76,7 @@ pub(super) struct Files {
 }
 
 /// Chooses the files to read: the `named` one, or else `scrimp.toml` or `scrimp.json` in `etc`, if one of them exists.
-pub(super) fn locate(named: Option<&Path>, etc: &Path, mistakes: &MistakeCollector) -> Files {
+pub(super) fn locate(named: Option<&Path>, etc: &Path, mistakes: &ErrorCollector) -> Files {
     if let Some(file) = named {
         let folder = file.parent().unwrap_or_else(|| Path::new(""));
         return Files { main: Some(file.to_owned()), apps: folder.join("apps.d") };
@@ -97,7 +97,7 @@ pub(super) fn locate(named: Option<&Path>, etc: &Path, mistakes: &MistakeCollect
 
 /// Reads the main file. If that fails, records an error at `named` (the flag or variable that names the file), or else
 /// at the file itself.
-pub(super) fn read_main(main: Option<&Path>, named: Option<Place>, mistakes: &MistakeCollector) -> Parsed {
+pub(super) fn read_main(main: Option<&Path>, named: Option<Place>, mistakes: &ErrorCollector) -> Parsed {
     let Some(path) = main else { return Parsed { root: Node::empty(Place::nowhere()), is_whole: true } };
     let file = Arc::from(path);
     match read_text(path) {
@@ -112,20 +112,21 @@ pub(super) fn read_main(main: Option<&Path>, named: Option<Place>, mistakes: &Mi
 }
 
 /// Reads the application files (`*.toml`, `*.json`) of a directory, sorted by name. Hidden files are ignored.
-pub(super) fn read_apps(folder: &Path, mistakes: &MistakeCollector) -> Vec<(PathBuf, Parsed)> {
+pub(super) fn read_apps(folder: &Path, mistakes: &ErrorCollector) -> Vec<(PathBuf, Parsed)> {
     let place = || Place::file(&Arc::from(folder));
     let mut files: Vec<PathBuf> = match std::fs::read_dir(folder) {
         Ok(entries) => entries.flatten().map(|entry| entry.path()).filter(|path| is_app_file(path)).collect(),
         Err(error) if error.kind() == ErrorKind::NotFound => return Vec::new(),
         Err(error) => {
-            mistakes.add(place(), format!("cannot read this folder: {error}: check its permissions"));
+            mistakes.add(place(), format!("cannot read this directory: {error}: check its permissions"));
             return Vec::new();
         }
     };
     files.sort();
     if files.len() > FILES_MAX {
         let count = files.len();
-        mistakes.add(place(), format!("this folder has {count} application files, more than {FILES_MAX}: remove some"));
+        mistakes
+            .add(place(), format!("this directory has {count} application files, more than {FILES_MAX}: remove some"));
         files.truncate(FILES_MAX);
     }
     let read = |file: PathBuf| {

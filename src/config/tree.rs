@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use toml::de::{DeTable, DeValue};
 
-use super::mistake::{MistakeCollector, Place};
+use super::error::{ErrorCollector, Place};
 
 /// A value and its source position.
 #[derive(Debug, Clone)]
@@ -93,7 +93,7 @@ impl Parsed {
 }
 
 /// Parses the text of `file`, as JSON if its name ends in `.json` and as TOML otherwise. Syntax errors are recorded.
-pub(super) fn parse(file: &Arc<Path>, text: &str, mistakes: &MistakeCollector) -> Parsed {
+pub(super) fn parse(file: &Arc<Path>, text: &str, mistakes: &ErrorCollector) -> Parsed {
     let place = Place::file(file);
     if file.extension().is_some_and(|extension| extension == "json") {
         parse_json(&place, text, mistakes)
@@ -102,7 +102,7 @@ pub(super) fn parse(file: &Arc<Path>, text: &str, mistakes: &MistakeCollector) -
     }
 }
 
-fn parse_toml(file: &Place, text: &str, mistakes: &MistakeCollector) -> Parsed {
+fn parse_toml(file: &Place, text: &str, mistakes: &ErrorCollector) -> Parsed {
     let lines = Lines::new(text);
     let (root, errors) = DeTable::parse_recoverable(text);
     let mut last_line = 0;
@@ -172,7 +172,7 @@ impl<'t> Lines<'t> {
     }
 }
 
-fn parse_json(file: &Place, text: &str, mistakes: &MistakeCollector) -> Parsed {
+fn parse_json(file: &Place, text: &str, mistakes: &ErrorCollector) -> Parsed {
     match serde_json::from_str::<Json>(text) {
         Ok(json) => Parsed { root: json.node(file.clone()), is_whole: true },
         Err(error) => {
@@ -286,7 +286,7 @@ mod tests {
                 _ => {}
             }
         }
-        let mistakes = MistakeCollector::default();
+        let mistakes = ErrorCollector::default();
         let parsed = parse(&Arc::from(Path::new(file)), text, &mistakes);
         let mut found = Vec::new();
         walk(&parsed.root, &mut found);

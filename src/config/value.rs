@@ -135,7 +135,7 @@ pub(super) fn path(node: &Node) -> Result<PathBuf, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mistake::Place;
+    use crate::error::Place;
 
     fn node(value: Value) -> Node {
         Node { place: Place::nowhere(), value }

@@ -50,7 +50,7 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
-pub use web::WebAddress;
+pub use web::HttpUrl;
 
 pub use crate::registry::Registry;
 pub use crate::source::{Source, SourceError};

@@ -14,7 +14,7 @@ use super::line::{Host, Line, List};
 /// Time between two reads of a list with host names.
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for all names of a list.
-const LIMIT: Duration = Duration::from_secs(5);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of names that are looked up at the same time. The system's resolver blocks a thread for each.
 const LOOKUPS_MAX: usize = 16;
 
@@ -64,7 +64,7 @@ impl Names {
             self.known.entry(name.clone()).or_default();
             lookups.spawn(look_up(name.clone()));
         }
-        let late = |name: &Hostname| (name.clone(), format!("no answer within {LIMIT:?}"));
+        let late = |name: &Hostname| (name.clone(), format!("no answer within {RESOLVE_TIMEOUT:?}"));
         let mut failed: BTreeMap<Hostname, String> = names.iter().map(late).collect();
         let all = async {
             while let Some(done) = lookups.join_next().await {
@@ -78,7 +78,7 @@ impl Names {
                 }
             }
         };
-        let _ = timeout(LIMIT, all).await;
+        let _ = timeout(RESOLVE_TIMEOUT, all).await;
         failed.into_iter().map(|(name, error)| format!("cannot resolve {name}: {error}")).collect()
     }
 }

@@ -1,4 +1,6 @@
 //! The sources of service discovery, as the setting `backends` names them.
+//!
+//! This module does no I/O.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -17,7 +19,7 @@ use super::provider::Provider;
 use super::redis::Redis;
 use super::srv::Srv;
 use super::stream::{Input, Program};
-use super::web::{Web, WebAddress};
+use super::web::{HttpUrl, Web};
 use super::zookeeper::ZooKeeper;
 use crate::registry::{Kind, Registry};
 use crate::registry_client::RegistryClient;
@@ -36,7 +38,7 @@ pub enum Source {
     /// A registry, such as etcd.
     Registry(Registry),
     /// An HTTP URL: `http://HOST/PATH` or `https://HOST/PATH`.
-    Web(WebAddress),
+    Web(HttpUrl),
     /// SRV records: `srv:NAME`, or `srv:NAME?server=IP[:PORT]` to ask another server than the system's.
     Srv {
         /// The name of the records, such as `_web._tcp.example.com`. A final dot turns the search domains off.

@@ -17,9 +17,9 @@ const INTERVAL: Duration = Duration::from_secs(5);
 
 /// The URL of a list: `http://[USER:PASSWORD@]HOST[:PORT]/PATH` or `https://…`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct WebAddress(Url);
+pub struct HttpUrl(Url);
 
-impl FromStr for WebAddress {
+impl FromStr for HttpUrl {
     type Err = String;
 
     /// Reads a URL. The error does not quote it, because it may contain secrets.
@@ -36,20 +36,20 @@ impl FromStr for WebAddress {
 }
 
 /// Writes the URL without user, password and query, which may be secret.
-impl fmt::Display for WebAddress {
+impl fmt::Display for HttpUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}://{}", self.0.scheme(), &self.0[Position::BeforeHost..Position::AfterPath])
     }
 }
 
 pub(super) struct Web {
-    address: WebAddress,
+    address: HttpUrl,
     /// Keeps the connection open between reads. `None` before the first read.
     client: Option<Client>,
 }
 
 impl Web {
-    pub(super) fn new(address: WebAddress) -> Self {
+    pub(super) fn new(address: HttpUrl) -> Self {
         Self { address, client: None }
     }
 
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn address_is_shown_without_secrets() {
-        let address = |text: &str| text.parse::<WebAddress>().map(|address| address.to_string());
+        let address = |text: &str| text.parse::<HttpUrl>().map(|address| address.to_string());
         assert_eq!(address("https://x.test/list?token=secret").as_deref(), Ok("https://x.test/list"));
         assert_eq!(address("http://[::1]:81/").as_deref(), Ok("http://[::1]:81/"));
         assert_eq!(address("http://me:secret@x.test/").as_deref(), Ok("http://x.test/"));

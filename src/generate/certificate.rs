@@ -57,7 +57,7 @@ impl CertificateNames {
 }
 
 /// Paths of the system's CA bundle on common distributions.
-const SYSTEM_AUTHORITIES: [&str; 4] = [
+const SYSTEM_CA_BUNDLES: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
@@ -68,11 +68,11 @@ const SYSTEM_AUTHORITIES: [&str; 4] = [
 ///
 /// # Errors
 /// The path of the configured file has a character with a special meaning in nginx.
-pub fn with_authorities(tls: &BackendTls) -> Result<BackendTls, Error> {
+pub fn with_ca_bundle(tls: &BackendTls) -> Result<BackendTls, Error> {
     let ca = match &tls.ca {
         _ if !tls.verify => None,
         Some(file) => Some(literal_path(file)?),
-        None => SYSTEM_AUTHORITIES.iter().map(PathBuf::from).find(|file| file.exists()),
+        None => SYSTEM_CA_BUNDLES.iter().map(PathBuf::from).find(|file| file.exists()),
     };
     Ok(BackendTls { ca, ..tls.clone() })
 }
@@ -102,19 +102,19 @@ pub fn check_haproxy_key(files: &Certificate) -> Result<(), Error> {
     )))
 }
 
-/// Does the same as [`with_authorities`], and checks that nginx and HAProxy can use the result. For the built-in
+/// Does the same as [`with_ca_bundle`], and checks that nginx and HAProxy can use the result. For the built-in
 /// templates.
 ///
 /// # Errors
 /// If there is no CA bundle, or OpenSSL cannot use the configured one.
 pub fn for_openssl(tls: &BackendTls) -> Result<BackendTls, Error> {
     if let Some(file) = &tls.ca {
-        check_authorities(file)?;
+        check_ca_bundle(file)?;
     }
-    let tls = with_authorities(tls)?;
+    let tls = with_ca_bundle(tls)?;
     if tls.verify && tls.ca.is_none() {
         return Err(Error::Certificate(
-            "this machine knows no authorities to judge backends' certificates by: install ca-certificates, or set \
+            "this machine has no CA bundle to verify backends' certificates by: install ca-certificates, or set \
              lb.backend-tls.ca to a PEM file of them"
                 .to_owned(),
         ));
@@ -123,7 +123,7 @@ pub fn for_openssl(tls: &BackendTls) -> Result<BackendTls, Error> {
 }
 
 /// Checks a CA bundle. The proxy trusts each certificate in it, but nginx only the self-signed ones.
-fn check_authorities(file: &Path) -> Result<(), Error> {
+fn check_ca_bundle(file: &Path) -> Result<(), Error> {
     let chain = match std::fs::read(file) {
         Ok(pem) => certificate::read_chain(&pem),
         // nginx reads the file as root. This process may lack the permission.
@@ -144,7 +144,7 @@ fn check_authorities(file: &Path) -> Result<(), Error> {
     match certificate::position_without_issuer(&chain) {
         Some(at) => Err(Error::Certificate(format!(
             "certificate {} in {} (lb.backend-tls.ca) is not self-signed, and nginx believes it only together with the \
-             authority that signed it: add that authority's certificate to the file",
+             authority that signed it: add that CA's certificate to the file",
             at + 1,
             file.display()
         ))),

@@ -105,7 +105,7 @@ fn processes(target: &Path) -> Vec<Process> {
     procfs::processes().filter_map(read).collect()
 }
 
-/// Whether the words of a command line name `target` or its folder as a file to load.
+/// Whether the words of a command line name `target` or its directory as a file to load.
 fn loads(words: &[String], folder: impl FnOnce() -> PathBuf, target: &Path) -> bool {
     let files: Vec<&String> = words.windows(2).filter(|pair| pair[0] == "-f").map(|pair| &pair[1]).collect();
     let folder = if files.iter().any(|file| !file.starts_with('/')) { folder() } else { PathBuf::new() };

@@ -128,7 +128,7 @@ const RECHECK: Duration = Duration::from_secs(10);
 const RETRY_NOT_RUNNING: Duration = Duration::from_secs(5);
 
 /// Renders the configuration for `pools` and the certificates from ACME, as [`Generator`] does. Writes nothing, and needs
-/// neither the target's folder nor nginx.
+/// neither the target's directory nor nginx.
 ///
 /// # Errors
 /// The template or a certificate cannot be used.
@@ -177,7 +177,7 @@ impl Renderer {
             TemplateSource::Nginx | TemplateSource::NginxStream | TemplateSource::Haproxy => {
                 certificate::for_openssl(&config.backend_tls)?
             }
-            TemplateSource::File(_) => certificate::with_authorities(&config.backend_tls)?,
+            TemplateSource::File(_) => certificate::with_ca_bundle(&config.backend_tls)?,
         };
         template.check_backend_tls(&config.backend_tls)?;
         if config.template == TemplateSource::Haproxy {
@@ -424,7 +424,7 @@ impl Run {
             Err(error) => {
                 let reason = match &error {
                     Error::NotRunning(reason) => reason.clone(),
-                    other => format!("{other}; the last good file stands"),
+                    other => format!("{other}; the last good file stays in use"),
                 };
                 next.error = Some(reason);
             }

@@ -35,7 +35,7 @@ impl Block {
 /// Returns the errors of nginx. They name the file `shown_as` and the lines of `text`.
 pub async fn check_alone(program: &str, block: Block, text: &str, shown_as: &Path) -> Result<(), ProgramError> {
     let build = program::run(&[program.to_owned(), "-V".to_owned()]).await?;
-    let folder = ScratchFolder::new().map_err(|error| ProgramError::Start(program.to_owned(), error.to_string()))?;
+    let folder = ScratchDirectory::new().map_err(|error| ProgramError::Start(program.to_owned(), error.to_string()))?;
     let file = folder.0.join("nginx.conf");
     fs::write(&file, format!("{}{text}\n}}\n", preamble(block, &build, &folder.0)))
         .map_err(|error| ProgramError::Start(program.to_owned(), error.to_string()))?;
@@ -93,9 +93,9 @@ fn stream_module(build: &str) -> Option<String> {
 }
 
 /// A temporary directory that only this user can enter. Removed on drop.
-struct ScratchFolder(PathBuf);
+struct ScratchDirectory(PathBuf);
 
-impl ScratchFolder {
+impl ScratchDirectory {
     fn new() -> std::io::Result<Self> {
         let path = std::env::temp_dir().join(format!("scrimp-check-{:016x}", fastrand::u64(..)));
         // Fails if the path exists.
@@ -104,7 +104,7 @@ impl ScratchFolder {
     }
 }
 
-impl Drop for ScratchFolder {
+impl Drop for ScratchDirectory {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
@@ -187,12 +187,12 @@ const REMEDIES: [(&str, &str); 14] = [
     (
         "\"proxy_pass\" directive is not allowed here",
         "a file of template nginx-stream belongs in a stream block, not in conf.d: \
-         use target /etc/nginx/stream.d/scrimp.conf, and include that folder in a stream block of nginx.conf",
+         use target /etc/nginx/stream.d/scrimp.conf, and include that directory in a stream block of nginx.conf",
     ),
     (
         "invalid parameter \"udp\"",
         "a file of template nginx-stream belongs in a stream block, not in conf.d: \
-         use target /etc/nginx/stream.d/scrimp.conf, and include that folder in a stream block of nginx.conf",
+         use target /etc/nginx/stream.d/scrimp.conf, and include that directory in a stream block of nginx.conf",
     ),
     ("cannot load certificate", "check the paths under lb.certificate, and that nginx may read them"),
     ("key values mismatch", "chain and key of an lb.certificate do not belong together"),

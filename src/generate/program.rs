@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
 
 /// Timeout for a program. It is killed after that.
-pub const TIME_MAX: Duration = Duration::from_secs(10);
+pub const PROGRAM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a program's output in an error message.
 pub const SHOWN_BYTES_MAX: usize = 4 * 1024;
 /// Maximum length of the output that is kept from each of stdout and stderr. The rest is read and dropped.
@@ -43,17 +43,17 @@ pub enum ProgramError {
 /// Runs a command line, whose first word is the program. Returns its output (stderr, then stdout) in one line.
 ///
 /// # Errors
-/// If the program cannot be started, runs longer than [`TIME_MAX`], or exits with a status other than zero.
+/// If the program cannot be started, runs longer than [`PROGRAM_TIMEOUT`], or exits with a status other than zero.
 pub async fn run(words: &[String]) -> Result<String, ProgramError> {
-    run_within(words, TIME_MAX, KEPT_BYTES_MAX).await.map(|output| output.one_line())
+    run_within(words, PROGRAM_TIMEOUT, KEPT_BYTES_MAX).await.map(|output| output.one_line())
 }
 
 /// Like [`run`], but returns only the standard output, unchanged and up to `bytes_max`.
 ///
 /// # Errors
-/// If the program cannot be started, runs longer than [`TIME_MAX`], or exits with a status other than zero.
+/// If the program cannot be started, runs longer than [`PROGRAM_TIMEOUT`], or exits with a status other than zero.
 pub async fn output(words: &[String], bytes_max: usize) -> Result<String, ProgramError> {
-    let output = run_within(words, TIME_MAX, bytes_max).await?;
+    let output = run_within(words, PROGRAM_TIMEOUT, bytes_max).await?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 /// Debounce time: how long a change waits for further ones, so that they are applied together.
-pub const GATHER: Duration = Duration::from_millis(100);
+pub const DEBOUNCE: Duration = Duration::from_millis(100);
 /// Refill interval of the token bucket: one more reload is allowed after this time. Reloads are limited because each
 /// one leaves old worker processes running for a while and makes clients open new connections.
 pub const REFILL: Duration = Duration::from_secs(2);
@@ -43,8 +43,8 @@ impl ReloadLimiter {
     /// Returns when to apply the changes, or `None` if all are applied.
     #[must_use]
     pub fn due(&self) -> Option<Instant> {
-        let gathered = self.first? + GATHER;
-        let after_pause = (self.last + GATHER).max(self.available_at(1.0));
+        let gathered = self.first? + DEBOUNCE;
+        let after_pause = (self.last + DEBOUNCE).max(self.available_at(1.0));
         let without_pause = self.counted_at + REFILL.mul_f64((TOKENS_MAX - self.tokens).clamp(0.0, 1.0));
         Some(gathered.max(after_pause.min(without_pause)))
     }

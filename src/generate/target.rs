@@ -65,7 +65,7 @@ impl Target {
         let folder = self.folder.display();
         let metadata = fs::metadata(&self.folder).map_err(|error| {
             Error::Target(format!(
-                "cannot use {folder}, the folder of lb.generate.target: {error}; \
+                "cannot use {folder}, the directory of lb.generate.target: {error}; \
                  create it (mkdir -p {folder}) or correct the path"
             ))
         })?;
@@ -73,7 +73,7 @@ impl Target {
         if metadata.mode() & 0o1002 == 0o002 {
             return Err(Error::Target(format!(
                 "all users may write to {folder}, so any of them could replace the file that nginx loads: \
-                 chmod o-w {folder}, or use another folder"
+                 chmod o-w {folder}, or use another directory"
             )));
         }
         Ok(())
@@ -85,8 +85,8 @@ impl Target {
     /// # Errors
     /// If the directory cannot be opened or locked.
     pub fn lock(&self) -> Result<File, Error> {
-        let folder = File::open(&self.folder).map_err(|error| self.failed("open the folder of", &error))?;
-        folder.lock().map_err(|error| self.failed("lock the folder of", &error))?;
+        let folder = File::open(&self.folder).map_err(|error| self.failed("open the directory of", &error))?;
+        folder.lock().map_err(|error| self.failed("lock the directory of", &error))?;
         Ok(folder)
     }
 

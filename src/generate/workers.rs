@@ -13,7 +13,7 @@ use scrimp_sys::procfs;
 use super::{Config, TemplateSource, haproxy};
 
 /// Timeout for new workers to start after a reload, and for old ones to stop accepting clients.
-const WORKERS_LIMIT: Duration = Duration::from_secs(5);
+const WORKERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Poll interval for the process list.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -83,7 +83,7 @@ impl Workers {
     /// # Errors
     /// If there is none after 5 s plus three times `check`. The message is for the administrator.
     pub async fn wait_for_new(&self, check: Duration) -> Result<(), String> {
-        let limit = WORKERS_LIMIT + 3 * check;
+        let limit = WORKERS_TIMEOUT + 3 * check;
         let deadline = tokio::time::Instant::now() + limit;
         while tokio::time::Instant::now() < deadline {
             if !self.program.workers(false).is_subset(&self.pids) {
@@ -101,7 +101,7 @@ impl Workers {
     /// Waits until these workers accept no new clients, at most 5 s. nginx signals them 0.1 s after it has started new
     /// ones, HAProxy before that.
     pub async fn wait_until_old(self) {
-        let deadline = tokio::time::Instant::now() + WORKERS_LIMIT;
+        let deadline = tokio::time::Instant::now() + WORKERS_TIMEOUT;
         while !self.program.workers(false).is_disjoint(&self.pids) && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -31,7 +31,7 @@ use super::{Bound, Command};
 
 /// Maximum number of datagrams that are read before the timers run. Answers that have already arrived must be handled
 /// before a timer declares their sender silent.
-pub(super) const DATAGRAMS_A_TURN: usize = 64;
+pub(super) const DATAGRAMS_PER_ITERATION: usize = 64;
 
 /// If one iteration of the loop takes longer than this, other nodes may suspect this one.
 const SLOW_TURN: Duration = Duration::from_millis(250);
@@ -404,7 +404,7 @@ impl Loop {
     fn read_datagrams(&mut self) {
         // One byte more than the largest accepted datagram, so that a longer one can be detected.
         let mut buffer = [0; 1501];
-        for _ in 0..DATAGRAMS_A_TURN {
+        for _ in 0..DATAGRAMS_PER_ITERATION {
             match self.udp.try_recv_from(&mut buffer) {
                 Ok((length, from)) => self.open(from, &mut buffer[..length]),
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return,

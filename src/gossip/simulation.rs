@@ -37,7 +37,7 @@ use self::node::{
 use self::queue::{Completion, Event, Queue};
 use self::store::{Health, Store};
 use super::core::{Core, Effect, Extension, Input, Settings};
-use super::driver::DATAGRAMS_A_TURN;
+use super::driver::DATAGRAMS_PER_ITERATION;
 use super::identity::Identity;
 use super::record::decode_apps;
 use super::seal::{self, ClusterKey, Keyring};
@@ -515,14 +515,14 @@ impl Simulation {
         delayed.into_iter().for_each(|completion| self.complete(host, run, completion));
         loop {
             let mut read = 0;
-            while read < DATAGRAMS_A_TURN
+            while read < DATAGRAMS_PER_ITERATION
                 && let Some(bytes) = self.host_mut(host).and_then(|node| node.inbox.pop())
             {
                 self.open(host, bytes);
                 read += 1;
             }
             self.wake_if_due(host);
-            if read < DATAGRAMS_A_TURN {
+            if read < DATAGRAMS_PER_ITERATION {
                 return;
             }
         }

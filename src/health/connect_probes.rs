@@ -29,7 +29,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use scrimp_model::app::{AppState, Protocol, ProxyProtocol, Transport};
-use scrimp_model::backend::{BackendHealth, CONNECT_LIMIT, ConnectFailure, HealthReason, Load};
+use scrimp_model::backend::{BackendHealth, CONNECT_PROBE_TIMEOUT, ConnectFailure, HealthReason, Load};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::pool::{ConnectFailures, Endpoint, EndpointKey, Pools};
 use scrimp_sys::sock_diag::{KernelSockets, Traffic};
@@ -56,9 +56,9 @@ const LEARN_PAUSE: Duration = Duration::from_secs(120);
 const MUTE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_secs(960));
 /// Time for the answer to a test request if the application usually answers within 1 s. A lost packet is sent again
 /// after 1 s.
-const ANSWER_LIMIT: Duration = Duration::from_millis(1100);
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(1100);
 /// Timeout for a slower application, and for one that has already failed to answer.
-const SLOW_ANSWER_LIMIT: Duration = Duration::from_secs(10);
+const SLOW_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum interval between probes of an endpoint.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// Maximum backoff between probes of a failing endpoint.
@@ -111,7 +111,7 @@ enum Reaction {
 type TestResult = Result<Reaction, Option<ConnectFailure>>;
 
 async fn test_connect(address: SocketAddr) -> TestResult {
-    let result = timeout(CONNECT_LIMIT, crate::test_connect(address)).await;
+    let result = timeout(CONNECT_PROBE_TIMEOUT, crate::test_connect(address)).await;
     let result = result.unwrap_or_else(|late| Err(late.into()));
     result.map(|()| Reaction::Normal).map_err(|error| ConnectFailure::of(&error))
 }
@@ -128,7 +128,7 @@ struct TestRequest {
 /// Sends a probe request. Every answer counts, and so does the end of the connection: the application has reacted.
 async fn test_answer(address: SocketAddr, request: TestRequest) -> TestResult {
     let deadline = tokio::time::Instant::now() + request.limit;
-    let connected = timeout(request.limit.min(CONNECT_LIMIT), TcpStream::connect(address)).await;
+    let connected = timeout(request.limit.min(CONNECT_PROBE_TIMEOUT), TcpStream::connect(address)).await;
     let connected = connected.unwrap_or_else(|late| Err(late.into()));
     let mut stream = connected.map_err(|error| ConnectFailure::of(&error))?;
     let answer = async {
@@ -206,9 +206,9 @@ struct Probe {
     has_new_requests: bool,
     /// When the last probe request was sent. `None` if all probes only connected.
     asked_at: Option<Instant>,
-    /// When the application last answered a probe request within [`ANSWER_LIMIT`].
+    /// When the application last answered a probe request within [`ANSWER_TIMEOUT`].
     quick_at: Option<Instant>,
-    /// When the application last answered a probe request, but needed more than [`ANSWER_LIMIT`].
+    /// When the application last answered a probe request, but needed more than [`ANSWER_TIMEOUT`].
     slow_at: Option<Instant>,
     /// Whether the application speaks first.
     speaks_first: bool,
@@ -280,7 +280,7 @@ impl Probe {
         }
         let quick_at = endpoint.load.since_quick(now).and_then(|since| now.checked_sub(since)).max(self.quick_at);
         let is_quick = quick_at.is_some() && quick_at > self.slow_at;
-        let limit = if is_quick && !has_failed { ANSWER_LIMIT } else { SLOW_ANSWER_LIMIT };
+        let limit = if is_quick && !has_failed { ANSWER_TIMEOUT } else { SLOW_ANSWER_TIMEOUT };
         Some(TestRequest { bytes: greeting(endpoint), ends: !is_http(endpoint), limit })
     }
 
@@ -295,11 +295,11 @@ impl Probe {
     }
 
     /// Returns why the endpoint is unreachable. Tests without an answer count at once. Other failures must have lasted
-    /// for [`CONNECT_LIMIT`], because an application may restart quickly.
+    /// for [`CONNECT_PROBE_TIMEOUT`], because an application may restart quickly.
     fn failure(&self) -> Option<ConnectFailure> {
         let (since, failure) = self.failing?;
         let is_at_once = matches!(failure, ConnectFailure::NoAnswer | ConnectFailure::Silent);
-        (is_at_once || self.ended?.saturating_duration_since(since) >= CONNECT_LIMIT).then_some(failure)
+        (is_at_once || self.ended?.saturating_duration_since(since) >= CONNECT_PROBE_TIMEOUT).then_some(failure)
     }
 }
 
@@ -355,7 +355,7 @@ impl Probes {
                 probe.speaks_first |= reaction == Reaction::SpeaksFirst;
                 if probe.asked_at == Some(started) {
                     probe.mute_tests += u32::from(!is_http(endpoint) && probe.is_awaited(started));
-                    let is_slow = now - started > ANSWER_LIMIT;
+                    let is_slow = now - started > ANSWER_TIMEOUT;
                     *(if is_slow { &mut probe.slow_at } else { &mut probe.quick_at }) = Some(now);
                 }
                 probe.failing = None;
@@ -468,7 +468,7 @@ mod tests {
         assert_eq!(bench.failure(), None);
         // A dropped packet is sent again after 1 s, so that one test is enough.
         let mut bench = Bench::new(Protocol::Http, Reach::Answers);
-        assert_eq!(bench.run(SECOND, CONNECT_LIMIT, Some(io::ErrorKind::TimedOut)), [0]);
+        assert_eq!(bench.run(SECOND, CONNECT_PROBE_TIMEOUT, Some(io::ErrorKind::TimedOut)), [0]);
         assert_eq!(bench.failure(), Some(ConnectFailure::NoAnswer));
     }
 
@@ -512,7 +512,7 @@ mod tests {
         };
         for (protocol, is_generating) in [(Protocol::Tcp, false), (Protocol::Tcp, true), (Protocol::Http, true)] {
             let (count, after) = found_after(protocol, is_generating);
-            assert!(count == 1 && after.unwrap() <= PAUSE_MIN + TICK + ANSWER_LIMIT, "{protocol}: {after:?}");
+            assert!(count == 1 && after.unwrap() <= PAUSE_MIN + TICK + ANSWER_TIMEOUT, "{protocol}: {after:?}");
         }
     }
 

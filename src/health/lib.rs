@@ -72,7 +72,7 @@ pub enum Check {
 /// Maximum number of concurrent probes.
 const PROBES_MAX: usize = 32;
 /// Longest timeout of a probe. With a shorter interval, the interval is the timeout.
-const PROBE_LIMIT_MAX: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// Shortest time between two probes.
 const RETRY_MIN: Duration = Duration::from_millis(100);
 /// Maximum backoff between probes of an application that is down.
@@ -150,7 +150,7 @@ impl Health {
     /// Returns the timeout of a probe.
     #[must_use]
     pub fn limit(&self) -> Duration {
-        self.interval.min(PROBE_LIMIT_MAX)
+        self.interval.min(PROBE_TIMEOUT_MAX)
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use scrimp_model::name::{DomainPattern, PathPrefix, Port};
 
 use super::json::Json;
-use super::notes::{Place, UNKNOWN, shown};
+use super::notes::{SourceLine, UNKNOWN, shown};
 use super::plan::{Guard, HTTP, HTTPS, Origin, Plan, Redirect, Route, Setting, Site};
 
 const BY_ITSELF: &str = "scrimp does this by itself";
@@ -354,7 +354,7 @@ impl<'j> Context<'j> {
             if let Some(guard) = site.guards.iter().find(|guard| guard.path.covers(path.as_str())).cloned() {
                 site.guards.push(Guard { path: path.clone(), ..guard });
             }
-            let (place, setting): (Place, String) = (handler.place.clone(), handler.path.clone());
+            let (place, setting): (SourceLine, String) = (handler.place.clone(), handler.path.clone());
             let (path, upstream) = (path.clone(), upstream.clone());
             site.routes.push(Route { place, setting, path, upstream, compress: self.compress });
         }

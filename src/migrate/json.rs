@@ -6,12 +6,12 @@ use jsonc_parser::common::Ranged as _;
 use jsonc_parser::{CollectOptions, ParseOptions, ast, parse_to_ast};
 
 use super::MigrateError;
-use super::notes::{Notes, Place, UNKNOWN};
+use super::notes::{Notes, SourceLine, UNKNOWN};
 
 /// A JSON value.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Json {
-    pub(super) place: Place,
+    pub(super) place: SourceLine,
     /// The keys that lead to it, for example `apps.http.servers.srv0.routes[0]`.
     pub(super) path: String,
     pub(super) value: Value,
@@ -30,7 +30,7 @@ impl Json {
     /// Parses a whole text, which must be strict JSON (RFC 8259) with fewer than 128 levels.
     pub(super) fn parse(file: &Arc<str>, text: &str) -> Result<Self, MigrateError> {
         let refuse = |line, reason: &dyn std::fmt::Display| MigrateError::Syntax {
-            place: Place { file: Arc::clone(file), line },
+            place: SourceLine { file: Arc::clone(file), line },
             message: format!("this is not JSON: {reason}"),
         };
         // serde_json decides what is valid and limits the depth. jsonc-parser knows the positions, but is more lenient.
@@ -127,7 +127,7 @@ impl Source<'_> {
                 Value::Table(object.properties.into_iter().map(entry).collect())
             }
         };
-        Json { place: Place { file: Arc::clone(self.file), line }, path, value }
+        Json { place: SourceLine { file: Arc::clone(self.file), line }, path, value }
     }
 }
 

@@ -21,7 +21,7 @@ mod scrimplb;
 use std::sync::Arc;
 
 use json::Json;
-pub use notes::{Finding, Notes, Place};
+pub use notes::{Finding, Notes, SourceLine};
 pub use plan::{Origin, Plan};
 
 /// Why an input cannot be read at all.
@@ -31,7 +31,7 @@ pub enum MigrateError {
     #[error("{place}: {message}")]
     Syntax {
         /// The file and line of the error.
-        place: Place,
+        place: SourceLine,
         /// The error.
         message: String,
     },

@@ -16,7 +16,7 @@ use scope::Scope;
 use scrimp_model::name::{DomainPattern, PathPrefix, Port};
 use upstream::{Listen, Upstreams, listen, upstreams};
 
-use super::notes::Place;
+use super::notes::SourceLine;
 use super::plan::{HTTP, OTHER_HOST, Plan, Setting, Site};
 use super::{Input, MigrateError};
 
@@ -299,7 +299,7 @@ fn name(block: &[Directive]) -> String {
 }
 
 /// nginx uses `location /api` for `/apix` too. Reports that if `/apix` now goes to another application.
-fn check_open_end(place: &Place, text: &str, path: &PathPrefix, site: &Site, plan: &mut Plan) {
+fn check_open_end(place: &SourceLine, text: &str, path: &PathPrefix, site: &Site, plan: &mut Plan) {
     let mine = site.routes.iter().find(|route| route.path == *path).map(|route| &route.upstream);
     let outer = site.routes.iter().filter(|route| route.path != *path && route.path.covers(path.as_str()));
     let next = outer.max_by_key(|route| route.path.as_str().len()).map(|route| &route.upstream);

@@ -11,14 +11,14 @@ const SHOWN_CHARS_MAX: usize = 100;
 
 /// A file and line of the input. Prints as `FILE:LINE`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct SourceLine {
     /// The name of the file.
     pub file: Arc<str>,
     /// The line, counted from 1.
     pub line: usize,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for SourceLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", shown(&self.file), self.line)
     }
@@ -30,7 +30,7 @@ pub struct Finding {
     /// The difference, and the remedy.
     pub message: String,
     /// The settings as written, each with its file and line.
-    pub settings: Vec<(Place, String)>,
+    pub settings: Vec<(SourceLine, String)>,
 }
 
 impl fmt::Display for Finding {
@@ -53,7 +53,7 @@ pub struct Notes {
 
 impl Notes {
     /// Reports a setting that could not be translated, or not exactly.
-    pub(super) fn list(&mut self, place: &Place, setting: &str, message: impl Into<String>) {
+    pub(super) fn list(&mut self, place: &SourceLine, setting: &str, message: impl Into<String>) {
         let (entry, message) = ((place.clone(), shown(setting)), message.into());
         match self.findings.iter_mut().find(|finding| finding.message == message) {
             Some(finding) if finding.settings.contains(&entry) => {}

@@ -10,7 +10,7 @@ use std::time::Duration;
 use scrimp_model::app::{App, AppState, Offer, PolicyName, Protocol, ProxyProtocol, Transport};
 use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port};
 
-use super::notes::{Notes, Place, shown};
+use super::notes::{Notes, SourceLine, shown};
 
 pub(super) const HTTP: Port = const { Port::new(80).unwrap() };
 pub(super) const HTTPS: Port = const { Port::new(443).unwrap() };
@@ -73,7 +73,7 @@ pub(super) struct Upstream {
 /// A path of a site and the upstream that serves it.
 #[derive(Debug, Clone)]
 pub(super) struct Route {
-    pub(super) place: Place,
+    pub(super) place: SourceLine,
     /// The setting, for messages.
     pub(super) setting: String,
     pub(super) path: PathPrefix,
@@ -84,7 +84,7 @@ pub(super) struct Route {
 /// A path with access control that scrimp cannot reproduce, such as a password.
 #[derive(Debug, Clone)]
 pub(super) struct Guard {
-    pub(super) place: Place,
+    pub(super) place: SourceLine,
     pub(super) setting: String,
     pub(super) path: PathPrefix,
     /// Whether it protects all paths that begin with these characters, as a regular expression does: `/admin` then also
@@ -136,7 +136,7 @@ impl Site {
 /// A redirect from HTTP to HTTPS.
 #[derive(Debug, Clone)]
 pub(super) struct Redirect {
-    pub(super) place: Place,
+    pub(super) place: SourceLine,
     pub(super) setting: String,
     /// The hosts that clients ask for; empty for any host.
     pub(super) from: Vec<DomainPattern>,
@@ -147,7 +147,7 @@ pub(super) struct Redirect {
 /// An application with its backends.
 #[derive(Debug, Clone)]
 pub(super) struct Service {
-    place: Place,
+    place: SourceLine,
     setting: String,
     pub(super) app: App,
     /// Whether clients speak TLS.
@@ -184,7 +184,14 @@ impl Plan {
     }
 
     /// Sets a value. On a conflict, the longer of two durations wins, and otherwise the first value; a note says so.
-    pub(super) fn set(&mut self, place: &Place, setting: &str, table: &'static str, key: &'static str, value: Setting) {
+    pub(super) fn set(
+        &mut self,
+        place: &SourceLine,
+        setting: &str,
+        table: &'static str,
+        key: &'static str,
+        value: Setting,
+    ) {
         let entry = self.settings.entry(table).or_default();
         let next = match (entry.get(key), value) {
             (None, value) => value,
@@ -203,7 +210,7 @@ impl Plan {
     }
 
     /// Sets a key of `lb.timeouts`, clamped to between 1 ms and 24 h. Reports `None` as an invalid duration.
-    pub(super) fn set_time(&mut self, place: &Place, setting: &str, key: &'static str, time: Option<Duration>) {
+    pub(super) fn set_time(&mut self, place: &SourceLine, setting: &str, key: &'static str, time: Option<Duration>) {
         const RANGE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(24 * 3600));
         match time {
             Some(time) => self.set(place, setting, "lb.timeouts", key, Setting::Time(time.clamp(RANGE.0, RANGE.1))),
@@ -217,7 +224,7 @@ impl Plan {
     }
 
     /// Adds a redirect of a whole site to HTTPS at the hosts `to`.
-    pub(super) fn add_redirect(&mut self, place: &Place, setting: &str, site: &Site, to: Vec<DomainPattern>) {
+    pub(super) fn add_redirect(&mut self, place: &SourceLine, setting: &str, site: &Site, to: Vec<DomainPattern>) {
         if to != site.domains {
             self.notes.list(place, setting, OTHER_HOST);
         }
@@ -228,7 +235,7 @@ impl Plan {
     }
 
     /// Adds the files of a certificate.
-    pub(super) fn add_certificate(&mut self, place: &Place, chain: &str, key: &str) {
+    pub(super) fn add_certificate(&mut self, place: &SourceLine, chain: &str, key: &str) {
         let is_file = |path: &str| path.starts_with('/') && !path.contains(|c: char| c.is_control() || c == '$');
         if !is_file(chain) || !is_file(key) {
             let message = "add the certificate yourself as [[lb.certificate]], with absolute paths";
@@ -236,7 +243,7 @@ impl Plan {
         }
         if chain.starts_with("/etc/letsencrypt/") {
             let message = "certbot cannot renew this without the old server. Before the certificate expires, remove \
-                           [[lb.certificate]] and [lb.https]: then scrimp gets certificates by itself";
+                           [[lb.certificate]] and [lb.https]: then scrimp gets certificates automatically";
             self.notes.list(place, chain, message);
         }
         let pair = (chain.to_owned(), key.to_owned());
@@ -246,7 +253,7 @@ impl Plan {
     }
 
     /// Returns the address of a backend, `HOST:PORT` or `HOST`. Reports addresses that scrimp cannot use.
-    pub(super) fn address(&mut self, place: &Place, text: &str, default: Port) -> Option<SocketAddr> {
+    pub(super) fn address(&mut self, place: &SourceLine, text: &str, default: Port) -> Option<SocketAddr> {
         let text = text.trim();
         if let Ok(address) = text.parse::<SocketAddr>() {
             return Some(address).filter(|address| address.port() != 0);

@@ -19,7 +19,7 @@ impl fmt::Display for Plan {
         for (table, settings) in &self.settings {
             write!(f, "\n[{table}]\n")?;
             if settings.get("mode") == Some(&Setting::Text("off".to_owned())) {
-                writeln!(f, "# Without this, scrimp gets certificates by itself and redirects to HTTPS.")?;
+                writeln!(f, "# Without this, scrimp gets certificates automatically and redirects to HTTPS.")?;
             }
             for (key, value) in settings {
                 writeln!(f, "{key} = {value}")?;

@@ -56,7 +56,7 @@ fn node(node: &Json, has_apps: bool, plan: &mut Plan) {
             "backend-config" if !is_balancer => {
                 let folder = value.get("application-config-dir").filter(|folder| !folder.is_unset() && !has_apps);
                 if let Some(folder) = folder {
-                    list(plan, folder, "name the files in this folder too: scrimp migrate FILE FOLDER/*");
+                    list(plan, folder, "name the files in this directory too: scrimp migrate FILE FOLDER/*");
                 }
                 value.note_unknown_keys(&["applications", "application-config-dir"], &mut plan.notes);
             }

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 pub use app_load::AppLoad;
 pub use bandwidth::{Pace, Transfer, Way, piece_bytes};
-pub use condition::{BackendHealth, CONNECT_LIMIT, Condition, ConnectFailure, HealthReason};
+pub use condition::{BackendHealth, CONNECT_PROBE_TIMEOUT, Condition, ConnectFailure, HealthReason};
 pub use refusals::Refusals;
 pub use responses::{BOUNDS_MS, ResponseCounts, Responses};
 use serde::{Deserialize, Serialize};

@@ -9,8 +9,8 @@ use scrimp_config::{AppConfig, Config};
 use scrimp_model::app::AppState;
 use scrimp_model::member::Role;
 use scrimp_offer::offering::Offering;
-use scrimp_offer::program::{Keeper, choose_ports};
-use scrimp_offer::{DRAIN_LIMIT, containers, feedback, offering};
+use scrimp_offer::program::{ProgramSupervisor, choose_ports};
+use scrimp_offer::{DRAIN_TIMEOUT, containers, feedback, offering};
 use scrimp_report::{ConfigReport, changes};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -19,7 +19,7 @@ use tracing::{error, warn};
 use super::{Node, NodeEvent, ReadConfig, Refusal, read_again};
 
 /// Timeout for telling all members that the program has exited.
-const ANNOUNCE_LIMIT: Duration = Duration::from_secs(2);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs a backend until a stop signal, or until its program exits. Returns the exit status of the program, or 0 without
 /// one.
@@ -30,7 +30,7 @@ pub async fn run(config: Config, program: &[OsString], read_config: ReadConfig) 
     let mut node = Node::start(config, Role::Backend).await?;
     let apps = choose_ports(std::mem::take(&mut node.config.apps), |_| None)?;
     let offering = node.start_offering(apps, watch::channel(Some(0)).1);
-    let keeper = Keeper::start(program, node.config.node.restarts_program, offering.clone())?;
+    let keeper = ProgramSupervisor::start(program, node.config.node.restarts_program, offering.clone())?;
     node.spawn(offering.clone().follow(node.stopping.clone()));
     let (applications, has_program) = (offering.offered(), !program.is_empty());
     node.spawn(changes::apps::run(applications, has_program, Arc::clone(&node.events), node.stopping.clone()));
@@ -73,7 +73,7 @@ pub async fn run(config: Config, program: &[OsString], read_config: ReadConfig) 
         // Nothing answers any more, so there is nothing to wait for.
         Some(status) => {
             offering.set(Some(AppState::Starting)).await;
-            let told = node.gossip.wait_for_delivery(ANNOUNCE_LIMIT);
+            let told = node.gossip.wait_for_delivery(ANNOUNCE_TIMEOUT);
             node.abort.run_until_cancelled(told).await.map(|_| status)
         }
         None => node.abort.run_until_cancelled(drain_and_stop(&offering, program, end)).await,
@@ -88,7 +88,7 @@ pub async fn run(config: Config, program: &[OsString], read_config: ReadConfig) 
 /// one.
 async fn drain_and_stop(offering: &Offering, program: impl Future<Output = u8>, end: CancellationToken) -> u8 {
     let drained = async {
-        if let Err(error) = offering.drain(DRAIN_LIMIT).await {
+        if let Err(error) = offering.drain(DRAIN_TIMEOUT).await {
             warn!("{error}");
         }
         end.cancel();

@@ -24,9 +24,9 @@ use scrimp_model::certificate::{Certificate, Managed};
 use scrimp_model::member::Role;
 use scrimp_model::name::Port;
 use scrimp_model::pool::{ListedApp, Machine, PoolSettings, Pools, SecureHosts};
-use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback, OpenElsewhere};
+use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback, OpenInOldProcesses};
 use scrimp_offer::offering::Offering;
-use scrimp_offer::{DRAIN_LIMIT, listed};
+use scrimp_offer::{DRAIN_TIMEOUT, listed};
 use scrimp_proxy::Proxy;
 use scrimp_report::problem::{Kind, Problem};
 use scrimp_report::{ConfigReport, GenerateCounters, GenerateReport, ListReport, ProxyCounters, changes, problem};
@@ -44,7 +44,7 @@ use super::{Node, NodeEvent, ReadConfig, Refusal, notify_systemd, read_again};
 use crate::upgrade::sockets;
 
 /// Timeout for a replaced process to finish its open connections.
-const FINISH_LIMIT: Duration = Duration::from_secs(3600);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Minimum time for other balancers to finish their requests to the applications of this machine.
 const DRAIN_MIN: Duration = Duration::from_secs(5);
@@ -84,14 +84,14 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
             }
         }
     }
-    info!("draining: open requests have {DRAIN_LIMIT:?} to finish");
+    info!("draining: open requests have {DRAIN_TIMEOUT:?} to finish");
     let Balancer { mut node, output, offering, .. } = balancer;
     let began = Instant::now();
     node.begin_shutdown();
     output.end().await;
     // Until now, the last clients of this balancer could use its applications.
     if offering.has_apps() {
-        let left = Duration::from_secs(DRAIN_LIMIT.saturating_sub(began.elapsed()).as_secs());
+        let left = Duration::from_secs(DRAIN_TIMEOUT.saturating_sub(began.elapsed()).as_secs());
         if let Err(error) = offering.used_by_others().drain(left.max(DRAIN_MIN)).await {
             warn!("{error}");
         }
@@ -106,7 +106,7 @@ struct Balancer {
     output: Running,
     pools: watch::Receiver<Arc<Pools>>,
     /// The open connections of older processes.
-    elsewhere: watch::Receiver<OpenElsewhere>,
+    elsewhere: watch::Receiver<OpenInOldProcesses>,
     pool_settings: watch::Sender<PoolSettings>,
     /// The applications whose backends run no scrimp.
     listed: watch::Sender<Arc<Vec<AppConfig>>>,
@@ -266,7 +266,7 @@ impl Balancer {
         let older = async { drop(elsewhere.wait_for(|open| open.as_ref().is_some_and(HashMap::is_empty)).await) };
         tokio::select! {
             _ = async { tokio::join!(output.finish(), parts, older) } => info!("all connections have ended, exiting"),
-            () = node.told_to_hurry() => {}
+            () = node.wait_for_drain_deadline() => {}
         }
         Ok(())
     }
@@ -312,7 +312,7 @@ async fn start_offering(node: &mut Node) -> (Offering, watch::Sender<Option<u32>
         }
     }
     node.spawn(offering.clone().follow(node.closed.clone()));
-    node.spawn(offering.clone().make_way(node.closed.clone()));
+    node.spawn(offering.clone().defer_to_local_backend(node.closed.clone()));
     let (events, closed) = (Arc::clone(&node.events), node.closed.clone());
     node.spawn(changes::apps::run(offering.offered(), false, events, closed));
     (offering, open_here)
@@ -514,9 +514,9 @@ impl Running {
     async fn finish(self) {
         match self {
             Self::Proxy(proxy) => {
-                let cut = proxy.finish(FINISH_LIMIT).await;
+                let cut = proxy.finish(FINISH_TIMEOUT).await;
                 if cut > 0 {
-                    warn!("closed {cut} connections that were still open after {FINISH_LIMIT:?}");
+                    warn!("closed {cut} connections that were still open after {FINISH_TIMEOUT:?}");
                 }
             }
             Self::Generate(generating) => generating.end().await,
@@ -526,9 +526,9 @@ impl Running {
     async fn end(self) {
         match self {
             Self::Proxy(proxy) => {
-                let cut = proxy.drain(DRAIN_LIMIT).await;
+                let cut = proxy.drain(DRAIN_TIMEOUT).await;
                 if cut > 0 {
-                    warn!("closed {cut} connections that were still open after {DRAIN_LIMIT:?}");
+                    warn!("closed {cut} connections that were still open after {DRAIN_TIMEOUT:?}");
                 }
             }
             // nginx keeps running with the last valid file.

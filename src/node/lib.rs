@@ -27,14 +27,14 @@ use anyhow::Context as _;
 pub use backend::run as run_backend;
 pub use balancer::run as run_balancer;
 use scrimp_admin::{Admin, AdminAddr, Lifecycle, NodeInfo, ReloadAnswer, Sources};
-use scrimp_config::{AppConfig, Config, Mistakes};
+use scrimp_config::{AppConfig, Config, ConfigErrors};
 use scrimp_gossip::{Bound, ClusterKey, Gossip};
 use scrimp_model::app::IpProtocol;
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Member, Role, Roster};
 use scrimp_model::name::Port;
 use scrimp_offer::offering::Offering;
-use scrimp_offer::{DRAIN_LIMIT, notices};
+use scrimp_offer::{DRAIN_TIMEOUT, notices};
 use scrimp_report::events::EventLog;
 use scrimp_report::{
     ConfigReport, GossipCounters, JoinReport, KeyId, NoticeReport, SeedCounters, SeedReport, changes, problem,
@@ -58,7 +58,7 @@ use crate::upgrade::takeover::{OldNode, Takeover};
 pub use crate::upgrade::takeover::{connect as connect_old_process, detach, report_failure};
 
 /// Reads the configuration again, from the same sources as at the start.
-pub type ReadConfig = Box<dyn Fn() -> Result<Config, Mistakes> + Send>;
+pub type ReadConfig = Box<dyn Fn() -> Result<Config, ConfigErrors> + Send>;
 
 /// Capacity of the channel that carries lists of addresses from the seed stores to the gossip.
 const FOUND_MAX: usize = 16;
@@ -412,16 +412,16 @@ impl Node {
             while !matches!(signals.next().await, NodeEvent::Stop) || began.elapsed() < SAME_STOP {}
             warn!("second stop signal: exiting immediately");
             abort.cancel();
-            tokio::time::sleep(ABORT_LIMIT).await;
+            tokio::time::sleep(ABORT_DELAY).await;
             std::process::exit(1);
         });
     }
 
     /// Waits for the drain deadline: 30 s after the first stop signal, or the second signal.
-    async fn told_to_hurry(&mut self) {
+    async fn wait_for_drain_deadline(&mut self) {
         self.signals.stop().await;
-        info!("stop signal: open connections have {DRAIN_LIMIT:?} to finish");
-        let _ = timeout(DRAIN_LIMIT, self.signals.stop()).await;
+        info!("stop signal: open connections have {DRAIN_TIMEOUT:?} to finish");
+        let _ = timeout(DRAIN_TIMEOUT, self.signals.stop()).await;
     }
 
     /// Leaves the cluster and waits until all tasks have ended.
@@ -645,4 +645,4 @@ impl Signals {
 /// Stop signals that follow the first one within this time count as the same one.
 const SAME_STOP: Duration = Duration::from_millis(500);
 /// Time between aborting the shutdown steps and the exit of the process.
-const ABORT_LIMIT: Duration = Duration::from_millis(100);
+const ABORT_DELAY: Duration = Duration::from_millis(100);

@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use scrimp_gossip::{Gossip, Pause};
 use scrimp_model::member::{Role, Roster};
 use scrimp_model::pool::Pools;
-use scrimp_offer::feedback::{COUNT_INTERVAL, OpenElsewhere, count_all};
+use scrimp_offer::feedback::{COUNT_INTERVAL, OpenInOldProcesses, count_all};
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
 use scrimp_sys::watch::Watched as _;
@@ -30,11 +30,11 @@ use crate::upgrade::link::{Link, VARIABLE};
 use crate::upgrade::takeover::{ATTACHED, DRAINED};
 
 /// Timeout for the new process to read its configuration, and again for it to open its ports.
-const STEP_LIMIT: Duration = Duration::from_secs(10);
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which a draining proxy has closed all idle connections.
-const IDLE_LIMIT: Duration = Duration::from_secs(2);
+const IDLE_CLOSE_DELAY: Duration = Duration::from_secs(2);
 /// Timeout for the exit status of a process after its connection has closed.
-const STATUS_LIMIT: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The path of this process's binary.
 pub(super) struct Executable(PathBuf);
@@ -145,10 +145,10 @@ impl Successor {
     pub(super) async fn report_open(
         mut self,
         pools: watch::Receiver<Arc<Pools>>,
-        older: watch::Receiver<OpenElsewhere>,
+        older: watch::Receiver<OpenInOldProcesses>,
     ) {
         // Until then, clients can send requests on connections that were idle.
-        sleep(IDLE_LIMIT).await;
+        sleep(IDLE_CLOSE_DELAY).await;
         let mut last = None;
         loop {
             let open = count_all(&pools.get(), &older.get());
@@ -175,14 +175,14 @@ impl Successor {
             }
             // The process has ended, and another one may get its id.
             self.process = None;
-            match timeout(STATUS_LIMIT, self.child.wait()).await {
+            match timeout(STATUS_TIMEOUT, self.child.wait()).await {
                 Ok(Ok(status)) if !status.success() => anyhow::bail!("it ended ({status})"),
                 _ => anyhow::bail!("it ended before it was ready"),
             }
         };
-        timeout(STEP_LIMIT, wait)
+        timeout(STEP_TIMEOUT, wait)
             .await
-            .unwrap_or_else(|_| Err(anyhow::anyhow!("it was not ready within {STEP_LIMIT:?}")))
+            .unwrap_or_else(|_| Err(anyhow::anyhow!("it was not ready within {STEP_TIMEOUT:?}")))
     }
 }
 

@@ -11,7 +11,7 @@ use tracing::{error, info};
 use super::notify_systemd;
 
 /// A thread hangs if it has no heartbeat for this long. Even a machine that swaps is faster.
-const HANG_LIMIT: Duration = Duration::from_secs(30);
+const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum interval between messages.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 
@@ -21,11 +21,11 @@ pub(super) async fn run() {
     let mut was_hanging = false;
     loop {
         sleep(pause).await;
-        let hanging = hanging_thread(HANG_LIMIT);
+        let hanging = hanging_thread(HANG_TIMEOUT);
         match &hanging {
             Some(thread) if !was_hanging => error!(
                 "thread {thread} has not responded for {} s: restart scrimp if systemd does not, and please report this",
-                HANG_LIMIT.as_secs()
+                HANG_TIMEOUT.as_secs()
             ),
             None if was_hanging => info!("all threads respond again"),
             _ => {}

@@ -16,17 +16,17 @@ use super::endpoint::{Answer, Endpoint};
 use super::{Cloud, Event, Notice, Source};
 
 /// Poll interval.
-const PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a request, apart from long polls.
-const LIMIT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of failures in a row after which a source counts as failing.
 const FAILURES_MIN: u32 = 3;
 /// Maximum number of bytes that are read from a file.
 const FILE_BYTES_MAX: u64 = 1024;
 /// The header that Google's metadata service requires in each request.
-const GOOGLE_FIELD: (&str, &str) = ("metadata-flavor", "Google");
+const GOOGLE_HEADER: (&str, &str) = ("metadata-flavor", "Google");
 /// The header that Azure's metadata service requires in each request.
-const AZURE_FIELD: (&str, &str) = ("metadata", "true");
+const AZURE_HEADER: (&str, &str) = ("metadata", "true");
 /// The path at which Google reports the preemption of a spot VM. Every machine has this value.
 const GOOGLE_PREEMPTED: &str = "/computeMetadata/v1/instance/preempted";
 /// The path at which Azure reports the name of the machine.
@@ -102,8 +102,8 @@ async fn watch_cloud(cloud: Cloud, endpoint: &Endpoint, heard: &Sender<Heard>) -
 async fn recognize(endpoint: &Endpoint, heard: &Sender<Heard>) -> Cloud {
     const QUESTION: &str = "cloud";
     loop {
-        let google = endpoint.ask(Method::GET, GOOGLE_PREEMPTED, &[GOOGLE_FIELD], LIMIT).await;
-        let azure = endpoint.ask(Method::GET, AZURE_NAME, &[AZURE_FIELD], LIMIT).await;
+        let google = endpoint.ask(Method::GET, GOOGLE_PREEMPTED, &[GOOGLE_HEADER], REQUEST_TIMEOUT).await;
+        let azure = endpoint.ask(Method::GET, AZURE_NAME, &[AZURE_HEADER], REQUEST_TIMEOUT).await;
         let cloud = google.and_then(|google| match (google.status, azure?.status) {
             (StatusCode::OK, _) => Ok(Cloud::Gcp),
             (_, StatusCode::OK) => Ok(Cloud::Azure),
@@ -113,7 +113,7 @@ async fn recognize(endpoint: &Endpoint, heard: &Sender<Heard>) -> Cloud {
         if let Ok(cloud) = cloud {
             return cloud;
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -143,7 +143,7 @@ async fn watch_aws(endpoint: &Endpoint, heard: &Sender<Heard>) -> Infallible {
             let notice = answer.and_then(|text| text.map_or(Ok(None), |text| read(&text)));
             record(heard, path, notice.map(Vec::from_iter));
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -161,7 +161,7 @@ impl AwsSession {
             self.renew(endpoint).await;
         }
         let headers = self.token.as_deref().map(|token| ("x-aws-ec2-metadata-token", token));
-        let answer = endpoint.ask(Method::GET, path, headers.as_slice(), LIMIT).await?;
+        let answer = endpoint.ask(Method::GET, path, headers.as_slice(), REQUEST_TIMEOUT).await?;
         if answer.status != StatusCode::UNAUTHORIZED {
             return body(answer, path);
         }
@@ -178,7 +178,7 @@ impl AwsSession {
     /// Requests a token. On failure, the next retry is after a minute.
     async fn renew(&mut self, endpoint: &Endpoint) {
         const LIFETIME: (&str, &str) = ("x-aws-ec2-metadata-token-ttl-seconds", "21600");
-        let answer = endpoint.ask(Method::PUT, "/latest/api/token", &[LIFETIME], LIMIT / 2).await;
+        let answer = endpoint.ask(Method::PUT, "/latest/api/token", &[LIFETIME], REQUEST_TIMEOUT / 2).await;
         self.token = answer.ok().filter(|answer| answer.status == StatusCode::OK).map(|answer| answer.body);
         let lasts = if self.token.is_some() { Duration::from_hours(3) } else { Duration::from_mins(1) };
         self.renew_at = Some(Instant::now() + lasts);
@@ -194,36 +194,36 @@ async fn watch_google(endpoint: &Endpoint, key: &'static str, read: Read, heard:
         let wait = WAIT.as_secs();
         let path =
             format!("/computeMetadata/v1/instance/{key}?wait_for_change=true&timeout_sec={wait}&last_etag={last}");
-        let answer = endpoint.ask(Method::GET, &path, &[GOOGLE_FIELD], WAIT + LIMIT).await;
+        let answer = endpoint.ask(Method::GET, &path, &[GOOGLE_HEADER], WAIT + REQUEST_TIMEOUT).await;
         let notice = answer.and_then(|answer| {
             let etag = answer.etag.clone().filter(|etag| etag.bytes().all(|b| b.is_ascii_alphanumeric()));
             last = etag.unwrap_or_else(|| "NONE".to_owned());
             body(answer, key)?.map_or(Ok(None), |text| read(&text))
         });
         record(heard, key, notice.map(Vec::from_iter));
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn watch_azure(endpoint: &Endpoint, heard: &Sender<Heard>) -> Infallible {
     const EVENTS: &str = "/metadata/scheduledevents?api-version=2020-07-01";
     /// Timeout for the first request. It enables Scheduled Events, which takes up to two minutes.
-    const FIRST_LIMIT: Duration = Duration::from_secs(150);
-    let (mut machine, mut limit) = (String::new(), FIRST_LIMIT);
+    const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(150);
+    let (mut machine, mut limit) = (String::new(), FIRST_REQUEST_TIMEOUT);
     loop {
         let events = async {
             if machine.is_empty() {
-                let answer = endpoint.ask(Method::GET, AZURE_NAME, &[AZURE_FIELD], LIMIT).await?;
+                let answer = endpoint.ask(Method::GET, AZURE_NAME, &[AZURE_HEADER], REQUEST_TIMEOUT).await?;
                 let name = body(answer, AZURE_NAME)?.ok_or("the metadata service does not know this machine's name")?;
                 name.trim().clone_into(&mut machine);
             }
-            let answer = endpoint.ask(Method::GET, EVENTS, &[AZURE_FIELD], limit).await?;
-            limit = LIMIT;
+            let answer = endpoint.ask(Method::GET, EVENTS, &[AZURE_HEADER], limit).await?;
+            limit = REQUEST_TIMEOUT;
             body(answer, EVENTS)?.map_or(Ok(Vec::new()), |text| answers::scheduled_events(&text, &machine))
         };
         let events = events.await;
         record(heard, EVENTS, events);
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -233,7 +233,7 @@ async fn watch_file(path: &Path, heard: &Sender<Heard>) -> Infallible {
         // A file on a hung network file system must not block the other tasks.
         let notice = tokio::task::spawn_blocking(move || read_file(&file)).await;
         record(heard, "file", notice.unwrap_or_else(|error| Err(error.to_string())));
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

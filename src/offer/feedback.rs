@@ -18,7 +18,7 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
 /// Timeout for the balancers to accept or refuse a changed offer.
-const FEEDBACK_LIMIT: Duration = Duration::from_secs(2);
+const FEEDBACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of refusals in the answer to a reload.
 const REFUSALS_MAX: usize = 10;
 /// Time between two counts of the open requests of draining backends.
@@ -28,7 +28,7 @@ const SETTLE: Duration = Duration::from_millis(100);
 
 /// The number of requests and connections that older processes of this balancer still have open, by backend address.
 /// `None` as long as one of them may still send new requests.
-pub type OpenElsewhere = Option<HashMap<SocketAddr, u32>>;
+pub type OpenInOldProcesses = Option<HashMap<SocketAddr, u32>>;
 
 /// The feedback of this balancer for the backends.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub struct Feedback {
     program: Option<Program>,
     /// The backends that drain and get no new requests, and since when.
     unused_since: HashMap<NodeId, Instant>,
-    elsewhere: watch::Receiver<OpenElsewhere>,
+    elsewhere: watch::Receiver<OpenInOldProcesses>,
     board: Arc<Board>,
     impacts: watch::Receiver<Arc<Vec<Impact>>>,
 }
@@ -45,7 +45,7 @@ pub struct Feedback {
 impl Feedback {
     /// Creates the feedback of a balancer about the problems on `board`. `program` is the one that serves clients, or
     /// `None` in proxy mode.
-    pub fn new(program: Option<Program>, elsewhere: watch::Receiver<OpenElsewhere>, board: Arc<Board>) -> Self {
+    pub fn new(program: Option<Program>, elsewhere: watch::Receiver<OpenInOldProcesses>, board: Arc<Board>) -> Self {
         Self { program, unused_since: HashMap::new(), elsewhere, impacts: board.impacts(), board }
     }
 
@@ -115,7 +115,7 @@ fn address(member: &Member, app: &App) -> SocketAddr {
 }
 
 /// Counts what this process and older ones have open, for the process that has replaced it.
-pub fn count_all(pools: &Pools, elsewhere: &OpenElsewhere) -> OpenElsewhere {
+pub fn count_all(pools: &Pools, elsewhere: &OpenInOldProcesses) -> OpenInOldProcesses {
     let mut open = elsewhere.clone()?;
     for ((_, address), count) in pools.open() {
         *open.entry(*address).or_default() += count;
@@ -150,7 +150,7 @@ fn offer_problems(impacts: &[Impact], pools: &Pools) -> BTreeSet<(NodeId, OfferP
 /// that names the applications that they refuse, to be added to the answer of a reload. It is empty if they refuse
 /// none.
 pub async fn refusals(gossip: &Gossip) -> String {
-    let Some(report) = gossip.wait_for_feedback(FEEDBACK_LIMIT).await else {
+    let Some(report) = gossip.wait_for_feedback(FEEDBACK_TIMEOUT).await else {
         return "; not all balancers have confirmed it yet: `scrimp status` will show what they refuse".to_owned();
     };
     let refused = report

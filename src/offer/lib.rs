@@ -13,4 +13,4 @@ pub mod program;
 use std::time::Duration;
 
 /// Timeout of a graceful shutdown: for a node to finish open requests, and for a backend's program to exit.
-pub const DRAIN_LIMIT: Duration = Duration::from_secs(30);
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);

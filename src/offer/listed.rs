@@ -24,7 +24,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::offering;
 
 /// How long the first clients wait for the first lists, if their ports are already open.
-const FIRST_READ_LIMIT: Duration = Duration::from_secs(1);
+const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Follows the lists of `apps`, which may change, until `closed`. Notes the backends in `backends`, and the state of the lists
 /// in `reports`. Keeps the last good lists in `saved`.
@@ -58,7 +58,7 @@ pub fn check_input(apps: &[AppConfig], is_successor: bool) -> anyhow::Result<()>
 pub async fn wait_until_read(mut reports: watch::Receiver<Arc<Vec<ListReport>>>, places: usize) {
     let is_read = |list: &ListReport| list.read_at.is_some() || list.problem.is_some();
     let are_read = |lists: &Arc<Vec<ListReport>>| lists.len() == places && lists.iter().all(is_read);
-    let _ = timeout(FIRST_READ_LIMIT, reports.wait_for(are_read)).await;
+    let _ = timeout(FIRST_READ_TIMEOUT, reports.wait_for(are_read)).await;
 }
 
 /// The health of all backends.

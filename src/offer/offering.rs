@@ -26,9 +26,9 @@ use tracing::info;
 /// Poll interval for the feedback of the balancers, and for probes of an application.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of one probe.
-const PROBE_LIMIT: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the balancers to confirm that the applications are offered again.
-const CONFIRM_LIMIT: Duration = Duration::from_secs(2);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// The answer to `scrimp restart` without a program.
 const NO_PROGRAM: &str = "this node runs no program that it could restart: use `scrimp drain -- COMMAND` with \
     the command that restarts yours, or start it with `scrimp backend ... -- ./server`";
@@ -149,12 +149,12 @@ impl Offering {
         let is_new = |reports: &Arc<Vec<LocalAppReport>>| {
             expected.iter().all(|app| reports.iter().any(|report| app.app == report.app))
         };
-        let _ = timeout(PROBE_LIMIT, self.reports.clone().wait_for(is_new)).await;
+        let _ = timeout(PROBE_TIMEOUT, self.reports.clone().wait_for(is_new)).await;
         self.publish().await;
     }
 
     /// Stops offering applications that a backend on this machine offers too. Runs until `closed`.
-    pub async fn make_way(self, closed: CancellationToken) {
+    pub async fn defer_to_local_backend(self, closed: CancellationToken) {
         let mut roster = self.gossip.roster.clone();
         loop {
             let others = offered_by_backends_here(&roster.get_and_update());
@@ -173,7 +173,7 @@ impl Offering {
         let is_checked = |report: &LocalAppReport| report.state == AppState::Ready || report.reason.is_some();
         let count = self.targets.get().len();
         let are_checked = |reports: &Arc<Vec<_>>| reports.iter().filter(|report| is_checked(report)).count() >= count;
-        let _ = timeout(PROBE_LIMIT, self.reports.clone().wait_for(are_checked)).await;
+        let _ = timeout(PROBE_TIMEOUT, self.reports.clone().wait_for(are_checked)).await;
     }
 
     /// Replaces the applications in containers. They are offered when their first health check is over.
@@ -349,7 +349,7 @@ impl Offering {
         let count = self.targets.get().len();
         let offered = |roster: &Roster| roster.this_node()?.offer.as_ref().map(|offer| offer.apps.len());
         let is_offered = |roster: &Arc<Roster>| offered(roster).unwrap_or(0) >= count;
-        let _ = timeout(PROBE_LIMIT, self.gossip.roster.clone().wait_for(is_offered)).await;
+        let _ = timeout(PROBE_TIMEOUT, self.gossip.roster.clone().wait_for(is_offered)).await;
     }
 
     /// Returns a channel for requests to drain the applications of a balancer, and the task that answers them.
@@ -453,7 +453,7 @@ impl Offering {
         // The last health check may have been before a restart of the application.
         for target in targets.iter().filter(|target| target.check != Check::None) {
             let advertised = self.gossip.roster.get().this_node().map(|me| me.address.ip());
-            while let Err(reason) = scrimp_health::probe(target, advertised, PROBE_LIMIT).await {
+            while let Err(reason) = scrimp_health::probe(target, advertised, PROBE_TIMEOUT).await {
                 if Instant::now() >= deadline {
                     failure = Some(format!("{} does not answer: {reason}", target.app.name));
                     break;
@@ -465,7 +465,7 @@ impl Offering {
         let notice = NoticeReport::clone(&self.notices.get());
         if notice.reaction == Some(Reaction::Drain) {
             let text = notice.text.unwrap_or_default();
-            return Ok(format!("the applications are offered again when no notice stands against that ({text})"));
+            return Ok(format!("the applications are offered again when the termination notice is withdrawn ({text})"));
         }
         info!("the applications are offered again");
         if let Some(failure) = failure {
@@ -474,7 +474,7 @@ impl Offering {
         let are_ready = |reports: &Arc<Vec<LocalAppReport>>| reports.iter().all(|app| app.state != AppState::Starting);
         let mut offered = self.offered();
         let _ = tokio::time::timeout_at(deadline, offered.wait_for(are_ready)).await;
-        let _ = self.gossip.wait_for_feedback(CONFIRM_LIMIT).await;
+        let _ = self.gossip.wait_for_feedback(CONFIRM_TIMEOUT).await;
         Ok("the applications are offered again".to_owned())
     }
 }

@@ -24,7 +24,7 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 /// How long to wait for a program to end after SIGKILL. It ends at once unless it hangs in the kernel.
-const KILLED_LIMIT: Duration = Duration::from_secs(5);
+const KILLED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a program could not be started.
 #[derive(Debug, thiserror::Error)]
@@ -123,7 +123,7 @@ impl Program {
             return status;
         }
         self.signal(Signal::KILL);
-        timeout(KILLED_LIMIT, self.wait()).await.unwrap_or(128 + 9)
+        timeout(KILLED_TIMEOUT, self.wait()).await.unwrap_or(128 + 9)
     }
 
     /// Kills the processes that the program has left behind, which may still have its port. Call this only at once after

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::DRAIN_LIMIT;
+use super::DRAIN_TIMEOUT;
 use crate::offering::Offering;
 use crate::process;
 use crate::process::{CommandError, Program};
@@ -30,16 +30,16 @@ use crate::process::{CommandError, Program};
 /// Backoff before a program that has failed is started again.
 const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// Time after which a program runs well. Its next failure is then followed by the shortest pause again.
-const WELL_AFTER: Duration = Duration::from_secs(10);
+const STABLE_AFTER: Duration = Duration::from_secs(10);
 
 /// Trial period in which a failure of a new program causes a rollback. A balancer needs up to 3 s to find that it
 /// cannot connect to it.
 const TRIAL: Duration = Duration::from_secs(4);
 /// Timeout for an unused new program to exit after SIGTERM.
-const UNUSED_LIMIT: Duration = Duration::from_secs(5);
+const UNUSED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Supervises the program of a backend.
-pub struct Keeper {
+pub struct ProgramSupervisor {
     /// The program and its arguments. Empty if there is none.
     words: Vec<OsString>,
     /// Whether the program is started again after a failure.
@@ -58,7 +58,7 @@ pub struct Keeper {
     end_old: CancellationToken,
 }
 
-impl Keeper {
+impl ProgramSupervisor {
     /// Starts the program, if `words` name one.
     ///
     /// # Errors
@@ -114,7 +114,7 @@ impl Keeper {
                 }
                 () = stopping.cancelled(), if self.program.is_none() => break last_status,
                 () = end.cancelled() => break match &mut self.program {
-                    Some(program) => program.stop(DRAIN_LIMIT).await,
+                    Some(program) => program.stop(DRAIN_TIMEOUT).await,
                     None => last_status,
                 },
             }
@@ -170,7 +170,7 @@ impl Keeper {
         match self.start_program() {
             Ok(()) => {
                 info!("started {} again", self.name());
-                self.due = Some(Instant::now() + WELL_AFTER);
+                self.due = Some(Instant::now() + STABLE_AFTER);
             }
             Err(error) => self.fail(error.to_string()),
         }
@@ -275,7 +275,7 @@ impl Keeper {
         let (offering, end) = (self.offering.clone(), self.end_old.clone());
         self.old.spawn(async move {
             let unused = end.run_until_cancelled(offering.wait_until_unused(limit)).await;
-            program.stop(DRAIN_LIMIT).await;
+            program.stop(DRAIN_TIMEOUT).await;
             program.kill_rest();
             offering.remove_old(&apps).await;
             done(unused.and_then(Result::err));
@@ -307,7 +307,7 @@ impl Keeper {
             status = next.wait() => self.exit_text(status),
             () = cancelled => "the client has ended the restart".to_owned(),
         };
-        next.stop(UNUSED_LIMIT).await;
+        next.stop(UNUSED_TIMEOUT).await;
         next.kill_rest();
         Err(reason)
     }
@@ -322,7 +322,7 @@ impl Keeper {
             }
         }
         if let Some(program) = &mut self.program {
-            program.stop(DRAIN_LIMIT).await;
+            program.stop(DRAIN_TIMEOUT).await;
         }
         if let Some(program) = self.program.take() {
             program.kill_rest();

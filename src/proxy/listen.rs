@@ -17,7 +17,7 @@ use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
 use socket2::{Domain, Protocol, SockFilter, SockRef, Socket, Type};
 
-use crate::listen::port_owner::{Holder, Sign, Signed};
+use crate::listen::port_owner::{Marked, PortMarker, PortOwner};
 use crate::upstream::connect::{keep_alive, set_options};
 
 /// The listen backlog: how many clients may wait to be accepted. The kernel lowers it to net.core.somaxconn (4,096 on
@@ -38,9 +38,9 @@ pub(super) struct ListenSocket {
 #[derive(Debug, Clone)]
 pub(super) enum Listening {
     /// One socket for all workers.
-    Tcp(Arc<Signed<TcpListener>>),
+    Tcp(Arc<Marked<TcpListener>>),
     /// One socket for each worker.
-    Udp(Arc<Signed<Vec<Arc<UdpSocket>>>>),
+    Udp(Arc<Marked<Vec<Arc<UdpSocket>>>>),
 }
 
 /// Returns how many descriptors a listen port takes at each address. With TCP, that is one and another one for each
@@ -67,7 +67,7 @@ impl Listening {
                 (copies.collect::<io::Result<_>>()?, &all.sign)
             }
         };
-        copies.extend(sign.as_deref().map(Sign::copy).transpose()?);
+        copies.extend(sign.as_deref().map(PortMarker::copy).transpose()?);
         Ok(copies)
     }
 
@@ -95,22 +95,22 @@ pub(super) enum ListenError {
 }
 
 /// Opens a port for TCP. An IPv6 socket accepts only IPv6, since IPv4 has its own address in `lb.bind`.
-pub(super) fn open(address: SocketAddr) -> Result<Signed<TcpListener>, ListenError> {
+pub(super) fn open(address: SocketAddr) -> Result<Marked<TcpListener>, ListenError> {
     let given = inherited::take(Type::STREAM, &address.into());
     let is_kept = given.as_ref().is_some_and(|given| given.is_kept);
     let listener = given.map_or_else(|| bind(address), |given| Ok(given.socket)).and_then(listen);
     let listener = listener.map_err(|error| explain(address, &error, IpProtocol::Tcp))?;
-    Ok(Signed { sign: Sign::create(&listener), sockets: listener, is_kept })
+    Ok(Marked { sign: PortMarker::create(&listener), sockets: listener, is_kept })
 }
 
 /// Opens a port for UDP.
-pub(super) fn open_udp(address: SocketAddr, workers: usize) -> Result<Signed<Vec<Arc<UdpSocket>>>, ListenError> {
+pub(super) fn open_udp(address: SocketAddr, workers: usize) -> Result<Marked<Vec<Arc<UdpSocket>>>, ListenError> {
     let given: Vec<PassedSocket> =
         std::iter::from_fn(|| inherited::take(Type::DGRAM, &address.into())).take(workers).collect();
     let is_kept = given.iter().any(|given| given.is_kept);
     let given = given.into_iter().map(|given| given.socket).collect();
     let sockets = open_shared(address, workers, given).map_err(|error| explain(address, &error, IpProtocol::Udp))?;
-    Ok(Signed { sign: sockets.first().and_then(Sign::create), sockets, is_kept })
+    Ok(Marked { sign: sockets.first().and_then(PortMarker::create), sockets, is_kept })
 }
 
 fn bind(address: SocketAddr) -> io::Result<Socket> {
@@ -228,7 +228,7 @@ fn set_udp_options(socket: &Socket, address: SocketAddr) -> io::Result<()> {
 #[must_use]
 pub fn port_443_problem() -> Option<String> {
     let mut addresses = [SocketAddr::from(([0; 4], 443)), SocketAddr::from(([0_u16; 8], 443))].into_iter();
-    let address = addresses.find(|address| Holder::of(*address, IpProtocol::Tcp) != Holder::Nobody)?;
+    let address = addresses.find(|address| PortOwner::of(*address, IpProtocol::Tcp) != PortOwner::Nobody)?;
     Some(format!("{}, or {LEAVE_HTTPS}", taken(address, IpProtocol::Tcp)))
 }
 
@@ -236,7 +236,7 @@ fn taken(address: SocketAddr, protocol: IpProtocol) -> String {
     let (port, ip, kind) = (address.port(), address.ip(), if protocol == IpProtocol::Udp { 'u' } else { 't' });
     let program = match port_owner::process(address, protocol) {
         // A port for applications would have a sign.
-        Some(process) if process.is_scrimp() && Holder::of(address, protocol) == Holder::Other => {
+        Some(process) if process.is_scrimp() && PortOwner::of(address, protocol) == PortOwner::Other => {
             return format!(
                 "port {port} is taken at {ip} by {process}, for its gossip or its admin API: change node.bind or admin.listen"
             );

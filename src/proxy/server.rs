@@ -229,7 +229,7 @@ impl Worker {
     fn admit(self: &Rc<Self>, port: Port, client: TcpStream, peer: SocketAddr) {
         // A trusted proxy forwards connections of many clients, so it does not count as one address.
         let address = (!self.config().trusts(peer.ip())).then(|| peer.ip());
-        if let Some(slot) = self.find_place(address, false) {
+        if let Some(slot) = self.find_slot(address, false) {
             return self.serve(port, client, peer, slot);
         }
         let Some(waiting) = Waiting::take(&self.shared.admission) else {
@@ -238,7 +238,7 @@ impl Worker {
         };
         let worker = Rc::clone(self);
         tokio::task::spawn_local(async move {
-            let slot = worker.wait_for_place(address).await;
+            let slot = worker.wait_for_slot(address).await;
             drop(waiting);
             if let Some(slot) = slot {
                 worker.serve(port, client, peer, slot);

@@ -37,7 +37,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::limit::admission::FlowSlot;
-use crate::listen::port_owner::Sign;
+use crate::listen::port_owner::PortMarker;
 use crate::settings::OnRemoval;
 use crate::udp::flow::{Entry, Flow, Listener};
 use crate::upstream::connect::{is_local_error, is_own_listener};
@@ -91,7 +91,7 @@ pub(super) async fn serve(
     worker: Rc<Worker>,
     port: Port,
     socket: Arc<UdpSocket>,
-    sign: Option<Arc<Sign>>,
+    sign: Option<Arc<PortMarker>>,
 ) -> io::Result<()> {
     let bound = socket.local_addr()?;
     let listener = Rc::new(Listener { socket: watched(socket)?, bound, _sign: sign });

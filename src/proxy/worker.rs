@@ -128,13 +128,13 @@ impl Worker {
     /// Finds a slot for a client from `address`: a free one, or that of an idle client, or that of a client whose
     /// address has the most connections. Busy clients are evicted only if `has_waited` is true, or if no client is
     /// idle.
-    pub(super) fn find_place(&self, address: Option<IpAddr>, has_waited: bool) -> Option<Slot> {
+    pub(super) fn find_slot(&self, address: Option<IpAddr>, has_waited: bool) -> Option<Slot> {
         let admission = &self.shared.admission;
         if let Some(slot) = Slot::take(admission, address) {
             return Some(slot);
         }
         if !self.close_idle() {
-            if !(has_waited || self.idle_clients.is_empty()) || !admission.clients.end_one_of_busiest(address) {
+            if !(has_waited || self.idle_clients.is_empty()) || !admission.clients.evict_from_busiest(address) {
                 return None;
             }
             self.shared.counters.connections_ended.inc();
@@ -143,14 +143,14 @@ impl Worker {
     }
 
     /// Waits for a slot, behind the clients of this worker that came before. Returns `None` if the ports close.
-    pub(super) async fn wait_for_place(&self, address: Option<IpAddr>) -> Option<Slot> {
+    pub(super) async fn wait_for_slot(&self, address: Option<IpAddr>) -> Option<Slot> {
         let (admission, began) = (&self.shared.admission, Instant::now());
         let mut next = pin!(self.next.lock());
         let _is_next = match timeout(idle::IDLE_MIN, &mut next).await {
             Ok(is_next) => is_next,
             Err(_) => {
                 // The clients ahead in the queue may all come from one address, and cannot evict others.
-                if let Some(slot) = self.find_place(address, true) {
+                if let Some(slot) = self.find_slot(address, true) {
                     return Some(slot);
                 }
                 next.await
@@ -163,7 +163,7 @@ impl Worker {
             if self.shared.closing.is_cancelled() && !inherited::has_successor() {
                 return None;
             }
-            if let Some(slot) = self.find_place(address, began.elapsed() >= idle::IDLE_MIN) {
+            if let Some(slot) = self.find_slot(address, began.elapsed() >= idle::IDLE_MIN) {
                 return Some(slot);
             }
             admission.request_room();

@@ -101,7 +101,7 @@ fn check_exists(root: &Path) -> Result<(), SeedError> {
         Err(error) if is_absent(&error) => {
             let root = root.display();
             let message = format_args!(
-                "the folder {root} does not exist on this machine: mount the disk that all machines share, or create the \
+                "the directory {root} does not exist on this machine: mount the disk that all machines share, or create the \
                  folder (mkdir -p {root}) and let the user that scrimp runs as write to it"
             );
             Err(SeedError::new(SeedErrorKind::Missing, message))
@@ -175,18 +175,18 @@ fn read_up_to(path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
 
 /// Replaces the file atomically: readers see either the old content or the new one, even after a power failure.
 fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    create_folders(path.parent().ok_or(ErrorKind::InvalidInput)?)?;
+    create_directories(path.parent().ok_or(ErrorKind::InvalidInput)?)?;
     write_atomic(path, bytes, 0o644)
 }
 
 /// Creates missing directories. Other users may read them and the objects, which hold no secrets: another node on this
 /// machine or on the same disk may run as another user.
-fn create_folders(folder: &Path) -> io::Result<()> {
+fn create_directories(folder: &Path) -> io::Result<()> {
     if folder.is_dir() {
         return Ok(());
     }
     if let Some(parent) = folder.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        create_folders(parent)?;
+        create_directories(parent)?;
     }
     match fs::create_dir(folder) {
         Ok(()) => fs::set_permissions(folder, Permissions::from_mode(0o755)),
@@ -208,11 +208,11 @@ fn explain(operation: &str, path: &Path, error: &io::Error) -> SeedError {
         }
         ErrorKind::ReadOnlyFilesystem => (
             SeedErrorKind::Forbidden,
-            "make the file system writable (for a systemd unit, add the folder to ReadWritePaths=)",
+            "make the file system writable (for a systemd unit, add the directory to ReadWritePaths=)",
         ),
         ErrorKind::NotADirectory | ErrorKind::IsADirectory => (
             SeedErrorKind::Missing,
-            "there is a file in the place of a folder, or a folder in the place of a file; use another folder",
+            "there is a file in the place of a directory, or a directory in the place of a file; use another directory",
         ),
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => (SeedErrorKind::Failing, "free some disk space"),
         _ => (SeedErrorKind::Failing, RETRIED),

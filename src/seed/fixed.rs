@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use super::url::FixedHost;
 use super::{ADDRESSES_MAX, Blocking, Listing, SeedError, SeedErrorKind};
 
-const RESOLVE_LIMIT: Duration = Duration::from_secs(5);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A fixed host and port. Unlike the other stores it is read-only.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl FixedStore {
                 format_args!("cannot resolve the host name {name}: {problem}; check the spelling and the DNS"),
             )
         };
-        match timeout(RESOLVE_LIMIT, answer).await {
+        match timeout(RESOLVE_TIMEOUT, answer).await {
             Ok(Ok(mut addresses)) => {
                 addresses.dedup();
                 Ok(addresses)

@@ -15,7 +15,7 @@
 //! # Layout
 //! - [`SeedUrl`]: the address of a store, as written in the configuration
 //! - [`SeedObject`]: the object that a balancer keeps in a store
-//! - [`SeedStore`]: one store of any kind (S3, folder, fixed host); each kind has its own file
+//! - [`SeedStore`]: one store of any kind (S3, directory, fixed host); each kind has its own file
 //! - [`Seeker`]: the task of a running node that reads the stores and keeps its own object fresh
 //! - [`KnownMembers`]: the members of the last run, for a start while all stores are down
 
@@ -56,9 +56,9 @@ pub const CERTIFICATES_BYTES_MAX: usize = 8 * 1024 * 1024;
 const CERTIFICATE_OBJECTS_MAX: usize = 8;
 
 /// Timeout for listing a store and reading its objects. This can take several S3 operations of up to 5 s each.
-const LIST_LIMIT: Duration = Duration::from_secs(15);
+const LIST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for writing or removing one object.
-const WRITE_LIMIT: Duration = Duration::from_secs(8);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A seed store: an S3 bucket, a directory or a fixed host.
 ///
@@ -108,7 +108,8 @@ impl SeedStore {
                 Kind::Fixed(store) => store.list().await,
             }
         };
-        let mut listing = timeout(LIST_LIMIT, listing).await.unwrap_or_else(|_| Err(SeedError::slow(LIST_LIMIT)))?;
+        let mut listing =
+            timeout(LIST_TIMEOUT, listing).await.unwrap_or_else(|_| Err(SeedError::slow(LIST_TIMEOUT)))?;
         // Sort by the store's own time stamps: all objects share that clock, while a writer's clock may be years off.
         listing.objects.sort_by_key(|stored| std::cmp::Reverse((stored.stored_at, stored.object.written_at)));
         Ok(listing)
@@ -126,7 +127,7 @@ impl SeedStore {
                 Kind::Fixed(_) => Ok(()),
             }
         };
-        timeout(WRITE_LIMIT, write).await.unwrap_or_else(|_| Err(SeedError::slow(WRITE_LIMIT)))
+        timeout(WRITE_TIMEOUT, write).await.unwrap_or_else(|_| Err(SeedError::slow(WRITE_TIMEOUT)))
     }
 
     /// Removes this balancer's object, unless another run of the node (another epoch than `own.epoch`) has replaced it.
@@ -170,7 +171,7 @@ impl SeedStore {
                 Kind::Fixed(_) => Ok(Vec::new()),
             }
         };
-        timeout(LIST_LIMIT, read).await.unwrap_or_else(|_| Err(SeedError::slow(LIST_LIMIT)))
+        timeout(LIST_TIMEOUT, read).await.unwrap_or_else(|_| Err(SeedError::slow(LIST_TIMEOUT)))
     }
 
     /// Replaces the certificates that this balancer keeps in the store.
@@ -185,7 +186,7 @@ impl SeedStore {
                 Kind::Fixed(_) => Ok(()),
             }
         };
-        timeout(WRITE_LIMIT, write).await.unwrap_or_else(|_| Err(SeedError::slow(WRITE_LIMIT)))
+        timeout(WRITE_TIMEOUT, write).await.unwrap_or_else(|_| Err(SeedError::slow(WRITE_TIMEOUT)))
     }
 
     /// Reads the node's object and removes it if `condition` holds for it. Returns whether it was removed. If the
@@ -199,7 +200,7 @@ impl SeedStore {
             }
             Ok(is_selected)
         };
-        timeout(WRITE_LIMIT, removal).await.unwrap_or_else(|_| Err(SeedError::slow(WRITE_LIMIT)))
+        timeout(WRITE_TIMEOUT, removal).await.unwrap_or_else(|_| Err(SeedError::slow(WRITE_TIMEOUT)))
     }
 
     async fn read(&self, node: &NodeName) -> FetchResult {

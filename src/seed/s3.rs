@@ -39,13 +39,13 @@ const PAGES_MAX: usize = 4;
 /// Maximum number of objects that are fetched at the same time.
 const FETCHES_MAX: usize = 8;
 /// Timeout for connecting to the store.
-const CONNECT_LIMIT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for one attempt of an operation. The client makes at most two.
-const ATTEMPT_LIMIT: Duration = Duration::from_secs(3);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for getting credentials from the EC2 instance metadata service.
-const METADATA_LIMIT: Duration = Duration::from_secs(2);
+const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for one operation with all its attempts.
-const OPERATION_LIMIT: Duration = Duration::from_secs(5);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The seed objects of one cluster in an S3 bucket.
 #[derive(Debug)]
@@ -233,7 +233,7 @@ impl Bucket {
         let mut loader = aws_config::defaults(BehaviorVersion::latest())
             .no_credentials()
             .http_client(http.clone())
-            .timeout_config(time_limits())
+            .timeout_config(timeouts())
             .retry_config(RetryConfig::standard().with_max_attempts(2).with_initial_backoff(Duration::from_millis(200)))
             // Not needed: objects are small, and `fetch` has its own timeout for reading the body.
             .stalled_stream_protection(StalledStreamProtectionConfig::disabled());
@@ -307,13 +307,13 @@ impl Bucket {
             Err(error) if error.code() == Some("NoSuchKey") => return Ok(None),
             Err(error) => return Err(self.location.explain("read", &error)),
         };
-        match timeout(OPERATION_LIMIT, read_body(response.body, bytes_max)).await {
+        match timeout(OPERATION_TIMEOUT, read_body(response.body, bytes_max)).await {
             Ok(Ok(bytes)) => Ok(Some(bytes)),
             Ok(Err(error)) => {
                 let problem = format!("closed the connection in the middle of a response; {RETRIED}; {error}");
                 Err(self.location.error(SeedErrorKind::Failing, &problem))
             }
-            Err(_) => Err(SeedError::slow(OPERATION_LIMIT)),
+            Err(_) => Err(SeedError::slow(OPERATION_TIMEOUT)),
         }
     }
 
@@ -347,11 +347,11 @@ fn http_client(endpoint: Option<&str>) -> SharedHttpClient {
     }
 }
 
-fn time_limits() -> TimeoutConfig {
+fn timeouts() -> TimeoutConfig {
     TimeoutConfig::builder()
-        .connect_timeout(CONNECT_LIMIT)
-        .operation_attempt_timeout(ATTEMPT_LIMIT)
-        .operation_timeout(OPERATION_LIMIT)
+        .connect_timeout(CONNECT_TIMEOUT)
+        .operation_attempt_timeout(ATTEMPT_TIMEOUT)
+        .operation_timeout(OPERATION_TIMEOUT)
         .build()
 }
 
@@ -363,9 +363,9 @@ async fn credentials(url: &S3Url, region: Region, http: SharedHttpClient) -> Sha
         let profile = url.profile.as_deref().unwrap_or("default");
         return SharedCredentialsProvider::new(credentials_file(file, profile, &settings));
     }
-    // Outside of Amazon's network the metadata service does not respond, and this must end before `OPERATION_LIMIT`.
+    // Outside of Amazon's network the metadata service does not respond, and this must end before `OPERATION_TIMEOUT`.
     let metadata =
-        imds::Client::builder().configure(&settings).max_attempts(2).operation_timeout(METADATA_LIMIT).build();
+        imds::Client::builder().configure(&settings).max_attempts(2).operation_timeout(METADATA_TIMEOUT).build();
     let mut chain = DefaultCredentialsChain::builder().configure(settings).region(region).imds_client(metadata);
     if let Some(profile) = &url.profile {
         chain = chain.profile_name(profile);

@@ -161,13 +161,13 @@ impl Seeker {
 }
 
 /// How long the first read waits for the first write. A store that accepts no writes can still be read.
-const FIRST_WRITE_LIMIT: Duration = Duration::from_millis(500);
+const FIRST_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for removing the stale objects of one store. The next search removes the rest.
-const PRUNE_LIMIT: Duration = Duration::from_secs(8);
+const PRUNE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How many of the newest addresses come first in each list. The others rotate through the positions after them.
 const FIRST: usize = 8;
 /// Timeout for removing this node's object. At shutdown, a write in progress may take half of it.
-const REMOVE_LIMIT: Duration = Duration::from_secs(3);
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Reads and writes one store.
 struct StoreTask {
@@ -232,7 +232,7 @@ impl StoreTask {
     ) {
         trace!("started: reader of seeds");
         // Write before the first read: of two balancers that start together, at least one then finds the other.
-        let _ = timeout(FIRST_WRITE_LIMIT, first_write.cancelled()).await;
+        let _ = timeout(FIRST_WRITE_TIMEOUT, first_write.cancelled()).await;
         let (mut reads, mut reads_alone) = (0, 0);
         let mut next_prune = Instant::now() + about(self.pace.prune, &mut rng);
         while !self.shutdown.is_cancelled() && !found.is_closed() {
@@ -297,7 +297,7 @@ impl StoreTask {
             .store
             .prune(listing, |stored| stored.object.node != self.me && listing.lag(stored) > self.pace.forget_after);
         let removed = tokio::select! {
-            removed = timeout(PRUNE_LIMIT, prune) => removed,
+            removed = timeout(PRUNE_TIMEOUT, prune) => removed,
             () = self.shutdown.cancelled() => return,
         };
         match removed {
@@ -352,7 +352,7 @@ impl StoreTask {
         tokio::pin!(write);
         let result = tokio::select! {
             result = &mut write => result,
-            () = self.shutdown.cancelled() => match timeout_at(Instant::now() + REMOVE_LIMIT / 2, write).await {
+            () = self.shutdown.cancelled() => match timeout_at(Instant::now() + REMOVE_TIMEOUT / 2, write).await {
                 Ok(result) => result,
                 Err(_) => return false,
             },
@@ -363,7 +363,7 @@ impl StoreTask {
     }
 
     async fn remove_own(&self, object: &SeedObject) {
-        match timeout(REMOVE_LIMIT, self.store.remove_own(object)).await {
+        match timeout(REMOVE_TIMEOUT, self.store.remove_own(object)).await {
             Ok(Ok(())) => debug!(store = %self.url, "seed object removed"),
             Ok(Err(error)) => info!(store = %self.url, "cannot remove this node's seed object: {error}"),
             Err(_) => {

@@ -131,14 +131,16 @@ const FORMS: &str = "write s3://BUCKET/PREFIX, file:///DIR or HOST:PORT";
 
 fn file(rest: &str) -> Result<SeedUrl, String> {
     if rest.contains('?') {
-        return Err("a folder has no settings; remove the ? and the text after it".to_owned());
+        return Err("a directory has no settings; remove the ? and the text after it".to_owned());
     }
     if !rest.starts_with('/') {
-        return Err("the folder must be absolute, with three slashes in all: file:///var/lib/scrimp/seeds".to_owned());
+        return Err(
+            "the directory must be absolute, with three slashes in all: file:///var/lib/scrimp/seeds".to_owned()
+        );
     }
     let folder = Path::new(rest);
     if folder.components().any(|part| part == std::path::Component::ParentDir) {
-        return Err("the folder must not contain ..; write the whole path".to_owned());
+        return Err("the directory must not contain ..; write the whole path".to_owned());
     }
     Ok(SeedUrl::File(folder.to_owned()))
 }

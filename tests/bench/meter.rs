@@ -97,7 +97,7 @@ impl Spent {
     }
 }
 
-/// Returns the names in a folder that are numbers.
+/// Returns the names in a directory that are numbers.
 fn numbers(folder: &str) -> Vec<u32> {
     let names = fs::read_dir(folder).into_iter().flatten().flatten();
     names.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use scrimp_admin::AdminAddr;
 use scrimp_config::args::Common;
-use scrimp_config::{AppConfig, Config, Mistakes, Mode, Purpose, Sources, keygen, restart_needed};
+use scrimp_config::{AppConfig, Config, ConfigErrors, Mode, Purpose, Sources, keygen, restart_needed};
 use scrimp_generate::{Certificate, TemplateSource};
 use scrimp_health::Check;
 use scrimp_model::app::{App, AppSettings, PolicyName, Protocol};
@@ -21,7 +21,7 @@ use scrimp_proxy::{Limits, OnRemoval, RequestLog, RequestLogFormat, Timeouts};
 use scrimp_report::log::LogFormat;
 use scrimp_sys::address::Advertise;
 
-/// A folder like `/etc/scrimp`, with keys, certificates and a template, but without a configuration.
+/// A directory like `/etc/scrimp`, with keys, certificates and a template, but without a configuration.
 struct Etc(tempfile::TempDir);
 
 impl Etc {
@@ -44,7 +44,7 @@ impl Etc {
         etc
     }
 
-    /// Creates a folder without a cluster key in the default place.
+    /// Creates a directory without a cluster key in the default place.
     fn keyless() -> Self {
         let etc = Self::new();
         fs::rename(etc.path("cluster.key"), etc.path("other.key")).unwrap();
@@ -62,11 +62,11 @@ impl Etc {
         fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
     }
 
-    fn load(&self, arguments: &Arguments, purpose: Purpose) -> Result<Config, Mistakes> {
+    fn load(&self, arguments: &Arguments, purpose: Purpose) -> Result<Config, ConfigErrors> {
         arguments.with(self.0.path(), |sources| scrimp_config::load(sources, purpose))
     }
 
-    fn check(&self, arguments: &Arguments) -> Result<Config, Mistakes> {
+    fn check(&self, arguments: &Arguments) -> Result<Config, ConfigErrors> {
         self.load(arguments, Purpose::Check(None))
     }
 
@@ -120,8 +120,8 @@ fn fixtures(kind: &str) -> Vec<PathBuf> {
     files
 }
 
-/// Loads a fixture as `scrimp.toml` or `scrimp.json` of a folder with or without a default key.
-fn load_fixture(file: &Path, etc: &Etc) -> Result<Config, Mistakes> {
+/// Loads a fixture as `scrimp.toml` or `scrimp.json` of a directory with or without a default key.
+fn load_fixture(file: &Path, etc: &Etc) -> Result<Config, ConfigErrors> {
     let name = format!("scrimp.{}", file.extension().unwrap().to_str().unwrap());
     etc.write(&name, &fs::read_to_string(file).unwrap());
     etc.check(&Arguments::default())
@@ -398,7 +398,7 @@ fn mistakes_name_their_source() {
         "SCRIMP_SEED: \"ftp://x\" is no seed",
         "SCRIMP_APP \"web\": expected NAME:PORT, found \"web\"",
         &format!("{}:2:8: node.name: expected a text", file.display()),
-        "6 mistakes in the configuration",
+        "6 errors in the configuration",
     ] {
         assert!(text.contains(expected), "{expected:?} is not in:\n{text}");
     }
@@ -412,7 +412,7 @@ fn only_a_named_file_must_exist() {
     arguments.flags.config = Some(etc.path("none.toml"));
     let text = etc.mistakes(&arguments);
     assert!(text.starts_with("--config: cannot read ") && text.contains("none.toml: No such file"), "{text}");
-    assert!(text.ends_with("\n1 mistake in the configuration"), "{text}");
+    assert!(text.ends_with("\n1 error in the configuration"), "{text}");
     let arguments = Arguments::env(&[("SCRIMP_CONFIG", "/none.toml")]);
     assert!(etc.mistakes(&arguments).starts_with("SCRIMP_CONFIG: cannot read /none.toml: No such file"));
 
@@ -478,7 +478,7 @@ fn applications_can_have_their_own_files() {
         "40-bad.toml:2:1: prot: \"prot\" is not known here: did you mean port?",
         "50-bad.toml: the name web is taken by another application (",
         "60-bad.toml:1:8: this is not TOML",
-        "4 mistakes",
+        "4 errors",
     ] {
         assert!(text.contains(expected), "{expected:?} is not in:\n{text}");
     }
@@ -525,10 +525,7 @@ fn invalid_application_causes_no_conflict() {
     let etc = Etc::new();
     etc.write("scrimp.toml", "[[app]]\nname = 'a'\nport = 1\n[[app]]\nname = 'b'\nport = 2\ndomains = ['b c']");
     let text = etc.mistakes(&Arguments::default());
-    assert!(
-        text.contains("domain \"b c\" is not valid") && text.ends_with("\n1 mistake in the configuration"),
-        "{text}"
-    );
+    assert!(text.contains("domain \"b c\" is not valid") && text.ends_with("\n1 error in the configuration"), "{text}");
 }
 
 #[test]
@@ -646,7 +643,7 @@ fn invalid_spec_names_the_wrong_part() {
         assert_eq!(wrong.0.len(), 1, "{spec}: {text}");
     }
     let both = etc.mistakes(&Arguments::apps(&["web:x,weight=y,colour=red", "b:0"]));
-    assert!(both.ends_with("4 mistakes in the configuration"), "{both}");
+    assert!(both.ends_with("4 errors in the configuration"), "{both}");
 }
 
 proptest::proptest! {

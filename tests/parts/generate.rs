@@ -252,7 +252,7 @@ fn certificates_of_https_backends_are_verified() {
     let ca = Some(ours.write("ca.pem", &(pem(&ours.file()) + &pem(&listed.files.chain))));
     let default = BackendTls::default;
     assert_eq!(accepted(BackendTls { ca: ca.clone(), ..default() }), ["right", "listed", "node"]);
-    assert_eq!(accepted(default()), [""; 0], "no authority of this machine signed them");
+    assert_eq!(accepted(default()), [""; 0], "no CA of this machine signed them");
     let server_name = Some("all.example".parse().unwrap());
     assert_eq!(accepted(BackendTls { ca, server_name, ..default() }), ["wrong"]);
     assert_eq!(accepted(BackendTls { verify: false, ..default() }), apps.each_ref().map(|(name, _)| *name));
@@ -304,10 +304,7 @@ fn settings_that_a_template_ignores_are_refused() {
     let leaf = authority.site("leaf", &["a.example"]).files;
     for template in [TemplateSource::Nginx, TemplateSource::NginxStream] {
         let reason = refusal(template.clone(), with_ca(&leaf.chain));
-        assert!(
-            reason.contains("lb.backend-tls.ca") && reason.contains("add that authority's certificate"),
-            "{reason}"
-        );
+        assert!(reason.contains("lb.backend-tls.ca") && reason.contains("add that CA's certificate"), "{reason}");
         let reason = refusal(template, with_ca(&leaf.key));
         assert!(reason.contains("holds no certificates") && reason.contains("lb.backend-tls.ca"), "{reason}");
     }
@@ -799,7 +796,7 @@ fn balancer_without_backends_answers_503_immediately() {
 
 // ---- writes and reloads ---------------------------------------------------------------------------------------------
 
-/// A folder for the generated file, with scripts instead of nginx.
+/// A directory for the generated file, with scripts instead of nginx.
 struct Scripted {
     folder: tempfile::TempDir,
     check: Script,
@@ -832,7 +829,7 @@ impl Scripted {
         std::fs::read_to_string(self.target()).ok()
     }
 
-    /// Waits until the folder has no temporary files.
+    /// Waits until the directory has no temporary files.
     fn await_tidy(&self) {
         until_ok("no temporary files are left", || {
             let names = std::fs::read_dir(self.folder.path()).unwrap();
@@ -1246,7 +1243,7 @@ fn invalid_targets_are_refused_with_a_reason() {
     assert!(reason(&place.folder.path().join("missing/scrimp.conf")).contains("mkdir -p"));
     std::os::unix::fs::symlink("/etc/hostname", place.target()).unwrap();
     assert!(reason(&place.target()).contains("symbolic link"));
-    // Not even root can create a file in this folder.
+    // Not even root can create a file in this directory.
     let config = Config { target: "/proc/scrimp.conf".into(), ..place.config() };
     let running = Running::start(config, some_pools(1));
     running.await_error("/proc");

@@ -44,7 +44,9 @@ fn sources() -> Vec<(String, String)> {
     assert!(files.len() > 200, "only {} files are in {}", files.len(), root.display());
     let read = |file: &str| {
         let text = fs::read_to_string(root.join(file)).unwrap();
-        let end = ["#[cfg(test)]\nmod tests {", "#[cfg(test)]\npub(crate) mod tests {"].iter().find_map(|start| text.find(start));
+        let end = ["#[cfg(test)]\nmod tests {", "#[cfg(test)]\npub(crate) mod tests {"]
+            .iter()
+            .find_map(|start| text.find(start));
         (file.to_owned(), text[..end.unwrap_or(text.len())].to_owned())
     };
     files.into_iter().map(read).collect()
@@ -79,7 +81,9 @@ fn crates_use_only_lower_layers_of_the_map() {
         let manifest: toml::Table = manifest.parse().unwrap();
         for (dependency, settings) in manifest["dependencies"].as_table().unwrap() {
             // Only the feature `testing` has optional dependencies.
-            let Some(used) = dependency.strip_prefix("scrimp-").filter(|_| settings.get("optional").is_none()) else { continue };
+            let Some(used) = dependency.strip_prefix("scrimp-").filter(|_| settings.get("optional").is_none()) else {
+                continue;
+            };
             assert!(layer(used) < layer(name), "{name} uses {used}, which is not in a lower layer");
             checked += 1;
         }

@@ -1,4 +1,4 @@
-//! Tests of the seed stores and of the seeker task, with real folders and a real S3 server.
+//! Tests of the seed stores and of the seeker task, with real directories and a real S3 server.
 
 use std::fs;
 use std::future::Future;
@@ -69,7 +69,7 @@ async fn s3_store_meets_the_contract() {
 async fn check_contract(url: &str, put: impl AsyncFn(&str, &[u8])) {
     let store = open(url);
     assert!(store.keeps_objects());
-    assert_eq!(store.list().await.unwrap().len(), 0, "a missing folder or prefix is an empty store");
+    assert_eq!(store.list().await.unwrap().len(), 0, "a missing directory or prefix is an empty store");
     store.remove_own(&object("lb-1", 1)).await.expect("removing an absent object succeeds");
 
     let old = SeedObject { written_at: object("x", 1).written_at - Duration::from_secs(3600), ..object("lb-2", 2) };

@@ -280,7 +280,7 @@ fn port_80_redirects_once_every_balancer_has_the_certificate() {
     until("port 80 redirects", || site.clear("a.com", "/x?y") == place("a.com"));
     assert_eq!(site.clear("own.com", "/x?y"), place("own.com"));
     assert_eq!(site.clear("b.com", "/"), "200 http");
-    assert_eq!(site.clear("a.com", CHALLENGE), format!("200 {ANSWER}"), "the authority is not redirected");
+    assert_eq!(site.clear("a.com", CHALLENGE), format!("200 {ANSWER}"), "the CA is not redirected");
     assert!(has_hsts(&site));
     // A proxy that ends TLS and speaks HTTP to this one would get redirects for ever.
     for host in ["a.com", "own.com"] {

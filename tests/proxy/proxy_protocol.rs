@@ -231,7 +231,7 @@ fn free_address() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], free_port()))
 }
 
-/// Starts a program. `arguments` gets the paths of its folder and of its configuration file.
+/// Starts a program. `arguments` gets the paths of its directory and of its configuration file.
 fn start(program: &str, config: &str, arguments: impl FnOnce(&str, &str) -> Vec<String>) -> Peer {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("config");

@@ -10,14 +10,14 @@ use tempfile::TempDir;
 
 use crate::{require, until_ok};
 
-/// A HAProxy with its own folder, which has its main file and the generated one. Stopped on drop.
+/// A HAProxy with its own directory, which has its main file and the generated one. Stopped on drop.
 pub struct Haproxy {
     pub folder: TempDir,
     child: Option<Child>,
 }
 
 impl Haproxy {
-    /// Creates folder and files without starting HAProxy. The generated file has only a comment.
+    /// Creates directory and files without starting HAProxy. The generated file has only a comment.
     pub fn prepare() -> Self {
         require::program("haproxy");
         let haproxy = Self { folder: tempfile::tempdir().unwrap(), child: None };

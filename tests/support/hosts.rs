@@ -25,7 +25,7 @@ pub const APP_PORT: u16 = 8000;
 
 /// Hosts on one switch, and the nodes on them. Its drop ends all their processes and removes them.
 pub struct Lab {
-    /// The cluster of all nodes. Its seed store is a folder that all hosts can read.
+    /// The cluster of all nodes. Its seed store is a directory that all hosts can read.
     pub cluster: Cluster,
     /// The nodes by host.
     pub nodes: BTreeMap<String, Node>,

@@ -196,14 +196,14 @@ impl Script {
 
 const STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
 
-/// A real nginx with its own folder. It neither reads nor writes files of the system's nginx.
+/// A real nginx with its own directory. It neither reads nor writes files of the system's nginx.
 pub struct Nginx {
     pub folder: TempDir,
     child: Option<Child>,
 }
 
 impl Nginx {
-    /// Creates folder and configuration without starting nginx.
+    /// Creates directory and configuration without starting nginx.
     pub fn prepare() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let at = folder.path();

@@ -17,7 +17,7 @@ use socket2::{Domain, Socket, Type};
 
 use crate::{PATIENCE, Running, SOON, eventually_within, program, require};
 
-/// The folder, the key and the seed store that the nodes of one test share.
+/// The directory, the key and the seed store that the nodes of one test share.
 pub struct Cluster {
     pub folder: tempfile::TempDir,
     pub seed: String,
@@ -33,7 +33,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Makes a cluster without nodes. Its seed store is a subfolder of its folder.
+    /// Makes a cluster without nodes. Its seed store is a subfolder of its directory.
     pub fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let seeds = folder.path().join("seeds");

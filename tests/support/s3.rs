@@ -26,8 +26,8 @@ pub struct S3 {
 impl S3 {
     /// Starts a server with an empty bucket, and waits until it is ready.
     pub fn start() -> Self {
-        let folder = tempfile::tempdir().expect("a folder for the S3 server");
-        fs::create_dir(folder.path().join("data")).expect("data folder");
+        let folder = tempfile::tempdir().expect("a directory for the S3 server");
+        fs::create_dir(folder.path().join("data")).expect("data directory");
         fs::write(folder.path().join("s3.json"), IDENTITIES).expect("identities");
         for (name, (key, secret)) in [("admin", ADMIN), ("reader", READER), ("wrong", (ADMIN.0, "wrong"))] {
             let profile = format!("[default]\naws_access_key_id = {key}\naws_secret_access_key = {secret}\n");

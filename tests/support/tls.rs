@@ -21,7 +21,7 @@ pub const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Read and write timeout of clients.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A certificate authority, and a folder for the certificates that it signs.
+/// A certificate authority, and a directory for the certificates that it signs.
 pub struct Authority {
     pub folder: tempfile::TempDir,
     issuer: Issuer<'static, KeyPair>,
@@ -39,7 +39,7 @@ impl Authority {
     pub fn new() -> Self {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, "an authority of the tests");
+        params.distinguished_name.push(DnType::CommonName, "a CA of the tests");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![rcgen::KeyUsagePurpose::KeyCertSign, rcgen::KeyUsagePurpose::CrlSign];
         let pem = params.self_signed(&key).unwrap().pem();

@@ -10,10 +10,10 @@ use scrimp_model::certificate::CertificateName;
 use scrimp_model::member::NodeId;
 use scrimp_report::CertificateReport;
 
-use super::{ASK_FIRST, CLOCK_INTERVAL, RETRY_AFTER_END, RETRY_OFTEN, TURN, minutes};
+use super::{ARI_FIRST_DELAY, CLOCK_INTERVAL, RETRY_AFTER_END, RETRY_OFTEN, TURN, minutes};
 use crate::clock::Now;
 use crate::finding::Finding;
-use crate::order::Todo;
+use crate::order::ManualStep;
 
 /// A task in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,7 +73,7 @@ pub(super) struct Failure {
     /// The URL of the order, if it may still lead to a certificate.
     pub(super) unfinished: Option<String>,
     /// The manual step that the user must take before the next order.
-    pub(super) todo: Option<Todo>,
+    pub(super) todo: Option<ManualStep>,
 }
 
 pub(super) fn hash(name: &CertificateName, salt: u64) -> u64 {
@@ -82,7 +82,7 @@ pub(super) fn hash(name: &CertificateName, salt: u64) -> u64 {
 }
 
 /// Returns a stable jitter between 0 and 1 for a name.
-pub(super) fn share_of(name: &CertificateName) -> f64 {
+pub(super) fn jitter_of(name: &CertificateName) -> f64 {
     (hash(name, 0) % 1000) as f64 / 1000.0
 }
 
@@ -93,7 +93,7 @@ impl Dates {
         const SHORT: Duration = minutes(10 * 24 * 60);
         let lifetime = not_after.duration_since(not_before).unwrap_or_default();
         let share = if lifetime < SHORT { 0.5 } else { 2.0 / 3.0 };
-        let spread = share_of(name) * 0.02 - 0.01;
+        let spread = jitter_of(name) * 0.02 - 0.01;
         // After a change of the secret, the certificate is renewed at once.
         let used = if is_old { Duration::ZERO } else { lifetime.mul_f64(share + spread) };
         Self { not_after, renew_at: not_before + used, lifetime, is_old }
@@ -110,7 +110,7 @@ impl Name {
             task: None,
             held: None,
             suggested: None,
-            ask_at: now + ASK_FIRST,
+            ask_at: now + ARI_FIRST_DELAY,
             free_at: None,
             finding: None,
             was_public: false,
@@ -160,11 +160,11 @@ impl Name {
     pub(super) fn until_renewal(&self, now: Now) -> Option<Duration> {
         let wait = self.renew_at()?.duration_since(now.clock).unwrap_or_default();
         let until_free = self.free_at.map(|at| at.saturating_duration_since(now.instant)).unwrap_or_default();
-        Some(if now.is_sure { wait.max(until_free) } else { wait.max(CLOCK_INTERVAL) })
+        Some(if now.is_from_ca { wait.max(until_free) } else { wait.max(CLOCK_INTERVAL) })
     }
 
     /// Returns the maximum backoff after a failed order. It shrinks as the certificate's expiry comes closer.
-    pub(super) fn longest_pause(&self, now: Now) -> Duration {
+    pub(super) fn backoff_max(&self, now: Now) -> Duration {
         let has_silent = self.finding.as_ref().is_some_and(Finding::has_silent);
         match self.held.map(|held| held.not_after.duration_since(now.clock)) {
             _ if has_silent => RETRY_OFTEN,
@@ -179,7 +179,7 @@ impl Name {
     pub(super) fn ask_due(&self, date_at: Option<Instant>, now: Now) -> Option<Instant> {
         let is_due = self.backend.is_some() && self.task.is_none() && self.held.is_some() && !self.is_ready;
         // Without the CA's time, this balancer does not know when its turn comes.
-        (is_due && (self.is_mine || !now.is_sure)).then(|| date_at.map_or(self.ask_at, |at| at.min(self.ask_at)))
+        (is_due && (self.is_mine || !now.is_from_ca)).then(|| date_at.map_or(self.ask_at, |at| at.min(self.ask_at)))
     }
 
     /// Returns when the next domain check is due. `None` if another task or another balancer comes first.

@@ -32,7 +32,7 @@ struct World {
     /// Whether the authority is silent while it is down. Otherwise it refuses all orders.
     is_outage: bool,
     /// The step that a person must take before the authority issues a certificate.
-    todo: Option<Todo>,
+    todo: Option<ManualStep>,
 }
 
 fn name(text: &str) -> CertificateName {
@@ -64,7 +64,7 @@ fn roster(balancers: &[u64]) -> Roster {
 impl World {
     fn new(names: &Names) -> Self {
         let clock = SystemTime::UNIX_EPOCH + 20_000 * DAY;
-        let now = Now { instant: Instant::now(), clock, is_sure: true };
+        let now = Now { instant: Instant::now(), clock, is_from_ca: true };
         let mut core = Core::new();
         core.set_balancers(&roster(&[1]), Arc::default(), now);
         core.set_names(names.clone(), now);
@@ -149,7 +149,7 @@ fn name_that_leads_elsewhere_is_never_ordered() {
     let report = world.core.report(world.now);
     assert!(report[0].waits.as_ref().unwrap().contains("leads to 203.0.113.1, which is no balancer"), "{report:?}");
     world.leads_here = true;
-    world.run(LAST_PAUSE);
+    world.run(BACKOFF_MAX);
     assert_eq!(world.orders.len(), 1, "it is ordered within a minute after the DNS has changed");
 }
 
@@ -158,7 +158,7 @@ fn wildcard_is_ordered_again_only_when_its_record_is_in_the_dns() {
     let directory = serde_json::json!({ "meta": { "caaIdentities": ["ca.example"] } });
     let record = Record::new(&"shop.de".parse().unwrap(), &directory, "https://ca.example/1", std::iter::empty());
     let mut world = World::new(&offers(&["*.shop.de"]));
-    world.todo = record.map(|record| Todo::AddRecord(record.into()));
+    world.todo = record.map(|record| ManualStep::AddRecord(record.into()));
     world.run(10 * DAY);
     assert_eq!(world.orders.len(), 1);
     let report = &world.core.report(world.now)[0];
@@ -167,14 +167,14 @@ fn wildcard_is_ordered_again_only_when_its_record_is_in_the_dns() {
     );
     assert_eq!(report.problem, None, "a wildcard may do without HTTPS");
     world.todo = None;
-    world.run(LAST_PAUSE);
+    world.run(BACKOFF_MAX);
     assert_eq!(world.certificates.len(), 1);
 }
 
 #[test]
 fn authority_is_asked_daily_whether_it_can_check_wildcards() {
     let mut world = World::new(&offers(&["*.shop.de"]));
-    world.todo = Some(Todo::UseFile);
+    world.todo = Some(ManualStep::UseFile);
     world.run(10 * DAY);
     assert!((9..=11).contains(&world.orders.len()), "{}", world.orders.len());
     assert!(world.core.report(world.now)[0].waits.as_ref().unwrap().contains("[[lb.certificate]]"));
@@ -250,7 +250,7 @@ fn silent_authority_gets_few_requests_and_delays_no_name_for_long() {
     world.run(minutes(6 * 60));
     assert!(world.orders.len() < 12 * ORDERS_MAX, "{} orders", world.orders.len());
     world.is_authority_up = true;
-    world.run(OUTAGE_BACKOFF.max + 2 * LAST_PAUSE);
+    world.run(OUTAGE_BACKOFF.max + 2 * BACKOFF_MAX);
     assert_eq!(world.certificates.len(), 100);
 }
 
@@ -272,10 +272,10 @@ fn backend_that_comes_and_goes_causes_no_more_orders() {
 fn wrong_clock_causes_no_renewal() {
     let mut world = World::new(&offers(&["shop.de"]));
     world.run(minutes(1));
-    (world.now.clock, world.now.is_sure) = (world.now.clock + 40 * DAY, false);
+    (world.now.clock, world.now.is_from_ca) = (world.now.clock + 40 * DAY, false);
     world.run(DAY);
-    assert_eq!(world.issued, 1, "the authority must tell the date first");
-    world.now.is_sure = true;
+    assert_eq!(world.issued, 1, "the CA must tell the date first");
+    world.now.is_from_ca = true;
     world.run(minutes(61));
     assert_eq!(world.issued, 2);
 }
@@ -314,7 +314,7 @@ fn only_so_many_orders_run_at_once() {
     let names: Names = (0..50).map(|number| (name(&format!("a{number}.de")), NodeId(1))).collect();
     let mut world = World::new(&names);
     let looks = world.core.start(world.now);
-    assert_eq!(looks.len(), LOOKS_MAX);
+    assert_eq!(looks.len(), DOMAIN_CHECKS_MAX);
     looks.into_iter().for_each(|look| world.finish(look));
     let actions = world.core.start(world.now);
     assert_eq!(actions.iter().filter(|action| matches!(action, Action::Order(_))).count(), ORDERS_MAX);
@@ -332,7 +332,7 @@ fn balancer_orders_only_after_it_has_heard_the_others() {
     let says = |is_ordering| says(name("shop.de"), is_ordering);
     let mut world = World::new(&offers(&["shop.de"]));
     world.core.set_balancers(&roster(&[1, 2]), Arc::default(), world.now);
-    world.run(SILENCE_MAX / 2);
+    world.run(INDEX_TIMEOUT / 2);
     assert_eq!(world.orders, [], "the other balancer may have the certificate");
     world.core.set_balancers(&roster(&[1, 2]), says(true), world.now);
     world.run(minutes(60));
@@ -363,7 +363,7 @@ fn suspected_balancer_keeps_only_the_orders_that_it_has_begun() {
     members.members[1].state = MemberState::Down;
     world.core.set_balancers(&members, Arc::default(), world.now);
     world.core.set_names(offers.clone(), world.now);
-    assert_eq!(world.core.pending(), std::slice::from_ref(begun), "the authority may be checking the name");
+    assert_eq!(world.core.pending(), std::slice::from_ref(begun), "the CA may be checking the name");
     world.run(minutes(1));
     assert_eq!(world.orders.len(), 20);
 }
@@ -387,7 +387,7 @@ fn balancer_that_says_nothing_owns_no_names() {
     let names: Vec<String> = (0..20).map(|number| format!("a{number}.de")).collect();
     let mut world = World::new(&names.iter().map(|text| (name(text), NodeId(9))).collect());
     world.core.set_balancers(&roster(&[1, 2]), Arc::default(), world.now);
-    world.pass(SILENCE_MAX);
+    world.pass(INDEX_TIMEOUT);
     world.core.set_balancers(&roster(&[1, 2]), Arc::default(), world.now);
     world.run(minutes(1));
     assert_eq!(world.certificates.len(), names.len());
@@ -409,5 +409,5 @@ fn authority_can_ask_for_an_early_renewal_now_and_then() {
     world.run(2 * DAY);
     let renews = world.core.report(world.now)[0].renews.unwrap().get();
     let now = world.now.clock;
-    assert!(renews > now + 37 * DAY && renews < now + 41 * DAY, "the authority can also ask for a later one");
+    assert!(renews > now + 37 * DAY && renews < now + 41 * DAY, "the CA can also ask for a later one");
 }

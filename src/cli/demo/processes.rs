@@ -16,7 +16,7 @@ use tokio::process::{Child, Command};
 use super::output::Memory;
 
 /// How long to wait for a process to end after SIGTERM, before it is killed.
-const END_LIMIT: Duration = Duration::from_secs(5);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of lines of each log that are shown if a process does not start.
 const LOG_LINES: usize = 15;
 
@@ -45,7 +45,7 @@ impl Processes {
         fs::DirBuilder::new()
             .mode(0o700)
             .create(&folder)
-            .with_context(|| format!("cannot create the folder {}", folder.display()))?;
+            .with_context(|| format!("cannot create the directory {}", folder.display()))?;
         let (listen, reservation) = reserve(8080).or_else(|_| reserve(0))?;
         let processes = Self {
             listen,
@@ -180,7 +180,7 @@ impl Processes {
             pid.map(|pid| kill_process(pid, Signal::TERM));
         }
         for child in &mut children {
-            if tokio::time::timeout(END_LIMIT, child.wait()).await.is_err() {
+            if tokio::time::timeout(EXIT_TIMEOUT, child.wait()).await.is_err() {
                 let _ = child.kill().await;
             }
         }

@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 use crate::client::Client;
 
 /// A port for the browser, bound and not yet served.
-pub(crate) struct Window {
+pub(crate) struct Forwarder {
     listener: TcpListener,
     address: SocketAddr,
     secret: String,
@@ -32,7 +32,7 @@ struct Shared {
     entry: String,
 }
 
-impl Window {
+impl Forwarder {
     /// Binds the port.
     ///
     /// # Errors

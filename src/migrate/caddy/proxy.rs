@@ -13,7 +13,7 @@ use crate::plan::{Backend, HTTP, Health, Plan, Setting, Upstream};
 const HEALTH_PATH_BYTES_MAX: usize = 256;
 
 /// Request headers that scrimp sends with the same values.
-const SAME_FIELDS: [(&str, &str); 7] = [
+const SAME_HEADERS: [(&str, &str); 7] = [
     ("host", "{http.request.host}"),
     ("host", "{http.request.hostport}"),
     ("x-real-ip", "{http.request.remote.host}"),
@@ -199,9 +199,9 @@ fn headers(headers: &Json, plan: &mut Plan) {
         let fields = value.get("set").map(Json::entries).unwrap_or_default();
         for (name, values) in fields {
             let lower = name.to_ascii_lowercase();
-            let is_same = values.texts().all(|value| SAME_FIELDS.contains(&(lower.as_str(), value)));
+            let is_same = values.texts().all(|value| SAME_HEADERS.contains(&(lower.as_str(), value)));
             match (key.as_str(), is_same, lower.as_str()) {
-                ("request", true, _) => plan.notes.skip(name, "scrimp sends this field itself"),
+                ("request", true, _) => plan.notes.skip(name, "scrimp sends this header itself"),
                 ("request", _, "host") => {
                     list(plan, values, "applications get the Host that the client sent: let this one accept that");
                 }

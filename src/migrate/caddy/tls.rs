@@ -4,7 +4,7 @@ use scrimp_model::name::{DomainPattern, Port};
 
 use super::list;
 use crate::json::Json;
-use crate::notes::{Place, UNKNOWN};
+use crate::notes::{SourceLine, UNKNOWN};
 use crate::plan::{Plan, Setting};
 
 /// Adds the certificates in files, and reports other TLS settings.
@@ -71,7 +71,7 @@ pub(super) fn is_secure(server: &Json, port: Port, clear: Port, domains: &[Domai
 pub(super) fn certificates(
     server: &Json,
     tls: Option<&Json>,
-    place: &Place,
+    place: &SourceLine,
     domains: &[DomainPattern],
     plan: &mut Plan,
 ) {

@@ -6,7 +6,7 @@ use scrimp_model::name::{DomainPattern, PathPrefix};
 use super::parse::Directive;
 use super::scope::{self, Scope};
 use super::upstream::{Upstreams, upstream};
-use crate::notes::Place;
+use crate::notes::SourceLine;
 use crate::plan::{Guard, Plan, Route, Setting, Site};
 
 /// Directives of a `location` that this file translates, so that `Scope` skips them.
@@ -19,7 +19,7 @@ pub(super) struct Locations<'a, 'd> {
     /// The locations with a name (`@app`), for `try_files`.
     pub(super) named: Vec<&'d Directive>,
     /// Paths without a slash at the end. nginx also uses them for longer names: `/api` for `/apix`.
-    pub(super) open_ends: Vec<(Place, String, PathPrefix)>,
+    pub(super) open_ends: Vec<(SourceLine, String, PathPrefix)>,
     pub(super) plan: &'a mut Plan,
 }
 
@@ -34,7 +34,7 @@ pub(super) enum Matcher<'d> {
 impl Matcher<'_> {
     /// Marks the matched paths as access-restricted. Returns `false` if they are unknown: for a named location, or a
     /// pattern for file names, which can have any path.
-    pub(super) fn protect(&self, place: &Place, setting: &str, site: &mut Site) -> bool {
+    pub(super) fn protect(&self, place: &SourceLine, setting: &str, site: &mut Site) -> bool {
         let paths = match self {
             Self::Prefix(path) | Self::Exact(path) => vec![path.parse().unwrap_or_else(|_| PathPrefix::root())],
             Self::Pattern(pattern) => beginnings(pattern),

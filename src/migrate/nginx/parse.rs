@@ -5,7 +5,7 @@ use std::iter::Peekable;
 use std::str::Chars;
 use std::sync::Arc;
 
-use crate::notes::Place;
+use crate::notes::SourceLine;
 use crate::{Input, MigrateError};
 
 /// `nginx -T` writes this line before each file.
@@ -17,7 +17,7 @@ const DIRECTIVES_MAX: usize = 200_000;
 /// A directive with its arguments and its block, if it has one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Directive {
-    pub(crate) place: Place,
+    pub(crate) place: SourceLine,
     pub(crate) name: String,
     pub(crate) args: Vec<String>,
     pub(crate) block: Option<Vec<Self>>,
@@ -58,7 +58,7 @@ pub(super) fn parse(inputs: &[Input]) -> Result<Vec<Directive>, MigrateError> {
         all.extend(Includes { files: &files, folder }.replace(directives, 0, &mut budget));
     }
     if budget == 0 {
-        let place = Place { file: inputs[0].0.clone(), line: 1 };
+        let place = SourceLine { file: inputs[0].0.clone(), line: 1 };
         return Err(MigrateError::Syntax { place, message: "the included files have too many lines".to_owned() });
     }
     Ok(all)
@@ -159,8 +159,8 @@ impl<'t> Parser<'t> {
         Self { file, line, chars: text.chars().peekable() }
     }
 
-    fn place(&self) -> Place {
-        Place { file: Arc::clone(self.file), line: self.line }
+    fn place(&self) -> SourceLine {
+        SourceLine { file: Arc::clone(self.file), line: self.line }
     }
 
     fn error<T>(&self, message: &str) -> Result<T, MigrateError> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use super::parse::Directive;
-use crate::notes::{Place, UNKNOWN};
+use crate::notes::{SourceLine, UNKNOWN};
 use crate::plan::{Plan, Setting};
 
 /// The inherited directives of a block.
@@ -18,7 +18,7 @@ pub(super) struct Scope {
     /// The value of `proxy_set_header Host`.
     host: Option<String>,
     /// The access control directives in effect, by their kind.
-    guards: BTreeMap<&'static str, (Place, String)>,
+    guards: BTreeMap<&'static str, (SourceLine, String)>,
     /// Whether the certificates of backends are verified.
     pub(super) verifies: bool,
 }
@@ -284,7 +284,7 @@ const LISTED: &[(&str, &[&str])] = &[
 ];
 
 /// Request headers that scrimp sets itself, with the equivalent values in nginx.
-const SAME_FIELDS: &[(&str, &[&str])] = &[
+const SAME_HEADERS: &[(&str, &[&str])] = &[
     ("host", &["$host", "$http_host", "$host:$server_port"]),
     ("x-real-ip", &["$remote_addr", "$realip_remote_addr"]),
     ("x-forwarded-for", &["$proxy_add_x_forwarded_for", "$remote_addr"]),
@@ -334,7 +334,7 @@ impl Scope {
     }
 
     /// Returns an access control directive that is in effect, with its file and line.
-    pub(super) fn guard(&self) -> Option<&(Place, String)> {
+    pub(super) fn guard(&self) -> Option<&(SourceLine, String)> {
         self.guards.values().next()
     }
 
@@ -353,8 +353,8 @@ impl Scope {
             "set_real_ip_from" => trust(directive, plan),
             "allow" | "satisfy" => {}
             "gzip" | "brotli" | "zstd" => self.compress = value == "on",
-            "proxy_set_header" | "grpc_set_header" => self.request_field(directive, plan),
-            "add_header" => response_field(directive, plan),
+            "proxy_set_header" | "grpc_set_header" => self.request_header(directive, plan),
+            "add_header" => response_header(directive, plan),
             "access_log" if value != "off" => {
                 let message = "scrimp logs requests only if you ask for it: add [lb.request-log], see operations.md";
                 plan.notes.list(place, &text, message);
@@ -378,21 +378,21 @@ impl Scope {
         }
     }
 
-    fn request_field(&mut self, directive: &Directive, plan: &mut Plan) {
+    fn request_header(&mut self, directive: &Directive, plan: &mut Plan) {
         let (name, value) = (directive.arg(0).to_ascii_lowercase(), directive.arg(1));
-        let same = SAME_FIELDS.iter().find(|(known, _)| *known == name);
+        let same = SAME_HEADERS.iter().find(|(known, _)| *known == name);
         let is_same = same.is_some_and(|(_, values)| values.contains(&value));
         if name == "host" {
             self.host = Some(value.to_owned());
         }
         let message = match (name.as_str(), is_same) {
             (_, true) => {
-                return plan.notes.skip(&format!("{} {name}", directive.name), "scrimp sends this field itself");
+                return plan.notes.skip(&format!("{} {name}", directive.name), "scrimp sends this header itself");
             }
             ("host", false) => "applications get the Host that the client sent: let this one accept that",
             _ => {
                 "scrimp adds only X-Forwarded-For, -Proto and -Host, X-Real-IP and X-Request-Id to requests: let the \
-                  application do without this field"
+                  application do without this header"
             }
         };
         plan.notes.list(&directive.place, &directive.text(), message);
@@ -488,14 +488,14 @@ fn trust(directive: &Directive, plan: &mut Plan) {
     }
 }
 
-fn response_field(directive: &Directive, plan: &mut Plan) {
+fn response_header(directive: &Directive, plan: &mut Plan) {
     let (place, value) = (&directive.place, directive.arg(1));
     let is_plain = value.len() <= 256 && value.bytes().all(|b| b == b' ' || b.is_ascii_graphic());
     if directive.arg(0).eq_ignore_ascii_case("strict-transport-security") && value.starts_with("max-age=") && is_plain {
         plan.set(place, &directive.text(), "lb", "hsts", Setting::Text(value.to_owned()));
     } else {
         let message =
-            "scrimp adds no fields to responses, except Strict-Transport-Security: let the application send it";
+            "scrimp adds no headers to responses, except Strict-Transport-Security: let the application send it";
         plan.notes.list(place, &directive.text(), message);
     }
 }

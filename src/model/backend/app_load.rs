@@ -9,16 +9,16 @@ use tokio::sync::Notify;
 use super::bandwidth::{SharedPace, Way};
 
 /// Failed retries may be this share of an application's requests.
-const RESEND_SHARE: f64 = 0.2;
-/// Failed retries that are allowed per second, if that is more than `RESEND_SHARE` allows.
-const RESENDS_PER_SECOND: f64 = 10.0;
+const RETRY_SHARE: f64 = 0.2;
+/// Failed retries that are allowed per second, if that is more than `RETRY_SHARE` allows.
+const RETRIES_PER_SECOND: f64 = 10.0;
 /// Maximum retry budget. When a backend is killed, all its open requests are retried at the same moment.
-const RESENDS_MAX: f64 = 1000.0;
+const RETRY_BUDGET_MAX: f64 = 1000.0;
 /// The initial retry budget is the one earned in this time. It is enough for the open requests of a small site whose
 /// only backend is killed.
 const FIRST: Duration = Duration::from_secs(30);
 /// Minimum interval between refills of the retry budget.
-const GROWS_AFTER: Duration = Duration::from_millis(100);
+const REFILL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Load of one application at all its addresses.
 #[derive(Debug, Default)]
@@ -31,12 +31,12 @@ pub struct AppLoad {
     pub room: Notify,
     uploads: SharedPace,
     downloads: SharedPace,
-    resends: Mutex<ResendBudget>,
+    resends: Mutex<RetryBudget>,
 }
 
 /// The retry budget: a token bucket for requests that a backend has already received.
 #[derive(Debug, Default)]
-struct ResendBudget {
+struct RetryBudget {
     left: f64,
     /// The number of requests at the last refill.
     requests: u32,
@@ -68,31 +68,31 @@ impl AppLoad {
 
     /// Takes one retry from the retry budget, for a request that a backend has already received. Returns `false` if the
     /// budget is used up. Without a budget, retries would multiply the work of an overloaded application. See also
-    /// [`Self::resend_answered`].
+    /// [`Self::refund_retries`].
     #[must_use]
-    pub fn may_resend(&self, now: Instant) -> bool {
+    pub fn take_retry(&self, now: Instant) -> bool {
         let requests = (self.counts.load(Ordering::Relaxed) >> 32) as u32;
         self.resends.lock().unwrap_or_else(PoisonError::into_inner).take(requests, now)
     }
 
     /// Refunds `count` retries to the retry budget, because the request was answered. So one broken backend among
     /// healthy ones fails no request that can be retried.
-    pub fn resend_answered(&self, count: usize) {
+    pub fn refund_retries(&self, count: usize) {
         let mut resends = self.resends.lock().unwrap_or_else(PoisonError::into_inner);
-        resends.left = (resends.left + count as f64).min(RESENDS_MAX);
+        resends.left = (resends.left + count as f64).min(RETRY_BUDGET_MAX);
     }
 }
 
-impl ResendBudget {
+impl RetryBudget {
     fn take(&mut self, requests: u32, now: Instant) -> bool {
         let since = self.grew_at.map_or(FIRST, |at| now.saturating_duration_since(at));
-        if since >= GROWS_AFTER {
+        if since >= REFILL_INTERVAL {
             let new = f64::from(requests.wrapping_sub(self.requests));
-            let earned = (new * RESEND_SHARE).max(since.as_secs_f64() * RESENDS_PER_SECOND);
-            *self = Self { left: (self.left + earned).min(RESENDS_MAX), requests, grew_at: Some(now) };
+            let earned = (new * RETRY_SHARE).max(since.as_secs_f64() * RETRIES_PER_SECOND);
+            *self = Self { left: (self.left + earned).min(RETRY_BUDGET_MAX), requests, grew_at: Some(now) };
         }
         // A retry is itself counted as a request, and earns its share.
-        let price = 1.0 + RESEND_SHARE;
+        let price = 1.0 + RETRY_SHARE;
         let is_allowed = self.left >= price;
         if is_allowed {
             self.left -= price;
@@ -110,7 +110,7 @@ mod tests {
         let mut resent = 0;
         for number in 0..rate * 10 {
             app.begin();
-            if app.may_resend(start + Duration::from_secs(10) * number / (rate * 10)) {
+            if app.take_retry(start + Duration::from_secs(10) * number / (rate * 10)) {
                 app.begin();
                 resent += 1;
             }
@@ -132,13 +132,13 @@ mod tests {
     fn all_open_requests_of_a_killed_backend_may_move() {
         let (app, start) = (AppLoad::default(), Instant::now());
         (0..200).for_each(|_| app.begin());
-        assert!((0..200).all(|_| app.may_resend(start)), "the first requests of a new balancer");
+        assert!((0..200).all(|_| app.take_retry(start)), "the first requests of a new balancer");
         let app = AppLoad::default();
         (0..10_000).for_each(|_| app.begin());
-        assert_eq!((0..2000).filter(|_| app.may_resend(start)).count(), 833);
+        assert_eq!((0..2000).filter(|_| app.take_retry(start)).count(), 833);
         app.end();
         assert_eq!(app.open(), 9_999);
-        app.resend_answered(12);
-        assert_eq!((0..20).filter(|_| app.may_resend(start)).count(), 10, "answered second sends are free");
+        app.refund_retries(12);
+        assert_eq!((0..20).filter(|_| app.take_retry(start)).count(), 10, "answered second sends are free");
     }
 }

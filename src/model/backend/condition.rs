@@ -60,14 +60,14 @@ pub enum HealthReason {
 }
 
 /// Timeout of a TCP connect that probes whether an application is reachable.
-pub const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+pub const CONNECT_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why an application cannot be used although its node answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConnectFailure {
     /// The connection was refused: nothing listens at the address, or a firewall rejects the connection.
     Refused,
-    /// No answer came within [`CONNECT_LIMIT`]. Most likely a firewall drops the packets.
+    /// No answer came within [`CONNECT_PROBE_TIMEOUT`]. Most likely a firewall drops the packets.
     NoAnswer,
     /// The network reports that the address cannot be reached. Some firewalls answer like this.
     Unreachable,
@@ -163,7 +163,7 @@ impl ConnectFailure {
                               other machines)"
                 .to_owned(),
             Self::NoAnswer => {
-                let limit = CONNECT_LIMIT.as_secs();
+                let limit = CONNECT_PROBE_TIMEOUT.as_secs();
                 format!("no answer within {limit} s: a firewall drops the port: allow TCP {port} from {from}")
             }
             Self::Unreachable => {

@@ -17,9 +17,9 @@ use tokio::time::{sleep, timeout};
 use super::takeover::Takeover;
 
 /// Timeout for the offers of all members to arrive, while the first clients wait.
-const OFFERS_LIMIT: Duration = Duration::from_secs(3);
+const OFFERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for all inherited sockets to be in use after that.
-const USE_LIMIT: Duration = Duration::from_secs(4);
+const SOCKET_USE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Poll interval for unused sockets.
 const USE_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -72,7 +72,7 @@ pub(crate) async fn wait_for_offers(gossip: &Gossip, expected: Option<&[SocketAd
             }
         }
     };
-    let _ = timeout(OFFERS_LIMIT, async {
+    let _ = timeout(OFFERS_TIMEOUT, async {
         if expected.is_none() {
             let _ = join.wait_for(|join| !join.alone).await;
         }
@@ -84,7 +84,7 @@ pub(crate) async fn wait_for_offers(gossip: &Gossip, expected: Option<&[SocketAd
 /// Waits until all sockets of the process before this one are in use, for at most 4 s. Closes those that this process does
 /// not need.
 pub(crate) async fn wait_until_used() {
-    let _ = timeout(USE_LIMIT, async {
+    let _ = timeout(SOCKET_USE_TIMEOUT, async {
         while inherited::count_unused() > 0 {
             sleep(USE_INTERVAL).await;
         }

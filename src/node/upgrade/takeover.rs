@@ -13,7 +13,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
-use scrimp_offer::feedback::OpenElsewhere;
+use scrimp_offer::feedback::OpenInOldProcesses;
 use scrimp_report::log;
 use scrimp_sys::inherited;
 use tokio::sync::watch;
@@ -26,7 +26,7 @@ pub(crate) const ATTACHED: &str = "attached";
 const DETACHED: &str = "detached";
 
 /// Timeout for each step of the old process.
-const STEP_LIMIT: Duration = Duration::from_secs(10);
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The word for a node whose applications are drained, among the addresses of its members. Earlier versions ignore it.
 pub(crate) const DRAINED: &str = "drained";
@@ -96,7 +96,7 @@ impl Takeover {
         let old = OLD_PROCESS.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(old) = old.as_ref() else { return Ok(None) };
         let receive = || {
-            old.set_read_timeout(Some(STEP_LIMIT))?;
+            old.set_read_timeout(Some(STEP_TIMEOUT))?;
             inherited::set_predecessor(true);
             inherited::receive_all(old)?;
             Link::new(old.try_clone()?)
@@ -127,7 +127,7 @@ impl Takeover {
     }
 
     /// Publishes the open requests of the old process, until it exits.
-    pub(crate) async fn follow(mut self, open: watch::Sender<OpenElsewhere>) {
+    pub(crate) async fn follow(mut self, open: watch::Sender<OpenInOldProcesses>) {
         while let Ok(Some((word, text))) = self.0.receive().await {
             if word == "open" {
                 open.send_replace(Some(text.split(' ').filter_map(read_count).collect()));
@@ -137,7 +137,7 @@ impl Takeover {
     }
 
     async fn wait_for(&mut self, expected: &str) -> anyhow::Result<String> {
-        match tokio::time::timeout(STEP_LIMIT, self.0.receive()).await.context("the old process does not answer")? {
+        match tokio::time::timeout(STEP_TIMEOUT, self.0.receive()).await.context("the old process does not answer")? {
             Ok(Some((word, text))) if word == expected => Ok(text),
             _ => anyhow::bail!(GONE),
         }

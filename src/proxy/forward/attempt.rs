@@ -207,7 +207,7 @@ impl<'a> Attempt<'a> {
                 Err(AttemptError::NotSent) => {}
                 // The connection was closed just as the request was sent. Try a new one if the request may be sent
                 // twice.
-                Err(AttemptError::ConnectionLost) if self.may_resend() => break,
+                Err(AttemptError::ConnectionLost) if self.take_retry() => break,
                 other => return other,
             }
         }
@@ -378,8 +378,8 @@ impl<'a> Attempt<'a> {
     }
 
     /// Returns whether the request may be sent again after a backend has received it, and counts that.
-    pub(crate) fn may_resend(&self) -> bool {
-        self.request.is_repeatable && self.lease.backend().load.app().may_resend(Instant::now().into())
+    pub(crate) fn take_retry(&self) -> bool {
+        self.request.is_repeatable && self.lease.backend().load.app().take_retry(Instant::now().into())
     }
 
     /// Whether the request should go to another backend: this one is removed, or it is suspected while an untried one is

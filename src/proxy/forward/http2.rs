@@ -417,7 +417,7 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         match error {
             _ if !self.connection_ended => false,
             AttemptError::NotSent => true,
-            AttemptError::ConnectionLost => !self.permit.is_fresh && self.attempt.may_resend(),
+            AttemptError::ConnectionLost => !self.permit.is_fresh && self.attempt.take_retry(),
             _ => false,
         }
     }

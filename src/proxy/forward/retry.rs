@@ -4,7 +4,7 @@
 //! turned out to be closed. After bytes were sent, only a request that may be sent twice is retried: its method is
 //! idempotent, and the proxy has received the whole body. That includes requests whose backend is suspected to be down
 //! before it has begun to answer, if another one is healthy. Failed retries count against the application's retry budget
-//! (`AppLoad::may_resend`). If no backend is left, the request is queued until one can take it (see `queue`).
+//! (`AppLoad::take_retry`). If no backend is left, the request is queued until one can take it (see `queue`).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ pub(super) async fn until_answered<F: Downstream>(
             false => attempt.run(downstream).await,
         };
         if result.is_ok() && attempts.received() > 0 {
-            lease.backend().load.app().resend_answered(attempts.received());
+            lease.backend().load.app().refund_retries(attempts.received());
         }
         match result {
             Ok(AttemptResult::Complete) => return Ok(Outcome::Complete),
@@ -139,7 +139,7 @@ fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &
     match error {
         AttemptError::NotSent => Ok(()),
         AttemptError::ConnectionLost | AttemptError::BackendSuspected
-            if request.is_repeatable && lease.backend().load.app().may_resend(Instant::now().into()) =>
+            if request.is_repeatable && lease.backend().load.app().take_retry(Instant::now().into()) =>
         {
             Ok(())
         }

@@ -30,7 +30,7 @@ const RESETS_A_SECOND: u32 = 20;
 
 /// The credit of one peer.
 #[derive(Debug)]
-pub(crate) struct Meter {
+pub(crate) struct FloodMeter {
     credit: u32,
     /// How many more requests may be cancelled.
     resets: u32,
@@ -49,7 +49,7 @@ pub(crate) struct Meter {
     refilled: Instant,
 }
 
-impl Meter {
+impl FloodMeter {
     pub(crate) fn new(is_client: bool, now: Instant) -> Self {
         Self {
             credit: CREDIT_MAX,
@@ -176,9 +176,9 @@ mod tests {
     }
 
     /// Returns how many of these frames a peer can send.
-    fn flood(length: usize, kind: u8, flags: u8, useful: impl Fn(&mut Meter)) -> usize {
+    fn flood(length: usize, kind: u8, flags: u8, useful: impl Fn(&mut FloodMeter)) -> usize {
         let now = Instant::now();
-        let (mut meter, head) = (Meter::new(true, now), head(length, kind, flags));
+        let (mut meter, head) = (FloodMeter::new(true, now), head(length, kind, flags));
         (0..20_000)
             .find(|_| {
                 useful(&mut meter);
@@ -222,7 +222,7 @@ mod tests {
     fn bandwidth_probes_are_free() {
         let now = Instant::now();
         for is_client in [true, false] {
-            let mut meter = Meter::new(is_client, now);
+            let mut meter = FloodMeter::new(is_client, now);
             let (ping, window) = (head_on(0, 8, PING, 0), head_on(0, 4, WINDOW_UPDATE, 0));
             for _ in 0..20_000 {
                 meter.count_sent(5);
@@ -240,13 +240,13 @@ mod tests {
 
     #[test]
     fn each_small_message_allows_a_window_update() {
-        assert_eq!(flood(4, WINDOW_UPDATE, 0, Meter::allow_window_update), usize::MAX);
+        assert_eq!(flood(4, WINDOW_UPDATE, 0, FloodMeter::allow_window_update), usize::MAX);
     }
 
     #[test]
     fn credit_returns_with_time() {
         let mut now = Instant::now();
-        let mut meter = Meter::new(true, now);
+        let mut meter = FloodMeter::new(true, now);
         for _ in 0..10_000 {
             now += Duration::from_millis(500);
             meter.count_frame(&head(8, PING, 0), now).unwrap();

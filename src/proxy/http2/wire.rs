@@ -11,7 +11,7 @@ use h2::Reason;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
-use crate::http2::flood_meter::Meter;
+use crate::http2::flood_meter::FloodMeter;
 use crate::http2::frames::FrameReader;
 use crate::io::buffer::consume;
 use crate::io::stream::Stream;
@@ -35,7 +35,7 @@ struct State {
     /// Bytes that were read before `h2` got the connection.
     ahead: RefCell<Bytes>,
     reader: RefCell<FrameReader>,
-    meter: RefCell<Meter>,
+    meter: RefCell<FloodMeter>,
     /// Why the connection must be ended. Nothing is read after that.
     violation: Cell<Option<Reason>>,
     /// Time of the last read.
@@ -65,7 +65,7 @@ impl Wire {
             _slot: slot,
             ahead: RefCell::new(ahead),
             reader: RefCell::new(FrameReader::new(is_client)),
-            meter: RefCell::new(Meter::new(is_client, Instant::now().into())),
+            meter: RefCell::new(FloodMeter::new(is_client, Instant::now().into())),
             violation: Cell::new(None),
             last_read: Cell::new(Instant::now()),
             header_block_since: Cell::new(None),
@@ -114,7 +114,7 @@ impl Wire {
     }
 
     /// Lets `count` record useful work, which earns the peer credit.
-    pub(crate) fn with_meter(&self, count: impl FnOnce(&mut Meter)) {
+    pub(crate) fn with_meter(&self, count: impl FnOnce(&mut FloodMeter)) {
         count(&mut self.0.meter.borrow_mut());
     }
 

@@ -87,7 +87,7 @@ impl Clients {
     }
 
     /// Evicts a connection of the address with the most, if the newcomer has fewer. Returns whether it evicted one.
-    pub(crate) fn end_one_of_busiest(&self, newcomer: Option<IpAddr>) -> bool {
+    pub(crate) fn evict_from_busiest(&self, newcomer: Option<IpAddr>) -> bool {
         let ended = self.lock().take_one_of_busiest(newcomer);
         ended.inspect(AbortHandle::abort).is_some()
     }
@@ -135,7 +135,7 @@ mod tests {
             clients.set_task(at, task.abort_handle());
             task
         };
-        let newcomer = |address: &str| clients.end_one_of_busiest(address.parse().ok());
+        let newcomer = |address: &str| clients.evict_from_busiest(address.parse().ok());
         let few = [open("192.0.2.1"), open("192.0.2.2"), open("192.0.2.2")];
         // Addresses of one network count together.
         let many: Vec<_> = (1..=4).map(|last| open(&format!("2001:db8::{last}"))).collect();

@@ -375,7 +375,7 @@ mod tests {
 
     #[tokio::test]
     async fn failed_write_changes_nothing() {
-        let (settings, usage) = (settings("/proc/no such folder", 1_000_000), Arc::new(Usage::default()));
+        let (settings, usage) = (settings("/proc/no such directory", 1_000_000), Arc::new(Usage::default()));
         let mut file = TemporaryFile::new(&settings, &usage, None, 0).unwrap();
         assert!(poll_fn(|cx| file.poll_append(cx, b"lost")).await.is_err());
         assert!(Reader::default().is_at_end(&file));

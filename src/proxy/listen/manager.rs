@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::listen;
-use crate::listen::port_owner::Holder;
+use crate::listen::port_owner::PortOwner;
 use crate::listen::{ListenError, ListenSocket, Listening, Sockets};
 use crate::shared::Shared;
 
@@ -104,10 +104,10 @@ impl PortState {
             return true;
         };
         *check_at = now + CHECK_INTERVAL;
-        match Holder::of(address, protocol) {
-            Holder::Balancer => true,
-            Holder::Nobody => now.duration_since(*free_since.get_or_insert(now)) >= RESTART && !is_optional,
-            Holder::Other => {
+        match PortOwner::of(address, protocol) {
+            PortOwner::Balancer => true,
+            PortOwner::Nobody => now.duration_since(*free_since.get_or_insert(now)) >= RESTART && !is_optional,
+            PortOwner::Other => {
                 *free_since = None;
                 false
             }
@@ -267,11 +267,11 @@ impl Manager {
                         false => "give the application another listen port",
                     };
                     let reason = format!("{reason}, or {other}");
-                    match Holder::of(*address, *protocol) {
-                        Holder::Other => {
+                    match PortOwner::of(*address, *protocol) {
+                        PortOwner::Other => {
                             PortState::Yielded { reason, check_at: now + CHECK_INTERVAL, free_since: None }
                         }
-                        Holder::Balancer | Holder::Nobody => PortState::failed(reason, now, wait),
+                        PortOwner::Balancer | PortOwner::Nobody => PortState::failed(reason, now, wait),
                     }
                 }
                 Err(ListenError::Failed(reason)) => PortState::failed(reason, now, wait),

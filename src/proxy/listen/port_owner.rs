@@ -4,7 +4,7 @@
 //! balancer is the exception: it may be the old process of a restart or an upgrade, whose ports the new one takes over
 //! at once.
 //!
-//! To mark its ports, a balancer creates a [`Sign`] for each listening socket. That is a unix socket in the abstract
+//! To mark its ports, a balancer creates a [`PortMarker`] for each listening socket. That is a unix socket in the abstract
 //! namespace whose name holds the inode number of the listening socket. The kernel removes both with the process, and
 //! shows both in one network namespace: containers that share the host's network see each other's.
 
@@ -25,7 +25,7 @@ use socket2::{SockAddr, Type};
 
 /// The kind of program that owns a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Holder {
+pub(crate) enum PortOwner {
     /// No program listens there, or none can be seen.
     Nobody,
     /// A balancer: this process or another.
@@ -34,14 +34,14 @@ pub(crate) enum Holder {
     Other,
 }
 
-impl Holder {
+impl PortOwner {
     /// Returns which program keeps `address` from being opened. Binds nothing.
     pub(crate) fn of(address: SocketAddr, protocol: IpProtocol) -> Self {
         let sockets = listening(address, protocol);
         // All sockets of one address belong to one process, which has a sign for one of them.
-        let is_signed =
-            |socket: &Socket| sockets.iter().any(|other| other.address == socket.address && has_sign(other.inode));
-        let (balancers, others): (Vec<Socket>, Vec<Socket>) = sockets.iter().partition(|socket| is_signed(socket));
+        let is_marked =
+            |socket: &Socket| sockets.iter().any(|other| other.address == socket.address && has_marker(other.inode));
+        let (balancers, others): (Vec<Socket>, Vec<Socket>) = sockets.iter().partition(|socket| is_marked(socket));
         // A socket may have been closed since it was listed, and its sign with it.
         if !others.is_empty() && listening(address, protocol).iter().any(|socket| others.contains(socket)) {
             return Self::Other;
@@ -82,12 +82,12 @@ pub(crate) fn process(address: SocketAddr, protocol: IpProtocol) -> Option<Proce
 
 /// Marks a listening socket as a balancer's.
 #[derive(Debug)]
-pub(crate) struct Sign {
+pub(crate) struct PortMarker {
     /// Other processes look for its name. Nothing is sent to it.
     socket: UnixDatagram,
 }
 
-impl Sign {
+impl PortMarker {
     /// Creates the marker of a listening socket. On `None`, another balancer waits for the port as it would for any
     /// program's.
     pub(crate) fn create(listening: impl AsFd) -> Option<Arc<Self>> {
@@ -118,7 +118,7 @@ fn address(inode: u64) -> io::Result<UnixAddr> {
     UnixAddr::from_abstract_name(name(inode))
 }
 
-fn has_sign(inode: u64) -> bool {
+fn has_marker(inode: u64) -> bool {
     let ask = || UnixDatagram::unbound()?.connect_addr(&address(inode)?);
     ask().is_ok()
 }
@@ -126,15 +126,15 @@ fn has_sign(inode: u64) -> bool {
 /// Listening sockets with their marker. The sockets are declared first, so that they close first: the marker must exist
 /// as long as the port is taken.
 #[derive(Debug)]
-pub(crate) struct Signed<T> {
+pub(crate) struct Marked<T> {
     pub(crate) sockets: T,
     /// `None` if it could not be created.
-    pub(crate) sign: Option<Arc<Sign>>,
+    pub(crate) sign: Option<Arc<PortMarker>>,
     /// Whether systemd keeps the sockets open too: see [`scrimp_sys::inherited`].
     pub(crate) is_kept: bool,
 }
 
-impl<T> Deref for Signed<T> {
+impl<T> Deref for Marked<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -172,27 +172,27 @@ mod tests {
         // No other test uses this address, so none takes the port.
         let program = TcpListener::bind("127.0.0.71:0").unwrap();
         let address = program.local_addr().unwrap();
-        assert_eq!(Holder::of(address, IpProtocol::Tcp), Holder::Other);
+        assert_eq!(PortOwner::of(address, IpProtocol::Tcp), PortOwner::Other);
         let process = process(address, IpProtocol::Tcp).unwrap().to_string();
         assert!(process.ends_with(&format!("(process {})", std::process::id())), "{process}");
-        assert_eq!(Holder::of(address, IpProtocol::Udp), Holder::Nobody, "UDP has its own ports");
-        assert_eq!(Holder::of(([0, 0, 0, 0], address.port()).into(), IpProtocol::Tcp), Holder::Other);
-        assert_eq!(Holder::of(([127, 0, 0, 2], address.port()).into(), IpProtocol::Tcp), Holder::Nobody);
-        let sign = Sign::create(&program).unwrap();
-        assert_eq!(Holder::of(address, IpProtocol::Tcp), Holder::Balancer);
+        assert_eq!(PortOwner::of(address, IpProtocol::Udp), PortOwner::Nobody, "UDP has its own ports");
+        assert_eq!(PortOwner::of(([0, 0, 0, 0], address.port()).into(), IpProtocol::Tcp), PortOwner::Other);
+        assert_eq!(PortOwner::of(([127, 0, 0, 2], address.port()).into(), IpProtocol::Tcp), PortOwner::Nobody);
+        let sign = PortMarker::create(&program).unwrap();
+        assert_eq!(PortOwner::of(address, IpProtocol::Tcp), PortOwner::Balancer);
         drop(sign);
-        assert_eq!(Holder::of(address, IpProtocol::Tcp), Holder::Other);
+        assert_eq!(PortOwner::of(address, IpProtocol::Tcp), PortOwner::Other);
         drop(program);
-        assert_eq!(Holder::of(address, IpProtocol::Tcp), Holder::Nobody);
+        assert_eq!(PortOwner::of(address, IpProtocol::Tcp), PortOwner::Nobody);
     }
 
     #[test]
     fn udp_clients_hold_no_port_but_servers_do() {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = socket.local_addr().unwrap();
-        assert_eq!(Holder::of(address, IpProtocol::Udp), Holder::Other);
+        assert_eq!(PortOwner::of(address, IpProtocol::Udp), PortOwner::Other);
         socket.connect("127.0.0.1:9").unwrap();
-        assert_eq!(Holder::of(address, IpProtocol::Udp), Holder::Nobody);
+        assert_eq!(PortOwner::of(address, IpProtocol::Udp), PortOwner::Nobody);
     }
 
     #[test]
@@ -204,8 +204,8 @@ mod tests {
         socket.bind(&any.into()).unwrap();
         socket.listen(1).unwrap();
         let port = socket.local_addr().unwrap().as_socket().unwrap().port();
-        let _sign = Sign::create(&socket).unwrap();
-        assert_eq!(Holder::of(([0, 0, 0, 0], port).into(), IpProtocol::Tcp), Holder::Nobody);
-        assert_eq!(Holder::of(([0_u16; 8], port).into(), IpProtocol::Tcp), Holder::Balancer);
+        let _sign = PortMarker::create(&socket).unwrap();
+        assert_eq!(PortOwner::of(([0, 0, 0, 0], port).into(), IpProtocol::Tcp), PortOwner::Nobody);
+        assert_eq!(PortOwner::of(([0_u16; 8], port).into(), IpProtocol::Tcp), PortOwner::Balancer);
     }
 }

@@ -21,7 +21,7 @@ impl Visited {
     pub fn note(&self, peer: SocketAddr, local: SocketAddr) {
         let local = SocketAddr::new(local.ip().to_canonical(), local.port());
         let is_news = |known: &BTreeSet<SocketAddr>| known.len() < ADDRESSES_MAX && !known.contains(&local);
-        if is_news(&self.0.get()) && is_from_elsewhere(peer.ip().to_canonical(), local.ip()) {
+        if is_news(&self.0.get()) && is_external_client(peer.ip().to_canonical(), local.ip()) {
             self.0.send_if_modified(|known| is_news(known) && Arc::make_mut(known).insert(local));
         }
     }
@@ -35,7 +35,7 @@ impl Visited {
 
 /// Whether a connection has passed the network in front of this machine. Clients in a private network do not show that a
 /// public address can be reached: they may have come past its firewall.
-fn is_from_elsewhere(peer: IpAddr, local: IpAddr) -> bool {
+fn is_external_client(peer: IpAddr, local: IpAddr) -> bool {
     peer != local && !peer.is_loopback() && (is_public(peer) || !is_public(local))
 }
 

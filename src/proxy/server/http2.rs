@@ -40,7 +40,7 @@ const STREAMS_MAX: u32 = 100;
 /// Maximum number of bytes that wait to be sent on one stream.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum number of streams that the client has reset before the proxy has accepted them. A browser cancels all requests
-/// of a page at once when its user moves on. `Meter` counts them too.
+/// of a page at once when its user moves on. `FloodMeter` counts them too.
 const EARLY_RESETS_MAX: usize = 200;
 /// How often the proxy checks whether the large window of an idle client takes memory that others need.
 const WINDOW_CHECK: Duration = Duration::from_secs(1);

@@ -59,7 +59,7 @@ impl Backends {
     pub(super) fn load(config: &BackendTls) -> Result<Self, TlsError> {
         let source = match (&config.ca, config.verify) {
             (_, false) => Source::Unverified,
-            (Some(file), true) => Source::File(load_authorities(file)?),
+            (Some(file), true) => Source::File(load_ca_bundle(file)?),
             (None, true) => Source::System,
         };
         let name = config.server_name.clone();
@@ -77,9 +77,7 @@ impl Backends {
                     let names: Vec<_> =
                         self.names(backend, host).iter().map(|name| name.to_str().into_owned()).collect();
                     let names = names.join(" or ");
-                    format!(
-                        "; it must be for {names} and from an authority that this machine, or lb.backend-tls.ca, knows"
-                    )
+                    format!("; it must be for {names} and from a CA that this machine, or lb.backend-tls.ca, knows")
                 }
                 _ => String::new(),
             };
@@ -119,7 +117,7 @@ impl Backends {
 }
 
 /// Loads a CA bundle.
-fn load_authorities(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+fn load_ca_bundle(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let wrong = |error| TlsError(vec![format!("lb.backend-tls.ca: {error}")]);
     let all = load::read_chain(file).map_err(wrong)?;
     let mut roots = RootCertStore::empty();
@@ -145,8 +143,7 @@ impl Clients {
                 let found = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs).await?;
                 roots.add_parsable_certificates(found.certs);
                 if roots.is_empty() {
-                    let message =
-                        "this machine knows no authorities: install ca-certificates, or set lb.backend-tls.ca";
+                    let message = "this machine has no CA bundle: install ca-certificates, or set lb.backend-tls.ca";
                     return Err(io::Error::other(message));
                 }
             }

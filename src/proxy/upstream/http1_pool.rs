@@ -24,7 +24,7 @@ const IDLE_MAX: usize = 32;
 const IDLE_AGE_MAX: Duration = Duration::from_secs(60);
 /// How long a connection may have been idle for a request that must not be retried. Applications close idle
 /// connections, some after a second. If a request arrives just then, the proxy cannot know whether it was processed.
-pub(crate) const IDLE_AGE_MAX_ONCE: Duration = Duration::from_millis(900);
+pub(crate) const IDLE_AGE_MAX_NO_RETRY: Duration = Duration::from_millis(900);
 
 /// A connection to a backend that is free for one request. Kept in a box, since each request moves it about ten times.
 pub(crate) struct Upstream {
@@ -79,7 +79,7 @@ impl Idle {
 
 impl UpstreamPool {
     /// Takes an idle connection to this backend out of the pool. Only a connection that was used [just
-    /// now](IDLE_AGE_MAX_ONCE) is good for a request that cannot be retried.
+    /// now](IDLE_AGE_MAX_NO_RETRY) is good for a request that cannot be retried.
     pub(crate) fn take(
         &self,
         backend: &Backend,
@@ -90,7 +90,7 @@ impl UpstreamPool {
         let mut all = self.idle.borrow_mut();
         let idle = all.get_mut(&(backend.address, backend.protocol))?;
         let last = |idle: &[Idle]| idle.iter().rposition(|one| one.upstream.server_name.as_deref() == server_name);
-        if !is_repeatable && now.duration_since(idle.get(last(idle)?)?.since) >= IDLE_AGE_MAX_ONCE {
+        if !is_repeatable && now.duration_since(idle.get(last(idle)?)?.since) >= IDLE_AGE_MAX_NO_RETRY {
             return None;
         }
         std::iter::from_fn(|| Some(idle.remove(last(idle)?)))

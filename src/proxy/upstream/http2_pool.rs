@@ -21,7 +21,7 @@ use crate::http2::frames::FRAME_BYTES_MAX;
 use crate::http2::receive_window::{ReceiveWindow, STREAM_BYTES_MIN};
 use crate::http2::wire::{SMALL_FRAMES_BUDGET, Wire};
 use crate::limit::body_memory::BodyMemory;
-use crate::upstream::http1_pool::{IDLE_AGE_MAX_ONCE, Upstream};
+use crate::upstream::http1_pool::{IDLE_AGE_MAX_NO_RETRY, Upstream};
 
 /// Maximum number of connections of one worker to one backend.
 pub(crate) const CONNECTIONS_PER_BACKEND: usize = 4;
@@ -114,11 +114,11 @@ impl Drop for StreamPermit {
 }
 
 impl BackendConnections {
-    /// Keeps new requests off the connections that have been idle for [`IDLE_AGE_MAX_ONCE`].
+    /// Keeps new requests off the connections that have been idle for [`IDLE_AGE_MAX_NO_RETRY`].
     fn retire_idle(&self) {
         let connections = self.connections.borrow();
         let is_idle =
-            |one: &&Rc<Connection>| one.open.get() == 0 && one.idle_since.get().elapsed() >= IDLE_AGE_MAX_ONCE;
+            |one: &&Rc<Connection>| one.open.get() == 0 && one.idle_since.get().elapsed() >= IDLE_AGE_MAX_NO_RETRY;
         connections.iter().filter(is_idle).for_each(|one| one.retire());
     }
 

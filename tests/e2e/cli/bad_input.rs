@@ -135,7 +135,7 @@ fn all_mistakes_in_a_file_are_listed_with_lines() {
         "bad.toml:2:1: node.nam: \"nam\" is not known here: did you mean name?",
         "bad.toml:5:11: lb.workers: expected a whole number from 0 to 256, found \"many\"",
         "bad.toml:7:10: lb.timeouts.header: expected a duration with its unit, like \"10s\"",
-        "3 mistakes in the configuration",
+        "3 errors in the configuration",
     ];
     expect_output(folder.path(), "lb --config bad.toml", 78, &expected);
     expect_output(folder.path(), "check --config bad.toml", 78, &expected);
@@ -162,7 +162,7 @@ fn unreadable_files_are_named_with_a_remedy() {
         78,
         &["--key: cannot read no.key", ": scrimp keygen no.key (every node of the cluster needs the same file)"],
     );
-    expect_output(folder, "lb --key box", 78, &["--key: box is a folder", "name a file in it"]);
+    expect_output(folder, "lb --key box", 78, &["--key: box is a directory", "name a file in it"]);
     let open = write_key(folder, "open.key");
     chmod(&open, 0o644);
     expect_output(
@@ -283,7 +283,7 @@ fn offer_over_a_limit_is_refused() {
         ("bytes.toml", &bytes, "a node's offer takes at most 65536 bytes, this one takes"),
     ] {
         put(folder.path(), name, &format!("{base}{text}"));
-        let expected = [name, limit, "1 mistake in the configuration"];
+        let expected = [name, limit, "1 error in the configuration"];
         expect_output(folder.path(), &format!("backend --config {name}"), 78, &expected);
         expect_output(folder.path(), &format!("check --config {name}"), 78, &expected);
     }
@@ -489,7 +489,7 @@ fn missing_nginx_is_reported_with_a_remedy() {
     let lb = cluster.start("lb", "lb", &generate(cluster.folder.path(), ""), &[]);
     lb.wait_ready();
     lb.wait_problem(&[
-        "the newest state is not in use in",
+        "the last configuration stays active: cannot update",
         "out.conf",
         "the program nginx does not exist",
         "apt-get install nginx",
@@ -516,7 +516,7 @@ fn failed_check_keeps_the_last_valid_file() {
     let first = fs::read(&target).unwrap();
     fs::remove_file(&allow).unwrap();
     let _backend = cluster.backend("a", &[&format!("web:{},listen={}", origin.port(), listen.port())]);
-    lb.wait_problem(&["the last good file stands", "failed (exit status: 1)", "not allowed here in x.conf:3"]);
+    lb.wait_problem(&["the last good file stays in use", "failed (exit status: 1)", "not allowed here in x.conf:3"]);
     // Each retry replaces the file for the time of its check.
     eventually("the last valid file is back", || fs::read(&target).unwrap() == first);
     assert_eq!(lb.get("/readyz").unwrap().0, 200);

@@ -62,5 +62,5 @@ fn interrupted_demo_removes_its_folder() {
     let pid = rustix::process::Pid::from_child(&demo.0);
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
     assert!(!demo.0.wait().unwrap().success(), "an interrupted demo must not report success");
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "the demo has not removed its folder");
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "the demo has not removed its directory");
 }

@@ -119,7 +119,7 @@ fn healthy_cluster_logs_nothing() {
         scope.spawn(|| repeat("UDP", &|| is_echoed(at_dns)));
         // The mistakes of clients are not worth a line either.
         scope.spawn(|| {
-            repeat("a client with mistakes", &|| {
+            repeat("a client with errors", &|| {
                 let send = |text: &str| {
                     let mut stream = TcpStream::connect(at_web).unwrap();
                     stream.write_all(text.as_bytes()).unwrap();

@@ -32,7 +32,7 @@ impl Drop for Server {
     }
 }
 
-/// Copies a fixture into the cluster's folder, with these words replaced. Returns its path.
+/// Copies a fixture into the cluster's directory, with these words replaced. Returns its path.
 fn copy(cluster: &Cluster, name: &str, replacements: &[(&str, String)]) -> PathBuf {
     let folder = cluster.folder.path().display().to_string();
     let fixture = repository("tests/fixtures/migrate").join(name);

@@ -82,7 +82,7 @@ const ETC: [(&str, &str); 3] = [
 
 /// The machines of the README's first cluster.
 struct Machines {
-    // Ended before the folders and namespaces go.
+    // Ended before the directories and namespaces go.
     running: Vec<Running>,
     lab: Lab,
     folder: PathBuf,

@@ -529,7 +529,7 @@ impl Machine {
         assert!(output.status.success(), "{output:?}");
     }
 
-    /// Starts a service like systemd: creates its folder and runs its command as its user.
+    /// Starts a service like systemd: creates its directory and runs its command as its user.
     fn start(&self, unit: &str) -> Service {
         let unit = deployed(unit);
         let (user, folder) = (directive(&unit, "User"), directive(&unit, "RuntimeDirectory"));
@@ -644,7 +644,7 @@ fn check_closed_files(machine: &Machine) {
         fixes += 1;
         assert!(fixes < 4, "the remedies do not help: {text}");
     }
-    assert_eq!(fixes, 2, "first the folder and the key, then the file in the folder");
+    assert_eq!(fixes, 2, "first the directory and the key, then the file in the directory");
     run("mv /etc/scrimp/before /etc/scrimp/scrimp.toml");
 }
 

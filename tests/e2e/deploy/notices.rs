@@ -162,7 +162,7 @@ fn notice_and_manual_drain_do_not_undo_each_other() {
     wait_seen(&[&lb], "web", "draining", 100);
     command("drain");
     let text = command("undrain");
-    assert!(text.contains("when no notice stands against that"), "{text}");
+    assert!(text.contains("when the termination notice is withdrawn"), "{text}");
     assert_eq!(seen(&lb, "web").unwrap().0, "draining");
     fs::remove_file(&file).unwrap();
     wait_seen(&[&lb], "web", "ready", 100);
@@ -200,7 +200,7 @@ fn balancer_with_a_notice_is_not_ready_and_no_seed() {
     eventually("the balancer is back", || is_ready(&leaving) && seeds() == 1);
 }
 
-/// Returns the names of all files in a folder and its subfolders.
+/// Returns the names of all files in a directory and its subfolders.
 fn walk(folder: &std::path::Path) -> Vec<String> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let names = entries.flat_map(|entry| match entry.path() {

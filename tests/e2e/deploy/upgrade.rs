@@ -171,7 +171,7 @@ impl Service {
 impl Drop for Service {
     fn drop(&mut self) {
         let _ = self.node.child.kill();
-        // Its successors are children of other processes. They have the folder of this test in their command line.
+        // Its successors are children of other processes. They have the directory of this test in their command line.
         let folder = self.program.parent().unwrap().display().to_string();
         for process in fs::read_dir("/proc").unwrap().flatten() {
             let line = fs::read(process.path().join("cmdline")).unwrap_or_default();

@@ -202,7 +202,7 @@ fn srv_name_is_completed_by_the_search_domains() {
     await_answers(&balancer(&cluster, listen, "\"srv:_web._tcp\""), listen, &["a"]);
 }
 
-/// Starts nginx, which serves the files in a folder at `port` with TLS.
+/// Starts nginx, which serves the files in a directory at `port` with TLS.
 fn serve_files(folder: &Path, port: u16, certificate: &Certificate) -> Running {
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
     let temporary = temporary.map(|part| format!("{part}_temp_path {}/{part};", folder.display())).concat();

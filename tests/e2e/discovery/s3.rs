@@ -19,7 +19,7 @@ const DISCOVERY_LIMIT: Duration = Duration::from_secs(2);
 const NEXT_READ: Duration = Duration::from_secs(45);
 /// Time within which a balancer writes its object again. After a failure it retries within a minute.
 const NEXT_WRITE: Duration = Duration::from_secs(90);
-/// The seeds folder of the cluster `default`, which `Cluster` uses.
+/// The seeds directory of the cluster `default`, which `Cluster` uses.
 const FOLDER: &str = "clusters/default/seeds/";
 
 // ---- discovery

@@ -25,7 +25,7 @@ fn full_or_read_only_disk_leaves_the_last_good_file() {
     await_problem(&lb, &["in use, checked", "no problems"]);
 
     let check_kept = |text: &str, reason: &str, remedy: &str| {
-        await_problem(&lb, &[reason, remedy, "the last good file stands"]);
+        await_problem(&lb, &[reason, remedy, "the last good file stays in use"]);
         assert!(lb.log().lines().any(|line| line.contains("is not in use") && line.contains(reason)), "{}", lb.log());
         assert_eq!(place.text(), text);
         assert_eq!(place.served("site.example"), BTreeSet::from(["a".to_owned()]));
@@ -48,6 +48,6 @@ fn full_or_read_only_disk_leaves_the_last_good_file() {
     mount(&["-o", "remount,bind,rw"], &folder);
     place.await_served(&lb, "site.example", &["a", "c"]);
     await_problem(&lb, &["no problems"]);
-    // The temporary folder cannot be removed while it contains a mount.
+    // The temporary directory cannot be removed while it contains a mount.
     assert!(require::command("umount").arg("--lazy").arg(&folder).status().unwrap().success());
 }

@@ -241,22 +241,22 @@ fn status_says_why_a_name_has_no_certificate() {
     let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
     let sentence = format!("shop.test leads to {other}, which is no balancer of this cluster");
     wait_reason(&lb, &sentence);
-    assert!(!pebble.log().contains("POST"), "the authority was not contacted: {}", pebble.log());
+    assert!(!pebble.log().contains("POST"), "the CA was not contacted: {}", pebble.log());
     write_hosts(&names, &[cluster.ip.to_string().as_str(), dead]);
     wait_held(&lb, 1);
     lb.wait_problem(&[&format!("{dead} is in the DNS of shop.test but does not answer on port 80")]);
     let below = "scrimp-check.below.test".to_owned();
     write_hosts(&[names[0].clone(), below], &[cluster.ip]);
     let _other = cluster.backend("two", &[&format!("any:{},domain=*.below.test", origin.port())]);
-    lb.wait_json("/v1/status", "the authority cannot check wildcards", |status| {
+    lb.wait_json("/v1/status", "the CA cannot check wildcards", |status| {
         let reason = status["certificates"][1]["waits"].as_str();
-        reason.is_some_and(|reason| reason.contains("the authority does not offer dns-persist-01"))
+        reason.is_some_and(|reason| reason.contains("the CA does not offer dns-persist-01"))
     });
     lb.wait_no_problem();
     let odd = "my_shop.test".to_owned();
     write_hosts(&[names[0].clone(), odd], &[cluster.ip]);
     let _odd = cluster.backend("three", &[&format!("odd:{},domain=my_shop.test", origin.port())]);
-    lb.wait_problem(&["my_shop.test has no certificate: authorities issue none for a name with an underscore"]);
+    lb.wait_problem(&["my_shop.test has no certificate: CAs issue none for a name with an underscore"]);
 }
 
 #[test]
@@ -272,7 +272,7 @@ fn record_in_the_dns_brings_a_certificate_for_a_wildcard() {
     wait_reason(&lb, "set the TXT record _validation-persist.shop.test to pebble.letsencrypt.org;accounturi=https://");
     lb.wait_no_problem();
     assert_eq!(http_get((cluster.ip, 80).into(), "a.shop.test", "/").unwrap().0, 200);
-    assert!(!pebble.log().contains("Pulled a task"), "the authority has looked for the record: {}", pebble.log());
+    assert!(!pebble.log().contains("Pulled a task"), "the CA has looked for the record: {}", pebble.log());
     let status = lb.json("/v1/status");
     let record = status["certificates"][0]["waits"].as_str().unwrap().strip_prefix("set the TXT record ").unwrap();
     let (name, value) = record.split_once(" to ").unwrap();
@@ -568,7 +568,7 @@ fn new_cluster_key_moves_the_account_and_replaces_the_certificates() {
     assert!(status.success());
     eventually("a certificate with the new key", || shown() != first);
     lb.wait_no_problem();
-    assert!(lb.log().contains("the account at the authority has the new key"), "{}", lb.log());
+    assert!(lb.log().contains("the account at the CA has the new key"), "{}", lb.log());
     let log = pebble.log();
     assert!(log.contains("There are now 1 accounts") && !log.contains("There are now 2 accounts"), "{log}");
 }

@@ -35,7 +35,7 @@ fn replace_file() {
 }
 
 /// Replaces the file `scrimp.conf` in a process that is killed just before its system call `call` number `number` for the
-/// file, its folder or the files beside it. Returns whether the process has come so far.
+/// file, its directory or the files beside it. Returns whether the process has come so far.
 fn replace_until(folder: &Path, call: &str, number: usize) -> bool {
     let mut strace = require::command("strace");
     strace.args(["--follow-forks", "--quiet=all", "--output=/dev/null", "-P"]).arg(folder);

@@ -43,7 +43,7 @@ fn requests_are_routed_by_host_and_path() {
         assert_eq!((response.status(), response.text()), (200, name), "{host}{path}");
     }
     let absolute = proxy.ask("GET http://www.example.com/api HTTP/1.1\r\nHost: other.example\r\n\r\n");
-    assert_eq!(absolute.text(), "api", "the host in the target counts, not the Host field");
+    assert_eq!(absolute.text(), "api", "the host in the target counts, not the Host header");
 }
 
 #[test]

@@ -671,12 +671,12 @@ pub(crate) const CASES: &[Case] = &[
         client.post(1, "/", &[]);
         client.send(HEADERS, END_HEADERS | END_STREAM, 1, block(&[("x-sum", "y")]));
     }),
-    case("8.1", "trailers with a pseudo-header field", Broken(1), |client| {
+    case("8.1", "trailers with a pseudo-header", Broken(1), |client| {
         client.post(1, "/count", &[]);
         client.data(1, 0, "x");
         client.send(HEADERS, END_HEADERS | END_STREAM, 1, block(&[(":method", "GET")]));
     }),
-    case("8.1", "trailers with a pseudo-header field of the static table", Broken(1), |client| {
+    case("8.1", "trailers with a pseudo-header of the static table", Broken(1), |client| {
         client.post(1, "/count", &[]);
         client.send(HEADERS, END_HEADERS | END_STREAM, 1, [METHOD_GET]);
     }),
@@ -809,7 +809,7 @@ pub(crate) const CASES: &[Case] = &[
         },
     ),
     // 8.3: pseudo-header fields
-    case("8.3", "an unknown pseudo-header field", Malformed(1), |client| get_with(client, &[(":test", "ok")])),
+    case("8.3", "an unknown pseudo-header", Malformed(1), |client| get_with(client, &[(":test", "ok")])),
     case("8.3", ":status in a request", Malformed(1), |client| get_with(client, &[(":status", "200")])),
     case("8.3", ":status in a request, as first field", Malformed(1), |client| {
         send_fields(
@@ -817,7 +817,7 @@ pub(crate) const CASES: &[Case] = &[
             &[(":status", "200"), (":method", "GET"), (":scheme", "http"), (":path", "/"), (":authority", "a")],
         );
     }),
-    case("8.3", "a pseudo-header field after a normal field", Malformed(1), |client| {
+    case("8.3", "a pseudo-header after a normal field", Malformed(1), |client| {
         send_fields(
             client,
             &[(":method", "GET"), (":scheme", "http"), (":authority", "a"), ("x", "y"), (":path", "/")],
@@ -949,7 +949,7 @@ pub(crate) const CASES: &[Case] = &[
         client.send(CONTINUATION, 0, 1, &block[16000..32000]);
         client.send(CONTINUATION, END_HEADERS, 1, &block[32000..]);
     }),
-    case("10.5.1", "too many fields", Status(1, 431), |client| {
+    case("10.5.1", "too many headers", Status(1, 431), |client| {
         let fields: Vec<_> = (0..120).map(|_| ("x", "y")).collect();
         get_with(client, &fields);
     }),

@@ -39,12 +39,12 @@ impl<'b> MessageFields<'b> {
         let value = field.value;
         match names::field_kind(field.name) {
             FieldKind::Host if self.host.replace(value).is_some() => {
-                return Err("the request has more than one Host field");
+                return Err("the request has more than one Host header");
             }
             FieldKind::ContentLength => {
                 let length = parse_decimal(value).ok_or("Content-Length is not a number")?;
                 if self.length.replace(length).is_some() {
-                    return Err("there is more than one Content-Length field");
+                    return Err("there is more than one Content-Length header");
                 }
             }
             FieldKind::TransferEncoding => {
@@ -57,7 +57,7 @@ impl<'b> MessageFields<'b> {
                 for token in names::tokens(value) {
                     self.connection_tokens += 1;
                     if self.connection_tokens > CONNECTION_TOKENS_MAX {
-                        return Err("Connection names too many fields");
+                        return Err("Connection names too many headers");
                     }
                     match () {
                         () if token.eq_ignore_ascii_case(b"close") => self.is_close = true,

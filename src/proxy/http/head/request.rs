@@ -94,7 +94,7 @@ fn read_request<'h, 'b>(
     let read = |field| Host::read(field).ok_or(Page::BadRequest("the host is not a valid host name"));
     let host = match message.host {
         Some(host) => read(host)?,
-        None if is_http11 => return Err(Page::BadRequest("the request has no Host field")),
+        None if is_http11 => return Err(Page::BadRequest("the request has no Host header")),
         None => Host::UNNAMED,
     };
     let authority = authority.map(|host| read(host.as_bytes())).transpose()?;
@@ -145,8 +145,8 @@ fn refusal(error: httparse::Error, bytes: &[u8]) -> Page {
         httparse::Error::TooManyHeaders => Page::HeaderTooLarge,
         httparse::Error::Version if is_other_version(bytes) => Page::VersionNotSupported,
         httparse::Error::Version => Page::BadRequest("the request line does not end with an HTTP version"),
-        httparse::Error::HeaderName => Page::BadRequest("the name of a header field is malformed"),
-        httparse::Error::HeaderValue => Page::BadRequest("a header field contains a control character"),
+        httparse::Error::HeaderName => Page::BadRequest("the name of a header is malformed"),
+        httparse::Error::HeaderValue => Page::BadRequest("a header contains a control character"),
         httparse::Error::NewLine => Page::BadRequest("a line ends without a line feed"),
         _ => Page::BadRequest("the request is malformed"),
     }

@@ -15,7 +15,7 @@ pub(crate) fn parse_response<'h, 'b>(
     match parsed {
         Ok(httparse::Status::Complete(read)) if read == bytes.len() => {}
         Ok(_) => return Err("the end of the header is ambiguous"),
-        Err(httparse::Error::TooManyHeaders) => return Err("there are more than 128 header fields"),
+        Err(httparse::Error::TooManyHeaders) => return Err("there are more than 128 headers"),
         Err(_) => return Err("the header is malformed"),
     }
     let httparse::Response { version: Some(version), code: Some(status), headers, .. } = response else {

@@ -178,7 +178,7 @@ fn check_explains_wrong_sources() {
     }
 }
 
-/// A server in a process of its own, with a folder and a port.
+/// A server in a process of its own, with a directory and a port.
 struct Server {
     folder: tempfile::TempDir,
     port: u16,

@@ -103,14 +103,14 @@ impl fmt::Display for Place {
 
 /// One configuration error.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Mistake {
+pub struct ConfigError {
     /// The source position of the wrong or missing setting.
     pub place: Place,
     /// The problem and how to correct it.
     pub message: String,
 }
 
-impl fmt::Display for Mistake {
+impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.place, self.message)
     }
@@ -118,39 +118,39 @@ impl fmt::Display for Mistake {
 
 /// All errors in a configuration, ordered by source: flags, environment, files. Never empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mistakes(pub Vec<Mistake>);
+pub struct ConfigErrors(pub Vec<ConfigError>);
 
-impl fmt::Display for Mistakes {
+impl fmt::Display for ConfigErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for mistake in &self.0 {
             writeln!(f, "{mistake}")?;
         }
         match self.0.len() {
-            1 => f.write_str("1 mistake in the configuration"),
-            many => write!(f, "{many} mistakes in the configuration"),
+            1 => f.write_str("1 error in the configuration"),
+            many => write!(f, "{many} errors in the configuration"),
         }
     }
 }
 
-impl std::error::Error for Mistakes {}
+impl std::error::Error for ConfigErrors {}
 
 /// Collects errors, so that reading goes on after the first one and all are reported together.
 #[derive(Debug, Default)]
-pub(super) struct MistakeCollector(RefCell<Vec<Mistake>>);
+pub(super) struct ErrorCollector(RefCell<Vec<ConfigError>>);
 
-impl MistakeCollector {
+impl ErrorCollector {
     pub(super) fn add(&self, place: Place, message: impl Into<String>) {
-        self.0.borrow_mut().push(Mistake { place, message: message.into() });
+        self.0.borrow_mut().push(ConfigError { place, message: message.into() });
     }
 
     /// Returns `value` if there were no errors, and the errors otherwise.
-    pub(super) fn into_result<T>(self, value: T) -> Result<T, Mistakes> {
+    pub(super) fn into_result<T>(self, value: T) -> Result<T, ConfigErrors> {
         let mut mistakes = self.0.into_inner();
         if mistakes.is_empty() {
             return Ok(value);
         }
         mistakes.sort();
         mistakes.dedup();
-        Err(Mistakes(mistakes))
+        Err(ConfigErrors(mistakes))
     }
 }
