@@ -135,10 +135,33 @@ impl Settings {
         }
     }
 
-    /// Asks one server after another. The resolver has one timeout for all its servers, so with a silent first server
-    /// it would never reach the second one.
+    /// Returns the records of the first of [`Settings::full_names`] that has any. A failure ends the search. The
+    /// resolver's own search would go on, and then report that the name has no records.
     async fn lookup(&self, name: &str, kind: RecordType) -> Result<Records, String> {
         let name = Name::from_ascii(name).map_err(|error| format!("the name is not valid: {error}"))?;
+        for name in self.full_names(name) {
+            let records = self.ask_servers(&name, kind).await?;
+            if !records.answers.is_empty() {
+                return Ok(records);
+            }
+        }
+        Ok(Records::default())
+    }
+
+    /// Returns the names to try, in the order of resolv.conf(5): a name with at least `ndots` dots comes before its
+    /// forms with search domains, and any other name after them.
+    fn full_names(&self, mut name: Name) -> Vec<Name> {
+        let search = if name.is_fqdn() { &[] } else { self.search.as_slice() };
+        let mut names: Vec<Name> = search.iter().filter_map(|domain| name.clone().append_domain(domain).ok()).collect();
+        let position = if name.iter().count() > self.options.ndots { 0 } else { names.len() };
+        name.set_fqdn(true);
+        names.insert(position, name);
+        names
+    }
+
+    /// Asks one server after another. The resolver has one timeout for all its servers, so with a silent first server
+    /// it would never reach the second one.
+    async fn ask_servers(&self, name: &Name, kind: RecordType) -> Result<Records, String> {
         let attempts = self.options.attempts.saturating_mul(self.servers.len()).clamp(1, ATTEMPTS_MAX);
         let limit = self.options.timeout.clamp(ATTEMPT_TIMEOUT_MIN, ATTEMPT_TIMEOUT_MAX);
         let mut problem = String::new();
@@ -158,9 +181,8 @@ impl Settings {
         for connection in &mut name_server.connections {
             connection.port = server.port();
         }
-        let config = ResolverConfig::from_parts(None, self.search.clone(), vec![name_server]);
+        let config = ResolverConfig::from_parts(None, Vec::new(), vec![name_server]);
         let mut options = ResolverOpts::default();
-        options.ndots = self.options.ndots;
         options.attempts = 0;
         options.cache_size = 0;
         options.use_hosts_file = ResolveHosts::Never;
@@ -256,6 +278,17 @@ mod tests {
         assert_eq!(port("ndots:5", "_web._tcp.", &[silent.local_addr().unwrap(), server]).await, 1);
     }
 
+    #[tokio::test]
+    async fn server_failure_is_no_empty_answer() {
+        let settings = Settings::parse(b"nameserver 127.0.0.1\nsearch x.test\n");
+        let settings = Settings { servers: vec![server(&[]).await], ..settings };
+        assert!(settings.lookup("_web._tcp.test", RecordType::SRV).await.unwrap().answers.is_empty());
+        assert!(settings.lookup(FAILING, RecordType::SRV).await.is_err());
+    }
+
+    /// The name for which [`server`] answers SERVFAIL.
+    const FAILING: &str = "failing.test";
+
     /// Starts a DNS server that has these records and no others. It runs until the test ends.
     async fn server(records: &[(&'static str, RData<'static>)]) -> SocketAddr {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -266,6 +299,9 @@ mod tests {
                 let (length, client) = socket.recv_from(&mut bytes).await.unwrap();
                 let mut packet = Packet::parse(&bytes[..length]).unwrap().into_reply();
                 let question = packet.questions[0].clone();
+                if question.qname == Name::new(FAILING).unwrap() {
+                    *packet.rcode_mut() = simple_dns::RCODE::ServerFailure;
+                }
                 for (name, data) in &records {
                     if question.qname == Name::new(name).unwrap() && question.qtype == data.type_code().into() {
                         let name = Name::new(name).unwrap();
