@@ -143,7 +143,8 @@ pub(super) fn run_phases<S: Server>(
                 break 'forward body_failure(error);
             }
 
-            // 6. Attempt.
+            // 6. Attempt. The pools may have changed while the request waited for the beginning of its body.
+            let route = route.filter(|route| route.changes_seen == client.worker.changes.notifications());
             retry::until_answered(client, others, server, request, route).await
         };
 
