@@ -291,9 +291,11 @@ fn set_feedback(board: &Board, join: &JoinReport) {
     const FEEDBACK: Kind = Kind::new("balancer-feedback");
     let problems = join.offer_problems().map(|(balancer, problem)| {
         let subject = problem.app().map_or_else(|| balancer.to_string(), |app| format!("{app} at {balancer}"));
-        Problem::new(subject, format!("balancer {balancer} {problem}")).logged_again_with_text()
+        Problem::new(subject, format!("balancer {balancer} {problem}")).reported_by(balancer).logged_again_with_text()
     });
-    board.set(FEEDBACK, problems);
+    // A balancer that is gone has solved nothing.
+    let ending = |ended: &Problem| join.feedback.contains_key(ended.reporter()?).then(|| ended.no_longer());
+    board.set_with_endings(FEEDBACK, problems, ending);
 }
 
 /// Returns a problem for each application that accepts connections but has failed all requests of the last minute. It
@@ -460,7 +462,7 @@ mod tests {
         assert!(only_problem(|board| set_ports(board, &[taken])).contains("port 80 (http)"));
 
         let generate = GenerateReport { target: "/etc/x".into(), error, ..GenerateReport::default() };
-        assert!(only_problem(|board| set_generate(board, &generate)).contains("not in use in /etc/x"));
+        assert!(only_problem(|board| set_generate(board, &generate)).contains("cannot update /etc/x"));
 
         let web = [EmptyRouteView { app: "web".into(), listen: 80 }];
         let empty = only_problem(|board| set_routes(board, &web, &[]));

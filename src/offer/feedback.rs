@@ -1,5 +1,4 @@
 //! Feedback from balancers to backends: problems with their offers, and the number of open requests while they drain.
-//! Also logs these problems on the backend.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;

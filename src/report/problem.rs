@@ -19,7 +19,7 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use scrimp_model::member::NodeId;
-use scrimp_model::name::Port;
+use scrimp_model::name::{NodeName, Port};
 use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -90,6 +90,7 @@ pub struct Problem {
     /// A hash of the value given to [`Problem::logged_again_with`].
     revision: u64,
     impact: Option<Impact>,
+    reporter: Option<NodeName>,
 }
 
 impl Problem {
@@ -97,7 +98,14 @@ impl Problem {
     /// kind and subject as before is the same problem, even if its text has changed.
     #[must_use]
     pub fn new(subject: impl fmt::Display, text: impl Into<String>) -> Self {
-        Self { subject: cut(subject.to_string()), text: cut(text.into()), remedy: None, revision: 0, impact: None }
+        Self {
+            subject: cut(subject.to_string()),
+            text: cut(text.into()),
+            remedy: None,
+            revision: 0,
+            impact: None,
+            reporter: None,
+        }
     }
 
     /// Adds what the operator should do.
@@ -110,6 +118,18 @@ impl Problem {
     #[must_use]
     pub fn with_impact(self, impact: Impact) -> Self {
         Self { impact: Some(impact), ..self }
+    }
+
+    /// Names the other node that has reported the problem.
+    #[must_use]
+    pub fn reported_by(self, node: &NodeName) -> Self {
+        Self { reporter: Some(node.clone()), ..self }
+    }
+
+    /// Returns the node that has reported the problem, or `None` if this node has found it.
+    #[must_use]
+    pub fn reporter(&self) -> Option<&NodeName> {
+        self.reporter.as_ref()
     }
 
     /// Logs the problem again whenever `cause` has changed.
@@ -131,6 +151,12 @@ impl Problem {
     #[must_use]
     pub fn subject(&self) -> &str {
         &self.subject
+    }
+
+    /// Returns the usual log line for the end of the problem: "no longer: TEXT".
+    #[must_use]
+    pub fn no_longer(&self) -> String {
+        format!("no longer: {}", self.text)
     }
 
     /// Returns how the problem affects backends, or `None` if they are not told about it.
@@ -207,11 +233,12 @@ impl Board {
     /// Replaces the problems of a kind. Problems that are missing from `problems` have ended. Equal sentences count as
     /// one problem.
     pub fn set(&self, kind: Kind, problems: impl IntoIterator<Item = Problem>) {
-        self.set_with_endings(kind, problems, |_| None);
+        self.set_with_endings(kind, problems, |ended| Some(ended.no_longer()));
     }
 
     /// Like [`Board::set`]. `ending` returns the log line for a problem that has ended, for example "port 80 is open
-    /// now". With `None`, the line is "no longer: TEXT". `ending` must not use the board.
+    /// now". With `None` nothing is logged, as for a problem whose subject is gone.
+    /// `ending` must not use the board.
     pub fn set_with_endings(
         &self,
         kind: Kind,
@@ -319,7 +346,13 @@ impl Board {
 /// Returns the first [`KEPT_MAX`] problems with distinct sentences, and the number of further problems.
 fn distinct(problems: impl IntoIterator<Item = Problem>) -> (Vec<Problem>, usize) {
     let (mut problems, mut seen) = (problems.into_iter().fuse(), HashSet::new());
-    let kept = problems.by_ref().filter(|problem| seen.insert(problem.to_string())).take(KEPT_MAX).collect();
+    // Two nodes with the same name have equal sentences, and each must get its feedback.
+    let node = |problem: &Problem| match problem.impact {
+        Some(Impact::Offer(node, _)) => Some(node),
+        _ => None,
+    };
+    let kept =
+        problems.by_ref().filter(|problem| seen.insert((problem.to_string(), node(problem)))).take(KEPT_MAX).collect();
     (kept, problems.count())
 }
 
@@ -367,13 +400,12 @@ impl Section {
             self.entries.push(Entry { key, problem, began, since });
         }
         for (key, entry) in last {
-            if self.has_lasted(&entry, now) && self.endings.len() < KEPT_MAX {
+            if self.has_lasted(&entry, now)
+                && self.endings.len() < KEPT_MAX
+                && let Some(line) = ending(&entry.problem)
+            {
                 let seconds = now.saturating_duration_since(entry.began).as_secs();
-                let line = match ending(&entry.problem) {
-                    Some(line) => format!("{line}, after {seconds} s"),
-                    None => format!("no longer: {}", entry.problem.text),
-                };
-                self.endings.insert(key, (line, now));
+                self.endings.insert(key, (format!("{line}, after {seconds} s"), now));
             }
         }
         self.due = Some(now);
@@ -441,7 +473,25 @@ mod tests {
         assert_eq!(counts["disk"], 1);
         board.set(DISK, None);
         assert_eq!((board.summary().sentences.len(), board.summary().counts["disk"]), (0, 0));
-        assert_eq!(logged(&board), ["/var is 98 % full: free some space", "no longer: /var is 99 % full"]);
+        let [began, ended] = <[String; 2]>::try_from(logged(&board)).unwrap();
+        assert_eq!(began, "/var is 98 % full: free some space");
+        assert!(ended.starts_with("no longer: /var is 99 % full, after "), "{ended}");
+    }
+
+    #[test]
+    fn problem_whose_subject_is_gone_logs_no_recovery() {
+        let board = Board::default();
+        board.set(DISK, [full(99)]);
+        board.set_with_endings(DISK, None, |_| None);
+        assert_eq!(logged(&board).len(), 1);
+    }
+
+    #[test]
+    fn nodes_with_one_name_each_get_their_feedback() {
+        let board = Board::default();
+        let feedback = OfferProblem::Refused("web".parse().unwrap(), String::from("no").into());
+        board.set(DISK, [1, 2].map(|id| full(99).with_impact(Impact::Offer(NodeId(id), feedback.clone()))));
+        assert_eq!(scrimp_sys::watch::Watched::get(&board.impacts()).len(), 2);
     }
 
     #[test]
@@ -487,7 +537,12 @@ mod tests {
     fn flapping_problem_gets_few_lines_and_a_true_last_one() {
         let (board, start) = (Board::default(), Instant::now());
         for second in 0..=50 {
-            board.set_at(DISK, (second % 2 == 0).then(|| full(99)), |_| None, start + SECOND * second);
+            board.set_at(
+                DISK,
+                (second % 2 == 0).then(|| full(99)),
+                |ended| Some(ended.no_longer()),
+                start + SECOND * second,
+            );
         }
         assert_eq!(logged(&board).len(), usize::from(LINES_MAX));
         assert_eq!(board.log_due(start + WINDOW), None);
