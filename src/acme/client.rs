@@ -64,6 +64,11 @@ fn heard(headers: &HeaderMap) -> Heard {
     Heard { date: date.unwrap_or(clock), instant, clock }
 }
 
+/// A request got no complete response from the CA.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub(super) struct RequestFailed(Box<dyn std::error::Error + Send + Sync>);
+
 /// A response with an error status.
 #[derive(Debug, Clone)]
 pub(super) struct Refused {
@@ -97,7 +102,9 @@ impl HttpClient for Client {
         request: Request<BodyWrapper<Bytes>>,
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
         let client = self.clone();
-        Box::pin(async move { check(client.exchange(request).await.map_err(Error::Other)?) })
+        Box::pin(async move {
+            check(client.exchange(request).await.map_err(|error| Error::Other(Box::new(RequestFailed(error))))?)
+        })
     }
 }
 

@@ -375,7 +375,12 @@ fn identifier(certificate: &CertificateDer<'_>) -> Option<CertificateIdentifier<
 fn is_about_renewal(error: &Error) -> bool {
     match refused(error) {
         Some(refused) => matches!(refused.status.as_u16(), 400 | 403 | 404 | 409),
-        None => matches!(error, Error::Unsupported(_)) || error.to_string().contains("replaces"),
+        None => match error {
+            Error::Unsupported(_) => true,
+            // instant-acme has no variant for an order in which the CA has not repeated the field.
+            Error::Other(cause) => !cause.is::<crate::client::RequestFailed>(),
+            _ => false,
+        },
     }
 }
 
