@@ -131,7 +131,9 @@ impl Up {
         *request.version_mut() = http::Version::HTTP_2;
         let (headers, framing) = (request.headers_mut(), from.framing());
         for (name, value) in from.headers() {
-            headers.try_append(HeaderName::from_bytes(name).ok()?, HeaderValue::from_bytes(value).ok()?).ok()?;
+            // HTTP/2 forbids whitespace around a value (RFC 9113, 8.2.1).
+            let value = HeaderValue::from_bytes(value.trim_ascii()).ok()?;
+            headers.try_append(HeaderName::from_bytes(name).ok()?, value).ok()?;
         }
         if let Length::Known(length) = framing.length {
             headers.try_insert(CONTENT_LENGTH, length.into()).ok()?;

@@ -56,7 +56,7 @@ impl Page {
             Self::MethodNotAllowed => "this method is not allowed here",
             Self::RequestTimeout => "the request body stopped arriving",
             Self::TargetTooLong => "the request target is too long",
-            Self::HeaderTooLarge => "the request header is too large or has too many headers",
+            Self::HeaderTooLarge => "the request headers are too large or too many",
             Self::NotImplemented => "this method is not supported",
             Self::VersionNotSupported => "this HTTP version is not supported",
             Self::ExpectationFailed => "the only supported expectation is 100-continue",

@@ -29,19 +29,21 @@ impl Refusal {
     pub(crate) const REASON: Reason = Reason::PROTOCOL_ERROR;
 }
 
-/// Joins several `cookie` fields (RFC 9113, 8.2.3). Returns `None` if there are fewer than two.
+/// Joins several `cookie` headers (RFC 9113, 8.2.3). Returns `None` if there are fewer than two.
+///
+/// Empty ones are left out. A value that ends with a space is malformed in HTTP/2, and a backend may then close a
+/// connection that other clients share.
 pub(crate) fn join_cookies(fields: &HeaderMap) -> Option<BytesMut> {
-    let mut cookies = fields.get_all(COOKIE).iter();
-    let first = cookies.next()?;
+    let cookies = fields.get_all(COOKIE);
+    cookies.iter().nth(1)?;
     let mut joined = BytesMut::new();
-    for cookie in cookies {
-        if joined.is_empty() {
-            joined.put_slice(first.as_bytes());
+    for cookie in cookies.iter().filter(|cookie| !cookie.is_empty()) {
+        if !joined.is_empty() {
+            joined.put_slice(b"; ");
         }
-        joined.put_slice(b"; ");
         joined.put_slice(cookie.as_bytes());
     }
-    (!joined.is_empty()).then_some(joined)
+    Some(joined)
 }
 
 /// Returns all fields. Joined cookies take the place of the first `cookie` field.
@@ -239,5 +241,7 @@ mod tests {
         let cookies = [("cookie", "a=1"), ("x", "y"), ("cookie", "b=2"), ("cookie", "c=3")];
         assert_eq!(judge("GET", "http://a/", &cookies, true).unwrap().0, "/a=1; b=2; c=3 a");
         assert_eq!(judge("GET", "http://a/", &cookies[..1], true).unwrap().0, "/a=1 a");
+        let with_empty = [("cookie", ""), ("cookie", "a=1"), ("cookie", "")];
+        assert_eq!(judge("GET", "http://a/", &with_empty, true).unwrap().0, "/a=1 a");
     }
 }
