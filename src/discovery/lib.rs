@@ -17,20 +17,20 @@
 mod answers;
 mod connection;
 mod consul;
+mod dns_hosts;
+mod dns_srv;
 mod docker;
 mod etcd;
 mod file;
 mod fixed;
 mod kubernetes;
 mod line;
-mod names;
 mod provider;
 mod redis;
 mod registry;
 mod registry_client;
 pub mod saved_lists;
 mod source;
-mod srv;
 mod stream;
 mod web;
 mod zookeeper;
@@ -39,11 +39,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use dns_hosts::Names;
 use docker::Docker;
 pub use docker::{Container, Containers, Engine};
 use line::List;
 pub use line::{Host, Line, LineError};
-use names::Names;
 use provider::{Listing, Provider};
 use scrimp_model::backoff::Backoff;
 use scrimp_sys::watch::Watched as _;
@@ -100,7 +100,7 @@ pub async fn follow(source: Source, answers: watch::Sender<Answers>, stop: Cance
                 Ok((list, is_authoritative)) => answer.update(names.resolve(list).await, is_authoritative),
                 Err(problem) => answer.fail(problem),
             }
-            reader.interval = if names.is_empty() { Duration::MAX } else { names::INTERVAL };
+            reader.interval = if names.is_empty() { Duration::MAX } else { dns_hosts::INTERVAL };
             answers.send_modify(|all| drop(all.insert(source.clone(), Arc::new(answer.clone()))));
         }
     };

@@ -135,7 +135,13 @@ impl Budget {
 
     /// Returns the message for an error of the connection that has this budget.
     fn explain(&self, error: &RedisError) -> String {
-        if self.left() == 0 { TOO_LONG.to_owned() } else { printable(&error.to_string()) }
+        match error.kind() {
+            _ if self.left() == 0 => TOO_LONG.to_owned(),
+            redis::ErrorKind::Parse => {
+                "the server does not speak the Redis protocol: check the host and the port".to_owned()
+            }
+            _ => printable(&error.to_string()),
+        }
     }
 }
 

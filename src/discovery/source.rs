@@ -10,6 +10,7 @@ use std::str::FromStr;
 use scrimp_sys::dns::DNS_PORT;
 
 use super::consul::Consul;
+use super::dns_srv::Srv;
 use super::etcd::Etcd;
 use super::file::File;
 use super::fixed::Fixed;
@@ -17,7 +18,6 @@ use super::kubernetes::Kubernetes;
 use super::line::{Host, Line};
 use super::provider::Provider;
 use super::redis::Redis;
-use super::srv::Srv;
 use super::stream::{Input, Program};
 use super::web::{HttpUrl, Web};
 use super::zookeeper::ZooKeeper;

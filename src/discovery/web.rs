@@ -8,7 +8,6 @@ use scrimp_sys::http_client::{Client, Route};
 use serde_json::Value;
 use url::{Position, Url};
 
-use super::connection::require_ok;
 use super::provider::{BYTES_MAX, Listing, Provider, Work};
 use super::registry_client::system_trust;
 
@@ -58,7 +57,12 @@ impl Web {
             Some(client) => client,
             None => self.client.insert(Client::new(&Route::Environment, &system_trust().await?, None)),
         };
-        let response = require_ok(client.get(&self.address.0, "text/plain, application/json, */*").await).await?;
+        let response = client.get(&self.address.0, "text/plain, application/json, */*").await;
+        let response = response.map_err(|error| error.to_string())?;
+        // An error page may repeat the URL with a secret in its query, so the message does not quote it.
+        if response.status() != http::StatusCode::OK {
+            return Err(format!("the answer has status {}", response.status()));
+        }
         let body = response.into_body().read(BYTES_MAX).await.map_err(|error| error.to_string())?;
         lines(&String::from_utf8_lossy(&body))
     }

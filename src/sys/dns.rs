@@ -135,17 +135,19 @@ impl Settings {
         }
     }
 
-    /// Returns the records of the first of [`Settings::full_names`] that has any. A failure ends the search. The
-    /// resolver's own search would go on, and then report that the name has no records.
+    /// Returns the records of the first of [`Settings::full_names`] that has any. If none has, returns the first
+    /// failure. The resolver's own search forgets that, and reports that the name has no records.
     async fn lookup(&self, name: &str, kind: RecordType) -> Result<Records, String> {
         let name = Name::from_ascii(name).map_err(|error| format!("the name is not valid: {error}"))?;
+        let mut failure = None;
         for name in self.full_names(name) {
-            let records = self.ask_servers(&name, kind).await?;
-            if !records.answers.is_empty() {
-                return Ok(records);
+            match self.ask_servers(&name, kind).await {
+                Ok(records) if records.answers.is_empty() => {}
+                Ok(records) => return Ok(records),
+                Err(error) => failure = failure.or(Some(error)),
             }
         }
-        Ok(Records::default())
+        failure.map_or_else(|| Ok(Records::default()), Err)
     }
 
     /// Returns the names to try, in the order of resolv.conf(5): a name with at least `ndots` dots comes before its
