@@ -32,6 +32,11 @@ pub(super) async fn run(args: &args::Render) -> Result<(), End> {
     for refusal in &routing.left_out {
         log::complain(format_args!("scrimp: {refusal}"));
     }
+    if config.lb.generate.is_none() {
+        log::complain(
+            "scrimp: this configuration has no [lb.generate], so this is the default file for nginx. To see a balancer's file, name its configuration with --config",
+        );
+    }
     let pools = routing.snapshot.restore().context("the routes are not as `scrimp apps --json` prints them")?;
     print(&scrimp_generate::preview(&settings(&config), &pools, &routing.certificates).map_err(anyhow::Error::new)?)
 }
