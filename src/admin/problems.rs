@@ -216,12 +216,13 @@ fn set_generate(board: &Board, report: &GenerateReport) {
     const PENDING: Kind = Kind::new("generate-pending").not_logged();
     const WARNING: Kind = Kind::new("generate-warning");
     let target = &report.target;
-    let problem = |reason: &str| {
-        Problem::new(target, format!("the last configuration stays active: cannot update {target}: {reason}"))
-    };
+    let problem =
+        |reason: &str| Problem::new(target, format!("the new configuration is not in use in {target}: {reason}"));
     let failed = report.error.as_deref().filter(|_| !report.ok).map(|error| problem(error).logged_again_with_text());
     board.set(PENDING, (!report.ok && failed.is_none()).then(|| problem("it is not written yet")));
-    board.set_with_endings(FAILED, failed, |_| report.ok.then(|| format!("the newest state is in use in {target}")));
+    board.set_with_endings(FAILED, failed, |_| {
+        report.ok.then(|| format!("the new configuration is in use in {target}"))
+    });
     board.set(WARNING, report.warnings.iter().map(|warning| Problem::new(warning, warning)));
 }
 
@@ -462,7 +463,7 @@ mod tests {
         assert!(only_problem(|board| set_ports(board, &[taken])).contains("port 80 (http)"));
 
         let generate = GenerateReport { target: "/etc/x".into(), error, ..GenerateReport::default() };
-        assert!(only_problem(|board| set_generate(board, &generate)).contains("cannot update /etc/x"));
+        assert!(only_problem(|board| set_generate(board, &generate)).contains("not in use in /etc/x"));
 
         let web = [EmptyRouteView { app: "web".into(), listen: 80 }];
         let empty = only_problem(|board| set_routes(board, &web, &[]));

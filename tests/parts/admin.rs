@@ -493,7 +493,7 @@ async fn status_lists_all_problems() {
         "10.9.9.9:7377: it has another cluster key",
         "s3://b/p fails: 403 Forbidden",
         "port 80 (http) is not open everywhere: in use",
-        "the last configuration stays active: cannot update /etc/nginx/x.conf",
+        "the new configuration is not in use in /etc/nginx/x.conf",
         "application smtp of node-2 is not served in full: lb.allow",
         "application web is not ready: cannot connect",
     ] {

@@ -489,7 +489,7 @@ fn missing_nginx_is_reported_with_a_remedy() {
     let lb = cluster.start("lb", "lb", &generate(cluster.folder.path(), ""), &[]);
     lb.wait_ready();
     lb.wait_problem(&[
-        "the last configuration stays active: cannot update",
+        "the new configuration is not in use in",
         "out.conf",
         "the program nginx does not exist",
         "apt-get install nginx",

@@ -318,8 +318,8 @@ fn units_work_with_systemd() {
     require::program("runuser");
     let script = format!(
         r#"
-cd /mnt/deploy
-cp scrimp-lb.service scrimp-backend.service /etc/systemd/system/
+cd /mnt/deploy/examples
+cp ../systemd/scrimp-lb.service ../systemd/scrimp-backend.service /etc/systemd/system/
 # Devices cannot be made in a container.
 mkdir -p /etc/systemd/system/scrimp-lb.service.d /etc/default
 printf '[Service]\nPrivateDevices=no\n' > /etc/systemd/system/scrimp-lb.service.d/container.conf
@@ -358,7 +358,7 @@ systemctl start down.target
 systemctl stop web
 grep -x inactive /tmp/scrimp-state
 # With the .socket unit, a restart refuses no client.
-cp scrimp-lb.socket /etc/systemd/system/
+cp ../systemd/scrimp-lb.socket /etc/systemd/system/
 systemctl daemon-reload
 {socket_steps}
 bash -c 'until [ -e /tmp/over ]; do exec 3<>/dev/tcp/127.0.0.1/80; sleep 0.01; done' > /tmp/refused 2>&1 &
@@ -403,7 +403,11 @@ stat --format '%a %U %G' /etc/scrimp/cluster.key
 /// Builds the packages of a release from a small program that starts `/srv/scrimp`. To pack the real one takes minutes.
 fn build_packages(folder: &Path, mask: &str) -> PathBuf {
     let (program, out) = (folder.join("program"), folder.join(mask));
-    fs::write(&program, "#!/bin/sh\n[ ! -x /srv/scrimp ] || exec /srv/scrimp \"$@\"\n").unwrap();
+    let text = r#"#!/bin/sh
+[ ! -x /srv/scrimp ] || exec /srv/scrimp "$@"
+[ "$1" != man-pages ] || { mkdir -p "$2" && echo .TH scrimp 1 > "$2/scrimp.1"; }
+"#;
+    fs::write(&program, text).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
     let script = format!("umask {mask} && exec deploy/packages/build $(uname -m)={}", program.display());
     let mut command = Command::new("sh");
