@@ -1,8 +1,7 @@
 //! The admin API of a running node: HTTP on a unix socket or a TCP port.
 //!
 //! The node fills [`Sources`] with the receivers of all reports. `show` converts the reports to the types of [`view`].
-//! The server sends these as JSON. The commands (`scrimp status` and others) read them with [`client`] and print them
-//! with [`table`].
+//! The server sends these as JSON. The commands in `scrimp-cli`, such as `scrimp status`, read and print them.
 
 mod address;
 mod bind;

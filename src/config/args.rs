@@ -1,7 +1,8 @@
-//! The command line arguments and their help texts. [`crate`] checks the values.
+//! The command line arguments and their help texts. The other modules of this crate check the values.
 //!
 //! clap does not read the environment variables. [`crate::load`] does, so that it can report errors in them
-//! together with those in the file, each with its place.
+//! together with those in the file, each with its source.
+#![allow(rustdoc::broken_intra_doc_links, reason = "the comments are help texts, with variables in brackets")]
 
 use std::ffi::{OsStr, OsString};
 use std::net::SocketAddr;

@@ -23,7 +23,7 @@ pub struct ClusterConfig {
     /// The seeds at which nodes find each other, without duplicates.
     pub seeds: Vec<Seed>,
     /// The keys. The first one is in use, the others are accepted too. Without a key, a node can only use loopback
-    /// addresses. Keys are not read for [`Purpose::Inspect`].
+    /// addresses. Keys are not read for [`crate::Purpose::Inspect`].
     pub keys: Vec<ClusterKey>,
     /// The file that holds the keys.
     pub key_path: Option<PathBuf>,

@@ -12,7 +12,7 @@
 //! - Host names in a list are resolved each time, and the list is then read every 5 s. A name that cannot be resolved keeps
 //!   its last addresses.
 //!
-//! Each kind of source has its own file, which implements [`provider::Provider`].
+//! Each kind of source has its own file, which implements `Provider`.
 
 mod answers;
 mod connection;

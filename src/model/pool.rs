@@ -4,7 +4,7 @@
 //! application may offer different routes; each serves its own. If several applications claim one route, it belongs to
 //! the one that had it first, or else to the one with the smallest name. The others are listed in [`Pools::refused`].
 //!
-//! The [`Condition`] of an endpoint decides whether it gets requests:
+//! The [`Condition`](crate::backend::Condition) of an endpoint decides whether it gets requests:
 //!
 //! - A state that the backend reports itself (starting, draining, leaving) takes effect immediately.
 //! - A backend is suspected while it does not answer this balancer's probes. It is down if gossip also reports its node

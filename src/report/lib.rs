@@ -358,7 +358,7 @@ impl fmt::Display for OfferProblem {
     }
 }
 
-/// A text for people, perhaps from another machine. It has no control characters and at most [`REMARK_BYTES_MAX`]
+/// A text for people, perhaps from another machine. It has no control characters and at most 400
 /// bytes; a longer text is cut.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
