@@ -89,8 +89,8 @@ fn sources(common: &args::Common) -> Sources<'_> {
 
 /// Reads the configuration and starts the log with its settings.
 fn start(load: &impl Fn() -> Result<Config, ConfigErrors>) -> Result<Config, ExitCode> {
-    let config = load().map_err(|mistakes| {
-        complain(mistakes);
+    let config = load().map_err(|config_errors| {
+        complain(config_errors);
         ExitCode::from(EXIT_CONFIG)
     })?;
     log::init(config.log.format, &config.log.filter).map_err(|error| {
@@ -123,8 +123,8 @@ fn invalid(error: &str) -> ExitCode {
 fn end(end: scrimp_cli::End) -> ExitCode {
     match end {
         scrimp_cli::End::Failed(error) => failed(format!("{error:#}")),
-        scrimp_cli::End::ConfigErrors(mistakes) => {
-            complain(mistakes);
+        scrimp_cli::End::ConfigErrors(config_errors) => {
+            complain(config_errors);
             ExitCode::from(EXIT_CONFIG)
         }
         scrimp_cli::End::Invalid(error) => invalid(&error),

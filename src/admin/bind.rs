@@ -146,8 +146,8 @@ fn unix_listener(socket: Socket, path: &Path, is_kept: bool) -> io::Result<Liste
 /// Locks the folder of a socket. Without the lock, two nodes that start at the same time could each take the other's
 /// new socket for a stale one. Returns `None` if the folder is still locked after 1 s, because other programs may lock
 /// it too.
-fn lock_directory(folder: &Path) -> Option<File> {
-    let file = File::open(folder).ok()?;
+fn lock_directory(directory: &Path) -> Option<File> {
+    let file = File::open(directory).ok()?;
     for _ in 0..100 {
         if file.try_lock().is_ok() {
             return Some(file);
@@ -204,8 +204,8 @@ mod tests {
 
     #[test]
     fn socket_is_closed_to_others_and_removed_with_its_listener() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("new/folder/s.sock");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("new/folder/s.sock");
         let listener = unix(&path).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o007, 0);
         drop(listener);
@@ -214,8 +214,8 @@ mod tests {
 
     #[test]
     fn stale_socket_is_replaced_but_a_live_one_is_not() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("s.sock");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("s.sock");
         let other = UnixListener::bind(&path).unwrap();
         let error = unix(&path).unwrap_err();
         assert!(matches!(error, AdminError::SocketInUse(_)), "{error}");
@@ -228,9 +228,9 @@ mod tests {
 
     #[test]
     fn socket_in_the_making_is_not_replaced() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("s.sock");
-        let _lock = lock_directory(folder.path()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("s.sock");
+        let _lock = lock_directory(directory.path()).unwrap();
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
         socket.bind(&SockAddr::unix(&path).unwrap()).unwrap();
         assert!(matches!(unix(&path), Err(AdminError::SocketInUse(_))));
@@ -240,8 +240,8 @@ mod tests {
 
     #[test]
     fn file_of_another_kind_is_not_removed() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("precious");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("precious");
         fs::write(&path, "data").unwrap();
         assert!(matches!(unix(&path), Err(AdminError::NotASocket(_))));
         assert_eq!(fs::read_to_string(&path).unwrap(), "data");
@@ -249,10 +249,10 @@ mod tests {
 
     #[test]
     fn socket_of_another_node_is_not_removed() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("s.sock");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("s.sock");
         let ours = unix(&path).unwrap();
-        fs::rename(&path, folder.path().join("away")).unwrap();
+        fs::rename(&path, directory.path().join("away")).unwrap();
         let _theirs = UnixListener::bind(&path).unwrap();
         drop(ours);
         assert!(path.exists());

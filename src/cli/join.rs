@@ -83,10 +83,10 @@ fn read_invitation(given: &str) -> anyhow::Result<Invitation> {
 }
 
 /// Checks that the directory has no configuration yet, and that this user can write to it.
-fn check_directory(folder: &Path, role: Role) -> anyhow::Result<()> {
+fn check_directory(directory: &Path, role: Role) -> anyhow::Result<()> {
     let command = command(role);
     for name in ["scrimp.toml", "scrimp.json", "cluster.key"] {
-        let file = folder.join(name);
+        let file = directory.join(name);
         // A dangling symbolic link counts as existing.
         if file.symlink_metadata().is_ok() {
             return Err(anyhow!(
@@ -96,9 +96,9 @@ fn check_directory(folder: &Path, role: Role) -> anyhow::Result<()> {
             ));
         }
     }
-    let existing = folder.ancestors().find(|folder| folder.exists()).unwrap_or(folder);
+    let existing = directory.ancestors().find(|directory| directory.exists()).unwrap_or(directory);
     access(existing, Access::WRITE_OK | Access::EXEC_OK)
-        .map_err(|error| anyhow!("cannot write to {}: {error}: run this as root", folder.display()))
+        .map_err(|error| anyhow!("cannot write to {}: {error}: run this as root", directory.display()))
 }
 
 /// Returns the name of the command that runs a node.
@@ -121,17 +121,17 @@ fn clock_problem(theirs: u64, ours: SystemTime) -> Option<String> {
 }
 
 /// Writes the key and the configuration. Leaves neither if one of them fails.
-fn write(folder: &Path, role: Role, welcome: &Welcome, apps: &[String]) -> Result<(), End> {
+fn write(directory: &Path, role: Role, welcome: &Welcome, apps: &[String]) -> Result<(), End> {
     let is_plain = |seed: &String| !seed.contains(|c: char| c.is_whitespace() || c.is_control());
     let seeds: Vec<String> = welcome.seeds.iter().filter_map(|seed| read_seed(seed).ok()).filter(is_plain).collect();
     let text = scrimp_config::compose(role, &welcome.cluster, &seeds, apps)?;
     let keys: Vec<String> = welcome.keys.iter().map(scrimp_config::key_line).collect();
-    let (key, main) = (folder.join("cluster.key"), folder.join("scrimp.toml"));
-    if !folder.exists() {
+    let (key, main) = (directory.join("cluster.key"), directory.join("scrimp.toml"));
+    if !directory.exists() {
         // The service has another user, who must be able to enter the directory whatever this process's umask is.
-        let created = fs::create_dir_all(folder);
-        let opened = created.and_then(|()| fs::set_permissions(folder, fs::Permissions::from_mode(0o755)));
-        opened.with_context(|| format!("cannot create {}", folder.display()))?;
+        let created = fs::create_dir_all(directory);
+        let opened = created.and_then(|()| fs::set_permissions(directory, fs::Permissions::from_mode(0o755)));
+        opened.with_context(|| format!("cannot create {}", directory.display()))?;
     }
     keygen::write(&key, &keys.join("\n"), 0o600)?;
     users::share_with_group(&key, 0o640);

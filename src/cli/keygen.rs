@@ -22,8 +22,9 @@ pub(super) fn run(args: &args::Keygen) -> Result<(), End> {
 /// Writes a line to a new file with this mode. An existing file is never overwritten, because the cluster may use it.
 pub(super) fn write(file: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     let shown = file.display();
-    if let Some(folder) = file.parent() {
-        fs::create_dir_all(folder).with_context(|| format!("cannot create the directory {}", folder.display()))?;
+    if let Some(directory) = file.parent() {
+        fs::create_dir_all(directory)
+            .with_context(|| format!("cannot create the directory {}", directory.display()))?;
     }
     let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(file);
     let mut opened = opened.map_err(|error| match error.kind() {

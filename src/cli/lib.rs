@@ -53,8 +53,8 @@ impl From<anyhow::Error> for End {
 }
 
 impl From<ConfigErrors> for End {
-    fn from(mistakes: ConfigErrors) -> Self {
-        Self::ConfigErrors(mistakes)
+    fn from(config_errors: ConfigErrors) -> Self {
+        Self::ConfigErrors(config_errors)
     }
 }
 

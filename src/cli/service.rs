@@ -29,18 +29,18 @@ impl Unit {
     /// of both roles on every machine, which says nothing about the roles that it has.
     pub(super) fn is_chosen(role: Role) -> bool {
         let name = name(role);
-        let folders = ["/etc/systemd/system", "/etc/systemd/system/multi-user.target.wants", "/run/systemd/system"];
-        folders.iter().any(|folder| fs::symlink_metadata(Path::new(folder).join(name)).is_ok())
+        let directories = ["/etc/systemd/system", "/etc/systemd/system/multi-user.target.wants", "/run/systemd/system"];
+        directories.iter().any(|directory| fs::symlink_metadata(Path::new(directory).join(name)).is_ok())
     }
 
     /// Reads the unit of a role. Returns `None` if it is not installed.
     pub(super) fn of(role: Role) -> Option<Self> {
         let name = name(role);
         let mut text =
-            UNIT_DIRECTORIES.iter().find_map(|folder| fs::read_to_string(Path::new(folder).join(name)).ok())?;
+            UNIT_DIRECTORIES.iter().find_map(|directory| fs::read_to_string(Path::new(directory).join(name)).ok())?;
         let mut drop_ins = BTreeMap::new();
-        for folder in UNIT_DIRECTORIES.iter().rev() {
-            let entries = fs::read_dir(Path::new(folder).join(format!("{name}.d")));
+        for directory in UNIT_DIRECTORIES.iter().rev() {
+            let entries = fs::read_dir(Path::new(directory).join(format!("{name}.d")));
             drop_ins.extend(entries.into_iter().flatten().flatten().map(|entry| (entry.file_name(), entry.path())));
         }
         for file in drop_ins.values() {
@@ -99,12 +99,13 @@ impl Named {
     /// Returns the path and what to do if this thread's user cannot use it.
     fn remedy(&self, group: &str) -> Option<String> {
         let paths = [&self.path, &self.real];
-        let mut folders: Vec<&Path> = paths.into_iter().flat_map(|path| path.ancestors().skip(1)).collect();
+        let mut directories: Vec<&Path> = paths.into_iter().flat_map(|path| path.ancestors().skip(1)).collect();
         // Begin with the topmost directory, because those in an inaccessible one cannot be checked.
-        folders.sort_by_key(|folder| folder.components().count());
-        let is_closed = |folder: &&Path| !folder.as_os_str().is_empty() && access(*folder, Access::EXEC_OK).is_err();
-        let (path, rights) = match folders.into_iter().find(is_closed) {
-            Some(folder) => (folder, "x"),
+        directories.sort_by_key(|directory| directory.components().count());
+        let is_closed =
+            |directory: &&Path| !directory.as_os_str().is_empty() && access(*directory, Access::EXEC_OK).is_err();
+        let (path, rights) = match directories.into_iter().find(is_closed) {
+            Some(directory) => (directory, "x"),
             None if access(&self.real, self.needs).is_ok() => return None,
             None if self.needs.contains(Access::WRITE_OK) => (self.real.as_path(), "rwx"),
             None => (self.real.as_path(), "r"),
@@ -122,9 +123,9 @@ fn files(config: &Config, role: Role) -> Vec<Named> {
     let mut stores = Vec::new();
     for url in config.cluster.seed_urls().filter_map(|url| url.parse().ok()) {
         match url {
-            SeedUrl::File(folder) => {
-                stores.push(folder.join("clusters").join(config.cluster.name.as_str()).join("seeds"));
-                stores.push(folder);
+            SeedUrl::File(directory) => {
+                stores.push(directory.join("clusters").join(config.cluster.name.as_str()).join("seeds"));
+                stores.push(directory);
             }
             SeedUrl::S3(url) => paths.extend(url.credentials),
             SeedUrl::Fixed(..) => {}
@@ -144,6 +145,6 @@ fn files(config: &Config, role: Role) -> Vec<Named> {
     // Balancers write to a seed store, backends only read it.
     let store = if role == Role::Balancer { Access::READ_OK | Access::WRITE_OK } else { Access::READ_OK };
     let all = paths.into_iter().map(|path| (path, Access::READ_OK));
-    let all = all.chain(stores.into_iter().map(|folder| (folder, store | Access::EXEC_OK)));
+    let all = all.chain(stores.into_iter().map(|directory| (directory, store | Access::EXEC_OK)));
     all.filter_map(|(path, needs)| Some(Named { real: path.canonicalize().ok()?, path, needs })).collect()
 }

@@ -85,16 +85,16 @@ async fn serve(args: &args::Ui, node: Client, has_display: bool) -> Result<(), E
 fn open_browser(url: &str) -> std::io::Result<PrivateDirectory> {
     // Browsers from a snap can read the home directory, but not /tmp.
     let home = environment("HOME").map(PathBuf::from).filter(|home| home.is_absolute());
-    let folder = home
+    let directory = home
         .and_then(|home| PrivateDirectory::new(&home).ok())
         .map_or_else(|| PrivateDirectory::new(&std::env::temp_dir()), Ok)?;
-    let file = folder.0.join("open.html");
+    let file = directory.0.join("open.html");
     let mut opened = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&file)?;
     write!(opened, "<!doctype html><title>scrimp</title><meta http-equiv=refresh content=\"0; url={url}\">")?;
     let browser = environment("BROWSER").unwrap_or_else(|| "xdg-open".to_owned());
     let mut browser = Command::new(browser);
     browser.arg(file).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-    Ok(folder)
+    Ok(directory)
 }
 
 /// An SSH tunnel from two sockets in a private directory to the admin sockets on another machine.
@@ -128,7 +128,7 @@ impl Tunnel {
         if host.starts_with('-') {
             return Err(anyhow!("{host} is not the name of a machine"));
         }
-        let folder =
+        let directory =
             PrivateDirectory::new(&std::env::temp_dir()).context("cannot create a directory for the connection")?;
         let roles = role.map_or_else(|| vec![Role::Balancer, Role::Backend], |role| vec![role]);
         let mut ssh = Command::new("ssh");
@@ -136,7 +136,7 @@ impl Tunnel {
         let mut nodes = Vec::new();
         for role in roles {
             let AdminAddr::Unix(there) = scrimp_config::admin_socket(role) else { continue };
-            let here = folder.0.join(role.as_str());
+            let here = directory.0.join(role.as_str());
             let mut route = OsString::from(&here);
             route.push(":");
             route.push(there);
@@ -146,7 +146,7 @@ impl Tunnel {
         // Errors of a socket that does not exist there would confuse: only one of the two nodes usually runs.
         let ssh = ssh.args(["-o", "LogLevel=ERROR"]).arg(host).stdin(Stdio::null()).kill_on_drop(true).spawn();
         let ssh = ssh.context("cannot run ssh")?;
-        Ok(Self { ssh, host: host.to_owned(), nodes, _folder: folder })
+        Ok(Self { ssh, host: host.to_owned(), nodes, _folder: directory })
     }
 
     /// Waits until a node answers. The balancer is preferred.

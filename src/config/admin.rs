@@ -92,7 +92,7 @@ fn admin_address(node: &Node) -> Result<AdminAddr, String> {
         return given.parse().map_err(|_| format!("expected {EXPECTED}, found {}", quote(given)));
     };
     let path = path.strip_prefix("//").unwrap_or(path);
-    let path = node.place.folder().join(path);
+    let path = node.place.directory().join(path);
     let bytes = path.as_os_str().len();
     match path.file_name() {
         None => Err(format!("expected {EXPECTED}, found {}", quote(given))),

@@ -13,7 +13,7 @@ use scrimp_model::app::{
 };
 use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 
-use super::error::{ErrorCollector, Place};
+use super::error::{ErrorCollector, SourcePosition};
 use super::section::{Section, unknown};
 use super::tree::{Entry, Node, Value, quote};
 use super::value;
@@ -40,7 +40,7 @@ pub struct AppConfig {
 }
 
 /// An application and the source position in the configuration that defines it.
-pub(super) type Placed = (Place, AppConfig);
+pub(super) type Placed = (SourcePosition, AppConfig);
 
 /// Reads the table of one application. Returns `None` if it has errors, which are recorded.
 pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
@@ -99,7 +99,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
 /// An application, or a container engine whose containers declare their applications in labels.
 pub(super) enum Given {
     App(Placed),
-    Engine(Place, Engine),
+    Engine(SourcePosition, Engine),
 }
 
 /// Reads one `[[app]]`. Returns `None` if it has errors, which are recorded.
@@ -118,13 +118,13 @@ pub(super) fn read_given(mut section: Section<'_>) -> Option<Given> {
 /// # Errors
 /// If the label has errors. The text names the first one.
 pub fn container_app(spec: &str) -> Result<AppConfig, String> {
-    let mistakes = ErrorCollector::default();
-    let place = Place::flag(format!("scrimp.app={}", quote(spec)));
-    let app = spec_table(&place, spec, &mistakes).and_then(|table| read(Section::new(table, &mistakes)));
-    match mistakes.into_result(app) {
+    let config_errors = ErrorCollector::default();
+    let place = SourcePosition::flag(format!("scrimp.app={}", quote(spec)));
+    let app = spec_table(&place, spec, &config_errors).and_then(|table| read(Section::new(table, &config_errors)));
+    match config_errors.into_result(app) {
         Ok(Some((_, app))) if !app.has_auto_port && app.backends.is_empty() => Ok(app),
         Ok(_) => Err(format!("{place}: write the port of the container, and no backend")),
-        Err(mistakes) => Err(mistakes.0.first().map_or_else(String::new, ToString::to_string)),
+        Err(config_errors) => Err(config_errors.0.first().map_or_else(String::new, ToString::to_string)),
     }
 }
 
@@ -167,12 +167,12 @@ fn port_or_auto(node: &Node) -> Result<Option<Port>, String> {
 
 /// Records an error for applications whose port can only be chosen for a program that scrimp starts. `may_start` says
 /// whether this node may start one. It never starts the backends in lists.
-pub(super) fn check_auto_ports(apps: &[Placed], may_start: bool, mistakes: &ErrorCollector) {
+pub(super) fn check_auto_ports(apps: &[Placed], may_start: bool, config_errors: &ErrorCollector) {
     let is_wrong = |app: &AppConfig| app.has_auto_port && (!may_start || !app.backends.is_empty());
     for (place, _) in apps.iter().filter(|(_, app)| is_wrong(app)) {
         let message = "scrimp starts no program here, so it cannot choose the port: write the port, or name the program \
                        after --, as in `scrimp backend ... -- ./server`";
-        mistakes.add(place.key("port"), message);
+        config_errors.add(place.key("port"), message);
     }
 }
 
@@ -285,16 +285,16 @@ fn check(node: &Node) -> Result<Check, String> {
 
 /// Converts `NAME:PORT[/PROTOCOL][,key=value]...` to the table that `[[app]]` would have. Records an error for each
 /// part that does not have this form. Returns `None` if there is not even a `NAME:PORT`.
-pub(super) fn spec_table(place: &Place, spec: &str, mistakes: &ErrorCollector) -> Option<Node> {
+pub(super) fn spec_table(place: &SourcePosition, spec: &str, config_errors: &ErrorCollector) -> Option<Node> {
     const FORM: &str = "write NAME:PORT[/PROTOCOL][,key=value]..., for example web:8080,domain=example.com";
     let mut parts = spec.split(',');
     let head = parts.next().unwrap_or_default();
     let Some((name, rest)) = head.split_once(':') else {
-        mistakes.add(place.clone(), format!("expected NAME:PORT, found {}: {FORM}", quote(head)));
+        config_errors.add(place.clone(), format!("expected NAME:PORT, found {}: {FORM}", quote(head)));
         return None;
     };
     let (port, protocol) = rest.split_once('/').map_or((rest, None), |(port, protocol)| (port, Some(protocol)));
-    let mut spec = Spec { place, entries: Vec::new(), domains: Vec::new(), backends: Vec::new(), mistakes };
+    let mut spec = Spec { place, entries: Vec::new(), domains: Vec::new(), backends: Vec::new(), config_errors };
     spec.put("name", name);
     spec.put("port", port);
     if let Some(protocol) = protocol {
@@ -311,11 +311,11 @@ pub(super) fn spec_table(place: &Place, spec: &str, mistakes: &ErrorCollector) -
 
 /// Builds the table for an application that is given as SPEC.
 struct Spec<'a> {
-    place: &'a Place,
+    place: &'a SourcePosition,
     entries: Vec<Entry>,
     domains: Vec<Node>,
     backends: Vec<Node>,
-    mistakes: &'a ErrorCollector,
+    config_errors: &'a ErrorCollector,
 }
 
 impl Spec<'_> {
@@ -352,7 +352,7 @@ impl Spec<'_> {
     }
 
     fn refuse(&mut self, message: String) {
-        self.mistakes.add(self.place.clone(), message);
+        self.config_errors.add(self.place.clone(), message);
     }
 
     /// Returns the table. It is also read if a part of the SPEC was refused, so that all errors are reported at once.
@@ -370,27 +370,28 @@ impl Spec<'_> {
 
 /// Records conflicts between applications that are valid by themselves: exceeded limits, and names, ports or routes
 /// that two of them use.
-pub(super) fn check_conflicts(apps: &[Placed], mistakes: &ErrorCollector) {
+pub(super) fn check_conflicts(apps: &[Placed], config_errors: &ErrorCollector) {
     let offer = Offer { apps: apps.iter().map(|(_, app)| (app.app.clone(), AppState::Ready)).collect() };
     match (offer.check(), apps.first()) {
         // Duplicate names are recorded below, together with their source positions.
         (Ok(()) | Err(OfferError::SameName(..)), _) | (_, None) => {}
-        (Err(limit), Some((place, _))) => mistakes.add(place.without_key(), limit.to_string()),
+        (Err(limit), Some((place, _))) => config_errors.add(place.without_key(), limit.to_string()),
     }
-    let mut names: HashMap<&AppName, &Place> = HashMap::new();
-    let mut ports: HashMap<Port, (&App, &Place)> = HashMap::new();
-    let mut routes: HashMap<RouteKey<'_>, (&App, &Place)> = HashMap::new();
+    let mut names: HashMap<&AppName, &SourcePosition> = HashMap::new();
+    let mut ports: HashMap<Port, (&App, &SourcePosition)> = HashMap::new();
+    let mut routes: HashMap<RouteKey<'_>, (&App, &SourcePosition)> = HashMap::new();
     for (place, AppConfig { app, .. }) in apps {
         if let Some(other) = names.insert(&app.name, place) {
-            mistakes.add(place.clone(), format!("the name {} is taken by another application ({other})", app.name));
+            config_errors
+                .add(place.clone(), format!("the name {} is taken by another application ({other})", app.name));
         }
         if let Some(message) = port_clash(&mut ports, app, place) {
-            mistakes.add(place.clone(), message);
+            config_errors.add(place.clone(), message);
             continue;
         }
         for key in route_keys(app) {
             if let Some((other, other_place)) = routes.insert(key, (app, place)) {
-                mistakes.add(place.clone(), route_clash(key, app, other, other_place));
+                config_errors.add(place.clone(), route_clash(key, app, other, other_place));
                 break;
             }
         }
@@ -410,7 +411,11 @@ fn route_keys(app: &App) -> Vec<RouteKey<'_>> {
 
 /// Returns a message if another application uses the listen port for another transport. HTTP and TCP cannot share a
 /// port. UDP has its own port numbers and never conflicts.
-fn port_clash<'a>(ports: &mut HashMap<Port, (&'a App, &'a Place)>, app: &'a App, place: &'a Place) -> Option<String> {
+fn port_clash<'a>(
+    ports: &mut HashMap<Port, (&'a App, &'a SourcePosition)>,
+    app: &'a App,
+    place: &'a SourcePosition,
+) -> Option<String> {
     if app.protocol.transport() == Transport::Udp {
         return None;
     }
@@ -423,7 +428,12 @@ fn port_clash<'a>(ports: &mut HashMap<Port, (&'a App, &'a Place)>, app: &'a App,
     })
 }
 
-fn route_clash((listen, transport, domain, path): RouteKey<'_>, app: &App, other: &App, place: &Place) -> String {
+fn route_clash(
+    (listen, transport, domain, path): RouteKey<'_>,
+    app: &App,
+    other: &App,
+    place: &SourcePosition,
+) -> String {
     let host = domain.map_or_else(|| "any host".to_owned(), ToString::to_string);
     let (route, remedy) = match transport {
         Transport::Http => (format!("{host}, port {listen}, path {path}/"), "domains, path or listen"),

@@ -8,7 +8,7 @@ use scrimp_gossip::ClusterKey;
 use scrimp_model::name::ClusterName;
 use scrimp_sys::address::Advertise;
 
-use super::error::Place;
+use super::error::SourcePosition;
 use super::node::NodeConfig;
 use super::section::Section;
 use super::source::{from_flag_or_env, list_from_flag_or_env};
@@ -35,7 +35,7 @@ pub struct Seed {
     /// `s3://…`, `file:///…` or `HOST:PORT`, in the canonical form that [`Sources::read_seed`] returns.
     pub url: String,
     /// The source position, for error messages.
-    pub place: Place,
+    pub place: SourcePosition,
 }
 
 impl ClusterConfig {

@@ -7,7 +7,7 @@ use scrimp_model::member::Role;
 use scrimp_model::name::ClusterName;
 
 use super::app;
-use super::error::{ConfigErrors, ErrorCollector, Place};
+use super::error::{ConfigErrors, ErrorCollector, SourcePosition};
 use super::section::Section;
 use super::tree::{Entry, Node, Value};
 
@@ -17,7 +17,7 @@ use super::tree::{Entry, Node, Value};
 /// # Errors
 /// If an application has errors.
 pub fn compose(role: Role, cluster: &ClusterName, seeds: &[String], apps: &[String]) -> Result<String, ConfigErrors> {
-    let mistakes = ErrorCollector::default();
+    let config_errors = ErrorCollector::default();
     let seeds: Vec<String> = seeds.iter().map(|seed| quote(seed)).collect();
     let mut text = format!(
         "# Written by `scrimp join`. Every setting that is not here has its default.\n\n\
@@ -34,18 +34,20 @@ pub fn compose(role: Role, cluster: &ClusterName, seeds: &[String], apps: &[Stri
             let _ = write!(text, "\n[[app]]\nbackends = {}\n", quote(spec));
             continue;
         }
-        let Some(table) = app::spec_table(&Place::flag(format!("--app {spec}")), spec, &mistakes) else { continue };
+        let Some(table) = app::spec_table(&SourcePosition::flag(format!("--app {spec}")), spec, &config_errors) else {
+            continue;
+        };
         text += "\n[[app]]\n";
         if let Value::Table(entries) = &table.value {
             for Entry { key, node, .. } in entries {
                 let _ = writeln!(text, "{key} = {}", value(key, node));
             }
         }
-        read.extend(app::read(Section::new(table, &mistakes)));
+        read.extend(app::read(Section::new(table, &config_errors)));
     }
-    app::check_auto_ports(&read, false, &mistakes);
-    app::check_conflicts(&read, &mistakes);
-    mistakes.into_result(text)
+    app::check_auto_ports(&read, false, &config_errors);
+    app::check_conflicts(&read, &config_errors);
+    config_errors.into_result(text)
 }
 
 /// Formats a value. In the format of `--app`, every value is a word.
@@ -85,11 +87,11 @@ mod tests {
         .map(str::to_owned);
         let seeds = ["10.0.0.1:7377".to_owned(), "s3://bucket/a?region=\"x\"".to_owned()];
         let text = compose(Role::Backend, &"shop".parse().unwrap(), &seeds, &specs).unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("scrimp.toml"), text).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("scrimp.toml"), text).unwrap();
         let none = |_: &str| None;
         let flags = args::Common::default();
-        let sources = Sources { etc: folder.path(), ..Sources::new(&flags, &none) };
+        let sources = Sources { etc: directory.path(), ..Sources::new(&flags, &none) };
         let written = crate::load(&sources, Purpose::Inspect).unwrap();
         let given = crate::load(&Sources { apps: &specs, ..sources }, Purpose::Inspect).unwrap();
         assert_eq!((written.apps.len(), written.apps), (2, given.apps));
@@ -100,14 +102,14 @@ mod tests {
 
     #[test]
     fn mistakes_in_applications_are_named() {
-        for (spec, mistake) in [
+        for (spec, config_error) in [
             ("web", "expected NAME:PORT"),
             ("web:8080,domian=a.b", "domian"),
             ("web:auto", "scrimp starts no program here"),
             ("web:80\n80", "port"),
         ] {
             let error = compose(Role::Backend, &"a".parse().unwrap(), &[], &[spec.to_owned()]).unwrap_err().to_string();
-            assert!(error.contains(mistake), "{spec}: {error}");
+            assert!(error.contains(config_error), "{spec}: {error}");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 ///
 /// It is printed as `FILE:LINE:COLUMN: KEY` (TOML), `FILE: KEY` (JSON), `--flag` or `SCRIMP_VARIABLE`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct SourcePosition {
     origin: Origin,
     line_column: Option<(usize, usize)>,
     key: String,
@@ -27,7 +27,7 @@ enum Origin {
     Nowhere,
 }
 
-impl Place {
+impl SourcePosition {
     pub(super) fn flag(flag: impl Into<String>) -> Self {
         Self::new(Origin::Flag(flag.into()))
     }
@@ -73,7 +73,7 @@ impl Place {
 
     /// Returns the directory that relative paths in a value at this source position refer to: the directory of the
     /// configuration file, or else the current one (an empty path).
-    pub(super) fn folder(&self) -> PathBuf {
+    pub(super) fn directory(&self) -> PathBuf {
         match &self.origin {
             Origin::File(file) => file.parent().map(Path::to_owned).unwrap_or_default(),
             _ => PathBuf::new(),
@@ -86,7 +86,7 @@ impl Place {
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for SourcePosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.origin {
             Origin::Flag(text) => f.write_str(text)?,
@@ -105,7 +105,7 @@ impl fmt::Display for Place {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConfigError {
     /// The source position of the wrong or missing setting.
-    pub place: Place,
+    pub place: SourcePosition,
     /// The problem and how to correct it.
     pub message: String,
 }
@@ -122,8 +122,8 @@ pub struct ConfigErrors(pub Vec<ConfigError>);
 
 impl fmt::Display for ConfigErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for mistake in &self.0 {
-            writeln!(f, "{mistake}")?;
+        for config_error in &self.0 {
+            writeln!(f, "{config_error}")?;
         }
         match self.0.len() {
             1 => f.write_str("1 error in the configuration"),
@@ -139,18 +139,18 @@ impl std::error::Error for ConfigErrors {}
 pub(super) struct ErrorCollector(RefCell<Vec<ConfigError>>);
 
 impl ErrorCollector {
-    pub(super) fn add(&self, place: Place, message: impl Into<String>) {
+    pub(super) fn add(&self, place: SourcePosition, message: impl Into<String>) {
         self.0.borrow_mut().push(ConfigError { place, message: message.into() });
     }
 
     /// Returns `value` if there were no errors, and the errors otherwise.
     pub(super) fn into_result<T>(self, value: T) -> Result<T, ConfigErrors> {
-        let mut mistakes = self.0.into_inner();
-        if mistakes.is_empty() {
+        let mut config_errors = self.0.into_inner();
+        if config_errors.is_empty() {
             return Ok(value);
         }
-        mistakes.sort();
-        mistakes.dedup();
-        Err(ConfigErrors(mistakes))
+        config_errors.sort();
+        config_errors.dedup();
+        Err(ConfigErrors(config_errors))
     }
 }

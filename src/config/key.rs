@@ -170,11 +170,11 @@ mod tests {
 
     #[test]
     fn secret_in_place_of_its_path_is_not_shown() {
-        use crate::error::Place;
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("k".repeat(40));
+        use crate::error::SourcePosition;
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("k".repeat(40));
         std::fs::write(&file, "").unwrap();
-        let path = |text: &str| path_of_secret("key", &Node::word(Place::nowhere(), text));
+        let path = |text: &str| path_of_secret("key", &Node::word(SourcePosition::nowhere(), text));
         let (key, file) = (keygen(), file.to_str().unwrap());
         for secret in [
             &key,
@@ -193,8 +193,8 @@ mod tests {
 
     #[test]
     fn key_file_readable_by_others_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("cluster.key");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("cluster.key");
         assert!(read(&file).unwrap_err()[0].contains("scrimp keygen /"));
         std::fs::write(&file, keygen()).unwrap();
         for (mode, is_allowed) in [(0o600, true), (0o640, true), (0o644, false), (0o602, false)] {
@@ -204,6 +204,6 @@ mod tests {
                 Err(errors) => assert!(!is_allowed && errors[0].contains("chmod o="), "{mode:o} {errors:?}"),
             }
         }
-        assert!(read(folder.path()).unwrap_err()[0].contains("is a directory"));
+        assert!(read(directory.path()).unwrap_err()[0].contains("is a directory"));
     }
 }

@@ -202,9 +202,10 @@ fn read_request_log(lb: &mut Section<'_>) -> Option<Arc<RequestLog>> {
 
 fn read_temporary_files(mut section: Section<'_>, needs_files: bool) -> Arc<TemporaryFiles> {
     let default = TemporaryFiles::default();
-    let folder = |node: &Node| value::path(node).and_then(|path| if needs_files { existing(path) } else { Ok(path) });
+    let directory =
+        |node: &Node| value::path(node).and_then(|path| if needs_files { existing(path) } else { Ok(path) });
     let files = TemporaryFiles {
-        folder: section.take("folder", folder).unwrap_or(default.folder),
+        directory: section.take("folder", directory).unwrap_or(default.directory),
         size_max: section.take("max-size", |node| value::size(node, 0..=1 << 40)).unwrap_or(default.size_max),
     };
     section.finish();

@@ -8,7 +8,7 @@
 //! environment is an argument, so that tests can replace it.
 //!
 //! `args` defines the command line, and `source` finds the files. `tree` parses TOML and JSON, `section` and `value`
-//! read tables and values from that tree, and `mistake` collects the errors. `admin`, `app`, `cluster`, `https`, `lb`,
+//! read tables and values from that tree, and `config_error` collects the errors. `admin`, `app`, `cluster`, `https`, `lb`,
 //! `log` and `node` read one section each. `key` reads key files, and `compose` writes the file for `scrimp join`.
 
 mod admin;
@@ -36,7 +36,7 @@ use cluster::KeysFor;
 pub use cluster::{ClusterConfig, Seed};
 pub use compose::compose;
 use error::ErrorCollector;
-pub use error::{ConfigError, ConfigErrors, Place};
+pub use error::{ConfigError, ConfigErrors, SourcePosition};
 pub use key::{key_line, keygen};
 pub use lb::{LbConfig, Mode};
 pub use log::LogConfig;
@@ -78,7 +78,7 @@ pub struct Config {
     /// The files that were read.
     pub files: Vec<PathBuf>,
     /// The source positions of settings that this version no longer has. They are ignored.
-    pub obsolete: Vec<Place>,
+    pub obsolete: Vec<SourcePosition>,
 }
 
 /// The purpose for which a configuration is read. Some checks depend on it.
@@ -120,10 +120,10 @@ impl<'a> Sources<'a> {
     }
 
     /// Returns the path in `--config` or else in `SCRIMP_CONFIG`, with its source position.
-    fn named(&self) -> Option<(Place, PathBuf)> {
-        let flag = self.flags.config.clone().map(|path| (Place::flag("--config"), path));
+    fn named(&self) -> Option<(SourcePosition, PathBuf)> {
+        let flag = self.flags.config.clone().map(|path| (SourcePosition::flag("--config"), path));
         let variable = || (self.env)("SCRIMP_CONFIG").filter(|path| !path.trim().is_empty());
-        flag.or_else(|| variable().map(|path| (Place::variable("SCRIMP_CONFIG"), path.into())))
+        flag.or_else(|| variable().map(|path| (SourcePosition::variable("SCRIMP_CONFIG"), path.into())))
     }
 }
 
@@ -132,22 +132,22 @@ impl<'a> Sources<'a> {
 /// # Errors
 /// If the configuration has errors. The error lists all of them.
 pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErrors> {
-    let mistakes = ErrorCollector::default();
+    let config_errors = ErrorCollector::default();
     let env = sources.env;
     let named = sources.named();
-    let files = source::locate(named.as_ref().map(|(_, path)| path.as_path()), sources.etc, &mistakes);
-    let parsed = source::read_main(files.main.as_deref(), named.map(|(place, _)| place), &mistakes);
-    let app_files = source::read_apps(&files.apps, &mistakes);
+    let files = source::locate(named.as_ref().map(|(_, path)| path.as_path()), sources.etc, &config_errors);
+    let parsed = source::read_main(files.main.as_deref(), named.map(|(place, _)| place), &config_errors);
+    let app_files = source::read_apps(&files.apps, &config_errors);
     let read = files.main.iter().chain(app_files.iter().map(|(file, _)| file)).cloned().collect();
 
     // If a file could not be parsed to its end, its settings can seem to be missing. Do not report them then.
     let is_whole = parsed.is_whole && app_files.iter().all(|(_, parsed)| parsed.is_whole);
-    let mut root = Section::new(parsed.whole(), &mistakes);
+    let mut root = Section::new(parsed.whole(), &config_errors);
     let has_lb = root.has("lb");
     let has_apps = (root.has("app") && !root.has_empty_list("app"))
         || !app_files.is_empty()
         || !specs_from_flag_or_env(sources.apps, env).is_empty();
-    let (apps, engine) = read_apps(sources, &mut root, app_files, &mistakes);
+    let (apps, engine) = read_apps(sources, &mut root, app_files, &config_errors);
     let role = match purpose {
         Purpose::Run(role) | Purpose::Check(Some(role)) => Some(role),
         _ if has_lb || apps.iter().any(|(_, app)| !app.backends.is_empty()) => Some(Role::Balancer),
@@ -168,16 +168,29 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     let has_only_lists = engine.is_none() && !apps.is_empty() && apps.iter().all(|(_, app)| !app.backends.is_empty());
     if role == Some(Role::Backend) && purpose != Purpose::Inspect && (!has_apps || has_only_lists) && is_whole {
         let remedy = "use --app NAME:PORT, or [[app]] with name and port in the configuration file";
-        mistakes.add(Place::nowhere(), format!("a backend without applications has nothing to offer: {remedy}"));
+        config_errors
+            .add(SourcePosition::nowhere(), format!("a backend without applications has nothing to offer: {remedy}"));
     }
     root.finish();
-    app::check_auto_ports(&apps, role != Some(Role::Backend) || sources.has_program, &mistakes);
-    app::check_conflicts(&apps, &mistakes);
+    app::check_auto_ports(&apps, role != Some(Role::Backend) || sources.has_program, &config_errors);
+    app::check_conflicts(&apps, &config_errors);
     // Backends do not offer applications with lists: balancers serve these.
     let is_used = |app: &AppConfig| role != Some(Role::Backend) || app.backends.is_empty();
     let apps = apps.into_iter().map(|(_, app)| app).filter(is_used).collect();
     let state = state_directory(&admin, env);
-    mistakes.into_result(Config { role, node, cluster, admin, lb, apps, engine, log, state, files: read, obsolete })
+    config_errors.into_result(Config {
+        role,
+        node,
+        cluster,
+        admin,
+        lb,
+        apps,
+        engine,
+        log,
+        state,
+        files: read,
+        obsolete,
+    })
 }
 
 fn state_directory(admin: &AdminConfig, env: Environment<'_>) -> StateDirectory {
@@ -196,7 +209,7 @@ fn state_directory(admin: &AdminConfig, env: Environment<'_>) -> StateDirectory 
 /// # Errors
 /// If `[admin]` has errors, or if nothing in a file can be parsed.
 pub fn admin(sources: &Sources<'_>) -> Result<AdminConfig, ConfigErrors> {
-    let mistakes = ErrorCollector::default();
+    let config_errors = ErrorCollector::default();
     let elsewhere = ErrorCollector::default();
     let named = sources.named();
     let files = source::locate(named.as_ref().map(|(_, path)| path.as_path()), sources.etc, &elsewhere);
@@ -204,9 +217,9 @@ pub fn admin(sources: &Sources<'_>) -> Result<AdminConfig, ConfigErrors> {
     let parsed = source::read_main(files.main.as_deref(), named.map(|(place, _)| place), &elsewhere);
     let is_empty = parsed.is_empty() && !is_closed;
     let mut root = Section::new(parsed.root, &elsewhere);
-    let section = root.section("admin").with_collector(&mistakes);
+    let section = root.section("admin").with_collector(&config_errors);
     let admin = admin::read(section, sources.flags, sources.env, None, false);
-    if is_empty { elsewhere.into_result(admin) } else { mistakes.into_result(admin) }
+    if is_empty { elsewhere.into_result(admin) } else { config_errors.into_result(admin) }
 }
 
 impl Config {
@@ -257,23 +270,25 @@ fn read_apps(
     sources: &Sources<'_>,
     root: &mut Section<'_>,
     files: Vec<(PathBuf, Parsed)>,
-    mistakes: &ErrorCollector,
+    config_errors: &ErrorCollector,
 ) -> (Vec<app::Placed>, Option<Engine>) {
     let mut written: Vec<Given> = root.sections("app").into_iter().filter_map(app::read_given).collect();
     for (_, parsed) in files.into_iter().filter(|(_, parsed)| parsed.is_whole) {
-        let section = Section::new(parsed.root, mistakes);
+        let section = Section::new(parsed.root, config_errors);
         if section.has("app") {
             let message = "write one application's settings at the top of its file, without [[app]]";
-            mistakes.add(section.own_place().clone(), message);
+            config_errors.add(section.own_place().clone(), message);
             continue;
         }
         written.extend(app::read_given(section));
     }
     let specs = specs_from_flag_or_env(sources.apps, sources.env);
     if !specs.is_empty() {
-        let read = |(place, spec): &(Place, String)| match spec.parse::<Engine>() {
+        let read = |(place, spec): &(SourcePosition, String)| match spec.parse::<Engine>() {
             Ok(engine) => Some(Given::Engine(place.clone(), engine)),
-            Err(_) => app::read(Section::new(app::spec_table(place, spec, mistakes)?, mistakes)).map(Given::App),
+            Err(_) => {
+                app::read(Section::new(app::spec_table(place, spec, config_errors)?, config_errors)).map(Given::App)
+            }
         };
         written = specs.iter().filter_map(read).collect();
     }
@@ -285,7 +300,7 @@ fn read_apps(
         }
     }
     if let [_, (place, second), ..] = engines.as_slice() {
-        mistakes.add(place.clone(), format!("{second} is the second source of containers: remove one"));
+        config_errors.add(place.clone(), format!("{second} is the second source of containers: remove one"));
     }
     (apps, engines.into_iter().next().map(|(_, engine)| engine))
 }

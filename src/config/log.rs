@@ -59,11 +59,11 @@ fn log_filter(node: &Node) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Place;
+    use crate::error::SourcePosition;
 
     #[test]
     fn misspelled_level_is_not_taken_for_a_target() {
-        let filter = |text: &str| log_filter(&Node::word(Place::nowhere(), text));
+        let filter = |text: &str| log_filter(&Node::word(SourcePosition::nowhere(), text));
         assert_eq!(filter("INFO"), Ok("info".to_owned()));
         assert_eq!(filter("warn,scrimp::seed=debug"), Ok("warn,scrimp::seed=debug".to_owned()));
         assert_eq!(filter("warn, scrimp::seed=debug"), Ok("warn,scrimp::seed=debug".to_owned()));

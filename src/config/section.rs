@@ -3,35 +3,35 @@
 
 use std::collections::BTreeMap;
 
-use super::error::{ErrorCollector, Place};
+use super::error::{ErrorCollector, SourcePosition};
 use super::tree::{Entry, Node, Value, quote};
 
 /// A table that is being read.
 pub(super) struct Section<'n> {
-    place: Place,
+    place: SourcePosition,
     /// The entries that were not taken yet.
     entries: BTreeMap<String, Entry>,
     /// Every key that the caller has asked for, with the source position of its value if it has one. These are all
     /// known keys.
-    asked: BTreeMap<&'static str, Option<Place>>,
+    asked: BTreeMap<&'static str, Option<SourcePosition>>,
     /// The keys whose value was wrong, at least in part.
     wrong: Vec<&'static str>,
-    mistakes: &'n ErrorCollector,
+    config_errors: &'n ErrorCollector,
 }
 
 impl<'n> Section<'n> {
     /// Begins to read a table. A value that is not a table is recorded as an error and counts as an empty one.
-    pub(super) fn new(node: Node, mistakes: &'n ErrorCollector) -> Self {
+    pub(super) fn new(node: Node, config_errors: &'n ErrorCollector) -> Self {
         let entries = match node.value {
             Value::Table(entries) => entries,
             other => {
                 let hint = if matches!(other, Value::List(_)) { ": write one table, not a list of them" } else { "" };
-                mistakes.add(node.place.clone(), format!("expected a table, found {}{hint}", other.describe()));
+                config_errors.add(node.place.clone(), format!("expected a table, found {}{hint}", other.describe()));
                 Vec::new()
             }
         };
         let entries = entries.into_iter().map(|entry| (entry.key.clone(), entry)).collect();
-        Self { place: node.place, entries, asked: BTreeMap::new(), wrong: Vec::new(), mistakes }
+        Self { place: node.place, entries, asked: BTreeMap::new(), wrong: Vec::new(), config_errors }
     }
 
     /// Returns whether the table has this key and it was not taken yet.
@@ -67,7 +67,7 @@ impl<'n> Section<'n> {
     }
 
     /// Returns the source position of the value of `key`, or where it would be.
-    pub(super) fn place(&self, key: &'static str) -> Place {
+    pub(super) fn place(&self, key: &'static str) -> SourcePosition {
         match self.asked.get(key) {
             Some(Some(place)) => place.clone(),
             _ => self.place.key(key),
@@ -75,7 +75,7 @@ impl<'n> Section<'n> {
     }
 
     /// Returns the source position of the table itself.
-    pub(super) fn own_place(&self) -> &Place {
+    pub(super) fn own_place(&self) -> &SourcePosition {
         &self.place
     }
 
@@ -122,7 +122,7 @@ impl<'n> Section<'n> {
     ) -> Option<T> {
         if !self.has(key) {
             self.asked.insert(key, None);
-            self.mistakes.add(self.place.clone(), format!("{key} is missing: {remedy}"));
+            self.config_errors.add(self.place.clone(), format!("{key} is missing: {remedy}"));
         }
         self.take(key, convert)
     }
@@ -133,7 +133,7 @@ impl<'n> Section<'n> {
         &mut self,
         key: &'static str,
         convert: impl FnMut(&Node) -> Result<T, String>,
-    ) -> Option<Vec<(Place, T)>> {
+    ) -> Option<Vec<(SourcePosition, T)>> {
         self.take_list_or_override(key, Vec::new(), convert)
     }
 
@@ -144,12 +144,12 @@ impl<'n> Section<'n> {
         key: &'static str,
         over: Vec<Node>,
         mut convert: impl FnMut(&Node) -> Result<T, String>,
-    ) -> Option<Vec<(Place, T)>> {
+    ) -> Option<Vec<(SourcePosition, T)>> {
         let from_file = self.take_node(key).map(|node| match node.value {
             Value::List(list) => list,
             _ => vec![node],
         });
-        let mut read = |nodes: Vec<Node>| -> Vec<(Place, T)> {
+        let mut read = |nodes: Vec<Node>| -> Vec<(SourcePosition, T)> {
             let one = |node: Node| Some((node.place.clone(), self.noted(key, &node, &mut convert)?));
             nodes.into_iter().filter_map(one).collect()
         };
@@ -159,24 +159,25 @@ impl<'n> Section<'n> {
 
     /// Removes a key that earlier versions had, whatever its value is. Returns its source position if it is given.
     /// Messages do not list it among the known keys.
-    pub(super) fn take_obsolete(&mut self, key: &str) -> Option<Place> {
+    pub(super) fn take_obsolete(&mut self, key: &str) -> Option<SourcePosition> {
         self.entries.remove(key).map(|entry| entry.place)
     }
 
     /// Takes the table under `key`, or an empty one if it is missing.
     pub(super) fn section(&mut self, key: &'static str) -> Self {
         let node = self.take_node(key).unwrap_or_else(|| Node::empty(self.place.key(key)));
-        Section::new(node, self.mistakes)
+        Section::new(node, self.config_errors)
     }
 
     /// Takes a list of tables (`[[key]]`).
     pub(super) fn sections(&mut self, key: &'static str) -> Vec<Self> {
         let Some(node) = self.take_node(key) else { return Vec::new() };
         match node.value {
-            Value::List(list) => list.into_iter().map(|node| Section::new(node, self.mistakes)).collect(),
+            Value::List(list) => list.into_iter().map(|node| Section::new(node, self.config_errors)).collect(),
             other => {
                 let (found, path) = (other.describe(), self.place.key(key).key_path().to_owned());
-                self.mistakes.add(node.place, format!("expected a list of tables, found {found}: write [[{path}]]"));
+                self.config_errors
+                    .add(node.place, format!("expected a list of tables, found {found}: write [[{path}]]"));
                 Vec::new()
             }
         }
@@ -186,17 +187,17 @@ impl<'n> Section<'n> {
     pub(super) fn finish(self) {
         let known: Vec<&str> = self.asked.keys().copied().collect();
         for entry in self.entries.into_values() {
-            self.mistakes.add(entry.place, unknown(&entry.key, &known));
+            self.config_errors.add(entry.place, unknown(&entry.key, &known));
         }
     }
 
     /// Returns this section with another collector for further errors.
-    pub(super) fn with_collector(self, mistakes: &'n ErrorCollector) -> Self {
-        Self { mistakes, ..self }
+    pub(super) fn with_collector(self, config_errors: &'n ErrorCollector) -> Self {
+        Self { config_errors, ..self }
     }
 
-    pub(super) fn note(&self, place: Place, message: impl Into<String>) {
-        self.mistakes.add(place, message);
+    pub(super) fn note(&self, place: SourcePosition, message: impl Into<String>) {
+        self.config_errors.add(place, message);
     }
 
     fn take_node(&mut self, key: &'static str) -> Option<Node> {
@@ -214,7 +215,7 @@ impl<'n> Section<'n> {
         match convert(node) {
             Ok(value) => Some(value),
             Err(message) => {
-                self.mistakes.add(node.place.clone(), message);
+                self.config_errors.add(node.place.clone(), message);
                 self.wrong.push(key);
                 None
             }

@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::error::{ErrorCollector, Place};
+use super::error::{ErrorCollector, SourcePosition};
 use super::tree::{self, Node, Parsed, quote};
 
 /// Maximum size of a configuration file, enough for about 10,000 applications.
@@ -24,10 +24,10 @@ pub(super) fn from_flag_or_env(
     env: Environment<'_>,
 ) -> Option<Node> {
     if let Some(text) = flag {
-        return Some(Node::word(Place::flag(name), text));
+        return Some(Node::word(SourcePosition::flag(name), text));
     }
     let text = env(variable).filter(|text| !text.trim().is_empty())?;
-    Some(Node::word(Place::variable(variable), text.trim()))
+    Some(Node::word(SourcePosition::variable(variable), text.trim()))
 }
 
 /// Like [`from_flag_or_env`], for a setting with several values. In the environment variable they are separated by
@@ -39,11 +39,11 @@ pub(super) fn list_from_flag_or_env(
     env: Environment<'_>,
 ) -> Vec<Node> {
     if !flags.is_empty() {
-        return flags.iter().map(|text| Node::word(Place::flag(name), text)).collect();
+        return flags.iter().map(|text| Node::word(SourcePosition::flag(name), text)).collect();
     }
     let text = env(variable).unwrap_or_default();
     let words = text.split(',').map(str::trim).filter(|word| !word.is_empty());
-    words.map(|word| Node::word(Place::variable(variable), word)).collect()
+    words.map(|word| Node::word(SourcePosition::variable(variable), word)).collect()
 }
 
 /// Returns a SPEC for messages. It ends at the first URL if a password or a query may follow.
@@ -56,9 +56,9 @@ fn without_secrets(spec: &str) -> String {
 
 /// Returns the application SPECs from `--app`, or else from `SCRIMP_APP`, where white space separates them. Each has a
 /// source position that shows the SPEC.
-pub(super) fn specs_from_flag_or_env(flags: &[String], env: Environment<'_>) -> Vec<(Place, String)> {
+pub(super) fn specs_from_flag_or_env(flags: &[String], env: Environment<'_>) -> Vec<(SourcePosition, String)> {
     let placed = |origin: &str, spec: &str| {
-        (Place::flag(format!("{origin} {}", quote(&without_secrets(spec)))), spec.to_owned())
+        (SourcePosition::flag(format!("{origin} {}", quote(&without_secrets(spec)))), spec.to_owned())
     };
     if !flags.is_empty() {
         return flags.iter().map(|spec| placed("--app", spec)).collect();
@@ -76,10 +76,10 @@ pub(super) struct Files {
 }
 
 /// Chooses the files to read: the `named` one, or else `scrimp.toml` or `scrimp.json` in `etc`, if one of them exists.
-pub(super) fn locate(named: Option<&Path>, etc: &Path, mistakes: &ErrorCollector) -> Files {
+pub(super) fn locate(named: Option<&Path>, etc: &Path, config_errors: &ErrorCollector) -> Files {
     if let Some(file) = named {
-        let folder = file.parent().unwrap_or_else(|| Path::new(""));
-        return Files { main: Some(file.to_owned()), apps: folder.join("apps.d") };
+        let directory = file.parent().unwrap_or_else(|| Path::new(""));
+        return Files { main: Some(file.to_owned()), apps: directory.join("apps.d") };
     }
     // A file that cannot be accessed counts as existing, so that reading it reports the error.
     let exists = |file: &PathBuf| !matches!(file.metadata(), Err(error) if error.kind() == ErrorKind::NotFound);
@@ -87,8 +87,8 @@ pub(super) fn locate(named: Option<&Path>, etc: &Path, mistakes: &ErrorCollector
     let main = found.next();
     if let Some(second) = found.next() {
         let first = etc.join("scrimp.toml");
-        mistakes.add(
-            Place::file(&Arc::from(second)),
+        config_errors.add(
+            SourcePosition::file(&Arc::from(second)),
             format!("both files exist, this one and {}: remove one", first.display()),
         );
     }
@@ -97,40 +97,40 @@ pub(super) fn locate(named: Option<&Path>, etc: &Path, mistakes: &ErrorCollector
 
 /// Reads the main file. If that fails, records an error at `named` (the flag or variable that names the file), or else
 /// at the file itself.
-pub(super) fn read_main(main: Option<&Path>, named: Option<Place>, mistakes: &ErrorCollector) -> Parsed {
-    let Some(path) = main else { return Parsed { root: Node::empty(Place::nowhere()), is_whole: true } };
+pub(super) fn read_main(main: Option<&Path>, named: Option<SourcePosition>, config_errors: &ErrorCollector) -> Parsed {
+    let Some(path) = main else { return Parsed { root: Node::empty(SourcePosition::nowhere()), is_whole: true } };
     let file = Arc::from(path);
     match read_text(path) {
-        Ok(text) => tree::parse(&file, &text, mistakes),
+        Ok(text) => tree::parse(&file, &text, config_errors),
         Err(error) => {
-            let place = Place::file(&file);
+            let place = SourcePosition::file(&file);
             let message = format!("cannot read {}: {error}{}", path.display(), remedy(path));
-            mistakes.add(named.unwrap_or_else(|| place.clone()), message);
+            config_errors.add(named.unwrap_or_else(|| place.clone()), message);
             Parsed { root: Node::empty(place), is_whole: false }
         }
     }
 }
 
 /// Reads the application files (`*.toml`, `*.json`) of a directory, sorted by name. Hidden files are ignored.
-pub(super) fn read_apps(folder: &Path, mistakes: &ErrorCollector) -> Vec<(PathBuf, Parsed)> {
-    let place = || Place::file(&Arc::from(folder));
-    let mut files: Vec<PathBuf> = match std::fs::read_dir(folder) {
+pub(super) fn read_apps(directory: &Path, config_errors: &ErrorCollector) -> Vec<(PathBuf, Parsed)> {
+    let place = || SourcePosition::file(&Arc::from(directory));
+    let mut files: Vec<PathBuf> = match std::fs::read_dir(directory) {
         Ok(entries) => entries.flatten().map(|entry| entry.path()).filter(|path| is_app_file(path)).collect(),
         Err(error) if error.kind() == ErrorKind::NotFound => return Vec::new(),
         Err(error) => {
-            mistakes.add(place(), format!("cannot read this directory: {error}: check its permissions"));
+            config_errors.add(place(), format!("cannot read this directory: {error}: check its permissions"));
             return Vec::new();
         }
     };
     files.sort();
     if files.len() > FILES_MAX {
         let count = files.len();
-        mistakes
+        config_errors
             .add(place(), format!("this directory has {count} application files, more than {FILES_MAX}: remove some"));
         files.truncate(FILES_MAX);
     }
     let read = |file: PathBuf| {
-        let parsed = read_main(Some(&file), None, mistakes);
+        let parsed = read_main(Some(&file), None, config_errors);
         (file, parsed)
     };
     files.into_iter().map(read).collect()

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use toml::de::{DeTable, DeValue};
 
-use super::error::{ErrorCollector, Place};
+use super::error::{ErrorCollector, SourcePosition};
 
 /// A value and its source position.
 #[derive(Debug, Clone)]
 pub(super) struct Node {
-    pub(super) place: Place,
+    pub(super) place: SourcePosition,
     pub(super) value: Value,
 }
 
@@ -34,16 +34,16 @@ pub(super) enum Value {
 pub(super) struct Entry {
     pub(super) key: String,
     /// The source position of the key. The value has its own source position, in `node`.
-    pub(super) place: Place,
+    pub(super) place: SourcePosition,
     pub(super) node: Node,
 }
 
 impl Node {
-    pub(super) fn word(place: Place, word: impl Into<String>) -> Self {
+    pub(super) fn word(place: SourcePosition, word: impl Into<String>) -> Self {
         Self { place, value: Value::Word(word.into()) }
     }
 
-    pub(super) fn empty(place: Place) -> Self {
+    pub(super) fn empty(place: SourcePosition) -> Self {
         Self { place, value: Value::Table(Vec::new()) }
     }
 }
@@ -93,16 +93,16 @@ impl Parsed {
 }
 
 /// Parses the text of `file`, as JSON if its name ends in `.json` and as TOML otherwise. Syntax errors are recorded.
-pub(super) fn parse(file: &Arc<Path>, text: &str, mistakes: &ErrorCollector) -> Parsed {
-    let place = Place::file(file);
+pub(super) fn parse(file: &Arc<Path>, text: &str, config_errors: &ErrorCollector) -> Parsed {
+    let place = SourcePosition::file(file);
     if file.extension().is_some_and(|extension| extension == "json") {
-        parse_json(&place, text, mistakes)
+        parse_json(&place, text, config_errors)
     } else {
-        parse_toml(&place, text, mistakes)
+        parse_toml(&place, text, config_errors)
     }
 }
 
-fn parse_toml(file: &Place, text: &str, mistakes: &ErrorCollector) -> Parsed {
+fn parse_toml(file: &SourcePosition, text: &str, config_errors: &ErrorCollector) -> Parsed {
     let lines = Lines::new(text);
     let (root, errors) = DeTable::parse_recoverable(text);
     let mut last_line = 0;
@@ -110,7 +110,8 @@ fn parse_toml(file: &Place, text: &str, mistakes: &ErrorCollector) -> Parsed {
         let (line, column) = lines.position(error.span().map_or(text.len(), |span| span.start));
         // Report one error per line: further ones are mostly consequences of the first.
         if line != last_line {
-            mistakes.add(file.at(line, column), format!("this is not TOML: {}", error.message().replace('\n', ", ")));
+            config_errors
+                .add(file.at(line, column), format!("this is not TOML: {}", error.message().replace('\n', ", ")));
         }
         last_line = line;
     }
@@ -139,13 +140,13 @@ impl<'t> Lines<'t> {
     }
 
     /// Returns `key_place` with the line and column of `offset`.
-    fn place(&self, key_place: &Place, offset: usize) -> Place {
+    fn place(&self, key_place: &SourcePosition, offset: usize) -> SourcePosition {
         let (line, column) = self.position(offset);
         key_place.at(line, column)
     }
 
     // The recursion is bounded, because the toml crate refuses more than 80 levels.
-    fn node(&self, value: &toml::Spanned<DeValue<'_>>, key_place: &Place) -> Node {
+    fn node(&self, value: &toml::Spanned<DeValue<'_>>, key_place: &SourcePosition) -> Node {
         let place = self.place(key_place, value.span().start);
         let value = match value.get_ref() {
             DeValue::String(text) => Value::Text(text.to_string()),
@@ -162,7 +163,7 @@ impl<'t> Lines<'t> {
         Node { place, value }
     }
 
-    fn table(&self, table: &DeTable<'_>, key_place: &Place) -> Value {
+    fn table(&self, table: &DeTable<'_>, key_place: &SourcePosition) -> Value {
         let entry = |(key, value): (&toml::Spanned<_>, _)| {
             let name: &std::borrow::Cow<'_, str> = key.get_ref();
             let below = key_place.key(name);
@@ -172,13 +173,13 @@ impl<'t> Lines<'t> {
     }
 }
 
-fn parse_json(file: &Place, text: &str, mistakes: &ErrorCollector) -> Parsed {
+fn parse_json(file: &SourcePosition, text: &str, config_errors: &ErrorCollector) -> Parsed {
     match serde_json::from_str::<Json>(text) {
         Ok(json) => Parsed { root: json.node(file.clone()), is_whole: true },
         Err(error) => {
             let message = error.to_string();
             let message = message.split(" at line ").next().unwrap_or(&message);
-            mistakes.add(file.at(error.line(), error.column().max(1)), format!("this is not JSON: {message}"));
+            config_errors.add(file.at(error.line(), error.column().max(1)), format!("this is not JSON: {message}"));
             Parsed { root: Node::empty(file.clone()), is_whole: false }
         }
     }
@@ -193,7 +194,7 @@ enum Json {
 
 impl Json {
     // The recursion is bounded, because serde_json refuses more than 128 levels.
-    fn node(self, place: Place) -> Node {
+    fn node(self, place: SourcePosition) -> Node {
         let value = match self {
             Self::Leaf(value) => value,
             Self::List(list) => Value::List(
@@ -286,12 +287,12 @@ mod tests {
                 _ => {}
             }
         }
-        let mistakes = ErrorCollector::default();
-        let parsed = parse(&Arc::from(Path::new(file)), text, &mistakes);
+        let config_errors = ErrorCollector::default();
+        let parsed = parse(&Arc::from(Path::new(file)), text, &config_errors);
         let mut found = Vec::new();
         walk(&parsed.root, &mut found);
-        if let Err(mistakes) = mistakes.into_result(()) {
-            found.extend(mistakes.0.iter().map(ToString::to_string));
+        if let Err(config_errors) = config_errors.into_result(()) {
+            found.extend(config_errors.0.iter().map(ToString::to_string));
         }
         found.retain(|line| !line.ends_with("a table"));
         found

@@ -129,16 +129,16 @@ pub(super) fn path(node: &Node) -> Result<PathBuf, String> {
     if given.is_empty() || given.contains('\0') {
         return Err(format!("expected a path, found {}", quote(given)));
     }
-    Ok(node.place.folder().join(given))
+    Ok(node.place.directory().join(given))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Place;
+    use crate::error::SourcePosition;
 
     fn node(value: Value) -> Node {
-        Node { place: Place::nowhere(), value }
+        Node { place: SourcePosition::nowhere(), value }
     }
 
     fn quoted(text: &str) -> Node {

@@ -71,8 +71,8 @@ mod tests {
 
     #[test]
     fn lists_are_read_as_they_were_written() {
-        let folder = tempfile::tempdir().unwrap();
-        let state = StateDirectory { admin_socket: Some(folder.path().join("scrimp.sock")), persistent: None };
+        let directory = tempfile::tempdir().unwrap();
+        let state = StateDirectory { admin_socket: Some(directory.path().join("scrimp.sock")), persistent: None };
         let sources: [Source; 3] = ["web.test:80", "srv:_a._tcp.x.test", "file:///x"].map(|text| text.parse().unwrap());
         let lines = |text: &str| text.split(' ').map(|line| line.parse().unwrap()).collect::<Vec<Line>>();
         let first = lines("10.0.0.1:80,weight=3 [fd00::1]:81,priority=2");

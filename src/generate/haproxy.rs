@@ -106,12 +106,12 @@ fn processes(target: &Path) -> Vec<Process> {
 }
 
 /// Whether the words of a command line name `target` or its directory as a file to load.
-fn loads(words: &[String], folder: impl FnOnce() -> PathBuf, target: &Path) -> bool {
+fn loads(words: &[String], directory: impl FnOnce() -> PathBuf, target: &Path) -> bool {
     let files: Vec<&String> = words.windows(2).filter(|pair| pair[0] == "-f").map(|pair| &pair[1]).collect();
-    let folder = if files.iter().any(|file| !file.starts_with('/')) { folder() } else { PathBuf::new() };
+    let directory = if files.iter().any(|file| !file.starts_with('/')) { directory() } else { PathBuf::new() };
     // HAProxy loads the files of a directory that end with .cfg.
     let parent = target.parent().filter(|_| target.extension().is_some_and(|end| end == "cfg"));
-    files.into_iter().map(|file| folder.join(file)).any(|file| file == target || Some(file.as_path()) == parent)
+    files.into_iter().map(|file| directory.join(file)).any(|file| file == target || Some(file.as_path()) == parent)
 }
 
 /// Returns a line of another file in the check command that opens one of the ports of `text` too, as `FILE:LINE`, and
@@ -207,10 +207,10 @@ mod tests {
 
     #[test]
     fn port_in_another_file_is_found() {
-        let folder = tempfile::tempdir().unwrap();
-        let other = folder.path().join("haproxy.cfg");
+        let directory = tempfile::tempdir().unwrap();
+        let other = directory.path().join("haproxy.cfg");
         fs::write(&other, "frontend a\n  bind 10.0.0.1:80\n  bind unix@/x\n  bind :8080,*:80 name x\n").unwrap();
-        let target = folder.path().join("scrimp.cfg");
+        let target = directory.path().join("scrimp.cfg");
         let check: Vec<String> =
             ["haproxy", "-c", "-f"].map(str::to_owned).into_iter().chain([other.display().to_string()]).collect();
         let conflict = |text| conflicting_port(&check, &target, text);

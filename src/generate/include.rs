@@ -65,14 +65,14 @@ fn not_loaded(target: &Path, main: &str, block: Option<Block>) -> String {
 }
 
 fn remedy(target: &Path, block: Option<Block>) -> String {
-    let folder = target.parent().unwrap_or(target).display();
+    let directory = target.parent().unwrap_or(target).display();
     match block {
         Some(Block::Stream) => "set lb.generate.target to /etc/nginx/stream.d/scrimp.conf, and add to nginx.conf, \
                                 outside of http: stream { include /etc/nginx/stream.d/*.conf; }"
             .to_owned(),
         _ => format!(
             "set lb.generate.target to /etc/nginx/conf.d/scrimp.conf, or add to nginx's http block: \
-             include {folder}/*.conf;"
+             include {directory}/*.conf;"
         ),
     }
 }
@@ -123,8 +123,8 @@ impl<'a> Directive<'a> {
     /// Returns whether this is an include that covers `target`. Relative patterns refer to the directory of `main`.
     fn includes(&self, target: &Path, main: &Path) -> bool {
         let ["include", pattern] = self.words.as_slice() else { return false };
-        let folder = main.parent().unwrap_or(main);
-        let pattern = folder.join(pattern);
+        let directory = main.parent().unwrap_or(main);
+        let pattern = directory.join(pattern);
         matches(&pattern, target) || matches(&canonical(&pattern), &canonical(target))
     }
 
@@ -144,8 +144,8 @@ impl<'a> Directive<'a> {
 
 /// Resolves symbolic links in the directory of a path. Returns the path unchanged if the directory does not exist.
 fn canonical(path: &Path) -> PathBuf {
-    let folder = path.parent().and_then(|folder| folder.canonicalize().ok());
-    folder.zip(path.file_name()).map_or_else(|| path.to_owned(), |(folder, name)| folder.join(name))
+    let directory = path.parent().and_then(|directory| directory.canonicalize().ok());
+    directory.zip(path.file_name()).map_or_else(|| path.to_owned(), |(directory, name)| directory.join(name))
 }
 
 /// Returns whether the pattern of an include covers a path. Path components with `?` or `[` always count as matching.
@@ -288,8 +288,8 @@ server {
 
     #[test]
     fn loaded_file_is_found_through_symbolic_links() {
-        let folder = tempfile::tempdir().unwrap();
-        let at = |name: &str| folder.path().join(name);
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name: &str| directory.path().join(name);
         std::fs::create_dir(at("real")).unwrap();
         std::fs::create_dir(at("other")).unwrap();
         std::os::unix::fs::symlink(at("real"), at("link")).unwrap();

@@ -38,7 +38,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use apply::{Apply, Outcome};
 use certificate::CertificateNames;
-use managed::{Folder, Own};
+use managed::{CertificateDirectory, Own};
 use reload_limiter::ReloadLimiter;
 use scrimp_model::app::AppState;
 use scrimp_model::backoff::Backoff;
@@ -133,7 +133,7 @@ const RETRY_NOT_RUNNING: Duration = Duration::from_secs(5);
 /// # Errors
 /// The template or a certificate cannot be used.
 pub fn preview(config: &Config, pools: &Pools, managed: &ManagedSummary) -> Result<String, Error> {
-    let own = Folder::beside(&config.target).describe(managed);
+    let own = CertificateDirectory::beside(&config.target).describe(managed);
     Renderer::load(config)?.render(pools, &own).map(|rendered| rendered.text)
 }
 
@@ -153,7 +153,7 @@ pub struct Generator {
     renderer: Arc<Renderer>,
     apply: Apply,
     /// The directory for the certificates from ACME.
-    folder: Folder,
+    directory: CertificateDirectory,
     counters: Arc<GenerateCounters>,
     /// A hash of the files that nginx reads beside the generated one: certificates, keys and CA bundles.
     files_hash: u64,
@@ -229,7 +229,7 @@ impl Generator {
         Ok(Self {
             renderer: Arc::new(Renderer::load(&config)?),
             apply: Apply::new(&config, Arc::clone(&counters))?,
-            folder: Folder::beside(&config.target),
+            directory: CertificateDirectory::beside(&config.target),
             counters,
             files_hash: hash_files(&config),
             expects_members: true,
@@ -371,9 +371,9 @@ impl Run {
     /// Renders and applies the pools. Schedules a retry if that fails.
     async fn apply(&mut self, pools: Arc<Pools>, managed: Arc<Managed>) {
         let (renderer, rendered) = (Arc::clone(&self.generator.renderer), Arc::clone(&pools));
-        let folder = self.generator.folder.clone();
+        let directory = self.generator.directory.clone();
         let render = move || {
-            let own = folder.write(&managed)?;
+            let own = directory.write(&managed)?;
             Ok::<_, Error>((renderer.render(&rendered, &own)?, own))
         };
         self.generator.counters.renders.inc();
@@ -384,7 +384,7 @@ impl Run {
             Ok((Rendered { text, omitted }, own)) => {
                 let outcome = self.generator.apply.apply(&text).await;
                 if outcome.is_ok() {
-                    self.generator.folder.tidy(&own);
+                    self.generator.directory.tidy(&own);
                 }
                 (outcome, omitted)
             }

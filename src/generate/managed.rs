@@ -35,9 +35,9 @@ pub(super) struct Own {
 
 /// The hidden directory with the certificate files.
 #[derive(Debug, Clone)]
-pub(super) struct Folder(PathBuf);
+pub(super) struct CertificateDirectory(PathBuf);
 
-impl Folder {
+impl CertificateDirectory {
     pub(super) fn beside(target: &Path) -> Self {
         let mut name = std::ffi::OsString::from(".");
         name.push(target.file_name().unwrap_or_default());
@@ -167,27 +167,27 @@ mod tests {
 
     #[test]
     fn files_have_chain_and_key_for_this_user_alone() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = Folder::beside(&folder.path().join("scrimp.conf"));
+        let directory = tempfile::tempdir().unwrap();
+        let directory = CertificateDirectory::beside(&directory.path().join("scrimp.conf"));
         let (first, second) = (managed(&["a.example", "b.example"]), managed(&["a.example"]));
-        let own = folder.write(&first).unwrap();
-        assert_eq!(folder.write(&first).unwrap(), own, "nothing changes without a new certificate");
+        let own = directory.write(&first).unwrap();
+        assert_eq!(directory.write(&first).unwrap(), own, "nothing changes without a new certificate");
         assert_eq!(
             own.certificates.iter().map(|one| one.names[0].as_str()).collect::<Vec<_>>(),
             ["soon.example", "a.example", "b.example"]
         );
         let file = &own.certificates[1].files.chain;
         assert_eq!(fs::metadata(file).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(fs::metadata(&folder.0).unwrap().permissions().mode() & 0o777, 0o700);
+        assert_eq!(fs::metadata(&directory.0).unwrap().permissions().mode() & 0o777, 0o700);
         assert_eq!(CertificateDer::from_pem_file(file).unwrap(), first.certificates[0].chain[0]);
         assert_eq!(
             PrivateKeyDer::from_pem_file(file).unwrap().secret_der(),
             first.certificates[0].key.secret_pkcs8_der()
         );
-        let renewed = folder.write(&second).unwrap();
+        let renewed = directory.write(&second).unwrap();
         assert!(file.exists(), "the old configuration needs it");
-        folder.tidy(&renewed);
+        directory.tidy(&renewed);
         assert!(!file.exists() && renewed.certificates.iter().all(|one| one.files.chain.exists()));
-        assert_eq!(folder.write(&Managed::default()).unwrap(), Own::default());
+        assert_eq!(directory.write(&Managed::default()).unwrap(), Own::default());
     }
 }

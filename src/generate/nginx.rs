@@ -35,12 +35,14 @@ impl Block {
 /// Returns the errors of nginx. They name the file `shown_as` and the lines of `text`.
 pub async fn check_alone(program: &str, block: Block, text: &str, shown_as: &Path) -> Result<(), ProgramError> {
     let build = program::run(&[program.to_owned(), "-V".to_owned()]).await?;
-    let folder = ScratchDirectory::new().map_err(|error| ProgramError::Start(program.to_owned(), error.to_string()))?;
-    let file = folder.0.join("nginx.conf");
-    fs::write(&file, format!("{}{text}\n}}\n", preamble(block, &build, &folder.0)))
+    let directory =
+        ScratchDirectory::new().map_err(|error| ProgramError::Start(program.to_owned(), error.to_string()))?;
+    let file = directory.0.join("nginx.conf");
+    fs::write(&file, format!("{}{text}\n}}\n", preamble(block, &build, &directory.0)))
         .map_err(|error| ProgramError::Start(program.to_owned(), error.to_string()))?;
     let word = |path: &Path| path.to_string_lossy().into_owned();
-    let words = [program.to_owned(), "-t".to_owned(), "-c".to_owned(), word(&file), "-p".to_owned(), word(&folder.0)];
+    let words =
+        [program.to_owned(), "-t".to_owned(), "-c".to_owned(), word(&file), "-p".to_owned(), word(&directory.0)];
     let outcome = program::run(&words).await;
     outcome.map(|_| ()).map_err(|error| match error {
         ProgramError::Failed { command, status, output } => {
@@ -55,9 +57,9 @@ pub async fn check_alone(program: &str, block: Block, text: &str, shown_as: &Pat
 ///
 /// All directories for temporary files are inside `directory`: as root, nginx creates them and changes their owner even
 /// if it only checks a configuration.
-fn preamble(block: Block, build: &str, folder: &Path) -> String {
-    let folder = folder.display();
-    let mut line = format!("daemon off; pid \"{folder}/pid\"; error_log stderr; ");
+fn preamble(block: Block, build: &str, directory: &Path) -> String {
+    let directory = directory.display();
+    let mut line = format!("daemon off; pid \"{directory}/pid\"; error_log stderr; ");
     if rustix::process::geteuid().is_root() {
         line.push_str("user root root; ");
     }
@@ -72,7 +74,7 @@ fn preamble(block: Block, build: &str, folder: &Path) -> String {
             line.push_str("events {} http { access_log off; ");
             for part in ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"] {
                 if !build.contains(&format!("--without-http_{part}_module")) {
-                    line.push_str(&format!("{part}_temp_path \"{folder}/{part}\"; "));
+                    line.push_str(&format!("{part}_temp_path \"{directory}/{part}\"; "));
                 }
             }
         }
@@ -84,11 +86,11 @@ fn preamble(block: Block, build: &str, folder: &Path) -> String {
 fn stream_module(build: &str) -> Option<String> {
     let setting = |name: &str| build.split_ascii_whitespace().find_map(|word| word.strip_prefix(name));
     setting("--with-stream=").filter(|how| how.trim_end_matches(';') == "dynamic")?;
-    let folder = match (setting("--modules-path="), setting("--prefix=")) {
+    let directory = match (setting("--modules-path="), setting("--prefix=")) {
         (Some(modules), _) => modules.to_owned(),
         (None, prefix) => format!("{}/modules", prefix.unwrap_or("/usr/local/nginx")),
     };
-    let module = format!("{folder}/ngx_stream_module.so");
+    let module = format!("{directory}/ngx_stream_module.so");
     Path::new(&module).exists().then_some(module)
 }
 

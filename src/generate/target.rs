@@ -26,7 +26,7 @@ const MODE: u32 = 0o644;
 pub struct Target {
     /// The path in `lb.generate.target`.
     pub path: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
     /// The new file while it is checked.
     pub candidate: PathBuf,
     previous: PathBuf,
@@ -40,17 +40,17 @@ impl Target {
     /// If the directory does not exist or all users may write to it, or if the target exists but is not a regular file.
     pub fn new(path: &Path) -> Result<Self, Error> {
         let path = std::path::absolute(path).map_err(|error| Error::Target(error.to_string()))?;
-        let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
+        let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(Error::Target(format!("lb.generate.target {} is not the path of a file", path.display())));
         };
         let beside = |suffix: &str| {
             let mut hidden = std::ffi::OsString::from(".");
             hidden.push(name);
             hidden.push(format!(".{suffix}"));
-            folder.join(hidden)
+            directory.join(hidden)
         };
         let target = Self {
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
             candidate: beside("candidate"),
             previous: beside("previous"),
             rejected: beside("rejected"),
@@ -62,18 +62,18 @@ impl Target {
     }
 
     fn check_folder(&self) -> Result<(), Error> {
-        let folder = self.folder.display();
-        let metadata = fs::metadata(&self.folder).map_err(|error| {
+        let directory = self.directory.display();
+        let metadata = fs::metadata(&self.directory).map_err(|error| {
             Error::Target(format!(
-                "cannot use {folder}, the directory of lb.generate.target: {error}; \
-                 create it (mkdir -p {folder}) or correct the path"
+                "cannot use {directory}, the directory of lb.generate.target: {error}; \
+                 create it (mkdir -p {directory}) or correct the path"
             ))
         })?;
         // Refuse a directory that all users may write to, unless it has the sticky bit, which protects the file.
         if metadata.mode() & 0o1002 == 0o002 {
             return Err(Error::Target(format!(
-                "all users may write to {folder}, so any of them could replace the file that nginx loads: \
-                 chmod o-w {folder}, or use another directory"
+                "all users may write to {directory}, so any of them could replace the file that nginx loads: \
+                 chmod o-w {directory}, or use another directory"
             )));
         }
         Ok(())
@@ -85,9 +85,9 @@ impl Target {
     /// # Errors
     /// If the directory cannot be opened or locked.
     pub fn lock(&self) -> Result<File, Error> {
-        let folder = File::open(&self.folder).map_err(|error| self.failed("open the directory of", &error))?;
-        folder.lock().map_err(|error| self.failed("lock the directory of", &error))?;
-        Ok(folder)
+        let directory = File::open(&self.directory).map_err(|error| self.failed("open the directory of", &error))?;
+        directory.lock().map_err(|error| self.failed("lock the directory of", &error))?;
+        Ok(directory)
     }
 
     /// Returns the content of the file, or `None` if it does not exist.
@@ -163,7 +163,7 @@ impl Target {
     pub fn swap_in(&self) -> Result<(), Error> {
         self.keep_previous()
             .and_then(|()| fs::rename(&self.candidate, &self.path))
-            .and_then(|()| sync_folder(&self.folder))
+            .and_then(|()| sync_folder(&self.directory))
             .map_err(|error| {
                 let _ = fs::remove_file(&self.candidate);
                 self.failed("replace", &error)
@@ -194,7 +194,7 @@ impl Target {
         let restored = if existed { fs::rename(&self.previous, &self.path) } else { remove_if_exists(&self.path) };
         // A rename does nothing if both names are links to the same file.
         let restored = restored.and_then(|()| remove_if_exists(&self.previous));
-        restored.and_then(|()| sync_folder(&self.folder)).map_err(|error| self.failed("restore", &error))
+        restored.and_then(|()| sync_folder(&self.directory)).map_err(|error| self.failed("restore", &error))
     }
 
     /// Makes the new file permanent: removes the old one and any rejected one.
@@ -222,14 +222,16 @@ impl Target {
 
     /// Returns what the administrator can do about an error in the directory.
     fn remedy(&self, error: &io::Error) -> String {
-        let folder = self.folder.display();
+        let directory = self.directory.display();
         match error.kind() {
-            ErrorKind::PermissionDenied => format!("let the user that scrimp runs as write to {folder}"),
-            ErrorKind::StorageFull => format!("free some space on the disk of {folder}"),
+            ErrorKind::PermissionDenied => format!("let the user that scrimp runs as write to {directory}"),
+            ErrorKind::StorageFull => format!("free some space on the disk of {directory}"),
             ErrorKind::ReadOnlyFilesystem => {
-                format!("mount the disk of {folder} writable (Linux makes a disk read-only after an error: see dmesg)")
+                format!(
+                    "mount the disk of {directory} writable (Linux makes a disk read-only after an error: see dmesg)"
+                )
             }
-            _ => format!("check the permissions of {folder} and its disk"),
+            _ => format!("check the permissions of {directory} and its disk"),
         }
     }
 }
@@ -251,25 +253,25 @@ fn remove_if_exists(path: &Path) -> io::Result<()> {
     }
 }
 
-fn sync_folder(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
+fn sync_folder(directory: &Path) -> io::Result<()> {
+    File::open(directory)?.sync_all()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn names(folder: &Path) -> Vec<String> {
+    fn names(directory: &Path) -> Vec<String> {
         let mut names: Vec<String> =
-            fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+            fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
         names
     }
 
     #[test]
     fn replaced_file_can_be_restored() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("x.conf");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("x.conf");
         fs::write(&path, "old").unwrap();
         let before = fs::metadata(&path).unwrap();
         let target = Target::new(&path).unwrap();
@@ -281,14 +283,14 @@ mod tests {
         let after = fs::metadata(&path).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "old");
         assert_eq!((before.ino(), before.mtime_nsec()), (after.ino(), after.mtime_nsec()));
-        assert_eq!(names(folder.path()), ["x.conf"]);
+        assert_eq!(names(directory.path()), ["x.conf"]);
     }
 
     #[test]
     fn old_file_is_restored_after_a_crash() {
         for old in [None, Some(""), Some("old")] {
-            let folder = tempfile::tempdir().unwrap();
-            let path = folder.path().join("x.conf");
+            let directory = tempfile::tempdir().unwrap();
+            let path = directory.path().join("x.conf");
             if let Some(old) = old {
                 fs::write(&path, old).unwrap();
             }
@@ -300,44 +302,44 @@ mod tests {
             assert!(target.recover().unwrap());
             assert!(!target.recover().unwrap());
             assert_eq!(fs::read_to_string(&path).ok().as_deref(), old);
-            assert_eq!(names(folder.path()).len(), usize::from(old.is_some()));
+            assert_eq!(names(directory.path()).len(), usize::from(old.is_some()));
         }
     }
 
     #[test]
     fn crash_before_the_replacement_leaves_no_hidden_files() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("x.conf");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("x.conf");
         fs::write(&path, "old").unwrap();
         let target = Target::new(&path).unwrap();
         target.stage("new").unwrap();
         target.keep_previous().unwrap();
         assert!(target.recover().unwrap());
         assert_eq!(
-            (names(folder.path()), fs::read_to_string(&path).unwrap()),
+            (names(directory.path()), fs::read_to_string(&path).unwrap()),
             (vec!["x.conf".to_owned()], "old".to_owned())
         );
     }
 
     #[test]
     fn unsafe_targets_are_refused() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let reason = |path: &Path| Target::new(path).unwrap_err().to_string();
-        assert!(reason(&folder.path().join("no/x.conf")).contains("mkdir -p"));
-        std::os::unix::fs::symlink("/etc/hostname", folder.path().join("link.conf")).unwrap();
-        assert!(reason(&folder.path().join("link.conf")).contains("symbolic link"));
-        assert!(reason(folder.path()).contains("not a file"));
-        fs::set_permissions(folder.path(), Permissions::from_mode(0o777)).unwrap();
-        assert!(reason(&folder.path().join("x.conf")).contains("chmod o-w"));
+        assert!(reason(&directory.path().join("no/x.conf")).contains("mkdir -p"));
+        std::os::unix::fs::symlink("/etc/hostname", directory.path().join("link.conf")).unwrap();
+        assert!(reason(&directory.path().join("link.conf")).contains("symbolic link"));
+        assert!(reason(directory.path()).contains("not a file"));
+        fs::set_permissions(directory.path(), Permissions::from_mode(0o777)).unwrap();
+        assert!(reason(&directory.path().join("x.conf")).contains("chmod o-w"));
     }
 
     #[test]
     fn symbolic_links_under_hidden_names_are_not_followed() {
-        let folder = tempfile::tempdir().unwrap();
-        let (victim, path) = (folder.path().join("victim"), folder.path().join("x.conf"));
+        let directory = tempfile::tempdir().unwrap();
+        let (victim, path) = (directory.path().join("victim"), directory.path().join("x.conf"));
         fs::write(&victim, "untouched").unwrap();
         for hidden in [".x.conf.candidate", ".x.conf.rejected"] {
-            std::os::unix::fs::symlink(&victim, folder.path().join(hidden)).unwrap();
+            std::os::unix::fs::symlink(&victim, directory.path().join(hidden)).unwrap();
         }
         let target = Target::new(&path).unwrap();
         target.stage("new").unwrap();

@@ -54,9 +54,10 @@ fn node(node: &Json, has_apps: bool, plan: &mut Plan) {
             "resolver" => resolver(value, plan),
             "load-balancer-config" if is_balancer => balancer(value, plan),
             "backend-config" if !is_balancer => {
-                let folder = value.get("application-config-dir").filter(|folder| !folder.is_unset() && !has_apps);
-                if let Some(folder) = folder {
-                    list(plan, folder, "name the files in this directory too: scrimp migrate FILE FOLDER/*");
+                let directory =
+                    value.get("application-config-dir").filter(|directory| !directory.is_unset() && !has_apps);
+                if let Some(directory) = directory {
+                    list(plan, directory, "name the files in this directory too: scrimp migrate FILE FOLDER/*");
                 }
                 value.note_unknown_keys(&["applications", "application-config-dir"], &mut plan.notes);
             }

@@ -473,7 +473,7 @@ fn files_in_use(config: &Config, role: Role) -> ConfigReport {
 /// Reads the configuration again. Also returns a note that names the changed settings which only a restart applies, and
 /// the report for the time when the configuration is applied.
 fn read_again(old: &Config, role: Role, read_config: &ReadConfig) -> Result<(Config, String, ConfigReport), Refusal> {
-    let new = read_config().map_err(|mistakes| mistakes.to_string())?;
+    let new = read_config().map_err(|config_errors| config_errors.to_string())?;
     match (old.cluster.keys.is_empty(), new.cluster.keys.is_empty()) {
         (false, true) => return Err(Refusal::until_restart(NO_KEY_LEFT)),
         (true, false) => return Err(Refusal::until_restart(FIRST_KEY)),

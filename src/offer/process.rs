@@ -197,8 +197,8 @@ mod tests {
 
     #[tokio::test]
     async fn program_can_handle_sigterm() {
-        let folder = tempfile::tempdir().unwrap();
-        let ready = folder.path().join("ready");
+        let directory = tempfile::tempdir().unwrap();
+        let ready = directory.path().join("ready");
         let mut program = shell(&format!("trap 'exit 7' TERM; : > {}; while :; do sleep 0.01; done", ready.display()));
         until("the program runs", || ready.exists()).await;
         assert_eq!(program.stop(Duration::from_secs(20)).await, 7);
@@ -207,8 +207,8 @@ mod tests {
 
     #[tokio::test]
     async fn program_that_ignores_sigterm_is_killed() {
-        let folder = tempfile::tempdir().unwrap();
-        let ready = folder.path().join("ready");
+        let directory = tempfile::tempdir().unwrap();
+        let ready = directory.path().join("ready");
         let mut program = shell(&format!("trap '' TERM; : > {}; while :; do sleep 0.01; done", ready.display()));
         until("the program runs", || ready.exists()).await;
         assert_eq!(program.stop(Duration::from_millis(50)).await, 137);
@@ -217,8 +217,8 @@ mod tests {
     #[tokio::test]
     async fn child_processes_end_with_the_program() {
         for is_stopped in [true, false] {
-            let folder = tempfile::tempdir().unwrap();
-            let note = folder.path().join("pid");
+            let directory = tempfile::tempdir().unwrap();
+            let note = directory.path().join("pid");
             let mut program = shell(&format!("sleep 1000 & echo $! > {}; wait", note.display()));
             until("the program runs", || fs::read_to_string(&note).is_ok_and(|text| text.ends_with('\n'))).await;
             let id: i32 = fs::read_to_string(&note).unwrap().trim().parse().unwrap();
@@ -241,9 +241,9 @@ mod tests {
 
     #[tokio::test]
     async fn start_errors_have_status_and_remedy() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let file = |name: &str, mode| {
-            let path = folder.path().join(name);
+            let path = directory.path().join(name);
             // If this process wrote the file, a child that another test has just forked could keep it open (ETXTBSY).
             let write = "echo '#!/no/such/interpreter' > \"$0\"";
             assert!(std::process::Command::new("sh").args(["-c", write]).arg(&path).status().unwrap().success());

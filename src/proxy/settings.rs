@@ -130,7 +130,7 @@ pub enum RequestLogFormat {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TemporaryFiles {
     /// The directory for the files.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     /// Maximum size of all files together, in bytes. 0 turns them off. Default: 1 GiB.
     pub size_max: u64,
 }
@@ -138,7 +138,7 @@ pub struct TemporaryFiles {
 impl Default for TemporaryFiles {
     fn default() -> Self {
         // /tmp is in memory on many machines.
-        Self { folder: PathBuf::from("/var/tmp"), size_max: 1 << 30 }
+        Self { directory: PathBuf::from("/var/tmp"), size_max: 1 << 30 }
     }
 }
 

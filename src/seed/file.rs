@@ -24,21 +24,21 @@ pub(super) struct FileStore {
     /// seen by this machine only.
     root: PathBuf,
     /// The directory of this cluster's objects below it.
-    folder: PathBuf,
+    directory: PathBuf,
     disk: Blocking,
 }
 
 impl FileStore {
     pub(super) fn new(root: &Path, cluster: &ClusterName) -> Self {
-        let folder = root.join("clusters").join(cluster.as_str()).join("seeds");
-        Self { root: root.to_owned(), folder, disk: Blocking::default() }
+        let directory = root.join("clusters").join(cluster.as_str()).join("seeds");
+        Self { root: root.to_owned(), directory, disk: Blocking::default() }
     }
 
     pub(super) async fn list(&self) -> Result<Listing, SeedError> {
-        let (root, folder) = (self.root.clone(), self.folder.clone());
+        let (root, directory) = (self.root.clone(), self.directory.clone());
         self.disk
             .run(move || {
-                check_exists(&root).and_then(|()| list(&folder).map_err(|error| explain("read", &folder, &error)))
+                check_exists(&root).and_then(|()| list(&directory).map_err(|error| explain("read", &directory, &error)))
             })
             .await
     }
@@ -74,8 +74,8 @@ impl FileStore {
     }
 
     pub(super) async fn read_certificates(&self) -> Result<Vec<Vec<u8>>, SeedError> {
-        let folder = self.certificates();
-        self.disk.run(move || read_newest(&folder).map_err(|error| explain("read", &folder, &error))).await
+        let directory = self.certificates();
+        self.disk.run(move || read_newest(&directory).map_err(|error| explain("read", &directory, &error))).await
     }
 
     pub(super) async fn write_certificates(&self, node: &NodeName, bytes: Vec<u8>) -> Result<(), SeedError> {
@@ -88,11 +88,11 @@ impl FileStore {
     }
 
     fn certificates(&self) -> PathBuf {
-        self.folder.with_file_name("certificates")
+        self.directory.with_file_name("certificates")
     }
 
     fn path(&self, node: &NodeName) -> PathBuf {
-        self.folder.join(file_name_of(node))
+        self.directory.join(file_name_of(node))
     }
 }
 
@@ -110,9 +110,9 @@ fn check_exists(root: &Path) -> Result<(), SeedError> {
     }
 }
 
-fn list(folder: &Path) -> io::Result<Listing> {
+fn list(directory: &Path) -> io::Result<Listing> {
     let mut listing = Listing::default();
-    let entries = match fs::read_dir(folder) {
+    let entries = match fs::read_dir(directory) {
         Err(error) if is_absent(&error) => return Ok(listing),
         entries => entries?,
     };
@@ -144,8 +144,8 @@ fn list(folder: &Path) -> io::Result<Listing> {
 }
 
 /// Returns the content of the newest certificate objects in a directory.
-fn read_newest(folder: &Path) -> io::Result<Vec<Vec<u8>>> {
-    let entries = match fs::read_dir(folder) {
+fn read_newest(directory: &Path) -> io::Result<Vec<Vec<u8>>> {
+    let entries = match fs::read_dir(directory) {
         Err(error) if is_absent(&error) => return Ok(Vec::new()),
         entries => entries?,
     };
@@ -181,15 +181,15 @@ fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 /// Creates missing directories. Other users may read them and the objects, which hold no secrets: another node on this
 /// machine or on the same disk may run as another user.
-fn create_directories(folder: &Path) -> io::Result<()> {
-    if folder.is_dir() {
+fn create_directories(directory: &Path) -> io::Result<()> {
+    if directory.is_dir() {
         return Ok(());
     }
-    if let Some(parent) = folder.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+    if let Some(parent) = directory.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         create_directories(parent)?;
     }
-    match fs::create_dir(folder) {
-        Ok(()) => fs::set_permissions(folder, Permissions::from_mode(0o755)),
+    match fs::create_dir(directory) {
+        Ok(()) => fs::set_permissions(directory, Permissions::from_mode(0o755)),
         // Another node was faster.
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
         Err(error) => Err(error),

@@ -84,7 +84,7 @@ impl SeedStore {
     pub fn open(url: &SeedUrl, cluster: &ClusterName) -> Self {
         Self(match url {
             SeedUrl::S3(url) => Kind::S3(Box::new(S3Store::new(url.clone(), cluster))),
-            SeedUrl::File(folder) => Kind::File(FileStore::new(folder, cluster)),
+            SeedUrl::File(directory) => Kind::File(FileStore::new(directory, cluster)),
             SeedUrl::Fixed(host, port) => Kind::Fixed(FixedStore::new(host.clone(), *port)),
         })
     }

@@ -69,8 +69,8 @@ struct CachedObject {
 impl S3Store {
     pub(super) fn new(url: S3Url, cluster: &ClusterName) -> Self {
         let parts = [url.prefix.as_str(), "clusters", cluster.as_str(), "seeds", ""];
-        let folder = parts.into_iter().skip_while(|part| part.is_empty()).collect::<Vec<_>>().join("/");
-        Self { location: Location { url, folder }, bucket: Mutex::default(), cache: Mutex::default() }
+        let directory = parts.into_iter().skip_while(|part| part.is_empty()).collect::<Vec<_>>().join("/");
+        Self { location: Location { url, directory }, bucket: Mutex::default(), cache: Mutex::default() }
     }
 
     pub(super) async fn list(&self) -> Result<Listing, SeedError> {
@@ -78,9 +78,9 @@ impl S3Store {
         let mut listing = Listing::default();
         let mut candidates = Vec::new();
         let mut stored: HashMap<NodeName, SystemTime> = HashMap::new();
-        for object in self.check_credentials(bucket.keys(&self.location.folder).await)? {
+        for object in self.check_credentials(bucket.keys(&self.location.directory).await)? {
             let key = object.key.unwrap_or_default();
-            let name = key.strip_prefix(&self.location.folder).unwrap_or_default();
+            let name = key.strip_prefix(&self.location.directory).unwrap_or_default();
             match node_of(name) {
                 Some(node) if object.size.is_some_and(|size| size <= OBJECT_BYTES_MAX as i64) => {
                     stored.extend(object.last_modified.and_then(|time| Some((node.clone(), time.try_into().ok()?))));
@@ -216,7 +216,7 @@ async fn fetch_all(bucket: &Arc<Bucket>, batch: &[(NodeName, String)]) -> Vec<(N
 struct Location {
     url: S3Url,
     /// The common prefix of all keys, with a slash at its end: `PREFIX/clusters/CLUSTER/seeds/`.
-    folder: String,
+    directory: String,
 }
 
 /// A location and the client that accesses it.
@@ -272,15 +272,15 @@ impl Bucket {
     }
 
     fn key(&self, node: &NodeName) -> String {
-        format!("{}{}", self.location.folder, file_name_of(node))
+        format!("{}{}", self.location.directory, file_name_of(node))
     }
 
     /// Lists the keys below a prefix, most recently written first.
-    async fn keys(&self, folder: &str) -> Result<Vec<Object>, SeedError> {
+    async fn keys(&self, directory: &str) -> Result<Vec<Object>, SeedError> {
         let mut keys = Vec::new();
         let mut next = None;
         for _ in 0..PAGES_MAX {
-            let page = self.client.list_objects_v2().bucket(&self.location.url.bucket).prefix(folder);
+            let page = self.client.list_objects_v2().bucket(&self.location.url.bucket).prefix(directory);
             let page = page.set_continuation_token(next.take()).send().await;
             let page = page.map_err(|error| self.location.explain("list", &error))?;
             keys.extend(page.contents.unwrap_or_default());
@@ -395,7 +395,7 @@ async fn read_body(mut body: ByteStream, bytes_max: usize) -> Result<Vec<u8>, St
 impl Location {
     /// Returns the key prefix for certificates, which is beside the one for seeds.
     fn certificates(&self) -> String {
-        self.folder.strip_suffix("seeds/").unwrap_or(&self.folder).to_owned() + "certificates/"
+        self.directory.strip_suffix("seeds/").unwrap_or(&self.directory).to_owned() + "certificates/"
     }
 
     /// Turns an error of the SDK into one that tells an administrator what to do. `operation` is a verb such as "read".
@@ -455,14 +455,14 @@ impl Location {
 
     fn missing_permission(&self, operation: &str, details: &str) -> String {
         let S3Url { bucket, prefix, .. } = &self.url;
-        let folder = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
+        let directory = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
         let hint = match operation {
             "read" => "; without s3:ListBucket, S3 also refuses to read an object that does not exist",
             _ => "",
         };
         format!(
             "refused to {operation}: allow this machine s3:ListBucket on arn:aws:s3:::{bucket} and s3:GetObject (for a \
-             balancer also s3:PutObject and s3:DeleteObject) on arn:aws:s3:::{bucket}/{folder}clusters/*{hint}; \
+             balancer also s3:PutObject and s3:DeleteObject) on arn:aws:s3:::{bucket}/{directory}clusters/*{hint}; \
              {details}"
         )
     }

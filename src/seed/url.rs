@@ -69,7 +69,7 @@ impl fmt::Display for SeedUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::S3(url) => url.fmt(f),
-            Self::File(folder) => write!(f, "file://{}", folder.display()),
+            Self::File(directory) => write!(f, "file://{}", directory.display()),
             Self::Fixed(FixedHost::Ip(ip), port) => SocketAddr::new(*ip, port.get()).fmt(f),
             Self::Fixed(FixedHost::Name(name), port) => write!(f, "{name}:{port}"),
         }
@@ -138,11 +138,11 @@ fn file(rest: &str) -> Result<SeedUrl, String> {
             "the directory must be absolute, with three slashes in all: file:///var/lib/scrimp/seeds".to_owned()
         );
     }
-    let folder = Path::new(rest);
-    if folder.components().any(|part| part == std::path::Component::ParentDir) {
+    let directory = Path::new(rest);
+    if directory.components().any(|part| part == std::path::Component::ParentDir) {
         return Err("the directory must not contain ..; write the whole path".to_owned());
     }
-    Ok(SeedUrl::File(folder.to_owned()))
+    Ok(SeedUrl::File(directory.to_owned()))
 }
 
 fn fixed(text: &str) -> Result<SeedUrl, String> {

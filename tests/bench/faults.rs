@@ -171,7 +171,7 @@ fn cell(account: &Account) -> String {
 /// Starts a proxy with new applications, and sends requests while the fault happens.
 fn measure(proxy: &str, fault: &Fault) -> anyhow::Result<Account> {
     let cluster = Cluster::new();
-    let mut applications: Vec<Application> = (0..3).map(|_| Application::new(cluster.folder.path())).collect();
+    let mut applications: Vec<Application> = (0..3).map(|_| Application::new(cluster.directory.path())).collect();
     for application in &mut applications {
         application.idle = fault.idle;
         application.start();
@@ -182,7 +182,7 @@ fn measure(proxy: &str, fault: &Fault) -> anyhow::Result<Account> {
     if proxy == "scrimp" {
         nodes = scrimp(&cluster, listen, &ports);
     } else {
-        rival = Some(rivals::start(proxy, cluster.folder.path(), listen, &ports)?);
+        rival = Some(rivals::start(proxy, cluster.directory.path(), listen, &ports)?);
     }
     let started = Instant::now();
     while !http_get(listen, "x", "/up").is_ok_and(|(status, _)| status == 200) {

@@ -98,8 +98,8 @@ impl Spent {
 }
 
 /// Returns the names in a directory that are numbers.
-fn numbers(folder: &str) -> Vec<u32> {
-    let names = fs::read_dir(folder).into_iter().flatten().flatten();
+fn numbers(directory: &str) -> Vec<u32> {
+    let names = fs::read_dir(directory).into_iter().flatten().flatten();
     names.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }
 

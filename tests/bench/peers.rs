@@ -42,7 +42,7 @@ pub struct Peer {
     pub name: String,
     pub tree: Tree,
     listeners: BTreeMap<Listener, SocketAddr>,
-    folder: PathBuf,
+    directory: PathBuf,
     /// The proxy, and before it scrimp's backends, because processes are stopped in this order.
     _processes: Vec<Process>,
 }
@@ -54,15 +54,15 @@ impl Peer {
 
     /// Makes a scrimp log all requests to a file.
     pub fn log_requests(&self) -> anyhow::Result<()> {
-        let log = format!("\n[lb.request-log]\nfile = \"{}/requests.log\"\n", self.folder.display());
-        let mut config = fs::File::options().append(true).open(self.folder.join("lb.toml"))?;
+        let log = format!("\n[lb.request-log]\nfile = \"{}/requests.log\"\n", self.directory.display());
+        let mut config = fs::File::options().append(true).open(self.directory.join("lb.toml"))?;
         config.write_all(log.as_bytes())?;
         self.reload()
     }
 
     /// Makes a scrimp read its configuration and certificates again, and waits until it has done so.
     pub fn reload(&self) -> anyhow::Result<()> {
-        let mut stream = UnixStream::connect(self.folder.join("lb.sock"))?;
+        let mut stream = UnixStream::connect(self.directory.join("lb.sock"))?;
         let request = "POST /v1/reload HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
         stream.write_all(request.as_bytes())?;
         let mut answer = String::new();
@@ -84,7 +84,7 @@ pub enum Kind {
 
 /// The settings that all proxies share.
 pub struct Setup<'a> {
-    pub folder: &'a Path,
+    pub directory: &'a Path,
     /// The core on which the proxies run.
     pub core: usize,
     /// Descriptor limit of each proxy.
@@ -127,8 +127,8 @@ impl Kind {
 
     /// Starts the proxy and waits until every origin answers through it.
     pub fn start(&self, setup: &Setup<'_>, tls: bool) -> anyhow::Result<Peer> {
-        let folder = tempfile::tempdir_in(setup.folder)?.keep();
-        let start = Start { kind: self, program: self.program().map_err(anyhow::Error::msg)?, setup, folder, tls };
+        let directory = tempfile::tempdir_in(setup.directory)?.keep();
+        let start = Start { kind: self, program: self.program().map_err(anyhow::Error::msg)?, setup, directory, tls };
         let started = match self {
             Self::Scrimp { .. } => start.scrimp(),
             Self::Nginx => start.nginx(),
@@ -145,28 +145,28 @@ struct Start<'a> {
     kind: &'a Kind,
     program: PathBuf,
     setup: &'a Setup<'a>,
-    folder: PathBuf,
+    directory: PathBuf,
     tls: bool,
 }
 
 impl Start<'_> {
     fn scrimp(&self) -> anyhow::Result<Peer> {
         let (http, tcp, udp) = (free_address(), free_address(), free_address());
-        let key = self.folder.join("cluster.key");
+        let key = self.directory.join("cluster.key");
         fs::write(&key, scrimp_config::keygen())?;
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o600);
         fs::set_permissions(&key, mode)?;
-        fs::create_dir_all(self.folder.join("seeds"))?;
-        let seed = format!("file://{}/seeds", self.folder.display());
+        fs::create_dir_all(self.directory.join("seeds"))?;
+        let seed = format!("file://{}/seeds", self.directory.display());
         let node = |role: &str, name: &str, config: &str, arguments: &[String], core: Option<usize>| {
             let file = self.write(&format!("{name}.toml"), config)?;
-            let admin = format!("unix:{}/{name}.sock", self.folder.display());
+            let admin = format!("unix:{}/{name}.sock", self.directory.display());
             let mut all: Vec<String> = vec![role.to_owned(), "--config".to_owned(), file.display().to_string()];
             let usual = [("--name", name), ("--bind", "127.0.0.1:0"), ("--seed", &seed), ("--admin", &admin)];
             all.extend(usual.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value.to_owned()]));
             all.extend(["--key".to_owned(), key.display().to_string()]);
             all.extend_from_slice(arguments);
-            Process::start(&self.program, &all, core, &self.folder.join(format!("{name}.log")))
+            Process::start(&self.program, &all, core, &self.directory.join(format!("{name}.log")))
         };
         let mut config = "[lb]\nbind = [\"127.0.0.1\"]\nworkers = 1\n".to_owned();
         if self.tls {
@@ -233,15 +233,15 @@ impl Start<'_> {
                 server {{ listen {tcp} backlog=4096; proxy_pass tcp; proxy_half_close on; }}
                 server {{ listen {udp} udp; proxy_pass tcp; }}
             }}",
-            head = nginx_head(&self.folder),
-            paths = nginx_paths(&self.folder),
+            head = nginx_head(&self.directory),
+            paths = nginx_paths(&self.directory),
             servers = servers(""),
             chain = chain.display(),
             key = key.display(),
         );
         let file = self.write("nginx.conf", &config)?;
         let arguments =
-            ["-p".to_owned(), self.folder.display().to_string(), "-c".to_owned(), file.display().to_string()];
+            ["-p".to_owned(), self.directory.display().to_string(), "-c".to_owned(), file.display().to_string()];
         let process = self.process(&arguments)?;
         let listeners = [
             (Listener::Http, http),
@@ -358,10 +358,10 @@ impl Start<'_> {
         let origins: Vec<String> = self.setup.origins.addresses.iter().map(ToString::to_string).collect();
         let to = format!("reverse_proxy {} {{\n lb_policy round_robin\n }}", origins.join(" "));
         let config = format!(
-            "{{\n admin off\n auto_https off\n default_sni {HOST}\n storage file_system {folder}\n servers {{\n protocols h1 h2 h2c\n }}\n log {{\n \
+            "{{\n admin off\n auto_https off\n default_sni {HOST}\n storage file_system {directory}\n servers {{\n protocols h1 h2 h2c\n }}\n log {{\n \
              level ERROR\n }}\n}}\nhttp://:{http_port} {{\n bind 127.0.0.1\n {to}\n}}\nhttps://{HOST}:{https_port} {{\n bind \
              127.0.0.1\n tls {chain} {key}\n {to}\n}}\n",
-            folder = self.folder.display(),
+            directory = self.directory.display(),
             http_port = http.port(),
             https_port = https.port(),
             chain = chain.display(),
@@ -376,17 +376,17 @@ impl Start<'_> {
     }
 
     fn write(&self, name: &str, text: &str) -> anyhow::Result<PathBuf> {
-        let path = self.folder.join(name);
+        let path = self.directory.join(name);
         fs::write(&path, text)?;
         Ok(path)
     }
 
     fn certificate(&self) -> (PathBuf, PathBuf) {
-        (self.setup.folder.join("bench.crt"), self.setup.folder.join("bench.key"))
+        (self.setup.directory.join("bench.crt"), self.setup.directory.join("bench.key"))
     }
 
     fn process(&self, arguments: &[String]) -> anyhow::Result<Process> {
-        Process::start(&self.program, arguments, Some(self.setup.core), &self.folder.join("log"))
+        Process::start(&self.program, arguments, Some(self.setup.core), &self.directory.join("log"))
     }
 
     /// Waits until every origin has answered through the HTTP and the TCP listener, as far as the proxy has them.
@@ -425,7 +425,7 @@ impl Start<'_> {
             name: self.kind.name().to_owned(),
             tree,
             listeners,
-            folder: self.folder.clone(),
+            directory: self.directory.clone(),
             _processes: processes,
         })
     }
@@ -438,8 +438,8 @@ pub struct Origins {
 }
 
 impl Origins {
-    pub fn start(folder: &Path) -> anyhow::Result<Self> {
-        let own = folder.join("origins");
+    pub fn start(directory: &Path) -> anyhow::Result<Self> {
+        let own = directory.join("origins");
         fs::create_dir_all(&own)?;
         fs::File::create(own.join("bulk"))?.set_len(BULK_BYTES)?;
         let addresses: Vec<SocketAddr> = (0..ORIGINS).map(|_| free_address()).collect();
@@ -454,7 +454,7 @@ impl Origins {
                 keepalive_requests 1000000000;
                 server {{
                     {listen}
-                    root {folder};
+                    root {directory};
                     add_header X-Origin $server_port;
                     location / {{ return 200 '{body}'; }}
                     location /bulk {{ }}
@@ -462,7 +462,7 @@ impl Origins {
             }}",
             head = nginx_head(&own),
             paths = nginx_paths(&own),
-            folder = own.display(),
+            directory = own.display(),
             body = "x".repeat(64),
         );
         let file = own.join("nginx.conf");
@@ -492,23 +492,23 @@ impl Origins {
 }
 
 /// The beginning of nginx's configuration, for the origins and for nginx as a proxy: one process with one worker.
-fn nginx_head(folder: &Path) -> String {
+fn nginx_head(directory: &Path) -> String {
     let user = if rustix::process::geteuid().is_root() { "user root;" } else { "" };
     let module = "modules/ngx_stream_module.so";
     // If the stream module is compiled into nginx, there is no such file.
-    let folders = ["/usr/lib/nginx", "/usr/lib64/nginx", "/usr/share/nginx"];
-    let module = folders.iter().map(|folder| Path::new(folder).join(module)).find(|path| path.is_file());
+    let directories = ["/usr/lib/nginx", "/usr/lib64/nginx", "/usr/share/nginx"];
+    let module = directories.iter().map(|directory| Path::new(directory).join(module)).find(|path| path.is_file());
     let module = module.map(|path| format!("load_module {};", path.display())).unwrap_or_default();
     format!(
-        "{module} {user} daemon off; worker_processes 1; pid {folder}/pid; error_log stderr \
+        "{module} {user} daemon off; worker_processes 1; pid {directory}/pid; error_log stderr \
          crit; events {{ worker_connections 24576; }}",
-        folder = folder.display()
+        directory = directory.display()
     )
 }
 
-fn nginx_paths(folder: &Path) -> String {
+fn nginx_paths(directory: &Path) -> String {
     let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
-    paths.map(|path| format!("{path}_temp_path {}/{path}; ", folder.display())).concat()
+    paths.map(|path| format!("{path}_temp_path {}/{path}; ", directory.display())).concat()
 }
 
 /// A process that is stopped on drop, or when the benchmark dies.
@@ -564,8 +564,8 @@ impl Drop for Process {
 }
 
 /// Makes a self-signed certificate for [`HOST`]: writes PEM files into the folder and returns the certificate as DER.
-pub fn certificate(folder: &Path) -> anyhow::Result<Vec<u8>> {
-    let (chain, key) = (folder.join("bench.crt"), folder.join("bench.key"));
+pub fn certificate(directory: &Path) -> anyhow::Result<Vec<u8>> {
+    let (chain, key) = (directory.join("bench.crt"), directory.join("bench.key"));
     let output = Command::new("openssl")
         .args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "30"])
         .args(["-subj", "/CN=scrimp bench", "-addext", &format!("subjectAltName=DNS:{HOST}")])

@@ -249,11 +249,11 @@ fn run(options: Options) -> anyhow::Result<bool> {
     {
         println!("NOTE: this is a debug build, whose results mean nothing: use `cargo bench`, or --scrimp PATH");
     }
-    let folder = tempfile::tempdir()?;
-    let certificate = peers::certificate(folder.path())?;
-    let origins = Origins::start(folder.path())?;
+    let directory = tempfile::tempdir()?;
+    let certificate = peers::certificate(directory.path())?;
+    let origins = Origins::start(directory.path())?;
     let mut bench = Bench {
-        folder: folder.path().to_owned(),
+        directory: directory.path().to_owned(),
         core: proxy_core,
         descriptors,
         certificate,
@@ -344,7 +344,7 @@ impl Entrant<'_> {
 }
 
 struct Bench {
-    folder: PathBuf,
+    directory: PathBuf,
     core: usize,
     descriptors: u64,
     certificate: Vec<u8>,
@@ -620,7 +620,7 @@ impl Bench {
         let pools = pools(MANY_BACKENDS, PolicyName::RoundRobin)?;
         let config = scrimp_generate::Config {
             template: TemplateSource::Nginx,
-            target: self.folder.join("rendered.conf"),
+            target: self.directory.join("rendered.conf"),
             check: None,
             reload: None,
             certificates: Vec::new(),
@@ -647,7 +647,7 @@ impl Bench {
 
     fn setup(&self) -> Setup<'_> {
         let (core, descriptors) = (self.core, self.descriptors);
-        Setup { folder: &self.folder, core, descriptors, origins: &self.origins }
+        Setup { directory: &self.directory, core, descriptors, origins: &self.origins }
     }
 
     /// Starts the proxies, if they do not run yet.

@@ -22,13 +22,13 @@ impl Drop for Rival {
     }
 }
 
-/// Starts a proxy in the foreground. Its files are in `folder`.
-pub fn start(name: &str, folder: &Path, listen: SocketAddr, backends: &[u16]) -> anyhow::Result<Rival> {
+/// Starts a proxy in the foreground. Its files are in `directory`.
+pub fn start(name: &str, directory: &Path, listen: SocketAddr, backends: &[u16]) -> anyhow::Result<Rival> {
     let write = |file: &str, text: String| {
-        let path = folder.join(file);
+        let path = directory.join(file);
         fs::write(&path, text).map(|()| path.display().to_string())
     };
-    let home = folder.display().to_string();
+    let home = directory.display().to_string();
     let arguments = match name {
         "nginx" => {
             vec!["-p".to_owned(), home.clone(), "-c".to_owned(), write("nginx.conf", nginx(&home, listen, backends))?]
@@ -48,7 +48,7 @@ pub fn start(name: &str, folder: &Path, listen: SocketAddr, backends: &[u16]) ->
         }
         _ => anyhow::bail!("no configuration for {name}"),
     };
-    let log = fs::File::create(folder.join("log"))?;
+    let log = fs::File::create(directory.join("log"))?;
     // With setpriv, the proxy ends with this process.
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL"]).arg(find(name).map_err(anyhow::Error::msg)?).args(arguments);

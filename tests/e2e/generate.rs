@@ -494,7 +494,7 @@ fn backends_of_one_application_can_have_different_settings() {
 #[ignore = "needs nginx"]
 fn nginx_forwards_tcp_connections() {
     let place = Place::new();
-    let target = place.nginx.folder.path().join("stream.d/scrimp.conf");
+    let target = place.nginx.directory.path().join("stream.d/scrimp.conf");
     let lb = place.balancer_with("lb", &place.settings("nginx-stream", &target));
     let [one, two] = ["one", "two"].map(Origin::line);
     let serve = |name: &str, origin: &Origin| {
@@ -809,11 +809,11 @@ fn unwritable_folder_is_reported() {
     place.await_served(&lb, "site.example", &["a"]);
     let (text, stamped) = (place.text(), stamp(&place.target()));
     let target = place.target();
-    let folder = target.parent().unwrap();
-    let allow = |mode| fs::set_permissions(folder, fs::Permissions::from_mode(mode)).unwrap();
+    let directory = target.parent().unwrap();
+    let allow = |mode| fs::set_permissions(directory, fs::Permissions::from_mode(mode)).unwrap();
     allow(0o555);
     let _b = place.backend("b", &["site.example"]);
-    let remedy = format!("let the user that scrimp runs as write to {}", folder.display());
+    let remedy = format!("let the user that scrimp runs as write to {}", directory.display());
     await_problem(&lb, &["Permission denied", &remedy]);
     assert_eq!((place.text(), stamp(&place.target())), (text, stamped));
     assert_eq!(place.served("site.example"), BTreeSet::from(["a".to_owned()]));
@@ -826,15 +826,15 @@ fn unwritable_folder_is_reported() {
 #[ignore = "needs nginx"]
 fn file_that_nginx_does_not_load_is_reported() {
     let place = Place::new();
-    let folder = place.cluster.path("elsewhere");
-    fs::create_dir(&folder).unwrap();
-    fs::write(folder.join("scrimp.conf"), BEFORE).unwrap();
-    let lb = place.balancer_with("lb", &place.settings("nginx", &folder.join("scrimp.conf")));
+    let directory = place.cluster.path("elsewhere");
+    fs::create_dir(&directory).unwrap();
+    fs::write(directory.join("scrimp.conf"), BEFORE).unwrap();
+    let lb = place.balancer_with("lb", &place.settings("nginx", &directory.join("scrimp.conf")));
     let _a = place.backend("a", &["site.example"]);
-    let include = format!("include {}/*.conf;", folder.display());
+    let include = format!("include {}/*.conf;", directory.display());
     await_problem(&lb, &["nginx does not load", &include]);
     assert_eq!(lb.metric("scrimp_generate_reloads_total"), Some(0.0));
-    assert_eq!(fs::read_to_string(folder.join("scrimp.conf")).unwrap(), BEFORE);
+    assert_eq!(fs::read_to_string(directory.join("scrimp.conf")).unwrap(), BEFORE);
     fs::write(place.target().with_file_name("more.conf"), include).unwrap();
     place.await_served(&lb, "site.example", &["a"]);
     await_problem(&lb, &["no problems"]);

@@ -186,8 +186,8 @@ fn tcp(address: &AdminAddr) -> SocketAddr {
 
 fn serve() -> Server {
     let (sources, reports) = balancer();
-    let folder = tempfile::tempdir().unwrap();
-    let socket = folder.path().join("run/scrimp.sock");
+    let directory = tempfile::tempdir().unwrap();
+    let socket = directory.path().join("run/scrimp.sock");
     let unix = AdminAddr::Unix(socket.clone());
     let wanted = [unix.clone(), "127.0.0.1:0".parse().unwrap()];
     let admin = Admin::bind(&wanted, None).unwrap();
@@ -197,7 +197,7 @@ fn serve() -> Server {
     assert_ne!(loopback.port(), 0);
     let shutdown = CancellationToken::new();
     let task = tokio::spawn(admin.serve(sources, shutdown.clone()));
-    Server { reports, unix, loopback, socket, shutdown, task, _folder: folder }
+    Server { reports, unix, loopback, socket, shutdown, task, _folder: directory }
 }
 
 impl Server {
@@ -809,8 +809,8 @@ async fn shutdown_does_not_wait_for_clients() {
 
 #[tokio::test]
 async fn client_explains_errors() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("none.sock");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("none.sock");
     let error = Client::new(AdminAddr::Unix(path), None).status().await.unwrap_err().to_string();
     assert!(error.contains("none.sock") && error.contains("--admin"), "{error}");
 

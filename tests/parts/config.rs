@@ -113,8 +113,8 @@ impl Arguments {
 }
 
 fn fixtures(kind: &str) -> Vec<PathBuf> {
-    let folder = support::repository("tests/fixtures/config").join(kind);
-    let mut files: Vec<PathBuf> = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let directory = support::repository("tests/fixtures/config").join(kind);
+    let mut files: Vec<PathBuf> = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).collect();
     files.retain(|file| file.extension().is_some_and(|extension| extension == "toml" || extension == "json"));
     files.sort();
     files
@@ -804,8 +804,8 @@ fn small_limits_stay_consistent() {
 /// The examples are valid, apart from the files that the administrator creates.
 #[test]
 fn deployed_examples_are_valid() {
-    let folder = support::repository("deploy/examples");
-    let files = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path());
+    let directory = support::repository("deploy/examples");
+    let files = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path());
     let files: Vec<_> = files.filter(|file| file.extension().is_some_and(|extension| extension == "toml")).collect();
     assert!(files.len() >= 3, "examples are missing: {files:?}");
     for file in files {

@@ -308,7 +308,7 @@ fn settings_that_a_template_ignores_are_refused() {
         let reason = refusal(template, with_ca(&leaf.key));
         assert!(reason.contains("holds no certificates") && reason.contains("lb.backend-tls.ca"), "{reason}");
     }
-    let path = nginx.folder.path().join("mine.tera");
+    let path = nginx.directory.path().join("mine.tera");
     std::fs::write(&path, "{% for pool in pools %}# {{ pool.name }}\n{% endfor %}").unwrap();
     let mine = || TemplateSource::File(path.clone());
     for (key, backend_tls) in [
@@ -473,7 +473,7 @@ fn same_application_name_can_have_different_routes() {
 fn with_certificates_http_redirects_to_https() {
     let mut nginx = Nginx::prepare();
     let make = |name: &str, names: &str| {
-        let file = |kind: &str| nginx.folder.path().join(format!("{name}.{kind}"));
+        let file = |kind: &str| nginx.directory.path().join(format!("{name}.{kind}"));
         let certificate = Certificate { chain: file("pem"), key: file("key") };
         let status = require::command("openssl")
             .args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"])
@@ -798,16 +798,16 @@ fn balancer_without_backends_answers_503_immediately() {
 
 /// A directory for the generated file, with scripts instead of nginx.
 struct Scripted {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     check: Script,
     reload: Script,
 }
 
 impl Scripted {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let (check, reload) = (Script::new(folder.path(), "check"), Script::new(folder.path(), "reload"));
-        Self { folder, check, reload }
+        let directory = tempfile::tempdir().unwrap();
+        let (check, reload) = (Script::new(directory.path(), "check"), Script::new(directory.path(), "reload"));
+        Self { directory, check, reload }
     }
 
     fn config(&self) -> Config {
@@ -822,7 +822,7 @@ impl Scripted {
     }
 
     fn target(&self) -> std::path::PathBuf {
-        self.folder.path().join("scrimp.conf")
+        self.directory.path().join("scrimp.conf")
     }
 
     fn text(&self) -> Option<String> {
@@ -832,7 +832,7 @@ impl Scripted {
     /// Waits until the directory has no temporary files.
     fn await_tidy(&self) {
         until_ok("no temporary files are left", || {
-            let names = std::fs::read_dir(self.folder.path()).unwrap();
+            let names = std::fs::read_dir(self.directory.path()).unwrap();
             let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
             let hidden: Vec<String> = names.filter(|name| name.starts_with('.')).collect();
             if hidden.is_empty() { Ok(()) } else { Err(hidden) }
@@ -1014,7 +1014,7 @@ fn render_here(place: &Scripted, pools: &Pools) -> String {
 #[test]
 fn template_with_a_syntax_error_is_refused() {
     let place = Scripted::new();
-    let path = place.folder.path().join("mine.tera");
+    let path = place.directory.path().join("mine.tera");
     for (text, part) in
         [("ok\n{% for x in %}", "line 2"), ("\n\n{{ nonsense.x }}", "line 3"), ("{{ pools", "mine.tera")]
     {
@@ -1047,7 +1047,7 @@ fn missing_nginx_is_reported_with_a_remedy() {
 #[ignore = "needs nginx"]
 fn configuration_that_nginx_refuses_never_replaces_the_file() {
     let nginx = Nginx::start();
-    let template = nginx.folder.path().join("mine.tera");
+    let template = nginx.directory.path().join("mine.tera");
     std::fs::write(&template, "# new\n{% for p in http %}no_such_directive on;\n{% endfor %}").unwrap();
     let config = nginx.config(TemplateSource::File(template));
     std::fs::write(&config.target, "# old, byte for byte\n").unwrap();
@@ -1072,7 +1072,7 @@ fn duplicate_default_server_is_reported_with_a_remedy() {
     let nginx = Nginx::start();
     let listen = free_port();
     let site = format!("server {{ listen {listen} default_server; return 204; }}");
-    std::fs::write(nginx.folder.path().join("conf.d/default.conf"), site).unwrap();
+    std::fs::write(nginx.directory.path().join("conf.d/default.conf"), site).unwrap();
     let origin = Origin::raw_mirror("a", "127.0.0.1:0");
     let all = pools(vec![member(1, "127.0.0.1", vec![web("web", origin.port(), listen, &["a.example"])])]);
     let config = nginx.config(TemplateSource::Nginx);
@@ -1083,7 +1083,7 @@ fn duplicate_default_server_is_reported_with_a_remedy() {
     // Each retry puts the new file in place for a moment.
     eventually("the new file is removed", || !target.exists());
     // When the other file is removed, the balancer recovers without a reload command.
-    std::fs::remove_file(nginx.folder.path().join("conf.d/default.conf")).unwrap();
+    std::fs::remove_file(nginx.directory.path().join("conf.d/default.conf")).unwrap();
     await_origins(listen, "a.example", "/", &["a"]);
     until_ok("the report is clean", || running.report().error.map_or(Ok(()), Err));
 }
@@ -1175,7 +1175,7 @@ fn error_stays_reported_when_the_old_state_returns() {
     let offer = |names: &[&str]| pools(vec![member(1, "127.0.0.1", vec![web("web", origin.port(), listen, names)])]);
     let running = Running::start(nginx.config(TemplateSource::Nginx), offer(&["a.example"]));
     running.await_reloads(1);
-    let own = nginx.folder.path().join("conf.d/own.conf");
+    let own = nginx.directory.path().join("conf.d/own.conf");
     std::fs::write(&own, "no_such_directive;").unwrap();
     running.publish(offer(&["a.example", "b.example"]));
     running.await_error("no_such_directive");
@@ -1240,7 +1240,7 @@ fn invalid_targets_are_refused_with_a_reason() {
         let config = Config { target: target.to_owned(), ..place.config() };
         Generator::new(config, Arc::default()).unwrap_err().to_string()
     };
-    assert!(reason(&place.folder.path().join("missing/scrimp.conf")).contains("mkdir -p"));
+    assert!(reason(&place.directory.path().join("missing/scrimp.conf")).contains("mkdir -p"));
     std::os::unix::fs::symlink("/etc/hostname", place.target()).unwrap();
     assert!(reason(&place.target()).contains("symbolic link"));
     // Not even root can create a file in this directory.
@@ -1255,7 +1255,7 @@ fn target_that_becomes_a_symlink_is_not_followed() {
     let place = Scripted::new();
     let running = Running::start(place.config(), some_pools(1));
     running.await_reloads(1);
-    let elsewhere = place.folder.path().join("elsewhere");
+    let elsewhere = place.directory.path().join("elsewhere");
     std::fs::rename(place.target(), &elsewhere).unwrap();
     std::os::unix::fs::symlink(&elsewhere, place.target()).unwrap();
     let before = std::fs::read(&elsewhere).unwrap();

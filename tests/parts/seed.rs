@@ -27,8 +27,8 @@ use crate::clock;
 
 #[tokio::test]
 async fn folder_store_meets_the_contract() {
-    let folder = tempfile::tempdir().unwrap();
-    let root = folder.path().join("shared");
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path().join("shared");
     fs::create_dir(&root).unwrap();
     let url = format!("file://{}", root.display());
     let root = &root;
@@ -177,8 +177,8 @@ async fn s3_errors_name_cause_and_remedy() {
 #[ignore = "needs SeaweedFS"]
 async fn corrected_credentials_work_without_restart() {
     let server = S3::start();
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("keys");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("keys");
     let url = format!("s3://{BUCKET}/p?endpoint={}&credentials={}", server.endpoint(), file.display());
     let store = open(&url);
     assert_eq!(store.list().await.unwrap_err().kind, SeedErrorKind::NoCredentials);
@@ -308,9 +308,9 @@ async fn error_responses_map_to_error_kinds() {
 
 #[tokio::test]
 async fn file_in_place_of_folder_is_an_error() {
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("file"), "").unwrap();
-    let store = open(&format!("file://{}/file", folder.path().display()));
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("file"), "").unwrap();
+    let store = open(&format!("file://{}/file", directory.path().display()));
     for error in [store.list().await.unwrap_err(), store.publish(&object("lb-1", 1)).await.unwrap_err()] {
         assert_eq!(error.kind, SeedErrorKind::Missing, "{error}");
         assert!(error.to_string().contains("/file/clusters/blue/seeds"), "{error}");
@@ -319,8 +319,8 @@ async fn file_in_place_of_folder_is_an_error() {
 
 #[tokio::test]
 async fn missing_folder_is_an_error_and_not_created() {
-    let folder = tempfile::tempdir().unwrap();
-    let root = folder.path().join("unmounted");
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path().join("unmounted");
     let store = open(&format!("file://{}", root.display()));
     for error in [store.list().await.unwrap_err(), store.publish(&object("lb-1", 1)).await.unwrap_err()] {
         assert_eq!(error.kind, SeedErrorKind::Missing, "{error}");
@@ -399,10 +399,10 @@ fn invalid_seed_addresses_are_refused_with_a_remedy() {
 
 #[tokio::test]
 async fn read_all_keeps_the_order_of_stores() {
-    let folder = tempfile::tempdir().unwrap();
-    let good = format!("file://{}", folder.path().display());
+    let directory = tempfile::tempdir().unwrap();
+    let good = format!("file://{}", directory.path().display());
     open(&good).publish(&object("lb-1", 1)).await.unwrap();
-    fs::write(folder.path().join("file"), "").unwrap();
+    fs::write(directory.path().join("file"), "").unwrap();
     let urls: Vec<SeedUrl> = [&format!("{good}/file"), &good].iter().map(|url| url.parse().unwrap()).collect();
     let contents = read_all(&urls, &cluster()).await;
     assert!(contents[0].result.is_err());
@@ -412,8 +412,8 @@ async fn read_all_keeps_the_order_of_stores() {
 #[tokio::test]
 #[ignore = "needs SeaweedFS"]
 async fn objects_rewritten_since_listing_are_not_pruned() {
-    let (folder, server, stub) = (tempfile::tempdir().unwrap(), S3::start(), Stub::start().await);
-    let (file, credentials) = (format!("file://{}", folder.path().display()), credentials_file());
+    let (directory, server, stub) = (tempfile::tempdir().unwrap(), S3::start(), Stub::start().await);
+    let (file, credentials) = (format!("file://{}", directory.path().display()), credentials_file());
     for url in [file, server.url("p"), s3_url_at(stub.address, credentials.path())] {
         let (store, other) = (open(&url), open(&url));
         other.publish(&object("lb-2", 1)).await.unwrap();
@@ -477,8 +477,8 @@ async fn ec2(bind: SocketAddr, server: &Metadata) -> Result<String, String> {
 
 #[tokio::test]
 async fn balancer_writes_refreshes_and_removes_its_object() {
-    let folder = tempfile::tempdir().unwrap();
-    let url = format!("file://{}", folder.path().display());
+    let directory = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", directory.path().display());
     let pace = Pace { refresh: Duration::from_secs(2), ..Pace::default() };
     // Stores keep whole seconds.
     let started = SystemTime::now() - Duration::from_secs(1);
@@ -511,8 +511,8 @@ async fn balancer_writes_refreshes_and_removes_its_object() {
 async fn two_balancers_with_one_name_are_reported() {
     let (log, _guard) = capture_log();
     let warnings = || log.text().matches("another balancer uses this node's name").count();
-    let (folder, stub, credentials) = (tempfile::tempdir().unwrap(), Stub::start().await, credentials_file());
-    let file = format!("file://{}", folder.path().display());
+    let (directory, stub, credentials) = (tempfile::tempdir().unwrap(), Stub::start().await, credentials_file());
+    let file = format!("file://{}", directory.path().display());
     let pace = Pace {
         alone_first: Duration::from_millis(5),
         alone_max: Duration::from_millis(10),
@@ -537,8 +537,8 @@ async fn two_balancers_with_one_name_are_reported() {
 
 #[tokio::test]
 async fn found_addresses_are_newest_first_without_own() {
-    let folder = tempfile::tempdir().unwrap();
-    let url = format!("file://{}", folder.path().display());
+    let directory = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", directory.path().display());
     let now = SystemTime::now();
     // The order in which the objects are stored counts, not their `written_at`: a balancer's clock may be wrong.
     for (name, last, minutes) in [("lb-2", 2, 5), ("lb-4", 4, 0), ("lb-3", 3, 30)] {
@@ -556,8 +556,8 @@ async fn found_addresses_are_newest_first_without_own() {
 
 #[tokio::test]
 async fn backend_reads_often_only_while_alone() {
-    let folder = tempfile::tempdir().unwrap();
-    let url = format!("file://{}", folder.path().display());
+    let directory = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", directory.path().display());
     let pace = Pace {
         alone_first: Duration::from_millis(1),
         alone_max: Duration::from_millis(4),
@@ -588,9 +588,9 @@ async fn backend_reads_often_only_while_alone() {
 #[tokio::test]
 async fn hanging_store_delays_neither_others_nor_shutdown() {
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (credentials, folder) = (credentials_file(), tempfile::tempdir().unwrap());
+    let (credentials, directory) = (credentials_file(), tempfile::tempdir().unwrap());
     let hung = s3_url_at(silent.local_addr().unwrap(), credentials.path());
-    let good = format!("file://{}", folder.path().display());
+    let good = format!("file://{}", directory.path().display());
     open(&good).publish(&object("lb-1", 1)).await.unwrap();
     let mut seeker = Running::start(&[&hung, &good], Role::Balancer, Pace::default(), Some(me()));
     assert_eq!(clock::frozen(seeker.found.recv()).await.unwrap(), object("lb-1", 1).addresses);
@@ -670,19 +670,19 @@ async fn balancer_prunes_only_objects_older_than_a_day() {
     seeker.stop().await;
 
     // A running balancer never prunes its own object, even if the object looks old.
-    let folder = tempfile::tempdir().unwrap();
-    let url = format!("file://{}", folder.path().display());
+    let directory = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", directory.path().display());
     let seeker = Running::start(&[&url], Role::Balancer, Pace { refresh: DAY, ..pace }, Some(me()));
     eventually_async("the balancer has written its object", async || {
         seeker.store(0).seeds == 1 || seeker.counters.writes.get() > 0
     })
     .await;
-    let file = folder.path().join("clusters/blue/seeds/me.json");
+    let file = directory.path().join("clusters/blue/seeds/me.json");
     let old = SeedObject { written_at: SystemTime::now() - 9 * DAY, ..me() };
     fs::write(&file, old.to_json()).unwrap();
     fs::File::options().write(true).open(&file).unwrap().set_modified(SystemTime::now() - 9 * DAY).unwrap();
     open(&url).publish(&object("lb-2", 1)).await.unwrap();
-    let dead = folder.path().join("clusters/blue/seeds/old.json");
+    let dead = directory.path().join("clusters/blue/seeds/old.json");
     fs::write(&dead, SeedObject { node: "old".parse().unwrap(), ..old }.to_json()).unwrap();
     fs::File::options().write(true).open(&dead).unwrap().set_modified(SystemTime::now() - 9 * DAY).unwrap();
     seeker.alone.send_replace(false);
@@ -755,8 +755,8 @@ async fn slow_first_write_precedes_first_read() {
 
 #[tokio::test]
 async fn faulty_stores_do_not_block_working_ones() {
-    let (credentials, folder) = (credentials_file(), tempfile::tempdir().unwrap());
-    let good = format!("file://{}", folder.path().display());
+    let (credentials, directory) = (credentials_file(), tempfile::tempdir().unwrap());
+    let good = format!("file://{}", directory.path().display());
     open(&good).publish(&object("lb-1", 1)).await.unwrap();
     let mut faulty = Vec::new();
     for behavior in

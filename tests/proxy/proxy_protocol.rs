@@ -233,12 +233,12 @@ fn free_address() -> SocketAddr {
 
 /// Starts a program. `arguments` gets the paths of its directory and of its configuration file.
 fn start(program: &str, config: &str, arguments: impl FnOnce(&str, &str) -> Vec<String>) -> Peer {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("config");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("config");
     fs::write(&path, config).unwrap();
-    let arguments = arguments(folder.path().to_str().unwrap(), path.to_str().unwrap());
+    let arguments = arguments(directory.path().to_str().unwrap(), path.to_str().unwrap());
     let child = require::command(program).args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-    Peer { child: child.unwrap(), _folder: folder }
+    Peer { child: child.unwrap(), _folder: directory }
 }
 
 /// Starts HAProxy with a listener for each tuple of address, server and options of the server.
@@ -258,9 +258,9 @@ fn nginx(server: &str) -> Peer {
          stream {{ server {{ {server} }} }}\n",
         module.display()
     );
-    start("nginx", &config, |folder, path| {
-        let log = format!("{folder}/error.log");
-        ["-p", folder, "-c", path, "-e", &log].map(str::to_owned).to_vec()
+    start("nginx", &config, |directory, path| {
+        let log = format!("{directory}/error.log");
+        ["-p", directory, "-c", path, "-e", &log].map(str::to_owned).to_vec()
     })
 }
 

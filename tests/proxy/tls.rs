@@ -417,7 +417,7 @@ fn certificate_errors_name_file_and_remedy() {
     let locked = authority
         .write("locked.key", "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n");
     let empty = authority.write("empty.pem", "");
-    let missing = authority.folder.path().join("missing.pem");
+    let missing = authority.directory.path().join("missing.pem");
     let (now, ago) = (SystemTime::now(), |days: u32| SystemTime::now() - days * DAY);
     let expired = authority.site_with("expired", &["a.example"], |params| valid(params, ago(90), ago(2)));
     let early = authority.site_with("early", &["a.example"], |params| valid(params, now + 2 * DAY, now + 90 * DAY));

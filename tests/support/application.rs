@@ -31,10 +31,10 @@ pub struct Application {
 }
 
 impl Application {
-    /// Prepares an application with a port of its own. Its log is a file in `folder`.
-    pub fn new(folder: &Path) -> Self {
+    /// Prepares an application with a port of its own. Its log is a file in `directory`.
+    pub fn new(directory: &Path) -> Self {
         let port = free_port();
-        let log = folder.join(format!("application-{port}.log"));
+        let log = directory.join(format!("application-{port}.log"));
         Self { port, log, idle: Duration::from_secs(60), child: None }
     }
 

@@ -47,14 +47,14 @@ impl Case {
 
 /// Reads all cases of all files.
 pub fn cases() -> Vec<Case> {
-    let folder = source().join("tests");
-    let mut files: Vec<PathBuf> = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let directory = source().join("tests");
+    let mut files: Vec<PathBuf> = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).collect();
     files.retain(|path| path.extension().is_some_and(|extension| extension == "yaml"));
     files.sort();
     let cases: Vec<Case> = files.iter().flat_map(|path| parse(&fs::read_to_string(path).unwrap())).collect();
     // The numbers of this version. Any other number means that `parse` reads the files wrongly.
     let count = |tier: &str| cases.iter().filter(|case| case.tier == tier).count();
-    assert_eq!((cases.len(), count("Severe"), count("Ambiguous")), (159, 58, 58), "in {}", folder.display());
+    assert_eq!((cases.len(), count("Severe"), count("Ambiguous")), (159, 58, 58), "in {}", directory.display());
     assert_eq!(cases.iter().map(|case| case.headers.len()).sum::<usize>(), 503);
     cases
 }

@@ -12,7 +12,7 @@ use crate::{require, until_ok};
 
 /// A HAProxy with its own directory, which has its main file and the generated one. Stopped on drop.
 pub struct Haproxy {
-    pub folder: TempDir,
+    pub directory: TempDir,
     child: Option<Child>,
 }
 
@@ -20,7 +20,7 @@ impl Haproxy {
     /// Creates directory and files without starting HAProxy. The generated file has only a comment.
     pub fn prepare() -> Self {
         require::program("haproxy");
-        let haproxy = Self { folder: tempfile::tempdir().unwrap(), child: None };
+        let haproxy = Self { directory: tempfile::tempdir().unwrap(), child: None };
         let socket = haproxy.path("stats.sock");
         let main =
             format!("global\n    maxconn 2000\n    hard-stop-after 10s\n    stats socket {}\n", socket.display());
@@ -53,7 +53,7 @@ impl Haproxy {
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     pub fn log(&self) -> String {

@@ -161,19 +161,19 @@ pub fn words(words: &[&str]) -> Option<Vec<String>> {
 /// A program that records its calls. It exits with 0 unless [`Script::answer`] sets another status.
 pub struct Script {
     pub path: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Script {
-    pub fn new(folder: &Path, name: &str) -> Self {
-        let path = folder.join(name);
+    pub fn new(directory: &Path, name: &str) -> Self {
+        let path = directory.join(name);
         let text = format!(
             "echo call >> {0}/{name}.calls\ncat {0}/{name}.says >&2 2>/dev/null\n\
              exit $(cat {0}/{name}.status 2>/dev/null || echo 0)\n",
-            folder.display()
+            directory.display()
         );
         std::fs::write(&path, text).unwrap();
-        Self { path, folder: folder.to_owned() }
+        Self { path, directory: directory.to_owned() }
     }
 
     pub fn command(&self) -> Option<Vec<String>> {
@@ -187,8 +187,8 @@ impl Script {
 
     pub fn answer(&self, status: u8, says: &str) {
         let name = self.path.file_name().unwrap().to_str().unwrap();
-        std::fs::write(self.folder.join(format!("{name}.says")), says).unwrap();
-        std::fs::write(self.folder.join(format!("{name}.status")), status.to_string()).unwrap();
+        std::fs::write(self.directory.join(format!("{name}.says")), says).unwrap();
+        std::fs::write(self.directory.join(format!("{name}.status")), status.to_string()).unwrap();
     }
 }
 
@@ -198,15 +198,15 @@ const STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
 
 /// A real nginx with its own directory. It neither reads nor writes files of the system's nginx.
 pub struct Nginx {
-    pub folder: TempDir,
+    pub directory: TempDir,
     child: Option<Child>,
 }
 
 impl Nginx {
     /// Creates directory and configuration without starting nginx.
     pub fn prepare() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let at = folder.path();
+        let directory = tempfile::tempdir().unwrap();
+        let at = directory.path();
         for sub in ["conf.d", "stream.d"] {
             std::fs::create_dir(at.join(sub)).unwrap();
         }
@@ -223,7 +223,7 @@ impl Nginx {
             at.display()
         );
         std::fs::write(at.join("nginx.conf"), main).unwrap();
-        Self { folder, child: None }
+        Self { directory, child: None }
     }
 
     pub fn start() -> Self {
@@ -237,7 +237,7 @@ impl Nginx {
         require::file(STREAM_MODULE, "libnginx-mod-stream");
         let child = command.args(self.options()).args(["-g", "daemon off;"]).stderr(Stdio::null()).spawn().unwrap();
         self.child = Some(child);
-        let pid = self.folder.path().join("nginx.pid");
+        let pid = self.directory.path().join("nginx.pid");
         until_ok("nginx runs", || match std::fs::read_to_string(&pid) {
             Ok(text) if text.trim().parse::<u32>().is_ok() => Ok(()),
             other => Err((other, self.error_log())),
@@ -245,12 +245,12 @@ impl Nginx {
     }
 
     fn options(&self) -> Vec<String> {
-        let at = self.folder.path().display();
+        let at = self.directory.path().display();
         vec!["-c".to_owned(), format!("{at}/nginx.conf"), "-p".to_owned(), at.to_string()]
     }
 
     pub fn error_log(&self) -> String {
-        std::fs::read_to_string(self.folder.path().join("error.log")).unwrap_or_default()
+        std::fs::read_to_string(self.directory.path().join("error.log")).unwrap_or_default()
     }
 
     fn command(&self, what: &[&str]) -> Option<Vec<String>> {
@@ -260,10 +260,10 @@ impl Nginx {
 
     /// Returns settings of generate mode for this nginx.
     pub fn config(&self, template: TemplateSource) -> Config {
-        let folder = if template == TemplateSource::NginxStream { "stream.d" } else { "conf.d" };
+        let directory = if template == TemplateSource::NginxStream { "stream.d" } else { "conf.d" };
         Config {
             template,
-            target: self.folder.path().join(folder).join("scrimp.conf"),
+            target: self.directory.path().join(directory).join("scrimp.conf"),
             check: self.command(&["-t"]),
             reload: self.command(&["-s", "reload"]),
             certificates: Vec::new(),
@@ -278,7 +278,7 @@ impl Nginx {
             "{{% if port.listen == 80 %}}{port_80}{{% elif port.listen == 443 %}}{port_443}\
              {{% else %}}{{{{ port.listen }}}}{{% endif %}}"
         );
-        let path = self.folder.path().join("ports.tera");
+        let path = self.directory.path().join("ports.tera");
         std::fs::write(&path, text.replace("{{ port.listen }}", &other)).unwrap();
         TemplateSource::File(path)
     }

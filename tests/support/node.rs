@@ -19,7 +19,7 @@ use crate::{PATIENCE, Running, SOON, eventually_within, program, require};
 
 /// The directory, the key and the seed store that the nodes of one test share.
 pub struct Cluster {
-    pub folder: tempfile::TempDir,
+    pub directory: tempfile::TempDir,
     pub seed: String,
     pub key: PathBuf,
     pub env: Vec<(String, String)>,
@@ -35,13 +35,13 @@ pub struct Cluster {
 impl Cluster {
     /// Makes a cluster without nodes. Its seed store is a subfolder of its directory.
     pub fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let seeds = folder.path().join("seeds");
+        let directory = tempfile::tempdir().unwrap();
+        let seeds = directory.path().join("seeds");
         fs::create_dir(&seeds).unwrap();
         let seed = format!("file://{}", seeds.display());
-        let key = write_key(folder.path(), "cluster.key");
+        let key = write_key(directory.path(), "cluster.key");
         let ip = Ipv4Addr::new(127, fastrand::u8(1..255), fastrand::u8(..), fastrand::u8(1..255));
-        Self { folder, seed, key, env: Vec::new(), under: Vec::new(), program: program().into(), ip }
+        Self { directory, seed, key, env: Vec::new(), under: Vec::new(), program: program().into(), ip }
     }
 
     /// Returns a listen port at this cluster's address that is free for TCP and UDP, and that no other test of this
@@ -55,7 +55,7 @@ impl Cluster {
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     /// Creates a named pipe.
@@ -150,8 +150,8 @@ pub fn run(arguments: &[impl AsRef<OsStr>]) -> (ExitStatus, String) {
 }
 
 /// Writes a new key to a file and returns its path.
-pub fn write_key(folder: &Path, name: &str) -> PathBuf {
-    let path = folder.join(name);
+pub fn write_key(directory: &Path, name: &str) -> PathBuf {
+    let path = directory.join(name);
     fs::write(&path, scrimp_config::keygen()).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
     path

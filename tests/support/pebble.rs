@@ -60,7 +60,7 @@ impl Pebble {
             config["pebble"][key] = value.clone();
         }
         let config = authority.write("pebble.json", &config.to_string());
-        let log = File::create(authority.folder.path().join("pebble.log")).unwrap();
+        let log = File::create(authority.directory.path().join("pebble.log")).unwrap();
         let start = |command: &mut Command| {
             let command =
                 command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log.try_clone().unwrap());
@@ -151,7 +151,7 @@ impl Pebble {
     }
 
     pub fn log(&self) -> String {
-        fs::read_to_string(self.authority.folder.path().join("pebble.log")).unwrap_or_default()
+        fs::read_to_string(self.authority.directory.path().join("pebble.log")).unwrap_or_default()
     }
 }
 

@@ -14,7 +14,7 @@ pub const BUCKET: &str = "seed";
 
 /// An S3 server. Dropping it ends the server and deletes its data.
 pub struct S3 {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     /// Other servers have other loopback addresses, so that no test can take a port while this server is stopped.
     ip: Ipv4Addr,
     /// The ports of SeaweedFS's services, in the order in which `arguments` names them.
@@ -26,16 +26,16 @@ pub struct S3 {
 impl S3 {
     /// Starts a server with an empty bucket, and waits until it is ready.
     pub fn start() -> Self {
-        let folder = tempfile::tempdir().expect("a directory for the S3 server");
-        fs::create_dir(folder.path().join("data")).expect("data directory");
-        fs::write(folder.path().join("s3.json"), IDENTITIES).expect("identities");
+        let directory = tempfile::tempdir().expect("a directory for the S3 server");
+        fs::create_dir(directory.path().join("data")).expect("data directory");
+        fs::write(directory.path().join("s3.json"), IDENTITIES).expect("identities");
         for (name, (key, secret)) in [("admin", ADMIN), ("reader", READER), ("wrong", (ADMIN.0, "wrong"))] {
             let profile = format!("[default]\naws_access_key_id = {key}\naws_secret_access_key = {secret}\n");
-            fs::write(folder.path().join(name), profile).expect("credentials");
+            fs::write(directory.path().join(name), profile).expect("credentials");
         }
         let ip = Ipv4Addr::new(127, fastrand::u8(1..100), fastrand::u8(..), fastrand::u8(1..255));
         let (ports, _ports_lock) = reserve_ports();
-        let mut server = Self { folder, ip, ports, _ports_lock, server: None };
+        let mut server = Self { directory, ip, ports, _ports_lock, server: None };
         server.restart();
         server
     }
@@ -59,7 +59,7 @@ impl S3 {
 
     /// Returns the path of a user's credentials file. It has the format of `~/.aws/credentials`.
     pub fn credentials(&self, user: &str) -> PathBuf {
-        self.folder.path().join(user)
+        self.directory.path().join(user)
     }
 
     /// Returns the access key and the secret of the `admin` user, which has all permissions.
@@ -78,16 +78,16 @@ impl S3 {
     /// Starts the server again with the same data and ports, and waits until it is ready.
     pub fn restart(&mut self) {
         self.stop();
-        let log = File::create(self.folder.path().join("log")).unwrap();
+        let log = File::create(self.directory.path().join("log")).unwrap();
         let mut command = Command::new(require::tool("seaweedfs/bin/weed"));
-        command.args(self.arguments()).current_dir(self.folder.path()).env("AWS_EC2_METADATA_DISABLED", "true");
+        command.args(self.arguments()).current_dir(self.directory.path()).env("AWS_EC2_METADATA_DISABLED", "true");
         command.stdin(Stdio::null()).stderr(log.try_clone().unwrap()).stdout(log);
         self.server = Some(command.spawn().unwrap());
         self.await_ready(Instant::now() + Duration::from_secs(60));
     }
 
     fn arguments(&self) -> Vec<String> {
-        let path = |name: &str| self.folder.path().join(name).display().to_string();
+        let path = |name: &str| self.directory.path().join(name).display().to_string();
         let [s3, s3_grpc, master, master_grpc, volume, volume_grpc, filer, filer_grpc, admin, admin_grpc] = self.ports;
         vec![
             "mini".to_owned(),
@@ -130,7 +130,7 @@ impl S3 {
         while !is_ready() {
             let ended = self.server.as_mut().and_then(|server| server.try_wait().ok().flatten());
             if ended.is_some() || Instant::now() > deadline {
-                let log = fs::read_to_string(self.folder.path().join("log")).unwrap_or_default();
+                let log = fs::read_to_string(self.directory.path().join("log")).unwrap_or_default();
                 panic!("SeaweedFS is not ready within 60 s, or has ended; exit status: {ended:?}; log:\n{log}");
             }
             std::thread::sleep(Duration::from_millis(50));

@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A certificate authority, and a directory for the certificates that it signs.
 pub struct Authority {
-    pub folder: tempfile::TempDir,
+    pub directory: tempfile::TempDir,
     issuer: Issuer<'static, KeyPair>,
     pem: String,
 }
@@ -43,7 +43,7 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![rcgen::KeyUsagePurpose::KeyCertSign, rcgen::KeyUsagePurpose::CrlSign];
         let pem = params.self_signed(&key).unwrap().pem();
-        Self { folder: tempfile::tempdir().unwrap(), issuer: Issuer::new(params, key), pem }
+        Self { directory: tempfile::tempdir().unwrap(), issuer: Issuer::new(params, key), pem }
     }
 
     /// Writes the authority's own certificate to a file and returns its path.
@@ -101,7 +101,7 @@ impl Authority {
     }
 
     pub fn write(&self, name: &str, text: &str) -> PathBuf {
-        let path = self.folder.path().join(name);
+        let path = self.directory.path().join(name);
         fs::write(&path, text).unwrap();
         path
     }

@@ -22,7 +22,7 @@ const LOG_LINES: usize = 15;
 
 /// The balancer, the backends and their directory.
 pub(super) struct Processes {
-    folder: PathBuf,
+    directory: PathBuf,
     /// The path of the running `scrimp` binary.
     program: PathBuf,
     /// The address at which the balancer serves the application.
@@ -40,23 +40,23 @@ impl Processes {
     /// Creates the directory with the configuration. Starts no process yet.
     pub(super) fn prepare() -> anyhow::Result<Self> {
         let program = std::env::current_exe().context("cannot find the path of the running program")?;
-        let folder =
+        let directory =
             std::env::temp_dir().join(format!("scrimp-demo-{}-{:08x}", std::process::id(), rand::random::<u32>()));
         fs::DirBuilder::new()
             .mode(0o700)
-            .create(&folder)
-            .with_context(|| format!("cannot create the directory {}", folder.display()))?;
+            .create(&directory)
+            .with_context(|| format!("cannot create the directory {}", directory.display()))?;
         let (listen, reservation) = reserve(8080).or_else(|_| reserve(0))?;
         let processes = Self {
             listen,
             _reservation: reservation,
-            folder,
+            directory,
             program,
             balancer: None,
             backends: Vec::new(),
             started: 0,
         };
-        fs::create_dir(processes.folder.join("seeds")).context("cannot create the seed store")?;
+        fs::create_dir(processes.directory.join("seeds")).context("cannot create the seed store")?;
         processes.write("key", &scrimp_config::keygen())?;
         processes.write("lb.toml", "[lb]\nbind = [\"127.0.0.1\"]\n")?;
         Ok(processes)
@@ -64,7 +64,7 @@ impl Processes {
 
     fn write(&self, name: &str, content: &str) -> anyhow::Result<()> {
         use std::io::Write as _;
-        let path = self.folder.join(name);
+        let path = self.directory.join(name);
         let file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
         file.and_then(|mut file| writeln!(file, "{content}"))
             .with_context(|| format!("cannot write {}", path.display()))
@@ -76,7 +76,7 @@ impl Processes {
     }
 
     pub(super) fn seed_url(&self) -> String {
-        format!("file://{}", self.folder.join("seeds").display())
+        format!("file://{}", self.directory.join("seeds").display())
     }
 
     pub(super) fn status_command(&self) -> String {
@@ -84,11 +84,11 @@ impl Processes {
     }
 
     fn socket(&self, name: &str) -> PathBuf {
-        self.folder.join(format!("{name}.sock"))
+        self.directory.join(format!("{name}.sock"))
     }
 
     pub(super) fn start_balancer(&mut self) -> anyhow::Result<()> {
-        let config = self.folder.join("lb.toml");
+        let config = self.directory.join("lb.toml");
         let mut command = self.scrimp("lb", "lb")?;
         command.arg("--config").arg(config);
         self.balancer = Some(command.spawn().context("cannot start the balancer")?);
@@ -111,7 +111,7 @@ impl Processes {
     }
 
     fn empty_config(&self) -> anyhow::Result<PathBuf> {
-        let path = self.folder.join("backend.toml");
+        let path = self.directory.join("backend.toml");
         if !path.exists() {
             self.write("backend.toml", "")?;
         }
@@ -120,7 +120,7 @@ impl Processes {
 
     /// Prepares a `scrimp` command for a node of the demo's cluster. Its output goes to `NAME.log` in the directory.
     fn scrimp(&self, role: &str, name: &str) -> anyhow::Result<Command> {
-        let log = fs::File::create(self.folder.join(format!("{name}.log"))).context("cannot create a log file")?;
+        let log = fs::File::create(self.directory.join(format!("{name}.log"))).context("cannot create a log file")?;
         let mut command = Command::new(&self.program);
         for (variable, _) in std::env::vars_os().filter(|(variable, _)| is_scrimp_setting(variable)) {
             command.env_remove(variable);
@@ -131,7 +131,7 @@ impl Processes {
             .args(["--name", name, "--cluster", "demo", "--bind", "127.0.0.1:0", "--log", "info"])
             .args(["--seed", &self.seed_url()])
             .arg("--key")
-            .arg(self.folder.join("key"))
+            .arg(self.directory.join("key"))
             .arg("--admin")
             .arg(format!("unix:{}", self.socket(name).display()))
             .stdin(Stdio::null())
@@ -163,7 +163,7 @@ impl Processes {
 
     /// Returns the last lines of all logs.
     pub(super) fn logs(&self) -> String {
-        let mut names: Vec<PathBuf> = fs::read_dir(&self.folder)
+        let mut names: Vec<PathBuf> = fs::read_dir(&self.directory)
             .map(|entries| entries.filter_map(|entry| Some(entry.ok()?.path())).collect())
             .unwrap_or_default();
         names.retain(|path| path.extension() == Some(OsStr::new("log")));
@@ -184,13 +184,13 @@ impl Processes {
                 let _ = child.kill().await;
             }
         }
-        let _ = fs::remove_dir_all(&self.folder);
+        let _ = fs::remove_dir_all(&self.directory);
     }
 }
 
 impl Drop for Processes {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.folder);
+        let _ = fs::remove_dir_all(&self.directory);
     }
 }
 

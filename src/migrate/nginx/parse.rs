@@ -54,8 +54,8 @@ pub(super) fn parse(inputs: &[Input]) -> Result<Vec<Directive>, MigrateError> {
     let roots = if is_dump { &files[..files.len().min(1)] } else { &files[..] };
     let mut all = Vec::new();
     for (file, directives) in roots {
-        let folder = file.rsplit_once('/').map_or("", |(folder, _)| folder);
-        all.extend(Includes { files: &files, folder }.replace(directives, 0, &mut budget));
+        let directory = file.rsplit_once('/').map_or("", |(directory, _)| directory);
+        all.extend(Includes { files: &files, directory }.replace(directives, 0, &mut budget));
     }
     if budget == 0 {
         let place = SourceLine { file: inputs[0].0.clone(), line: 1 };
@@ -83,7 +83,7 @@ fn split<'t>(name: &Arc<str>, text: &'t str) -> Vec<(Arc<str>, usize, &'t str)> 
 struct Includes<'f> {
     files: &'f [(Arc<str>, Vec<Directive>)],
     /// The directory of the main file, to which relative names refer.
-    folder: &'f str,
+    directory: &'f str,
 }
 
 impl Includes<'_> {
@@ -108,7 +108,7 @@ impl Includes<'_> {
     }
 
     fn find(&self, pattern: &str) -> Vec<&[Directive]> {
-        let whole = if pattern.starts_with('/') { pattern.to_owned() } else { format!("{}/{pattern}", self.folder) };
+        let whole = if pattern.starts_with('/') { pattern.to_owned() } else { format!("{}/{pattern}", self.directory) };
         let is_found = |name: &str| name == pattern || matches(&whole, name);
         self.files.iter().filter(|(name, _)| is_found(name)).map(|(_, block)| block.as_slice()).collect()
     }

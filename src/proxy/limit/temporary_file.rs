@@ -65,7 +65,7 @@ impl Storage {
         let file = match self.file.get() {
             Some(file) => file,
             None => {
-                let file = tempfile::tempfile_in(&self.settings.folder)?;
+                let file = tempfile::tempfile_in(&self.settings.directory)?;
                 self.file.get_or_init(|| file)
             }
         };
@@ -175,10 +175,10 @@ impl TemporaryFile {
     fn warn(&self, error: &io::Error) {
         let mut failure = self.storage.usage.failure.lock().unwrap_or_else(PoisonError::into_inner);
         if failure.record(Instant::now()) {
-            let folder = self.storage.settings.folder.display();
+            let directory = self.storage.settings.directory.display();
             tracing::warn!(
                 target: "scrimp_proxy",
-                "cannot write a temporary file in {folder} (lb.temporary-files): {error}. Slow clients keep applications busy \
+                "cannot write a temporary file in {directory} (lb.temporary-files): {error}. Slow clients keep applications busy \
                  for as long as they send or receive"
             );
         }
@@ -314,8 +314,8 @@ mod tests {
 
     use super::*;
 
-    fn settings(folder: &str, size_max: u64) -> Arc<TemporaryFiles> {
-        Arc::new(TemporaryFiles { folder: PathBuf::from(folder), size_max })
+    fn settings(directory: &str, size_max: u64) -> Arc<TemporaryFiles> {
+        Arc::new(TemporaryFiles { directory: PathBuf::from(directory), size_max })
     }
 
     async fn append(file: &mut TemporaryFile, mut bytes: &[u8]) {

@@ -36,26 +36,26 @@ fn run_to_end(command: &mut Command) -> (i32, String) {
 }
 
 /// Runs `scrimp` in a folder, with arguments that are separated by spaces. Returns the exit status and the output.
-fn run_scrimp(folder: &Path, words: &str) -> (i32, String) {
-    run_to_end(scrimp().current_dir(folder).args(words.split_whitespace()))
+fn run_scrimp(directory: &Path, words: &str) -> (i32, String) {
+    run_to_end(scrimp().current_dir(directory).args(words.split_whitespace()))
 }
 
 /// Runs `scrimp` and checks its exit status and that the output contains all `fragments`.
 #[track_caller]
-fn expect_output(folder: &Path, words: &str, status: i32, fragments: &[&str]) {
-    let (ended, text) = run_scrimp(folder, words);
+fn expect_output(directory: &Path, words: &str, status: i32, fragments: &[&str]) {
+    let (ended, text) = run_scrimp(directory, words);
     for fragment in fragments {
         assert!(text.contains(fragment), "scrimp {words}\n{fragment:?} is not in:\n{text}");
     }
     assert_eq!(ended, status, "scrimp {words}\n{text}");
 }
 
-fn folder() -> tempfile::TempDir {
+fn directory() -> tempfile::TempDir {
     tempfile::tempdir().unwrap()
 }
 
-fn put(folder: &Path, name: &str, text: &str) -> PathBuf {
-    let path = folder.join(name);
+fn put(directory: &Path, name: &str, text: &str) -> PathBuf {
+    let path = directory.join(name);
     fs::write(&path, text).unwrap();
     path
 }
@@ -125,9 +125,9 @@ fn metric_sum(node: &Node, name: &str) -> u64 {
 
 #[test]
 fn all_mistakes_in_a_file_are_listed_with_lines() {
-    let folder = folder();
+    let directory = directory();
     put(
-        folder.path(),
+        directory.path(),
         "bad.toml",
         "[node]\nnam = \"x\"\nbind = \"127.0.0.1\"\n[lb]\nworkers = \"many\"\n[lb.timeouts]\nheader = 10\n",
     );
@@ -137,47 +137,47 @@ fn all_mistakes_in_a_file_are_listed_with_lines() {
         "bad.toml:7:10: lb.timeouts.header: expected a duration with its unit, like \"10s\"",
         "3 errors in the configuration",
     ];
-    expect_output(folder.path(), "lb --config bad.toml", 78, &expected);
-    expect_output(folder.path(), "check --config bad.toml", 78, &expected);
-    expect_output(folder.path(), "lb --config ./bad.toml --bind nowhere", 78, &["--bind: expected an IP address"]);
-    put(folder.path(), "worse.toml", "[node\nname = 1\n");
-    expect_output(folder.path(), "lb --config worse.toml", 78, &["worse.toml:1:", "this is not TOML"]);
+    expect_output(directory.path(), "lb --config bad.toml", 78, &expected);
+    expect_output(directory.path(), "check --config bad.toml", 78, &expected);
+    expect_output(directory.path(), "lb --config ./bad.toml --bind nowhere", 78, &["--bind: expected an IP address"]);
+    put(directory.path(), "worse.toml", "[node\nname = 1\n");
+    expect_output(directory.path(), "lb --config worse.toml", 78, &["worse.toml:1:", "this is not TOML"]);
 }
 
 #[test]
 fn unreadable_files_are_named_with_a_remedy() {
-    let folder = folder();
-    let folder = folder.path();
-    fs::create_dir(folder.join("box")).unwrap();
+    let directory = directory();
+    let directory = directory.path();
+    fs::create_dir(directory.join("box")).unwrap();
     expect_output(
-        folder,
+        directory,
         "lb --config no.toml",
         78,
         &["--config: cannot read no.toml: No such file", "check the path"],
     );
-    expect_output(folder, "lb --config box", 78, &["--config: cannot read box", "name a file in it"]);
+    expect_output(directory, "lb --config box", 78, &["--config: cannot read box", "name a file in it"]);
     expect_output(
-        folder,
+        directory,
         "lb --key no.key",
         78,
         &["--key: cannot read no.key", ": scrimp keygen no.key (every node of the cluster needs the same file)"],
     );
-    expect_output(folder, "lb --key box", 78, &["--key: box is a directory", "name a file in it"]);
-    let open = write_key(folder, "open.key");
+    expect_output(directory, "lb --key box", 78, &["--key: box is a directory", "name a file in it"]);
+    let open = write_key(directory, "open.key");
     chmod(&open, 0o644);
     expect_output(
-        folder,
+        directory,
         "lb --key open.key",
         78,
         &["--key: every user of this machine can access open.key", "chmod o= open.key"],
     );
-    let short = put(folder, "short.key", "hunter2hunter2\n");
+    let short = put(directory, "short.key", "hunter2hunter2\n");
     chmod(&short, 0o600);
-    expect_output(folder, "lb --key short.key", 78, &["--key: short.key:1: 14 characters", "scrimp keygen"]);
-    assert!(!run_scrimp(folder, "lb --key short.key").1.contains("hunter2"), "the output shows a possible secret");
-    put(folder, "token.toml", "[node]\nbind = \"127.0.0.1:0\"\n[admin]\ntoken = \"no.token\"\n");
+    expect_output(directory, "lb --key short.key", 78, &["--key: short.key:1: 14 characters", "scrimp keygen"]);
+    assert!(!run_scrimp(directory, "lb --key short.key").1.contains("hunter2"), "the output shows a possible secret");
+    put(directory, "token.toml", "[node]\nbind = \"127.0.0.1:0\"\n[admin]\ntoken = \"no.token\"\n");
     expect_output(
-        folder,
+        directory,
         "lb --config token.toml",
         78,
         &["token.toml:4:9: admin.token: cannot read", "check the path"],
@@ -186,11 +186,11 @@ fn unreadable_files_are_named_with_a_remedy() {
 
 #[test]
 fn files_without_permission_are_named_with_a_remedy() {
-    let folder = folder();
-    let folder = folder.path();
-    chmod(&write_key(folder, "its.key"), 0o000);
-    chmod(&put(folder, "its.toml", ""), 0o000);
-    let run = |words: &str| with_file_permissions(|| run_scrimp(folder, words));
+    let directory = directory();
+    let directory = directory.path();
+    chmod(&write_key(directory, "its.key"), 0o000);
+    chmod(&put(directory, "its.toml", ""), 0o000);
+    let run = |words: &str| with_file_permissions(|| run_scrimp(directory, words));
     for (words, place) in [
         ("lb --bind 127.0.0.1:0 --key its.key", "--key: cannot read its.key: Permission denied"),
         ("lb --bind 127.0.0.1:0 --config its.toml", "--config: cannot read its.toml: Permission denied"),
@@ -200,15 +200,15 @@ fn files_without_permission_are_named_with_a_remedy() {
         assert_eq!(status, 78, "{words}\n{text}");
     }
     // A socket that cannot be created, and a socket without permission, are named too.
-    let closed = folder.join("closed");
+    let closed = directory.join("closed");
     fs::create_dir(&closed).unwrap();
     chmod(&closed, 0o500);
     let (status, text) = run(&format!("lb --bind 127.0.0.1:0 --admin unix:{}/no/such/place.sock", closed.display()));
     assert!(text.contains("cannot open the admin socket") && text.contains("choose a path with --admin"), "{text}");
     assert_eq!(status, 1, "{text}");
-    let listener = std::os::unix::net::UnixListener::bind(folder.join("its.sock")).unwrap();
-    chmod(&folder.join("its.sock"), 0o000);
-    let (status, text) = run(&format!("status --admin unix:{}/its.sock", folder.display()));
+    let listener = std::os::unix::net::UnixListener::bind(directory.join("its.sock")).unwrap();
+    chmod(&directory.join("its.sock"), 0o000);
+    let (status, text) = run(&format!("status --admin unix:{}/its.sock", directory.display()));
     assert!(text.contains("no permission to connect to") && text.contains("run this as root"), "{text}");
     assert_eq!(status, 1, "{text}");
     drop(listener);
@@ -216,7 +216,7 @@ fn files_without_permission_are_named_with_a_remedy() {
 
 #[test]
 fn invalid_seeds_are_refused_with_a_remedy() {
-    let folder = folder();
+    let directory = directory();
     for (seed, remedy) in [
         ("ftp://example.com/x", "write s3://BUCKET/PREFIX, file:///DIR or HOST:PORT"),
         ("http://minio:9000/bucket", "s3://BUCKET/PREFIX?endpoint=http://HOST"),
@@ -231,42 +231,42 @@ fn invalid_seeds_are_refused_with_a_remedy() {
         ("s3://bucket?endpoint=minio", "write endpoint=http://HOST:PORT"),
     ] {
         let words = format!("backend --bind 127.0.0.1:0 --app web:8080 --seed {seed}");
-        expect_output(folder.path(), &words, 78, &["--seed: ", seed, remedy]);
+        expect_output(directory.path(), &words, 78, &["--seed: ", seed, remedy]);
     }
     let words = "lb --bind 127.0.0.1:0 --seed s3://AKIAEXAMPLE:topsecret@bucket/x";
-    expect_output(folder.path(), words, 78, &["access keys must not be in the address"]);
-    assert!(!run_scrimp(folder.path(), words).1.contains("topsecret"));
+    expect_output(directory.path(), words, 78, &["access keys must not be in the address"]);
+    assert!(!run_scrimp(directory.path(), words).1.contains("topsecret"));
     let (status, text) = run_to_end(scrimp().args(["lb", "--bind", "127.0.0.1:0"]).env("SCRIMP_SEED", "nonsense"));
     assert!(status == 78 && text.contains("SCRIMP_SEED: seed \"nonsense\""), "{status} {text}");
 }
 
 #[test]
 fn conflicting_applications_are_refused() {
-    let folder = folder();
+    let directory = directory();
     let start = "backend --bind 127.0.0.1:0";
     let apps = "--app web:8080,domain=example.com --app api:8443/https,domain=example.com";
     expect_output(
-        folder.path(),
+        directory.path(),
         &format!("{start} {apps}"),
         78,
         &["--app \"api:8443/https", "one route with different protocols (https and http)", "change domains, path or"],
     );
     let apps = "--app web:8080 --app db:5432/tcp,listen=80";
     let expected = ["db wants listen port 80 for tcp", "has it for http", "give one of them another listen port"];
-    expect_output(folder.path(), &format!("{start} {apps}"), 78, &expected);
+    expect_output(directory.path(), &format!("{start} {apps}"), 78, &expected);
     expect_output(
-        folder.path(),
+        directory.path(),
         &format!("{start} --app web"),
         78,
         &["write NAME:PORT[/PROTOCOL]", "for example web:8080"],
     );
-    expect_output(folder.path(), &format!("{start} --app web:80,helth=/up"), 78, &["did you mean health?"]);
-    expect_output(folder.path(), start, 78, &["nothing to offer", "--app NAME:PORT"]);
+    expect_output(directory.path(), &format!("{start} --app web:80,helth=/up"), 78, &["did you mean health?"]);
+    expect_output(directory.path(), start, 78, &["nothing to offer", "--app NAME:PORT"]);
 }
 
 #[test]
 fn offer_over_a_limit_is_refused() {
-    let folder = folder();
+    let directory = directory();
     let app =
         |number: usize, domains: &str| format!("[[app]]\nname = \"a{number}\"\nport = 8080\ndomains = [{domains}]\n");
     let base = "[node]\nbind = \"127.0.0.1:0\"\n";
@@ -282,25 +282,25 @@ fn offer_over_a_limit_is_refused() {
         ("domains.toml", &domains, "a node offers at most 1024 domains, these are 1025"),
         ("bytes.toml", &bytes, "a node's offer takes at most 65536 bytes, this one takes"),
     ] {
-        put(folder.path(), name, &format!("{base}{text}"));
+        put(directory.path(), name, &format!("{base}{text}"));
         let expected = [name, limit, "1 error in the configuration"];
-        expect_output(folder.path(), &format!("backend --config {name}"), 78, &expected);
-        expect_output(folder.path(), &format!("check --config {name}"), 78, &expected);
+        expect_output(directory.path(), &format!("backend --config {name}"), 78, &expected);
+        expect_output(directory.path(), &format!("check --config {name}"), 78, &expected);
     }
     let apps: String = (0..256).map(|n| app(n, &many(4, &|i| format!("d{n}-{i}.example.com")))).collect();
-    put(folder.path(), "full.toml", &format!("{base}{apps}"));
-    expect_output(folder.path(), "check --config full.toml", 0, &["valid for a backend"]);
+    put(directory.path(), "full.toml", &format!("{base}{apps}"));
+    expect_output(directory.path(), "check --config full.toml", 0, &["valid for a backend"]);
 }
 
 #[test]
 fn node_without_key_uses_only_loopback() {
-    let folder = folder();
+    let directory = directory();
     let remedy = ["the key is missing", "scrimp keygen /etc/scrimp/cluster.key", "or bind to 127.0.0.1"];
-    expect_output(folder.path(), "lb", 78, &remedy);
-    expect_output(folder.path(), "lb --bind 0.0.0.0:0", 78, &remedy);
-    expect_output(folder.path(), "lb --bind 127.0.0.1:0 --advertise 192.0.2.1", 78, &["(at 192.0.2.1)"]);
-    let socket = folder.path().join("s.sock");
-    let log = folder.path().join("log");
+    expect_output(directory.path(), "lb", 78, &remedy);
+    expect_output(directory.path(), "lb --bind 0.0.0.0:0", 78, &remedy);
+    expect_output(directory.path(), "lb --bind 127.0.0.1:0 --advertise 192.0.2.1", 78, &["(at 192.0.2.1)"]);
+    let socket = directory.path().join("s.sock");
+    let log = directory.path().join("log");
     let mut lb = Running(
         scrimp()
             .args(["lb", "--bind", "127.0.0.1:0", "--admin", &format!("unix:{}", socket.display())])
@@ -308,7 +308,7 @@ fn node_without_key_uses_only_loopback() {
             .spawn()
             .unwrap(),
     );
-    let is_ready = || run_scrimp(folder.path(), &format!("healthcheck --admin unix:{}", socket.display())).0 == 0;
+    let is_ready = || run_scrimp(directory.path(), &format!("healthcheck --admin unix:{}", socket.display())).0 == 0;
     eventually("the node is ready without a key", is_ready);
     let text = fs::read_to_string(&log).unwrap();
     assert_eq!(count(&text, "no cluster key: other users of this machine can read the gossip"), 1, "{text}");
@@ -331,11 +331,11 @@ fn addresses_in_use_are_named() {
         || lb.log(),
         || Some(lb.log().split_once("listens for gossip at ")?.1.split_once(' ')?.0.to_owned()),
     );
-    let (folder, key) = (cluster.folder.path(), cluster.key.display());
-    eventually("the node is ready", || run_scrimp(folder, &format!("healthcheck --admin {admin}")).0 == 0);
+    let (directory, key) = (cluster.directory.path(), cluster.key.display());
+    eventually("the node is ready", || run_scrimp(directory, &format!("healthcheck --admin {admin}")).0 == 0);
     expect_output(
-        folder,
-        &format!("lb --key {key} --bind {gossip} --admin unix:{}", folder.join("2.sock").display()),
+        directory,
+        &format!("lb --key {key} --bind {gossip} --admin unix:{}", directory.join("2.sock").display()),
         1,
         &[&format!("cannot listen for gossip at UDP {gossip}"), "is another scrimp running here?", "--bind"],
     );
@@ -343,23 +343,28 @@ fn addresses_in_use_are_named() {
     let taken = cluster.listen();
     let _holder = TcpListener::bind(taken).unwrap();
     expect_output(
-        folder,
-        &format!("lb --key {key} --bind {taken} --admin unix:{}", folder.join("2.sock").display()),
+        directory,
+        &format!("lb --key {key} --bind {taken} --admin unix:{}", directory.join("2.sock").display()),
         1,
         &[&format!("cannot listen for gossip at TCP {taken}"), "--bind"],
     );
     expect_output(
-        folder,
-        &format!("lb --key {key} --bind 192.0.2.123:7377 --admin unix:{}", folder.join("2.sock").display()),
+        directory,
+        &format!("lb --key {key} --bind 192.0.2.123:7377 --admin unix:{}", directory.join("2.sock").display()),
         1,
         &["192.0.2.123:7377", "this machine does not have that address", "scrimp addresses"],
     );
     let usual = format!("lb --key {key} --bind 127.0.0.1:0 --admin");
-    expect_output(folder, &format!("{usual} {admin}"), 1, &[&admin, "is in use", "ss -ltnp", "--admin"]);
-    let file = put(folder, "file", "mine");
-    expect_output(folder, &format!("{usual} unix:{}", file.display()), 1, &["exists and is not a socket", "--admin"]);
+    expect_output(directory, &format!("{usual} {admin}"), 1, &[&admin, "is in use", "ss -ltnp", "--admin"]);
+    let file = put(directory, "file", "mine");
+    expect_output(
+        directory,
+        &format!("{usual} unix:{}", file.display()),
+        1,
+        &["exists and is not a socket", "--admin"],
+    );
     assert_eq!(fs::read_to_string(file).unwrap(), "mine");
-    let (status, text) = run_scrimp(folder, &format!("healthcheck --admin {admin}"));
+    let (status, text) = run_scrimp(directory, &format!("healthcheck --admin {admin}"));
     assert_eq!(status, 0, "the first node has stopped: {text}");
 }
 
@@ -371,7 +376,7 @@ fn admin_socket_is_reused_only_after_its_node_has_ended() {
     let socket = format!("unix:{}", lb.socket.display());
     let words = format!("lb --key {} --bind 127.0.0.1:0 --admin {socket}", cluster.key.display());
     expect_output(
-        cluster.folder.path(),
+        cluster.directory.path(),
         &words,
         1,
         &["admin.listen: another scrimp node uses", "choose another socket"],
@@ -454,39 +459,39 @@ fn offers_that_lb_allow_forbids_are_reported() {
 
 // === generate mode ===
 
-fn generate(folder: &Path, more: &str) -> String {
-    format!("[lb]\nmode = \"generate\"\n[lb.generate]\ntarget = \"{}\"\n{more}", folder.join("out.conf").display())
+fn generate(directory: &Path, more: &str) -> String {
+    format!("[lb]\nmode = \"generate\"\n[lb.generate]\ntarget = \"{}\"\n{more}", directory.join("out.conf").display())
 }
 
 #[test]
 fn invalid_template_is_a_configuration_error() {
-    let folder = folder();
-    put(folder.path(), "t.tera", "upstream x {\n{% if apps %}\n");
+    let directory = directory();
+    put(directory.path(), "t.tera", "upstream x {\n{% if apps %}\n");
     put(
-        folder.path(),
+        directory.path(),
         "g.toml",
-        &generate(folder.path(), "template = \"t.tera\"\ncheck = [\"true\"]\nreload = [\"true\"]\n"),
+        &generate(directory.path(), "template = \"t.tera\"\ncheck = [\"true\"]\nreload = [\"true\"]\n"),
     );
     for command in ["check", "lb"] {
         let words = format!("{command} --bind 127.0.0.1:0 --config g.toml");
         expect_output(
-            folder.path(),
+            directory.path(),
             &words,
             78,
             &["t.tera, line 3: ", "nginx.conf.tera lists what a template can use"],
         );
     }
-    fs::remove_file(folder.path().join("t.tera")).unwrap();
+    fs::remove_file(directory.path().join("t.tera")).unwrap();
     let expected = ["g.toml:5:12: lb.generate.template: cannot read", "No such file", "check the path"];
-    expect_output(folder.path(), "lb --bind 127.0.0.1:0 --config g.toml", 78, &expected);
-    assert!(!folder.path().join("out.conf").exists());
+    expect_output(directory.path(), "lb --bind 127.0.0.1:0 --config g.toml", 78, &expected);
+    assert!(!directory.path().join("out.conf").exists());
 }
 
 #[test]
 fn missing_nginx_is_reported_with_a_remedy() {
     let mut cluster = Cluster::new();
     cluster.env.push(("PATH".to_owned(), "/nonexistent".to_owned()));
-    let lb = cluster.start("lb", "lb", &generate(cluster.folder.path(), ""), &[]);
+    let lb = cluster.start("lb", "lb", &generate(cluster.directory.path(), ""), &[]);
     lb.wait_ready();
     lb.wait_problem(&[
         "the new configuration is not in use in",
@@ -505,11 +510,11 @@ fn missing_nginx_is_reported_with_a_remedy() {
 fn failed_check_keeps_the_last_valid_file() {
     let cluster = Cluster::new();
     let (origin, listen) = (Origin::http_line("a"), cluster.listen());
-    let allow = put(cluster.folder.path(), "allow", "");
+    let allow = put(cluster.directory.path(), "allow", "");
     let check =
         format!("test -e {} || {{ echo 'directive is not allowed here in x.conf:3' >&2; exit 1; }}", allow.display());
     let more = format!("check = [\"sh\", \"-c\", \"{check}\"]\nreload = [\"true\"]\n");
-    let lb = cluster.start("lb", "lb", &generate(cluster.folder.path(), &more), &[]);
+    let lb = cluster.start("lb", "lb", &generate(cluster.directory.path(), &more), &[]);
     let target = cluster.path("out.conf");
     // The file exists for a moment before it is checked, so wait for the report.
     lb.wait_json("/v1/status", "the first file is in use", |status| status["generate"]["ok"] == true);
@@ -655,7 +660,7 @@ fn wrong_key_is_logged_once_a_minute() {
     let cluster = Cluster::new();
     let lb = cluster.start("lb", "lb", "", &["--log", "trace"]);
     lb.wait_ready();
-    let other = write_key(cluster.folder.path(), "other.key");
+    let other = write_key(cluster.directory.path(), "other.key");
     let arguments = ["--key", other.to_str().unwrap(), "--app", "web:1"];
     let mut backend = cluster.start("backend", "a", "", &arguments);
     check_foreign_nodes(&cluster, &lb, &mut backend);
@@ -681,9 +686,9 @@ fn no_output_contains_the_key() {
     let mut backend = cluster.start("backend", "a", "", &["--log", "trace", "--log-format", "json", "--app", &app]);
     lb.wait_ready_backends("db", 1);
     let answers = ["/v1/status", "/v1/members", "/v1/apps", "/metrics"].map(|path| lb.get(path).unwrap().1);
-    let seeds = run_scrimp(cluster.folder.path(), &format!("seeds --seed {}", cluster.seed)).1;
+    let seeds = run_scrimp(cluster.directory.path(), &format!("seeds --seed {}", cluster.seed)).1;
     let check = run_scrimp(
-        cluster.folder.path(),
+        cluster.directory.path(),
         &format!("check --key {} --seed {} --role lb", cluster.key.display(), cluster.seed),
     );
     assert_eq!(check.0, 0, "{}", check.1);
@@ -692,8 +697,8 @@ fn no_output_contains_the_key() {
     all.extend(answers);
     assert_no_key(&cluster.key, &all);
     let broken: String = fs::read_to_string(&cluster.key).unwrap().trim().chars().take(63).collect();
-    chmod(&put(cluster.folder.path(), "broken.key", &broken), 0o600);
-    let (status, text) = run_scrimp(cluster.folder.path(), "lb --key broken.key --bind 127.0.0.1:0");
+    chmod(&put(cluster.directory.path(), "broken.key", &broken), 0o600);
+    let (status, text) = run_scrimp(cluster.directory.path(), "lb --key broken.key --bind 127.0.0.1:0");
     assert!(status == 78 && text.contains("63 characters"), "{text}");
     assert_no_key(&cluster.key, &[text]);
 }
@@ -880,7 +885,7 @@ fn backend_exits_with_the_status_of_its_program() {
         "{}",
         backend.log()
     );
-    let plain = put(cluster.folder.path(), "plain", "text").display().to_string();
+    let plain = put(cluster.directory.path(), "plain", "text").display().to_string();
     let mut backend = cluster.start("backend", "a", "", &["--app", "web:1", "--", &plain]);
     assert_eq!(backend.wait_end().code(), Some(126), "{}", backend.log());
     assert!(backend.log().contains("chmod +x"), "{}", backend.log());

@@ -226,8 +226,8 @@ fn status_names_a_seed_at_which_no_node_answers() {
 
 #[test]
 fn commands_explain_that_no_node_answers() {
-    let folder = tempfile::tempdir().unwrap();
-    let nowhere = format!("unix:{}", folder.path().join("no.sock").display());
+    let directory = tempfile::tempdir().unwrap();
+    let nowhere = format!("unix:{}", directory.path().join("no.sock").display());
     for command in ["status", "status --json", "members", "apps", "reload", "healthcheck", "render"] {
         let (status, text) = run_scrimp(&format!("{command} --admin {nowhere}"));
         assert_eq!(status, 1, "scrimp {command}\n{text}");
@@ -335,18 +335,18 @@ fn seeds_lists_objects_and_prunes_dead_ones() {
     assert_eq!((status, text), (0, format!("{}: empty\n", cluster.seed)));
     let lb = cluster.balancer("lb", "");
     lb.wait_ready();
-    let folder = Path::new(cluster.seed.strip_prefix("file://").unwrap()).join("clusters/default/seeds");
+    let directory = Path::new(cluster.seed.strip_prefix("file://").unwrap()).join("clusters/default/seeds");
     let is_known = |status: &Value| status["node"]["address"].is_string();
     let status = lb.wait_json("/v1/status", "the node's address is known", is_known);
     let address = status["node"]["address"].as_str().unwrap();
-    eventually("the balancer has written its seed object", || folder.join("lb.json").exists());
+    eventually("the balancer has written its seed object", || directory.join("lb.json").exists());
     let old = "{\"version\":1,\"node\":\"old\",\"addresses\":[\"127.0.0.1:9\"],\"epoch\":1,\"written_at\":\"2020-01-01T00:00:00Z\"}";
-    fs::write(folder.join("old.json"), old).unwrap();
+    fs::write(directory.join("old.json"), old).unwrap();
     let then = SystemTime::now() - Duration::from_secs(3600);
-    fs::File::options().write(true).open(folder.join("old.json")).unwrap().set_modified(then).unwrap();
+    fs::File::options().write(true).open(directory.join("old.json")).unwrap().set_modified(then).unwrap();
     // The clock of this balancer is years behind, but the store says that the object is new.
-    fs::write(folder.join("slow.json"), old.replace("\"old\"", "\"slow\"")).unwrap();
-    fs::write(folder.join("junk.json"), "not json").unwrap();
+    fs::write(directory.join("slow.json"), old.replace("\"old\"", "\"slow\"")).unwrap();
+    fs::write(directory.join("junk.json"), "not json").unwrap();
     let (status, text) = run_scrimp(&words);
     assert_eq!(status, 0, "{text}");
     let line = |name: &str| text.lines().find(|line| line.trim_start().starts_with(name)).unwrap_or_default();
@@ -359,7 +359,7 @@ fn seeds_lists_objects_and_prunes_dead_ones() {
     assert!(line("junk").contains("ignored"), "{text}");
     let (status, text) = run_scrimp(&format!("{words} --prune"));
     assert!(status == 0 && text.contains("removed old") && text.matches(": removed ").count() == 1, "{text}");
-    assert!(!folder.join("old.json").exists() && folder.join("lb.json").exists());
+    assert!(!directory.join("old.json").exists() && directory.join("lb.json").exists());
 
     let (status, text) = run_scrimp("seeds");
     assert!(status == 1 && text.contains("no seed store is configured: use --seed URL"), "{text}");
@@ -393,7 +393,7 @@ fn keygen_prints_a_usable_key() {
     let made = Command::new("sh")
         .arg("-c")
         .arg(format!("umask 077; {} keygen > new.key", support::program()))
-        .current_dir(cluster.folder.path())
+        .current_dir(cluster.directory.path())
         .status()
         .unwrap();
     assert!(made.success());
@@ -407,9 +407,9 @@ fn keygen_prints_a_usable_key() {
 
 #[test]
 fn check_describes_a_valid_configuration() {
-    let folder = tempfile::tempdir().unwrap();
-    let key = write_key(folder.path(), "cluster.key");
-    let file = folder.path().join("scrimp.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let key = write_key(directory.path(), "cluster.key");
+    let file = directory.path().join("scrimp.toml");
     fs::write(
         &file,
         "[node]\nname = \"web-1\"\n[cluster]\nname = \"shop\"\nkey = \"cluster.key\"\nseeds = [\"10.0.0.1:7377\"]\n\
@@ -438,8 +438,8 @@ fn check_describes_a_valid_configuration() {
 
 #[test]
 fn check_refuses_port_auto_of_a_balancer() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("scrimp.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("scrimp.toml");
     fs::write(&file, "[node]\nbind = \"127.0.0.1:0\"\n[lb]\n[[app]]\nname = \"web\"\nport = \"auto\"\n").unwrap();
     let check = format!("check --config {}", file.display());
     let (status, text) = run_scrimp(&check);
@@ -467,8 +467,8 @@ fn check_notes_that_a_domain_on_tcp_needs_tls_clients() {
 
 #[test]
 fn check_notes_an_obsolete_setting() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("scrimp.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("scrimp.toml");
     for value in ["\"/var/lib/scrimp\"", "\"\"", "5"] {
         fs::write(&file, format!("[node]\nbind = \"127.0.0.1:0\"\nstate-dir = {value}\n")).unwrap();
         let (status, text) = run_scrimp(&format!("check --config {}", file.display()));
@@ -489,10 +489,10 @@ fn check_reports_every_mistake() {
         if name.contains(".snap") || name.starts_with("key-") || name.starts_with("no-key") {
             continue;
         }
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let file = format!("scrimp.{}", path.extension().unwrap().to_str().unwrap());
-        fs::copy(&path, folder.path().join(&file)).unwrap();
-        let output = scrimp().current_dir(folder.path()).args(["check", "--config", &file]).output().unwrap();
+        fs::copy(&path, directory.path().join(&file)).unwrap();
+        let output = scrimp().current_dir(directory.path()).args(["check", "--config", &file]).output().unwrap();
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(78), "{name}\n{text}");
         let snapshot = fs::read_to_string(format!("{}.snap", path.display())).unwrap();

@@ -49,10 +49,10 @@ fn demo_replaces_a_killed_backend_without_failed_requests() {
 #[ignore = "needs namespaces for port 8080"]
 fn interrupted_demo_removes_its_folder() {
     require::sandbox();
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut demo = scrimp()
         .args(["demo", "--for", "600s"])
-        .env("TMPDIR", folder.path())
+        .env("TMPDIR", directory.path())
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
@@ -61,9 +61,9 @@ fn interrupted_demo_removes_its_folder() {
     let mut lines = std::io::BufRead::lines(std::io::BufReader::new(demo.0.stdout.take().unwrap()));
     let seen = lines.by_ref().map_while(Result::ok).any(|line| line.contains("all 3 backends serve"));
     assert!(seen, "the demo ended before all backends served");
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+    assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
     let pid = rustix::process::Pid::from_child(&demo.0);
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
     assert!(!demo.0.wait().unwrap().success(), "an interrupted demo must not report success");
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "the demo has not removed its directory");
+    assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0, "the demo has not removed its directory");
 }

@@ -34,9 +34,9 @@ impl Drop for Server {
 
 /// Copies a fixture into the cluster's directory, with these words replaced. Returns its path.
 fn copy(cluster: &Cluster, name: &str, replacements: &[(&str, String)]) -> PathBuf {
-    let folder = cluster.folder.path().display().to_string();
+    let directory = cluster.directory.path().display().to_string();
     let fixture = repository("tests/fixtures/migrate").join(name);
-    let mut text = fs::read_to_string(fixture).unwrap().replace("FOLDER", &folder);
+    let mut text = fs::read_to_string(fixture).unwrap().replace("FOLDER", &directory);
     for (word, value) in replacements {
         text = text.replace(word, value);
     }
@@ -134,7 +134,7 @@ fn nginx(lab: &Lab, config: &Path) -> Command {
     let mut command = require::command("nginx");
     let module = require::file("/usr/lib/nginx/modules/ngx_stream_module.so", "libnginx-mod-stream");
     assert!(require::command("mount").args(["-t", "tmpfs", "tmpfs", "/var/lib/nginx"]).status().unwrap().success());
-    command.arg("-c").arg(config).arg("-p").arg(lab.cluster.folder.path());
+    command.arg("-c").arg(config).arg("-p").arg(lab.cluster.directory.path());
     command.arg("-g").arg(format!("daemon off; load_module {};", module.display()));
     command
 }
@@ -142,7 +142,7 @@ fn nginx(lab: &Lab, config: &Path) -> Command {
 /// Prepares a command of Caddy, such as `run`, for a Caddyfile.
 fn caddy(cluster: &Cluster, command: &str, config: &Path) -> Command {
     let mut caddy = Command::new(require::tool(CADDY));
-    caddy.args([command, "--adapter", "caddyfile", "--config"]).arg(config).env("HOME", cluster.folder.path());
+    caddy.args([command, "--adapter", "caddyfile", "--config"]).arg(config).env("HOME", cluster.directory.path());
     caddy
 }
 
@@ -158,7 +158,7 @@ fn adapt(cluster: &Cluster, config: &Path) -> PathBuf {
 /// Returns the configuration and the notes of `scrimp migrate` as one text, without the name of the cluster's folder.
 fn translation(cluster: &Cluster, files: &[&Path]) -> String {
     let (config, notes) = migrate(files);
-    format!("{config}\n=== standard error ===\n{notes}").replace(cluster.folder.path().to_str().unwrap(), "FOLDER")
+    format!("{config}\n=== standard error ===\n{notes}").replace(cluster.directory.path().to_str().unwrap(), "FOLDER")
 }
 
 /// Returns replacements for the fixtures that are equal in each run.

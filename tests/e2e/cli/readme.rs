@@ -85,7 +85,7 @@ struct Machines {
     // Ended before the directories and namespaces go.
     running: Vec<Running>,
     lab: Lab,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 /// The host that stands for a machine.
@@ -104,24 +104,24 @@ impl Machines {
         }
         let hosts: Vec<&str> = machines.iter().map(|machine| host(machine)).collect();
         let lab = Lab::new(&hosts, false);
-        let folder = lab.cluster.path("machines");
+        let directory = lab.cluster.path("machines");
         for machine in machines {
             lab.ip(host(machine), &format!("address flush dev eth0\naddress add {machine}/24 dev eth0\n"));
-            fs::create_dir_all(folder.join(machine).join("run")).unwrap();
-            let etc = folder.join(machine).join("etc");
+            fs::create_dir_all(directory.join(machine).join("run")).unwrap();
+            let etc = directory.join(machine).join("etc");
             fs::create_dir(&etc).unwrap();
             for (name, text) in ETC {
                 fs::write(etc.join(name), text).unwrap();
             }
         }
-        let bin = folder.join("bin");
+        let bin = directory.join("bin");
         fs::create_dir_all(&bin).unwrap();
         std::os::unix::fs::symlink(support::program(), bin.join("scrimp")).unwrap();
-        Self { running: Vec::new(), lab, folder }
+        Self { running: Vec::new(), lab, directory }
     }
 
     fn command(&self, machine: &str, line: &str) -> Command {
-        let (own, bin, name) = (self.folder.join(machine), self.folder.join("bin"), host(machine));
+        let (own, bin, name) = (self.directory.join(machine), self.directory.join("bin"), host(machine));
         let script = format!(
             "mount --bind {own}/etc /etc && mount --bind {own}/run /run && hostname {name} && PATH={bin}:$PATH && {line}",
             own = own.display(),
@@ -156,7 +156,7 @@ impl Machines {
     }
 
     fn log(&self, machine: &str) -> PathBuf {
-        Path::new(&self.folder).join(format!("{machine}.log"))
+        Path::new(&self.directory).join(format!("{machine}.log"))
     }
 }
 

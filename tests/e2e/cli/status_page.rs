@@ -95,9 +95,9 @@ fn page_has_no_findings_in_any_size() {
     // The page shows a machine that is down, with a reason.
     site.lb.wait_json("/v1/members", "a member is down", |members| members.to_string().contains("\"down\""));
     site.lb.wait_json("/v1/overview", "30 requests", |view| sum(&view["traffic"][0]["requests"]) == 30);
-    let folder =
-        std::env::var("SCRIMP_SCREENSHOTS").unwrap_or_else(|_| site.cluster.folder.path().display().to_string());
-    let output = browser(&["check", &site.url, &folder]).output().unwrap();
+    let directory =
+        std::env::var("SCRIMP_SCREENSHOTS").unwrap_or_else(|_| site.cluster.directory.path().display().to_string());
+    let output = browser(&["check", &site.url, &directory]).output().unwrap();
     let (text, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert_eq!(text.trim(), "[]", "{errors}");
 }

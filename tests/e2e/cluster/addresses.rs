@@ -91,13 +91,13 @@ fn machines_with_different_networks_form_one_cluster() {
 #[ignore = "needs namespaces"]
 fn wrong_seeds_change_no_address() {
     let mut lab = Lab::new(&["lb1", "lb2"], false);
-    let folder = lab.cluster.path("seeds/clusters/default/seeds");
-    fs::create_dir_all(&folder).unwrap();
+    let directory = lab.cluster.path("seeds/clusters/default/seeds");
+    fs::create_dir_all(&directory).unwrap();
     for (number, address) in ["127.0.0.1:7377", "172.17.0.2:7377", "[::1]:7377"].iter().enumerate() {
         let object = format!(
             r#"{{"version":1,"node":"wrong{number}","addresses":["{address}"],"epoch":1,"written_at":"2038-01-01T00:00:00Z"}}"#
         );
-        fs::write(folder.join(format!("wrong{number}.json")), object).unwrap();
+        fs::write(directory.join(format!("wrong{number}.json")), object).unwrap();
     }
     let expected = [("lb1", "10.77.0.1"), ("lb2", "10.77.0.2")];
     for (host, _) in expected {

@@ -241,7 +241,7 @@ fn key_of_another_cluster_is_named() {
     let mut lab = Lab::new(&["lb", "web"], false);
     lab.start("lb", "lb", &[]);
     lab.node("lb").wait_ready();
-    let other = node::write_key(lab.cluster.folder.path(), "other.key").display().to_string();
+    let other = node::write_key(lab.cluster.directory.path(), "other.key").display().to_string();
     lab.start_backend("web", &["web"], &["--key", &other]);
     wait_named(&lab, "web", &["another cluster key or cluster name", "give both nodes the same cluster.key file"]);
 }

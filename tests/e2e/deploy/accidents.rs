@@ -235,8 +235,8 @@ fn seed_in_two_spellings_counts_once() {
 
 #[test]
 fn keygen_creates_a_private_file_and_overwrites_none() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("etc/scrimp/cluster.key");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("etc/scrimp/cluster.key");
     let words = ["keygen", file.to_str().unwrap()];
     let (status, text) = run(&words);
     assert!(status.success() && text.contains("copy this file to every node"), "{text}");
@@ -401,8 +401,8 @@ stat --format '%a %U %G' /etc/scrimp/cluster.key
 }
 
 /// Builds the packages of a release from a small program that starts `/srv/scrimp`. To pack the real one takes minutes.
-fn build_packages(folder: &Path, mask: &str) -> PathBuf {
-    let (program, out) = (folder.join("program"), folder.join(mask));
+fn build_packages(directory: &Path, mask: &str) -> PathBuf {
+    let (program, out) = (directory.join("program"), directory.join(mask));
     let text = r#"#!/bin/sh
 [ ! -x /srv/scrimp ] || exec /srv/scrimp "$@"
 [ "$1" != man-pages ] || { mkdir -p "$2" && echo .TH scrimp 1 > "$2/scrimp.1"; }
@@ -427,9 +427,9 @@ fn packages_install_and_upgrade_without_a_lost_request() {
     }
     require::tool("nfpm");
     require::tool("certifi");
-    let folder = tempfile::tempdir().unwrap();
-    let [files, again] = ["022", "077"].map(|mask| build_packages(folder.path(), mask));
-    let sums = |folder: &Path| fs::read_to_string(folder.join("SHA256SUMS")).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let [files, again] = ["022", "077"].map(|mask| build_packages(directory.path(), mask));
+    let sums = |directory: &Path| fs::read_to_string(directory.join("SHA256SUMS")).unwrap();
     assert_eq!(sums(&files), sums(&again));
     let script = r#"
 mv /usr/bin/scrimp /srv/scrimp
@@ -536,8 +536,8 @@ impl Machine {
     /// Starts a service like systemd: creates its directory and runs its command as its user.
     fn start(&self, unit: &str) -> Service {
         let unit = deployed(unit);
-        let (user, folder) = (directive(&unit, "User"), directive(&unit, "RuntimeDirectory"));
-        let made = self.command(&format!("install -d -o {user} -g {user} -m 0755 /run/{folder}")).status().unwrap();
+        let (user, directory) = (directive(&unit, "User"), directive(&unit, "RuntimeDirectory"));
+        let made = self.command(&format!("install -d -o {user} -g {user} -m 0755 /run/{directory}")).status().unwrap();
         assert!(made.success());
         let rights = "--inh-caps=+net_bind_service --ambient-caps=+net_bind_service";
         let start = directive(&unit, "ExecStart");

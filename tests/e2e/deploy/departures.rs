@@ -61,7 +61,7 @@ impl Site {
     }
 
     fn start(&self, name: &'static str, has_command: bool) -> Backend<'_> {
-        let mut application = Application::new(self.cluster.folder.path());
+        let mut application = Application::new(self.cluster.directory.path());
         if !has_command {
             application.start();
         }
@@ -173,8 +173,8 @@ fn refuse_all(mut stream: TcpStream) {
 /// Tests the clients themselves: they must find the faults of a balancer.
 #[test]
 fn refused_requests_that_were_executed_are_found() {
-    let folder = tempfile::tempdir().unwrap();
-    let application = Application::new(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let application = Application::new(directory.path());
     // According to this log, the application has executed each request twice.
     let log: String = (0..10_000).map(|id| format!("{id}\n{id}\n")).collect();
     std::fs::write(&application.log, log).unwrap();

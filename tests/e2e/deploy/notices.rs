@@ -201,8 +201,8 @@ fn balancer_with_a_notice_is_not_ready_and_no_seed() {
 }
 
 /// Returns the names of all files in a directory and its subfolders.
-fn walk(folder: &std::path::Path) -> Vec<String> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn walk(directory: &std::path::Path) -> Vec<String> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let names = entries.flat_map(|entry| match entry.path() {
         path if path.is_dir() => walk(&path),
         _ => vec![entry.file_name().to_string_lossy().into_owned()],

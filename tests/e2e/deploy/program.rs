@@ -41,7 +41,7 @@ impl Site {
     fn start(port: &str, command: fn(&Application) -> Vec<String>, lb: &str, arguments: &[&str]) -> Self {
         let cluster = Cluster::new();
         let (lb, listen) = (cluster.balancer("lb", lb), cluster.listen());
-        let application = Application::new(cluster.folder.path());
+        let application = Application::new(cluster.directory.path());
         let port = if port.is_empty() { application.port.to_string() } else { port.to_owned() };
         let app = format!("web:{port},listen={}", listen.port());
         // The file `start` replaces the application at its next start.

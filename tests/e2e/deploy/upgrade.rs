@@ -62,7 +62,7 @@ impl Site {
         let cluster = Cluster::new();
         let listen = cluster.listen();
         let applications = [(); 2].map(|()| {
-            let mut application = Application::new(cluster.folder.path());
+            let mut application = Application::new(cluster.directory.path());
             application.start();
             application
         });
@@ -172,11 +172,11 @@ impl Drop for Service {
     fn drop(&mut self) {
         let _ = self.node.child.kill();
         // Its successors are children of other processes. They have the directory of this test in their command line.
-        let folder = self.program.parent().unwrap().display().to_string();
+        let directory = self.program.parent().unwrap().display().to_string();
         for process in fs::read_dir("/proc").unwrap().flatten() {
             let line = fs::read(process.path().join("cmdline")).unwrap_or_default();
             let id = process.file_name().to_str().and_then(|name| name.parse().ok()).and_then(Pid::from_raw);
-            if let Some(id) = id.filter(|_| String::from_utf8_lossy(&line).contains(&folder)) {
+            if let Some(id) = id.filter(|_| String::from_utf8_lossy(&line).contains(&directory)) {
                 let _ = kill_process(id, Signal::KILL);
             }
         }

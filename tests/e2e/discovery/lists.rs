@@ -203,19 +203,19 @@ fn srv_name_is_completed_by_the_search_domains() {
 }
 
 /// Starts nginx, which serves the files in a directory at `port` with TLS.
-fn serve_files(folder: &Path, port: u16, certificate: &Certificate) -> Running {
+fn serve_files(directory: &Path, port: u16, certificate: &Certificate) -> Running {
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
-    let temporary = temporary.map(|part| format!("{part}_temp_path {}/{part};", folder.display())).concat();
+    let temporary = temporary.map(|part| format!("{part}_temp_path {}/{part};", directory.display())).concat();
     let Certificate { chain, key } = certificate;
     let text = format!(
         "master_process off; daemon off; pid {0}/nginx.pid; error_log stderr; events {{}}\n\
          http {{ access_log off; {temporary}\nserver {{ listen 127.0.0.1:{port} ssl; root {0};\n\
          ssl_certificate {chain:?}; ssl_certificate_key {key:?}; }} }}\n",
-        folder.display()
+        directory.display()
     );
-    fs::write(folder.join("nginx.conf"), text).unwrap();
+    fs::write(directory.join("nginx.conf"), text).unwrap();
     let mut command = require::command("nginx");
-    command.arg("-p").arg(folder).arg("-c").arg(folder.join("nginx.conf")).args(["-e", "stderr"]);
+    command.arg("-p").arg(directory).arg("-c").arg(directory.join("nginx.conf")).args(["-e", "stderr"]);
     let nginx = command.stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let nginx = Running(nginx);
     support::eventually("nginx listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
@@ -229,7 +229,7 @@ fn list_at_a_web_address_is_followed() {
     let (listen, port, authority) = (cluster.listen(), free_port(), tls::Authority::new());
     let site = authority.site("site", &["localhost"]);
     cluster.env.push(("SSL_CERT_FILE".to_owned(), authority.file().display().to_string()));
-    let _nginx = serve_files(authority.folder.path(), port, &site.files);
+    let _nginx = serve_files(authority.directory.path(), port, &site.files);
     let lb = balancer(&cluster, listen, &format!("\"https://localhost:{port}/web.json?token=secret\""));
     let problem = lb.wait_problem(&["web.json", "status 404"]);
     assert!(!problem.contains("secret"), "{problem}");
@@ -343,8 +343,8 @@ fn command_takes_quoted_arguments() {
 
 #[test]
 fn check_accepts_lists_of_a_balancer() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("scrimp.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("scrimp.toml");
     let check = |port: &str| {
         let app = format!("[[app]]\nname = \"web\"\nport = {port}\nbackends = \"10.0.0.5\"\n");
         fs::write(&file, format!("[node]\nbind = \"127.0.0.1:0\"\n{app}")).unwrap();

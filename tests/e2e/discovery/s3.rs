@@ -182,8 +182,8 @@ fn refused_access_is_logged_once_and_fixed_without_restart() {
     let server = S3::start();
     let check = |user: &str, prefix: &str, problem: &str| {
         let bucket = Bucket::of(&server);
-        let folder = tempfile::tempdir().unwrap();
-        let keys = folder.path().join("keys");
+        let directory = tempfile::tempdir().unwrap();
+        let keys = directory.path().join("keys");
         fs::copy(server.credentials(user), &keys).unwrap();
         let url = format!("s3://{BUCKET}/{prefix}?endpoint={}&credentials={}", server.endpoint(), keys.display());
         let cluster = cluster_at(&url);
@@ -299,7 +299,7 @@ fn seeds_command_lists_bucket_and_prunes_dead_balancers() {
         let seeds = command(cluster, &["--prune"]);
         let mut later = require::command("faketime");
         later.args(["-f", "+11m"]).arg(seeds.get_program()).args(seeds.get_args());
-        let output = later.env("HOME", cluster.folder.path()).output().unwrap();
+        let output = later.env("HOME", cluster.directory.path()).output().unwrap();
         (output.status.code(), String::from_utf8(output.stdout).unwrap())
     };
     let (status, text) = later(&cluster_at(&server.url_as(BUCKET, "p", "reader")));
@@ -323,7 +323,7 @@ fn object(node: &str, age: Duration) -> Vec<u8> {
 fn cluster_at(url: &str) -> Cluster {
     let mut cluster = Cluster::new();
     cluster.seed = url.to_owned();
-    cluster.env.push(("HOME".to_owned(), cluster.folder.path().display().to_string()));
+    cluster.env.push(("HOME".to_owned(), cluster.directory.path().display().to_string()));
     cluster
 }
 
@@ -342,7 +342,7 @@ fn gossip_address(node: &Node) -> String {
 
 fn command(cluster: &Cluster, arguments: &[&str]) -> Command {
     let mut command = scrimp();
-    command.args(["seeds", "--seed", &cluster.seed]).args(arguments).env("HOME", cluster.folder.path());
+    command.args(["seeds", "--seed", &cluster.seed]).args(arguments).env("HOME", cluster.directory.path());
     command
 }
 

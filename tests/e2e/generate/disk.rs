@@ -5,9 +5,9 @@ use support::until_ok;
 use super::*;
 
 /// Runs `mount`. A disk cannot become read-only while the balancer writes a file, so this waits until it succeeds.
-fn mount(arguments: &[&str], folder: &Path) {
+fn mount(arguments: &[&str], directory: &Path) {
     until_ok(&format!("mount {arguments:?}"), || {
-        let output = require::command("mount").args(arguments).arg(folder).output().unwrap();
+        let output = require::command("mount").args(arguments).arg(directory).output().unwrap();
         if output.status.success() { Ok(()) } else { Err(output) }
     });
 }
@@ -16,8 +16,8 @@ fn mount(arguments: &[&str], folder: &Path) {
 #[ignore = "needs nginx and namespaces"]
 fn full_or_read_only_disk_leaves_the_last_good_file() {
     let place = Place::new();
-    let folder = place.target().with_file_name("");
-    mount(&["-t", "tmpfs", "-o", "size=64k", "tmpfs"], &folder);
+    let directory = place.target().with_file_name("");
+    mount(&["-t", "tmpfs", "-o", "size=64k", "tmpfs"], &directory);
     fs::write(place.target(), BEFORE).unwrap();
     let lb = place.balancer("lb");
     let _a = place.backend("a", &["site.example"]);
@@ -30,7 +30,7 @@ fn full_or_read_only_disk_leaves_the_last_good_file() {
         assert_eq!(place.text(), text);
         assert_eq!(place.served("site.example"), BTreeSet::from(["a".to_owned()]));
     };
-    let (text, rest) = (place.text(), folder.join("rest"));
+    let (text, rest) = (place.text(), directory.join("rest"));
     assert!(fs::write(&rest, [0; 64 * 1024]).is_err(), "the disk is not full");
     let b = place.backend("b", &["site.example"]);
     check_kept(&text, "No space left on device", "free some space on the disk of");
@@ -42,12 +42,12 @@ fn full_or_read_only_disk_leaves_the_last_good_file() {
 
     // The file for `a` alone stays while the disk is read-only.
     let text = place.await_text(&lb, "b is gone", |text| !text.contains("# b\n"));
-    mount(&["-o", "remount,bind,ro"], &folder);
+    mount(&["-o", "remount,bind,ro"], &directory);
     let _c = place.backend("c", &["site.example"]);
     check_kept(&text, "Read-only file system", "mount the disk of");
-    mount(&["-o", "remount,bind,rw"], &folder);
+    mount(&["-o", "remount,bind,rw"], &directory);
     place.await_served(&lb, "site.example", &["a", "c"]);
     await_problem(&lb, &["no problems"]);
     // The temporary directory cannot be removed while it contains a mount.
-    assert!(require::command("umount").arg("--lazy").arg(&folder).status().unwrap().success());
+    assert!(require::command("umount").arg("--lazy").arg(&directory).status().unwrap().success());
 }

@@ -537,11 +537,11 @@ fn distant_http2_peers_are_as_fast_as_with_nginx() {
     let [proxy, plain, h2c] = std::array::from_fn(|_| SocketAddr::from(([127, 0, 0, 1], free_port())));
     let (uploads, far_plain, far_h2c) = (upload_origin(), distant(plain), distant(h2c));
     // nginx as a proxy, and as a server of files over HTTP/1.1 and HTTP/2.
-    let folder = cluster.folder.path().display();
-    let temporary =
-        ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|part| format!("{part}_temp_path {folder}/{part};"));
+    let directory = cluster.directory.path().display();
+    let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+        .map(|part| format!("{part}_temp_path {directory}/{part};"));
     let config = format!(
-        "user root; pid {folder}/nginx.pid; error_log {folder}/nginx.log; events {{}}
+        "user root; pid {directory}/nginx.pid; error_log {directory}/nginx.log; events {{}}
          http {{
              access_log off; client_max_body_size 0; {}
              server {{
@@ -551,15 +551,15 @@ fn distant_http2_peers_are_as_fast_as_with_nginx() {
                      proxy_pass http://{far_plain};
                  }}
              }}
-             server {{ listen {plain}; root {folder}; }}
-             server {{ listen {h2c} http2; root {folder}; }}
+             server {{ listen {plain}; root {directory}; }}
+             server {{ listen {h2c} http2; root {directory}; }}
          }}",
         temporary.concat(),
         uploads.address
     );
     std::fs::write(cluster.path("nginx.conf"), config).unwrap();
     let nginx = require::command("nginx")
-        .args(["-c", &format!("{folder}/nginx.conf"), "-p", &folder.to_string(), "-g", "daemon off;"])
+        .args(["-c", &format!("{directory}/nginx.conf"), "-p", &directory.to_string(), "-g", "daemon off;"])
         .stderr(Stdio::null())
         .spawn()
         .unwrap();

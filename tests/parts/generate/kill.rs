@@ -36,23 +36,23 @@ fn replace_file() {
 
 /// Replaces the file `scrimp.conf` in a process that is killed just before its system call `call` number `number` for the
 /// file, its directory or the files beside it. Returns whether the process has come so far.
-fn replace_until(folder: &Path, call: &str, number: usize) -> bool {
+fn replace_until(directory: &Path, call: &str, number: usize) -> bool {
     let mut strace = require::command("strace");
-    strace.args(["--follow-forks", "--quiet=all", "--output=/dev/null", "-P"]).arg(folder);
+    strace.args(["--follow-forks", "--quiet=all", "--output=/dev/null", "-P"]).arg(directory);
     for name in ["scrimp.conf", ".scrimp.conf.candidate", ".scrimp.conf.previous", ".scrimp.conf.rejected"] {
-        strace.arg("-P").arg(folder.join(name));
+        strace.arg("-P").arg(directory.join(name));
     }
     strace.arg(format!("--inject={call}:signal=KILL:when={number}")).arg(std::env::current_exe().unwrap());
-    strace.args(["--ignored", "--exact", "generate::kill::replace_file"]).env(TARGET, folder.join("scrimp.conf"));
+    strace.args(["--ignored", "--exact", "generate::kill::replace_file"]).env(TARGET, directory.join("scrimp.conf"));
     let status = strace.stdout(Stdio::null()).status().unwrap();
     let is_killed = status.signal() == Some(rustix::process::Signal::KILL.as_raw());
-    let is_replaced = status.success() && content(folder, "scrimp.conf").as_deref() == Some("new");
+    let is_replaced = status.success() && content(directory, "scrimp.conf").as_deref() == Some("new");
     assert!(is_killed || is_replaced, "{call} {number}: the helper has failed or did not run: {status}");
     is_killed
 }
 
-fn content(folder: &Path, name: &str) -> Option<String> {
-    fs::read_to_string(folder.join(name)).ok()
+fn content(directory: &Path, name: &str) -> Option<String> {
+    fs::read_to_string(directory.join(name)).ok()
 }
 
 #[test]
@@ -62,24 +62,24 @@ fn kill_at_any_step_leaves_the_last_good_file() {
         let mut steps = 0;
         for call in CALLS {
             for number in 1.. {
-                let folder = tempfile::tempdir().unwrap();
+                let directory = tempfile::tempdir().unwrap();
                 if let Some(old) = old {
-                    fs::write(folder.path().join("scrimp.conf"), old).unwrap();
+                    fs::write(directory.path().join("scrimp.conf"), old).unwrap();
                 }
-                if !replace_until(folder.path(), call, number) {
+                if !replace_until(directory.path(), call, number) {
                     break;
                 }
                 steps += 1;
-                let left = content(folder.path(), "scrimp.conf");
+                let left = content(directory.path(), "scrimp.conf");
                 assert!(left.as_deref() == old || left.as_deref() == Some("new"), "{call} {number}: {left:?}");
                 // Without the file `previous`, the replacement was complete, or had not begun.
-                let is_unfinished = content(folder.path(), ".scrimp.conf.previous").is_some();
+                let is_unfinished = content(directory.path(), ".scrimp.conf.previous").is_some();
                 let expected = if is_unfinished { old.map(str::to_owned) } else { left };
                 // The next run finds the last good file and removes the temporary files.
-                block_on(prepare(folder.path().join("scrimp.conf")).recover()).unwrap();
-                assert_eq!(content(folder.path(), "scrimp.conf"), expected, "{call} {number}");
+                block_on(prepare(directory.path().join("scrimp.conf")).recover()).unwrap();
+                assert_eq!(content(directory.path(), "scrimp.conf"), expected, "{call} {number}");
                 assert_eq!(
-                    fs::read_dir(folder.path()).unwrap().count(),
+                    fs::read_dir(directory.path()).unwrap().count(),
                     usize::from(expected.is_some()),
                     "{call} {number}"
                 );

@@ -157,7 +157,7 @@ fn slow_clients_are_served_without_room_for_files_too() {
     let body = body();
     let origin = single_process(&body);
     for files in [
-        TemporaryFiles { folder: PathBuf::from("/proc/no such directory"), ..TemporaryFiles::default() },
+        TemporaryFiles { directory: PathBuf::from("/proc/no such directory"), ..TemporaryFiles::default() },
         TemporaryFiles { size_max: 4 << 20, ..TemporaryFiles::default() },
     ] {
         let proxy = HttpProxy::with(&[origin.address], |config| config.temporary_files = Arc::new(files));

@@ -84,8 +84,8 @@ fn long_bodies_are_passed_on_as_they_arrive() {
     const BYTES: usize = 9 << 20;
     let origin = Origin::http(|request| Some(ok(&format!("{} {}", request.body.len(), request.is_cut))));
     let directory = tempfile::tempdir().unwrap();
-    let folder = directory.path().canonicalize().unwrap();
-    let files = Arc::new(TemporaryFiles { folder: folder.clone(), ..TemporaryFiles::default() });
+    let directory = directory.path().canonicalize().unwrap();
+    let files = Arc::new(TemporaryFiles { directory: directory.clone(), ..TemporaryFiles::default() });
     let proxy = HttpProxy::with(&[origin.address], |config| config.temporary_files = files);
     for proxy in [&HttpProxy::with(&[origin.address], without_files), &proxy] {
         let (before, start) = (origin.accepted(), Instant::now());
@@ -94,7 +94,7 @@ fn long_bodies_are_passed_on_as_they_arrive() {
         wire.send(vec![b'x'; BYTES / 2]);
         until("the backend has the request", || {
             // A client counts as slow if its first MiB takes over 125 ms, which a busy machine can cause.
-            let is_stored = has_stored_bytes(&folder);
+            let is_stored = has_stored_bytes(&directory);
             assert!(!is_stored || start.elapsed() > Duration::from_millis(125), "a fast client's body is stored");
             is_stored || origin.accepted() == before + 1
         });

@@ -67,15 +67,15 @@ fn invited_machines_serve_within_15_s() {
     machines.start(WEB, &format!("{line} --app web:8080,domain=example.com,health=/up"));
     wait_answer(&machines, LB);
     promise::time("from `scrimp join` to the first request", began.elapsed(), SERVING_WITHIN);
-    let folder = |machine: &str| machines.folder.join(machine).join("etc/scrimp");
-    let mode = |file: &str| folder(WEB).join(file).metadata().unwrap().permissions().mode() & 0o777;
+    let directory = |machine: &str| machines.directory.join(machine).join("etc/scrimp");
+    let mode = |file: &str| directory(WEB).join(file).metadata().unwrap().permissions().mode() & 0o777;
     assert!([0o600, 0o640].contains(&mode("cluster.key")));
     assert_eq!(mode("scrimp.toml"), 0o644);
 
     // A used line gives nothing away, and a new one makes another balancer.
     let used = "refuses this invitation: it was used before, or the balancer was restarted";
     refuse(&machines, LB_2, &format!("{line} --lb"), used);
-    assert!(!folder(LB_2).exists());
+    assert!(!directory(LB_2).exists());
     let line = invite(&machines, "--for 10m");
     machines.start(LB_2, &format!("{line} --lb"));
     wait_answer(&machines, LB_2);

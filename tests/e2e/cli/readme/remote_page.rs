@@ -31,11 +31,11 @@ fn page_of_another_machine_is_shown_through_ssh() {
     require::program("ssh");
     let server = require::program("sshd");
     let mut machines = Machines::new(&[LB, LAPTOP]);
-    let [there, here] = [LB, LAPTOP].map(|machine| machines.folder.join(machine).join("etc/ssh"));
-    for (folder, name) in [(&there, "machine"), (&here, "user")] {
-        fs::create_dir_all(folder).unwrap();
+    let [there, here] = [LB, LAPTOP].map(|machine| machines.directory.join(machine).join("etc/ssh"));
+    for (directory, name) in [(&there, "machine"), (&here, "user")] {
+        fs::create_dir_all(directory).unwrap();
         let mut command = require::command("ssh-keygen");
-        command.args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(folder.join(name));
+        command.args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(directory.join(name));
         assert!(command.status().unwrap().success());
     }
     fs::copy(here.join("user.pub"), there.join("user.pub")).unwrap();

@@ -37,8 +37,8 @@ impl<'a> Podman<'a> {
         let mut command = require::command("podman");
         command.args(["--runtime", "runc", "--storage-driver", "vfs", "--cgroup-manager", "cgroupfs"]);
         command.args(["--events-backend", "file"]);
-        for (flag, folder) in [("--root", "root"), ("--runroot", "run"), ("--tmpdir", "tmp")] {
-            command.arg(flag).arg(self.lab.cluster.path(folder));
+        for (flag, directory) in [("--root", "root"), ("--runroot", "run"), ("--tmpdir", "tmp")] {
+            command.arg(flag).arg(self.lab.cluster.path(directory));
         }
         command.args(arguments);
         command
@@ -61,11 +61,13 @@ impl<'a> Podman<'a> {
 
     /// Makes an image of one program.
     fn import_image(&self) {
-        let folder = self.lab.cluster.path("image");
-        fs::create_dir_all(folder.join("bin")).unwrap();
-        fs::copy(require::program("busybox"), folder.join("bin/busybox")).unwrap();
+        let directory = self.lab.cluster.path("image");
+        fs::create_dir_all(directory.join("bin")).unwrap();
+        fs::copy(require::program("busybox"), directory.join("bin/busybox")).unwrap();
         let archive = self.lab.cluster.path("image.tar").display().to_string();
-        assert!(require::command("tar").arg("-C").arg(folder).args(["-cf", &archive, "."]).status().unwrap().success());
+        assert!(
+            require::command("tar").arg("-C").arg(directory).args(["-cf", &archive, "."]).status().unwrap().success()
+        );
         let output = self.run(&["import", &archive, "box"]);
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }

@@ -180,18 +180,18 @@ fn check_explains_wrong_sources() {
 
 /// A server in a process of its own, with a directory and a port.
 struct Server {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     port: u16,
     process: Option<Running>,
 }
 
 impl Server {
     fn new() -> Self {
-        Self { folder: tempfile::tempdir().unwrap(), port: free_port(), process: None }
+        Self { directory: tempfile::tempdir().unwrap(), port: free_port(), process: None }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     fn run(&mut self, command: &mut Command) {
@@ -432,7 +432,7 @@ struct Double {
     _origin: Origin,
     /// The url without the token's file at its end.
     url: String,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 /// Answers a request. The request may first wait for a change.
@@ -442,8 +442,8 @@ impl Double {
     fn new(answer: Answer, kind: &str, path: &str) -> Self {
         let content: Arc<(Mutex<Content>, Condvar)> = Arc::default();
         content.0.lock().unwrap().is_down = true;
-        let (folder, shared) = (tempfile::tempdir().unwrap(), Arc::clone(&content));
-        fs::write(folder.path().join("token"), "secret").unwrap();
+        let (directory, shared) = (tempfile::tempdir().unwrap(), Arc::clone(&content));
+        fs::write(directory.path().join("token"), "secret").unwrap();
         let origin = Origin::start(move |stream| {
             let mut wire = Wire::new(stream);
             let Some(request) = wire.request() else { return };
@@ -456,7 +456,7 @@ impl Double {
             answer(&request.line, &shared, &mut wire);
         });
         let url = format!("{kind}://{}/{path}", origin.address);
-        Self { content, _origin: origin, url, folder }
+        Self { content, _origin: origin, url, directory }
     }
 
     fn change(&self, change: impl FnOnce(&mut Content)) {
@@ -469,7 +469,7 @@ impl Double {
 
 impl Registry for Double {
     fn url(&self) -> String {
-        format!("{}{}", self.url, self.folder.path().join("token").display())
+        format!("{}{}", self.url, self.directory.path().join("token").display())
     }
 
     fn start(&mut self) {

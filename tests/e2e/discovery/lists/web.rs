@@ -71,7 +71,7 @@ fn reads_share_one_connection_and_loopback_needs_no_proxy() {
 fn list_is_read_through_https_proxy() {
     let (mut cluster, a) = (Cluster::new(), Origin::http_line("a"));
     let (listen, port, authority) = (cluster.listen(), free_port(), tls::Authority::new());
-    let _nginx = serve_files(authority.folder.path(), port, &authority.site("site", &["list.invalid"]).files);
+    let _nginx = serve_files(authority.directory.path(), port, &authority.site("site", &["list.invalid"]).files);
     authority.write("web.txt", &a.address.to_string());
     // Only the proxy knows where list.invalid is.
     let proxy = Origin::start(move |stream| {
