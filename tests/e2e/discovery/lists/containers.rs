@@ -9,7 +9,13 @@ use support::node::{self, Cluster, Node};
 use support::{Running, require};
 
 /// The web server in the containers, which answers with the name of its container.
-const SERVER: &str = "echo $0 >/index.html; exec /bin/busybox httpd -f -p 8080 -h /";
+///
+/// It sends each response in one write. A server that is killed between head and body fails a request behind any proxy.
+const SERVER: &str = r#"
+    printf 'HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s' ${#0} $0 >/response
+    echo 'while read -r line && [ ${#line} -gt 1 ]; do :; done; exec /bin/busybox cat /response' >/answer
+    exec /bin/busybox nc -ll -p 8080 -e /bin/busybox sh /answer
+"#;
 
 /// Podman on one host, with its own images and containers.
 struct Podman<'a> {
