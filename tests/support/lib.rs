@@ -5,6 +5,7 @@
 //! | `tests/proxy` | the proxy, in the test's process: [`TestProxy`] in front of an [`Origin`] |
 //! | `tests/parts` | the other parts, in the test's process |
 //! | `tests/e2e` | processes of the program: a [`node::Cluster`] on loopback, or a [`hosts::Lab`] of several hosts |
+//! | `tests/safety` | processes too: faults that lose data, open a service or run a request twice |
 //! | `tests/memory.rs`, `tests/descriptors.rs` | one test each, because it changes its whole process |
 //!
 //! Names such as `caddy_7222_...` begin with a public thread: scrimp does not have the fault that was reported there.
@@ -13,6 +14,7 @@
 pub mod application;
 pub mod crowd;
 pub mod distance;
+pub mod django;
 pub mod faulty_authority;
 pub mod flood;
 pub mod frames;
@@ -46,7 +48,9 @@ use std::path::{Path, PathBuf};
 pub use origin::{Origin, echo};
 pub use proxy::{Node, TestProxy, app, http_app, tcp_app, with_policy};
 pub use running::Running;
-pub use sockets::{BlackHole, closed_address, fill, free_port, is_ended, is_reset, read_all, read_exactly, reset};
+pub use sockets::{
+    BlackHole, closed_address, connect_from, fill, free_port, is_ended, is_reset, read_all, read_exactly, reset,
+};
 pub use wait::{
     PATIENCE, SAFE_TIMEOUT, SOON, eventually, eventually_async, eventually_within, poll_slowly, until, until_ok,
     until_within,

@@ -116,3 +116,12 @@ pub fn reset(stream: TcpStream) {
     socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap();
     drop(stream);
 }
+
+/// Connects to `server` from the address `source`. Each address in 127.0.0.0/8 can stand for another client.
+pub fn connect_from(source: impl Into<std::net::IpAddr>, server: SocketAddr) -> io::Result<TcpStream> {
+    let socket = socket2::Socket::new(socket2::Domain::for_address(server), socket2::Type::STREAM, None)?;
+    socket.bind(&SocketAddr::new(source.into(), 0).into())?;
+    socket.connect_timeout(&server.into(), crate::PATIENCE)?;
+    socket.set_read_timeout(Some(crate::PATIENCE))?;
+    Ok(socket.into())
+}

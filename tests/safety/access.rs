@@ -1,0 +1,1 @@
+//! Who can reach an application, and which addresses a balancer connects to.

@@ -1,0 +1,1 @@
+//! The admin API, invitations, and secrets in messages.

@@ -1,0 +1,1 @@
+//! What an application receives of a request's body.

@@ -1,0 +1,1 @@
+//! Certificates, TLS clients and domain names that are unusual but valid.

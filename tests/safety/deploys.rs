@@ -1,0 +1,1 @@
+//! Drains and restarts while connections stay open.

@@ -1,0 +1,1 @@
+//! Settings in generate mode: each one works, or `scrimp check` names it.

@@ -1,0 +1,1 @@
+//! The memory that clients can make a balancer hold.

@@ -1,0 +1,1 @@
+//! `scrimp migrate` never opens what the old server protected.

@@ -1,0 +1,1 @@
+//! A cluster that starts again without its seeds.

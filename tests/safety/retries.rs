@@ -1,0 +1,1 @@
+//! Applications that are busy, and requests that must run only once.
