@@ -98,7 +98,7 @@ fn wrong(name: &CertificateName, address: IpAddr, answer: &Answer) -> Option<Str
              balancer answers: let it pass /.well-known/acme-challenge/ on to port 80 of the balancers"
         )),
         Answer::Other(status) => Some(format!(
-            "{name} leads to {address}, which is no balancer of this cluster (it answers with status {status}): change \
+            "{name} leads to {address}, which is not a balancer of this cluster (it answers with status {status}): change \
              the DNS"
         )),
         Answer::Private if address.is_loopback() => {
@@ -130,7 +130,7 @@ mod tests {
         let mixed = finding(&[Answer::Ours, silent()]);
         assert!(mixed.is_ready() && mixed.problem(&name).unwrap().contains("203.0.113.1 is in the DNS of shop.de"));
         let wrong = finding(&[silent(), Answer::Ours, Answer::Other(404)]);
-        assert!(!wrong.is_ready() && wrong.problem(&name).unwrap().contains("203.0.113.2, which is no balancer"));
+        assert!(!wrong.is_ready() && wrong.problem(&name).unwrap().contains("203.0.113.2, which is not a balancer"));
         assert!(!finding(&[Answer::Ours, Answer::Private]).is_ready());
         assert!(finding(&[silent()]).problem(&name).unwrap().contains("open both ports"));
         let redirected = finding(&[Answer::Other(301)]);

@@ -21,11 +21,12 @@ pub fn read_regular(path: &Path) -> Option<Vec<u8>> {
 pub(super) fn file_problem(report: &ConfigReport) -> Option<Problem> {
     if let Some((at, reason)) = report.refused_at.zip(report.error.as_ref()) {
         let reason: String = reason.replace('\n', "; ").chars().take(REASON_CHARS_MAX).collect();
-        let restart =
-            if report.blocks_start { ". A restart would fail: correct this, then run `scrimp reload`" } else { "" };
-        let text =
-            format!("the configuration files were refused at {at}, and the old settings are in use: {reason}{restart}");
-        return Some(Problem::new("reload", text));
+        let text = format!("the configuration files were refused at {at}, and the old settings are in use: {reason}");
+        if !report.blocks_start {
+            return Some(Problem::new("reload", text));
+        }
+        let problem = Problem::new("reload", text + ". A restart would fail");
+        return Some(problem.with_remedy("correct this, then run `scrimp reload`"));
     }
     let changed = report.files.iter().find(|(file, content)| read_regular(file).as_ref() != Some(content));
     if let Some((file, _)) = changed {

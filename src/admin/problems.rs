@@ -22,7 +22,7 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::seeds::{seed_stores, why_alone};
+use super::seeds::{alone, seed_stores};
 use super::view::EmptyRouteView;
 use super::{Lifecycle, Sources, config_files, show};
 
@@ -157,15 +157,15 @@ fn set_alone(board: &Board, role: Role, uptime: Duration, roster: &Roster, join:
     let may_have_balancer =
         roster.members.iter().any(|member| member.state.is_active() && member.role != Some(Role::Backend));
     let (alone, no_balancer) = match (role, join.alone) {
-        (Role::Backend, true) if join.contacts.is_empty() => (None, Some(why_alone(role, join, stores))),
-        (_, true) => (Some(why_alone(role, join, stores)), None),
+        (Role::Backend, true) if join.contacts.is_empty() => (None, Some(alone(role, join, stores))),
+        (_, true) => (Some(alone(role, join, stores)), None),
         (Role::Backend, false) if !may_have_balancer => {
-            (None, Some("no balancer is in the cluster: this backend gets no requests".to_owned()))
+            (None, Some(Problem::new("cluster", "no balancer is in the cluster: this backend gets no requests")))
         }
         (_, false) => (None, None),
     };
-    board.set(ALONE, alone.map(|text| Problem::new(&roster.cluster, text)));
-    board.set(NO_BALANCER, no_balancer.map(|text| Problem::new(&roster.cluster, text)));
+    board.set(ALONE, alone);
+    board.set(NO_BALANCER, no_balancer);
 }
 
 fn set_stores(board: &Board, stores: &[StoreReport]) {
@@ -264,7 +264,7 @@ fn set_routes(board: &Board, empty: &[EmptyRouteView], last_resort: &[EmptyRoute
         Problem::new(format_args!("{app} on port {listen}"), format!("application {app} on port {listen} {text}"))
     };
     board.set(NO_BACKEND, empty.iter().map(|route| problem(route, "has no ready backend")));
-    let text = "has no backend that answers this balancer: those that are left are asked as a last resort";
+    let text = "has no backend that answers this balancer: the remaining backends get requests as a last resort";
     board.set(LAST_RESORT, last_resort.iter().map(|route| problem(route, text)));
 }
 

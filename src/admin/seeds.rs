@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use scrimp_model::member::{Role, Roster};
+use scrimp_report::problem::Problem;
 use scrimp_report::{Contact, JoinReport, SeedReport, StoreReport};
 
 /// Returns the reports of all seed stores. A fixed address needs no read, so its report tells whether a node has answered
@@ -32,26 +33,26 @@ pub(super) fn seed_stores(report: &SeedReport, join: &JoinReport, roster: &Roste
     stores
 }
 
-/// Returns why a node knows no other member, and what to do.
-pub(super) fn why_alone(role: Role, join: &JoinReport, stores: &[StoreReport]) -> String {
+/// Returns the problem of a node that knows no other member.
+pub(super) fn alone(role: Role, join: &JoinReport, stores: &[StoreReport]) -> Problem {
+    let problem = |reason: &str| Problem::new("cluster", format!("this node is alone{reason}"));
     let tried: Vec<_> =
         join.contacts.iter().take(5).map(|contact| format!("{}: {}", contact.address, contact.outcome)).collect();
     if !tried.is_empty() {
-        return format!("this node is alone: no seed let it in ({})", tried.join("; "));
-    }
-    let reason = if stores.is_empty() && role == Role::Backend {
-        "it has no seed, so it finds no balancer; name a balancer or a store with --seed"
+        problem(&format!(": no seed let it in ({})", tried.join("; ")))
+    } else if stores.is_empty() && role == Role::Backend {
+        problem(": it has no seed, so it finds no balancer").with_remedy("name a balancer or a store with --seed")
     } else if stores.is_empty() {
-        "no other has joined it; `scrimp invite` prints the line for the next machine"
+        problem(": no other has joined it").with_remedy("`scrimp invite` prints the line for the next machine")
     } else if stores.iter().all(|store| store.contact == Some(Contact::Itself)) {
-        "its only seed is its own address: name a balancer on another machine"
+        problem(": its only seed is its own address").with_remedy("name a balancer on another machine")
     } else if stores.iter().all(|store| !store.ok) {
-        return "this node is alone, and no seed store works".to_owned();
+        problem(", and no seed store works")
     } else {
-        "the seed stores name no other node: if a balancer runs, it must use the same store and cluster.name (a directory must \
-         be shared by all machines)"
-    };
-    format!("this node is alone: {reason}")
+        problem(": the seed stores name no other node").with_remedy(
+            "if a balancer runs, it must use the same store and cluster.name (a directory must be shared by all machines)",
+        )
+    }
 }
 
 #[cfg(test)]
@@ -96,7 +97,7 @@ mod tests {
     #[test]
     fn lonely_node_with_its_own_address_as_seed_is_told_so() {
         let store = |contact: Option<Contact>| StoreReport { ok: true, contact, ..StoreReport::default() };
-        let why = |stores: &[StoreReport]| why_alone(Role::Backend, &JoinReport::default(), stores);
+        let why = |stores: &[StoreReport]| alone(Role::Backend, &JoinReport::default(), stores).to_string();
         assert!(why(&[store(Some(Contact::Itself))]).contains("its own address"));
         assert!(why(&[store(Some(Contact::Itself)), store(None)]).contains("a directory must be shared"));
     }

@@ -68,6 +68,7 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
         notice: notices.text.clone(),
         program: sources.program.as_ref().map(Watched::get),
         problems: problems.sentences,
+        problem_count: problems.counts.values().sum(),
         problem_details: problems.details,
     }
 }
@@ -79,7 +80,7 @@ pub(super) fn overview(
     step_seconds: u64,
     now: SystemTime,
 ) -> OverviewView {
-    let StatusView { node, cluster, version, uptime_seconds, problems, .. } = status(sources, now);
+    let StatusView { node, cluster, version, uptime_seconds, problems, problem_count, .. } = status(sources, now);
     let roster = sources.roster.get();
     let active = roster.members.iter().filter(|member| member.state.is_active());
     OverviewView {
@@ -89,6 +90,7 @@ pub(super) fn overview(
         now: now.into(),
         uptime_seconds,
         problems,
+        problem_count,
         apps: apps(sources).apps,
         members: members(&roster, &sources.keys.get()).members,
         machines: active.map(|member| member.address.ip()).collect::<BTreeSet<_>>().len(),

@@ -76,6 +76,9 @@ pub struct StatusView {
     pub program: Option<ProgramReport>,
     /// All problems, each as a sentence with a remedy where one is known.
     pub problems: Vec<String>,
+    /// The number of problems. Beyond 10 of a kind, one sentence stands for all further ones.
+    #[serde(default)]
+    pub problem_count: usize,
     /// The problems as objects, at most 10 of each kind.
     #[serde(default)]
     pub problem_details: Vec<ProblemView>,
@@ -296,6 +299,9 @@ pub struct OverviewView {
     pub uptime_seconds: u64,
     /// All problems, each as a sentence.
     pub problems: Vec<String>,
+    /// See [`StatusView::problem_count`].
+    #[serde(default)]
+    pub problem_count: usize,
     /// The applications and their backends.
     pub apps: Vec<AppView>,
     /// The members.

@@ -69,7 +69,7 @@ pub fn status(view: &StatusView, now: SystemTime, width: usize) -> String {
     for (at, app) in view.local_apps.iter().flatten().enumerate() {
         fact(if at == 0 { "apps" } else { "" }, &format!("{} on port {}, {}", app.name, app.port, app.state));
     }
-    text.push_str(&problems(&view.problems, width));
+    text.push_str(&problems(&view.problems, view.problem_count, width));
     clean(&text)
 }
 
@@ -291,12 +291,12 @@ fn certificate_line(certificate: &CertificateReport, now: SystemTime, width: usi
     }
 }
 
-fn problems(problems: &[String], width: usize) -> String {
+fn problems(problems: &[String], count: usize, width: usize) -> String {
     if problems.is_empty() {
         return "no problems\n".to_owned();
     }
     let lines: String = problems.iter().map(|problem| wrap("  - ", problem, width)).collect();
-    format!("{}:\n{lines}", number(problems.len(), "problem"))
+    format!("{}:\n{lines}", number(count, "problem"))
 }
 
 fn number(count: usize, what: &str) -> String {

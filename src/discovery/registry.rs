@@ -35,7 +35,7 @@ struct Scheme {
     kind: Kind,
     name: &'static str,
     default_port: u16,
-    /// What the path names, for messages.
+    /// The meaning of the path, for messages.
     path: &'static str,
     /// The option that names the file with the secret.
     secret: &'static str,

@@ -203,7 +203,7 @@ pub struct ProblemView {
     pub subject: String,
     /// The description of the problem.
     pub text: String,
-    /// The remedy. `None` if none is known, or if the text contains it.
+    /// The remedy. `None` if none is known, or if the text quotes an error that names its own remedy.
     pub remedy: Option<String>,
     /// When the node noticed it.
     pub since: Time,

@@ -129,7 +129,7 @@ impl Client {
     /// is returned like any other response.
     ///
     /// # Errors
-    /// If no response head arrives. An error status is no error.
+    /// If no response head arrives. An error status counts as a response.
     pub async fn send(&self, request: &Request<Bytes>) -> Result<Response<Body>, ExchangeError> {
         self.exchange(request.method(), &url_of(request)?, request.headers(), request.body()).await
     }

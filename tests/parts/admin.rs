@@ -105,7 +105,7 @@ fn balancer() -> (Sources, Reports) {
     let names = vec!["example.com".to_owned()];
     let certificate = CertificateReport { file: "/example.pem".into(), names, expires, ..CertificateReport::default() };
     let (_, certificates) = watch::channel(Arc::new(vec![certificate]));
-    let reason = "shop.example.com leads to 203.0.113.9, which is no balancer of this cluster";
+    let reason = "shop.example.com leads to 203.0.113.9, which is not a balancer of this cluster";
     let own = [("held.example.com", expires, expires, None), ("shop.example.com", None, None, Some(reason.to_owned()))];
     let own = own.map(|(name, expires, renews, waits)| CertificateReport {
         names: vec![name.to_owned()],
@@ -449,8 +449,8 @@ async fn status_of_a_healthy_node_lists_only_routes_without_backend() {
     assert_eq!((status.node.id.as_str(), status.node.address.as_deref()), ("0000000000000001", Some("10.0.0.1:7377")));
     let counts = &status.members;
     assert_eq!((counts.balancers, counts.backends, counts.suspect, counts.down, counts.silent), (1, 2, 1, 1, 1));
-    let lost = "application lost on port 80 has no backend that answers this balancer: those that are left are asked as \
-                a last resort";
+    let lost = "application lost on port 80 has no backend that answers this balancer: the remaining backends get \
+                requests as a last resort";
     assert_eq!(status.problems, ["application new on port 80 has no ready backend", lost]);
     let text = table::status(&status, SystemTime::now(), 100);
     assert!(text.starts_with("node-1: balancer of cluster default, ready\n"), "{text}");
@@ -530,6 +530,13 @@ async fn status_lists_all_problems() {
     for (field, json) in expected {
         assert_eq!(view[field], json, "{field}");
     }
+
+    // The total includes the problems that have no sentence of their own.
+    let one = reports.local_apps.borrow()[0].clone();
+    let many = (0..15).map(|number| LocalAppReport { app: app(&format!("web{number}"), 8080, &[]), ..one.clone() });
+    reports.local_apps.send_replace(Arc::new(many.collect()));
+    let text = table::status(&server.client().status().await.unwrap(), SystemTime::now(), 100);
+    assert!(text.contains("20 problems:") && text.contains("and 5 more problems"), "{text}");
 }
 
 #[tokio::test]

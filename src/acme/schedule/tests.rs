@@ -147,7 +147,7 @@ fn name_that_leads_elsewhere_is_never_ordered() {
     world.run(DAY);
     assert_eq!(world.orders, []);
     let report = world.core.report(world.now);
-    assert!(report[0].waits.as_ref().unwrap().contains("leads to 203.0.113.1, which is no balancer"), "{report:?}");
+    assert!(report[0].waits.as_ref().unwrap().contains("leads to 203.0.113.1, which is not a balancer"), "{report:?}");
     world.leads_here = true;
     world.run(BACKOFF_MAX);
     assert_eq!(world.orders.len(), 1, "it is ordered within a minute after the DNS has changed");

@@ -43,7 +43,7 @@ pub fn top(view: &OverviewView, choice: &Choice, width: usize, height: usize) ->
     if !view.traffic.is_empty() {
         let _ = write!(head, "  {rate:.0} req/s  p99 {}", millis(slowest));
     }
-    let _ = write!(head, "  {}  {}", number(view.problems.len(), "problem"), view.now);
+    let _ = write!(head, "  {}  {}", number(view.problem_count, "problem"), view.now);
     let mut lines = vec![head];
     let problems: String = view.problems.iter().map(|problem| wrap("! ", problem, width)).collect();
     lines.extend(problems.lines().take(height / 3).map(str::to_owned));
@@ -173,6 +173,7 @@ mod tests {
             now,
             uptime_seconds: 60,
             problems: vec!["web-3 does not answer this balancer's probes".into()],
+            problem_count: 1,
             apps: vec![AppView {
                 name: "web".into(),
                 protocol: "http".into(),

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use scrimp_report::problem::Problem;
 use scrimp_sys::address::{is_link_local, is_private};
 
 use super::{Core, Identity, NodeId, Stamp, Timer};
@@ -201,19 +202,18 @@ impl Core {
     }
 
     /// Describes a problem with this node's address for the user.
-    pub(super) fn address_problem(&self) -> Option<String> {
+    pub(super) fn address_problem(&self) -> Option<Problem> {
         let me = self.foca.identity().addr;
         if self.settings.is_auto && me.ip().is_loopback() {
-            return Some(
-                "this machine has no network address yet, so other machines cannot reach this node: connect it to a \
-                 network, or set node.advertise"
-                    .to_owned(),
-            );
+            let text = "this machine has no network address yet, so other machines cannot reach this node";
+            return Some(Problem::new("address", text).with_remedy("connect it to a network, or set node.advertise"));
         }
         let foreign = self.observed.foreign.filter(|_| !self.joining.has_joined)?;
-        Some(format!(
-            "this node advertises {me}, but other members see it at {foreign}, which is not an address of this machine: \
-             if a router or container host forwards UDP and TCP from there, set node.advertise to that address and port"
+        let text = format!(
+            "this node advertises {me}, but other members see it at {foreign}, which is not an address of this machine"
+        );
+        Some(Problem::new("address", text).with_remedy(
+            "if a router or container host forwards UDP and TCP from there, set node.advertise to that address and port",
         ))
     }
 }

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rand::RngExt as _;
+use scrimp_report::problem::Problem;
 
 use super::{Core, Message, NodeId};
 
@@ -67,7 +68,7 @@ impl Core {
     }
 
     /// Describes for the user that this machine's clock differs from those of most other members.
-    pub(super) fn clock_problem(&self) -> Option<String> {
+    pub(super) fn clock_problem(&self) -> Option<Problem> {
         let answers = &self.clocks.answers;
         let difference = |own: &SystemTime, other: &SystemTime| match own.duration_since(*other) {
             Ok(ahead) => (ahead, "ahead of"),
@@ -79,9 +80,9 @@ impl Core {
         let record = self.peers.get(node).and_then(|peer| peer.record.as_ref());
         let name = record.map_or_else(|| "another member".to_owned(), |record| record.name.to_string());
         let minutes = difference.as_secs().div_ceil(60);
-        Some(format!(
-            "the clock of this machine is {minutes} min {direction} that of {name}: set the wrong one, for example with \
-             `timedatectl set-ntp true`, or certificates and S3 stores may fail"
+        let text = format!("the clock of this machine is {minutes} min {direction} that of {name}");
+        Some(Problem::new("clock", text).with_remedy(
+            "set the wrong one, for example with `timedatectl set-ntp true`, or certificates and S3 stores may fail",
         ))
     }
 }

@@ -376,9 +376,7 @@ impl Core {
             })
             .collect();
         contacts.sort_by_key(|contact| contact.address);
-        let own = [("address", self.address_problem()), ("clock", self.clock_problem())];
-        let mut problems: Vec<Problem> =
-            own.into_iter().filter_map(|(subject, text)| Some(Problem::new(subject, text?))).collect();
+        let mut problems: Vec<Problem> = self.address_problem().into_iter().chain(self.clock_problem()).collect();
         problems.extend(self.peers.values().filter_map(Peer::fetch_problem).chain(self.firewall_problems()));
         problems.sort_by_cached_key(ToString::to_string);
         let answered = self.joining.answered.iter().copied().collect();

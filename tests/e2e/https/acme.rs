@@ -239,7 +239,7 @@ fn status_says_why_a_name_has_no_certificate() {
     let lb = cluster.balancer("lb", &settings(&pebble));
     let origin = Origin::http_line("origin");
     let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
-    let sentence = format!("shop.test leads to {other}, which is no balancer of this cluster");
+    let sentence = format!("shop.test leads to {other}, which is not a balancer of this cluster");
     wait_reason(&lb, &sentence);
     assert!(!pebble.log().contains("POST"), "the CA was not contacted: {}", pebble.log());
     write_hosts(&names, &[cluster.ip.to_string().as_str(), dead]);

@@ -49,6 +49,18 @@ fn redirect_is_followed_and_the_password_stays_with_its_server() {
 }
 
 #[test]
+fn error_page_that_repeats_the_url_is_not_quoted() {
+    let cluster = Cluster::new();
+    let server = Origin::http(|request| {
+        let page = format!("no such page: {}", request.line);
+        Some(format!("HTTP/1.1 404 Not Found\r\ncontent-length: {}\r\n\r\n{page}", page.len()).into_bytes())
+    });
+    let lb = balancer(&cluster, cluster.listen(), &format!("'http://{}/?token=hunter2'", server.address));
+    let shown = lb.wait_problem(&["status 404"]) + &lb.log();
+    assert!(!shown.contains("hunter2"), "{shown}");
+}
+
+#[test]
 fn mistake_in_a_flag_shows_no_password() {
     let (status, text) = run(&["check", "--role", "lb", "--app", "web:80,backend=https://me:hunter2@x.test/,weight=x"]);
     assert!(status.code() == Some(78) && text.contains("weight") && !text.contains("hunter2"), "{text}");
