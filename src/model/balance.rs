@@ -9,7 +9,7 @@ mod round_robin;
 mod tried;
 mod two_choices;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use hash::Ring;
@@ -82,7 +82,7 @@ impl Balancer {
     }
 
     /// Chooses a backend whose address is not in `tried` and returns its index, or `None` if all were tried.
-    pub fn pick(&self, backends: &[Arc<Backend>], client: SocketAddr, tried: &[SocketAddr]) -> Option<usize> {
+    pub fn pick(&self, backends: &[Arc<Backend>], client: IpAddr, tried: &[SocketAddr]) -> Option<usize> {
         let tried = TriedAddresses::new(tried);
         let mut last = 0;
         for _ in 0..DRAWS {
@@ -91,7 +91,7 @@ impl Balancer {
                 Policy::Random(random) => random.draw(),
                 Policy::LeastConnections(turns) => least_connections::pick(backends, turns, &tried),
                 Policy::TwoChoices => two_choices::pick(backends),
-                Policy::Hash(ring) => ring.find(backends, client.ip(), &tried),
+                Policy::Hash(ring) => ring.find(backends, client, &tried),
             };
             let Some(at) = chosen else { break };
             let backend = backends.get(at)?;
@@ -110,8 +110,6 @@ fn shares(backends: &[Arc<Backend>]) -> Vec<u16> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::net::IpAddr;
-
     use proptest::prelude::*;
 
     use super::*;
@@ -148,8 +146,8 @@ pub(crate) mod tests {
         (0..count).map(at_address).collect()
     }
 
-    fn client(port: u16) -> SocketAddr {
-        SocketAddr::from(([10, 0, (port >> 8) as u8, port as u8], port))
+    fn client(port: u16) -> IpAddr {
+        IpAddr::from([10, 0, (port >> 8) as u8, port as u8])
     }
 
     const ALL: [PolicyName; 5] = [

@@ -144,8 +144,8 @@ impl Pool {
     }
 
     /// Chooses a backend that is not in `tried`. Returns `None` if no such backend is left, or if all have as many
-    /// connections as their limits allow. The policy `hash` hashes the IP address of `client`.
-    pub fn pick(&self, client: SocketAddr, tried: &[SocketAddr]) -> Option<Lease> {
+    /// connections as their limits allow. The policy `hash` hashes `client`.
+    pub fn pick(&self, client: IpAddr, tried: &[SocketAddr]) -> Option<Lease> {
         let backend = self.choose(client, tried)?;
         match backend.limits.connections {
             None => Some(Lease::new(Arc::clone(backend))),
@@ -153,7 +153,7 @@ impl Pool {
         }
     }
 
-    fn choose(&self, client: SocketAddr, tried: &[SocketAddr]) -> Option<&Arc<Backend>> {
+    fn choose(&self, client: IpAddr, tried: &[SocketAddr]) -> Option<&Arc<Backend>> {
         match self.balancer.pick(&self.backends, client, tried) {
             Some(at) => self.backends.get(at),
             None => self.choose_spare(tried),
@@ -167,7 +167,7 @@ impl Pool {
 
     /// Chooses another backend because `full` has reached its connection limit.
     #[cold]
-    fn pick_with_room(&self, client: SocketAddr, tried: &[SocketAddr], full: SocketAddr) -> Option<Lease> {
+    fn pick_with_room(&self, client: IpAddr, tried: &[SocketAddr], full: SocketAddr) -> Option<Lease> {
         let mut tried = [tried, &[full]].concat();
         while let Some(backend) = self.choose(client, &tried) {
             let lease = Lease::within_limit(backend);

@@ -35,6 +35,7 @@ mod retry;
 pub(crate) mod route;
 mod upload;
 
+use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::rc::Rc;
 
@@ -74,6 +75,8 @@ pub(super) enum Outcome {
 pub(super) struct Upgrade {
     pub(super) backend: Upstream,
     pub(super) lease: Lease,
+    /// The address of the original client.
+    pub(super) client: IpAddr,
     /// The line in the request log. It is written when this is dropped, so keep it until the connection ends.
     pub(super) log_entry: Option<Box<Entry>>,
 }
@@ -106,7 +109,8 @@ pub(super) fn run_phases<S: Server>(
     let verdict = rules::on_request(&RequestContext { client, head: &head, target: &target, pool });
 
     // 4. Write the head. A request that a rule has answered needs it too, for its id and its line in the log.
-    let mut request = Request::new(&head, &client.info(), target.is_from_https, &client.worker.shared.body_memory);
+    let mut request =
+        Request::new(&head, &client.info(target.client), target.is_from_https, &client.worker.shared.body_memory);
     if let Some(config) = &client.worker.shared.config.load().request_log {
         request.begin_log(&head, config, &client.worker.request_lines);
     }

@@ -7,6 +7,7 @@ pub(super) mod body;
 pub(super) mod body_timeout;
 pub(super) mod chunked;
 pub(super) mod date;
+pub(super) mod forwarded;
 pub(super) mod head;
 pub(super) mod header_index;
 pub(super) mod headers;

@@ -29,7 +29,7 @@ pub(crate) type Verdict = ControlFlow<Box<Answer>>;
 /// The input of a request rule.
 pub(crate) struct RequestContext<'a> {
     pub(crate) client: &'a Client,
-    /// The head as the client has sent it. Headers such as `X-Forwarded-For` may be forged.
+    /// The head as the client has sent it. Headers such as `X-Forwarded-For` may be forged: use `target.client`.
     pub(crate) head: &'a RequestHead<'a, 'a>,
     pub(crate) target: &'a Target<'a>,
     /// The pool of the request's application, or the page that the client gets if no rule answers.

@@ -59,7 +59,7 @@ pub(super) fn serve(
         let idle = shared.config.load().timeouts.tcp_idle;
         let client_end = Endpoint { stream: &mut client, ahead, sent: Some(&counters.bytes_in) };
         let backend_end = Endpoint { stream: &mut backend, ahead: Bytes::new(), sent: Some(&counters.bytes_out) };
-        relay::run(shared, &lease, peer, client_end, backend_end, idle).await;
+        relay::run(shared, &lease, peer.ip(), client_end, backend_end, idle).await;
     }
 }
 
@@ -193,7 +193,7 @@ async fn pick(
 ) -> Option<Lease> {
     let mut until = None;
     loop {
-        if let Some(lease) = pool.pick(peer, tried) {
+        if let Some(lease) = pool.pick(peer.ip(), tried) {
             return Some(lease);
         }
         let app = Arc::clone(pool.limited_app(tried)?);

@@ -424,13 +424,13 @@ impl Flow {
 /// or to try it again after its backoff.
 fn pick(pool: &Pool, client: SocketAddr, tried: &[SocketAddr], now: Instant) -> Option<Lease> {
     let mut avoided = tried.to_vec();
-    while let Some(lease) = pool.pick(client, &avoided) {
+    while let Some(lease) = pool.pick(client.ip(), &avoided) {
         if lease.backend().load.refusals.allow(now.into()) {
             return Some(lease);
         }
         avoided.push(lease.backend().address);
     }
-    pool.pick(client, tried)
+    pool.pick(client.ip(), tried)
 }
 
 /// Starts a task that forwards the answers of a flow.

@@ -51,7 +51,7 @@ fn least(
 
 #[cfg(test)]
 mod tests {
-    use std::net::SocketAddr;
+    use std::net::IpAddr;
     use std::sync::Arc;
     use std::sync::atomic::Ordering;
 
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn load_is_relative_to_weight() {
-        let client = SocketAddr::from(([1, 1, 1, 1], 1));
+        let client = IpAddr::from([1, 1, 1, 1]);
         let backends = [backend(1, 100), backend(2, 200)];
         let balancer = Balancer::new(PolicyName::LeastConnections, &backends);
         let mut held = Vec::new();
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn turn_continues_when_the_list_changes() {
-        let client = SocketAddr::from(([1, 1, 1, 1], 1));
+        let client = IpAddr::from([1, 1, 1, 1]);
         let (a, b, c) = (backend(1, 100), backend(2, 100), backend(3, 100));
         let all = [a.clone(), b.clone(), c.clone()];
         let first = Balancer::new(PolicyName::LeastConnections, &all);
@@ -98,7 +98,7 @@ mod tests {
         let seed = fastrand::u64(..);
         println!("seed {seed}");
         fastrand::seed(seed);
-        let client = SocketAddr::from(([1, 1, 1, 1], 1));
+        let client = IpAddr::from([1, 1, 1, 1]);
         let backends = many(1000, |_| 100);
         let balancer = Balancer::new(PolicyName::LeastConnections, &backends);
         // Idle backends take turns.
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn heavy_half_of_a_thousand_gets_its_share() {
-        let client = SocketAddr::from(([1, 1, 1, 1], 1));
+        let client = IpAddr::from([1, 1, 1, 1]);
         let backends = many(1000, |at| if at % 2 == 0 { 100 } else { 300 });
         let balancer = Balancer::new(PolicyName::LeastConnections, &backends);
         let held: Vec<Lease> = (0..20_000)

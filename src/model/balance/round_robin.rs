@@ -120,7 +120,6 @@ fn gcd(a: u16, b: u16) -> u16 {
 
 #[cfg(test)]
 mod tests {
-    use std::net::SocketAddr;
 
     use super::*;
     use crate::app::PolicyName;
@@ -185,8 +184,7 @@ mod tests {
 
     #[test]
     fn turn_continues_when_the_list_changes() {
-        let pick =
-            |balancer: &Balancer, set: &[_]| balancer.pick(set, SocketAddr::from(([1, 1, 1, 1], 1)), &[]).unwrap();
+        let pick = |balancer: &Balancer, set: &[_]| balancer.pick(set, [1, 1, 1, 1].into(), &[]).unwrap();
         let (a, b, c, d) = (backend(1, 1), backend(2, 1), backend(3, 1), backend(4, 1));
         let abd = [a.clone(), b.clone(), d.clone()];
         let first = Balancer::new(PolicyName::RoundRobin, &abd);

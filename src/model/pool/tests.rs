@@ -167,8 +167,8 @@ fn pick(pools: &Pools, host: &str) -> u8 {
     }
 }
 
-fn client() -> SocketAddr {
-    SocketAddr::from(([9, 9, 9, 9], 9))
+fn client() -> IpAddr {
+    IpAddr::from([9, 9, 9, 9])
 }
 
 /// Returns the key of application `a` at the node with this number.

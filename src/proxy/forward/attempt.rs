@@ -236,7 +236,7 @@ impl<'a> Attempt<'a> {
         let mut downstream: &mut dyn Downstream = downstream;
         // The limit is nearer to the client, so that it counts compressed bytes.
         if backend.limits.has_bandwidth() {
-            limited = Filtered::new(downstream, Bandwidth::new(self.client.throttles(backend)));
+            limited = Filtered::new(downstream, Bandwidth::new(self.client.throttles(self.request, backend)));
             downstream = &mut limited;
         }
         if backend.settings.compress {

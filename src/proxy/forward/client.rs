@@ -2,7 +2,7 @@
 
 use std::cell::OnceCell;
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -12,6 +12,8 @@ use scrimp_model::pool::PortRoutes;
 
 use crate::forward::attempt::FailedAttempt;
 use crate::forward::route;
+use crate::http::forwarded;
+use crate::http::head::Field;
 use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::http::write::ClientInfo;
@@ -30,11 +32,13 @@ pub(crate) struct Client {
     pub(crate) worker: Rc<Worker>,
     /// The settings at the time when the client connected.
     pub(crate) config: Rc<Settings>,
+    /// The other end of the connection, or the source in its PROXY protocol header. It may be a proxy: the client of a
+    /// request is [`Self::original_address`].
     pub(crate) peer: SocketAddr,
     /// The listen port.
     pub(crate) port: Port,
     pub(crate) encryption: tls::ClientEncryption,
-    /// The client's address as text.
+    /// The address of `peer` as text.
     address: Box<str>,
     is_trusted: bool,
     /// How fast the client sends and receives, if an application limits that.
@@ -57,10 +61,25 @@ impl Client {
         }
     }
 
+    /// Returns the address of the client that has made a request with these headers, also behind trusted proxies.
+    #[inline]
+    pub(crate) fn original_address(&self, fields: &[Field<'_>]) -> IpAddr {
+        match self.is_trusted {
+            true => forwarded::client_address(self.peer.ip(), fields, |address| self.config.trusts(address)),
+            false => self.peer.ip().to_canonical(),
+        }
+    }
+
+    /// Whether the peer is a trusted proxy, and says in these headers that the original client has used HTTPS.
+    #[inline]
+    pub(crate) fn reports_https(&self, fields: &[Field<'_>]) -> bool {
+        self.is_trusted && forwarded::has_used_tls(fields) == Some(true)
+    }
+
     /// Creates the throttles for a request to `backend` and for its response.
-    pub(crate) fn throttles(&self, backend: &Backend) -> [Throttle; 2] {
-        // A trusted proxy forwards requests of many clients.
-        let client = (!self.is_trusted).then(|| self.peer.ip().to_canonical());
+    pub(crate) fn throttles(&self, request: &Request, backend: &Backend) -> [Throttle; 2] {
+        // A trusted proxy that names no client forwards requests of many.
+        let client = Some(request.client).filter(|client| !self.config.trusts(*client));
         let [up, down] = self.paces.get_or_init(Default::default);
         [(Way::Up, up), (Way::Down, down)].map(|(way, pace)| Throttle::new(backend, way, client, Arc::clone(pace)))
     }
@@ -77,9 +96,9 @@ impl Client {
         !matches!(self.encryption, tls::ClientEncryption::Plain)
     }
 
-    /// Returns the facts that backends get.
-    pub(crate) fn info(&self) -> ClientInfo<'_> {
-        ClientInfo { address: &self.address, is_trusted: self.is_trusted, is_tls: self.is_tls() }
+    /// Returns the facts that backends get. `address` is that of the original client.
+    pub(crate) fn info(&self, address: IpAddr) -> ClientInfo<'_> {
+        ClientInfo { peer: &self.address, address, is_trusted: self.is_trusted, is_tls: self.is_tls() }
     }
 
     /// Counts a response by the first digit of its status.
@@ -99,7 +118,7 @@ impl Client {
 
     /// Logs a request that failed because of its application's backends.
     pub(crate) fn log_failure(&self, request: &Request, app: &AppName, reason: impl fmt::Display) {
-        let line = || format!("{} for {}: {reason} (request {})", request.summary(), self.address, request.id());
+        let line = || format!("{} for {}: {reason} (request {})", request.summary(), request.client, request.id());
         self.worker.shared.failures.record(app, line);
     }
 

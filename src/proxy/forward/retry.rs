@@ -42,7 +42,7 @@ pub(super) async fn until_answered<F: Downstream>(
     let page = loop {
         let picked = if attempts.allows_another() {
             let route = first_route.take().map_or_else(|| route::find_again(client, request), Ok);
-            route.and_then(|route| pick(client, route, attempts.addresses()))
+            route.and_then(|route| pick(client, request, route, attempts.addresses()))
         } else {
             Ok(None)
         };
@@ -91,7 +91,12 @@ pub(super) async fn until_answered<F: Downstream>(
             }
             Ok(AttemptResult::Upgraded(upstream)) => {
                 drop(attempt);
-                return Ok(Outcome::Upgraded(Box::new(Upgrade { backend: *upstream, lease, log_entry: None })));
+                return Ok(Outcome::Upgraded(Box::new(Upgrade {
+                    backend: *upstream,
+                    lease,
+                    client: request.client,
+                    log_entry: None,
+                })));
             }
             Err(AttemptError::ClientGone) => return Ok(Outcome::ClientGone),
             Err(AttemptError::Refused) => return Ok(Outcome::Refused),
@@ -118,11 +123,16 @@ pub(super) async fn until_answered<F: Downstream>(
 }
 
 /// Picks a backend that is not in `tried`. Returns `None` if no such backend can take the request.
-fn pick(client: &Client, route: Route, tried: &[SocketAddr]) -> Result<Option<(Lease, Route)>, Page> {
+fn pick(
+    client: &Client,
+    request: &Request,
+    route: Route,
+    tried: &[SocketAddr],
+) -> Result<Option<(Lease, Route)>, Page> {
     if tried.is_empty() && is_full(&route.pool, client.config.limits.app_connections) {
         return Err(Page::Busy);
     }
-    Ok(route.pool.pick(client.peer, tried).map(|lease| (lease, route)))
+    Ok(route.pool.pick(request.client, tried).map(|lease| (lease, route)))
 }
 
 /// Handles a failed attempt. Returns the page for the client if no other backend may be tried.

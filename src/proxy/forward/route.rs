@@ -3,6 +3,7 @@
 //! The routing tables and their order of matching are in `scrimp_model::pool::HttpRoutes`.
 
 use std::borrow::Cow;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use scrimp_model::name::Port;
@@ -14,12 +15,14 @@ use crate::http::head::RequestHead;
 use crate::http::page::Page;
 use crate::http::request::Request;
 
-/// The parts of a request by which it is routed.
+/// The parts of a request by which it is routed, and its client.
 pub(crate) struct Target<'b> {
     /// The host in lower case, without port and final dot.
     pub(crate) host: Cow<'b, str>,
     /// The path with its query, as a backend gets it. Begins with `/`, or is `*`.
     pub(crate) path: Cow<'b, str>,
+    /// The address of the original client, also behind trusted proxies: see [`Client::original_address`].
+    pub(crate) client: IpAddr,
     /// Whether a trusted proxy says that its client has used HTTPS.
     pub(crate) is_from_https: bool,
 }
@@ -34,7 +37,12 @@ impl<'b> Target<'b> {
             head.path = merge_first_slashes(head.path);
         }
         let path = if head.path.starts_with('?') { format!("/{}", head.path).into() } else { head.path.into() };
-        Self { host, path, is_from_https: client.info().reports_https(head.fields) }
+        Self {
+            host,
+            path,
+            client: client.original_address(head.fields),
+            is_from_https: client.reports_https(head.fields),
+        }
     }
 }
 
@@ -68,7 +76,7 @@ pub(super) fn find(client: &Client, target: &Target<'_>) -> Result<Route, Page> 
 /// Like [`find`], for a request whose head is written already. A request whose head was freed has no route.
 pub(super) fn find_again(client: &Client, request: &Request) -> Result<Route, Page> {
     let (Some(host), Some(path)) = (request.host(), request.path()) else { return Err(Page::NoRoute) };
-    find(client, &Target { host, path: path.into(), is_from_https: request.is_from_https })
+    find(client, &Target { host, path: path.into(), client: request.client, is_from_https: request.is_from_https })
 }
 
 /// Returns the newest pool for a request, or `None` if it has no route.

@@ -87,7 +87,7 @@ pub(crate) async fn receive<F: Downstream>(
     }
     match backend.filter(|backend| backend.limits.has_bandwidth()) {
         Some(backend) => {
-            let mut limited = Filtered::new(downstream, Bandwidth::new(client.throttles(backend)));
+            let mut limited = Filtered::new(downstream, Bandwidth::new(client.throttles(request, backend)));
             receive_body(client, request, &mut limited, file, !is_h2c).await
         }
         None => receive_body(client, request, downstream, file, !is_h2c).await,

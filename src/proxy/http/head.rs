@@ -104,7 +104,7 @@ pub(crate) struct ResponseHead<'h, 'b> {
     pub(crate) keeps_alive: bool,
     /// The protocol to which the backend switches.
     pub(crate) upgrade: Option<&'b [u8]>,
-    /// The id that the client gets. It replaces that of the backend.
+    /// The id that the client gets if the backend sends none.
     pub(crate) request_id: Option<&'b [u8]>,
     /// The headers that response rules have set. They replace those of the backend with the same names.
     pub(crate) added: &'h [Header<'b>],

@@ -20,13 +20,14 @@ pub(crate) enum FieldKind {
     XForwardedFor,
     XForwardedHost,
     XForwardedProto,
-    /// The id of a request. Both sides get the proxy's.
+    /// The id of a request. The proxy adds it if it is missing.
     XRequestId,
     /// Concerns a single connection and is never forwarded, even if `Connection` does not name it (RFC 9110, 7.6.1).
     HopByHop,
     /// Another header from which some programs read the address of the original client. A client could forge it.
     Forwarded,
-    /// Looks like `Content-Length` or `Transfer-Encoding` to some backends, for example `Content_Length` behind CGI.
+    /// Some backends take it for a header that the proxy sets or removes, for example `Content_Length` or `X.Real.IP`
+    /// behind CGI.
     Lookalike,
     /// Is forwarded even if `Connection` names it: a client must not be able to remove it.
     Protected,
@@ -80,22 +81,14 @@ static NAMES: [&[Name]; 20] = [
     &[Name::new(b"expect", FieldKind::Expect), Name::new(b"cookie", FieldKind::Protected)],
     &[Name::new(b"upgrade", FieldKind::Upgrade)],
     &[Name::new(b"cdn-loop", FieldKind::CdnLoop)],
-    &[
-        Name::new(b"forwarded", FieldKind::Forwarded),
-        Name::new(b"x-real-ip", FieldKind::Forwarded),
-        Name::new(b"x_real_ip", FieldKind::Forwarded),
-    ],
+    &[Name::new(b"forwarded", FieldKind::Forwarded), Name::new(b"x-real-ip", FieldKind::Forwarded)],
     &[
         Name::new(b"connection", FieldKind::Connection),
         Name::new(b"keep-alive", FieldKind::HopByHop),
         Name::new(b"set-cookie", FieldKind::Protected),
     ],
     &[],
-    &[
-        Name::new(b"content-type", FieldKind::Protected),
-        Name::new(b"x-request-id", FieldKind::XRequestId),
-        Name::new(b"x_request_id", FieldKind::Forwarded),
-    ],
+    &[Name::new(b"content-type", FieldKind::Protected), Name::new(b"x-request-id", FieldKind::XRequestId)],
     &[Name::new(b"authorization", FieldKind::Protected)],
     &[Name::new(b"content-length", FieldKind::ContentLength)],
     &[Name::new(b"x-forwarded-for", FieldKind::XForwardedFor)],
@@ -118,19 +111,32 @@ pub(crate) fn field_kind(name: &str) -> FieldKind {
         }
     }
     match name.first().map_or(0, u8::to_ascii_lowercase) {
-        _ if name.len() < 12 => FieldKind::Other,
         b'x' if is_forwarded(name) => FieldKind::Forwarded,
+        b'c' | b'k' | b'p' | b'x' if is_respelled(name) => FieldKind::Lookalike,
         b'a' | b'b' | b'd'..=b's' | b'u'..=b'z' => FieldKind::Other,
         _ if name.len() > 12 && is_lookalike(name) => FieldKind::Lookalike,
         _ => FieldKind::Other,
     }
 }
 
-/// Whether a name begins with `X-Forwarded-`. CGI and WSGI do not distinguish `-` and `_`.
+/// Whether a name begins with `X-Forwarded-`, with any punctuation.
 fn is_forwarded(name: &[u8]) -> bool {
-    let is_same = |byte: u8, wanted: u8| byte.eq_ignore_ascii_case(&wanted) || (byte == b'_' && wanted == b'-');
-    const BEGINNING: &[u8; 12] = b"x-forwarded-";
-    name.len() >= BEGINNING.len() && name.iter().zip(BEGINNING).all(|(byte, wanted)| is_same(*byte, *wanted))
+    begins_like(name, b"x-forwarded-")
+}
+
+/// Whether a name differs only in its punctuation from a header that the proxy sets or removes.
+fn is_respelled(name: &[u8]) -> bool {
+    let others = NAMES.get(name.len()).copied().unwrap_or_default();
+    others.iter().any(|other| other.kind != FieldKind::Protected && begins_like(name, other.name))
+}
+
+/// Whether `name` begins with `wanted` if all punctuation is equal. CGI, WSGI and PHP turn `-`, `.` and others into `_`.
+fn begins_like(name: &[u8], wanted: &[u8]) -> bool {
+    let is_same = |(byte, wanted): (&u8, &u8)| match wanted {
+        b'-' => !byte.is_ascii_alphanumeric(),
+        _ => byte.to_ascii_lowercase() == *wanted,
+    };
+    name.len() >= wanted.len() && name.iter().zip(wanted).all(is_same)
 }
 
 /// Whether some backends could take a name for `Content-Length` or `Transfer-Encoding`. Examples are `Content_Length`,
@@ -235,6 +241,10 @@ mod tests {
         for (length, names) in NAMES.iter().enumerate() {
             for Name { name, kind, .. } in *names {
                 let name = std::str::from_utf8(name).unwrap();
+                for mark in "!#$%&'*+.^_`|~".chars().filter(|_| name.contains('-') && *kind != FieldKind::Protected) {
+                    let other = name.replacen('-', &mark.to_string(), 1);
+                    assert!(matches!(field_kind(&other), FieldKind::Lookalike | FieldKind::Forwarded), "{other}");
+                }
                 assert_eq!((name.len(), field_kind(&name.to_uppercase())), (length, *kind), "{name}");
                 for at in 0..length {
                     let other = format!("{}j{}", &name[..at], &name[at + 1..]);

@@ -4,6 +4,7 @@
 //! positions ([`Written`]), also for backends that speak HTTP/2.
 
 use std::borrow::Cow;
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -71,6 +72,8 @@ pub(crate) struct Request {
     upload: Upload,
     /// The part of the body that follows `bytes`, if the client is slow.
     pub(crate) file: Option<Box<TemporaryFile>>,
+    /// The address of the original client, also behind trusted proxies.
+    pub(crate) client: IpAddr,
     /// Whether a trusted proxy says that its client has used HTTPS. The route depends on that.
     pub(crate) is_from_https: bool,
     /// The protocols to which the client wants to switch.
@@ -90,8 +93,8 @@ impl Request {
     ) -> Self {
         const IDEMPOTENT: [&str; 5] = ["GET", "HEAD", "OPTIONS", "PUT", "DELETE"];
         let mut bytes = Scratch::new();
-        let id = RequestId::of(head.fields, client.is_trusted);
-        let written = write_request(head, client, id.as_bytes(), &mut bytes);
+        let mut id = RequestId::random();
+        let written = write_request(head, client, &mut id, &mut bytes);
         let is_idempotent = head.upgrade.is_none() && IDEMPOTENT.contains(&head.method);
         Self {
             body_at: bytes.len(),
@@ -104,6 +107,7 @@ impl Request {
             has_moved: false,
             upload: Upload { memory: Arc::clone(memory), bytes: 0 },
             file: None,
+            client: client.address,
             is_from_https,
             upgrade: head.upgrade.map(Box::from),
             id,
@@ -270,7 +274,7 @@ impl Request {
         self.header_values("accept").next().is_some_and(has_html)
     }
 
-    /// Returns the id of the request, which is also in the head for backends, in error pages and in the log.
+    /// Returns the id of the request in error pages and in the log.
     pub(crate) fn id(&self) -> &str {
         self.id.as_str()
     }
@@ -340,7 +344,7 @@ mod tests {
         let text = format!("PUT /a?b HTTP/1.1\r\nHost: A.example:81\r\n{fields}\r\n\r\n");
         let mut room = [const { MaybeUninit::uninit() }; 100];
         let head = parse_request(text.as_bytes(), &mut room, &Limits::default(), false).unwrap();
-        let client = ClientInfo { address: "10.0.0.2", is_trusted: false, is_tls: false };
+        let client = ClientInfo { peer: "10.0.0.2", address: [10, 0, 0, 2].into(), is_trusted: false, is_tls: false };
         Request::new(&head, &client, false, &Arc::default())
     }
 

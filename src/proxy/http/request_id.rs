@@ -1,33 +1,31 @@
 //! Request ids (`X-Request-Id`), which correlate the logs of the balancer and of the application.
-
-use crate::http::head::Field;
-use crate::http::names::{FieldKind, field_kind};
+//!
+//! The header belongs to client and application, which may sign it. The proxy adds it only to messages that have none.
 
 /// The header that carries the id to the backend and to the client.
 pub(crate) const REQUEST_ID: &str = "x-request-id";
-/// Maximum length of the id of another proxy.
+/// Maximum length of an id that the proxy adopts.
 const BYTES_MAX: usize = 64;
 
-/// The id of a request.
+/// The id of a request in the log and in error pages.
 #[derive(Debug, Clone)]
 pub(crate) enum RequestId {
     /// A random number in hexadecimal digits.
     New([u8; 16]),
-    /// The id that a trusted proxy has chosen.
+    /// The id that the client has sent.
     Given(Box<str>),
 }
 
 impl RequestId {
-    /// Returns the `X-Request-Id` of a trusted proxy if that is a short word. Other clients could use the id of another
-    /// request, or inject text into the log, so their requests get a new one.
-    pub(crate) fn of(fields: &[Field<'_>], is_trusted: bool) -> Self {
+    pub(crate) fn random() -> Self {
+        Self::New(hexadecimal(fastrand::u64(..)))
+    }
+
+    /// Takes the client's id if that is a short word. Other text could change the meaning of a log line or a page.
+    pub(crate) fn adopt(&mut self, given: &[u8]) {
         let is_word_byte = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
-        let is_word = |id: &&[u8]| (1..=BYTES_MAX).contains(&id.len()) && id.iter().all(is_word_byte);
-        let given = || fields.iter().find(|field| field_kind(field.name) == FieldKind::XRequestId);
-        let given = if is_trusted { given().map(|field| field.value).filter(is_word) } else { None };
-        match given.and_then(|id| std::str::from_utf8(id).ok()) {
-            Some(id) => Self::Given(id.into()),
-            None => Self::New(hexadecimal(fastrand::u64(..))),
+        if (1..=BYTES_MAX).contains(&given.len()) && given.iter().all(is_word_byte) {
+            *self = Self::Given(String::from_utf8_lossy(given).into());
         }
     }
 
@@ -57,17 +55,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_short_words_of_trusted_proxies_are_kept() {
-        let id = |value: &str, is_trusted| {
-            let fields = [Field { name: "X-Request-ID", value: value.as_bytes() }];
-            RequestId::of(&fields, is_trusted).as_str().to_owned()
+    fn only_short_words_are_adopted() {
+        let id = |value: &str| {
+            let mut id = RequestId::random();
+            id.adopt(value.as_bytes());
+            id.as_str().to_owned()
         };
-        assert_eq!(id("f47ac10b-58cc.4372_a567", true), "f47ac10b-58cc.4372_a567");
-        for (value, is_trusted) in [("abc", false), ("", true), ("a b", true), ("<b>", true), (&"a".repeat(65), true)] {
-            let new = id(value, is_trusted);
+        assert_eq!(id("f47ac10b-58cc.4372_a567"), "f47ac10b-58cc.4372_a567");
+        for value in ["", "a b", "<b>", &"a".repeat(65)] {
+            let new = id(value);
             assert!(new.len() == 16 && new.bytes().all(|byte| byte.is_ascii_hexdigit()), "{value}: {new}");
         }
-        assert_ne!(id("", true), id("", true));
+        assert_ne!(id(""), id(""));
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::mem::MaybeUninit;
 use crate::http::chunked::{Decoder, Output};
 use crate::http::head::{FIELDS_INLINE, Length, Scan, parse_request, parse_response};
 use crate::http::page::Page;
+use crate::http::request_id::RequestId;
 use crate::http::write::{ClientInfo, write_request};
 use crate::settings::Limits;
 
@@ -71,8 +72,8 @@ pub fn check_request(bytes: &[u8], limits: &Limits) -> Result<Option<Request>, u
     let mut room = vec![MaybeUninit::uninit(); limits.header_fields.max(FIELDS_INLINE)];
     let head = parse_request(&bytes[..end], &mut room, limits, false).map_err(Page::status)?;
     let mut forwarded = Vec::new();
-    let client = ClientInfo { address: "192.0.2.1", is_trusted: false, is_tls: false };
-    let written = write_request(&head, &client, b"1f", &mut forwarded);
+    let client = ClientInfo { peer: "192.0.2.1", address: [192, 0, 2, 1].into(), is_trusted: false, is_tls: false };
+    let written = write_request(&head, &client, &mut RequestId::Given("1f".into()), &mut forwarded);
     forwarded.drain(..written.start);
     Ok(Some(Request { head_bytes: end, body: head.length.into(), keeps_alive: head.keeps_alive, forwarded }))
 }

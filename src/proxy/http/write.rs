@@ -2,30 +2,27 @@
 //!
 //! This module does no I/O.
 
+use std::net::IpAddr;
 use std::ops::Range;
 use std::ptr;
 
+use crate::http::forwarded;
 use crate::http::head::{Field, Length, RequestHead, ResponseHead};
 use crate::http::header_index::IndexWriter;
 use crate::http::names::{FieldKind, field_kind, tokens};
-use crate::http::request_id::REQUEST_ID;
+use crate::http::request_id::{REQUEST_ID, RequestId};
 use crate::io::decimal::put_decimal;
 
 /// Facts about the client that are sent to backends.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ClientInfo<'a> {
-    pub(crate) address: &'a str,
-    /// Whether the client is a trusted proxy. Its `X-Forwarded-…` fields are kept and extended.
+    /// The address of the connection's other end.
+    pub(crate) peer: &'a str,
+    /// The address of the original client: see [`forwarded::client_address`].
+    pub(crate) address: IpAddr,
+    /// Whether the peer is a trusted proxy. Its `X-Forwarded-…` fields are kept and extended.
     pub(crate) is_trusted: bool,
     pub(crate) is_tls: bool,
-}
-
-impl ClientInfo<'_> {
-    /// Whether the client is a trusted proxy, and says in `X-Forwarded-Proto` that its own client has used HTTPS.
-    #[inline]
-    pub(crate) fn reports_https(&self, fields: &[Field<'_>]) -> bool {
-        self.is_trusted && only_value(fields, FieldKind::XForwardedProto) == Some(b"https")
-    }
 }
 
 /// Returns the value of a field that occurs exactly once.
@@ -34,34 +31,22 @@ fn only_value<'b>(fields: &[Field<'b>], kind: FieldKind) -> Option<&'b [u8]> {
     values.next().filter(|_| values.next().is_none())
 }
 
-/// Maximum length of a forwarded `X-Forwarded-For`: enough for about 30 proxies in a row.
-const FORWARDED_FOR_BYTES_MAX: usize = 1024;
-
 /// The `X-Forwarded-…` fields that a trusted proxy has sent.
 #[derive(Default)]
 struct ForwardedHeaders<'b> {
     /// Addresses from `X-Forwarded-For`, comma-separated. Empty if there are none.
     addresses: Vec<u8>,
-    proto: Option<&'b [u8]>,
+    is_tls: Option<bool>,
     host: Option<&'b [u8]>,
 }
 
 impl<'b> ForwardedHeaders<'b> {
     fn of(fields: &[Field<'b>]) -> Self {
-        let addresses = fields.iter().filter(|field| field_kind(field.name) == FieldKind::XForwardedFor);
-        let addresses = addresses.map(|field| field.value).filter(|list| !list.is_empty());
-        let addresses = addresses.collect::<Vec<_>>().join(&b", "[..]);
         Self {
-            addresses: if addresses.len() > FORWARDED_FOR_BYTES_MAX { Vec::new() } else { addresses },
-            proto: only_value(fields, FieldKind::XForwardedProto)
-                .filter(|proto| *proto == b"http" || *proto == b"https"),
+            addresses: forwarded::addresses(fields),
+            is_tls: forwarded::has_used_tls(fields),
             host: only_value(fields, FieldKind::XForwardedHost),
         }
-    }
-
-    /// Returns the address from which the trusted proxy got the request.
-    fn client(&self) -> Option<&[u8]> {
-        tokens(&self.addresses).last()
     }
 }
 
@@ -77,11 +62,12 @@ fn count_passes(value: &[u8]) -> usize {
     tokens(value).filter(is_scrimp).count()
 }
 
-/// Whether a proxy tells more about a request with this field, such as `X-Forwarded-Prefix`. Programs that do not distinguish
-/// `-` and `_` would take `X_Forwarded_For` for the proxy's own field.
+/// Whether a proxy tells more about a request with this field, such as `X-Forwarded-Prefix`. Programs that make all
+/// punctuation equal would take `X_Forwarded_For` or `X.Forwarded.For` for the proxy's own field.
 fn is_extra_of_proxy(name: &str) -> bool {
     let beginning = name.get(..12).unwrap_or_default();
-    beginning.eq_ignore_ascii_case("x-forwarded-") && !name.contains('_')
+    beginning.eq_ignore_ascii_case("x-forwarded-")
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
 /// Maximum number of headers that the proxy adds to a request, without those of [`RequestFraming`].
@@ -140,11 +126,12 @@ pub(crate) struct Written {
     pub(crate) passes: usize,
 }
 
-/// Writes a request head for a backend into an empty buffer. `id` is the request's id.
+/// Writes a request head for a backend into an empty buffer. `id` is a new id. The backend gets it only if the
+/// client has sent none; otherwise `id` [adopts](RequestId::adopt) the client's.
 pub(crate) fn write_request(
     head: &RequestHead<'_, '_>,
     client: &ClientInfo<'_>,
-    id: &[u8],
+    id: &mut RequestId,
     out: &mut Vec<u8>,
 ) -> Written {
     let forwarded = if client.is_trusted { ForwardedHeaders::of(head.fields) } else { ForwardedHeaders::default() };
@@ -160,13 +147,19 @@ pub(crate) fn write_request(
     put(out, &[head.host.field(), b"\r\n"]);
     let headers_at = out.len();
     let options = ConnectionOptions::of(head.fields, head.has_connection_options);
-    let (mut accepts_trailers, mut has_cdn_loop, mut passes) = (false, false, 0);
+    let (mut accepts_trailers, mut has_cdn_loop, mut has_id, mut passes) = (false, false, false, 0);
     let mut lines = FieldWriter::new(head.text, out);
     for field in head.fields {
         let is_forwarded = match field_kind(field.name) {
             FieldKind::Other => !options.contains(field.name),
             FieldKind::Protected | FieldKind::Date => true,
             FieldKind::Forwarded => client.is_trusted && is_extra_of_proxy(field.name),
+            FieldKind::XRequestId if !field.value.is_empty() => {
+                if !std::mem::replace(&mut has_id, true) {
+                    id.adopt(field.value);
+                }
+                true
+            }
             FieldKind::CdnLoop => {
                 has_cdn_loop = true;
                 passes += count_passes(field.value);
@@ -189,11 +182,12 @@ pub(crate) fn write_request(
     if !forwarded.addresses.is_empty() {
         put(out, &[&forwarded.addresses, b", "]);
     }
-    let addresses_bytes = out.len() - addresses_at + client.address.len();
-    let proto = forwarded.proto.unwrap_or(if client.is_tls { b"https" } else { b"http" });
+    let addresses_bytes = out.len() - addresses_at + client.peer.len();
+    let proto: &[u8] = if forwarded.is_tls.unwrap_or(client.is_tls) { b"https" } else { b"http" };
     let forwarded_host = forwarded.host.unwrap_or_else(|| head.host.field());
-    put(out, &[client.address.as_bytes(), b"\r\nx-forwarded-proto: ", proto]);
-    let real_ip = forwarded.client().unwrap_or(client.address.as_bytes());
+    put(out, &[client.peer.as_bytes(), b"\r\nx-forwarded-proto: ", proto]);
+    let behind_proxy = client.is_trusted.then(|| client.address.to_string());
+    let real_ip = behind_proxy.as_deref().unwrap_or(client.peer).as_bytes();
     put(out, &[b"\r\nx-forwarded-host: ", forwarded_host, b"\r\nx-real-ip: ", real_ip]);
     let client = (out.len() - real_ip.len(), out.len());
     put(out, &[b"\r\ncdn-loop: "]);
@@ -204,14 +198,16 @@ pub(crate) fn write_request(
     }
     let proxies_bytes = out.len() - proxies_at + SCRIMP.len();
     put(out, &[SCRIMP, b"\r\n"]);
-    put_field(out, REQUEST_ID.as_bytes(), id);
     let written = out.as_mut_slice();
     index.add(written, "x-forwarded-for", addresses_bytes);
     index.add(written, "x-forwarded-proto", proto.len());
     index.add(written, "x-forwarded-host", forwarded_host.len());
     index.add(written, "x-real-ip", real_ip.len());
     index.add(written, "cdn-loop", proxies_bytes);
-    index.add(written, REQUEST_ID, id.len());
+    if !has_id {
+        put_field(out, REQUEST_ID.as_bytes(), id.as_bytes());
+        index.add(out, REQUEST_ID, id.as_bytes().len());
+    }
     if accepts_trailers {
         put(out, &[b"te: trailers\r\n"]);
         index.add(out, "te", "trailers".len());
@@ -269,10 +265,11 @@ pub(crate) fn write_response(
 }
 
 /// Calls `put` for each field of a response that is forwarded to clients of either version. `Content-Length` is not
-/// among them. The headers of response rules and the request's id come last. Returns whether there is a date.
+/// among them. The headers of response rules come last, and the request's id unless the backend has sent one.
+/// Returns whether there is a date.
 pub(crate) fn put_response_fields(head: &ResponseHead<'_, '_>, mut put: impl FnMut(&Field<'_>)) -> bool {
     let options = ConnectionOptions::of(head.fields, head.has_connection_options);
-    let mut has_date = false;
+    let (mut has_date, mut has_id) = (false, false);
     for field in head.fields {
         match field_kind(field.name) {
             FieldKind::Other | FieldKind::Forwarded | FieldKind::Lookalike if options.contains(field.name) => {}
@@ -282,10 +279,10 @@ pub(crate) fn put_response_fields(head: &ResponseHead<'_, '_>, mut put: impl FnM
             | FieldKind::Te
             | FieldKind::TransferEncoding
             | FieldKind::Upgrade => {}
-            FieldKind::XRequestId if head.request_id.is_some() => {}
             _ if head.added.iter().any(|added| added.name.eq_ignore_ascii_case(field.name)) => {}
             kind => {
                 has_date |= kind == FieldKind::Date;
+                has_id |= kind == FieldKind::XRequestId;
                 put(field);
             }
         }
@@ -293,7 +290,7 @@ pub(crate) fn put_response_fields(head: &ResponseHead<'_, '_>, mut put: impl FnM
     for added in head.added {
         put(&added.as_field());
     }
-    if let Some(id) = head.request_id {
+    if let Some(id) = head.request_id.filter(|_| !has_id) {
         put(&Field { name: REQUEST_ID, value: id });
     }
     has_date
@@ -408,8 +405,11 @@ mod tests {
         let mut room = [const { MaybeUninit::uninit() }; 100];
         let head = parse_request(text.as_bytes(), &mut room, &limits, false).unwrap();
         let mut out = Vec::new();
-        let positions =
-            write_request(&head, &ClientInfo { address: "10.0.0.2", is_trusted, is_tls: false }, b"1f", &mut out);
+        let address = forwarded::client_address([10, 0, 0, 2].into(), head.fields, |address| {
+            is_trusted && address.to_string().starts_with("10.")
+        });
+        let client = ClientInfo { peer: "10.0.0.2", address, is_trusted, is_tls: false };
+        let positions = write_request(&head, &client, &mut RequestId::Given("1f".into()), &mut out);
         assert_eq!(&out[positions.path.0..positions.path.1], b"/?q");
         assert_eq!(&out[positions.host.0..positions.host.1], b"a");
         let (index, lines) = (&out[..positions.start], &out[positions.headers_at..positions.framing_at]);
@@ -454,12 +454,12 @@ mod tests {
         assert_eq!(
             rewritten(fields, true),
             "cdn-loop: scrimp|x-forwarded-for: 1.2.3.4, 5.6.7.8, 10.0.0.1, 10.0.0.2|x-forwarded-host: shop.example|\
-             x-forwarded-proto: https|x-real-ip: 10.0.0.1|x-request-id: 1f"
+             x-forwarded-proto: https|x-real-ip: 5.6.7.8|x-request-id: 1f"
         );
         let own = "cdn-loop: scrimp|x-forwarded-for: 10.0.0.2|x-forwarded-host: a|x-forwarded-proto: http|\
                    x-real-ip: 10.0.0.2|x-request-id: 1f";
         assert_eq!(rewritten(fields, false), own);
-        assert_eq!(rewritten(&format!("X-Forwarded-For: {}", "1.1.1.1, ".repeat(200)), true), own);
+        assert_eq!(rewritten("X-Forwarded-Client.Cert: a\r\nX.Forwarded.For: b\r\nX-Request-Id:", true), own);
         assert_eq!(rewritten("X-Forwarded-Proto: gopher", true), own);
     }
 

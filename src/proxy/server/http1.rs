@@ -324,10 +324,10 @@ impl Connection {
 
     /// Relays both directions after the backend has switched to another protocol.
     async fn relay(&mut self, upgrade: Box<Upgrade>) -> ConnectionAction {
-        let Upgrade { backend, lease, log_entry: _log_entry } = *upgrade;
+        let Upgrade { backend, lease, client, log_entry: _log_entry } = *upgrade;
         let ahead = Bytes::copy_from_slice(self.input.filled());
         self.input = Input::default();
-        Tunnel { backend, lease }.run(&self.client.worker.shared, self.client.peer, &mut self.stream, ahead).await;
+        Tunnel { backend, lease }.run(&self.client.worker.shared, client, &mut self.stream, ahead).await;
         ConnectionAction::Close
     }
 

@@ -5,7 +5,7 @@
 
 use std::future::poll_fn;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -74,7 +74,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(20);
 pub(crate) fn run<'a>(
     shared: &'a Shared,
     lease: &'a Lease,
-    peer: SocketAddr,
+    peer: IpAddr,
     client: Endpoint<'a>,
     backend: Endpoint<'a>,
     idle: Duration,
@@ -82,7 +82,7 @@ pub(crate) fn run<'a>(
     let load = &lease.backend().load;
     let mut relay = Relay::new(client, backend, load, idle);
     if lease.backend().limits.has_bandwidth() {
-        relay.limit(shared, lease.backend(), peer.ip().to_canonical());
+        relay.limit(shared, lease.backend(), peer.to_canonical());
     }
     async move {
         let outcome = {

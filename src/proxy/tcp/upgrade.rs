@@ -1,6 +1,6 @@
 //! Relays bytes after an HTTP upgrade, such as WebSocket, without inspecting them.
 
-use std::net::SocketAddr;
+use std::net::IpAddr;
 
 use bytes::Bytes;
 use scrimp_model::backend::Lease;
@@ -20,7 +20,7 @@ pub(crate) struct Tunnel {
 impl Tunnel {
     /// Relays bytes until both sides are done. `peer` is the address of the client, and `ahead` holds the bytes that the
     /// client sent right behind its request.
-    pub(crate) async fn run(self, shared: &Shared, peer: SocketAddr, client: &mut Stream, ahead: Bytes) {
+    pub(crate) async fn run(self, shared: &Shared, peer: IpAddr, client: &mut Stream, ahead: Bytes) {
         let Self { backend: Upstream { stream: mut backend, input, slot: _slot, .. }, lease } = self;
         let behind = Bytes::copy_from_slice(input.filled());
         drop(input);
