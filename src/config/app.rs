@@ -9,7 +9,8 @@ use std::time::Duration;
 use scrimp_discovery::Engine;
 use scrimp_health::Check;
 use scrimp_model::app::{
-    App, AppLimits, AppSettings, AppState, Offer, OfferError, PolicyName, Protocol, ProxyProtocol, Transport,
+    App, AppLimits, AppSettings, AppState, ClientRange, Clients, Offer, OfferError, PolicyName, Protocol,
+    ProxyProtocol, Transport,
 };
 use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 
@@ -138,13 +139,31 @@ fn read_settings(section: &mut Section<'_>, protocol: Option<Protocol>) -> Optio
     });
     let compress = section.take_or("compress", false, value::boolean);
     let limits = read_limits(section);
+    let clients = read_clients(section);
     if protocol.is_some_and(|protocol| protocol.transport() != Transport::Http) && section.was_given("compress") {
         section.note(section.place("compress"), "only HTTP applications can have it: remove compress");
     }
     if protocol.is_some_and(|protocol| protocol != Protocol::Tcp) && section.was_given("proxy-protocol") {
         section.note(section.place("proxy-protocol"), "only tcp applications can have it: remove proxy-protocol");
     }
-    Some(AppSettings { policy: policy?, proxy_protocol: proxy_protocol?, compress: compress?, limits, unknown: None })
+    Some(AppSettings {
+        policy: policy?,
+        proxy_protocol: proxy_protocol?,
+        compress: compress?,
+        limits,
+        clients: clients.ok()?,
+        unknown: None,
+    })
+}
+
+/// Reads `clients`: one entry, or a list. A mistake is noted.
+fn read_clients(section: &mut Section<'_>) -> Result<Option<Clients>, ()> {
+    let Some(ranges) = section.take_list("clients", value::word::<ClientRange>) else { return Ok(None) };
+    if section.is_wrong("clients") {
+        return Err(());
+    }
+    let ranges: Vec<ClientRange> = ranges.into_iter().map(|(_, range)| range).collect();
+    Clients::try_from(ranges).map(Some).map_err(|message| section.note(section.place("clients"), message))
 }
 
 fn read_limits(section: &mut Section<'_>) -> AppLimits {
@@ -294,7 +313,14 @@ pub(super) fn spec_table(place: &SourcePosition, spec: &str, config_errors: &Err
         return None;
     };
     let (port, protocol) = rest.split_once('/').map_or((rest, None), |(port, protocol)| (port, Some(protocol)));
-    let mut spec = Spec { place, entries: Vec::new(), domains: Vec::new(), backends: Vec::new(), config_errors };
+    let mut spec = Spec {
+        place,
+        entries: Vec::new(),
+        domains: Vec::new(),
+        backends: Vec::new(),
+        clients: Vec::new(),
+        config_errors,
+    };
     spec.put("name", name);
     spec.put("port", port);
     if let Some(protocol) = protocol {
@@ -315,15 +341,17 @@ struct Spec<'a> {
     entries: Vec<Entry>,
     domains: Vec<Node>,
     backends: Vec<Node>,
+    clients: Vec<Node>,
     config_errors: &'a ErrorCollector,
 }
 
 impl Spec<'_> {
     fn pair(&mut self, key: &str, value: &str) {
-        const KEYS: [&str; 13] = [
+        const KEYS: [&str; 14] = [
             "listen",
             "domain",
             "backend",
+            "client",
             "path",
             "weight",
             "policy",
@@ -335,9 +363,12 @@ impl Spec<'_> {
             "connection-bandwidth",
             "bandwidth",
         ];
+        // The log and the file say `clients`.
+        let key = if key == "clients" { "client" } else { key };
         match KEYS.into_iter().find(|known| *known == key) {
             Some("domain") => self.domains.push(Node::word(self.place.key("domain"), value)),
             Some("backend") => self.backends.push(Node::word(self.place.key("backend"), value)),
+            Some("client") => self.clients.push(Node::word(self.place.key("client"), value)),
             Some(known) if self.entries.iter().any(|entry| entry.key == known) => {
                 self.refuse(format!("{known} is given twice"));
             }
@@ -357,7 +388,12 @@ impl Spec<'_> {
 
     /// Returns the table. It is also read if a part of the SPEC was refused, so that all errors are reported at once.
     fn table(mut self) -> Node {
-        for (word, key, nodes) in [("domain", "domains", self.domains), ("backend", "backends", self.backends)] {
+        let lists = [
+            ("domain", "domains", self.domains),
+            ("backend", "backends", self.backends),
+            ("client", "clients", self.clients),
+        ];
+        for (word, key, nodes) in lists {
             if !nodes.is_empty() {
                 let place = self.place.key(word);
                 let node = Node { place: place.clone(), value: Value::List(nodes) };

@@ -70,6 +70,8 @@ SPEC is NAME:PORT[/PROTOCOL][,key=value]...
   domain     host name of the requests, such as example.com or *.example.com; repeatable (default: any host);
              a tcp application with a domain gets only clients that begin with TLS
   path       path of the requests, including all paths below it (default: /)
+  client     who may connect: an address, a network, private, members, any or none; repeatable
+             (default: any; for tcp, tls and udp without a domain: private and members)
   weight     share of the requests, 1 to 1000 (default: 100)
   health     health check: a path for GET requests, or tcp to only connect (default: tcp);
              for udp: dns to send a query, or none (default: a program has the port)

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use scrimp_generate::TemplateSource;
+use scrimp_model::app::PRIVATE_NETWORKS;
 use scrimp_model::certificate::{BackendTls, Certificate};
 use scrimp_model::name::{AppName, DomainPattern};
 use scrimp_model::pool::{Allow, AllowRule, PoolSettings};
@@ -304,9 +305,6 @@ fn network(given: &str) -> Result<IpNet, String> {
         .ok_or_else(|| format!("expected a network like \"10.0.0.0/8\", found {}", quote(given)))
 }
 
-/// The private networks of RFC 1918 and RFC 4193, and the loopback networks.
-const PRIVATE: [&str; 6] = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "127.0.0.0/8", "fc00::/7", "::1/128"];
-
 /// Cloudflare's networks, from <https://www.cloudflare.com/ips/>. They have not changed since 2021.
 const CLOUDFLARE: [&str; 22] = [
     "173.245.48.0/20",
@@ -338,7 +336,7 @@ fn trusted_proxy(node: &Node) -> Result<Vec<IpNet>, String> {
     const EXPECTED: &str = "a network like \"10.0.0.0/8\", \"private\" or \"cloudflare\"";
     let given = value::text(node, EXPECTED)?;
     match given {
-        "private" => Ok(preset(&PRIVATE)),
+        "private" => Ok(PRIVATE_NETWORKS.to_vec()),
         "cloudflare" => Ok(preset(&CLOUDFLARE)),
         _ => network(given)
             .map(|network| vec![network])
@@ -434,7 +432,7 @@ mod tests {
 
     #[test]
     fn built_in_networks_are_valid() {
-        for net in PRIVATE.iter().chain(&CLOUDFLARE) {
+        for net in CLOUDFLARE {
             let parsed: IpNet = net.parse().unwrap();
             assert_eq!(parsed, parsed.trunc(), "{net}");
         }

@@ -1,5 +1,6 @@
 //! Applications as backends advertise them ("offers"), and their settings.
 
+mod clients;
 mod encoding;
 mod limits;
 mod settings;
@@ -8,6 +9,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+pub use clients::{ClientRange, Clients, PRIVATE_NETWORKS};
 use encoding::EncodedApp;
 pub use encoding::RawField;
 pub use limits::AppLimits;
@@ -321,6 +323,14 @@ impl App {
     #[must_use]
     pub fn has_domains(&self) -> bool {
         self.protocol == Protocol::Tcp || self.protocol.transport() == Transport::Http
+    }
+
+    /// Returns the clients that may use the application: its setting `clients`, or else the default. Websites are public,
+    /// and so is all that has a domain. Other TCP and UDP ports, such as those of databases, are internal.
+    #[must_use]
+    pub fn clients(&self) -> Clients {
+        let is_public = self.protocol.transport() == Transport::Http || self.has_domains() && !self.domains.is_empty();
+        self.settings.clients.clone().unwrap_or_else(if is_public { Clients::any } else { Clients::internal })
     }
 
     /// Creates an application for all hosts and paths, with the usual settings.

@@ -28,9 +28,12 @@
 //! `lb.allow` forbids them, if they require a setting that this version does not know, or if an application on the
 //! balancer's own machine has the listen port ([`Pools::local_ports`]).
 //!
+//! The setting `clients` decides who may use a pool ([`Pools::admits`]).
+//!
 //! [`Pools`] is immutable. Values that connections change (counters, the position of round robin) are atomics behind
 //! `Arc`s. [`Pools::next`] carries them over.
 
+mod access;
 mod allow;
 mod claims;
 mod destination;
@@ -42,7 +45,7 @@ mod routes;
 mod slow_start;
 mod snapshot;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -227,6 +230,10 @@ pub struct Pools {
     pub local_ports: LocalPorts,
     /// The address that this balancer advertises.
     pub own_address: Option<IpAddr>,
+    /// The addresses that the entry `members` of the setting `clients` stands for, in canonical form.
+    pub members: BTreeSet<IpAddr>,
+    /// Grows whenever the setting `clients` of a route changes. Open connections must then be checked again.
+    pub clients_revision: u64,
     /// All endpoints that members offer, also those that drain and those of nodes that are down.
     pub endpoints: HashMap<EndpointKey, Endpoint>,
     /// Earlier loads of endpoints whose node was gone or down, as long as they have open connections.
@@ -292,6 +299,8 @@ impl Pools {
         let (ports, listed) = (routes::by_port(&routes), Arc::clone(&inputs.listed));
         let https_redirect = inputs.settings.https_redirect;
         Self {
+            members: access::member_addresses(roster),
+            clients_revision: self.clients_revision + u64::from(access::lists_differ(&self.routes, &routes)),
             ports,
             routes,
             refused,

@@ -150,7 +150,7 @@ mod tests {
     use std::num::{NonZeroU32, NonZeroU64};
 
     use super::*;
-    use crate::app::{AppLimits, PolicyName, ProxyProtocol};
+    use crate::app::{AppLimits, Clients, PolicyName, ProxyProtocol};
 
     fn app(protocol: Protocol) -> App {
         App::new("web".parse().unwrap(), protocol, Port::new(8080).unwrap(), Port::new(80).unwrap())
@@ -188,6 +188,8 @@ mod tests {
         check(Protocol::Tcp, |settings| settings.proxy_protocol = Some(ProxyProtocol::V1), &[1, 2, 1, 2, 1, 0]);
         check(Protocol::Tcp, |settings| settings.proxy_protocol = Some(ProxyProtocol::V2), &[1, 2, 1, 2, 1, 1]);
         check(Protocol::Http, |settings| settings.compress = true, &[1, 3, 0, 1, 1]);
+        let any = |settings: &mut AppSettings| settings.clients = Some(Clients::any());
+        check(Protocol::Tcp, any, b"\x01\x08\x01\x06\x01\x01\x03any");
         let limit = |settings: &mut AppSettings| {
             settings.limits = AppLimits {
                 connections: NonZeroU32::new(7),

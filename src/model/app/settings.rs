@@ -15,7 +15,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::encoding::{Field, RawField};
-use super::{AppLimits, PolicyName, Protocol, ProxyProtocol};
+use super::{AppLimits, Clients, PolicyName, Protocol, ProxyProtocol};
 
 /// The settings of an application. The default has nothing set.
 ///
@@ -31,6 +31,9 @@ pub struct AppSettings {
     pub compress: bool,
     /// The limits for the whole cluster. Not for `udp`.
     pub limits: AppLimits,
+    /// The clients that may use the application. With `None`, the default of [`App::clients`](super::App::clients)
+    /// applies. In the settings of a pool, `None` means all clients.
+    pub clients: Option<Clients>,
     /// The first required field of a received offer that this version does not understand. Balancers refuse the
     /// application if there is one.
     #[serde(skip)]
@@ -46,7 +49,7 @@ impl AppSettings {
         use Protocol::{H2c, Http, Https, Tcp, Tls};
         const HTTP: &[Protocol] = &[Http, Https, H2c];
         const STREAMS: &[Protocol] = &[Http, Https, H2c, Tcp, Tls];
-        let Self { policy, proxy_protocol, compress, limits, unknown: _ } = self;
+        let Self { policy, proxy_protocol, compress, limits, clients, unknown: _ } = self;
         let AppLimits { connections, connection_bandwidth, bandwidth } = limits;
         vec![
             Field::optional(1, policy, &Protocol::ALL),
@@ -55,6 +58,7 @@ impl AppSettings {
             Field::optional(4, connections, STREAMS),
             Field::optional(5, connection_bandwidth, STREAMS),
             Field::optional(6, bandwidth, STREAMS),
+            Field::required(8, clients, &Protocol::ALL),
         ]
     }
 
@@ -79,6 +83,7 @@ impl AppSettings {
                 // Each backend keeps its own.
                 connections: None,
             },
+            clients: Clients::merge(offered.iter().filter_map(|settings| settings.clients.as_ref())),
             // Each backend gets the header that it expects.
             proxy_protocol: None,
             unknown: None,

@@ -133,7 +133,7 @@ impl<'a> ClusterMap<'a> {
 }
 
 /// Returns why no backend can be at an address, wherever the balancer is.
-fn forbidden(ip: IpAddr) -> Option<&'static str> {
+pub(super) fn forbidden(ip: IpAddr) -> Option<&'static str> {
     let (is_unspecified, is_link_local) = match ip {
         IpAddr::V4(ip) => (ip.octets()[0] == 0, ip.is_link_local()),
         IpAddr::V6(ip) => (ip.is_unspecified(), ip.is_unicast_link_local()),

@@ -8,7 +8,7 @@ use super::claims::{Claim, Claims, ReadyBackend, RouteKey};
 use super::destination::{self, ClusterMap, Destination, Refusal};
 use super::endpoint::Endpoints;
 use super::{Allow, ListedApp, ListedBackend, Refused};
-use crate::app::{App, AppState};
+use crate::app::{App, AppSettings, AppState, RawField};
 use crate::backend::{Backend, BackendHealth, FULL_SHARE, HealthReason, Load};
 use crate::member::{Member, MemberState, NodeId, Roster};
 use crate::name::{DomainPattern, NodeName, PathPrefix};
@@ -64,11 +64,6 @@ impl Offers<'_> {
         allow: Option<&Allow>,
         priority: u16,
     ) {
-        if let Some(field) = &app.settings.unknown {
-            let reason =
-                format!("it requires a setting that this balancer's version does not know (tag {})", field.tag);
-            return self.refuse(member, app, HealthReason::of(member), Refusal { reason, remedy: UPGRADE });
-        }
         let destination = match allow {
             Some(_) => self.map.destination(member, app),
             None => self.map.listed_destination(member, app),
@@ -87,7 +82,16 @@ impl Offers<'_> {
         if let Some(allow) = allow.filter(|allow| !allow.allows_port(ip, app.listen)) {
             return self.refuse(member, app, reason, allow.refusal(ip, &format!("port {}", app.listen)));
         }
-        let added = self.endpoints.add(key, member, node_name, app, reason, state);
+        let added = match &app.settings.unknown {
+            // The routes stay, without this backend. Otherwise a broader route would get the requests that the setting
+            // may protect.
+            Some(RawField { tag, .. }) => {
+                let text = format!("it requires a setting that this balancer's version does not know (tag {tag})");
+                self.refuse(member, app, reason, Refusal { reason: text, remedy: UPGRADE });
+                None
+            }
+            None => self.endpoints.add(key, member, node_name, app, reason, state),
+        };
         let ready = added.filter(|_| state == AppState::Ready).map(|(load, since)| {
             let limits = app.settings.limits.share(self.balancers);
             let backend = Backend { priority, limits, ..backend(member, node_name, app, destination, load) };
@@ -112,7 +116,11 @@ impl Offers<'_> {
     fn claim(&mut self, app: &App, host: Option<DomainPattern>, path: PathPrefix) -> &mut Claim {
         let key = (app.listen, app.protocol.transport(), host, path);
         let claim = self.claims.entry(key).or_default().entry(app.name.clone()).or_default();
-        claim.offered.push(Arc::clone(&app.settings));
+        claim.offered.push(match app.clients() {
+            clients if clients.is_any() => Arc::clone(&app.settings),
+            // The default protects a route like a list that is written out.
+            clients => Arc::new(AppSettings { clients: Some(clients), ..AppSettings::clone(&app.settings) }),
+        });
         claim
     }
 

@@ -1,6 +1,7 @@
 //! The routes of a balancer as plain data, so that another process can render the same configuration file.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,8 @@ pub struct Snapshot {
     /// Each pool once, although up to 1,024 routes can share it.
     pools: Vec<SavedPool>,
     local_ports: Vec<((Port, IpProtocol), LocalApp)>,
+    #[serde(default)]
+    members: BTreeSet<IpAddr>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -59,7 +62,12 @@ impl Pools {
             let Route { listen, transport, domain, path, https, .. } = route.clone();
             routes.push(SavedRoute { listen, transport, domain, path, https, pool });
         }
-        Snapshot { routes, pools, local_ports: self.local_ports.clone().into_iter().collect() }
+        Snapshot {
+            routes,
+            pools,
+            local_ports: self.local_ports.clone().into_iter().collect(),
+            members: self.members.clone(),
+        }
     }
 }
 
@@ -77,7 +85,7 @@ impl Snapshot {
             routes.push(Route { listen, transport, domain, path, pool, nodes, ends_at: None, former: None, https });
         }
         let local_ports = self.local_ports.into_iter().collect();
-        Ok(Pools { ports: routes::by_port(&routes), routes, local_ports, ..Pools::default() })
+        Ok(Pools { ports: routes::by_port(&routes), routes, local_ports, members: self.members, ..Pools::default() })
     }
 }
 

@@ -1,5 +1,6 @@
 //! Nodes and helpers for the tests of pools.
 
+mod access;
 mod endpoints;
 mod refusals;
 mod routes;
