@@ -96,6 +96,8 @@ fn memory_of_each_connection_is_bounded() {
     let proxy = TestProxy::with(|config| {
         without_timeouts(config);
         config.workers = 1;
+        // The budget of a machine with 512 MB.
+        config.limits.memory = Some(128 << 20);
     });
     let port = proxy.free_port();
     proxy.publish_and_open(&[Node::new(1, vec![http_app("web", port, origin, &[], "/")])], port);

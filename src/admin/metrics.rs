@@ -440,6 +440,7 @@ fn proxy(of: &ProxyCounters) -> Vec<Family> {
     let crowded_out = [
         ("connection-refused", &of.connections_refused),
         ("connection-ended", &of.connections_ended),
+        ("memory", &of.memory_evictions),
         ("request-refused", &of.requests_refused),
     ];
     let bytes = [("in", &of.bytes_in), ("out", &of.bytes_out)];
@@ -454,6 +455,8 @@ fn proxy(of: &ProxyCounters) -> Vec<Family> {
     vec![
         counter("scrimp_connections", "Client connections accepted", &of.connections),
         gauge("scrimp_connections_open", "Client connections open now", open as f64),
+        gauge("scrimp_client_memory_bytes", "Memory that clients hold now", of.memory_used.get() as f64),
+        gauge("scrimp_client_memory_limit_bytes", "The memory budget for clients", of.memory_limit.get() as f64),
         counter("scrimp_accept_failures", "Accepts that failed", &of.accept_failures),
         counters("scrimp_crowded_out", "Connections and flows that were evicted at a limit", "what", crowded_out),
         counter("scrimp_tls_handshakes", "TLS handshakes with clients finished", &of.tls_handshakes),

@@ -19,7 +19,7 @@ use super::seeds::seed_stores;
 use super::service::{Service, ready, served};
 use super::view::{
     AppView, AppsView, BackendView, EmptyRouteView, KeyView, LocalAppView, MemberCountsView, MemberView, MembersView,
-    NodeView, OverviewView, RefusedView, StatusView, TrafficView,
+    MemoryView, NodeView, OverviewView, RefusedView, StatusView, TrafficView,
 };
 use super::{Lifecycle, Sources, problems};
 
@@ -58,6 +58,10 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
         lists: sources.lists.as_ref().map_or_else(Vec::new, |lists| lists.get().to_vec()),
         config: ConfigReport::clone(&sources.files.get()),
         listeners: sources.listeners.as_ref().map(|ports| ports.get().to_vec()),
+        memory: sources.proxy_counters.as_ref().map(|counters| MemoryView {
+            used_bytes: counters.memory_used.get(),
+            limit_bytes: counters.memory_limit.get(),
+        }),
         certificates: certificates(sources),
         generate: sources.generate.as_ref().map(|report| GenerateReport::clone(&report.get())),
         refused: pools.as_ref().map_or_else(Vec::new, |pools| refused(&roster, pools)),

@@ -44,6 +44,9 @@ pub struct StatusView {
     /// The listen ports; `None` unless this node is a proxy.
     #[serde(default)]
     pub listeners: Option<Vec<ListenReport>>,
+    /// The memory budget for clients; `None` unless this node is a proxy.
+    #[serde(default)]
+    pub memory: Option<MemoryView>,
     /// The certificates for clients; `None` on a backend.
     #[serde(default)]
     pub certificates: Option<Vec<CertificateReport>>,
@@ -82,6 +85,15 @@ pub struct StatusView {
     /// The problems as objects, at most 10 of each kind.
     #[serde(default)]
     pub problem_details: Vec<ProblemView>,
+}
+
+/// The memory budget of a proxy (`lb.limits.memory`).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemoryView {
+    /// The memory that clients hold now.
+    pub used_bytes: u64,
+    /// The budget.
+    pub limit_bytes: u64,
 }
 
 /// The node that answers.

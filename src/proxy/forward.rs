@@ -109,8 +109,7 @@ pub(super) fn run_phases<S: Server>(
     let verdict = rules::on_request(&RequestContext { client, head: &head, target: &target, pool });
 
     // 4. Write the head. A request that a rule has answered needs it too, for its id and its line in the log.
-    let mut request =
-        Request::new(&head, &client.info(target.client), target.is_from_https, &client.worker.shared.body_memory);
+    let mut request = Request::new(&head, &client.info(target.client), target.is_from_https, &client.account);
     if let Some(config) = &client.worker.shared.config.load().request_log {
         request.begin_log(&head, config, &client.worker.request_lines);
     }

@@ -9,3 +9,4 @@ pub(crate) mod notify;
 pub(crate) mod proxy_protocol;
 pub(crate) mod splice;
 pub(crate) mod stream;
+pub(crate) mod tls_socket;

@@ -59,11 +59,12 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 #[cfg(feature = "testing")]
 pub use crate::io::proxy_protocol::check as check_proxy_protocol;
 use crate::limit::admission::Admission;
+use crate::limit::memory::{self, Budget};
 use crate::listen::manager;
 pub use crate::listen::visited::Visited;
 use crate::log::failures::FailureLog;
 use crate::log::requests;
-use crate::server::memory;
+use crate::server::pressure;
 
 /// How long a draining proxy accepts new clients at least.
 const ACCEPT_MIN: Duration = Duration::from_secs(1);
@@ -98,15 +99,16 @@ impl Proxy {
             0 => available_parallelism().map_or(1, NonZeroUsize::get),
             some => some,
         };
+        let memory = memory::limit(&config.limits);
         let shared = Arc::new(Shared {
             tls: tls::Tls::new(&config)?,
             visited: Visited::default(),
             failures: FailureLog::default(),
             reconfigured: Notify::new(),
-            admission: Arc::new(Admission::new(&config.limits, worker_count)),
-            body_memory: Arc::default(),
+            admission: Arc::new(Admission::new(&config.limits, memory, worker_count)),
+            memory: Budget::new(memory, &counters),
             temporary_files: Arc::default(),
-            held_bytes: AtomicUsize::new(0),
+            held_requests: AtomicUsize::new(0),
             config: ArcSwap::from_pointee(config),
             counters,
             listening: ArcSwap::default(),
@@ -125,7 +127,7 @@ impl Proxy {
             .context("the proxy's workers do not start")
             .inspect_err(|_| shared.stop.cancel())?;
         shared.spawn(manager.run());
-        shared.spawn(memory::run(Arc::clone(&shared)));
+        shared.spawn(pressure::run(Arc::clone(&shared)));
         let logging = Arc::clone(&shared);
         shared.spawn(async move { logging.failures.run(logging.stop.clone()).await });
         let request_log = shared.spawn(requests::write_all(batches, Arc::clone(&shared.counters)));
@@ -165,7 +167,9 @@ impl Proxy {
     /// Changes of the addresses to bind and the number of workers are ignored.
     pub fn reconfigure(&self, config: Config) {
         let old = self.shared.config.load_full();
-        self.shared.admission.set_limits(&config.limits);
+        let memory = memory::limit(&config.limits);
+        self.shared.memory.set_limit(memory);
+        self.shared.admission.set_limits(&config.limits, memory);
         self.shared.config.store(Arc::new(Config { bind: old.bind.clone(), workers: old.workers, ..config }));
         self.shared.reconfigured.notify_one();
     }

@@ -1,17 +1,19 @@
 //! The side towards clients. Each worker thread accepts connections and hands them to their protocol: `http1`, `http2`,
-//! or the crate's modules `tcp` and `udp`. The HTTP servers parse requests and pass them to `forward`. `memory` returns
-//! freed memory to the kernel.
+//! or the crate's modules `tcp` and `udp`. The HTTP servers parse requests and pass them to `forward`. `pressure`
+//! reports limits that are reached, and returns freed memory to the kernel.
 
 pub(crate) mod http1;
 pub(crate) mod http2;
-pub(crate) mod memory;
+pub(crate) mod pressure;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
+use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::ready;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -32,6 +34,7 @@ use crate::io::proxy_protocol::Parsed;
 use crate::io::stream::reset_on_close;
 use crate::io::{buffer, proxy_protocol, splice};
 use crate::limit::admission::{Slot, Waiting};
+use crate::limit::memory::{Account, Ledger};
 use crate::listen::{ListenSocket, Listening, Sockets};
 use crate::log::requests::{Batch, Lines};
 use crate::shared::Shared;
@@ -44,6 +47,9 @@ use crate::{tcp, udp};
 
 /// How often unused backend connections and buffers are freed.
 const SWEEP: Duration = Duration::from_secs(5);
+
+/// Memory of a client connection without buffers: its task, its timer and its sockets. An idle one takes about 2.5 KiB.
+const CONNECTION_BYTES: usize = 3 * 1024;
 
 /// Starts worker `index`, which runs until the proxy stops.
 pub(super) fn spawn(
@@ -90,10 +96,14 @@ async fn run(
     splice::set_pipe_limit(shared.admission.pipes());
     let request_lines = Lines::new(request_log, Arc::clone(&shared.counters));
     tokio::task::spawn_local(Rc::clone(&request_lines).run());
+    let ledger = Ledger::new(&shared.memory);
+    let account = Account::new(&ledger, Arc::default(), None);
     let worker = Rc::new(Worker {
         shared: Arc::clone(&shared),
         upstreams: UpstreamPool::default(),
-        http2_connections: Connections::new(&shared.body_memory),
+        http2_connections: Connections::new(&account),
+        ledger,
+        account,
         changes: Rc::default(),
         drain_started: Rc::default(),
         idle_clients: Rc::default(),
@@ -133,6 +143,7 @@ async fn run(
                 worker.upstreams.sweep();
                 worker.http2_connections.sweep();
                 buffer::sweep();
+                worker.ledger.report();
             }
         }
         worker.update_sockets(&sockets.get_and_update(), &mut accepting);
@@ -230,9 +241,13 @@ impl Worker {
         // A trusted proxy forwards connections of many clients, so it does not count as one address.
         let address = (!self.config().trusts(peer.ip())).then(|| peer.ip());
         if let Some(slot) = self.find_slot(address, false) {
-            return self.serve(port, client, peer, slot);
+            return self.serve(port, client, peer, address, slot);
         }
         let Some(waiting) = Waiting::take(&self.shared.admission) else {
+            // The clients that wait may all come from one address.
+            if let Some(slot) = self.find_slot(address, true) {
+                return self.serve(port, client, peer, address, slot);
+            }
             self.shared.counters.connections_refused.inc();
             return reset_on_close(&client);
         };
@@ -241,7 +256,7 @@ impl Worker {
             let slot = worker.wait_for_slot(address).await;
             drop(waiting);
             if let Some(slot) = slot {
-                worker.serve(port, client, peer, slot);
+                worker.serve(port, client, peer, address, slot);
             }
         });
     }
@@ -258,10 +273,11 @@ impl Worker {
         }
     }
 
-    /// Starts a task for a client. If it panics, only this connection ends.
-    fn serve(self: &Rc<Self>, port: Port, client: TcpStream, peer: SocketAddr, slot: Slot) {
+    /// Starts a task for a client. If it panics, only this connection ends. `address` is `None` for a trusted proxy.
+    fn serve(self: &Rc<Self>, port: Port, client: TcpStream, peer: SocketAddr, address: Option<IpAddr>, slot: Slot) {
         self.shared.counters.connections.inc();
-        let guard = ConnectionGuard { shared: Arc::clone(&self.shared), slot };
+        let memory = slot.open_account(&self.ledger, address).charge(CONNECTION_BYTES);
+        let guard = ConnectionGuard { shared: Arc::clone(&self.shared), slot, memory };
         let since = Instant::now();
         let config = self.config();
         if !config.proxy_protocol.contains(&port) || !config.trusts(peer.ip()) {
@@ -269,10 +285,12 @@ impl Worker {
         }
         let worker = Rc::clone(self);
         self.spawn(guard.slot.at(), async move {
+            let _buffers = guard.account().charge(3 * proxy_protocol::V2_BYTES_MAX);
             match worker.source(&client, peer).await {
                 Some(source) => {
                     if source != peer {
                         guard.slot.set_address(source.ip());
+                        guard.account().set_address(source.ip());
                     }
                     worker.start_task(port, client, source, since, guard);
                 }
@@ -282,7 +300,13 @@ impl Worker {
     }
 
     /// Runs a task for the connection at position `at`. It is aborted if the connection must make room for another.
-    fn spawn(&self, at: u32, task: impl Future<Output = ()> + 'static) {
+    fn spawn(self: &Rc<Self>, at: u32, task: impl Future<Output = ()> + 'static) {
+        // In a box, since an `async` block around the task would have room for it twice.
+        let (worker, mut task) = (Rc::clone(self), Box::pin(task));
+        let task = poll_fn(move |cx| {
+            ready!(worker.poll_memory(cx));
+            task.as_mut().poll(cx)
+        });
         self.shared.admission.clients.set_task(at, tokio::task::spawn_local(task).abort_handle());
     }
 
@@ -305,12 +329,8 @@ impl Worker {
             PortProtocol::Http if self.shared.tls.is_tls_port(port, &self.shared.config.load()) => {
                 self.spawn(at, async move {
                     let shared = &worker.shared;
-                    let (timeouts, limit) =
-                        (&shared.config.load_full().timeouts, (shared.admission.limit() / 2).max(1));
                     let local = client.local_addr();
-                    if let Some(client) =
-                        shared.tls.accept(&shared.counters, timeouts, limit, client, port, since).await
-                    {
+                    if let Some(client) = shared.tls.accept(shared, guard.account(), client, port, since).await {
                         local.into_iter().for_each(|local| shared.visited.note(peer, local));
                         // The time for the handshake does not count for the first request.
                         let serving = http1::serve(Rc::clone(&worker), client, peer, port, Instant::now(), guard);

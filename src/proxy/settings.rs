@@ -203,14 +203,22 @@ pub struct Limits {
     pub connections: Option<u32>,
     /// Maximum number of client connections and UDP flows for each application. `None`: no limit.
     pub app_connections: Option<u32>,
-    /// Maximum number of UDP flows. There may be fewer if there are not enough file descriptors. Default: 10,000.
+    /// Maximum number of UDP flows. There may be fewer if file descriptors or memory are short. Default: 10,000.
     pub udp_flows: u32,
+    /// The memory budget: how many bytes all clients together can make the proxy hold. Without it, a quarter of the
+    /// memory of the machine or of the cgroup.
+    pub memory: Option<usize>,
     /// Maximum length of a request's head in bytes. Default: 32 KiB.
     pub header_bytes: usize,
     /// Maximum number of headers in a request. Default: 100.
     pub header_fields: usize,
     /// Maximum length of a request's target (path and query) in bytes. Default: 8 KiB.
     pub target_bytes: usize,
+}
+
+impl Limits {
+    /// The smallest memory budget in bytes. One HTTP/2 connection with 100 large requests needs some megabytes.
+    pub const MEMORY_MIN: usize = 16 << 20;
 }
 
 impl Default for Limits {
@@ -220,6 +228,7 @@ impl Default for Limits {
             app_connections: None,
             // About 40 MB of memory, most of it the kernel's.
             udp_flows: 10_000,
+            memory: None,
             header_bytes: 32 * 1024,
             header_fields: 100,
             target_bytes: 8 * 1024,

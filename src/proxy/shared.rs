@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::limit::admission::Admission;
-use crate::limit::body_memory::BodyMemory;
+use crate::limit::memory::Budget;
 use crate::limit::temporary_file::Usage;
 use crate::listen::visited::Visited;
 use crate::log::failures::FailureLog;
@@ -29,10 +29,10 @@ pub(super) struct Shared {
     /// Notified when the settings have changed.
     pub(super) reconfigured: Notify,
     pub(super) admission: Arc<Admission>,
-    pub(super) body_memory: Arc<BodyMemory>,
+    pub(super) memory: Arc<Budget>,
     pub(super) temporary_files: Arc<Usage>,
-    /// Bytes of memory that queued requests take while they wait for a backend.
-    pub(super) held_bytes: AtomicUsize,
+    /// Number of queued requests that wait for a backend.
+    pub(super) held_requests: AtomicUsize,
     /// Addresses of the open TCP listen ports.
     pub(super) listening: ArcSwap<Vec<SocketAddr>>,
     /// Addresses of the open UDP listen ports.

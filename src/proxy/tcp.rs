@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep};
 use crate::forward::attempt::{AttemptError, FailedAttempt};
 use crate::io::proxy_protocol;
 use crate::io::stream::{Stream, reset_on_close};
+use crate::limit::memory::{Account, Charge};
 use crate::tcp::relay::Endpoint;
 use crate::tls;
 use crate::upstream::connect;
@@ -32,6 +33,9 @@ use crate::worker::{ConnectionGuard, Worker, is_full};
 
 /// How often a client that is queued at the connection limit checks for a new backend.
 const ROOM_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Memory of the future that connects to a backend.
+const CONNECTING_BYTES: usize = 2 * 1024;
 
 /// Serves one client until its connection ends. With `is_by_name`, the SNI in its `ClientHello` selects the
 /// application.
@@ -48,9 +52,9 @@ pub(super) fn serve(
     guard: ConnectionGuard,
 ) -> impl Future<Output = ()> {
     // On the heap, since its memory is needed only until the backend is connected.
-    let connecting = Box::pin(connect(Rc::clone(&worker), client, peer, port, is_by_name, since));
+    let connecting =
+        Box::pin(connect(Rc::clone(&worker), client, peer, port, is_by_name, since, guard.account().charge(0)));
     async move {
-        let _guard = guard;
         let Some(Connected { mut client, peer, mut backend, ahead, lease }) = connecting.await else {
             return;
         };
@@ -59,7 +63,7 @@ pub(super) fn serve(
         let idle = shared.config.load().timeouts.tcp_idle;
         let client_end = Endpoint { stream: &mut client, ahead, sent: Some(&counters.bytes_in) };
         let backend_end = Endpoint { stream: &mut backend, ahead: Bytes::new(), sent: Some(&counters.bytes_out) };
-        relay::run(shared, &lease, peer.ip(), client_end, backend_end, idle).await;
+        relay::run(shared, guard.account(), &lease, peer.ip(), client_end, backend_end, idle).await;
     }
 }
 
@@ -74,6 +78,7 @@ struct Connected {
 }
 
 /// Connects to a backend. On `None`, the failure is already counted and logged, and the client is closed.
+/// `hello` counts the bytes that are read for the SNI.
 fn connect(
     worker: Rc<Worker>,
     client: TcpStream,
@@ -81,17 +86,19 @@ fn connect(
     port: Port,
     is_by_name: bool,
     since: Instant,
+    hello: Charge,
 ) -> impl Future<Output = Option<Connected>> {
     let config = worker.shared.config.load_full();
     async move {
         let shared = &worker.shared;
+        let _future = hello.account().charge(CONNECTING_BYTES);
         let mut ahead = Bytes::new();
         let mut name = None;
         if is_by_name {
             let has_any = worker.with_pools(
                 |pools| matches!(pools.stream(port), Some(PortRoutes::Tcp(routes)) if routes.any.is_some()),
             );
-            match Box::pin(tls::read_name(&client, since, &config.timeouts, has_any)).await {
+            match Box::pin(tls::read_name(&client, since, &config.timeouts, has_any, &hello)).await {
                 Some(found) => (ahead, name) = found,
                 None => {
                     // In some protocols, such as MySQL's, the client waits for the server's first message.
@@ -125,7 +132,7 @@ fn connect(
         while attempts.allows_another() {
             let lease = tokio::select! {
                 biased;
-                lease = pick(&mut pool, &current, peer, attempts.addresses(), config.hold) => lease,
+                lease = pick(&mut pool, &current, hello.account(), peer, attempts.addresses(), config.hold) => lease,
                 // The client has reset its connection and needs no backend any more.
                 _ = client.ready(Interest::ERROR) => return None,
             };
@@ -187,6 +194,7 @@ fn connect(
 async fn pick(
     pool: &mut Arc<Pool>,
     current: &impl Fn() -> Option<Arc<Pool>>,
+    account: &Account,
     peer: SocketAddr,
     tried: &[SocketAddr],
     hold: Duration,
@@ -199,7 +207,7 @@ async fn pick(
         let app = Arc::clone(pool.limited_app(tried)?);
         let until = *until.get_or_insert_with(|| Instant::now() + hold);
         tokio::select! {
-            () = app.room.notified() => {}
+            () = account.wait_for_room(&app) => {}
             // A new backend may have room.
             () = sleep(ROOM_INTERVAL) => {}
         }

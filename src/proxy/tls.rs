@@ -26,7 +26,6 @@ use scrimp_model::backend::Backend;
 use scrimp_model::certificate::Managed;
 use scrimp_model::name::{Hostname, Port};
 use scrimp_model::pool::{Pools, PortRoutes};
-use scrimp_report::ProxyCounters;
 use server::Server;
 use table::{Files, host_of};
 use tokio::net::TcpStream;
@@ -34,7 +33,9 @@ use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsStream;
 
 use crate::io::stream::Stream;
+use crate::limit::memory::{Account, Charge};
 use crate::settings::{Config, Timeouts};
+use crate::shared::Shared;
 
 /// All errors in certificates. Each names the file and a remedy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -116,14 +117,13 @@ impl Tls {
     /// failure is counted.
     pub(super) async fn accept(
         &self,
-        counters: &ProxyCounters,
-        timeouts: &Timeouts,
-        handshakes_max: usize,
+        shared: &Shared,
+        account: &Rc<Account>,
         client: TcpStream,
         port: Port,
         since: Instant,
     ) -> Option<Stream> {
-        self.server.accept(counters, timeouts, handshakes_max, client, port, since).await
+        self.server.accept(shared, account, client, port, since).await
     }
 
     /// Does the TLS handshake of a new connection to a backend, and verifies its certificate.
@@ -226,6 +226,7 @@ pub(super) async fn read_name(
     since: Instant,
     timeouts: &Timeouts,
     may_be_silent: bool,
+    charge: &Charge,
 ) -> Option<(Bytes, Option<Hostname>)> {
     /// How many bytes are read at once.
     const READ_BYTES: usize = 2048;
@@ -244,6 +245,7 @@ pub(super) async fn read_name(
             Err(_) => return None,
         }
         received.reserve(READ_BYTES);
+        charge.set(received.capacity());
         match client.try_read_buf(&mut received) {
             Ok(0) => return None,
             Ok(_) => match hello::read(&received) {

@@ -288,7 +288,7 @@ impl ReadBatch<'_> {
 
     /// Takes a slot for a flow of `client`, and evicts another flow if necessary.
     fn take_slot(&self, flows: &mut Flows<Entry>, client: IpAddr, now: Instant) -> Option<FlowSlot> {
-        let take = || FlowSlot::take(&self.worker.shared.admission, &self.worker.shared.counters);
+        let take = || FlowSlot::take(&self.worker.shared.admission, &self.worker.shared.counters, &self.worker.account);
         take().or_else(|| {
             flows.remove(flows.evictable(now.into(), ANSWER_TIMEOUT).or_else(|| flows.evictable_of_busy_host(client))?);
             take()
@@ -328,7 +328,7 @@ impl ReadBatch<'_> {
         let awaits_answer = flow.awaits_answer(now) && !flow.is_unreachable.get() && !self.is_killed(flow);
         // The old socket stays open for the answer, and needs a slot of its own.
         match awaits_answer
-            .then(|| FlowSlot::take(&self.worker.shared.admission, &self.worker.shared.counters))
+            .then(|| FlowSlot::take(&self.worker.shared.admission, &self.worker.shared.counters, &self.worker.account))
             .flatten()
         {
             Some(slot) => {

@@ -6,6 +6,7 @@ use std::ops::Deref;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use scrimp_model::app::IpProtocol;
@@ -21,6 +22,7 @@ use crate::io::notify::LocalNotify;
 use crate::limit::admission::Slot;
 use crate::limit::idle;
 use crate::limit::idle::IdleClients;
+use crate::limit::memory::{Account, Charge, Ledger};
 use crate::log::requests::Lines;
 use crate::settings::Config;
 use crate::shared::Shared;
@@ -37,6 +39,9 @@ const DRAIN_IDLE: Duration = Duration::from_secs(1);
 /// The state that all tasks of one worker share.
 pub(super) struct Worker {
     pub(super) shared: Arc<Shared>,
+    pub(super) ledger: Rc<Ledger>,
+    /// Counts the memory that belongs to no client connection. It cannot be evicted, so each part has its own limit.
+    pub(super) account: Rc<Account>,
     pub(super) upstreams: UpstreamPool,
     pub(super) http2_connections: Connections,
     /// Notified when new pools are published and the loads of their backends are updated.
@@ -119,6 +124,17 @@ impl Worker {
         }
     }
 
+    /// Ready unless the memory budget is exceeded. Then the task of `cx` lets evicted connections close first. Otherwise,
+    /// all tasks that are ready would take more memory before any is freed.
+    #[inline]
+    pub(super) fn poll_memory(&self, cx: &Context<'_>) -> Poll<()> {
+        if self.shared.memory.make_room(&self.shared.admission.clients) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+
     /// Evicts an idle client of this worker. Returns whether there was one.
     pub(super) fn close_idle(&self) -> bool {
         let clients = &self.shared.admission.clients;
@@ -184,6 +200,15 @@ impl Worker {
 pub(super) struct ConnectionGuard {
     pub(super) shared: Arc<Shared>,
     pub(super) slot: Slot,
+    /// The memory that each connection has. Declared after the slot, so that the account outlives it.
+    pub(super) memory: Charge,
+}
+
+impl ConnectionGuard {
+    /// Returns the account for all memory of the connection.
+    pub(super) fn account(&self) -> &Rc<Account> {
+        self.memory.account()
+    }
 }
 
 impl Drop for ConnectionGuard {

@@ -46,6 +46,23 @@ impl Counter {
     }
 }
 
+/// A number that grows and shrinks.
+#[derive(Debug, Default)]
+pub struct Gauge(AtomicU64);
+
+impl Gauge {
+    /// Replaces the number.
+    pub fn set(&self, value: u64) {
+        self.0.store(value, Ordering::Relaxed);
+    }
+
+    /// Returns the number.
+    #[must_use]
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
 /// Maximum number of applications in [`AppCounters`].
 const APPS_MAX: usize = 1000;
 
@@ -131,8 +148,14 @@ pub struct ProxyCounters {
     pub accept_failures: Counter,
     /// Client connections closed at once: no place was free, and too many clients waited for one.
     pub connections_refused: Counter,
-    /// Client connections ended to make room for a client with fewer.
+    /// Client connections and TLS handshakes ended to make room for another client.
     pub connections_ended: Counter,
+    /// Client connections ended because the memory budget was exceeded.
+    pub memory_evictions: Counter,
+    /// The memory budget for clients, in bytes.
+    pub memory_limit: Gauge,
+    /// The part of the memory budget that is in use, in bytes.
+    pub memory_used: Gauge,
     /// HTTP/2 requests refused with the advice to repeat them: there were too few backend connections, and the client
     /// had many requests open.
     pub requests_refused: Counter,

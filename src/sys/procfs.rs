@@ -1,4 +1,4 @@
-//! Reads sockets and processes from `/proc`: see proc(5).
+//! Reads sockets, processes and the memory limit from `/proc`: see proc(5).
 //!
 //! The sockets are those of this network namespace. Their tables are read line by line, so that memory use does not grow
 //! with the number of connections.
@@ -9,10 +9,11 @@ use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use procfs::FromBufReadSI as _;
 use procfs::net::{TcpNetEntries, TcpNetEntry, TcpState};
+use procfs::process::MountInfo;
+use procfs::{Current as _, FromBufReadSI as _, Meminfo, ProcessCGroup};
 
 /// A TCP or UDP socket of any process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,6 +97,38 @@ pub fn ephemeral_ports() -> Option<RangeInclusive<u16>> {
 pub fn open_descriptors() -> Option<usize> {
     // `procfs` counts too many before Linux 6.2. One descriptor is for reading the directory.
     Some(fs::read_dir("/proc/self/fd").ok()?.count().saturating_sub(1))
+}
+
+/// Returns the memory that this process may use, in bytes: that of the machine, or the lowest limit of its cgroup and of
+/// the cgroups above it. `None` if `/proc` cannot be read.
+#[must_use]
+pub fn memory_limit() -> Option<u64> {
+    let machine = Meminfo::current().ok().map(|info| info.mem_total);
+    let cgroup = || {
+        let process = procfs::process::Process::myself().ok()?;
+        cgroup_memory_limit(&process.cgroups().ok()?.0, &process.mountinfo().ok()?.0)
+    };
+    machine.into_iter().chain(cgroup()).min()
+}
+
+/// Returns the lowest memory limit of `groups` and their parents, in version 1 or 2 of cgroups. `None` without a limit.
+fn cgroup_memory_limit(groups: &[ProcessCGroup], mounts: &[MountInfo]) -> Option<u64> {
+    let limit_in = |mount: &MountInfo| {
+        let (group, files) = match mount.fs_type.as_str() {
+            "cgroup2" => (groups.iter().find(|group| group.hierarchy == 0)?, &["memory.max", "memory.high"][..]),
+            "cgroup" if mount.super_options.contains_key("memory") => {
+                let has_memory = |group: &&ProcessCGroup| group.controllers.iter().any(|name| name == "memory");
+                (groups.iter().find(has_memory)?, &["memory.limit_in_bytes"][..])
+            }
+            _ => return None,
+        };
+        // A container may have mounted only its own part of the hierarchy.
+        let path = Path::new(&group.pathname).strip_prefix(&mount.root).ok()?;
+        let files = path.ancestors().flat_map(|path| files.iter().map(move |file| path.join(file)));
+        // A file without a limit contains `max`.
+        files.filter_map(|file| fs::read_to_string(mount.mount_point.join(file)).ok()?.trim().parse().ok()).min()
+    };
+    mounts.iter().filter_map(limit_in).min()
 }
 
 /// Returns all processes that this one may see. Each item holds a file descriptor, so do not collect them.
@@ -195,6 +228,29 @@ mod tests {
 
     const LISTENER: &str =
         "   1: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000  1000        0 4711 1 0";
+
+    #[test]
+    fn lowest_memory_limit_of_all_cgroups_counts() {
+        let directory = tempfile::tempdir().unwrap();
+        let write = |file: &str, text: &str| fs::write(directory.path().join(file), text).unwrap();
+        let limit = |hierarchy, path: &str, root: &str, kind: &str| {
+            let group = ProcessCGroup { hierarchy, controllers: vec!["memory".to_owned()], pathname: path.to_owned() };
+            let line = format!("30 20 0:26 {root} {} rw - {kind}", directory.path().display());
+            cgroup_memory_limit(&[group], &[MountInfo::from_line(&line).unwrap()])
+        };
+        fs::create_dir_all(directory.path().join("slice/unit")).unwrap();
+        let version_2 = || limit(0, "/slice/unit", "/", "cgroup2 cgroup2 rw");
+        write("slice/unit/memory.max", "max\n");
+        assert_eq!(version_2(), None);
+        write("slice/memory.max", "900\n");
+        assert_eq!(version_2(), Some(900));
+        write("slice/unit/memory.high", "800\n");
+        assert_eq!(version_2(), Some(800));
+        write("memory.limit_in_bytes", "700\n");
+        assert_eq!(limit(4, "/docker/abc", "/docker/abc", "cgroup cgroup rw,memory"), Some(700));
+        assert_eq!(limit(4, "/docker/abc", "/docker/abc", "cgroup cgroup rw,cpu"), None);
+        assert!(memory_limit().is_some_and(|bytes| bytes > 1 << 20));
+    }
 
     #[test]
     fn kernel_lists_are_read() {

@@ -131,7 +131,7 @@ fn only_configuration_and_commands_read_the_environment() {
 fn one_block_is_unsafe() {
     let sources = sources();
     let names = sources.iter().filter(|(_, code)| code.contains("unsafe_code")).map(|(file, _)| file.as_str());
-    assert_eq!(names.collect::<Vec<_>>(), ["proxy/server/memory.rs"]);
+    assert_eq!(names.collect::<Vec<_>>(), ["proxy/server/pressure.rs"]);
     let blocks = |code: &str| code.matches("unsafe {").count();
     assert_eq!(sources.iter().map(|(_, code)| blocks(code)).sum::<usize>(), 1);
 }

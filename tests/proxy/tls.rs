@@ -365,13 +365,12 @@ fn stalled_handshakes_leave_room_for_others() {
     proxy.until_bound(clear);
     let stalled: Vec<TcpStream> = (0..6).map(|_| proxy.connect(port)).collect();
     until("all are accepted", || proxy.counters.connections.get() - proxy.counters.connections_closed.get() == 6);
-    let refused = connect(proxy.address(port), &any_client(), Some("a.example")).unwrap_err();
-    assert!(matches!(refused.kind(), ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof), "{refused:?}");
+    connect(proxy.address(port), &any_client(), Some("a.example")).unwrap();
+    until("the oldest handshake is closed", || is_ended(&stalled[0]));
+    assert!(!stalled[1..].iter().any(is_ended));
     let mut wire = Wire::new(proxy.connect(clear));
     wire.send("GET / HTTP/1.1\r\nhost: a\r\n\r\n");
     assert_eq!(wire.response().status(), 200);
-    drop(stalled);
-    until("there is room again", || connect(proxy.address(port), &any_client(), Some("a.example")).is_ok());
 }
 
 #[test]

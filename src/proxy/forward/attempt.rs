@@ -241,7 +241,7 @@ impl<'a> Attempt<'a> {
         }
         if backend.settings.compress {
             let coding = accepted_coding(self.request.header_values("accept-encoding"));
-            compressed = Filtered::new(downstream, Compression::new(coding));
+            compressed = Filtered::new(downstream, Compression::new(coding, &self.client.account));
             downstream = &mut compressed;
         }
         self.run(downstream).await

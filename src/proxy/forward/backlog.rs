@@ -32,6 +32,11 @@ impl Backlog {
         Self { file, reader: Reader::freeing(), held, has_failed: false }
     }
 
+    /// Returns the memory of the bytes that are not in the file, or on their way to it or from it.
+    pub(crate) fn memory(&self) -> usize {
+        size_of::<Self>() + self.held.capacity() + self.file.memory() + self.reader.memory()
+    }
+
     /// Receives the body. Ready when all of it was received. Pending too while the file has no room.
     pub(crate) fn poll_receive(
         &mut self,

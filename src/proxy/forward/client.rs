@@ -19,6 +19,7 @@ use crate::http::request::Request;
 use crate::http::write::ClientInfo;
 use crate::io::stream::Stream;
 use crate::limit::admission::BackendSlot;
+use crate::limit::memory::Account;
 use crate::limit::temporary_file::TemporaryFile;
 use crate::limit::throttle::Throttle;
 use crate::tls;
@@ -30,6 +31,8 @@ const REQUESTS_BESIDE_FILES: usize = 100;
 /// A client that speaks HTTP, on one connection.
 pub(crate) struct Client {
     pub(crate) worker: Rc<Worker>,
+    /// Counts all memory of the connection and its requests.
+    pub(crate) account: Rc<Account>,
     /// The settings at the time when the client connected.
     pub(crate) config: Rc<Settings>,
     /// The other end of the connection, or the source in its PROXY protocol header. It may be a proxy: the client of a
@@ -46,7 +49,13 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) fn new(worker: Rc<Worker>, stream: &Stream, peer: SocketAddr, port: Port) -> Self {
+    pub(crate) fn new(
+        worker: Rc<Worker>,
+        account: &Rc<Account>,
+        stream: &Stream,
+        peer: SocketAddr,
+        port: Port,
+    ) -> Self {
         let config = worker.config();
         let address = peer.ip().to_canonical();
         Self {
@@ -54,6 +63,7 @@ impl Client {
             address: address.to_string().into_boxed_str(),
             encryption: tls::ClientEncryption::of(stream),
             worker,
+            account: Rc::clone(account),
             config,
             peer,
             port,

@@ -1,10 +1,10 @@
 //! Compresses responses of applications that ask for it (`compress = true`).
 //!
 //! Only text is compressed, and only if the backend has not done so and does not forbid it. Streams of events stay as they
-//! are.
+//! are. So do responses for an address that has no spare memory for an encoder.
 
-use std::cell::Cell;
 use std::io::{self, Write};
+use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use flate2::write::GzEncoder;
@@ -14,14 +14,12 @@ use crate::forward::filter::{BodyFilter, Drain};
 use crate::http::chunked::Output;
 use crate::http::head::{Field, Length, ResponseHead};
 use crate::http::names::tokens;
+use crate::limit::memory::{Account, Charge};
 
 /// Shorter responses hardly shrink.
 const BYTES_MIN: u64 = 1000;
 /// Maximum number of bytes that are compressed at once, so that other connections need not wait long.
 const PIECE_BYTES: usize = 16 * 1024;
-/// Maximum number of responses that one thread compresses at the same time. Each takes about 0.3 MB. Further ones stay as
-/// they are.
-const ENCODERS_MAX: usize = 64;
 /// The levels of gzip and zstd: a good part of the gain for little time.
 const GZIP_LEVEL: u32 = 4;
 const ZSTD_LEVEL: i32 = 1;
@@ -46,33 +44,55 @@ pub(crate) enum Coding {
 
 /// The body filter that compresses a response.
 pub(crate) struct Compression {
-    /// The coding that the client accepts.
-    accepted: Option<Coding>,
-    /// `None` if the response stays as it is.
+    /// The coding that the client accepts. After the head, `None` if the response stays as it is.
+    coding: Option<Coding>,
+    /// `None` until the client can take bytes.
     encoder: Option<Encoder>,
+    /// Reserves the memory of the encoder from the head on, which promises the coding.
+    charge: Charge,
 }
 
 impl Compression {
     /// Creates the filter for a client that accepts this coding, or none.
-    pub(crate) fn new(accepted: Option<Coding>) -> Self {
-        Self { accepted, encoder: None }
+    pub(crate) fn new(accepted: Option<Coding>, account: &Rc<Account>) -> Self {
+        Self { coding: accepted, encoder: None, charge: account.charge(0) }
+    }
+
+    /// Reserves the memory for an encoder. Returns `false` if there is none to spare. One connection may hold only as
+    /// much as it leaves to the others of its address.
+    fn reserve(&self, coding: Coding) -> bool {
+        let account = self.charge.account();
+        let has_room = account.bytes() + coding.memory() <= account.spare();
+        if has_room {
+            self.charge.set(coding.memory());
+        }
+        has_room
+    }
+
+    /// Returns the encoder, and creates it at the first call. `None` if the response stays as it is.
+    fn encoder(&mut self) -> io::Result<Option<&mut Encoder>> {
+        if let (Some(coding), None) = (self.coding, &self.encoder) {
+            self.encoder = Some(Encoder::new(coding)?);
+        }
+        Ok(self.encoder.as_mut())
     }
 }
 
 impl BodyFilter for Compression {
     fn begin_response(&mut self, next: &mut dyn Downstream, head: &ResponseHead<'_, '_>, length: Length) -> Output {
         if !is_compressible(head, length) {
+            self.coding = None;
             return next.begin_response(head, length);
         }
         let mut weak_tag = b"W/".to_vec();
         // Caches must keep the compressed response apart from the other one.
         let mut fields = head.fields.to_vec();
         fields.push(Field { name: "vary", value: b"accept-encoding" });
-        self.encoder = self.accepted.and_then(Encoder::new);
-        let Some(encoder) = &self.encoder else {
+        self.coding = self.coding.filter(|coding| self.reserve(*coding));
+        let Some(coding) = self.coding else {
             return next.begin_response(&ResponseHead { fields: &fields, ..*head }, length);
         };
-        fields.push(Field { name: "content-encoding", value: encoder.coding.name() });
+        fields.push(Field { name: "content-encoding", value: coding.name() });
         // Ranges and strong tags refer to the bytes of the uncompressed response.
         fields.retain(|field| !field.name.eq_ignore_ascii_case("accept-ranges"));
         if let Some(tag) = fields.iter_mut().find(|field| field.name.eq_ignore_ascii_case("etag"))
@@ -88,7 +108,10 @@ impl BodyFilter for Compression {
 
     fn poll_send(&mut self, cx: &mut Context<'_>, next: &mut dyn Downstream, bytes: &[u8]) -> Poll<io::Result<usize>> {
         ready!(self.poll_drain(cx, next, Drain::Ready))?;
-        let Some(encoder) = &mut self.encoder else { return next.poll_send(cx, bytes) };
+        if self.coding.is_some() && self.encoder.is_none() {
+            ready!(next.poll_room(cx))?;
+        }
+        let Some(encoder) = self.encoder()? else { return next.poll_send(cx, bytes) };
         let piece = bytes.get(..PIECE_BYTES).unwrap_or(bytes);
         encoder.writer.write_all(piece)?;
         encoder.is_flushed = false;
@@ -98,7 +121,9 @@ impl BodyFilter for Compression {
     }
 
     fn poll_drain(&mut self, cx: &mut Context<'_>, next: &mut dyn Downstream, how: Drain) -> Poll<io::Result<()>> {
-        let Some(encoder) = &mut self.encoder else { return Poll::Ready(Ok(())) };
+        // An empty body has a compressed form too.
+        let encoder = if how == Drain::End { self.encoder()? } else { self.encoder.as_mut() };
+        let Some(encoder) = encoder else { return Poll::Ready(Ok(())) };
         match how {
             Drain::Ready => {}
             Drain::Flush => encoder.flush()?,
@@ -113,7 +138,7 @@ impl BodyFilter for Compression {
     }
 
     fn may_be_bypassed(&self) -> bool {
-        self.encoder.is_none()
+        self.coding.is_none()
     }
 }
 
@@ -153,14 +178,12 @@ fn is_compressible(head: &ResponseHead<'_, '_>, length: Length) -> bool {
 
 /// Compresses one response.
 struct Encoder {
-    coding: Coding,
     writer: Writer,
     /// Number of compressed bytes that the client has taken.
     sent: usize,
     /// Whether the compressed bytes stand for all bytes so far.
     is_flushed: bool,
     is_finished: bool,
-    _slot: Slot,
 }
 
 /// The compressors. Each appends to a vector.
@@ -170,6 +193,14 @@ enum Writer {
 }
 
 impl Coding {
+    /// Returns the memory of an encoder with its buffers, in bytes.
+    fn memory(self) -> usize {
+        match self {
+            Self::Gzip => 448 * 1024,
+            Self::Zstd => 1024 * 1024,
+        }
+    }
+
     fn name(self) -> &'static [u8] {
         match self {
             Self::Gzip => b"gzip",
@@ -179,19 +210,17 @@ impl Coding {
 }
 
 impl Encoder {
-    /// Returns `None` if this thread has no room for another one.
-    fn new(coding: Coding) -> Option<Self> {
-        let slot = Slot::take()?;
+    fn new(coding: Coding) -> io::Result<Self> {
         let writer = match coding {
             Coding::Gzip => Writer::Gzip(GzEncoder::new(Vec::new(), flate2::Compression::new(GZIP_LEVEL))),
             Coding::Zstd => {
-                let mut encoder = zstd::stream::write::Encoder::new(Vec::new(), ZSTD_LEVEL).ok()?;
+                let mut encoder = zstd::stream::write::Encoder::new(Vec::new(), ZSTD_LEVEL)?;
                 // A window of 128 KiB keeps the memory small, for the client too.
-                encoder.window_log(17).ok()?;
+                encoder.window_log(17)?;
                 Writer::Zstd(encoder)
             }
         };
-        Some(Self { coding, writer, sent: 0, is_flushed: true, is_finished: false, _slot: slot })
+        Ok(Self { writer, sent: 0, is_flushed: true, is_finished: false })
     }
 
     /// Makes the compressed bytes stand for all bytes so far.
@@ -241,30 +270,6 @@ impl Writer {
             Self::Gzip(encoder) => encoder.try_finish(),
             Self::Zstd(encoder) => encoder.do_finish(),
         }
-    }
-}
-
-thread_local! {
-    /// The number of encoders of this thread.
-    static ENCODERS: Cell<usize> = const { Cell::new(0) };
-}
-
-/// The right to have one encoder. Given back on drop.
-struct Slot;
-
-impl Slot {
-    fn take() -> Option<Self> {
-        let count = ENCODERS.get();
-        (count < ENCODERS_MAX).then(|| {
-            ENCODERS.set(count + 1);
-            Self
-        })
-    }
-}
-
-impl Drop for Slot {
-    fn drop(&mut self) {
-        ENCODERS.set(ENCODERS.get().saturating_sub(1));
     }
 }
 

@@ -15,6 +15,8 @@ use crate::forward::progress::{Progress, Stage};
 use crate::http::body::Body;
 use crate::http::head::{FIELDS_INLINE, Length, ResponseHead, Scan, parse_response};
 use crate::io::splice::Pipe;
+use crate::io::tls_socket;
+use crate::limit::memory::Charge;
 use crate::limit::temporary_file::{Reader, is_slow};
 use crate::tcp::relay::TURN_BYTES;
 use crate::upstream::http1_pool::Upstream;
@@ -61,6 +63,8 @@ pub(crate) struct Exchange<'x, 'a, F: ?Sized> {
     interrupted: Option<AttemptError>,
     /// Reads the request's temporary file, if it has one.
     upload: Reader,
+    /// Counts the buffers while the exchange waits.
+    buffers: Charge,
 }
 
 /// Progress of the request, towards the backend.
@@ -95,6 +99,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
     ) -> Self {
         Self {
             progress: Progress::new(attempt, now),
+            buffers: attempt.client.account.charge(0),
             attempt,
             downstream,
             upstream: Some(upstream),
@@ -132,6 +137,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             };
         }
         if polled.is_pending() {
+            self.count_buffers();
             polled = self.poll_deadline(cx).map(Err);
         }
         match polled {
@@ -142,6 +148,13 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             }
             polled => polled,
         }
+    }
+
+    fn count_buffers(&self) {
+        let upstream = self.upstream.as_ref().map_or(0, |upstream| {
+            upstream.input.memory() + if upstream.stream.is_tls() { tls_socket::BACKEND_BYTES } else { 0 }
+        });
+        self.buffers.set(upstream + self.backlog.as_ref().map_or(0, |backlog| backlog.memory()) + self.upload.memory());
     }
 
     fn poll_both(&mut self, cx: &mut Context<'_>) -> Poll<Result<AttemptResult, AttemptError>> {

@@ -23,6 +23,7 @@ use crate::http::write::put_field;
 use crate::http2::frames::PIECE_BYTES;
 use crate::http2::incoming_body::IncomingBody;
 use crate::io::buffer::consume;
+use crate::limit::memory::Charge;
 use crate::upstream::http2_pool;
 use crate::upstream::http2_pool::StreamPermit;
 
@@ -31,6 +32,9 @@ use crate::upstream::http2_pool::StreamPermit;
 const CONNECTIONS_MAX: usize = http2_pool::CONNECTIONS_PER_BACKEND + 1;
 /// Maximum number of interim responses (1xx).
 const INTERIM_MAX: usize = 16;
+
+/// Memory of an exchange and of its stream in `h2`, without heads and bodies.
+const STATE_BYTES: usize = 3 * 1024;
 
 /// Sends the request of `attempt` to its backend and relays the response.
 pub(crate) async fn run<F: Downstream + ?Sized>(
@@ -55,6 +59,9 @@ pub(crate) async fn run<F: Downstream + ?Sized>(
             continue;
         };
         permit.connection.wire.with_meter(|meter| meter.count_sent(0));
+        // `h2` has a copy of the head, and `up` one of the body. Further pieces of the body wait in both.
+        let pieces = if is_whole { 0 } else { 2 * PIECE_BYTES };
+        let copies = attempt.client.account.charge(STATE_BYTES + attempt.request.bytes().len() + pieces);
         if !downstream.head_sent() {
             attempt.request.release();
         }
@@ -64,6 +71,7 @@ pub(crate) async fn run<F: Downstream + ?Sized>(
             attempt,
             downstream,
             permit,
+            _copies: copies,
             up,
             send,
             down: Down::Head(response),
@@ -84,6 +92,7 @@ struct Exchange<'x, 'a, F: ?Sized> {
     attempt: &'x mut Attempt<'a>,
     downstream: &'x mut F,
     permit: StreamPermit,
+    _copies: Charge,
     up: Up,
     send: SendStream<Bytes>,
     down: Down,
@@ -349,9 +358,7 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
                         }
                         Poll::Ready(Err(_)) => return Poll::Ready(Err(AttemptError::ConnectionLost)),
                         Poll::Ready(Ok(None)) => {
-                            if let Some(fields) =
-                                ready!(body.poll_trailers(cx)).map_err(|_| AttemptError::ConnectionLost)?
-                            {
+                            if let Some(fields) = body.take_trailers() {
                                 self.response_bytes += field_bytes(&fields);
                                 put_lines(&fields, trailers);
                             }
@@ -392,7 +399,7 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         });
         // The body of a response that must not have one is never read: a client would take it for the next response.
         // Dropping the stream resets it.
-        let body = IncomingBody::new(body, &self.permit.connection.window);
+        let body = IncomingBody::new(body, &self.permit.connection.window, &self.attempt.client.account);
         self.down = Down::Body { body, piece: Bytes::new(), trailers: Vec::new(), is_read: has_no_body };
         self.progress.response_began(self.attempt, status);
         Ok(())

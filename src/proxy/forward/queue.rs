@@ -4,7 +4,7 @@
 //! tries each of them again, every 100 ms. The others follow as soon as a connection was accepted.
 //!
 //! If all backends have as many requests open as their limits allow (`connections`), each finished request releases one
-//! queued request (FIFO).
+//! queued request. Addresses take turns (`Account::wait_for_room`). The memory budget limits the length of the queue.
 
 use std::future::{pending, poll_fn};
 use std::pin::pin;
@@ -22,19 +22,14 @@ use crate::forward::route;
 use crate::http::request::Request;
 use crate::shared::Shared;
 
-/// Memory of all held requests. With short headers, this is enough for about 15,000 requests.
-const BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Memory of a held request and its task, in addition to its header and the part of its body that has arrived.
-const REQUEST_BYTES: usize = 4 * 1024;
 /// How often a held request looks for a backend, if at most [`REQUESTS_PER_PAUSE`] are held. With twice as many, each
 /// looks half as often.
 const PAUSE: Duration = Duration::from_millis(100);
 const REQUESTS_PER_PAUSE: usize = 2000;
 
-/// A held request. Its memory is counted until this is dropped.
+/// A held request. It is counted until this is dropped.
 pub(crate) struct Hold {
     shared: Arc<Shared>,
-    bytes: usize,
     /// When the client gets an error instead.
     until: Instant,
 }
@@ -48,17 +43,15 @@ pub(crate) enum HoldEnd {
 }
 
 impl Hold {
-    /// Begins to hold a request for `lb.hold`. Returns `None` if that is 0, or if the held requests take too much
-    /// memory already.
+    /// Begins to hold a request for `lb.hold`. Returns `None` if that is 0.
     pub(crate) fn begin(client: &Client, request: &mut Request) -> Option<Self> {
         if client.config.hold.is_zero() {
             return None;
         }
         request.shrink();
-        let (shared, bytes) = (Arc::clone(&client.worker.shared), request.own_bytes() + REQUEST_BYTES);
-        let add = |held: usize| held.checked_add(bytes).filter(|held| *held <= BYTES_MAX);
-        shared.held_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
-        Some(Self { shared, bytes, until: Instant::now() + client.config.hold })
+        let shared = Arc::clone(&client.worker.shared);
+        shared.held_requests.fetch_add(1, Ordering::Relaxed);
+        Some(Self { shared, until: Instant::now() + client.config.hold })
     }
 
     /// Waits until a backend may be able to take the request.
@@ -66,13 +59,13 @@ impl Hold {
         let full = route::current_pool(client, request).and_then(|pool| pool.limited_app(&[]).cloned());
         let next_end = || async {
             match &full {
-                Some(app) => app.room.notified().await,
+                Some(app) => client.account.wait_for_room(app).await,
                 None => pending().await,
             }
         };
         let mut freed = pin!(next_end());
         while Instant::now() < self.until {
-            let held = self.shared.held_bytes.load(Ordering::Relaxed) / REQUEST_BYTES;
+            let held = self.shared.held_requests.load(Ordering::Relaxed);
             let pause = PAUSE * u32::try_from(held / REQUESTS_PER_PAUSE + 1).unwrap_or(u32::MAX);
             let mut sleep = pin!(sleep_until(self.until.min(Instant::now() + pause)));
             let is_gone = poll_fn(|cx| {
@@ -105,6 +98,6 @@ impl Hold {
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        self.shared.held_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.shared.held_requests.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -144,7 +144,6 @@ async fn fill<F: Downstream>(
     downstream: &mut F,
     target: &mut Target<'_>,
 ) -> Result<(), AttemptError> {
-    let memory = &client.worker.shared.body_memory.uploads;
     let mut timeout = BodyTimeout::new(request.is_upload(), client.config.timeouts.body_progress);
     timeout.begin_wait(Duration::ZERO, true);
     let (began, mut since, mut has_moved, mut length) = (Instant::now(), Instant::now(), false, 0);
@@ -154,7 +153,7 @@ async fn fill<F: Downstream>(
             return Poll::Ready(Err(AttemptError::ClientGone));
         }
         while !downstream.is_body_done() {
-            if matches!(target, Target::Memory(most) if length >= *most || memory.is_short()) {
+            if matches!(target, Target::Memory(most) if length >= *most || client.account.is_short()) {
                 return Poll::Ready(Ok(()));
             }
             let Poll::Ready(bytes) = downstream.poll_body(cx)? else {

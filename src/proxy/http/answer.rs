@@ -35,6 +35,11 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
+    /// Returns the memory of the headers and the body in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.body.len() + self.headers.as_slice().iter().map(|header| header.value.len()).sum::<usize>()
+    }
+
     /// Creates a response. It is in a box, so that it takes no room in the state of requests that a backend answers.
     pub(crate) fn new(status: u16, content_type: &'static str, body: String) -> Box<Self> {
         let mut headers = Headers::default();

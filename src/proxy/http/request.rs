@@ -7,7 +7,6 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use crate::http::chunked::{Decoder, Output};
 use crate::http::head::{Length, RequestHead, lower_case};
@@ -16,7 +15,7 @@ use crate::http::names::tokens;
 use crate::http::request_id::RequestId;
 use crate::http::write::{ClientInfo, RequestFraming, Written, write_request};
 use crate::io::buffer::Scratch;
-use crate::limit::body_memory::BodyMemory;
+use crate::limit::memory::{Account, Charge};
 use crate::limit::temporary_file::TemporaryFile;
 use crate::log::requests::{Entry, Facts, Lines};
 use crate::settings::RequestLog;
@@ -24,33 +23,13 @@ use crate::settings::RequestLog;
 /// Maximum number of characters of a path in the log.
 const LOGGED_PATH_MAX: usize = 100;
 
-/// After a body of this length was freed, unused memory is returned to the kernel.
-const LONG_BYTES: usize = 1 << 20;
+/// Memory of a request besides its bytes: its future, its timer and its connection to a backend.
+const STATE_BYTES: usize = 4 * 1024;
+/// Memory for the trailers of a chunked body.
+const TRAILER_BYTES: usize = 8 * 1024;
 
 /// Room for the headers of [`RequestFraming`] in a request with a body.
 const FRAMING_BYTES: usize = 96;
-
-/// Memory that is counted for the body of one request, until this is dropped.
-struct Upload {
-    memory: Arc<BodyMemory>,
-    bytes: usize,
-}
-
-impl Upload {
-    fn count(&mut self, bytes: usize) {
-        if bytes == 0 && self.bytes >= LONG_BYTES {
-            self.memory.has_freed_upload.store(true, Ordering::Relaxed);
-        }
-        self.memory.uploads.update(self.bytes, bytes);
-        self.bytes = bytes;
-    }
-}
-
-impl Drop for Upload {
-    fn drop(&mut self) {
-        self.count(0);
-    }
-}
 
 /// A request as it is sent to every backend that is tried.
 pub(crate) struct Request {
@@ -68,8 +47,10 @@ pub(crate) struct Request {
     pub(crate) is_repeatable: bool,
     /// Whether a backend that had received the request was given up because it was suspected.
     pub(crate) has_moved: bool,
-    /// The memory of a body that arrived after the head.
-    upload: Upload,
+    /// Whether `bytes` has a part of the body that arrived after the head.
+    has_upload: bool,
+    /// Counts the memory of the request.
+    charge: Charge,
     /// The part of the body that follows `bytes`, if the client is slow.
     pub(crate) file: Option<Box<TemporaryFile>>,
     /// The address of the original client, also behind trusted proxies.
@@ -89,14 +70,14 @@ impl Request {
         head: &RequestHead<'_, '_>,
         client: &ClientInfo<'_>,
         is_from_https: bool,
-        memory: &Arc<BodyMemory>,
+        account: &Rc<Account>,
     ) -> Self {
         const IDEMPOTENT: [&str; 5] = ["GET", "HEAD", "OPTIONS", "PUT", "DELETE"];
         let mut bytes = Scratch::new();
         let mut id = RequestId::random();
         let written = write_request(head, client, &mut id, &mut bytes);
         let is_idempotent = head.upgrade.is_none() && IDEMPOTENT.contains(&head.method);
-        Self {
+        let request = Self {
             body_at: bytes.len(),
             bytes,
             written,
@@ -105,14 +86,25 @@ impl Request {
             is_idempotent,
             is_repeatable: is_idempotent && !head.length.has_body(),
             has_moved: false,
-            upload: Upload { memory: Arc::clone(memory), bytes: 0 },
+            has_upload: false,
+            charge: account.charge(0),
             file: None,
             client: client.address,
             is_from_https,
             upgrade: head.upgrade.map(Box::from),
             id,
             entry: None,
-        }
+        };
+        request.count_memory();
+        request
+    }
+
+    /// Updates the charge. Call it after each change of the memory.
+    fn count_memory(&self) {
+        let entry = self.entry.as_ref().map_or(0, |entry| entry.memory());
+        let upgrade = self.upgrade.as_ref().map_or(0, |protocols| protocols.len());
+        let trailers = if self.length == Length::Chunked { TRAILER_BYTES } else { 0 };
+        self.charge.set(STATE_BYTES + self.bytes.capacity() + entry + upgrade + trailers);
     }
 
     /// Begins the line of this request in the request log. `head` is the head that the client has sent.
@@ -134,6 +126,7 @@ impl Request {
             id: self.id(),
         };
         self.entry = Some(Entry::new(lines, config, &facts));
+        self.count_memory();
     }
 
     /// Calls `record` with the line in the request log, if there is one.
@@ -163,18 +156,20 @@ impl Request {
     /// Releases unused memory. An HTTP/2 connection can hold a hundred requests.
     pub(crate) fn shrink(&mut self) {
         self.bytes.shrink();
+        self.count_memory();
     }
 
     /// Frees the head after a backend got it. No other backend can get the request then.
     pub(crate) fn release(&mut self) {
         self.bytes = Scratch::default();
         self.is_repeatable = false;
-        self.upload.count(0);
+        self.has_upload = false;
+        self.count_memory();
     }
 
     /// Frees an upload after a backend got it. No other backend can get the request then.
     pub(crate) fn release_upload(&mut self) {
-        if self.upload.bytes > 0 {
+        if self.has_upload {
             self.clear_body();
             self.is_repeatable = false;
         }
@@ -183,12 +178,13 @@ impl Request {
     /// Appends the part of the body that arrived with the head. It must be framed as in HTTP/1.1.
     pub(crate) fn push_body(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
+        self.count_memory();
     }
 
-    /// Appends a part that arrived later, and counts its memory. Returns how long the body is now.
+    /// Appends a part that arrived later. Returns how long the body is now.
     pub(crate) fn push_upload(&mut self, bytes: &[u8]) -> usize {
         self.push_body(bytes);
-        self.upload.count(self.upload.bytes + bytes.len());
+        self.has_upload = true;
         self.bytes.len() - self.body_at
     }
 
@@ -201,18 +197,14 @@ impl Request {
     pub(crate) fn clear_body(&mut self) {
         self.bytes.truncate(self.body_at);
         self.bytes.shrink();
-        self.upload.count(0);
+        self.has_upload = false;
+        self.count_memory();
     }
 
     /// Sets the file with the body. `is_whole` tells whether it has all of it.
     pub(crate) fn set_file(&mut self, file: TemporaryFile, is_whole: bool) {
         self.file = Some(Box::new(file));
         self.is_repeatable = is_whole && self.is_idempotent;
-    }
-
-    /// Returns the memory of the request without that of its upload.
-    pub(crate) fn own_bytes(&self) -> usize {
-        self.bytes.len().saturating_sub(self.upload.bytes)
     }
 
     /// Records that the whole body was received. A chunked one gets a length, because some applications read no other
@@ -248,6 +240,7 @@ impl Request {
         self.body_at = old.start + lines.len();
         self.bytes.splice(old, lines);
         self.written.framing = framing;
+        self.count_memory();
     }
 
     /// Returns the head in HTTP/1.1, followed by the part of the body that was received already. Returns nothing after
@@ -345,7 +338,7 @@ mod tests {
         let mut room = [const { MaybeUninit::uninit() }; 100];
         let head = parse_request(text.as_bytes(), &mut room, &Limits::default(), false).unwrap();
         let client = ClientInfo { peer: "10.0.0.2", address: [10, 0, 0, 2].into(), is_trusted: false, is_tls: false };
-        Request::new(&head, &client, false, &Arc::default())
+        Request::new(&head, &client, false, &Account::alone(1 << 30))
     }
 
     #[test]

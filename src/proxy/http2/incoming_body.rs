@@ -12,11 +12,15 @@ use bytes::{Bytes, BytesMut};
 use h2::RecvStream;
 use http::HeaderMap;
 
+use crate::forward::http2::field_bytes;
 use crate::http2::frames::PIECE_BYTES;
 use crate::http2::receive_window::ReceiveWindow;
+use crate::limit::memory::{Account, Charge};
 
-/// Smaller frames are joined. For larger ones, `h2` counts only their bytes.
-const SMALL_BYTES: usize = 256;
+/// Smaller frames are copied and joined. A frame that is not copied keeps a whole read buffer of `h2` in memory.
+const SMALL_BYTES: usize = PIECE_BYTES / 2;
+/// Memory of one header in a `HeaderMap`, without its name and value.
+pub(crate) const FIELD_BYTES: usize = 160;
 
 /// A body, and the part of it that was received but not forwarded yet: at most the stream's window.
 pub(crate) struct IncomingBody {
@@ -29,17 +33,29 @@ pub(crate) struct IncomingBody {
     window: Rc<ReceiveWindow>,
     /// Bytes that were received but not forwarded yet.
     held: usize,
+    trailers: Option<Box<HeaderMap>>,
+    /// Counts the held bytes and the trailers.
+    charge: Charge,
 }
 
 impl IncomingBody {
-    pub(crate) fn new(stream: RecvStream, window: &Rc<ReceiveWindow>) -> Self {
-        let window = Rc::clone(window);
-        Self { stream, pieces: VecDeque::new(), small: BytesMut::new(), end: None, window, held: 0 }
+    pub(crate) fn new(stream: RecvStream, window: &Rc<ReceiveWindow>, account: &Rc<Account>) -> Self {
+        let (window, charge) = (Rc::clone(window), account.charge(0));
+        Self {
+            stream,
+            pieces: VecDeque::new(),
+            small: BytesMut::new(),
+            end: None,
+            window,
+            held: 0,
+            trailers: None,
+            charge,
+        }
     }
 
     /// Whether the stream has ended and everything was taken.
     pub(crate) fn is_end(&self) -> bool {
-        self.is_empty() && self.stream.is_end_stream()
+        self.is_empty() && self.trailers.is_none() && self.stream.is_end_stream()
     }
 
     /// Whether everything was taken, and only trailers can follow.
@@ -60,14 +76,25 @@ impl IncomingBody {
                 Some(Ok(bytes)) if bytes.len() < SMALL_BYTES => self.small.extend_from_slice(&bytes),
                 Some(Ok(bytes)) => {
                     if !self.small.is_empty() {
-                        self.pieces.push_back(self.small.split().freeze());
+                        self.pieces.push_back(std::mem::take(&mut self.small).freeze());
                     }
                     self.pieces.push_back(bytes);
                 }
                 Some(Err(error)) => self.end = Some(Err(error)),
-                None => self.end = Some(Ok(())),
+                // Trailers can be large, and count only after they were taken.
+                None => match self.stream.poll_trailers(cx) {
+                    Poll::Ready(trailers) => self.end = Some(trailers.map(|all| self.trailers = all.map(Box::new))),
+                    Poll::Pending => break,
+                },
             }
+            self.count_memory();
         }
+    }
+
+    fn count_memory(&self) {
+        let trailers = self.trailers.as_ref().map_or(0, |all| field_bytes(all) + all.len() * FIELD_BYTES);
+        // The buffers are at least half full.
+        self.charge.set(2 * self.held + trailers);
     }
 
     /// Returns the next piece of the body, which has at least one byte, or `None` at its end.
@@ -82,7 +109,12 @@ impl IncomingBody {
         }
         if !self.small.is_empty() {
             let count = self.small.len().min(PIECE_BYTES);
-            return Poll::Ready(Ok(Some(self.small.split_to(count).freeze())));
+            let bytes = self.small.split_to(count).freeze();
+            if self.small.is_empty() {
+                // An empty buffer would keep its memory.
+                self.small = BytesMut::new();
+            }
+            return Poll::Ready(Ok(Some(bytes)));
         }
         match self.end.take() {
             Some(Ok(())) => {
@@ -94,14 +126,15 @@ impl IncomingBody {
         }
     }
 
-    /// Returns the trailers that follow the body, if any.
-    pub(crate) fn poll_trailers(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<HeaderMap>, h2::Error>> {
-        self.stream.poll_trailers(cx)
+    /// Takes the trailers, if any, after [`Self::poll_piece`] has returned the end.
+    pub(crate) fn take_trailers(&mut self) -> Option<Box<HeaderMap>> {
+        self.trailers.take()
     }
 
     /// Lets the peer send `count` more bytes, after as many were forwarded.
     pub(crate) fn release_window(&mut self, count: usize) {
         self.held -= count;
+        self.count_memory();
         self.window.remove_held(count);
         // Fails if the stream has ended, when it no longer matters.
         let _ = self.stream.flow_control().release_capacity(count);

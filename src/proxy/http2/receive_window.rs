@@ -10,12 +10,12 @@
 //! client's connection shrinks, which limits all its streams.
 
 use std::cell::Cell;
-use std::sync::Arc;
+use std::rc::Rc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::limit::body_memory::BodyMemory;
+use crate::limit::memory::{Account, Charge};
 
 /// How many bytes a peer may always send on one stream before they were forwarded.
 pub(crate) const STREAM_BYTES_MIN: u32 = 64 * 1024;
@@ -28,7 +28,6 @@ const SLOW: Duration = Duration::from_millis(250);
 
 /// The windows of one connection.
 pub(crate) struct ReceiveWindow {
-    memory: Arc<BodyMemory>,
     /// Window of the connection while those of its streams are small.
     connection_bytes: u32,
     /// How many streams may fill a large window while the others still have room.
@@ -40,7 +39,7 @@ pub(crate) struct ReceiveWindow {
     /// The value of `stream_bytes` at the last announcement.
     announced: Cell<u32>,
     /// Bytes reserved for large windows.
-    reserved: Cell<usize>,
+    reserved: Charge,
     /// Bytes that were received but not forwarded yet.
     held: Cell<usize>,
     /// Bytes forwarded since `since`.
@@ -49,15 +48,14 @@ pub(crate) struct ReceiveWindow {
 }
 
 impl ReceiveWindow {
-    pub(crate) fn new(memory: &Arc<BodyMemory>, connection_bytes: u32, large_streams: u32) -> Self {
+    pub(crate) fn new(account: &Rc<Account>, connection_bytes: u32, large_streams: u32) -> Self {
         Self {
-            memory: Arc::clone(memory),
             connection_bytes,
             large_streams,
             stream_floor: None,
             stream_bytes: Cell::new(STREAM_BYTES_MIN),
             announced: Cell::new(STREAM_BYTES_MIN),
-            reserved: Cell::new(0),
+            reserved: account.charge(0),
             held: Cell::new(0),
             forwarded: Cell::new(0),
             since: Cell::new(Instant::now()),
@@ -65,8 +63,8 @@ impl ReceiveWindow {
     }
 
     /// Creates the windows of a client, which have room for one large upload.
-    pub(crate) fn of_client(memory: &Arc<BodyMemory>, connection_bytes: u32) -> Self {
-        let mut window = Self::new(memory, connection_bytes, 1);
+    pub(crate) fn of_client(account: &Rc<Account>, connection_bytes: u32) -> Self {
+        let mut window = Self::new(account, connection_bytes, 1);
         window.stream_floor = Some(Cell::new(STREAM_BYTES_MIN));
         window
     }
@@ -82,8 +80,8 @@ impl ReceiveWindow {
         let forwarded = self.forwarded.get() + count;
         self.forwarded.set(forwarded);
         // A peer may still use the rest of its old window after the window has shrunk.
-        let (reserved, needed) = (self.reserved.get(), self.extra_bytes(self.stream_bytes.get()));
-        self.reserve(reserved.saturating_sub(count).max(needed));
+        let (reserved, needed) = (self.reserved.bytes(), self.extra_bytes(self.stream_bytes.get()));
+        self.reserved.set(reserved.saturating_sub(count).max(needed));
         if forwarded >= self.stream_bytes.get() as usize {
             let now = Instant::now();
             self.resize(self.better_size(now - self.since.get()));
@@ -97,7 +95,7 @@ impl ReceiveWindow {
         let (size, held) = (self.stream_bytes.get(), self.held.get());
         // If only the connection's window shrank, a body that piles up would fill it and block the other streams.
         let piles_up = self.stream_floor.is_none() && held > size as usize / 4 * 3;
-        if self.memory.receiving.is_short() || piles_up {
+        if self.reserved.account().is_short() || piles_up {
             (size / 4).max(STREAM_BYTES_MIN)
         } else if (FAST..SLOW).contains(&time) && held <= size as usize / 2 {
             (8 * size).min(STREAM_BYTES_MAX)
@@ -106,15 +104,15 @@ impl ReceiveWindow {
         }
     }
 
-    /// Changes the windows. Larger ones leave at least half of the free memory to others.
+    /// Changes the windows. Larger ones leave at least half of the spare memory.
     fn resize(&self, mut size: u32) {
-        let reserved = self.reserved.get();
-        let available = reserved + self.memory.receiving.free() / 2;
+        let reserved = self.reserved.bytes();
+        let available = reserved + self.reserved.account().spare() / 2;
         while self.extra_bytes(size) > available && size > self.stream_bytes.get() {
             size = (size / 2).max(self.stream_bytes.get());
         }
         self.stream_bytes.set(size);
-        self.reserve(reserved.max(self.extra_bytes(size)));
+        self.reserved.set(reserved.max(self.extra_bytes(size)));
     }
 
     /// Returns by how much the connection's window must be larger than the smallest one if streams have this size.
@@ -122,19 +120,15 @@ impl ReceiveWindow {
         if size > STREAM_BYTES_MIN { (self.large_streams * size) as usize } else { 0 }
     }
 
-    fn reserve(&self, bytes: usize) {
-        self.memory.receiving.update(self.reserved.replace(bytes), bytes);
-    }
-
     /// Whether the peer may have a large window.
     pub(crate) fn is_large(&self) -> bool {
-        self.reserved.get() > 0
+        self.reserved.bytes() > 0
     }
 
     /// Makes the windows small again. Only for a connection without streams, on which the peer cannot send anything.
     pub(crate) fn reset(&self) {
         self.stream_bytes.set(STREAM_BYTES_MIN);
-        self.reserve(0);
+        self.reserved.set(0);
     }
 
     /// Announces changed windows. `open` streams share the connection; if they are more than the large windows are for,
@@ -158,12 +152,6 @@ impl ReceiveWindow {
     }
 }
 
-impl Drop for ReceiveWindow {
-    fn drop(&mut self) {
-        self.reserve(0);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -179,7 +167,7 @@ mod tests {
 
     #[test]
     fn windows_grow_with_the_distance() {
-        let window = ReceiveWindow::new(&Arc::default(), 1000, 1);
+        let window = ReceiveWindow::new(&Account::alone(128 << 20), 1000, 1);
         let after = |millis| forward(&window, Duration::from_millis(millis));
         assert_eq!(window.better_size(Duration::from_micros(900)), STREAM_BYTES_MIN, "a local network");
         assert_eq!([50, 300, 50, 50, 50].map(after), [512, 512, 4096, 8192, 8192]);
@@ -196,7 +184,7 @@ mod tests {
 
     #[test]
     fn stream_windows_of_a_client_never_shrink() {
-        let memory = Arc::<BodyMemory>::default();
+        let memory = Account::alone(128 << 20);
         let window = ReceiveWindow::of_client(&memory, 1000);
         let next = || forward(&window, Duration::from_millis(50));
         assert_eq!([next(), next()], [512, 4096]);
@@ -204,24 +192,24 @@ mod tests {
         // Bodies pile up.
         window.add_held(4 << 20);
         assert_eq!(next(), 4096);
-        // Others take all memory.
-        memory.receiving.update(0, memory.receiving.free());
+        // Other requests take all memory.
+        let _others = memory.charge(128 << 20);
         assert_eq!(next(), 1024);
         assert_eq!(window.announce(0, |size| panic!("stream windows shrink to {size}")), Some((1 << 20) + 1000));
     }
 
     #[test]
     fn windows_share_the_memory() {
-        let memory = Arc::<BodyMemory>::default();
-        let all = memory.receiving.free();
+        let memory = Account::alone(128 << 20);
+        let all = memory.spare();
         let windows: Vec<ReceiveWindow> = (0..100).map(|_| ReceiveWindow::new(&memory, 0, 1)).collect();
         for _ in 0..10 {
             let sizes: Vec<u32> = windows.iter().map(|window| forward(window, Duration::from_millis(50))).collect();
             assert!(sizes.iter().any(|size| *size > 64), "{sizes:?}");
-            let reserved: usize = windows.iter().map(|window| window.reserved.get()).sum();
-            assert_eq!(reserved + memory.receiving.free(), all);
+            let reserved: usize = windows.iter().map(|window| window.reserved.bytes()).sum();
+            assert!(reserved == memory.bytes() && reserved <= all / 2, "{reserved}");
         }
         drop(windows);
-        assert_eq!(memory.receiving.free(), all);
+        assert_eq!(memory.spare(), all);
     }
 }

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 use crate::http2::flood_meter::FloodMeter;
-use crate::http2::frames::FrameReader;
+use crate::http2::frames::{FrameReader, HEADERS};
 use crate::io::buffer::consume;
 use crate::io::stream::Stream;
 use crate::limit::admission::BackendSlot;
@@ -46,6 +46,12 @@ struct State {
     turn: Cell<usize>,
     /// Whether nothing may be read at the moment.
     is_paused: Cell<bool>,
+    /// Number of frames in this turn.
+    frames: Cell<usize>,
+    /// Number of header blocks since the last call of [`Wire::take_header_blocks`].
+    header_blocks: Cell<usize>,
+    /// Whether the last write or flush had to wait.
+    is_blocked: Cell<bool>,
 }
 
 impl Wire {
@@ -71,12 +77,31 @@ impl Wire {
             header_block_since: Cell::new(None),
             turn: Cell::new(TURN_BYTES),
             is_paused: Cell::new(false),
+            frames: Cell::new(0),
+            header_blocks: Cell::new(0),
+            is_blocked: Cell::new(false),
         }))
     }
 
     /// Allows another [`TURN_BYTES`] to be read.
     pub(crate) fn begin_turn(&self) {
         self.0.turn.set(TURN_BYTES);
+        self.0.frames.set(0);
+    }
+
+    /// Returns the number of frames that were read in this turn.
+    pub(crate) fn frames(&self) -> usize {
+        self.0.frames.get()
+    }
+
+    /// Returns the number of header blocks that have begun since the last call.
+    pub(crate) fn take_header_blocks(&self) -> usize {
+        self.0.header_blocks.take()
+    }
+
+    /// Whether the peer accepts no bytes at the moment, so that frames wait in `h2`.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.0.is_blocked.get()
     }
 
     /// Stops or resumes reading. After resuming, `h2` must be polled.
@@ -86,6 +111,11 @@ impl Wire {
             // The peer cannot end a header block in the meantime. Its timeout begins again with the next read.
             self.0.header_block_since.set(None);
         }
+    }
+
+    /// Whether reading is stopped.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.0.is_paused.get()
     }
 
     /// Returns why the connection must be ended, if the peer has sent forbidden or too many useless frames.
@@ -133,6 +163,13 @@ impl Wire {
 }
 
 impl State {
+    /// Calls `write` with the stream, and records whether it has to wait.
+    fn poll_write<T>(&self, write: impl FnOnce(Pin<&mut Stream>) -> Poll<T>) -> Poll<T> {
+        let written = write(Pin::new(&mut *self.stream.borrow_mut()));
+        self.is_blocked.set(written.is_pending());
+        written
+    }
+
     fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.violation.get().is_some() || self.is_paused.get() {
             // The task that runs `h2` checks both whenever `h2` waits.
@@ -158,7 +195,12 @@ impl State {
         self.last_read.set(now);
         let mut reader = self.reader.borrow_mut();
         let mut meter = self.meter.borrow_mut();
-        if let Err((valid, reason)) = reader.read(bytes, |head| meter.count_frame(head, now.into())) {
+        let read = reader.read(bytes, |head| {
+            self.frames.set(self.frames.get() + 1);
+            self.header_blocks.set(self.header_blocks.get() + usize::from(head.kind == HEADERS));
+            meter.count_frame(head, now.into())
+        });
+        if let Err((valid, reason)) = read {
             self.violation.set(Some(reason));
             buffer.set_filled(before + valid);
             // A read of 0 bytes would mean the end of the connection.
@@ -178,7 +220,7 @@ impl AsyncRead for Wire {
 
 impl AsyncWrite for Wire {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.0.stream.borrow_mut()).poll_write(cx, bytes)
+        self.0.poll_write(|stream| stream.poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
@@ -186,7 +228,7 @@ impl AsyncWrite for Wire {
         cx: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.0.stream.borrow_mut()).poll_write_vectored(cx, pieces)
+        self.0.poll_write(|stream| stream.poll_write_vectored(cx, pieces))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -194,7 +236,7 @@ impl AsyncWrite for Wire {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.0.stream.borrow_mut()).poll_flush(cx)
+        self.0.poll_write(|stream| stream.poll_flush(cx))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -177,6 +177,11 @@ impl Input {
         self.filled().is_empty()
     }
 
+    /// Returns the memory of the buffer in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.buffer.as_ref().map_or(0, |buffer| buffer.bytes.len())
+    }
+
     /// Whether the last read was large: more of a long body is probably coming.
     pub(crate) fn is_bulk(&self) -> bool {
         self.is_bulk
@@ -313,6 +318,11 @@ impl WriteQueue {
     /// Returns the number of bytes that wait.
     pub(crate) fn len(&self) -> usize {
         self.bytes.as_ref().map_or(0, |bytes| bytes.len() - self.written)
+    }
+
+    /// Returns the memory of the buffer in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.bytes.as_ref().map_or(0, |bytes| bytes.capacity())
     }
 
     /// Whether something was written since the last call.

@@ -14,6 +14,8 @@ use tokio::net::TcpStream;
 use tokio::task::coop::has_budget_remaining;
 use tokio_rustls::TlsStream;
 
+use crate::io::tls_socket::TlsSocket;
+
 /// The ALPN identifier of HTTP/2.
 pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
 
@@ -23,7 +25,7 @@ pub(crate) enum Stream {
     /// Without TLS.
     Plain(TcpStream),
     /// With TLS. Boxed, since it is much larger than a plain connection.
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<TlsStream<TlsSocket>>),
 }
 
 impl Stream {
@@ -32,7 +34,7 @@ impl Stream {
     pub(crate) fn tcp(&self) -> &TcpStream {
         match self {
             Self::Plain(tcp) => tcp,
-            Self::Tls(tls) => tls.get_ref().0,
+            Self::Tls(tls) => &tls.get_ref().0.tcp,
         }
     }
 
@@ -75,8 +77,8 @@ impl From<TcpStream> for Stream {
     }
 }
 
-impl From<TlsStream<TcpStream>> for Stream {
-    fn from(tls: TlsStream<TcpStream>) -> Self {
+impl From<TlsStream<TlsSocket>> for Stream {
+    fn from(tls: TlsStream<TlsSocket>) -> Self {
         Self::Tls(Box::new(tls))
     }
 }
@@ -132,7 +134,7 @@ impl AsyncWrite for Stream {
 /// A connection that both directions of a relay use.
 pub(crate) enum StreamRef<'a> {
     Plain(&'a TcpStream),
-    Tls(Pin<&'a mut TlsStream<TcpStream>>),
+    Tls(Pin<&'a mut TlsStream<TlsSocket>>),
 }
 
 impl<'a> StreamRef<'a> {
@@ -154,7 +156,7 @@ impl<'a> StreamRef<'a> {
     pub(crate) fn tcp(&self) -> &TcpStream {
         match self {
             Self::Plain(tcp) => tcp,
-            Self::Tls(tls) => tls.get_ref().0,
+            Self::Tls(tls) => &tls.get_ref().0.tcp,
         }
     }
 
@@ -224,11 +226,14 @@ impl<'a> StreamRef<'a> {
 /// Some programs close the connection without a `close_notify` alert. This counts as EOF, as with nginx: the length of
 /// a response tells whether it is complete.
 fn read_tls(
-    mut tls: Pin<&mut TlsStream<TcpStream>>,
+    mut tls: Pin<&mut TlsStream<TlsSocket>>,
     cx: &mut Context<'_>,
     buffer: &mut ReadBuf<'_>,
 ) -> Poll<io::Result<()>> {
     let result = tls.as_mut().poll_read(cx, buffer);
+    if result.is_ready() {
+        TlsStream::get_mut(&mut tls).0.record_delivery();
+    }
     if result.is_pending() && tls.get_ref().1.wants_write() {
         // If the socket is full, the next write sends it.
         let _ = tls.as_mut().poll_flush(cx)?;

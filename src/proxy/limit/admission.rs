@@ -13,6 +13,7 @@
 //! first.
 
 use std::net::IpAddr;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -23,6 +24,7 @@ use tokio::sync::Notify;
 use tracing::warn;
 
 use crate::limit::clients::Clients;
+use crate::limit::memory::{Account, Charge, Ledger, Usage};
 use crate::settings::Limits;
 
 /// How often a drain checks whether connections have ended.
@@ -58,6 +60,12 @@ const SHARE_OF_FLOWS: usize = 16;
 /// One in 8 places is for extra backend connections, however many clients there are.
 const SHARE_OF_EXTRA: usize = 8;
 
+/// Memory of a UDP flow, with its task and its entries in tables.
+const FLOW_BYTES: usize = 2048;
+
+/// Flows may take a quarter of the memory budget. They have their own eviction, since their addresses can be forged.
+const MEMORY_PART_OF_FLOWS: usize = 4;
+
 /// Counts open connections and flows, and limits their number.
 #[derive(Debug)]
 pub(crate) struct Admission {
@@ -67,8 +75,6 @@ pub(crate) struct Admission {
     is_draining: AtomicBool,
     /// How many of the open client connections were accepted since the proxy began to drain.
     late: AtomicUsize,
-    /// Highest value of `open` or `flows` since the last call of [`Self::take_peak`].
-    pub(crate) peak: AtomicUsize,
     /// Number of client connections that wait for a slot.
     waiting: AtomicUsize,
     /// Number of backend connections beyond the one reserved per client.
@@ -96,8 +102,8 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// Derives the limits from the settings and the file descriptor limit.
-    pub(crate) fn new(limits: &Limits, workers: usize) -> Self {
+    /// Derives the limits from the settings, the memory budget in bytes, and the file descriptor limit.
+    pub(crate) fn new(limits: &Limits, memory: usize, workers: usize) -> Self {
         let descriptors_max = raise_descriptor_limit();
         let workers = workers.max(1) as u64;
         let pipes = (descriptors_max / DESCRIPTORS_PER_PIPE).min(PIPES_MAX) / workers;
@@ -110,7 +116,6 @@ impl Admission {
             open: AtomicUsize::new(0),
             is_draining: AtomicBool::new(false),
             late: AtomicUsize::new(0),
-            peak: AtomicUsize::new(0),
             waiting: AtomicUsize::new(0),
             extra: AtomicUsize::new(0),
             flows: AtomicUsize::new(0),
@@ -125,12 +130,13 @@ impl Admission {
             room: Notify::new(),
             room_requested: Notify::new(),
         };
-        admission.set_limits(limits);
+        admission.set_limits(limits, memory);
         admission
     }
 
-    pub(crate) fn set_limits(&self, limits: &Limits) {
-        self.flows_limit.store(limits.udp_flows as usize, Ordering::Relaxed);
+    pub(crate) fn set_limits(&self, limits: &Limits, memory: usize) {
+        let flows = (limits.udp_flows as usize).min(memory / MEMORY_PART_OF_FLOWS / FLOW_BYTES);
+        self.flows_limit.store(flows, Ordering::Relaxed);
         let connections = limits.connections.map_or(0, |some| some as usize);
         let (before, allowed) = (self.limit.swap(connections, Ordering::Relaxed), self.allowed_connections());
         if connections > allowed && connections != before {
@@ -194,6 +200,12 @@ impl Admission {
         }
     }
 
+    /// Returns the limit of TLS handshakes in progress. It is half of the connections, so that stalled handshakes leave
+    /// room for clients that have finished theirs and for ports without TLS.
+    pub(crate) fn handshake_limit(&self) -> usize {
+        (self.limit() / 2).max(1)
+    }
+
     /// Makes every worker evict an idle client.
     pub(crate) fn request_room(&self) {
         self.room_requested.notify_waiters();
@@ -202,11 +214,6 @@ impl Admission {
     /// Waits until an idle client should be evicted.
     pub(crate) async fn room_requested(&self) {
         self.room_requested.notified().await;
-    }
-
-    /// Returns the highest number of open connections or flows since the last call.
-    pub(crate) fn take_peak(&self) -> usize {
-        self.peak.swap(0, Ordering::Relaxed)
     }
 
     /// Returns the number of open client connections.
@@ -262,8 +269,7 @@ impl Admission {
     }
 
     pub(crate) fn leave(&self, count: &AtomicUsize) {
-        let before = count.fetch_sub(1, Ordering::AcqRel);
-        self.peak.fetch_max(before, Ordering::Relaxed);
+        count.fetch_sub(1, Ordering::AcqRel);
         self.room.notify_one();
     }
 }
@@ -280,6 +286,7 @@ pub(crate) struct Slot {
     at: u32,
     /// Whether the proxy was draining when the client was accepted.
     is_late: bool,
+    usage: Arc<Usage>,
 }
 
 impl Slot {
@@ -300,8 +307,19 @@ impl Slot {
             if is_late {
                 admission.late.fetch_add(1, Ordering::AcqRel);
             }
-            Self { admission: Arc::clone(admission), at: admission.clients.add(address), is_late }
+            let usage = Arc::default();
+            Self {
+                admission: Arc::clone(admission),
+                at: admission.clients.add(address, Arc::clone(&usage)),
+                is_late,
+                usage,
+            }
         })
+    }
+
+    /// Opens the connection's account for memory. The account must outlive the slot.
+    pub(crate) fn open_account(&self, ledger: &Rc<Ledger>, address: Option<IpAddr>) -> Rc<Account> {
+        Account::new(ledger, Arc::clone(&self.usage), address)
     }
 
     /// Counts the connection for `address`, which a trusted proxy has sent.
@@ -364,13 +382,22 @@ impl Drop for BackendSlot {
 pub(crate) struct FlowSlot {
     pub(crate) admission: Arc<Admission>,
     pub(crate) counters: Arc<ProxyCounters>,
+    _memory: Charge,
 }
 
 impl FlowSlot {
-    pub(crate) fn take(admission: &Arc<Admission>, counters: &Arc<ProxyCounters>) -> Option<Self> {
+    pub(crate) fn take(
+        admission: &Arc<Admission>,
+        counters: &Arc<ProxyCounters>,
+        account: &Rc<Account>,
+    ) -> Option<Self> {
         admission.enter_flow().then(|| {
             counters.udp_flows.inc();
-            Self { admission: Arc::clone(admission), counters: Arc::clone(counters) }
+            Self {
+                admission: Arc::clone(admission),
+                counters: Arc::clone(counters),
+                _memory: account.charge(FLOW_BYTES),
+            }
         })
     }
 }
@@ -395,8 +422,8 @@ mod tests {
     use super::*;
 
     fn with_places(places: usize, connections: Option<u32>, udp_flows: u32) -> Arc<Admission> {
-        let admission = Admission { descriptors: places, ..Admission::new(&Limits::default(), 1) };
-        admission.set_limits(&Limits { connections, udp_flows, ..Limits::default() });
+        let admission = Admission { descriptors: places, ..Admission::new(&Limits::default(), usize::MAX, 1) };
+        admission.set_limits(&Limits { connections, udp_flows, ..Limits::default() }, usize::MAX);
         Arc::new(admission)
     }
 
@@ -424,6 +451,13 @@ mod tests {
         let admission = with_places(400, None, 1000);
         let clients: Vec<Slot> = (0..1000).map_while(|_| Slot::take(&admission, None)).collect();
         assert_eq!((clients.len(), enter_all(&admission).0), (164, 72));
+    }
+
+    #[test]
+    fn flows_take_a_quarter_of_the_memory() {
+        let admission = with_places(400, None, 1000);
+        admission.set_limits(&Limits::default(), 40 * FLOW_BYTES);
+        assert_eq!(enter_all(&admission).0, 10);
     }
 
     #[test]

@@ -1,11 +1,14 @@
 //! The table of all client connections. When slots run out, it evicts a connection of the IP address that has the most.
+//! The memory budget evicts connections from it too.
 
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::task::AbortHandle;
 
-use crate::limit::hosts::Hosts;
+use crate::limit::hosts::{Hosts, network};
+use crate::limit::memory::Usage;
+use crate::limit::memory::victims::Candidate;
 
 /// How many random connections are compared to find one of the address with the most. They miss an address with a
 /// quarter of all connections once in a hundred million times, and the cost does not grow with the number of
@@ -21,6 +24,7 @@ struct Table {
     places: Vec<Option<Client>>,
     free: Vec<u32>,
     hosts: Hosts,
+    last_number: u64,
 }
 
 #[derive(Debug)]
@@ -30,14 +34,18 @@ struct Client {
     /// The task that serves the connection.
     task: Option<AbortHandle>,
     is_ended: bool,
+    /// Later connections have higher numbers.
+    number: u64,
+    usage: Arc<Usage>,
 }
 
 impl Clients {
     /// Adds a connection of `address` and returns its position in the table.
-    pub(crate) fn add(&self, address: Option<IpAddr>) -> u32 {
+    pub(crate) fn add(&self, address: Option<IpAddr>, usage: Arc<Usage>) -> u32 {
         let mut table = self.lock();
         address.into_iter().for_each(|address| table.hosts.add(address));
-        let client = Some(Client { address, task: None, is_ended: false });
+        table.last_number += 1;
+        let client = Some(Client { address, task: None, is_ended: false, number: table.last_number, usage });
         if let Some(at) = table.free.pop() {
             table.places[at as usize] = client;
             return at;
@@ -92,6 +100,29 @@ impl Clients {
         ended.inspect(AbortHandle::abort).is_some()
     }
 
+    /// Evicts the connections that `choose` selects from all, and returns them. Calls `mark` for each while it is still in
+    /// the table.
+    pub(crate) fn evict(
+        &self,
+        choose: impl FnOnce(Vec<Candidate>) -> Vec<Candidate>,
+        mark: impl Fn(&Usage),
+    ) -> Vec<Candidate> {
+        let mut table = self.lock();
+        let candidates = table.places.iter().enumerate().filter_map(|(at, client)| {
+            let Client { address, number, usage, .. } = client.as_ref().filter(|client| !client.is_ended)?;
+            Some(Candidate { at, number: *number, network: address.map(network), bytes: usage.bytes() })
+        });
+        let victims = choose(candidates.collect());
+        let mut tasks = Vec::new();
+        for victim in &victims {
+            table.places[victim.at].iter().for_each(|client| mark(&client.usage));
+            tasks.extend(table.end(victim.at));
+        }
+        drop(table);
+        tasks.iter().for_each(AbortHandle::abort);
+        victims
+    }
+
     fn lock(&self) -> MutexGuard<'_, Table> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -114,6 +145,11 @@ impl Table {
         if !Hosts::is_evictable(most, length - self.free.len(), newcomer) {
             return None;
         }
+        self.end(at)
+    }
+
+    /// Marks a connection as evicted, and returns its task if it has one yet.
+    fn end(&mut self, at: usize) -> Option<AbortHandle> {
         let client = self.places[at].as_mut()?;
         client.is_ended = true;
         let (address, task) = (client.address.take(), client.task.take());
@@ -131,7 +167,8 @@ mod tests {
     async fn address_with_most_connections_loses_one() {
         let clients = Clients::default();
         let open = |address: &str| {
-            let (at, task) = (clients.add(address.parse().ok()), tokio::spawn(std::future::pending::<()>()));
+            let (at, task) =
+                (clients.add(address.parse().ok(), Arc::default()), tokio::spawn(std::future::pending::<()>()));
             clients.set_task(at, task.abort_handle());
             task
         };

@@ -51,7 +51,8 @@ impl Hosts {
     }
 }
 
-fn network(client: IpAddr) -> IpAddr {
+/// Returns the address that stands for `client` in all limits: itself, or its /64 network for IPv6.
+pub(crate) fn network(client: IpAddr) -> IpAddr {
     match client.to_canonical() {
         IpAddr::V6(ip) => IpAddr::from((u128::from(ip) & NETWORK_MASK_V6).to_be_bytes()),
         v4 @ IpAddr::V4(_) => v4,

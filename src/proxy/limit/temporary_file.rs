@@ -142,6 +142,11 @@ impl TemporaryFile {
         self.writing.is_some() || self.reserve(self.length + rest.min(PIECE_BYTES as u64))
     }
 
+    /// Returns the memory of the piece that is being written, in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.writing.as_ref().map_or(0, |(_, count)| *count)
+    }
+
     /// Whether a piece is being written.
     pub(crate) fn is_writing(&self) -> bool {
         self.writing.is_some()
@@ -232,6 +237,11 @@ impl Reader {
     /// Creates a reader that frees each part of the file after it was read.
     pub(crate) fn freeing() -> Self {
         Self { frees_read_part: true, ..Self::default() }
+    }
+
+    /// Returns the memory of the piece that was read or is being read, in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        if self.reading.is_some() { PIECE_BYTES } else { self.piece.capacity() }
     }
 
     /// Whether all that was written has been consumed.

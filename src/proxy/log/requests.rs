@@ -161,6 +161,11 @@ impl Entry {
         })
     }
 
+    /// Returns the memory of the entry in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        size_of::<Self>() + self.text.capacity()
+    }
+
     /// Records that the request is sent to a backend.
     pub(crate) fn attempt(&mut self, backend: &Arc<Backend>) {
         self.backend = Some(Arc::clone(backend));

@@ -35,6 +35,7 @@ use crate::io::decimal::put_decimal;
 use crate::io::discard::{UPLOAD_PAUSE_MAX, discard};
 use crate::io::stream::{ALPN_HTTP2, Stream, end_on_close, has_input, reset_on_close};
 use crate::limit::idle::IdleClient;
+use crate::limit::memory::Charge;
 use crate::server::http2;
 use crate::tcp::upgrade::Tunnel;
 use crate::worker::{ConnectionGuard, Worker};
@@ -45,6 +46,8 @@ const EMPTY_LINES_MAX: u8 = 4;
 const CLOSE_MAX: Duration = Duration::from_secs(1);
 /// How often the proxy checks whether a connection is broken while it cannot read from it.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Memory of the futures of an upgraded connection.
+const TUNNEL_BYTES: usize = 4 * 1024;
 
 /// Serves a client's connection until it ends. The timeout for its first byte counts from `since`.
 pub(crate) async fn serve(
@@ -53,9 +56,9 @@ pub(crate) async fn serve(
     peer: SocketAddr,
     port: Port,
     since: Instant,
-    _guard: ConnectionGuard,
+    guard: ConnectionGuard,
 ) {
-    let client = Rc::new(Client::new(worker, &stream, peer, port));
+    let client = Rc::new(Client::new(worker, guard.account(), &stream, peer, port));
     let mut connection = Connection::new(client, stream, since);
     let action = loop {
         let action = match poll_fn(|cx| connection.poll_next(cx)).await {
@@ -135,6 +138,8 @@ struct Connection {
     /// Bytes that wait to be written.
     output: WriteQueue,
     framing: Framing,
+    /// Counts `input` and `output`.
+    buffers: Charge,
 }
 
 /// How the body of a response is framed.
@@ -170,9 +175,22 @@ impl Connection {
             check_at: None,
             output: WriteQueue::default(),
             framing: Framing::Unchanged,
+            buffers: client.account.charge(0),
             client,
             stream,
         }
+    }
+
+    /// Updates the charge for the buffers. Call it before the task waits with buffers that may have changed.
+    fn count_buffers(&self) {
+        self.buffers.set(self.input.memory() + self.output.memory());
+    }
+
+    /// Reads more input for a request in progress. Returns 0 at the connection's end.
+    fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let read = self.input.poll_fill(cx, &mut self.stream);
+        self.count_buffers();
+        read
     }
 
     /// Returns what HTTP/2 needs, including the bytes that were already read, and frees everything else.
@@ -201,6 +219,7 @@ impl Connection {
                 Poll::Ready(Ok(1..)) => self.idle_client.set_busy(),
                 Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Next::Closed),
                 Poll::Pending => {
+                    self.count_buffers();
                     if self.input.is_empty() {
                         // The socket may have a request of which tokio has not told this task yet.
                         if self.idle_client.must_close() && !has_input(self.stream.tcp()) {
@@ -299,6 +318,7 @@ impl Connection {
         self.scan = Scan::default();
         self.input.consume(end);
         self.input.release();
+        self.count_buffers();
         Ok(Some(phases))
     }
 
@@ -324,10 +344,14 @@ impl Connection {
 
     /// Relays both directions after the backend has switched to another protocol.
     async fn relay(&mut self, upgrade: Box<Upgrade>) -> ConnectionAction {
-        let Upgrade { backend, lease, client, log_entry: _log_entry } = *upgrade;
+        let Upgrade { backend, lease, client, log_entry } = *upgrade;
         let ahead = Bytes::copy_from_slice(self.input.filled());
         self.input = Input::default();
-        Tunnel { backend, lease }.run(&self.client.worker.shared, client, &mut self.stream, ahead).await;
+        self.count_buffers();
+        let _tunnel = self.client.account.charge(TUNNEL_BYTES + log_entry.as_ref().map_or(0, |entry| entry.memory()));
+        Tunnel { backend, lease }
+            .run(&self.client.worker.shared, &self.client.account, client, &mut self.stream, ahead)
+            .await;
         ConnectionAction::Close
     }
 
@@ -342,6 +366,7 @@ impl Connection {
     async fn send_answer(&mut self, answer: &Answer) -> ConnectionAction {
         let must_close = answer.page.is_some_and(Page::closes_connection) || self.client.worker.is_draining();
         self.keeps_alive &= self.body.is_done() && !must_close;
+        let _answer = self.client.account.charge(answer.memory());
         write_answer(answer, self.connection_field(), self.output.bytes());
         let deadline = Instant::now() + self.client.config.timeouts.body_progress;
         let flushed = poll_fn(|cx| match self.poll_flush(cx) {
@@ -371,7 +396,7 @@ impl Connection {
         let pause_max = if self.body.is_done() { CLOSE_MAX } else { UPLOAD_PAUSE_MAX };
         discard(pause_max, |cx| {
             self.input.consume(self.input.filled().len());
-            self.input.poll_fill(cx, &mut self.stream).map(|read| read.unwrap_or(0))
+            self.poll_fill(cx).map(|read| read.unwrap_or(0))
         })
         .await;
     }
@@ -407,6 +432,7 @@ impl Server for Connection {
             }
         }
         self.input.release();
+        self.count_buffers();
         Ok(())
     }
 }
@@ -418,7 +444,7 @@ impl Downstream for Connection {
             if ready > 0 || self.body.is_done() {
                 break ready;
             }
-            match ready!(self.input.poll_fill(cx, &mut self.stream)) {
+            match ready!(self.poll_fill(cx)) {
                 Ok(1..) => self.awaits_continue = false,
                 Ok(0) | Err(_) => return Poll::Ready(Err(AttemptError::ClientGone)),
             }
@@ -442,7 +468,7 @@ impl Downstream for Connection {
     fn poll_client_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         // Further requests that arrive in the meantime are kept, as far as the buffer has room.
         while !self.input.is_full() {
-            if let Ok(0) | Err(_) = ready!(self.input.poll_fill(cx, &mut self.stream)) {
+            if let Ok(0) | Err(_) = ready!(self.poll_fill(cx)) {
                 return Poll::Ready(());
             }
         }
@@ -536,7 +562,9 @@ impl Downstream for Connection {
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.output.poll_write(cx, &mut self.stream))?;
+        let written = self.output.poll_write(cx, &mut self.stream);
+        self.count_buffers();
+        ready!(written)?;
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 

@@ -1,7 +1,9 @@
 //! Serves a client's HTTP/2 connection. Each request is a task of its own (`stream`).
 //!
 //! `validate` checks requests. `session` and `send_budget` hold the state that all streams of the connection share.
+//! `footprint` counts the memory of `h2`.
 
+pub(crate) mod footprint;
 pub(crate) mod send_budget;
 pub(crate) mod session;
 pub(crate) mod stream;
@@ -29,6 +31,7 @@ use crate::io::alarm::Alarm;
 use crate::io::notify::Notified;
 use crate::io::stream::{Stream, reset_on_close};
 use crate::limit::idle::IdleClient;
+use crate::server::http2::footprint::Turn;
 use crate::server::http2::send_budget::Piece;
 use crate::server::http2::session::{OpenRequest, Session, WINDOW_BYTES};
 use crate::server::http2::stream::Exchange;
@@ -107,7 +110,12 @@ async fn drive(connection: Connection<Wire, Piece>, session: &Rc<Session>) -> Co
         shut_down_at: None,
         alarm: Alarm::boxed(Instant::now() + session.client.config.timeouts.header),
     };
-    poll_fn(|cx| driver.poll(cx)).await
+    poll_fn(|cx| {
+        let polled = driver.poll(cx);
+        driver.count_memory();
+        polled
+    })
+    .await
 }
 
 struct Driver {
@@ -164,6 +172,18 @@ impl Driver {
         }
     }
 
+    fn count_memory(&self) {
+        let Session { wire, footprint, open, .. } = &*self.session;
+        footprint.update(&Turn {
+            frames: wire.frames(),
+            header_blocks: wire.take_header_blocks(),
+            open: open.get(),
+            is_paused: wire.is_paused(),
+            is_in_block: wire.header_block_since().is_some(),
+            is_blocked: wire.is_blocked(),
+        });
+    }
+
     /// Whether memory is reserved for uploads although the client has no request in progress.
     fn holds_idle_memory(&self) -> bool {
         let session = &self.session;
@@ -175,7 +195,7 @@ impl Driver {
     fn must_free_memory(&self) -> bool {
         self.holds_idle_memory()
             && self.session.idle_since.get().elapsed() >= WINDOW_CHECK
-            && self.session.client.worker.shared.body_memory.receiving.is_short()
+            && self.session.client.account.is_short()
     }
 
     /// Whether to tell the client that the proxy drains. A client that has connected since gets an answer to its first
@@ -264,6 +284,7 @@ impl Driver {
 /// Starts the task for a request.
 fn accept(session: &Rc<Session>, request: Request<RecvStream>, respond: SendResponse<Piece>) {
     session.client.worker.shared.counters.requests.inc();
+    session.footprint.request_accepted();
     let (parts, body) = request.into_parts();
     let host_bytes = parts.uri.authority().map_or(0, |host| host.as_str().len());
     let target_bytes = parts.uri.path_and_query().map_or(0, |target| target.as_str().len());

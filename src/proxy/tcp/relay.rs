@@ -7,6 +7,7 @@ use std::future::poll_fn;
 use std::io;
 use std::net::IpAddr;
 use std::pin::{Pin, pin};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -25,6 +26,8 @@ use crate::io::buffer;
 use crate::io::buffer::BUFFER_BYTES;
 use crate::io::splice::{Bulk, Pipe};
 use crate::io::stream::{Stream, StreamRef, is_readable, is_registered, receive, reset_on_close, transmit};
+use crate::io::tls_socket;
+use crate::limit::memory::Account;
 use crate::limit::throttle::Throttle;
 use crate::shared::Shared;
 use crate::upstream::connect::{KEEPALIVE, keep_alive};
@@ -73,6 +76,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// small and hardly nested. (An `async fn` reserves space for its arguments twice.)
 pub(crate) fn run<'a>(
     shared: &'a Shared,
+    account: &Rc<Account>,
     lease: &'a Lease,
     peer: IpAddr,
     client: Endpoint<'a>,
@@ -80,11 +84,14 @@ pub(crate) fn run<'a>(
     idle: Duration,
 ) -> impl Future<Output = ()> + 'a {
     let load = &lease.backend().load;
+    let tls = account.charge(if backend.stream.is_tls() { tls_socket::BACKEND_BYTES } else { 0 });
+    let buffers = account.charge(0);
     let mut relay = Relay::new(client, backend, load, idle);
     if lease.backend().limits.has_bandwidth() {
         relay.limit(shared, lease.backend(), peer.to_canonical());
     }
     async move {
+        let _tls = tls;
         let outcome = {
             let cancelled = pin!(load.removed.cancelled());
             let mut removal = RemovalWatch::new(shared, load, cancelled);
@@ -94,7 +101,9 @@ pub(crate) fn run<'a>(
                 Poll::Ready(()) => Poll::Ready(Outcome::Removed),
                 Poll::Pending => {
                     relay.limit_silence();
-                    relay.poll(cx, &mut alarm)
+                    let polled = relay.poll(cx, &mut alarm);
+                    buffers.set(relay.up.memory() + relay.down.memory());
+                    polled
                 }
             });
             outcome.await
@@ -107,6 +116,8 @@ pub(crate) fn run<'a>(
             Outcome::ClientBroke => relay.up.is_done,
             Outcome::Idle | Outcome::Removed => false,
         };
+        // `linger` takes one more buffer.
+        buffers.set(buffers.bytes() + BUFFER_BYTES);
         match outcome {
             Outcome::BackendBroke if relay.is_finished => Box::pin(linger(&mut relay.client, idle)).await,
             Outcome::ClientBroke if relay.is_finished => Box::pin(linger(&mut relay.backend, idle)).await,
@@ -464,6 +475,11 @@ impl<'a> Direction<'a> {
         if let Some(counter) = self.counter {
             counter.add(count as u64);
         }
+    }
+
+    /// Returns the memory of the buffer in bytes.
+    fn memory(&self) -> usize {
+        self.buffer.as_ref().map_or(0, Vec::capacity)
     }
 
     fn waiting(&self) -> &[u8] {

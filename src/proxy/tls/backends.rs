@@ -23,6 +23,7 @@ use tokio_rustls::rustls::{
 use tokio_rustls::{TlsConnector, TlsStream};
 
 use crate::io::stream::Stream;
+use crate::io::tls_socket::TlsSocket;
 use crate::tls::{TlsError, load};
 
 /// The ALPN protocol that is offered to HTTP backends.
@@ -90,7 +91,7 @@ impl Backends {
         let config = if backend.protocol == Protocol::Https { &clients.http } else { &clients.tcp };
         let names = self.names(backend, host);
         let name = names.first().cloned().unwrap_or_else(|| ServerName::from(backend.address.ip()));
-        let stream = TlsConnector::from(Arc::clone(config)).connect(name, tcp).await?;
+        let stream = TlsConnector::from(Arc::clone(config)).connect(name, TlsSocket::to_backend(tcp)).await?;
         let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         clients.verifier.check_name(leaf, &names).map_err(io::Error::other)?;
         Ok(Stream::from(TlsStream::from(stream)))

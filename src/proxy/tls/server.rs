@@ -2,14 +2,13 @@
 
 use std::io;
 use std::net::Shutdown;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use scrimp_model::certificate::Managed;
 use scrimp_model::name::Port;
-use scrimp_report::ProxyCounters;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsStream;
@@ -20,8 +19,12 @@ use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{self, HandshakeKind, ServerConfig, SupportedCipherSuite};
 use tokio_rustls::server::StartHandshake;
 
-use crate::io::stream::{ALPN_HTTP2, Stream, reset_on_close};
+use crate::io::stream::{ALPN_HTTP2, Stream};
+use crate::io::tls_socket::TlsSocket;
+use crate::limit::handshakes::Handshakes;
+use crate::limit::memory::{Account, Charge};
 use crate::settings::Timeouts;
+use crate::shared::Shared;
 use crate::tls::hello::HANDSHAKE;
 use crate::tls::table::{Files, Own, Table, answer_to_challenge, host_of};
 use crate::tls::{TlsError, refusal};
@@ -45,6 +48,8 @@ const SUITES: [SupportedCipherSuite; 9] = [
 ];
 /// How many bytes are read at once.
 const READ_BYTES: usize = 4096;
+/// Memory of a handshake's task and state, without the bytes that the client has sent.
+const HANDSHAKE_BYTES: usize = 10 * 1024;
 /// After a refusal: how long, and how many bytes, the proxy still reads before it closes the connection.
 const LINGER: (Duration, usize) = (Duration::from_secs(1), 64 * 1024);
 /// The fatal alert `decode_error` (RFC 8446, 6.2), in a record of TLS 1.2.
@@ -57,8 +62,7 @@ pub(super) struct Server {
     certificates: Arc<Certificates>,
     /// The sources of `certificates`.
     sources: Mutex<Sources>,
-    /// Number of handshakes in progress.
-    handshakes: AtomicUsize,
+    handshakes: Handshakes,
 }
 
 /// All certificates by where they come from.
@@ -90,7 +94,7 @@ impl Server {
         let certificates = Arc::new(Certificates(ArcSwap::from_pointee(sources.table())));
         let config = config(Arc::clone(&certificates)).map_err(|error| TlsError(vec![error.to_string()]))?;
         let (config, sources) = (Arc::new(config), Mutex::new(sources));
-        Ok(Self { config, certificates, sources, handshakes: AtomicUsize::new(0) })
+        Ok(Self { config, certificates, sources, handshakes: Handshakes::default() })
     }
 
     /// Returns the certificates in use.
@@ -127,17 +131,20 @@ impl Server {
     /// failure and returns `None`.
     pub(super) async fn accept(
         &self,
-        counters: &ProxyCounters,
-        timeouts: &Timeouts,
-        handshakes_max: usize,
+        shared: &Shared,
+        account: &Rc<Account>,
         client: TcpStream,
         port: Port,
         since: Instant,
     ) -> Option<Stream> {
-        let result = match self.enter(handshakes_max) {
-            Some(_count) => self.handshake(client, port, since, timeouts).await,
-            None => {
-                reset_on_close(&client);
+        let (counters, config) = (&shared.counters, shared.config.load_full());
+        let _state = account.charge(HANDSHAKE_BYTES);
+        let place = self.handshakes.begin(account.network(), shared.admission.handshake_limit());
+        let result = tokio::select! {
+            biased;
+            result = self.handshake(client, account.charge(0), port, since, &config.timeouts) => result,
+            () = place.evicted() => {
+                counters.connections_ended.inc();
                 Err(Failure::NoAnswer)
             }
         };
@@ -163,14 +170,6 @@ impl Server {
         }
     }
 
-    /// Begins a handshake unless `limit` others are in progress. The limit is half of the connections, so that stalled
-    /// handshakes leave room for clients that have finished theirs and for ports without TLS.
-    fn enter(&self, limit: usize) -> Option<HandshakeCount<'_>> {
-        let before = self.handshakes.fetch_add(1, Ordering::Relaxed);
-        let count = HandshakeCount(&self.handshakes);
-        (before < limit).then_some(count)
-    }
-
     /// Returns the configuration for a client. Only two kinds of clients need a special one: those without SNI, which
     /// get the certificate for this balancer's address, and CAs that validate a TLS-ALPN-01 challenge.
     fn config_for(&self, hello: &ClientHello<'_>, client: &TcpStream) -> Arc<ServerConfig> {
@@ -193,22 +192,26 @@ impl Server {
         Arc::new(config)
     }
 
+    /// Does the handshake. `charge` counts the buffers of rustls.
     async fn handshake(
         &self,
         client: TcpStream,
+        charge: Charge,
         port: Port,
         since: Instant,
         timeouts: &Timeouts,
-    ) -> Result<TlsStream<TcpStream>, Failure> {
+    ) -> Result<TlsStream<TlsSocket>, Failure> {
         let whole = since + timeouts.header.max(timeouts.first_byte);
         let first = since + timeouts.first_byte;
-        let accepted = match read_hello(&client, port, self.table().has_any(), first, whole).await {
+        let accepted = match read_hello(&client, &charge, port, self.table().has_any(), first, whole).await {
             Ok(accepted) => accepted,
             Err(HelloError::Closed) => return Err(Failure::Closed),
             Err(HelloError::TimedOut) => return Err(Failure::NoAnswer),
             Err(HelloError::Answer(answer)) => return Err(Failure::Answer(client, answer)),
         };
         let config = self.config_for(&accepted.client_hello(), &client);
+        let hello_bytes = charge.bytes();
+        let client = TlsSocket::to_client(client, charge, hello_bytes);
         let rest = StartHandshake::from_parts(accepted, client).into_stream(config).into_fallible();
         match timeout_at(whole, rest).await {
             Ok(Ok(stream)) if stream.get_ref().1.alpn_protocol() == Some(ALPN_ACME) => {
@@ -216,11 +219,11 @@ impl Server {
                 let mut answer = Vec::new();
                 connection.send_close_notify();
                 let _ = connection.write_tls(&mut answer);
-                Err(Failure::Validated(client, answer))
+                Err(Failure::Validated(client.tcp, answer))
             }
             Ok(Ok(stream)) => Ok(stream.into()),
             // rustls has sent an alert. The client gets time to read it, since closing now could cause a reset.
-            Ok(Err((_, client))) => Err(Failure::Answer(client, Vec::new())),
+            Ok(Err((_, client))) => Err(Failure::Answer(client.tcp, Vec::new())),
             Err(_) => Err(Failure::NoAnswer),
         }
     }
@@ -244,21 +247,12 @@ fn config(certificates: Arc<Certificates>) -> Result<ServerConfig, rustls::Error
 enum Failure {
     /// The client left before it had sent a message, perhaps to check whether the port is open.
     Closed,
-    /// The client was too slow, or there were too many handshakes. It gets no answer.
+    /// The client was too slow, or its handshake was evicted. It gets no answer.
     NoAnswer,
     /// The client gets these bytes as the last answer. They are empty if an answer was sent already.
     Answer(TcpStream, Vec<u8>),
     /// The client is a CA that has validated a TLS-ALPN-01 challenge. These bytes close the connection.
     Validated(TcpStream, Vec<u8>),
-}
-
-/// A handshake in progress; counted until dropped.
-struct HandshakeCount<'a>(&'a AtomicUsize);
-
-impl Drop for HandshakeCount<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 /// Why a `ClientHello` could not be read.
@@ -269,9 +263,10 @@ enum HelloError {
     Answer(Vec<u8>),
 }
 
-/// Reads a `ClientHello`. Its first bytes must arrive by `first`, all of it by `whole`.
+/// Reads a `ClientHello`. Its first bytes must arrive by `first`, all of it by `whole`. Adds its bytes to `charge`.
 async fn read_hello(
     client: &TcpStream,
+    charge: &Charge,
     port: Port,
     has_certificates: bool,
     first: Instant,
@@ -301,6 +296,7 @@ async fn read_hello(
             Ok(0) => return Err(HelloError::Closed),
             Ok(count) => {
                 deadline = whole;
+                charge.set(charge.bytes() + count);
                 if let Some(accepted) = judge(buffer.get(..count).unwrap_or_default())? {
                     return Ok(accepted);
                 }

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use crate::http2::frames::FRAME_BYTES_MAX;
 use crate::http2::receive_window::{ReceiveWindow, STREAM_BYTES_MIN};
 use crate::http2::wire::{SMALL_FRAMES_BUDGET, Wire};
-use crate::limit::body_memory::BodyMemory;
+use crate::limit::memory::Account;
 use crate::upstream::http1_pool::{IDLE_AGE_MAX_NO_RETRY, Upstream};
 
 /// Maximum number of connections of one worker to one backend.
@@ -46,7 +46,8 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(20);
 /// All connections of a worker, by backend.
 pub(crate) struct Connections {
     backends: RefCell<HashMap<SocketAddr, Rc<BackendConnections>>>,
-    memory: Arc<BodyMemory>,
+    /// Counts large windows.
+    account: Rc<Account>,
 }
 
 /// The connections to one backend.
@@ -142,8 +143,8 @@ impl BackendConnections {
 }
 
 impl Connections {
-    pub(crate) fn new(memory: &Arc<BodyMemory>) -> Self {
-        Self { backends: RefCell::default(), memory: Arc::clone(memory) }
+    pub(crate) fn new(account: &Rc<Account>) -> Self {
+        Self { backends: RefCell::default(), account: Rc::clone(account) }
     }
 
     /// Returns a permit for a connection to this backend. Opens one with `connect` if necessary. Returns `None` if that
@@ -169,7 +170,7 @@ impl Connections {
             return None;
         }
         let connection = match connect.await {
-            Some(upstream) => open(upstream, &backend.load, &self.memory).await,
+            Some(upstream) => open(upstream, &backend.load, &self.account).await,
             None => None,
         };
         let Some(connection) = connection.map(Rc::new) else {
@@ -196,7 +197,7 @@ impl Connections {
 }
 
 /// Does the HTTP/2 handshake on a new connection. Returns `None` if that fails.
-async fn open(upstream: Upstream, load: &Arc<Load>, memory: &Arc<BodyMemory>) -> Option<Connection> {
+async fn open(upstream: Upstream, load: &Arc<Load>, account: &Rc<Account>) -> Option<Connection> {
     // A machine that has lost its power does not close its connections. If the option cannot be set, the loss is
     // noticed later.
     let _ = SockRef::from(upstream.stream.tcp()).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX));
@@ -216,7 +217,7 @@ async fn open(upstream: Upstream, load: &Arc<Load>, memory: &Arc<BodyMemory>) ->
     let is_over_now = Rc::clone(&is_over);
     let peer = wire.clone();
     let open = Rc::new(Cell::new(0));
-    let window = Rc::new(ReceiveWindow::new(memory, WINDOW_BYTES, LARGE_STREAMS_MAX));
+    let window = Rc::new(ReceiveWindow::new(account, WINDOW_BYTES, LARGE_STREAMS_MAX));
     let (open_now, window_now) = (Rc::clone(&open), Rc::clone(&window));
     tokio::task::spawn_local(async move {
         // Errors can be ignored here: the requests in progress receive them. If the backend causes too much useless

@@ -410,7 +410,10 @@ fn read_window(client: &mut Client) -> u32 {
 fn idle_clients_make_way_when_the_memory_for_uploads_is_short() {
     const SMALL: u32 = 65_536;
     let (origin, _) = origin();
-    let proxy = HttpProxy::with(&[origin.address], without_timeouts);
+    let proxy = HttpProxy::with(&[origin.address], |config| {
+        without_timeouts(config);
+        config.limits.memory = Some(64 << 20);
+    });
     // Uploads until the window has `goal` bytes, or for the time `limit`.
     let upload = |goal: u32, limit: Duration| {
         let mut client = proxy.http2_client();

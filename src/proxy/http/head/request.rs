@@ -168,6 +168,7 @@ mod tests {
         connections: None,
         app_connections: None,
         udp_flows: 0,
+        memory: None,
         header_bytes: 2000,
         header_fields: 20,
         target_bytes: 200,

@@ -5,13 +5,12 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, Bytes};
 use tokio::time::Instant;
 
-use crate::limit::body_memory::BodyMemory;
+use crate::limit::memory::{Account, Charge};
 
 /// Maximum number of bytes that `h2` holds for writing: enough to keep a fast client busy.
 const SEND_BYTES_MAX: usize = 192 * 1024;
@@ -20,14 +19,15 @@ const SEND_BYTES_MAX: usize = 192 * 1024;
 const HELD_BYTES_MAX: usize = 256 * 1024;
 /// How many bytes of both kinds a connection may always hold.
 const BYTES_MIN: usize = 8 * 1024;
-/// Each connection may hold this part of the memory that is free for bodies.
-const MEMORY_PART: usize = 32;
+/// Each connection may hold this part of its address's spare memory. An unused budget of 128 MiB allows the maximum.
+const MEMORY_PART: usize = 512;
+/// Memory of a piece besides its bytes: its frame, and the stream that it keeps open.
+const PIECE_STATE_BYTES: usize = 768;
 
 /// Counts the bytes that `h2` holds for writing, and the bytes that were read for streams which cannot send now.
 pub(crate) struct SendBudget {
-    memory: Arc<BodyMemory>,
-    /// Bytes beyond [`BYTES_MIN`].
-    reserved: Cell<usize>,
+    /// Counts the pieces. Each exchange counts the bytes that it has read.
+    charge: Charge,
     bytes: Cell<usize>,
     held: Cell<usize>,
     /// When bytes were last handed to `h2` or written.
@@ -36,10 +36,9 @@ pub(crate) struct SendBudget {
 }
 
 impl SendBudget {
-    pub(crate) fn new(memory: &Arc<BodyMemory>) -> Self {
+    pub(crate) fn new(account: &Rc<Account>) -> Self {
         Self {
-            memory: Arc::clone(memory),
-            reserved: Cell::new(0),
+            charge: account.charge(0),
             bytes: Cell::new(0),
             held: Cell::new(0),
             moved: Cell::new(None),
@@ -49,14 +48,7 @@ impl SendBudget {
 
     /// Returns the present limit for bytes that `h2` holds.
     fn limit(&self) -> usize {
-        (self.memory.sending.free() / MEMORY_PART).clamp(BYTES_MIN, SEND_BYTES_MAX)
-    }
-
-    /// Sets one of the two counters.
-    fn set(&self, counter: &Cell<usize>, bytes: usize) {
-        counter.set(bytes);
-        let needed = (self.bytes.get() + self.held.get()).saturating_sub(BYTES_MIN);
-        self.memory.sending.update(self.reserved.replace(needed), needed);
+        (self.charge.account().spare() / MEMORY_PART).clamp(BYTES_MIN, SEND_BYTES_MAX)
     }
 
     /// Ready when more bytes may be handed to `h2`.
@@ -95,8 +87,9 @@ impl SendBudget {
 
     fn give_back(&self, bytes: usize) {
         let left = self.bytes.get().saturating_sub(bytes);
-        self.set(&self.bytes, left);
-        if left < self.limit() / 2 {
+        self.bytes.set(left);
+        self.charge.set(self.charge.bytes() - bytes - PIECE_STATE_BYTES);
+        if !self.waiting.borrow().is_empty() && left < self.limit() / 2 {
             self.waiting.take().into_iter().for_each(Waker::wake);
         }
     }
@@ -117,7 +110,7 @@ impl BlockedBytes {
     /// Updates the number of bytes.
     pub(crate) fn set(&mut self, bytes: usize) {
         let others = self.budget.held.get() - std::mem::replace(&mut self.bytes, bytes);
-        self.budget.set(&self.budget.held, others + bytes);
+        self.budget.held.set(others + bytes);
     }
 }
 
@@ -137,7 +130,8 @@ pub(crate) struct Piece {
 impl Piece {
     pub(crate) fn new(bytes: Bytes, budget: &Rc<SendBudget>) -> Self {
         let counted = bytes.len();
-        budget.set(&budget.bytes, budget.bytes.get() + counted);
+        budget.bytes.set(budget.bytes.get() + counted);
+        budget.charge.set(budget.charge.bytes() + counted + PIECE_STATE_BYTES);
         budget.moved.set(Some(Instant::now()));
         Self { bytes, counted, budget: Rc::clone(budget) }
     }
@@ -170,7 +164,7 @@ mod tests {
 
     #[test]
     fn written_bytes_make_room() {
-        let memory = Arc::default();
+        let memory = Account::alone(256 << 20);
         let budget = Rc::new(SendBudget::new(&memory));
         let mut cx = Context::from_waker(Waker::noop());
         let pieces: Vec<Piece> = (0..)
@@ -199,18 +193,18 @@ mod tests {
 
     #[test]
     fn connections_hold_less_while_memory_is_short() {
-        let memory = Arc::<BodyMemory>::default();
+        let memory = Account::alone(256 << 20);
         let mut cx = Context::from_waker(Waker::noop());
-        let all_memory = memory.sending.free();
+        let all_memory = memory.spare();
         let fill = |budget: Rc<SendBudget>| {
             let piece = || Piece::new(Bytes::from_static(&[0; 16384]).slice(..budget.room().min(16384)), &budget);
             (0..).map_while(|_| budget.poll_room(&mut cx).is_ready().then(piece)).collect::<Vec<Piece>>()
         };
-        let pieces: Vec<Vec<Piece>> = (0..1000).map(|_| Rc::new(SendBudget::new(&memory))).map(fill).collect();
-        assert_eq!((pieces[0].len(), pieces[999].len()), (12, 1));
+        let pieces: Vec<Vec<Piece>> = (0..3000).map(|_| Rc::new(SendBudget::new(&memory))).map(fill).collect();
+        assert_eq!((pieces[0].len(), pieces[2999].len()), (12, 1));
         let bytes: usize = pieces.iter().flatten().map(Piece::remaining).sum();
-        assert!(bytes <= all_memory + 1000 * BYTES_MIN, "{bytes}");
+        assert!(bytes <= all_memory / 2 + 3000 * BYTES_MIN, "{bytes}");
         drop(pieces);
-        assert_eq!(memory.sending.free(), all_memory);
+        assert_eq!(memory.spare(), all_memory);
     }
 }

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use crate::forward::client::Client;
 use crate::http2::receive_window::ReceiveWindow;
 use crate::http2::wire::Wire;
+use crate::server::http2::footprint::Footprint;
 use crate::server::http2::send_budget::SendBudget;
 
 /// How many bytes a client may send, on all streams together, before they were forwarded.
@@ -27,6 +28,7 @@ pub(crate) struct Session {
     pub(crate) wire: Wire,
     pub(crate) budget: Rc<SendBudget>,
     pub(crate) window: Rc<ReceiveWindow>,
+    pub(crate) footprint: Footprint,
     /// Number of requests in progress.
     pub(crate) open: Cell<usize>,
     pub(crate) idle_since: Cell<Instant>,
@@ -42,10 +44,11 @@ pub(crate) struct Session {
 
 impl Session {
     pub(crate) fn new(client: Rc<Client>, wire: Wire) -> Self {
-        let memory = &client.worker.shared.body_memory;
+        let account = &client.account;
         Self {
-            budget: Rc::new(SendBudget::new(memory)),
-            window: Rc::new(ReceiveWindow::of_client(memory, WINDOW_BYTES)),
+            budget: Rc::new(SendBudget::new(account)),
+            window: Rc::new(ReceiveWindow::of_client(account, WINDOW_BYTES)),
+            footprint: Footprint::new(account, client.config.limits.header_bytes),
             client,
             wire,
             open: Cell::new(0),
@@ -64,12 +67,6 @@ impl Session {
         }
         *self.reader.borrow_mut() = Some(cx.waker().clone());
         Poll::Pending
-    }
-
-    fn set_kept_bytes(&self, bytes: usize) {
-        let before = self.kept_bytes.replace(bytes);
-        let reserved = |kept: usize| kept.saturating_sub(KEPT_BYTES_MIN);
-        self.client.worker.shared.body_memory.receiving.update(reserved(before), reserved(bytes));
     }
 }
 
@@ -107,10 +104,8 @@ impl OpenRequest {
             self.head_freed();
             let session = &self.session;
             let kept = session.kept_bytes.get() + self.header_bytes;
-            if kept <= KEPT_BYTES_MIN
-                || self.header_bytes <= session.client.worker.shared.body_memory.receiving.free() / 2
-            {
-                session.set_kept_bytes(kept);
+            if kept <= KEPT_BYTES_MIN || self.header_bytes <= session.client.account.spare() / 2 {
+                session.kept_bytes.set(kept);
                 self.head = Head::Kept;
             }
         }
@@ -127,7 +122,7 @@ impl OpenRequest {
                     reader.wake();
                 }
             }
-            Head::Kept => session.set_kept_bytes(session.kept_bytes.get() - self.header_bytes),
+            Head::Kept => session.kept_bytes.set(session.kept_bytes.get() - self.header_bytes),
             Head::Freed => {}
         }
     }

@@ -25,10 +25,11 @@ use crate::http::head::{Field, Length, ResponseHead};
 use crate::http::request::Request;
 use crate::http::write::put_response_fields;
 use crate::http2::frames::PIECE_BYTES;
-use crate::http2::incoming_body::IncomingBody;
+use crate::http2::incoming_body::{FIELD_BYTES, IncomingBody};
 use crate::io::alarm::Alarm;
 use crate::io::buffer::consume;
 use crate::io::discard::{UPLOAD_PAUSE_MAX, discard};
+use crate::server::http2::footprint::TASK_BYTES;
 use crate::server::http2::send_budget::{BlockedBytes, Piece};
 use crate::server::http2::session::{OpenRequest, Session};
 use crate::server::http2::validate;
@@ -45,12 +46,16 @@ pub(crate) async fn run(mut exchange: Exchange, phases: Box<impl LaterPhases<Exc
         return;
     }
     let others = Some(OtherRequests { count: exchange.open.others, turn: &session.turn });
-    let body = Rc::clone(&exchange.body);
+    let body = (!exchange.is_body_read).then(|| Rc::clone(&exchange.body));
     let answered = {
         // Always receive the body, even while connecting to a backend: see `incoming_body`.
         let mut answering = pin!(phases(&mut exchange, others));
         poll_fn(|cx| {
-            body.borrow_mut().fill(cx);
+            if session.client.account.is_evicted() {
+                return Poll::Ready(Outcome::ClientGone);
+            }
+            ready!(session.client.worker.poll_memory(cx));
+            body.iter().for_each(|body| body.borrow_mut().fill(cx));
             answering.as_mut().poll(cx)
         })
         .await
@@ -123,8 +128,12 @@ impl Exchange {
                     Refusal::Page(page) => {
                         let answer = forward::refuse(&session.client, page, parts.method == http::Method::HEAD);
                         send_answer(session, &mut respond, *answer);
-                        let body = RefCell::new(IncomingBody::new(body, &session.window));
-                        tokio::task::spawn_local(async move { discard_body(&body).await });
+                        let body = RefCell::new(IncomingBody::new(body, &session.window, &session.client.account));
+                        let task = session.client.account.charge(2 * TASK_BYTES);
+                        tokio::task::spawn_local(async move {
+                            discard_body(&body).await;
+                            drop(task);
+                        });
                     }
                 }
                 return Err(refusal);
@@ -141,7 +150,7 @@ impl Exchange {
             piece: Bytes::new(),
             unreleased: 0,
             awaits_continue: head.expects_continue,
-            body: Rc::new(RefCell::new(IncomingBody::new(body, &session.window))),
+            body: Rc::new(RefCell::new(IncomingBody::new(body, &session.window, &session.client.account))),
             respond,
             send: None,
             held: BlockedBytes::new(&open.session.budget),
@@ -173,10 +182,10 @@ impl Exchange {
                     *(if is_last { &mut self.held_back } else { &mut self.piece }) = bytes;
                 }
                 None => {
-                    let trailers = ready!(body.poll_trailers(cx)).map_err(|_| AttemptError::ClientGone)?;
+                    let trailers = body.take_trailers();
                     self.is_body_read = true;
                     self.piece = match self.is_chunked {
-                        true => last_chunk(trailers.as_ref()).map_err(AttemptError::InvalidRequestBody)?,
+                        true => last_chunk(trailers.as_deref()).map_err(AttemptError::InvalidRequestBody)?,
                         false => std::mem::take(&mut self.held_back),
                     };
                 }
@@ -282,6 +291,7 @@ impl Downstream for Exchange {
             let mut response = Response::new(());
             *response.status_mut() = status;
             put_fields(head, response.headers_mut());
+            self.open.session.footprint.head_queued(head_memory(head));
             let _ = self.respond.send_informational(response);
         }
     }
@@ -297,6 +307,7 @@ impl Downstream for Exchange {
         }
         self.open.session.client.count_response(head.status);
         self.open.session.wire.with_meter(|meter| meter.count_sent(0));
+        self.open.session.footprint.head_queued(head_memory(head));
         self.may_trail = head.may_trail;
         self.is_ended = length == Length::None || length == Length::Known(0) && !self.may_trail;
         self.left = if let Length::Known(left) = length { Some(left) } else { None };
@@ -405,12 +416,18 @@ fn send_answer(session: &Session, respond: &mut SendResponse<Piece>, answer: Ans
     }
     fields.insert(CONTENT_LENGTH, HeaderValue::from(answer.body.len()));
     put_our_date(fields);
+    session.footprint.head_queued(answer.memory() - answer.body.len() + fields.len() * FIELD_BYTES);
     // An error means that the client is gone.
     if let Ok(mut send) = respond.send_response(response, answer.omits_body)
         && !answer.omits_body
     {
         let _ = send.send_data(Piece::new(Bytes::from(answer.body), &session.budget), true);
     }
+}
+
+/// Returns the memory of a backend's head after it was copied for `h2`, in bytes.
+fn head_memory(head: &ResponseHead<'_, '_>) -> usize {
+    head.fields.iter().map(|field| FIELD_BYTES + field.value.len()).sum()
 }
 
 fn put_our_date(fields: &mut HeaderMap) {

@@ -1,0 +1,282 @@
+//! The memory budget (`lb.limits.memory`): one limit for all memory that clients can make the proxy hold.
+//!
+//! ```text
+//!  Charge ──► Account of a connection ──► Ledger of its worker ──in steps of 64 KiB──► Budget
+//! ```
+//!
+//! Each holder of memory has a [`Charge`], and updates it before its task waits. That takes no lock and writes to no
+//! memory that other workers use. There are two kinds of memory:
+//!
+//! - **Needed** memory, such as a request's head, is never refused. If the sum exceeds the budget, connections of the
+//!   address that holds most are evicted (see `victims`). The others pause until that memory is free.
+//! - **Optional** memory, such as a compression encoder or a large window, is taken only within [`Account::spare`].
+//!
+//! The budget does not count the kernel's memory for sockets and pipes, or tables with a small fixed size.
+
+mod account;
+pub(crate) mod victims;
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+pub(crate) use account::{Account, Charge, Ledger, Usage};
+use scrimp_report::ProxyCounters;
+use scrimp_sys::procfs;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use crate::limit::clients::Clients;
+use crate::settings::Limits;
+
+/// The default budget is a quarter of the machine's memory. The rest is for the allocator's overhead, the kernel's
+/// socket buffers and other programs.
+const MACHINE_PART: u64 = 4;
+/// The memory of a machine whose `/proc` cannot be read.
+const MACHINE_BYTES: u64 = 512 << 20;
+/// An eviction frees an eighth of the budget, so that the search for victims is rare.
+const FREED_PART: usize = 8;
+/// How long connections pause at most for evicted ones to close. After that, more are evicted.
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// How many requests of one address wait in the queues of applications at the same time. Further ones wait behind them.
+const QUEUED_MAX: usize = 8;
+
+/// Returns the budget in bytes: that of the settings, or else a part of the memory of the machine or the cgroup.
+pub(crate) fn limit(limits: &Limits) -> usize {
+    limits.memory.unwrap_or_else(|| {
+        let bytes = procfs::memory_limit().unwrap_or(MACHINE_BYTES) / MACHINE_PART;
+        usize::try_from(bytes).unwrap_or(usize::MAX).max(Limits::MEMORY_MIN)
+    })
+}
+
+/// The budget of all workers.
+#[derive(Debug)]
+pub(crate) struct Budget {
+    limit: AtomicUsize,
+    /// The bytes that the workers have reported.
+    used: AtomicUsize,
+    /// Highest value of `used` since the last call of [`Self::take_peak`].
+    peak: AtomicUsize,
+    /// Set when `used` exceeds `limit`, and cleared by [`Self::make_room`].
+    is_exceeded: AtomicBool,
+    /// Number of evicted connections that still hold memory.
+    leaving: AtomicUsize,
+    last_eviction: Mutex<Option<Eviction>>,
+    /// The shares by network, as `hosts::network` defines it.
+    shares: Mutex<HashMap<IpAddr, Arc<Share>>>,
+    /// Number of shares, including those of trusted proxies' connections.
+    share_count: AtomicUsize,
+    counters: Arc<ProxyCounters>,
+}
+
+/// One round of evictions.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Eviction {
+    pub(crate) at: Instant,
+    /// The network that held most. `None` for a trusted proxy.
+    pub(crate) network: Option<IpAddr>,
+}
+
+/// The state that the connections of one address share. It exists only for addresses that compete for optional memory
+/// or wait in a queue.
+#[derive(Debug)]
+struct Share {
+    /// The memory of its connections, each rounded down to whole steps.
+    bytes: AtomicUsize,
+    /// Its places in the queues of applications.
+    queued: Semaphore,
+}
+
+impl Budget {
+    /// Creates a budget of `limit` bytes, which publishes its state in `counters`.
+    pub(crate) fn new(limit: usize, counters: &Arc<ProxyCounters>) -> Arc<Self> {
+        counters.memory_limit.set(limit as u64);
+        Arc::new(Self {
+            limit: AtomicUsize::new(limit),
+            used: AtomicUsize::new(0),
+            peak: AtomicUsize::new(0),
+            is_exceeded: AtomicBool::new(false),
+            leaving: AtomicUsize::new(0),
+            last_eviction: Mutex::default(),
+            shares: Mutex::default(),
+            share_count: AtomicUsize::new(0),
+            counters: Arc::clone(counters),
+        })
+    }
+
+    /// Changes the limit. A lower one applies to open connections too.
+    pub(crate) fn set_limit(&self, limit: usize) {
+        self.limit.store(limit, Relaxed);
+        self.counters.memory_limit.set(limit as u64);
+        self.report(0, 0);
+    }
+
+    /// Returns the limit in bytes.
+    pub(crate) fn limit(&self) -> usize {
+        self.limit.load(Relaxed)
+    }
+
+    /// Returns the bytes in use. Each worker may have up to one step that it has not reported yet.
+    pub(crate) fn used(&self) -> usize {
+        self.used.load(Relaxed)
+    }
+
+    /// Returns the most bytes that were in use since the last call.
+    pub(crate) fn take_peak(&self) -> usize {
+        self.peak.swap(0, Relaxed)
+    }
+
+    /// Returns the last round of evictions, if there was one.
+    pub(crate) fn last_eviction(&self) -> Option<Eviction> {
+        *lock(&self.last_eviction)
+    }
+
+    /// Evicts some of `clients` if the budget is exceeded. Returns `false` while the caller must take no more memory,
+    /// because evicted connections have not closed yet.
+    #[inline]
+    pub(crate) fn make_room(&self, clients: &Clients) -> bool {
+        !self.is_exceeded.load(Relaxed) || self.evict(clients)
+    }
+
+    #[cold]
+    fn evict(&self, clients: &Clients) -> bool {
+        let mut last = lock(&self.last_eviction);
+        let (used, limit) = (self.used(), self.limit());
+        if used > limit {
+            if self.leaving.load(Relaxed) > 0 && last.is_some_and(|last| last.at.elapsed() < PAUSE_MAX) {
+                return false;
+            }
+            let wanted = used - limit + limit / FREED_PART;
+            let evicted = clients.evict(|all| victims::choose(all, wanted, limit), |usage| usage.evict(self));
+            if let Some(first) = evicted.first() {
+                self.counters.memory_evictions.add(evicted.len() as u64);
+                *last = Some(Eviction { at: Instant::now(), network: first.network });
+                return false;
+            }
+        }
+        self.is_exceeded.store(false, Relaxed);
+        true
+    }
+
+    /// Replaces a worker's report of `before` bytes by one of `after` bytes.
+    fn report(&self, before: usize, after: usize) {
+        let used = replace_part(&self.used, before, after);
+        self.peak.fetch_max(used, Relaxed);
+        self.counters.memory_used.set(used as u64);
+        if used > self.limit() {
+            self.is_exceeded.store(true, Relaxed);
+        }
+    }
+
+    /// Returns how much one address may hold and still get optional memory. That is the free part of the first three
+    /// quarters of the budget. If others have taken it, a quarter of an equal share is left: those others hold more
+    /// than that, and are evicted first.
+    fn allowance(&self) -> usize {
+        let quarter = self.limit() / 4;
+        (3 * quarter).saturating_sub(self.used()).max(quarter / self.share_count.load(Relaxed).max(1))
+    }
+
+    /// Returns the share of `network`, or a new one for `None`. Give it back with [`Self::leave_share`].
+    fn join_share(&self, network: Option<IpAddr>) -> Arc<Share> {
+        let create = || {
+            self.share_count.fetch_add(1, Relaxed);
+            Arc::new(Share { bytes: AtomicUsize::new(0), queued: Semaphore::new(QUEUED_MAX) })
+        };
+        match network {
+            Some(network) => Arc::clone(lock(&self.shares).entry(network).or_insert_with(create)),
+            None => create(),
+        }
+    }
+
+    /// Removes the share of `network` if no other connection has it.
+    fn leave_share(&self, network: Option<IpAddr>, share: Arc<Share>) {
+        let mut shares = lock(&self.shares);
+        drop(share);
+        if let Some(network) = network {
+            if shares.get(&network).is_none_or(|share| Arc::strong_count(share) > 1) {
+                return;
+            }
+            shares.remove(&network);
+            if shares.is_empty() {
+                shares.shrink_to_fit();
+            }
+        }
+        self.share_count.fetch_sub(1, Relaxed);
+    }
+}
+
+/// Replaces the part `before` of a sum by `after`, and returns the new sum.
+fn replace_part(sum: &AtomicUsize, before: usize, after: usize) -> usize {
+    // Wraps around to a subtraction if `after` is lower.
+    let change = after.wrapping_sub(before);
+    sum.fetch_add(change, Relaxed).wrapping_add(change)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::rc::Rc;
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn account(ledger: &Rc<Ledger>, address: &str) -> Rc<Account> {
+        Account::new(ledger, Arc::default(), address.parse().ok())
+    }
+
+    #[test]
+    fn small_charges_stay_on_their_worker() {
+        let budget = Budget::new(64 * MIB, &Arc::default());
+        let account = account(&Ledger::new(&budget), "192.0.2.1");
+        let charge = account.charge(20_000);
+        assert_eq!((account.bytes(), budget.used()), (20_000, 0));
+        charge.set(MIB);
+        assert_eq!(budget.used(), MIB);
+        drop(charge);
+        assert_eq!((account.bytes(), budget.used(), budget.take_peak()), (0, 0, MIB));
+    }
+
+    #[test]
+    fn full_budget_leaves_optional_memory_to_other_addresses() {
+        let budget = Budget::new(64 * MIB, &Arc::default());
+        let ledger = Ledger::new(&budget);
+        let [first, same, other] = ["2001:db8::1", "2001:db8::2", "192.0.2.1"].map(|address| account(&ledger, address));
+        let charge = first.charge(10 * MIB);
+        assert_eq!([same.spare(), other.spare()], [28 * MIB, 38 * MIB]);
+        charge.set(63 * MIB);
+        assert_eq!([same.spare(), other.spare()], [0, 8 * MIB]);
+        assert!(same.is_short() && !other.is_short());
+        drop((charge, first, same, other));
+        assert_eq!((budget.share_count.load(Relaxed), lock(&budget.shares).len()), (0, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connections_pause_until_evicted_ones_have_closed() {
+        let (budget, clients) = (Budget::new(64 * MIB, &Arc::default()), Clients::default());
+        let ledger = Ledger::new(&budget);
+        let open = |address: &str, bytes| {
+            let usage = Arc::<Usage>::default();
+            clients.add(address.parse().ok(), Arc::clone(&usage));
+            Account::new(&ledger, usage, address.parse().ok()).charge(bytes)
+        };
+        let (small, large) = (open("192.0.2.1", 20 * MIB), open("192.0.2.2", 44 * MIB));
+        assert!(budget.make_room(&clients));
+        large.set(45 * MIB);
+        assert!(!budget.make_room(&clients) && !budget.make_room(&clients));
+        assert!(large.account().is_evicted() && !small.account().is_evicted());
+        drop(large);
+        assert!(budget.make_room(&clients));
+        // A connection that does not close cannot stop the others for long.
+        budget.set_limit(16 * MIB);
+        assert!(!budget.make_room(&clients) && small.account().is_evicted());
+        tokio::time::advance(PAUSE_MAX).await;
+        assert!(budget.make_room(&clients));
+    }
+}

@@ -1,0 +1,202 @@
+//! Counts the memory of each holder, connection and worker. All of these stay on one thread.
+
+use std::cell::{Cell, OnceCell};
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+
+use scrimp_model::backend::AppLoad;
+
+use super::{Budget, Share, replace_part};
+use crate::limit::hosts::network;
+
+/// Other threads learn of changes in steps of this many bytes. An ordinary request takes less. A power of 2.
+const STEP_BYTES: usize = 64 * 1024;
+
+/// The memory of one worker's clients.
+#[derive(Debug)]
+pub(crate) struct Ledger {
+    budget: Arc<Budget>,
+    bytes: Cell<usize>,
+    /// The value of `bytes` that the budget knows.
+    reported: Cell<usize>,
+}
+
+impl Ledger {
+    pub(crate) fn new(budget: &Arc<Budget>) -> Rc<Self> {
+        Rc::new(Self { budget: Arc::clone(budget), bytes: Cell::new(0), reported: Cell::new(0) })
+    }
+
+    /// Tells the budget the exact number of bytes.
+    #[cold]
+    pub(crate) fn report(&self) {
+        self.budget.report(self.reported.replace(self.bytes.get()), self.bytes.get());
+    }
+}
+
+/// The part of an [`Account`] that other workers see when they search for connections to evict.
+#[derive(Debug, Default)]
+pub(crate) struct Usage {
+    /// Only the connection's own worker writes it.
+    bytes: AtomicUsize,
+    is_evicted: AtomicBool,
+}
+
+impl Usage {
+    /// Returns the memory of the connection in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes.load(Relaxed)
+    }
+
+    /// Marks the connection as evicted. It counts as leaving until its account is dropped. Call it once.
+    pub(super) fn evict(&self, budget: &Budget) {
+        budget.leaving.fetch_add(1, Relaxed);
+        self.is_evicted.store(true, Relaxed);
+    }
+}
+
+/// The memory of one client connection, with all its requests.
+#[derive(Debug)]
+pub(crate) struct Account {
+    ledger: Rc<Ledger>,
+    usage: Arc<Usage>,
+    /// `None` for a trusted proxy. It forwards many clients, so each of its connections counts like an address.
+    network: Cell<Option<IpAddr>>,
+    /// Most connections never need it.
+    share: OnceCell<Arc<Share>>,
+}
+
+impl Account {
+    /// Opens the account of a connection from `address`, which is `None` for a trusted proxy.
+    pub(crate) fn new(ledger: &Rc<Ledger>, usage: Arc<Usage>, address: Option<IpAddr>) -> Rc<Self> {
+        let network = Cell::new(address.map(network));
+        Rc::new(Self { ledger: Rc::clone(ledger), usage, network, share: OnceCell::new() })
+    }
+
+    /// Opens an account with a budget of its own, of `limit` bytes.
+    #[cfg(test)]
+    pub(crate) fn alone(limit: usize) -> Rc<Self> {
+        Self::new(&Ledger::new(&Budget::new(limit, &Arc::default())), Arc::default(), None)
+    }
+
+    /// Counts the connection for `address`, which a trusted proxy has sent before anything else.
+    pub(crate) fn set_address(&self, address: IpAddr) {
+        if self.share.get().is_none() {
+            self.network.set(Some(network(address)));
+        }
+    }
+
+    /// Returns the client's network, or `None` for a trusted proxy.
+    pub(crate) fn network(&self) -> Option<IpAddr> {
+        self.network.get()
+    }
+
+    /// Counts `bytes` until the result is dropped.
+    #[inline]
+    pub(crate) fn charge(self: &Rc<Self>, bytes: usize) -> Charge {
+        let charge = Charge { account: Rc::clone(self), bytes: Cell::new(0) };
+        charge.set(bytes);
+        charge
+    }
+
+    /// Returns the sum of all charges in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.usage.bytes()
+    }
+
+    /// Whether the connection was evicted to free memory. Its task is aborted; tasks of its requests must end too.
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.usage.is_evicted.load(Relaxed)
+    }
+
+    /// Returns how many more bytes of optional memory the client's address may take.
+    pub(crate) fn spare(&self) -> usize {
+        let held = self.share().bytes.load(Relaxed);
+        self.ledger.budget.allowance().saturating_sub(held)
+    }
+
+    /// Whether the client's address has so little [spare](Self::spare) memory that it should give some back.
+    pub(crate) fn is_short(&self) -> bool {
+        self.spare() < self.ledger.budget.allowance() / 4
+    }
+
+    /// Waits until a request or connection of `app` has ended, and it is this client's turn. Each address has only a
+    /// few places in the queue, so addresses take turns however many requests one of them has sent.
+    pub(crate) async fn wait_for_room(&self, app: &AppLoad) {
+        let _place = self.share().queued.acquire().await;
+        app.room.notified().await;
+    }
+
+    fn share(&self) -> &Share {
+        self.share.get_or_init(|| self.ledger.budget.join_share(self.network.get()))
+    }
+
+    /// Replaces a charge of `before` bytes by one of `after` bytes.
+    fn replace(&self, before: usize, after: usize) {
+        let old = self.usage.bytes();
+        let new = old - before + after;
+        self.usage.bytes.store(new, Relaxed);
+        if old / STEP_BYTES != new / STEP_BYTES {
+            self.report_to_share(old, new);
+        }
+        let ledger = &*self.ledger;
+        let all = ledger.bytes.get() - before + after;
+        ledger.bytes.set(all);
+        if all.abs_diff(ledger.reported.get()) >= STEP_BYTES {
+            ledger.report();
+        }
+    }
+
+    #[cold]
+    fn report_to_share(&self, old: usize, new: usize) {
+        replace_part(&self.share().bytes, old - old % STEP_BYTES, new - new % STEP_BYTES);
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        let budget = &self.ledger.budget;
+        if let Some(share) = self.share.take() {
+            budget.leave_share(self.network.get(), share);
+        }
+        if self.is_evicted() {
+            budget.leaving.fetch_sub(1, Relaxed);
+        }
+    }
+}
+
+/// The memory of one holder, such as a request or a buffer. It counts until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Charge {
+    account: Rc<Account>,
+    bytes: Cell<usize>,
+}
+
+impl Charge {
+    /// Changes the number of bytes.
+    #[inline]
+    pub(crate) fn set(&self, bytes: usize) {
+        if self.bytes.get() != bytes {
+            self.account.replace(self.bytes.replace(bytes), bytes);
+        }
+    }
+
+    /// Returns the number of bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes.get()
+    }
+
+    /// Returns the account that is charged.
+    pub(crate) fn account(&self) -> &Rc<Account> {
+        &self.account
+    }
+}
+
+impl Drop for Charge {
+    #[inline]
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}

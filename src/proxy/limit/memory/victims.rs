@@ -1,0 +1,129 @@
+//! Chooses the connections to evict when the memory budget is exceeded. This module does no I/O.
+//!
+//! The address that holds most loses its largest connection, again and again, until enough memory is free. Among equals,
+//! the oldest connection goes first.
+//!
+//! An attacker with many addresses can hold less on each than a visitor needs for one request. So the newest connections
+//! of modest addresses are spared. They get only a part of the budget: otherwise a flood of new connections would evict
+//! all older ones.
+
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, HashMap};
+use std::net::IpAddr;
+
+/// An address is modest if it holds at most 1/64 of the budget.
+const MODEST_PART: usize = 64;
+/// The connections that are spared hold at most a quarter of the budget.
+const SPARED_PART: usize = 4;
+
+/// A connection that can be evicted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Candidate {
+    /// Its position in the table of clients.
+    pub(crate) at: usize,
+    /// Later connections have higher numbers.
+    pub(crate) number: u64,
+    /// `None` for a trusted proxy. Each of its connections counts like an address.
+    pub(crate) network: Option<IpAddr>,
+    pub(crate) bytes: usize,
+}
+
+/// The connections of one address.
+#[derive(Default)]
+struct Holder {
+    bytes: usize,
+    /// The connections that are not spared. The next victim is the last.
+    connections: Vec<Candidate>,
+}
+
+impl Holder {
+    /// Returns a key that is highest for the next address to lose a connection. `None` if it has none to lose.
+    fn rank(&self) -> Option<(usize, Reverse<u64>)> {
+        self.connections.last().map(|next| (self.bytes, Reverse(next.number)))
+    }
+}
+
+/// Returns the connections to evict in order to free `wanted` bytes of a budget of `limit` bytes. The first one is of
+/// the address that holds most.
+pub(crate) fn choose(all: Vec<Candidate>, wanted: usize, limit: usize) -> Vec<Candidate> {
+    let mut holders = holders(all, limit);
+    let mut ranking: BinaryHeap<_> =
+        holders.iter().enumerate().filter_map(|(index, holder)| Some((holder.rank()?, index))).collect();
+    let (mut victims, mut freed) = (Vec::new(), 0);
+    while freed < wanted
+        && let Some((_, index)) = ranking.pop()
+        && let Some(victim) = holders[index].connections.pop()
+    {
+        holders[index].bytes -= victim.bytes;
+        ranking.extend(holders[index].rank().map(|rank| (rank, index)));
+        freed += victim.bytes;
+        victims.push(victim);
+    }
+    victims
+}
+
+/// Groups connections by address, and leaves out those that are spared.
+fn holders(mut all: Vec<Candidate>, limit: usize) -> Vec<Holder> {
+    let key = |connection: &Candidate| connection.network.ok_or(connection.number);
+    let mut holders: HashMap<_, Holder> = HashMap::new();
+    for connection in &all {
+        holders.entry(key(connection)).or_default().bytes += connection.bytes;
+    }
+    all.sort_unstable_by_key(|connection| Reverse(connection.number));
+    let mut newer_bytes = 0;
+    for connection in all {
+        let holder = holders.entry(key(&connection)).or_default();
+        let is_modest = holder.bytes <= limit / MODEST_PART;
+        if is_modest {
+            newer_bytes += connection.bytes;
+        }
+        if !is_modest || newer_bytes > limit / SPARED_PART {
+            holder.connections.push(connection);
+        }
+    }
+    let mut holders: Vec<Holder> = holders.into_values().collect();
+    for holder in &mut holders {
+        holder.connections.sort_unstable_by_key(|connection| (connection.bytes, Reverse(connection.number)));
+    }
+    holders
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the positions of the victims in a budget of 6,400 bytes. `all` has the address and the bytes of each
+    /// connection, the oldest first. Address 0 is a trusted proxy.
+    fn victims(all: impl IntoIterator<Item = (u32, usize)>, wanted: usize) -> Vec<usize> {
+        let candidate = |(at, (address, bytes)): (usize, (u32, usize))| {
+            let network = (address > 0).then(|| IpAddr::from(address.to_be_bytes()));
+            Candidate { at, number: at as u64, network, bytes }
+        };
+        choose(all.into_iter().enumerate().map(candidate).collect(), wanted, 6400).iter().map(|one| one.at).collect()
+    }
+
+    #[test]
+    fn address_that_holds_most_loses_its_largest_connections() {
+        let all = [(1, 2000), (2, 1000), (2, 1500), (2, 1000), (2, 1000)];
+        assert_eq!(victims(all, 1), [2]);
+        assert_eq!(victims(all, 3000), [2, 1, 0], "the oldest goes first if two addresses hold the same");
+    }
+
+    #[test]
+    fn connections_of_a_trusted_proxy_count_alone() {
+        assert_eq!(victims([(0, 1500), (0, 1500), (0, 1700), (1, 900), (1, 900)], 1000), [3, 2]);
+    }
+
+    #[test]
+    fn new_visitor_survives_a_crowd_of_smaller_ones() {
+        let crowd = |addresses: std::ops::Range<u32>| addresses.map(|address| (address, 10));
+        let all = crowd(1..600).chain([(600, 90)]).chain(crowd(601..640));
+        assert_eq!(victims(all, 30), [0, 1, 2]);
+    }
+
+    #[test]
+    fn flood_of_new_connections_leaves_small_old_ones() {
+        let all = (1..100).map(|address| (address, 5)).chain((100..200).map(|address| (address, 60)));
+        assert_eq!(victims(all, 100), [99, 100]);
+    }
+}

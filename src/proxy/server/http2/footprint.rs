@@ -1,0 +1,118 @@
+//! Estimates the memory that `h2` holds for a client's connection, since `h2` does not tell it. Requests and bodies count
+//! their own memory. This module does no I/O.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use super::STREAMS_MAX;
+use crate::limit::memory::{Account, Charge};
+
+/// Memory of a connection without streams: buffers for reading and writing, and the HPACK tables.
+const CONNECTION_BYTES: usize = 56 * 1024;
+/// Memory of a stream's task, without its request.
+pub(crate) const TASK_BYTES: usize = 1024;
+/// Memory of a stream or a frame in the tables of `h2`. These never shrink.
+const ENTRY_BYTES: usize = 512;
+/// A header block takes up to 8 times the limit for its headers: its frames, and a table entry for each short header.
+/// HPACK lets a few bytes stand for all of that.
+const BLOCK_FACTOR: usize = 8;
+
+/// The state of a connection before its task waits.
+pub(crate) struct Turn {
+    /// Number of frames that were read in this turn.
+    pub(crate) frames: usize,
+    /// Number of header blocks that began in this turn.
+    pub(crate) header_blocks: usize,
+    /// Number of requests in progress.
+    pub(crate) open: usize,
+    /// Whether the proxy accepts no requests, so that they wait in `h2`.
+    pub(crate) is_paused: bool,
+    /// Whether a header block is incomplete.
+    pub(crate) is_in_block: bool,
+    /// Whether the client accepts no bytes, so that heads of responses wait in `h2`.
+    pub(crate) is_blocked: bool,
+}
+
+/// The memory of one connection in `h2`.
+pub(crate) struct Footprint {
+    charge: Charge,
+    /// The most memory that one header block can take.
+    block_bytes: usize,
+    /// The most frames and streams that `h2` has had at once.
+    entries: Cell<usize>,
+    /// Number of header blocks that may wait in `h2`.
+    blocks: Cell<usize>,
+    /// Number of requests that were accepted in this turn.
+    accepted: Cell<usize>,
+    /// Number of response heads since everything was last written, and the memory of the largest.
+    unsent: Cell<(usize, usize)>,
+}
+
+impl Footprint {
+    /// Begins to count a connection on which the headers of a request may have `header_bytes`.
+    pub(crate) fn new(account: &Rc<Account>, header_bytes: usize) -> Self {
+        Self {
+            charge: account.charge(CONNECTION_BYTES),
+            block_bytes: BLOCK_FACTOR * header_bytes,
+            entries: Cell::new(0),
+            blocks: Cell::new(0),
+            accepted: Cell::new(0),
+            unsent: Cell::new((0, 0)),
+        }
+    }
+
+    /// Records that the proxy has taken a request out of `h2`.
+    pub(crate) fn request_accepted(&self) {
+        self.accepted.set(self.accepted.get() + 1);
+    }
+
+    /// Records that `h2` has got a response head with `bytes` of memory.
+    pub(crate) fn head_queued(&self, bytes: usize) {
+        let (count, largest) = self.unsent.get();
+        self.unsent.set((count + 1, largest.max(bytes)));
+    }
+
+    /// Updates the charge.
+    pub(crate) fn update(&self, turn: &Turn) {
+        let streams_max = STREAMS_MAX as usize;
+        let waiting = (self.blocks.get() + turn.header_blocks).saturating_sub(self.accepted.take());
+        self.blocks.set(if turn.is_paused { waiting.min(streams_max) } else { usize::from(turn.is_in_block) });
+        if !turn.is_blocked {
+            self.unsent.take();
+        }
+        let (heads, head_bytes) = self.unsent.get();
+        self.entries.set(self.entries.get().max(turn.frames + turn.open));
+        self.charge.set(
+            CONNECTION_BYTES
+                + self.entries.get() * ENTRY_BYTES
+                + turn.open * TASK_BYTES
+                + self.blocks.get() * self.block_bytes
+                + heads.min(streams_max) * head_bytes,
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const QUIET: Turn =
+        Turn { frames: 0, header_blocks: 0, open: 0, is_paused: false, is_in_block: false, is_blocked: false };
+
+    #[test]
+    fn heads_count_while_they_wait_in_h2() {
+        let account = Account::alone(1 << 30);
+        let footprint = Footprint::new(&account, 1000);
+        let after = |turn: Turn| {
+            footprint.update(&turn);
+            account.bytes() - CONNECTION_BYTES
+        };
+        footprint.request_accepted();
+        assert_eq!(after(Turn { header_blocks: 4, is_paused: true, ..QUIET }), 3 * 8000);
+        assert_eq!(after(Turn { is_in_block: true, ..QUIET }), 8000);
+        (0..500).for_each(|_| footprint.head_queued(300));
+        assert_eq!(after(Turn { is_blocked: true, ..QUIET }), 100 * 300);
+        assert_eq!(after(QUIET), 0);
+        assert_eq!([after(Turn { frames: 10, ..QUIET }), after(QUIET)], [10 * ENTRY_BYTES; 2]);
+    }
+}

@@ -1,0 +1,284 @@
+//! The load test: clients stall at each stage of each protocol. The balancer must stay within its memory budget, and serve
+//! a visitor from another address.
+//!
+//! The budget is 16 MiB. With `SCRIMP_TEST_FULL` it is that of a machine with 512 MB, and there are more clients.
+
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
+
+use socket2::{Domain, Socket, Type};
+use support::frames::{DATA, END_HEADERS, END_STREAM, Frame, HEADERS, put_text, request};
+use support::{connect_from, promise, short_or_full, tls};
+
+use super::MIB;
+use super::site::{ATTACKER, PROXY, Site, VISITOR, http2_start, on_each_stream};
+
+/// Where the connections of an attack come from.
+#[derive(Clone, Copy)]
+enum Source {
+    OneAddress,
+    /// Each connection has its own address.
+    ManyAddresses,
+    /// A trusted proxy.
+    Proxy,
+}
+
+/// The use of TLS.
+#[derive(Clone, Copy, PartialEq)]
+enum Tls {
+    Off,
+    /// The port uses TLS, and the bytes are sent without a handshake.
+    Raw,
+    /// The bytes are sent through TLS.
+    Inside,
+    /// The bytes are sent past TLS, after the handshake.
+    AfterHandshake,
+}
+
+/// Connections that send the same bytes, and read nothing.
+struct Attack {
+    /// The number of connections in a short run and in a full one.
+    connections: (u32, u32),
+    bytes: Vec<u8>,
+    source: Source,
+    tls: Tls,
+    port: fn(&Site) -> SocketAddr,
+}
+
+trait Stream: Read + Write {}
+
+impl<T: Read + Write> Stream for T {}
+
+impl Attack {
+    fn new(connections: (u32, u32), bytes: impl Into<Vec<u8>>) -> Self {
+        Self { connections, bytes: bytes.into(), source: Source::OneAddress, tls: Tls::Off, port: |site| site.web }
+    }
+
+    /// Runs the attack, and checks the peak of the resident memory and the visitor's answers.
+    fn run(&self) {
+        let (site, budget) = (Site::start(self.tls != Tls::Off, "workers = 2", ""), short_or_full(16, 128) * MIB);
+        site.set_budget(budget);
+        self.visit(&site).unwrap();
+        let before = site.peak_bytes();
+        // All connections are open before the first one sends, so that the balancer gets everything at once.
+        let count = short_or_full(self.connections.0, self.connections.1);
+        let mut all: Vec<_> = (0..count).filter_map(|number| self.connect(&site, number)).collect();
+        for stream in &mut all {
+            // An error means that the balancer has closed the connection, or reads no more.
+            let _ = stream.write_all(&self.bytes).and_then(|()| stream.flush());
+        }
+        let during = self.visit(&site);
+        site.wait_quiet();
+        let (after, peak) = (self.visit(&site), site.peak_bytes());
+        println!("resident: {before} bytes at first, {peak} at most; {}", site.lb.json("/v1/status")["memory"]);
+        // The allocator has an overhead, and workers keep some buffers. With 128 MiB and the 17 MB of an idle release
+        // build, this is 195 MB.
+        assert!(peak - before <= budget / 4 * 5 + 10 * MIB, "the attack has taken {} MiB", (peak - before) / MIB);
+        during.expect("a visitor is served while the attack arrives");
+        promise::time("a visitor is served", after.expect("a visitor is served"), Duration::from_secs(1));
+    }
+
+    /// Opens connection `number`. Returns `None` if the balancer has closed it during the handshake.
+    fn connect(&self, site: &Site, number: u32) -> Option<Box<dyn Stream>> {
+        let source = match self.source {
+            Source::OneAddress => ATTACKER,
+            Source::ManyAddresses => Ipv4Addr::from(0x7f01_0001 + number),
+            Source::Proxy => PROXY,
+        };
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        // With these, the kernel buffers only kilobytes of a response.
+        socket.set_recv_buffer_size(4096).and_then(|()| socket.set_tcp_mss(1000)).unwrap();
+        socket.bind(&SocketAddr::from((source, 0)).into()).unwrap();
+        socket.connect(&(self.port)(site).into()).unwrap();
+        socket.set_write_timeout(Some(Duration::from_secs(1))).unwrap();
+        let stream = TcpStream::from(socket);
+        if matches!(self.tls, Tls::Off | Tls::Raw) {
+            return Some(Box::new(stream));
+        }
+        let stream = tls::handshake(stream, &tls::any_client(), Some("a.example")).ok()?;
+        Some(if self.tls == Tls::Inside { Box::new(stream) } else { Box::new(stream.sock) })
+    }
+
+    /// Gets a page as a visitor, and returns how long that took.
+    fn visit(&self, site: &Site) -> std::io::Result<Duration> {
+        let (began, stream) = (Instant::now(), connect_from(VISITOR, site.web)?);
+        let mut stream: Box<dyn Stream> = match self.tls {
+            Tls::Off => Box::new(stream),
+            _ => Box::new(tls::handshake(stream, &tls::any_client(), Some("a.example"))?),
+        };
+        assert_eq!(tls::get(&mut stream, "a.example", "/")?.1, "welcome");
+        Ok(began.elapsed())
+    }
+}
+
+/// Returns an HTTP/1 head without its last empty line.
+fn head(line: &str, header: &str) -> String {
+    format!("{line} HTTP/1.1\r\nhost: a.example\r\n{header}\r\n")
+}
+
+fn long_cookie() -> String {
+    format!("cookie: {}", "x".repeat(31_000))
+}
+
+/// The HPACK code for the newest header of the dynamic table.
+const NEWEST: u8 = 0x80 | 62;
+
+/// Returns the start of an HTTP/2 connection with 100 requests. Each has a header of `length` bytes `copies` times, which
+/// HPACK sends once.
+fn repeated_header(head: &[u8], flags: u8, length: usize, copies: usize) -> Vec<u8> {
+    let mut first = [head, &[0x40]].concat();
+    put_text(&mut first, b"x-filler");
+    put_text(&mut first, &vec![b'x'; length]);
+    first.extend(vec![NEWEST; copies.saturating_sub(1)]);
+    let later = [head, &vec![NEWEST; copies]].concat();
+    let frame = |stream| Frame::new(HEADERS, END_HEADERS | flags, stream, if stream == 1 { &first } else { &later });
+    [http2_start(65_535), (1..200).step_by(2).flat_map(|stream| frame(stream).bytes()).collect()].concat()
+}
+
+/// 100 uploads with long heads on each connection, whose bodies never come.
+fn http2_bomb() -> Attack {
+    Attack::new((120, 1000), repeated_header(&request("POST", "/", &[("content-length", "1000")]), 0, 2400, 1))
+}
+
+/// Returns the first `count` bytes of TLS records with a `ClientHello` that has `length` bytes.
+fn unfinished_hello(length: u16, count: usize) -> Vec<u8> {
+    let message = [&[1, 0][..], &length.to_be_bytes(), &vec![3; length.into()]].concat();
+    let record = |part: &[u8]| [&[22, 3, 1][..], &(part.len() as u16).to_be_bytes(), part].concat();
+    message.chunks(16_000).flat_map(record).take(count).collect()
+}
+
+#[test]
+fn http2_bomb_is_bounded() {
+    http2_bomb().run();
+}
+
+#[test]
+fn http2_bomb_over_tls_is_bounded() {
+    Attack { tls: Tls::Inside, connections: (120, 800), ..http2_bomb() }.run();
+}
+
+#[test]
+fn http2_bomb_of_many_addresses_is_bounded() {
+    Attack { source: Source::ManyAddresses, ..http2_bomb() }.run();
+}
+
+#[test]
+fn http2_bomb_behind_a_proxy_is_bounded() {
+    let bytes = [b"PROXY TCP6 2001:db8::1 2001:db8::2 1000 80\r\n", &http2_bomb().bytes[..]].concat();
+    Attack { source: Source::Proxy, bytes, ..http2_bomb() }.run();
+}
+
+#[test]
+fn http2_heads_that_wait_to_be_accepted_are_bounded() {
+    let bytes = repeated_header(&request("GET", "/hang", &[]), END_STREAM, 3900, 8);
+    Attack { port: |site| site.narrow, ..Attack::new((40, 300), bytes) }.run();
+}
+
+#[test]
+fn unfinished_http2_header_blocks_are_bounded() {
+    // 700 short headers, and no CONTINUATION frame.
+    let block = [&request("GET", "/", &[])[..], &[0x40, 1, b'a', 1, b'b'], &[NEWEST; 700]].concat();
+    Attack::new((700, 3000), [http2_start(0), Frame::new(HEADERS, 0, 1, block).bytes()].concat()).run();
+}
+
+#[test]
+fn http2_trailers_are_bounded() {
+    let heads = repeated_header(&request("POST", "/hang", &[("content-type", "application/grpc")]), 0, 3900, 0);
+    let trailers = on_each_stream(HEADERS, END_HEADERS | END_STREAM, &[NEWEST; 2]);
+    Attack { port: |site| site.narrow, ..Attack::new((60, 400), [heads, trailers].concat()) }.run();
+}
+
+#[test]
+fn http2_bodies_are_bounded() {
+    let head = request("POST", "/hang", &[("content-type", "application/grpc"), ("content-length", "100000")]);
+    let heads = on_each_stream(HEADERS, END_HEADERS, &head);
+    let bytes = [http2_start(0), heads, on_each_stream(DATA, 0, &[0; 5000])].concat();
+    Attack { port: |site| site.narrow, ..Attack::new((80, 500), bytes) }.run();
+}
+
+#[test]
+fn tiny_http2_frames_are_bounded() {
+    let head = Frame::new(HEADERS, END_HEADERS, 1, request("POST", "/", &[("content-length", "100000")]));
+    let bytes = [http2_start(0), head.bytes(), Frame::new(DATA, 0, 1, [0]).bytes().repeat(1600)].concat();
+    Attack::new((200, 1000), bytes).run();
+}
+
+#[test]
+fn unread_http2_responses_are_bounded() {
+    let head = request("GET", "/text", &[("accept-encoding", "zstd")]);
+    let heads = (1..10).step_by(2).flat_map(|id| Frame::new(HEADERS, END_HEADERS | END_STREAM, id, &head).bytes());
+    Attack::new((100, 600), [http2_start(1 << 20), heads.collect()].concat()).run();
+}
+
+#[test]
+fn unfinished_http1_heads_are_bounded() {
+    Attack::new((900, 7000), head("GET /", &long_cookie())).run();
+}
+
+#[test]
+fn unfinished_http1_heads_of_many_addresses_are_bounded() {
+    Attack { source: Source::ManyAddresses, ..Attack::new((900, 7000), head("GET /", &long_cookie())) }.run();
+}
+
+#[test]
+fn queued_and_pipelined_requests_are_bounded() {
+    let bytes = (head("GET /hang", &long_cookie()) + "\r\n").repeat(2);
+    Attack { port: |site| site.narrow, ..Attack::new((700, 5000), bytes) }.run();
+}
+
+#[test]
+fn paused_large_uploads_are_bounded() {
+    let bytes = head("POST /", "content-length: 8000000") + "\r\n" + &"x".repeat(7_000_000);
+    Attack::new((7, 40), bytes).run();
+}
+
+#[test]
+fn paused_small_uploads_are_bounded() {
+    let bytes = head("POST /", "transfer-encoding: chunked") + "\r\nffff\r\n" + &"x".repeat(60_000);
+    Attack { source: Source::ManyAddresses, ..Attack::new((700, 4000), bytes) }.run();
+}
+
+#[test]
+fn unread_compressed_responses_of_many_addresses_are_bounded() {
+    let bytes = head("GET /text", "accept-encoding: gzip") + "\r\n";
+    Attack { source: Source::ManyAddresses, ..Attack::new((200, 2000), bytes) }.run();
+}
+
+#[test]
+fn unread_tls_responses_are_bounded() {
+    Attack { tls: Tls::Inside, ..Attack::new((500, 2500), head("GET /download", "accept: */*") + "\r\n") }.run();
+}
+
+#[test]
+fn unread_websockets_are_bounded() {
+    let bytes = head("GET /socket", "connection: upgrade\r\nupgrade: websocket") + "\r\n";
+    Attack { tls: Tls::Inside, ..Attack::new((500, 2500), bytes) }.run();
+}
+
+#[test]
+fn unread_tcp_connections_are_bounded() {
+    Attack { port: |site| site.tcp, ..Attack::new((900, 4000), head("GET /download", "accept: */*") + "\r\n") }.run();
+}
+
+#[test]
+fn unfinished_tls_hellos_are_bounded() {
+    Attack { tls: Tls::Raw, ..Attack::new((800, 3500), unfinished_hello(65_000, 60_000)) }.run();
+}
+
+#[test]
+fn unfinished_tls_records_are_bounded() {
+    let bytes = [&[23, 3, 3, 0x40, 0][..], &[0; 16_000]].concat();
+    Attack { tls: Tls::AfterHandshake, ..Attack::new((900, 7000), bytes) }.run();
+}
+
+#[test]
+fn unfinished_hellos_for_passthrough_are_bounded() {
+    Attack { port: |site| site.by_name, ..Attack::new((2000, 8000), unfinished_hello(16_000, 15_900)) }.run();
+}
+
+#[test]
+fn unfinished_proxy_headers_are_bounded() {
+    let bytes = [&b"\r\n\r\n\0\r\nQUIT\n\x21\x11\x0f\xf0"[..], &[0; 4000]].concat();
+    Attack { source: Source::Proxy, ..Attack::new((2000, 8000), bytes) }.run();
+}

@@ -1,0 +1,126 @@
+//! A balancer with applications of all kinds, whose clients can stall at any stage.
+
+use std::io::{self, Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::time::Duration;
+use std::{fs, thread};
+
+use socket2::SockRef;
+use support::frames::{ACK, Frame, PREFACE, SETTINGS, WINDOW_UPDATE, setting};
+use support::node::{Cluster, Node, run};
+use support::tls::Authority;
+use support::{Origin, PATIENCE, Wire, ok, poll_slowly};
+
+pub(super) const ATTACKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 66);
+pub(super) const VISITOR: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 7);
+/// A trusted proxy.
+pub(super) const PROXY: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
+
+pub(super) struct Site {
+    pub(super) lb: Node,
+    /// An HTTP application that compresses. See [`serve`] for its paths. Trusted proxies send a PROXY header.
+    pub(super) web: SocketAddr,
+    /// The same, with room for one request at a time.
+    pub(super) narrow: SocketAddr,
+    /// The same, as a TCP application.
+    pub(super) tcp: SocketAddr,
+    /// The same, as a TCP application with a domain. The balancer reads a `ClientHello` first.
+    pub(super) by_name: SocketAddr,
+    /// The balancer's configuration, which ends in `[lb.limits]`.
+    config: String,
+    _parts: (Node, Origin, Authority, Cluster),
+}
+
+impl Site {
+    /// Starts the nodes. No timeout ends a stalled client. `lb` and `limits` are keys of `[lb]` and `[lb.limits]`.
+    pub(super) fn start(is_tls: bool, lb: &str, limits: &str) -> Self {
+        let (cluster, authority, origin) = (Cluster::new(), Authority::new(), Origin::start(serve));
+        let [web, narrow, tcp, by_name] = [(); 4].map(|()| cluster.listen());
+        let files = authority.site("site", &["a.example"]).files;
+        let certificate = format!("[[lb.certificate]]\nchain = {:?}\nkey = {:?}", files.chain, files.key);
+        let config = format!(
+            "{lb}\nhold = \"1m\"\ntrusted-proxies = [\"{PROXY}/32\"]\nproxy-protocol = [{}]\n{}\n\
+             [lb.timeouts]\nfirst-byte = \"5m\"\nheader = \"5m\"\nbody-progress = \"5m\"\n[lb.limits]\n{limits}\n",
+            web.port(),
+            if is_tls { &certificate } else { "" },
+        );
+        let lb = cluster.balancer("lb", &config);
+        let port = origin.port();
+        let apps = [
+            format!("web:{port},listen={},compress=true", web.port()),
+            format!("narrow:{port},listen={},connections=1", narrow.port()),
+            format!("plain:{port}/tcp,listen={}", tcp.port()),
+            format!("named:{port}/tcp,listen={},domain=a.example", by_name.port()),
+        ];
+        let backend = cluster.backend("one", &apps.each_ref().map(String::as_str));
+        ["web", "narrow", "plain", "named"].into_iter().for_each(|app| lb.wait_ready_backends(app, 1));
+        let config = fs::read_to_string(&lb.config).unwrap();
+        Self { lb, web, narrow, tcp, by_name, config, _parts: (backend, origin, authority, cluster) }
+    }
+
+    /// Reloads the balancer with a memory budget of `bytes`.
+    pub(super) fn set_budget(&self, bytes: u64) {
+        fs::write(&self.lb.config, format!("{}memory = {bytes}\n", self.config)).unwrap();
+        let (_, output) = run(&["reload", "--admin", &format!("unix:{}", self.lb.socket.display())]);
+        println!("{output}");
+    }
+
+    /// Returns the most memory that the balancer has had resident (`VmHWM`), in bytes.
+    pub(super) fn peak_bytes(&self) -> u64 {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.lb.child.id())).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        1024 * line.trim_end_matches("kB").trim().parse::<u64>().unwrap()
+    }
+
+    /// Waits until the balancer has handled all that has arrived: it uses next to no processor time.
+    pub(super) fn wait_quiet(&self) {
+        let ticks = || {
+            let stat = fs::read_to_string(format!("/proc/{}/stat", self.lb.child.id())).unwrap();
+            stat.split(' ').skip(13).take(2).map(|ticks| ticks.parse::<u64>().unwrap()).sum::<u64>()
+        };
+        poll_slowly(6 * PATIENCE, "the balancer is quiet", String::new, || {
+            let before = ticks();
+            thread::sleep(Duration::from_millis(400));
+            (ticks() <= before + 1).then_some(())
+        });
+    }
+}
+
+/// Serves one connection of the balancer.
+fn serve(mut stream: TcpStream) {
+    // The kernel would take megabytes for each stalled client.
+    SockRef::from(&stream).set_send_buffer_size(16 * 1024).unwrap();
+    let Some(request) = stream.try_clone().ok().and_then(|copy| Wire::new(copy).head()) else { return };
+    let head = match request.line.split(' ').nth(1).unwrap_or_default() {
+        "/hang" => return drop(io::copy(&mut stream, &mut io::sink())),
+        "/download" => "200 OK\r\ncontent-length: 500000",
+        "/text" => "200 OK\r\ncontent-length: 500000\r\ncontent-type: text/plain",
+        "/page" => "200 OK\r\ncontent-length: 5000\r\ncontent-type: text/html\r\nconnection: close",
+        "/socket" => "101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket",
+        _ => {
+            let answer = String::from_utf8(ok("welcome")).unwrap().replacen("\r\n", "\r\nconnection: close\r\n", 1);
+            return drop(stream.write_all(answer.as_bytes()));
+        }
+    };
+    // Random bytes, so that compression does not shrink them.
+    static BODY: std::sync::LazyLock<Vec<u8>> =
+        std::sync::LazyLock::new(|| std::iter::repeat_with(|| fastrand::u8(..)).take(500_000).collect());
+    let body = if head.contains("html") { &BODY[..5000] } else { &BODY };
+    let _ = stream.write_all(format!("HTTP/1.1 {head}\r\n\r\n").as_bytes()).and_then(|()| stream.write_all(body));
+    let _ = stream.read(&mut [0]);
+}
+
+/// Returns the first bytes of an HTTP/2 client whose streams have this window.
+pub(super) fn http2_start(window: u32) -> Vec<u8> {
+    let frames = [
+        Frame::new(SETTINGS, 0, 0, setting(4, window)),
+        Frame::new(SETTINGS, ACK, 0, []),
+        Frame::new(WINDOW_UPDATE, 0, 0, (1_u32 << 30).to_be_bytes()),
+    ];
+    PREFACE.iter().copied().chain(frames.iter().flat_map(Frame::bytes)).collect()
+}
+
+/// Returns the same frame for each of the first 100 streams.
+pub(super) fn on_each_stream(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
+    (1..200).step_by(2).flat_map(|stream| Frame::new(kind, flags, stream, payload).bytes()).collect()
+}
