@@ -77,8 +77,9 @@ pub struct BackendModel {
     pub proxy_protocol: &'static str,
     /// Maximum number of connections that this balancer may open to it. 0 means no limit.
     pub connections: u32,
-    /// A number from 1 to 2³¹ - 1 that no other backend of the pool has. It depends on the address, so that HAProxy's
-    /// `hash` policy finds the same backend after a reload.
+    /// A number from 1 to 2³¹ - 1 that no other backend of the pool has. HAProxy's `hash` policy finds the same backend
+    /// after a reload by it. With that policy it depends on the node's name, unless the node has several backends. Otherwise
+    /// it depends on the address.
     pub id: u64,
 }
 
@@ -193,7 +194,11 @@ fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> Po
     for (at, backend) in next_backends(&route.pool).enumerate() {
         let address = address_text(backend.address);
         if seen.insert(address.clone()) {
-            let model = backend_model(address, backend, server_name, &mut ids);
+            let is_sibling =
+                |other: &Arc<Backend>| other.node_name == backend.node_name && !Arc::ptr_eq(other, backend);
+            let is_machine = policy == PolicyName::Hash && !next_backends(&route.pool).any(is_sibling);
+            let id = unused_id(if is_machine { backend.node_name.as_str() } else { &address }, &mut ids);
+            let model = backend_model(address, id, backend, server_name);
             all.push(BackendModel { backup: at >= serving, ..model });
         }
     }
@@ -215,17 +220,16 @@ fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> Po
     }
 }
 
-/// `ids` are the numbers of the pool's earlier backends.
-fn backend_model(
-    address: String,
-    backend: &Backend,
-    server_name: Option<&Hostname>,
-    ids: &mut BTreeSet<u64>,
-) -> BackendModel {
-    let mut id = fnv1a(&address) % ID_MAX + 1;
+/// Derives a backend's number from `key`. `ids` are the numbers of the pool's earlier backends.
+fn unused_id(key: &str, ids: &mut BTreeSet<u64>) -> u64 {
+    let mut id = fnv1a(key) % ID_MAX + 1;
     while !ids.insert(id) {
         id = id % ID_MAX + 1;
     }
+    id
+}
+
+fn backend_model(address: String, id: u64, backend: &Backend, server_name: Option<&Hostname>) -> BackendModel {
     BackendModel {
         id,
         address,

@@ -151,7 +151,7 @@ pub enum PolicyName {
     LeastConnections,
     /// The less loaded of two random backends.
     TwoChoices,
-    /// Always the same backend for a client address, as long as that backend is available.
+    /// Sticky sessions: always the same machine for a client address, as long as that machine is available.
     Hash,
 }
 

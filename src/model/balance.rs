@@ -141,7 +141,8 @@ pub(crate) mod tests {
         let at_address = |at: usize| {
             let [_, high, middle, low] = u32::try_from(at).unwrap().to_be_bytes();
             let address = SocketAddr::from(([10, high, middle, low], 80));
-            Arc::new(Backend { address, ..Backend::clone(&backend(1, weight(at))) })
+            let node_name = format!("n{at}").parse().unwrap();
+            Arc::new(Backend { address, node_name, ..Backend::clone(&backend(1, weight(at))) })
         };
         (0..count).map(at_address).collect()
     }
@@ -228,12 +229,13 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn new_backend_gets_its_present_share_with_each_policy() {
+    fn new_backend_gets_its_present_share_except_with_hash() {
         for tenths in [1, 5] {
             let new = Backend { tenths, ..Backend::clone(&backend(2, 100)) };
             let backends = [backend(1, 100), Arc::new(new)];
-            let due = f64::from(tenths) / f64::from(tenths + FULL_SHARE);
             for policy in ALL {
+                let tenths = if policy == PolicyName::Hash { FULL_SHARE } else { tenths };
+                let due = f64::from(tenths) / f64::from(tenths + FULL_SHARE);
                 let share = share_of_second(&Balancer::new(policy, &backends), &backends);
                 assert!((due * 0.7..due * 1.3).contains(&share), "{policy:?}: {share} instead of {due}");
             }

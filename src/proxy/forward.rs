@@ -29,6 +29,7 @@ pub(crate) mod downstream;
 mod filter;
 mod http1;
 pub(crate) mod http2;
+mod interim;
 mod progress;
 mod queue;
 mod retry;
@@ -122,7 +123,7 @@ pub(super) fn run_phases<S: Server>(
         let panic_log = PanicLog { client: &client, request: &mut request };
         let (client, request) = (panic_log.client, &mut *panic_log.request);
         #[cfg(test)]
-        assert!(request.path() != Some(PANIC_PATH), "a test wants this panic");
+        assert!(request.path().as_deref() != Some(PANIC_PATH), "a test wants this panic");
         let forwarded = 'forward: {
             // 5. Receive the body. Its beginning is read in any case, so that the connection can stay open.
             if !server.is_body_done()

@@ -3,5 +3,6 @@
 pub(crate) mod connect;
 pub(crate) mod http1_pool;
 pub(crate) mod http2_pool;
+pub(crate) mod private;
 pub(crate) mod removal;
 pub(crate) mod retries;

@@ -69,7 +69,7 @@ fn haproxy_replaces_forwarded_fields_and_refuses_upgrades_to_http2() {
     let _running = Running::start(haproxy.config(), offer);
     await_origins(listen, "example.com", "/", &["a"]);
     let forged = "Host: example.com\r\nX-Forwarded-For: 1.2.3.4\r\nX-Forwarded-Proto: https\r\nX-Forwarded-Port: 1\r\n\
-                  X-Forwarded-Host: evil.example\r\nForwarded: for=1.2.3.4\r\nProxy: evil:1\r\nX-Request-Id: evil";
+                  X-Forwarded-Host: evil.example\r\nForwarded: for=1.2.3.4\r\nProxy: evil:1";
     let text = seen(listen, "http://example.com/x?y", forged);
     for expected in ["get /x?y http/1.1\r\n", "x-forwarded-for: 127.0.0.1\r\n", "x-forwarded-proto: http\r\n"] {
         assert!(text.contains(expected), "{expected}: {text}");

@@ -1,18 +1,24 @@
 //! Requests and responses that are unusual but valid, and the headers that a balancer sets.
 
 mod headers;
+mod ntlm;
+mod responses;
+mod sticky;
+mod targets;
+mod templates;
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::process::Command;
 
 use support::node::{Cluster, Node};
-use support::{Message, Wire, connect_from, frames};
+use support::{Message, Origin, Running, Wire, connect_from, eventually, frames, free_port, repository, require};
 
 /// A balancer, and one backend node for each port of the application `web`.
 struct Site {
     listen: SocketAddr,
     lb: Node,
-    _backends: Vec<Node>,
-    _cluster: Cluster,
+    backends: Vec<Node>,
+    cluster: Cluster,
 }
 
 /// The setting with which [`PROXY`] and its neighbours are trusted.
@@ -23,15 +29,29 @@ const VISITOR: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 7);
 impl Site {
     /// `lb` follows `[lb]`, and `{port}` in it is the listen port. `app` follows the port in `--app`.
     fn start(lb: &str, ports: &[u16], app: &str) -> Self {
-        let cluster = Cluster::new();
+        Self::start_in(Cluster::new(), lb, ports, app)
+    }
+
+    /// Starts a site for `origin`, and a second one whose `h2c` backend is the first site.
+    fn over_both_versions(lb: &str, origin: &Origin) -> [Self; 2] {
+        let first = Self::start_in(Cluster { ip: Ipv4Addr::LOCALHOST, ..Cluster::new() }, lb, &[origin.port()], "");
+        let second = Self::start(lb, &[first.listen.port()], "/h2c");
+        [first, second]
+    }
+
+    fn start_in(cluster: Cluster, lb: &str, ports: &[u16], app: &str) -> Self {
         let listen = cluster.listen();
         let lb = cluster.balancer("lb", &format!("workers = 1\n{}", lb.replace("{port}", &listen.port().to_string())));
+        Self::with_backends(cluster, listen, lb, ports, app)
+    }
+
+    fn with_backends(cluster: Cluster, listen: SocketAddr, lb: Node, ports: &[u16], app: &str) -> Self {
         let backend = |(number, port)| {
             cluster.backend(&format!("web-{number}"), &[&format!("web:{port}{app},listen={}", listen.port())])
         };
         let backends = ports.iter().enumerate().map(backend).collect();
         lb.wait_ready_backends("web", ports.len());
-        Self { listen, lb, _backends: backends, _cluster: cluster }
+        Self { listen, lb, backends, cluster }
     }
 
     fn connect(&self, from: Ipv4Addr) -> Wire {
@@ -45,6 +65,28 @@ impl Site {
     /// Sends `GET /` on a new connection. `headers` are lines.
     fn get(&self, from: Ipv4Addr, headers: &str) -> Message {
         get(&mut self.connect(from), "/", headers)
+    }
+}
+
+/// A server of `tests/tools/express_site.cjs`.
+struct Express {
+    port: u16,
+    _process: Running,
+}
+
+impl Express {
+    fn command() -> Command {
+        let mut node = require::command("node");
+        node.arg("--no-deprecation").arg(repository("tests/tools/express_site.cjs"));
+        node.env("NODE_PATH", require::tool("express").join("node_modules"));
+        node
+    }
+
+    fn start(kind: &str) -> Self {
+        let port = free_port();
+        let process = Running(Self::command().args([kind, &port.to_string()]).spawn().unwrap());
+        eventually("Express listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+        Self { port, _process: process }
     }
 }
 

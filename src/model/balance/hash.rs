@@ -1,136 +1,123 @@
-//! The `hash` policy, for sticky sessions: each client address gets the same backend, as long as that backend is
-//! available.
+//! The `hash` policy, for sticky sessions: each client address gets the same machine, as long as that machine is available.
 //!
-//! This is multi-probe consistent hashing (Appleton and O'Reilly 2015). Each backend has about [`POINTS`] points on a
-//! ring. A client has [`PROBES`] positions on the ring and gets the backend whose point follows one of them most
-//! closely. The position of a point depends only on the backend's address: balancers that see the same members choose
-//! alike, and a backend that joins or leaves moves only its own clients. Backends that were already tried are skipped
-//! as if they had left, so that a client's retry and its later requests go to the same backend.
+//! This is multi-probe consistent hashing (Appleton and O'Reilly 2015). Each machine has [`POINTS`] points on a ring, and a
+//! client has [`PROBES`] positions. The client gets the machine whose point follows one of them most closely, with each
+//! distance divided by the machine's weight. The points depend only on the node's name. So balancers that see the same
+//! members choose alike, a new port moves no client, and a machine that joins, leaves or changes its weight moves only
+//! clients from or to itself. Slow start does not apply.
 //!
-//! The number of points is proportional to the weight and may be a fraction. A backend with 40.25 points has 40 that
-//! count for all clients and one that counts for a quarter of them, selected by hash. Only the ratio of the weights
-//! matters, and a growing pool never reaches a size at which all clients move. When weights differ, a backend that
-//! joins or leaves changes the average weight, and with it the others' number of points a little.
+//! A machine with several backends, such as containers, counts once with the largest of their weights: starting a new
+//! container beside the old one moves no client to another machine. Rendezvous hashing then chooses among its backends.
+//! Backends that were already tried are skipped as if they had left, so that a client's retry and its later requests go
+//! to the same backend.
 //!
 //! With equal weights, the shares have a standard deviation of 5 % (26 % for a single point with 8 probes, divided by
-//! the square root of 32). The ring takes 300 bytes a backend.
+//! the square root of 32). The ring takes 350 bytes a machine.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use super::tried::TriedAddresses;
-use crate::backend::{Backend, FULL_SHARE};
+use crate::backend::Backend;
+use crate::name::NodeName;
 
-/// Average number of points of a backend.
+/// Number of points of a machine.
 const POINTS: u64 = 32;
 /// Number of positions of a client.
 const PROBES: u64 = 8;
-/// How many points are examined after a probe. More are only needed when most backends were already tried.
-const WALK_MAX: usize = 64;
-/// A point is divided into this many parts, for backends with a fractional number of points.
-const PARTS: u64 = 1 << PART_BITS;
-
-const INDEX_BITS: u32 = 24;
-const PART_BITS: u32 = 8;
-const POSITION_SHIFT: u32 = INDEX_BITS + PART_BITS;
 /// 2^64 divided by the golden ratio: the step of SplitMix64 (Steele, Lea, Flood 2014).
 const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[derive(Debug)]
 pub(super) struct Ring {
-    /// Sorted. Position (32 bits), number of parts that count (8 bits, 0 means all), index of the backend (24 bits).
-    points: Vec<u64>,
+    /// Sorted by name.
+    machines: Vec<Machine>,
+    /// The largest weight of a machine.
+    weight_max: u64,
+    /// Position and index of the machine, sorted.
+    points: Vec<(u32, u32)>,
     /// The ring is divided into equal segments. For each, the index of the first point in or after it.
     starts: Vec<u32>,
     /// Number of low bits of a position that are the offset in its segment.
     segment_bits: u32,
 }
 
+/// The backends of one node.
+#[derive(Debug, Default)]
+struct Machine {
+    weight: u64,
+    /// Indexes into the pool's backends.
+    backends: Vec<usize>,
+}
+
 impl Ring {
     pub(super) fn new(backends: &[Arc<Backend>]) -> Self {
-        let total: u64 = backends.iter().map(|backend| u64::from(backend.weight.get())).sum::<u64>().max(1);
-        let all = backends.len() as u64 * POINTS * PARTS;
-        let mut points = Vec::with_capacity(backends.len() * (POINTS as usize + 1));
-        for (at, backend) in (0..1_u64 << INDEX_BITS).zip(backends) {
-            let parts = u64::from(backend.weight.get()) * all / total;
-            // A new backend has only some of its points, and the others keep theirs: each client moves at most once.
-            let parts = (parts * u64::from(backend.tenths) / u64::from(FULL_SHARE)).max(1);
-            let seed = hash_address(backend.address);
-            let point =
-                |number: u64, parts: u64| (position(seed, number) << POSITION_SHIFT) | (parts << INDEX_BITS) | at;
-            let whole = parts / PARTS;
-            points.extend((0..whole).map(|number| point(number, 0)));
-            if !parts.is_multiple_of(PARTS) {
-                points.push(point(whole, parts % PARTS));
-            }
+        let mut machines: BTreeMap<&NodeName, Machine> = BTreeMap::new();
+        for (at, backend) in backends.iter().enumerate() {
+            let machine = machines.entry(&backend.node_name).or_default();
+            machine.weight = machine.weight.max(backend.weight.get().into());
+            machine.backends.push(at);
+        }
+        let mut points = Vec::with_capacity(machines.len() * POINTS as usize);
+        for (at, name) in (0..).zip(machines.keys()) {
+            let seed = hash_name(name);
+            points.extend((0..POINTS).map(|number| (position(seed, number), at)));
         }
         points.sort_unstable();
-        let segments_log2 = (points.len() / 4).max(1).next_power_of_two().ilog2().min(INDEX_BITS);
+        let segments_log2 = (points.len() / 4).max(2).next_power_of_two().ilog2();
         let segment_bits = 32 - segments_log2;
-        let mut starts = Vec::with_capacity(1 << segments_log2);
-        let mut at = 0;
-        for segment in 0..1_u64 << segments_log2 {
-            while points.get(at).is_some_and(|point| point >> POSITION_SHIFT < segment << segment_bits) {
-                at += 1;
-            }
-            starts.push(u32::try_from(at).unwrap_or(u32::MAX));
-        }
-        Self { points, starts, segment_bits }
+        let start = |segment: u32| points.partition_point(|(position, _)| position >> segment_bits < segment);
+        let starts = (0..1 << segments_log2).map(|segment| u32::try_from(start(segment)).unwrap_or(u32::MAX)).collect();
+        let machines: Vec<Machine> = machines.into_values().collect();
+        let weight_max = machines.iter().map(|machine| machine.weight).max().unwrap_or(1);
+        Self { machines, weight_max, points, starts, segment_bits }
     }
 
-    /// Returns the index of the client's backend. `None` if the ring is empty, or if most backends were already tried
-    /// and none of the others was found within [`WALK_MAX`] points.
+    /// Returns the index of the client's backend, or `None` if all backends were already tried.
     pub(super) fn find(&self, backends: &[Arc<Backend>], client: IpAddr, tried: &TriedAddresses<'_>) -> Option<usize> {
         let seed = hash_ip(client);
-        let mut soonest: Option<(u64, usize)> = None;
+        let is_untried = |at: &usize| backends.get(*at).is_some_and(|backend| !tried.contains(&backend.address));
+        let mut nearest: Option<(u64, &Machine)> = None;
         for number in 0..PROBES {
-            let probe = position(seed, number);
-            let max = soonest.map_or(u64::MAX, |(distance, _)| distance);
-            if let Some(found) = self.first_after(probe, max, |point| {
-                let backend = backends.get(index(point))?;
-                (counts_for(point, seed) && !tried.contains(&backend.address)).then(|| index(point))
-            }) {
-                soonest = Some(found);
+            for (distance, machine) in self.following(position(seed, number)) {
+                let is_nearer = |weight| nearest.is_none_or(|(least, other)| distance * other.weight < least * weight);
+                if !is_nearer(self.weight_max) {
+                    break;
+                }
+                if is_nearer(machine.weight) && machine.backends.iter().any(is_untried) {
+                    nearest = Some((distance, machine));
+                }
             }
+            // The first probe has seen the whole ring.
+            nearest?;
         }
-        soonest.map(|(_, at)| at)
+        let untried = nearest?.1.backends.iter().copied().filter(is_untried);
+        // A single backend needs no score.
+        untried.min_by(|one, other| score(&backends[*one], seed).total_cmp(&score(&backends[*other], seed)))
     }
 
-    /// Returns the first point at or after `probe` for which `take` returns a backend, as distance and backend. `None`
-    /// if there is none at a distance below `max`.
-    fn first_after(&self, probe: u64, max: u64, take: impl Fn(u64) -> Option<usize>) -> Option<(u64, usize)> {
-        let mut at = *self.starts.get((probe >> self.segment_bits) as usize)? as usize;
-        while self.points.get(at).is_some_and(|point| point >> POSITION_SHIFT < probe) {
+    /// Returns distance and machine of all points, beginning with the first one at or after `probe`.
+    fn following(&self, probe: u32) -> impl Iterator<Item = (u64, &Machine)> {
+        let mut at = self.starts[(probe >> self.segment_bits) as usize] as usize;
+        while self.points.get(at).is_some_and(|(position, _)| *position < probe) {
             at += 1;
         }
-        for _ in 0..WALK_MAX.min(self.points.len()) {
-            let point = *self.points.get(at).or_else(|| self.points.first())?;
-            at = if at < self.points.len() { at + 1 } else { 1 };
-            let distance = (point >> POSITION_SHIFT).wrapping_sub(probe) & u64::from(u32::MAX);
-            if distance >= max {
-                return None;
-            }
-            if let Some(taken) = take(point) {
-                return Some((distance, taken));
-            }
-        }
-        None
+        let (before, after) = self.points.split_at(at);
+        let points = after.iter().chain(before);
+        points.map(move |(position, machine)| (position.wrapping_sub(probe).into(), &self.machines[*machine as usize]))
     }
 }
 
-fn index(point: u64) -> usize {
-    (point & ((1 << INDEX_BITS) - 1)) as usize
+/// Returns the score of a backend in weighted rendezvous hashing, for the client with this seed. The lowest one wins.
+fn score(backend: &Backend, seed: u64) -> f64 {
+    let draw = (f64::from(position(seed ^ hash_address(backend.address), 0)) + 1.0) / (f64::from(u32::MAX) + 1.0);
+    -draw.ln() / f64::from(backend.weight.get())
 }
 
-/// Whether a point counts for the client with this seed. Matters only for points that count in part.
-fn counts_for(point: u64, seed: u64) -> bool {
-    let parts = (point >> INDEX_BITS) % PARTS;
-    parts == 0 || mix(seed ^ (point >> POSITION_SHIFT)) % PARTS < parts
-}
-
-/// Returns position `number` of a client or backend with this seed: 32 random bits.
-fn position(seed: u64, number: u64) -> u64 {
-    mix(seed.wrapping_add(number.wrapping_mul(STEP))) >> 32
+/// Returns position `number` of a client or machine with this seed: 32 random bits.
+fn position(seed: u64, number: u64) -> u32 {
+    (mix(seed.wrapping_add(number.wrapping_mul(STEP))) >> 32) as u32
 }
 
 /// Hashes an address. The standard library's `Hash` may differ between versions and machines, but all balancers must
@@ -141,6 +128,10 @@ fn hash_ip(ip: IpAddr) -> u64 {
         IpAddr::V6(ip) => ip.to_bits(),
     };
     mix(mix((bits >> 64) as u64 ^ STEP).wrapping_add(bits as u64))
+}
+
+fn hash_name(name: &NodeName) -> u64 {
+    name.as_str().bytes().fold(STEP, |hash, byte| mix(hash ^ u64::from(byte)))
 }
 
 fn hash_address(address: SocketAddr) -> u64 {
@@ -169,12 +160,6 @@ mod tests {
         backends[ring.find(backends, ip(host), &TriedAddresses::new(tried)).unwrap()].address
     }
 
-    /// Counts the clients that get another backend after the change.
-    fn moved(before: &[Arc<Backend>], after: &[Arc<Backend>], clients: u32) -> u32 {
-        let (old, new) = (Ring::new(before), Ring::new(after));
-        (0..clients).filter(|host| served(&old, before, *host, &[]) != served(&new, after, *host, &[])).count() as u32
-    }
-
     #[test]
     fn traefik_7886_leaving_backend_moves_only_its_own_clients() {
         for (count, leaves) in [(2, 1), (4, 2), (65, 0), (1000, 321)] {
@@ -197,41 +182,35 @@ mod tests {
     }
 
     #[test]
-    fn new_backend_takes_over_its_clients_step_by_step() {
-        let all = many(4, |_| 100);
-        let with = |tenths| {
-            let mut all = all.clone();
-            all[2] = Arc::new(Backend { tenths, ..Backend::clone(&all[2]) });
-            Ring::new(&all)
-        };
-        let mut last = with(1);
-        for tenths in 2..=FULL_SHARE {
-            let next = with(tenths);
-            for host in 0..5000 {
-                let (before, after) = (served(&last, &all, host, &[]), served(&next, &all, host, &[]));
-                assert!(before == after || after == all[2].address, "{tenths}: {before} to {after}");
-            }
-            last = next;
+    fn programs_on_a_machine_move_no_client_to_another() {
+        let all = many(4, |at| 100 + 50 * at as u16);
+        let address = SocketAddr::new(all[2].address.ip(), 81);
+        let new = Arc::new(Backend { address, tenths: 1, ..Backend::clone(&all[2]) });
+        let both = [&all[..], &[new]].concat();
+        let mut replaced = both.clone();
+        replaced.remove(2);
+        let rings = [&all, &both, &replaced].map(|backends| (Ring::new(backends), backends));
+        let mut on_new = 0;
+        for host in 0..5000 {
+            let [before, during, after] = rings.each_ref().map(|(ring, backends)| served(ring, backends, host, &[]));
+            assert!(before.ip() == during.ip() && before.ip() == after.ip(), "{before}, {during}, {after}");
+            on_new += u32::from(during == address);
         }
+        // Half of the machine's share of 200 in 700.
+        assert!((550..900).contains(&on_new), "{on_new}");
     }
 
     #[test]
-    fn weight_change_moves_few_other_clients() {
-        let all = many(200, |at| if at % 2 == 0 { 50 } else { 150 });
-        let total = 200.0 * 100.0;
-        for (leaves, own) in [(10, 50.0), (11, 150.0)] {
-            let mut fewer = all.clone();
-            fewer.remove(leaves);
-            let share = f64::from(moved(&all, &fewer, 100_000)) / 100_000.0 / (own / total);
-            println!("weight {own} leaves: {share:.2} times its own share moves");
-            assert!((0.5..2.5).contains(&share), "{share} times the share of weight {own}");
-        }
-        // One backend gets twice its weight.
+    fn weights_move_no_clients_between_other_machines() {
+        let all = many(5, |at| [1, 50, 100, 300, 1000][at]);
         let mut heavier = all.clone();
-        heavier[10] = Arc::new(Backend { weight: 100.try_into().unwrap(), ..Backend::clone(&all[10]) });
-        let share = f64::from(moved(&all, &heavier, 100_000)) / 100_000.0 / (50.0 / total);
-        println!("50 becomes 100: {share:.2} times the difference moves");
-        assert!((0.3..2.5).contains(&share), "{share}");
+        heavier[1] = Arc::new(Backend { weight: 500.try_into().unwrap(), ..Backend::clone(&all[1]) });
+        let (old, new, fewer) = (Ring::new(&all), Ring::new(&heavier), Ring::new(&all[..4]));
+        for host in 0..5000 {
+            let before = served(&old, &all, host, &[]);
+            assert!([before, all[1].address].contains(&served(&new, &heavier, host, &[])));
+            assert!(before == all[4].address || before == served(&fewer, &all[..4], host, &[]));
+        }
     }
 
     #[test]
@@ -276,7 +255,7 @@ mod tests {
         let of = |client: &str| ring.find(&all, client.parse().unwrap(), &TriedAddresses::new(&[])).unwrap();
         let found: Vec<usize> =
             ["10.0.0.1", "10.0.0.2", "10.0.0.3", "192.0.2.7", "2001:db8::1", "2001:db8::2"].map(of).into();
-        assert_eq!(found, [2, 1, 2, 2, 0, 2]);
+        assert_eq!(found, [2, 0, 0, 0, 2, 1]);
         assert_eq!(of("::ffff:10.0.0.1"), of("10.0.0.1"));
     }
 

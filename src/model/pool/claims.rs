@@ -226,13 +226,14 @@ impl<'a> Assignment<'a> {
             ready.into_iter().partition(|ready| ready.backend.priority == priority);
         let mut spares: Vec<Arc<Backend>> = spares.into_iter().map(|ready| ready.backend).collect();
         spares.sort_by_key(|spare| spare.priority);
-        if !is_last_resort {
+        let serving: Vec<&AppSettings> = ready.iter().map(|ready| &*ready.backend.settings).collect();
+        let settings = AppSettings::of_pool(&claim.offered, &serving, self.policy);
+        let policy = settings.policy.unwrap_or(self.policy);
+        // With `hash`, slow start would move the clients of a restarted program to other machines and back.
+        if !is_last_resort && policy != PolicyName::Hash {
             self.slow_start(&mut ready);
         }
         let backends: Vec<Arc<Backend>> = ready.into_iter().map(|ready| ready.backend).collect();
-        let serving: Vec<&AppSettings> = backends.iter().map(|backend| &*backend.settings).collect();
-        let settings = AppSettings::of_pool(&claim.offered, &serving, self.policy);
-        let policy = settings.policy.unwrap_or(self.policy);
         let is_same = |pool: &Pool| {
             *pool.settings == settings
                 && pool.is_last_resort == is_last_resort

@@ -198,10 +198,9 @@ impl<'a> Attempt<'a> {
             }
             return Box::pin(http2::run(self, downstream)).await;
         }
-        let upstreams = &self.client.worker.upstreams;
         let now = Instant::now();
-        let (backend, server_name) = (self.lease.backend(), self.server_name());
-        while let Some(upstream) = upstreams.take(backend, server_name.as_deref(), self.request.is_repeatable, now) {
+        let server_name = self.server_name();
+        while let Some(upstream) = self.take_idle(server_name.as_deref(), now) {
             match self.send(upstream, downstream, now).await {
                 // The connection was closed while it was idle, and nothing was sent.
                 Err(AttemptError::NotSent) => {}
@@ -224,6 +223,31 @@ impl<'a> Attempt<'a> {
             .await?
         };
         self.send(Box::new(upstream), downstream, Instant::now()).await
+    }
+
+    /// Takes an idle connection to the backend: one of the client's own, or else one of the worker's pool.
+    #[inline]
+    fn take_idle(&self, server_name: Option<&str>, now: Instant) -> Option<Box<Upstream>> {
+        let (private, backend) = (&self.client.private_connections, self.lease.backend());
+        if !private.is_empty()
+            && let Some(upstream) = private.take(self.request.client, backend, server_name)
+        {
+            return Some(upstream);
+        }
+        self.client.worker.upstreams.take(backend, server_name, self.request.is_repeatable, now)
+    }
+
+    /// Keeps the connection to the backend for another request. It has been idle since `since`.
+    #[inline]
+    pub(crate) fn keep_idle(&self, mut upstream: Box<Upstream>, since: Instant) {
+        let (worker, backend) = (&self.client.worker, self.lease.backend());
+        upstream.is_private |= self.request.authenticates_connection();
+        match upstream.is_private {
+            true => {
+                self.client.private_connections.keep(&worker.shared.admission, self.request.client, backend, upstream)
+            }
+            false => worker.upstreams.keep(&worker.shared.admission, backend, upstream, since),
+        }
     }
 
     /// Like [`Self::run`], for an application whose responses are compressed or whose bandwidth is limited.

@@ -23,6 +23,7 @@ use crate::limit::memory::Account;
 use crate::limit::temporary_file::TemporaryFile;
 use crate::limit::throttle::Throttle;
 use crate::tls;
+use crate::upstream::private::PrivateConnections;
 use crate::worker::{Settings, Worker};
 
 /// Temporary files get file descriptors at a low priority: that of a client with 100 open requests.
@@ -46,6 +47,8 @@ pub(crate) struct Client {
     is_trusted: bool,
     /// How fast the client sends and receives, if an application limits that.
     paces: OnceCell<[Arc<Pace>; 2]>,
+    /// Connections to backends on which the client has authenticated itself.
+    pub(crate) private_connections: PrivateConnections,
 }
 
 impl Client {
@@ -68,6 +71,7 @@ impl Client {
             peer,
             port,
             paces: OnceCell::new(),
+            private_connections: PrivateConnections::default(),
         }
     }
 

@@ -1,6 +1,5 @@
 //! Sends one request over an HTTP/1.1 connection to a backend and relays the response, both at the same time.
 
-use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -11,9 +10,10 @@ use tokio::time::Instant;
 use crate::forward::attempt::{Attempt, AttemptError, AttemptResult};
 use crate::forward::backlog::Backlog;
 use crate::forward::downstream::Downstream;
+use crate::forward::interim::Interims;
 use crate::forward::progress::{Progress, Stage};
 use crate::http::body::Body;
-use crate::http::head::{FIELDS_INLINE, Length, ResponseHead, Scan, parse_response};
+use crate::http::head::{Length, ResponseHead, Scan};
 use crate::io::splice::Pipe;
 use crate::io::tls_socket;
 use crate::limit::memory::Charge;
@@ -25,8 +25,6 @@ use crate::upstream::http1_pool::Upstream;
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How many pieces of a request body are sent before the next look for a response.
 const PIECES_MAX: usize = 4;
-/// Maximum number of interim responses (1xx).
-const INTERIM_MAX: usize = 16;
 /// If at least this much of a response body is left, it is spliced through a pipe.
 const LONG_BYTES: u64 = 128 * 1024;
 /// How long a response waits for its client before the backend is freed from it, if the client is slow.
@@ -43,7 +41,7 @@ pub(crate) struct Exchange<'x, 'a, F: ?Sized> {
     up: Up,
     down: Down,
     scan: Scan,
-    interims: usize,
+    interims: Interims,
     /// Whether the backend's connection can be used for another request.
     keeps_alive: bool,
     progress: Progress,
@@ -107,7 +105,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             up: Up::Sending,
             down: Down::Head,
             scan: Scan::default(),
-            interims: 0,
+            interims: Interims::default(),
             keeps_alive: false,
             is_blocked: false,
             pipe: None,
@@ -204,8 +202,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
     fn keep(&self, upstream: Box<Upstream>, now: Instant) {
         // Unexpected bytes would be taken for the next response, and the rest of this request for the next one.
         if self.keeps_alive && self.up == Up::Done && upstream.input.is_empty() {
-            let worker = &self.attempt.client.worker;
-            worker.upstreams.keep(&worker.shared.admission, self.attempt.lease.backend(), upstream, now);
+            self.attempt.keep_idle(upstream, now);
         }
     }
 
@@ -496,19 +493,19 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
     /// Reads a response head and handles it.
     fn poll_head(&mut self, cx: &mut Context<'_>, upstream: &mut Upstream) -> Poll<Result<(), AttemptError>> {
         loop {
-            if self.interims > 0 {
+            if !self.interims.is_empty() {
                 // Interim responses are forwarded one at a time. They must not pile up for a client that does not read.
                 ready!(self.downstream.poll_flush(cx)).map_err(|_| AttemptError::ClientGone)?;
             }
             if let Some(end) =
                 self.scan.find_response(upstream.input.filled()).map_err(AttemptError::InvalidResponse)?
             {
-                let scan = std::mem::take(&mut self.scan);
-                let bytes = scan.with_crlf(upstream.input.filled().get(..end).unwrap_or_default());
-                let mut room = [const { MaybeUninit::uninit() }; FIELDS_INLINE];
-                let head = parse_response(&bytes, &mut room).map_err(AttemptError::InvalidResponse)?;
-                let status = head.status;
-                let down = self.take_head(&head)?;
+                let bytes = upstream.input.filled().get(..end).unwrap_or_default();
+                let taken = std::mem::take(&mut self.scan).read_response(bytes, |head| {
+                    upstream.is_private |= head.challenges_connection();
+                    self.take_head(head).map(|down| (head.status, down))
+                });
+                let (status, down) = taken.map_err(AttemptError::InvalidResponse)??;
                 upstream.input.consume(end);
                 upstream.input.release();
                 if let Some(down) = down {
@@ -547,11 +544,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             }
             101 => Err(AttemptError::InvalidResponse("it switches to a protocol that the client did not ask for")),
             100..200 => {
-                self.interims += 1;
-                if self.interims > INTERIM_MAX {
-                    return Err(AttemptError::InvalidResponse("it has too many interim responses"));
-                }
-                self.downstream.send_interim(head);
+                self.interims.forward(head, self.attempt, &mut self.progress, self.downstream)?;
                 Ok(None)
             }
             status => {
@@ -564,7 +557,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                     && length != Length::UntilClose
                     && !(declares_body || is_early || request.framing().ends_connection);
                 let output = self.attempt.begin_response(self.downstream, head, length);
-                Ok(Some(Down::Body(Body::new(length, output))))
+                Ok(Some(Down::Body(Body::of_response(length, output))))
             }
         }
     }

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use crate::forward::attempt::{Attempt, AttemptError, AttemptResult};
 use crate::forward::downstream::Downstream;
+use crate::forward::interim::Interims;
 use crate::forward::progress::{Progress, Stage};
 use crate::http::chunked::{Decoder, Output};
 use crate::http::head::{Field, Length, ResponseHead};
@@ -30,8 +31,6 @@ use crate::upstream::http2_pool::StreamPermit;
 /// How many connections a request may be tried on before its backend counts as unreachable. All open ones may have been
 /// closed while they were idle, so there must be one more.
 const CONNECTIONS_MAX: usize = http2_pool::CONNECTIONS_PER_BACKEND + 1;
-/// Maximum number of interim responses (1xx).
-const INTERIM_MAX: usize = 16;
 
 /// Memory of an exchange and of its stream in `h2`, without heads and bodies.
 const STATE_BYTES: usize = 3 * 1024;
@@ -75,7 +74,7 @@ pub(crate) async fn run<F: Downstream + ?Sized>(
             up,
             send,
             down: Down::Head(response),
-            interims: 0,
+            interims: Interims::default(),
             response_bytes: 0,
             began: now,
             connection_ended: false,
@@ -96,8 +95,8 @@ struct Exchange<'x, 'a, F: ?Sized> {
     up: Up,
     send: SendStream<Bytes>,
     down: Down,
-    interims: usize,
-    /// Length of the response's heads and trailers, uncompressed.
+    interims: Interims,
+    /// Length of the response's head and trailers, uncompressed.
     response_bytes: usize,
     progress: Progress,
     began: Instant,
@@ -135,7 +134,7 @@ impl Up {
     fn of(from: &Request) -> Option<(http::Request<()>, Self)> {
         let mut request = http::Request::new(());
         *request.method_mut() = Method::from_bytes(from.method()?).ok()?;
-        let uri = Uri::builder().scheme("http").authority(from.authority()?).path_and_query(target(from.path()?)?);
+        let uri = Uri::builder().scheme("http").authority(from.authority()?).path_and_query(target(&from.path()?)?);
         *request.uri_mut() = uri.build().ok()?;
         *request.version_mut() = http::Version::HTTP_2;
         let (headers, framing) = (request.headers_mut(), from.framing());
@@ -306,16 +305,17 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
             match &mut self.down {
                 Down::Head(response) => {
                     while let Poll::Ready(Some(Ok(interim))) = response.poll_informational(cx) {
-                        self.interims += 1;
-                        self.response_bytes += field_bytes(interim.headers());
                         // The proxy never asks for another protocol.
-                        let is_switch = interim.status() == StatusCode::SWITCHING_PROTOCOLS;
-                        if is_switch || self.interims > INTERIM_MAX {
-                            return Poll::Ready(Err(AttemptError::InvalidResponse(
-                                "it has unexpected interim responses",
-                            )));
+                        if interim.status() == StatusCode::SWITCHING_PROTOCOLS {
+                            return Poll::Ready(Err(AttemptError::InvalidResponse("it switches to another protocol")));
                         }
-                        with_head(&interim, Length::None, |head| self.downstream.send_interim(head));
+                        self.permit
+                            .connection
+                            .wire
+                            .with_meter(|meter| meter.count_interim(field_bytes(interim.headers())));
+                        with_head(&interim, Length::None, |head| {
+                            self.interims.forward(head, self.attempt, &mut self.progress, self.downstream)
+                        })?;
                     }
                     let response = match Pin::new(response).poll(cx) {
                         Poll::Ready(Ok(response)) => response,

@@ -28,6 +28,8 @@ pub(crate) struct Progress {
     pub(crate) waits_for_backend: bool,
     /// Until the response begins: whether the proxy waits for the client to send more, not for the backend.
     waits_for_client: bool,
+    /// Whether the response is a stream, which may be silent before its head as long as after it.
+    awaits_stream: bool,
     body_timeout: BodyTimeout,
 }
 
@@ -35,13 +37,26 @@ impl Progress {
     /// Begins the exchange of an attempt at `now`.
     pub(crate) fn new(attempt: &Attempt<'_>, now: Instant) -> Self {
         let body_timeout = BodyTimeout::new(attempt.request.is_upload(), attempt.client.config.timeouts.body_progress);
-        Self { since: now, has_moved: false, waits_for_backend: false, waits_for_client: false, body_timeout }
+        let awaits_stream = attempt.request.awaits_stream();
+        Self {
+            since: now,
+            has_moved: false,
+            waits_for_backend: false,
+            waits_for_client: false,
+            awaits_stream,
+            body_timeout,
+        }
     }
 
     /// Records whether the proxy waits for more of the request's body. A change counts as progress.
     pub(crate) fn set_waits_for_client(&mut self, waits_for_client: bool) {
         self.has_moved |= waits_for_client != self.waits_for_client;
         self.waits_for_client = waits_for_client;
+    }
+
+    /// Records that the backend works on the request. That gives a slow client no more time.
+    pub(crate) fn backend_works(&mut self) {
+        self.has_moved |= !self.waits_for_client;
     }
 
     /// Counts bytes of the request's body that the client has sent.
@@ -76,7 +91,10 @@ impl Progress {
             self.since = now;
         }
         let (wait, error) = match stage {
-            Stage::Head { .. } if !self.waits_for_client => (timeouts.response, AttemptError::BackendTimeout),
+            Stage::Head { .. } if !self.waits_for_client => (
+                if self.awaits_stream { timeouts.response_pause } else { timeouts.response },
+                AttemptError::BackendTimeout,
+            ),
             Stage::Head { is_stream: true } => (timeouts.response_pause, AttemptError::ClientTimeout),
             Stage::Head { is_stream: false } => (self.body_timeout.left(), AttemptError::ClientTimeout),
             // Events may be rare. TCP keepalive finds out whether both sides are still there.

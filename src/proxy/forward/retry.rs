@@ -132,6 +132,12 @@ fn pick(
     if tried.is_empty() && is_full(&route.pool, client.config.limits.app_connections) {
         return Err(Page::Busy);
     }
+    if !client.private_connections.is_empty()
+        && tried.is_empty()
+        && let Some(lease) = client.private_connections.pick(request.client, &route.pool)
+    {
+        return Ok(Some((lease, route)));
+    }
     Ok(route.pool.pick(request.client, tried).map(|lease| (lease, route)))
 }
 

@@ -76,7 +76,7 @@ pub(super) fn find(client: &Client, target: &Target<'_>) -> Result<Route, Page> 
 /// Like [`find`], for a request whose head is written already. A request whose head was freed has no route.
 pub(super) fn find_again(client: &Client, request: &Request) -> Result<Route, Page> {
     let (Some(host), Some(path)) = (request.host(), request.path()) else { return Err(Page::NoRoute) };
-    find(client, &Target { host, path: path.into(), client: request.client, is_from_https: request.is_from_https })
+    find(client, &Target { host, path, client: request.client, is_from_https: request.is_from_https })
 }
 
 /// Returns the newest pool for a request, or `None` if it has no route.

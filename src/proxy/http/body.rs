@@ -24,12 +24,21 @@ enum Rest {
 }
 
 impl Body {
-    /// Creates a body of this length. If it is chunked, `output` is the form in which it is forwarded.
+    /// Creates the body of a request. If it is chunked, `output` is the form in which it is forwarded.
     pub(crate) fn new(length: Length, output: Output) -> Self {
+        Self::with(length, || Decoder::new(output))
+    }
+
+    /// Like [`Self::new`], for the body of a response.
+    pub(crate) fn of_response(length: Length, output: Output) -> Self {
+        Self::with(length, || Decoder::for_response(output))
+    }
+
+    fn with(length: Length, decoder: impl FnOnce() -> Decoder) -> Self {
         let rest = match length {
             Length::None | Length::Known(0) => Rest::Done,
             Length::Known(length) => Rest::Known(length),
-            Length::Chunked => Rest::Chunked(Box::new(Decoder::new(output))),
+            Length::Chunked => Rest::Chunked(Box::new(decoder())),
             Length::UntilClose => Rest::UntilClose,
         };
         Self { rest, ready: 0, gap: 0 }

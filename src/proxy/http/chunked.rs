@@ -5,7 +5,7 @@
 
 use memchr::{memchr, memchr2};
 
-use crate::http::names::{is_token_byte, is_value_byte, may_trail};
+use crate::http::names::{is_blank, is_token_byte, is_value_byte, may_trail, trim_blanks};
 use crate::http::write::put_field;
 
 /// Maximum length of a chunk's size line with its extensions, which clients hardly ever send.
@@ -14,7 +14,7 @@ const SIZE_LINE_MAX: usize = 256;
 const SIZE_DIGITS_MAX: usize = 16;
 /// Maximum length of all trailers together.
 const TRAILER_BYTES_MAX: usize = 8 * 1024;
-/// Maximum number of trailers.
+/// Maximum number of trailers of a request.
 const TRAILERS_MAX: usize = 64;
 
 /// The form in which a decoded body is forwarded.
@@ -64,6 +64,8 @@ pub(crate) fn put_end<'t>(out: &mut Vec<u8>, trailers: impl IntoIterator<Item = 
 pub(crate) struct Decoder {
     state: State,
     output: Output,
+    /// Whether spare white space is removed instead of refused, and the number of trailers has no limit.
+    is_response: bool,
     trailer_bytes: usize,
     trailer_count: usize,
     trailers: Vec<u8>,
@@ -81,8 +83,21 @@ enum State {
 }
 
 impl Decoder {
+    /// Creates a decoder for the body of a request.
     pub(crate) fn new(output: Output) -> Self {
-        Self { state: State::Size, output, trailer_bytes: 0, trailer_count: 0, trailers: Vec::new() }
+        Self {
+            state: State::Size,
+            output,
+            is_response: false,
+            trailer_bytes: 0,
+            trailer_count: 0,
+            trailers: Vec::new(),
+        }
+    }
+
+    /// Creates a decoder for the body of a response. It accepts white space around a size and before a trailer's colon.
+    pub(crate) fn for_response(output: Output) -> Self {
+        Self { is_response: true, ..Self::new(output) }
     }
 
     /// Whether the body has ended.
@@ -125,10 +140,12 @@ impl Decoder {
                     let Some(line) = whole_line(rest, SIZE_LINE_MAX, "a chunk's size line is too long")? else {
                         return Ok(at);
                     };
+                    let blanks = if self.is_response { line.len() - skip_blanks(line).len() } else { 0 };
+                    let line_bytes = line.len() - blanks + 2;
+                    let line = if self.is_response { trim_blanks(line) } else { line };
                     let (size, digits) = parse_size(line)?;
-                    let line_bytes = line.len() + 2;
                     let zeros = line.iter().take(digits - 1).take_while(|byte| **byte == b'0').count();
-                    at.consumed += zeros;
+                    at.consumed += blanks + zeros;
                     let line_end = at.consumed + digits - zeros;
                     bytes[line_end..line_end + 2].copy_from_slice(b"\r\n");
                     self.put(bytes, &mut at, digits - zeros + 2, line_bytes - zeros);
@@ -146,15 +163,25 @@ impl Decoder {
                         return Ok(at);
                     }
                     self.trailer_count += 1;
-                    if self.trailer_bytes > TRAILER_BYTES_MAX || self.trailer_count > TRAILERS_MAX {
+                    if self.trailer_bytes > TRAILER_BYTES_MAX
+                        || (self.trailer_count > TRAILERS_MAX && !self.is_response)
+                    {
                         return Err("trailers are too long");
                     }
-                    let is_kept = check_trailer(line)?;
+                    let (name, value) = line.split_at(memchr(b':', line).ok_or("a trailer without a colon")?);
+                    let is_spare = |byte: &&u8| self.is_response && is_blank(**byte);
+                    let blanks = name.iter().rev().take_while(is_spare).count();
+                    let name_bytes = name.len() - blanks;
+                    let is_kept = check_trailer(&name[..name_bytes], value)?;
+                    // Move the name up to its colon.
+                    bytes.copy_within(at.consumed..at.consumed + name_bytes, at.consumed + blanks);
+                    at.consumed += blanks;
+                    let line_bytes = line_bytes - blanks;
                     match self.output {
                         _ if !is_kept => at.consumed += line_bytes,
                         Output::Framed => at.pass(bytes, line_bytes),
                         Output::Plain => {
-                            self.trailers.extend_from_slice(&rest[..line_bytes]);
+                            self.trailers.extend_from_slice(&bytes[at.consumed..at.consumed + line_bytes]);
                             at.consumed += line_bytes;
                         }
                     }
@@ -220,16 +247,16 @@ fn parse_size(line: &[u8]) -> Result<(u64, usize), &'static str> {
 fn check_extensions(mut rest: &[u8]) -> Result<(), &'static str> {
     const BAD: &str = "a chunk's extension is malformed";
     while !rest.is_empty() {
-        rest = trim_blanks(trim_blanks(rest).strip_prefix(b";").ok_or(BAD)?);
+        rest = skip_blanks(skip_blanks(rest).strip_prefix(b";").ok_or(BAD)?);
         let name = rest.iter().take_while(|byte| is_token_byte(**byte)).count();
         if name == 0 {
             return Err(BAD);
         }
         rest = &rest[name..];
-        let Some(value) = trim_blanks(rest).strip_prefix(b"=") else {
+        let Some(value) = skip_blanks(rest).strip_prefix(b"=") else {
             continue;
         };
-        let value = trim_blanks(value);
+        let value = skip_blanks(value);
         let bytes = match value.strip_prefix(b"\"") {
             Some(quoted) => 1 + quoted_bytes(quoted).ok_or(BAD)?,
             None => {
@@ -242,8 +269,8 @@ fn check_extensions(mut rest: &[u8]) -> Result<(), &'static str> {
 }
 
 /// Removes leading spaces and tabs. Lines contain no other white space.
-fn trim_blanks(text: &[u8]) -> &[u8] {
-    &text[text.iter().take_while(|byte| matches!(byte, b' ' | b'\t')).count()..]
+fn skip_blanks(text: &[u8]) -> &[u8] {
+    &text[text.iter().take_while(|byte| is_blank(**byte)).count()..]
 }
 
 /// Returns the length of a quoted string without its opening quote, or `None` if it has no end.
@@ -261,10 +288,8 @@ fn quoted_bytes(text: &[u8]) -> Option<usize> {
     None
 }
 
-/// Whether a trailer may be forwarded. Returns an error if the line is not a valid header.
-fn check_trailer(line: &[u8]) -> Result<bool, &'static str> {
-    let colon = memchr(b':', line).ok_or("a trailer without a colon")?;
-    let (name, value) = line.split_at(colon);
+/// Whether a trailer may be forwarded. Returns an error if it is not a valid header.
+fn check_trailer(name: &[u8], value: &[u8]) -> Result<bool, &'static str> {
     if name.is_empty() || !name.iter().copied().all(is_token_byte) || !value.iter().copied().all(is_value_byte) {
         return Err("a trailer is malformed");
     }
@@ -377,6 +402,20 @@ mod tests {
         ] {
             assert!(run(&[text.as_bytes()], Output::Framed).is_err(), "{text:?}");
             assert!(run(&text.as_bytes().chunks(1).collect::<Vec<_>>(), Output::Plain).is_err(), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn spare_white_space_of_a_response_is_removed() {
+        for (output, expected) in [(Output::Framed, "2\r\nok\r\n0\r\nA: b\r\n\r\n"), (Output::Plain, "okA: b\r\n")] {
+            let mut bytes = b" 02 \t\r\nok\r\n0 ;a=b \r\nA \t: b\r\nHost : c\r\n\r\n".to_vec();
+            let mut decoder = Decoder::for_response(output);
+            let step = decoder.step(&mut bytes).unwrap();
+            assert!(decoder.is_done() && step.consumed == bytes.len());
+            assert_eq!([&bytes[..step.produced], decoder.trailers()].concat(), expected.as_bytes());
+        }
+        for text in [" \r\n", "1 2\r\n", "2\r\nok \r\n", "0\r\n A: b\r\n", "0\r\n : b\r\n"] {
+            assert!(Decoder::for_response(Output::Plain).step(&mut text.as_bytes().to_vec()).is_err(), "{text:?}");
         }
     }
 

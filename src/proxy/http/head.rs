@@ -9,18 +9,19 @@
 pub(crate) mod checks;
 mod fields;
 mod host;
+pub(crate) mod raw_bytes;
 mod request;
 mod response;
-
-use std::borrow::Cow;
 
 pub(crate) use fields::parse_decimal;
 pub(crate) use host::{Host, lower_case};
 use memchr::memchr2;
-pub(crate) use request::parse_request;
+pub(crate) use request::{parse_request, parse_request_with_raw_bytes};
+#[cfg(test)]
 pub(crate) use response::parse_response;
 
 use crate::http::headers::Header;
+use crate::http::names::has_connection_scheme;
 
 /// One field of a head: its name, which is a valid token, and its value without surrounding white space.
 pub(crate) type Field<'b> = httparse::Header<'b>;
@@ -54,6 +55,8 @@ pub(crate) struct RequestHead<'h, 'b> {
     pub(crate) method: &'b str,
     /// A path with an optional query, a query alone (for the path `/`), or `*`.
     pub(crate) path: &'b str,
+    /// The original query with its `?`, if `path` has percent-encoded its bytes: see [`raw_bytes`].
+    pub(crate) raw_query: Option<&'b [u8]>,
     pub(crate) host: Host<'b>,
     /// The raw text of the headers. Empty for HTTP/2, where headers are not text.
     pub(crate) text: &'b [u8],
@@ -110,6 +113,15 @@ pub(crate) struct ResponseHead<'h, 'b> {
     pub(crate) added: &'h [Header<'b>],
 }
 
+impl ResponseHead<'_, '_> {
+    /// Whether the backend asks for credentials that authenticate the connection, as those of NTLM do.
+    #[inline]
+    pub(crate) fn challenges_connection(&self) -> bool {
+        let is_challenge = |field: &&Field<'_>| field.name.eq_ignore_ascii_case("www-authenticate");
+        self.status == 401 && self.fields.iter().filter(is_challenge).any(|field| has_connection_scheme(field.value))
+    }
+}
+
 /// Finds the end of a head that arrives in pieces. Looks at each byte only once.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Scan {
@@ -156,16 +168,6 @@ impl Scan {
         }
         self.at = bytes.len();
         Ok(None)
-    }
-
-    /// Returns a head that was found, with CR LF at the end of each line.
-    pub(crate) fn with_crlf<'b>(&self, head: &'b [u8]) -> Cow<'b, [u8]> {
-        if !self.has_bare_feed {
-            return Cow::Borrowed(head);
-        }
-        let lines = head.strip_suffix(b"\n").unwrap_or(head).split(|byte| *byte == b'\n');
-        let texts = lines.map(|line| line.strip_suffix(b"\r").unwrap_or(line));
-        Cow::Owned(texts.flat_map(|text| [text, b"\r\n"]).flatten().copied().collect())
     }
 
     /// Returns the length of all complete lines.

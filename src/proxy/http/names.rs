@@ -7,10 +7,12 @@ use memchr::memchr;
 /// How a proxy treats a header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FieldKind {
+    Authorization,
     /// Lists the proxies that have forwarded a request (`CDN-Loop`, RFC 8586).
     CdnLoop,
     Connection,
     ContentLength,
+    ContentType,
     Date,
     Expect,
     Host,
@@ -32,6 +34,13 @@ pub(crate) enum FieldKind {
     /// Is forwarded even if `Connection` names it: a client must not be able to remove it.
     Protected,
     Other,
+}
+
+impl FieldKind {
+    /// Whether the proxy never changes or removes such a header.
+    fn is_always_forwarded(self) -> bool {
+        matches!(self, Self::Authorization | Self::ContentType | Self::Protected)
+    }
 }
 
 /// The name of a header that needs special treatment.
@@ -88,8 +97,8 @@ static NAMES: [&[Name]; 20] = [
         Name::new(b"set-cookie", FieldKind::Protected),
     ],
     &[],
-    &[Name::new(b"content-type", FieldKind::Protected), Name::new(b"x-request-id", FieldKind::XRequestId)],
-    &[Name::new(b"authorization", FieldKind::Protected)],
+    &[Name::new(b"content-type", FieldKind::ContentType), Name::new(b"x-request-id", FieldKind::XRequestId)],
+    &[Name::new(b"authorization", FieldKind::Authorization)],
     &[Name::new(b"content-length", FieldKind::ContentLength)],
     &[Name::new(b"x-forwarded-for", FieldKind::XForwardedFor)],
     &[Name::new(b"x-forwarded-host", FieldKind::XForwardedHost), Name::new(b"proxy-connection", FieldKind::HopByHop)],
@@ -127,7 +136,7 @@ fn is_forwarded(name: &[u8]) -> bool {
 /// Whether a name differs only in its punctuation from a header that the proxy sets or removes.
 fn is_respelled(name: &[u8]) -> bool {
     let others = NAMES.get(name.len()).copied().unwrap_or_default();
-    others.iter().any(|other| other.kind != FieldKind::Protected && begins_like(name, other.name))
+    others.iter().any(|other| begins_like(name, other.name) && !other.kind.is_always_forwarded())
 }
 
 /// Whether `name` begins with `wanted` if all punctuation is equal. CGI, WSGI and PHP turn `-`, `.` and others into `_`.
@@ -182,6 +191,17 @@ pub(crate) fn is_value_byte(byte: u8) -> bool {
     byte == b'\t' || (byte >= b' ' && byte != 0x7f)
 }
 
+/// Whether a byte is a space or a tab, the only white space within a line.
+pub(crate) fn is_blank(byte: u8) -> bool {
+    matches!(byte, b' ' | b'\t')
+}
+
+/// Removes spaces and tabs at both ends.
+pub(crate) fn trim_blanks(text: &[u8]) -> &[u8] {
+    let text = &text[text.iter().take_while(|byte| is_blank(**byte)).count()..];
+    &text[..text.len() - text.iter().rev().take_while(|byte| is_blank(**byte)).count()]
+}
+
 /// Iterates over the members of a comma-separated list. Skips empty ones.
 pub(crate) fn tokens(mut list: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
@@ -194,6 +214,18 @@ pub(crate) fn tokens(mut list: &[u8]) -> impl Iterator<Item = &[u8]> {
         }
         None
     })
+}
+
+/// Whether a value of `Authorization` or `WWW-Authenticate` names a scheme that authenticates the connection instead of the
+/// request.
+pub(crate) fn has_connection_scheme(value: &[u8]) -> bool {
+    const SCHEMES: [&[u8]; 4] = [b"ntlm", b"negotiate", b"nego2", b"kerberos"];
+    tokens(value).any(|entry| SCHEMES.iter().any(|scheme| begins_like(entry, scheme)))
+}
+
+/// Whether a content type is that of a remote procedure call whose response may be a stream: gRPC, gRPC-Web or Connect.
+pub(crate) fn is_streaming_call(content_type: &[u8]) -> bool {
+    begins_like(content_type, b"application/grpc") || begins_like(content_type, b"application/connect+")
 }
 
 /// Whether a header may appear in trailers. Headers that frame, route or authorize a message may not, nor those that a
@@ -241,7 +273,7 @@ mod tests {
         for (length, names) in NAMES.iter().enumerate() {
             for Name { name, kind, .. } in *names {
                 let name = std::str::from_utf8(name).unwrap();
-                for mark in "!#$%&'*+.^_`|~".chars().filter(|_| name.contains('-') && *kind != FieldKind::Protected) {
+                for mark in "!#$%&'*+.^_`|~".chars().filter(|_| name.contains('-') && !kind.is_always_forwarded()) {
                     let other = name.replacen('-', &mark.to_string(), 1);
                     assert!(matches!(field_kind(&other), FieldKind::Lookalike | FieldKind::Forwarded), "{other}");
                 }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use crate::http::chunked::{Decoder, Output};
-use crate::http::head::{Length, RequestHead, lower_case};
+use crate::http::head::{Length, RequestHead, lower_case, raw_bytes};
 use crate::http::header_index;
 use crate::http::names::tokens;
 use crate::http::request_id::RequestId;
@@ -114,7 +114,7 @@ impl Request {
             client: self.text_at(self.written.client).unwrap_or_default(),
             method: head.method,
             host: &self.host().unwrap_or_default(),
-            target: self.path().unwrap_or_default(),
+            target: &self.path().unwrap_or_default(),
             protocol: match head.is_http11 {
                 // Only the fields of HTTP/1 are text.
                 _ if head.text.is_empty() => "HTTP/2.0",
@@ -282,6 +282,16 @@ impl Request {
         self.written.passes
     }
 
+    /// Whether the credentials of the request authenticate its connection, as those of NTLM do.
+    pub(crate) fn authenticates_connection(&self) -> bool {
+        self.written.authenticates_connection
+    }
+
+    /// Whether the client asks for a stream, whose head may come only with its first message.
+    pub(crate) fn awaits_stream(&self) -> bool {
+        self.written.awaits_stream
+    }
+
     /// Whether the client has asked for all `protocols` to which a backend wants to switch.
     pub(crate) fn asked_for_protocols(&self, protocols: &[u8]) -> bool {
         let asked = self.upgrade.as_deref().unwrap_or_default();
@@ -304,15 +314,16 @@ impl Request {
         self.text_at((self.written.host.0, self.written.headers_at - "\r\n".len()))
     }
 
-    /// Returns the path with its query.
-    pub(crate) fn path(&self) -> Option<&str> {
-        std::str::from_utf8(self.text_at(self.written.path)?).ok()
+    /// Returns the path with its query. Bytes that are not UTF-8 are percent-encoded.
+    pub(crate) fn path(&self) -> Option<Cow<'_, str>> {
+        self.text_at(self.written.path).map(raw_bytes::escape)
     }
 
     /// Returns method, host and path for the log. Leaves out everything behind the path, which may contain secrets.
     pub(crate) fn summary(&self) -> String {
         let method = self.method().unwrap_or_default();
-        let path = self.path().unwrap_or_default().split(['?', '#', ';']).next().unwrap_or_default();
+        let target = self.path().unwrap_or_default();
+        let path = target.split(['?', '#', ';']).next().unwrap_or_default();
         let end = path.char_indices().nth(LOGGED_PATH_MAX).map_or(path.len(), |(at, _)| at);
         let rest = if end < path.len() { "…" } else { "" };
         let host = self.host().unwrap_or_default();

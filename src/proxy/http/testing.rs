@@ -3,7 +3,7 @@
 use std::mem::MaybeUninit;
 
 use crate::http::chunked::{Decoder, Output};
-use crate::http::head::{FIELDS_INLINE, Length, Scan, parse_request, parse_response};
+use crate::http::head::{FIELDS_INLINE, Length, Scan, parse_request};
 use crate::http::page::Page;
 use crate::http::request_id::RequestId;
 use crate::http::write::{ClientInfo, write_request};
@@ -87,11 +87,9 @@ pub fn check_response(bytes: &[u8]) -> Result<Option<Response>, &'static str> {
     let Some(end) = scan.find_response(bytes)? else {
         return Ok(None);
     };
-    let mut room = [const { MaybeUninit::uninit() }; FIELDS_INLINE];
-    let bytes = scan.with_crlf(&bytes[..end]);
-    let head = parse_response(&bytes, &mut room)?;
-    let (status, body, keeps_alive) = (head.status, head.length.into(), head.keeps_alive);
-    Ok(Some(Response { head_bytes: end, status, body, keeps_alive }))
+    scan.read_response(&bytes[..end], |head| {
+        Some(Response { head_bytes: end, status: head.status, body: head.length.into(), keeps_alive: head.keeps_alive })
+    })
 }
 
 /// A decoded chunked body.

@@ -9,7 +9,7 @@ use std::ptr;
 use crate::http::forwarded;
 use crate::http::head::{Field, Length, RequestHead, ResponseHead};
 use crate::http::header_index::IndexWriter;
-use crate::http::names::{FieldKind, field_kind, tokens};
+use crate::http::names::{FieldKind, field_kind, has_connection_scheme, is_streaming_call, tokens};
 use crate::http::request_id::{REQUEST_ID, RequestId};
 use crate::io::decimal::put_decimal;
 
@@ -124,6 +124,10 @@ pub(crate) struct Written {
     pub(crate) client: (usize, usize),
     /// How often another scrimp has already forwarded the request.
     pub(crate) passes: usize,
+    /// Whether the credentials of the request authenticate its connection, as those of NTLM do.
+    pub(crate) authenticates_connection: bool,
+    /// Whether the client asks for a stream: a gRPC call, or Server-Sent Events.
+    pub(crate) awaits_stream: bool,
 }
 
 /// Writes a request head for a backend into an empty buffer. `id` is a new id. The backend gets it only if the
@@ -140,7 +144,10 @@ pub(crate) fn write_request(
     put(out, &[head.method.as_bytes(), b" "]);
     let path_from = out.len();
     let root: &[u8] = if head.path.starts_with('?') { b"/" } else { b"" };
-    put(out, &[root, head.path.as_bytes()]);
+    match head.raw_query {
+        None => put(out, &[root, head.path.as_bytes()]),
+        Some(query) => put(out, &[root, head.path.split('?').next().unwrap_or_default().as_bytes(), query]),
+    }
     let path = (path_from, out.len());
     put(out, &[b" HTTP/1.1\r\nhost: "]);
     let host = (out.len(), out.len() + head.host.name_bytes());
@@ -148,10 +155,22 @@ pub(crate) fn write_request(
     let headers_at = out.len();
     let options = ConnectionOptions::of(head.fields, head.has_connection_options);
     let (mut accepts_trailers, mut has_cdn_loop, mut has_id, mut passes) = (false, false, false, 0);
+    let (mut authenticates_connection, mut awaits_stream) = (false, false);
     let mut lines = FieldWriter::new(head.text, out);
     for field in head.fields {
         let is_forwarded = match field_kind(field.name) {
-            FieldKind::Other => !options.contains(field.name),
+            FieldKind::Other => {
+                awaits_stream |= field.value == b"text/event-stream" && field.name.eq_ignore_ascii_case("accept");
+                !options.contains(field.name)
+            }
+            FieldKind::Authorization => {
+                authenticates_connection |= has_connection_scheme(field.value);
+                true
+            }
+            FieldKind::ContentType => {
+                awaits_stream |= is_streaming_call(field.value);
+                true
+            }
             FieldKind::Protected | FieldKind::Date => true,
             FieldKind::Forwarded => client.is_trusted && is_extra_of_proxy(field.name),
             FieldKind::XRequestId if !field.value.is_empty() => {
@@ -219,7 +238,18 @@ pub(crate) fn write_request(
         ends_connection: head.has_unusual_body(),
     };
     framing.write(head.upgrade, out);
-    Written { start, headers_at, framing_at, framing, path, host, client, passes }
+    Written {
+        start,
+        headers_at,
+        framing_at,
+        framing,
+        path,
+        host,
+        client,
+        passes,
+        authenticates_connection,
+        awaits_stream,
+    }
 }
 
 /// The `Connection` field of a response to a client.

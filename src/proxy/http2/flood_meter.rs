@@ -122,6 +122,12 @@ impl FloodMeter {
         self.earn(8 + u32::try_from(header_bytes / 128).unwrap_or(CREDIT_MAX));
     }
 
+    /// Counts an interim response to a request, which earns back the cost of its frame.
+    pub(crate) fn count_interim(&mut self, header_bytes: usize) {
+        self.earn(1);
+        self.count_accepted(header_bytes);
+    }
+
     /// Counts a frame that was sent, with this many bytes of a body.
     pub(crate) fn count_sent(&mut self, bytes: usize) {
         (self.has_free_ping, self.has_free_window) = (true, true);

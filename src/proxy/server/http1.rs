@@ -24,7 +24,7 @@ use crate::http::answer::Answer;
 use crate::http::body::Body;
 use crate::http::chunked::{Output, put_chunk};
 use crate::http::date::put_date;
-use crate::http::head::{FIELDS_INLINE, Length, ResponseHead, Scan, parse_request};
+use crate::http::head::{FIELDS_INLINE, Length, ResponseHead, Scan, parse_request, parse_request_with_raw_bytes};
 use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::http::write::{ConnectionField, put_field, write_response};
@@ -298,7 +298,7 @@ impl Connection {
         };
         self.client.worker.shared.counters.requests.inc();
         let bytes = bytes.get(..end).unwrap_or_default();
-        let (mut inline, mut more);
+        let (mut escaped, mut inline, mut more);
         let room = if limits.header_fields <= FIELDS_INLINE {
             inline = [const { MaybeUninit::uninit() }; FIELDS_INLINE];
             &mut inline[..]
@@ -306,7 +306,14 @@ impl Connection {
             more = vec![MaybeUninit::uninit(); limits.header_fields];
             &mut more[..]
         };
-        let head = parse_request(bytes, room, limits, self.stream.is_tls())?;
+        let is_tls = self.stream.is_tls();
+        let head = match parse_request(bytes, room, limits, is_tls) {
+            Ok(head) => head,
+            Err(page) => {
+                escaped = Vec::new();
+                parse_request_with_raw_bytes(bytes, &mut escaped, room, limits, is_tls).ok_or(page)??
+            }
+        };
         let phases = forward::run_phases(&self.client, head);
         self.is_http11 = head.is_http11;
         self.keeps_alive = head.keeps_alive;

@@ -35,11 +35,39 @@ pub(crate) struct Upstream {
     pub(crate) slot: Option<BackendSlot>,
     /// The SNI of the connection, if it depends on the request.
     pub(crate) server_name: Option<Box<str>>,
+    /// Whether the connection belongs to one client: see `private`.
+    pub(crate) is_private: bool,
 }
 
 impl Upstream {
     pub(crate) fn new(stream: Stream, slot: Option<BackendSlot>, server_name: Option<Box<str>>) -> Self {
-        Self { stream, input: Input::default(), slot, server_name }
+        Self { stream, input: Input::default(), slot, server_name, is_private: false }
+    }
+
+    /// Whether the backend has neither closed the idle connection nor sent unexpected bytes. The runtime learns of that a
+    /// little later than the kernel. Without `asks_kernel`, this makes a system call only if something has happened on
+    /// the socket.
+    #[inline]
+    pub(super) fn is_silent(&mut self, asks_kernel: bool) -> bool {
+        let Self { stream, input, .. } = self;
+        let is_silent = stream.plain().is_some_and(|tcp| !is_readable(tcp)) || {
+            // `unconstrained`, since a task that has used up its budget would always see an empty socket.
+            let reading = pin!(unconstrained(poll_fn(|cx| input.poll_fill(cx, stream))));
+            reading.poll(&mut Context::from_waker(Waker::noop())).is_pending()
+        };
+        is_silent && !(asks_kernel && has_input(stream.tcp()))
+    }
+
+    /// Prepares the connection for an idle time. Returns false if the limit for connections to backends leaves no slot for
+    /// it: its client may need another one.
+    #[inline]
+    pub(super) fn become_idle(&mut self, admission: &Arc<Admission>) -> bool {
+        if self.slot.is_none() {
+            self.slot = BackendSlot::take(admission, 0);
+        }
+        // An idle connection needs no buffer. The next read can reuse it while it is still in the CPU cache.
+        self.input.release();
+        self.slot.is_some()
     }
 }
 
@@ -56,24 +84,12 @@ struct Idle {
 }
 
 impl Idle {
-    /// Whether a request can be sent over the connection. It must be young, and the backend must not have closed it or
-    /// sent unexpected bytes. The kernel is asked if the request cannot be retried, because the runtime learns of a
-    /// closed connection a little later. Otherwise this makes a system call only if something has happened on the
-    /// socket.
+    /// Whether a request can be sent over the connection: it must be young and silent. The kernel is asked if the request
+    /// cannot be retried.
     fn is_usable(&mut self, is_repeatable: bool, now: Instant) -> bool {
-        let Upstream { stream, input, .. } = &mut *self.upstream;
-        let mut is_silent = || {
-            if stream.plain().is_some_and(|tcp| !is_readable(tcp)) {
-                return true;
-            }
-            // `unconstrained`, since a task that has used up its budget would always see an empty socket.
-            let reading = pin!(unconstrained(poll_fn(|cx| input.poll_fill(cx, stream))));
-            reading.poll(&mut Context::from_waker(Waker::noop())).is_pending()
-        };
         now.duration_since(self.since) < IDLE_AGE_MAX
             && accepts_work(&self.load)
-            && is_silent()
-            && (is_repeatable || !has_input(self.upstream.stream.tcp()))
+            && self.upstream.is_silent(!is_repeatable)
     }
 }
 
@@ -106,17 +122,9 @@ impl UpstreamPool {
         mut upstream: Box<Upstream>,
         since: Instant,
     ) {
-        if !accepts_work(&backend.load) {
+        if !accepts_work(&backend.load) || !upstream.become_idle(admission) {
             return;
         }
-        if upstream.slot.is_none() {
-            upstream.slot = BackendSlot::take(admission, 0);
-            if upstream.slot.is_none() {
-                return;
-            }
-        }
-        // An idle connection needs no buffer. The next read can reuse it while it is still in the CPU cache.
-        upstream.input.release();
         let mut all = self.idle.borrow_mut();
         let idle = all.entry((backend.address, backend.protocol)).or_default();
         if idle.len() >= IDLE_MAX {

@@ -73,7 +73,7 @@ fn answer(line: &str, fields: &[(String, String)], body: &[u8]) -> Vec<u8> {
         _ => String::new(),
     };
     let head = "HTTP/1.1 200 OK\r\ncontent-type: text/html\r\netag: \"strong\"\r\nserver: mine\r\n\
-                x-request-id: its own\r\ndate: Thu, 01 Jan 2026 00:00:00 GMT\r\n";
+                date: Thu, 01 Jan 2026 00:00:00 GMT\r\n";
     format!("{head}{more}content-length: {}\r\n\r\n{text}", text.len()).into_bytes()
 }
 

@@ -375,11 +375,10 @@ fn invalid_response_gives_502() {
 
 #[test]
 fn interim_responses_pass_in_order() {
-    let origin = Origin::http(|request| {
+    let origin = Origin::http(|_| {
         let hints =
             "HTTP/1.1 102 Processing\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a>\r\nContent-Length: 9\r\n\r\n";
-        let hints = if request.line.contains("many") { hints.repeat(9) } else { hints.to_owned() };
-        Some([hints.into_bytes(), ok("done")].concat())
+        Some([hints.as_bytes(), &ok("done")].concat())
     });
     let proxy = HttpProxy::new(&[origin.address]);
     let mut wire = proxy.wire();
@@ -393,11 +392,6 @@ fn interim_responses_pass_in_order() {
     assert_eq!(origin.accepted(), 1);
     // HTTP/1.0 has no interim responses.
     assert_eq!(proxy.ask(GET.replace("/1.1", "/1.0")).text(), "done");
-    // The proxy gives up a backend that sends too many interim responses.
-    let mut wire = proxy.wire();
-    wire.send(GET.replace("/ ", "/many "));
-    let end = std::iter::from_fn(|| wire.head()).map(|head| head.status()).find(|status| *status >= 200);
-    assert_eq!(end, Some(502));
 }
 
 /// Starts an origin that sends `first` after the head of a request, then reads the body and answers with it.

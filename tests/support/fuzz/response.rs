@@ -17,9 +17,12 @@ pub(super) fn check(bytes: &[u8]) {
 
 fn check_accepted(bytes: &[u8], response: &Response) {
     let whole = &bytes[..response.head_bytes];
-    let mut fields = [httparse::EMPTY_HEADER; 200];
+    let mut fields = vec![httparse::EMPTY_HEADER; whole.len()];
     let mut parsed = httparse::Response::new(&mut fields);
-    assert_eq!(parsed.parse(bytes), Ok(httparse::Status::Complete(whole.len())));
+    let mut config = httparse::ParserConfig::default();
+    config.allow_multiple_spaces_in_response_status_delimiters(true);
+    config.allow_spaces_after_header_name_in_responses(true).allow_obsolete_multiline_headers_in_responses(true);
+    assert_eq!(config.parse_response(&mut parsed, bytes), Ok(httparse::Status::Complete(whole.len())));
     assert_eq!(parsed.code, Some(response.status));
     assert!((100..1000).contains(&response.status));
     let values = |name: &str| -> Vec<&[u8]> {

@@ -44,6 +44,11 @@ def endless(request, context):
         time.sleep(0.01)
 
 
+def late(request, context):
+    time.sleep(int(request))
+    yield b"late"
+
+
 def total(requests, context):
     return str(sum(len(request) for request in requests)).encode()
 
@@ -76,6 +81,7 @@ handlers = {
     "SlowCalls": grpc.unary_unary_rpc_method_handler(slow_calls),
     "Count": grpc.unary_stream_rpc_method_handler(count),
     "Endless": grpc.unary_stream_rpc_method_handler(endless),
+    "Late": grpc.unary_stream_rpc_method_handler(late),
     "Total": grpc.stream_unary_rpc_method_handler(total),
     "Talk": grpc.stream_stream_rpc_method_handler(talk),
     "Metadata": grpc.unary_unary_rpc_method_handler(metadata),

@@ -6,6 +6,7 @@ use memchr::memchr;
 
 use crate::http::head::checks::{METHOD_BYTES_MAX, check_line, is_path, is_url_text};
 use crate::http::head::fields::MessageFields;
+use crate::http::head::raw_bytes::escape_target;
 use crate::http::head::{FIELDS_INLINE, Field, Host, Length, RequestHead, Scan};
 use crate::http::names;
 use crate::http::page::Page;
@@ -43,8 +44,10 @@ fn check_beginning(bytes: &[u8], whole_lines: usize, limits: &Limits) -> Result<
         return Err(Page::HeaderTooLarge);
     }
     if whole_lines > 0 {
+        let escaped = escape_target(&bytes[..whole_lines]);
+        let lines = escaped.as_ref().map_or(&bytes[..whole_lines], |(lines, _)| lines);
         let mut room = [const { MaybeUninit::uninit() }; FIELDS_INLINE];
-        match httparse::Request::new(&mut []).parse_with_uninit_headers(&bytes[..whole_lines], &mut room) {
+        match httparse::Request::new(&mut []).parse_with_uninit_headers(lines, &mut room) {
             Ok(_) | Err(httparse::Error::TooManyHeaders) => {}
             Err(error) => return Err(refusal(error, bytes)),
         }
@@ -52,7 +55,7 @@ fn check_beginning(bytes: &[u8], whole_lines: usize, limits: &Limits) -> Result<
     Ok(())
 }
 
-/// Parses a complete request head, whose end [`Scan`] has found.
+/// Parses a complete request head, whose end [`Scan`] has found. Its target must be UTF-8.
 pub(crate) fn parse_request<'h, 'b>(
     bytes: &'b [u8],
     room: &'h mut [MaybeUninit<Field<'b>>],
@@ -81,6 +84,21 @@ pub(crate) fn parse_request<'h, 'b>(
     read_request(method, target, version == 1, bytes, headers, is_tls)
 }
 
+/// Parses a head that [`parse_request`] has refused once more, with an encoded target. `escaped` receives that head. Returns
+/// `None` if the target is UTF-8, so that the refusal stands.
+#[cold]
+pub(crate) fn parse_request_with_raw_bytes<'h, 'b>(
+    bytes: &'b [u8],
+    escaped: &'b mut Vec<u8>,
+    room: &'h mut [MaybeUninit<Field<'b>>],
+    limits: &Limits,
+    is_tls: bool,
+) -> Option<Result<RequestHead<'h, 'b>, Page>> {
+    let query;
+    (*escaped, query) = escape_target(bytes)?;
+    Some(parse_request(escaped, room, limits, is_tls).map(|head| RequestHead { raw_query: Some(query), ..head }))
+}
+
 fn read_request<'h, 'b>(
     method: &'b str,
     target: &'b str,
@@ -105,6 +123,7 @@ fn read_request<'h, 'b>(
     Ok(RequestHead {
         method,
         path,
+        raw_query: None,
         // A host in the target takes precedence over the `Host` header (RFC 9112, 3.2.2).
         host: authority.unwrap_or(host),
         text,

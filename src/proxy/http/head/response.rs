@@ -3,9 +3,62 @@
 use std::mem::MaybeUninit;
 
 use crate::http::head::fields::MessageFields;
-use crate::http::head::{Field, Length, ResponseHead};
+use crate::http::head::{FIELDS_INLINE, Field, Length, ResponseHead, Scan};
+use crate::http::names::{is_blank, trim_blanks};
 
-/// Parses a complete response head, whose end [`Scan`](super::Scan) has found.
+impl Scan {
+    /// Parses the response head whose end this scan has found, and calls `look` with it. Only its length limits the number
+    /// of headers.
+    #[inline]
+    pub(crate) fn read_response<T>(
+        self,
+        bytes: &[u8],
+        look: impl FnOnce(&ResponseHead<'_, '_>) -> T,
+    ) -> Result<T, &'static str> {
+        let (tidied, mut more);
+        let mut room = [const { MaybeUninit::uninit() }; FIELDS_INLINE];
+        let head = match parse_response(bytes, &mut room) {
+            Ok(head) if !self.has_bare_feed => head,
+            _ => {
+                tidied = tidy(bytes);
+                more = vec![MaybeUninit::uninit(); memchr::memchr_iter(b'\n', &tidied).count()];
+                parse_response(&tidied, &mut more)?
+            }
+        };
+        Ok(look(&head))
+    }
+}
+
+/// Returns a head without those deviations of old programs that have only one meaning: bare line feeds, several spaces
+/// before the status, white space before a colon, and folded lines (RFC 9112, 2.2, 5.1 and 5.2). Other faults stay.
+#[cold]
+fn tidy(head: &[u8]) -> Vec<u8> {
+    let (mut out, mut is_in_value) = (Vec::with_capacity(head.len()), false);
+    let lines = head.strip_suffix(b"\n").unwrap_or(head).split(|byte| *byte == b'\n');
+    for (number, line) in lines.map(|line| line.strip_suffix(b"\r").unwrap_or(line)).enumerate() {
+        let split_at = |mark: u8| line.split_at(memchr::memchr(mark, line).unwrap_or(line.len()));
+        let parts: [&[u8]; 3] = match line.first() {
+            _ if number == 0 => {
+                let (version, rest) = split_at(b' ');
+                [version, b" ", &rest[rest.iter().take_while(|byte| **byte == b' ').count()..]]
+            }
+            Some(first) if !is_blank(*first) => {
+                let (name, rest) = split_at(b':');
+                is_in_value = !rest.is_empty();
+                [trim_blanks(name), rest, b""]
+            }
+            Some(_) if is_in_value && !trim_blanks(line).is_empty() => {
+                out.truncate(out.len() - "\r\n".len());
+                [b" ", trim_blanks(line), b""]
+            }
+            _ => [line, b"", b""],
+        };
+        out.extend(parts.into_iter().flatten().chain(b"\r\n"));
+    }
+    out
+}
+
+/// Parses a complete response head that has the standard form.
 pub(crate) fn parse_response<'h, 'b>(
     bytes: &'b [u8],
     room: &'h mut [MaybeUninit<Field<'b>>],
@@ -15,7 +68,6 @@ pub(crate) fn parse_response<'h, 'b>(
     match parsed {
         Ok(httparse::Status::Complete(read)) if read == bytes.len() => {}
         Ok(_) => return Err("the end of the header is ambiguous"),
-        Err(httparse::Error::TooManyHeaders) => return Err("there are more than 128 headers"),
         Err(_) => return Err("the header is malformed"),
     }
     let httparse::Response { version: Some(version), code: Some(status), headers, .. } = response else {
@@ -47,15 +99,11 @@ pub(crate) fn parse_response<'h, 'b>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::head::{FIELDS_INLINE, Scan};
 
     fn response(head: &str) -> Result<(u16, Length, bool), &'static str> {
-        let mut room = [const { MaybeUninit::uninit() }; FIELDS_INLINE];
         let mut scan = Scan::default();
         let end = scan.find_response(head.as_bytes())?.ok_or("incomplete")?;
-        let bytes = scan.with_crlf(&head.as_bytes()[..end]);
-        let parsed = parse_response(&bytes, &mut room)?;
-        Ok((parsed.status, parsed.length, parsed.keeps_alive))
+        scan.read_response(&head.as_bytes()[..end], |head| (head.status, head.length, head.keeps_alive))
     }
 
     #[test]
@@ -68,11 +116,13 @@ mod tests {
             "HTTP/1.1 2000 High\r\n\r\n",
             "HTTP/1.1 20x No\r\n\r\n",
             "HTTP/2.0 200 OK\r\n\r\n",
-            "HTTP/1.1  200 OK\r\n\r\n",
             "HTTP/1.1 200 O\0K\r\n\r\n",
             "HTTP/1.1 200 O\rK\r\n\r\n",
-            "HTTP/1.1 200 OK\r\nA: b\r\n c\r\n\r\n",
-            "HTTP/1.1 200 OK\r\nA : b\r\n\r\n",
+            "HTTP/1.1 200 OK\r\n A: b\r\n\r\n",
+            "HTTP/1.1 200 OK\r\nA: b\r\n \r\n\r\n",
+            "HTTP/1.1 200 OK\r\nA\r\n : b\r\n\r\n",
+            "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n 2\r\n\r\n",
+            "HTTP/1.1 200 OK\r\nContent-Length : 1\r\nTransfer-Encoding: chunked\r\n\r\n",
             "HTTP/1.1 200 OK\r\nA b\r\n\r\n",
             "HTTP/1.1 200 OK\r\nA: b\x01\r\n\r\n",
             "\r\nHTTP/1.1 200 OK\r\n\r\n",
@@ -86,6 +136,8 @@ mod tests {
         }
         for (head, expected) in [
             ("HTTP/1.1 200 OK\r\n\r\n", (200, Length::UntilClose, true)),
+            ("HTTP/1.1   200  OK \r\nContent-Length \t: 5\r\n\r\n", (200, Length::Known(5), true)),
+            ("HTTP/1.1 200 OK\r\nA: b\r\n\tContent-Length: 5\r\n\r\n", (200, Length::UntilClose, true)),
             ("HTTP/1.1 200\r\nContent-Length: 007\r\n\r\n", (200, Length::Known(7), true)),
             ("HTTP/1.1 404 \r\nConnection: close\r\nTransfer-Encoding: CHUNKED\r\n\r\n", (404, Length::Chunked, false)),
             ("HTTP/1.0 200 OK\nContent-Length: 5\n\nhello", (200, Length::Known(5), false)),

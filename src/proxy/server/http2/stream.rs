@@ -448,7 +448,8 @@ fn put_fields(head: &ResponseHead<'_, '_>, fields: &mut HeaderMap) -> bool {
 fn append_field(fields: &mut HeaderMap, field: &Field<'_>) {
     let (name, value) = (HeaderName::from_bytes(field.name.as_bytes()), HeaderValue::from_bytes(field.value));
     if let (Ok(name), Ok(value)) = (name, value) {
-        fields.append(name, value);
+        // The map has room for more names than a head of 64 KiB can have.
+        let _ = fields.try_append(name, value);
     }
 }
 

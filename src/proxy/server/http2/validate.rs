@@ -101,6 +101,7 @@ pub(crate) fn request<'h, 'b>(
     Ok(RequestHead {
         method,
         path,
+        raw_query: None,
         host,
         text: &[],
         fields,

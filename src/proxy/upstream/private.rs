@@ -1,0 +1,74 @@
+//! Connections to backends that belong to one client, because of connection-based authentication (NTLM, Negotiate).
+//!
+//! These schemes authenticate a connection, not a request (RFC 4559): each later request on it counts as the same user's.
+//! Such a connection never returns to the worker's pool. It stays with the client's connection, and ends with it.
+
+use std::cell::RefCell;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use scrimp_model::backend::{Backend, Lease};
+use scrimp_model::pool::Pool;
+
+use crate::limit::admission::Admission;
+use crate::upstream::http1_pool::Upstream;
+
+/// Maximum number of idle private connections of one client's connection. A browser opens as many to one host.
+const IDLE_MAX: usize = 6;
+
+/// The idle private connections of one client's connection, the most recently used one last.
+#[derive(Default)]
+pub(crate) struct PrivateConnections(RefCell<Vec<Idle>>);
+
+struct Idle {
+    /// The original client. A trusted proxy may send requests of several clients over one connection.
+    owner: IpAddr,
+    backend: Arc<Backend>,
+    upstream: Box<Upstream>,
+}
+
+impl Idle {
+    fn leads(&self, owner: IpAddr, backend: &Backend) -> bool {
+        self.owner == owner && Arc::ptr_eq(&self.backend.load, &backend.load)
+    }
+}
+
+impl PrivateConnections {
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.borrow().is_empty()
+    }
+
+    /// Picks the backend of `pool` to which `owner` has a connection. Returns `None` if there is none, or if it is full.
+    pub(crate) fn pick(&self, owner: IpAddr, pool: &Pool) -> Option<Lease> {
+        let all = self.0.borrow();
+        let backend = all.iter().rev().find_map(|idle| pool.backends.iter().find(|one| idle.leads(owner, one)))?;
+        Lease::within_limit(backend)
+    }
+
+    /// Takes an open connection of `owner` to `backend`. Its age does not matter: no other connection can replace it.
+    pub(crate) fn take(&self, owner: IpAddr, backend: &Backend, server_name: Option<&str>) -> Option<Box<Upstream>> {
+        let mut all = self.0.borrow_mut();
+        all.retain_mut(|idle| idle.upstream.is_silent(true));
+        let fits = |idle: &Idle| idle.leads(owner, backend) && idle.upstream.server_name.as_deref() == server_name;
+        let at = all.iter().rposition(fits)?;
+        Some(all.remove(at).upstream)
+    }
+
+    /// Keeps a connection for later requests of `owner`. Closes it if the limit for connections to backends is reached.
+    pub(crate) fn keep(
+        &self,
+        admission: &Arc<Admission>,
+        owner: IpAddr,
+        backend: &Arc<Backend>,
+        mut upstream: Box<Upstream>,
+    ) {
+        if upstream.become_idle(admission) {
+            let mut all = self.0.borrow_mut();
+            if all.len() >= IDLE_MAX {
+                all.remove(0);
+            }
+            all.push(Idle { owner, backend: Arc::clone(backend), upstream });
+        }
+    }
+}
