@@ -556,10 +556,10 @@ fn own_certificates(sources: &Sources) -> Option<Vec<Family>> {
 
 fn local_apps(sources: &Sources) -> Option<Family> {
     let apps = sources.local_apps.as_ref()?.get();
-    let states = [("starting", AppState::Starting), ("ready", AppState::Ready), ("draining", AppState::Draining)];
-    let samples = states.map(|(word, state)| {
+    let states = [AppState::Starting, AppState::Ready, AppState::Busy, AppState::Draining];
+    let samples = states.map(|state| {
         let found = apps.iter().filter(|app| app.state == state).count();
-        (vec![("state", word.to_owned())], count(found))
+        (vec![("state", state.as_str().to_owned())], count(found))
     });
     Some(gauges("scrimp_local_apps", "This node's own applications, by state", samples))
 }

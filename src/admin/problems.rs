@@ -7,7 +7,7 @@ use std::future::pending;
 use std::time::{Duration, Instant, SystemTime};
 
 use scrimp_model::app::{AppState, Transport};
-use scrimp_model::backend::BackendHealth;
+use scrimp_model::backend::{BackendHealth, ConnectFailure};
 use scrimp_model::certificate::covers;
 use scrimp_model::member::{Role, Roster};
 use scrimp_model::name::{DomainPattern, NodeName};
@@ -241,13 +241,16 @@ pub fn set_offers(board: &Board, roster: &Roster, pools: &Pools) {
     };
     board.set(REFUSED, pools.refused.iter().map(refused));
     let unreachable = pools.unreachable().into_iter().map(|one| {
-        let feedback = OfferProblem::Unreachable(one.app.clone(), one.address, one.reason().into());
+        let feedback = match one.failure {
+            ConnectFailure::Silent => OfferProblem::Silent(one.app.clone(), one.address),
+            _ => OfferProblem::Unreachable(one.app.clone(), one.address, one.reason().into()),
+        };
         Problem::new(format_args!("{} at {}", one.app, one.address), one.to_string())
             .logged_again_with(one.reason())
             .with_impact(Impact::Offer(one.node, feedback))
     });
     let ending = |ended: &Problem| {
-        let Some(Impact::Offer(_, OfferProblem::Unreachable(app, address, _))) = ended.impact() else { return None };
+        let Some(Impact::Offer(_, OfferProblem::Unreachable(app, address, _) | OfferProblem::Silent(app, address))) = ended.impact() else { return None };
         let endpoint = pools.endpoints.get(&(app.clone(), *address))?;
         let is_well =
             endpoint.condition.health() == BackendHealth::Healthy && endpoint.condition.app_state == AppState::Ready;
@@ -275,7 +278,7 @@ fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool)
     const DRAINED: Kind = Kind::new("app-drained").not_logged();
     let not_ready = |LocalAppReport { app, state, reason, .. }: &LocalAppReport| {
         // Without a reason, its health was not checked yet.
-        let reason = reason.as_ref().filter(|_| *state == AppState::Starting)?;
+        let reason = reason.as_ref().filter(|_| matches!(state, AppState::Starting | AppState::Busy))?;
         Some(Problem::new(&app.name, format!("application {} is not ready: {reason}", app.name)))
     };
     board.set(NOT_READY, apps.iter().filter_map(not_ready));

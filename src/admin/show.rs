@@ -193,7 +193,11 @@ impl Context<'_> {
             (None, AppState::Ready) if member.id == self.roster.me && self.pools.is_none() => {
                 ("ready", self.balancer_reason(app))
             }
-            (None, AppState::Ready) => {
+            (None, AppState::Busy) if condition.is_none() => {
+                let reason = own.and_then(|report| report.reason.as_deref());
+                ("busy", reason.or_else(|| HealthReason::CheckTimesOut.explanation()).map(Into::into))
+            }
+            (None, AppState::Ready | AppState::Busy) => {
                 let is_it = |one: &&Unreachable| one.node == member.id && one.app == app.name;
                 let reason = condition.map_or_else(|| HealthReason::of(member), |condition| condition.reason);
                 // nginx gives a new backend its full share at once.

@@ -168,7 +168,7 @@ fn greeting(endpoint: &Endpoint) -> Vec<u8> {
 fn is_tested(endpoint: &Endpoint) -> bool {
     let condition = endpoint.condition;
     let is_up =
-        condition.health() == BackendHealth::Healthy || matches!(condition.reason, HealthReason::CannotConnect { .. });
+        condition.health() <= BackendHealth::Busy || matches!(condition.reason, HealthReason::CannotConnect { .. });
     is_up && condition.app_state == AppState::Ready && endpoint.protocol != Protocol::Udp
 }
 

@@ -3,7 +3,8 @@
 //!
 //! [`Health`] decides whether an application is up, and when to probe it again. It does no I/O. [`run`] sends the
 //! probes. An application is up (healthy) after the first successful probe, and down after two failures in a row, so
-//! that a single lost probe does not take it out of service.
+//! that a single lost probe does not take it out of service. If its probes have only timed out, it is busy: it may be
+//! working on a slow request, so balancers keep it as a last resort.
 //!
 //! Balancers connect to the address that this node advertises. An application that answers only at another address, such
 //! as 127.0.0.1, is therefore not up.
@@ -12,6 +13,7 @@ pub mod connect_probes;
 mod udp;
 
 use std::collections::HashMap;
+use std::fmt;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -69,6 +71,22 @@ pub enum Check {
     Dns,
 }
 
+/// Why a probe has failed, with a text for the user.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ProbeError {
+    /// No answer came in time.
+    TimedOut(String),
+    /// The connection failed, or the answer was an error.
+    Failed(String),
+}
+
+impl fmt::Display for ProbeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::TimedOut(text) | Self::Failed(text)) = self;
+        f.write_str(text)
+    }
+}
+
 /// Maximum number of concurrent probes.
 const PROBES_MAX: usize = 32;
 /// Longest timeout of a probe. With a shorter interval, the interval is the timeout.
@@ -90,6 +108,8 @@ pub struct Health {
     /// When the application went down, `None` while it is up.
     down_since: Option<Instant>,
     failures: u32,
+    /// Whether a probe has failed by more than a timeout since the last success.
+    has_failed: bool,
     reason: Option<String>,
     next: Instant,
 }
@@ -98,13 +118,19 @@ impl Health {
     /// Returns the state before the first probe: the application is down, and a probe is due.
     #[must_use]
     pub fn new(interval: Duration, now: Instant) -> Self {
-        Self { interval: interval.max(RETRY_MIN), down_since: Some(now), failures: 0, reason: None, next: now }
+        let interval = interval.max(RETRY_MIN);
+        Self { interval, down_since: Some(now), failures: 0, has_failed: false, reason: None, next: now }
     }
 
     /// Records the result of a probe. When the application comes up, the next probe follows after `spread` (0 to 1) of
     /// the interval. This jitter keeps applications that start together from always being probed together.
-    pub fn record(&mut self, outcome: Result<(), String>, now: Instant, spread: f64) {
-        let wait = match (outcome, self.down_since) {
+    pub fn record(&mut self, outcome: Result<(), ProbeError>, now: Instant, spread: f64) {
+        self.has_failed = match outcome {
+            Ok(()) => false,
+            Err(ProbeError::TimedOut(_)) => self.has_failed,
+            Err(ProbeError::Failed(_)) => true,
+        };
+        let wait = match (outcome.map_err(|error| error.to_string()), self.down_since) {
             (Ok(()), down_since) => {
                 let came_up = down_since.is_some();
                 (self.down_since, self.failures, self.reason) = (None, 0, None);
@@ -133,6 +159,16 @@ impl Health {
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.down_since.is_none()
+    }
+
+    /// Returns the state in which the application is offered.
+    #[must_use]
+    pub fn state(&self) -> AppState {
+        match self.reason {
+            _ if self.is_up() => AppState::Ready,
+            Some(_) if !self.has_failed => AppState::Busy,
+            _ => AppState::Starting,
+        }
     }
 
     /// Returns why the application is down, `None` while it is up.
@@ -204,7 +240,7 @@ struct Watched {
 #[derive(Debug, Default)]
 struct Prober {
     watched: HashMap<Key, Watched>,
-    probes: JoinSet<(Key, Result<(), String>)>,
+    probes: JoinSet<(Key, Result<(), ProbeError>)>,
 }
 
 impl Prober {
@@ -257,13 +293,14 @@ impl Prober {
                 let key = key(&target);
                 // Run the probe in its own task, so that a panic counts as a failed probe.
                 let result = tokio::spawn(async move { probe(&target, advertised, limit).await });
-                (key, result.await.unwrap_or_else(|error| Err(format!("the health check panicked: {error}"))))
+                let panicked = |error| Err(ProbeError::Failed(format!("the health check panicked: {error}")));
+                (key, result.await.unwrap_or_else(panicked))
             });
         }
         None
     }
 
-    fn record(&mut self, key: &Key, outcome: Result<(), String>, now: Instant) {
+    fn record(&mut self, key: &Key, outcome: Result<(), ProbeError>, now: Instant) {
         if let Some(watched) = self.watched.get_mut(key) {
             watched.is_probed = false;
             watched.health.record(outcome, now, watched.spread);
@@ -284,10 +321,9 @@ impl Prober {
 }
 
 fn report(watched: &Watched) -> LocalAppReport {
-    let is_up = watched.target.check == Check::None || watched.health.is_up();
-    let (state, reason) = match is_up {
-        true => (AppState::Ready, None),
-        false => (AppState::Starting, watched.health.reason().map(str::to_owned)),
+    let (state, reason) = match watched.target.check {
+        Check::None => (AppState::Ready, None),
+        _ => (watched.health.state(), watched.health.reason().map(str::to_owned)),
     };
     LocalAppReport { app: watched.target.app.clone(), address: watched.target.address, state, reason, since: None }
 }
@@ -296,8 +332,8 @@ fn report(watched: &Watched) -> LocalAppReport {
 /// connect.
 ///
 /// # Errors
-/// If the application is unhealthy. The text tells the user why.
-pub async fn probe(target: &Target, advertised: Option<IpAddr>, limit: Duration) -> Result<(), String> {
+/// If the application is unhealthy, or does not answer in time.
+pub async fn probe(target: &Target, advertised: Option<IpAddr>, limit: Duration) -> Result<(), ProbeError> {
     let at = |ip| SocketAddr::new(ip, target.app.port.get());
     trace!("started: health check of {}", target.app.name);
     if matches!(target.check, Check::Udp | Check::Dns) {
@@ -311,49 +347,53 @@ pub async fn probe(target: &Target, advertised: Option<IpAddr>, limit: Duration)
     let advertised = advertised.filter(is_testable).map(at).filter(|advertised| *advertised != configured);
     let mut address = configured;
     let check = async {
+        let mut connect_error: fn(String) -> ProbeError = ProbeError::Failed;
         if let Some(advertised) = advertised {
             match timeout(limit / 2, test_connect(advertised)).await {
                 Ok(Ok(())) if target.address.is_none() => address = advertised,
                 Ok(Err(error)) if ConnectFailure::of(&error) == Some(ConnectFailure::Refused) => {
-                    return Err(explain_refusal(advertised, configured).await);
+                    return Err(ProbeError::Failed(explain_refusal(advertised, configured).await));
                 }
+                // The application may listen only at the advertised address, with a full listen queue.
+                Err(_) if target.address.is_none() => connect_error = ProbeError::TimedOut,
                 // On other errors, a firewall may forbid this machine to connect to itself, but not the balancers.
                 _ => {}
             }
         }
-        let failed = |error| format!("cannot connect to {address}: {error}");
+        let failed = |error| connect_error(format!("cannot connect to {address}: {error}"));
         match &target.check {
             Check::Http { path } if matches!(target.app.protocol, Protocol::Http | Protocol::Https) => {
                 let stream = TcpStream::connect(address).await.map_err(failed)?;
                 if target.app.protocol != Protocol::Https {
-                    return get(stream, target, address, path).await;
+                    return get(stream, target, address, path).await.map_err(ProbeError::Failed);
                 }
                 let name = domain(&target.app).unwrap_or_else(|| address.ip().to_string());
                 let stream = tls_client::connect(stream, &name).await;
-                let failed = |error| format!("the TLS handshake with {address} failed: {error}");
-                get(stream.map_err(failed)?, target, address, path).await
+                let failed = |error| ProbeError::Failed(format!("the TLS handshake with {address} failed: {error}"));
+                get(stream.map_err(failed)?, target, address, path).await.map_err(ProbeError::Failed)
             }
             _ => test_connect(address).await.map_err(failed),
         }
     };
     let result = timeout(limit, check).await;
-    result.unwrap_or_else(|_| Err(format!("no answer from {address} within {} ms", limit.as_millis())))
+    let late = |_| Err(ProbeError::TimedOut(format!("no answer from {address} within {} ms", limit.as_millis())));
+    result.unwrap_or_else(late)
 }
 
-async fn probe_udp(address: SocketAddr, target: &Target, limit: Duration) -> Result<(), String> {
+async fn probe_udp(address: SocketAddr, target: &Target, limit: Duration) -> Result<(), ProbeError> {
     let port = target.app.port;
     // Another address belongs to a container, whose sockets this machine does not list.
     if is_local(address.ip()) && !udp::is_bound(port).unwrap_or(true) {
-        return Err(format!(
+        return Err(ProbeError::Failed(format!(
             "no program has UDP port {port}: does the application run? If a container has the port, set health = \"none\""
-        ));
+        )));
     }
     if target.check == Check::Udp {
         return Ok(());
     }
+    let text = |error: io::Error| format!("no answer to a DNS query at {address}: {error}");
     let answer = timeout(limit, udp::ask_dns(address)).await;
-    let answer = answer.unwrap_or_else(|late| Err(late.into()));
-    answer.map_err(|error| format!("no answer to a DNS query at {address}: {error}"))
+    answer.map_err(|late| ProbeError::TimedOut(text(late.into())))?.map_err(|error| ProbeError::Failed(text(error)))
 }
 
 /// Explains why the application refuses connections at the advertised address. Many development servers listen only on
@@ -439,8 +479,8 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_secs(2);
 
-    fn fail() -> Result<(), String> {
-        Err("refused".to_owned())
+    fn fail() -> Result<(), ProbeError> {
+        Err(ProbeError::Failed("refused".to_owned()))
     }
 
     fn up(now: Instant) -> Health {
@@ -481,6 +521,22 @@ mod tests {
             (now, probes) = (health.next_probe(), probes + 1);
         }
         assert!((30..60).contains(&probes), "{probes}");
+    }
+
+    #[test]
+    fn application_is_busy_while_probes_only_time_out() {
+        let state_after = |outcomes: &[Result<(), ProbeError>]| {
+            let mut health = Health::new(INTERVAL, Instant::now());
+            outcomes.iter().for_each(|outcome| health.record(outcome.clone(), Instant::now(), 1.0));
+            health.state()
+        };
+        let late = || Err(ProbeError::TimedOut("late".to_owned()));
+        assert_eq!(state_after(&[]), AppState::Starting);
+        assert_eq!(state_after(&[late()]), AppState::Busy);
+        assert_eq!(state_after(&[Ok(()), late()]), AppState::Ready);
+        assert_eq!(state_after(&[fail(), Ok(()), late(), late()]), AppState::Busy);
+        assert_eq!(state_after(&[Ok(()), fail(), late()]), AppState::Starting);
+        assert_eq!(state_after(&[Ok(()), late(), late(), fail(), late()]), AppState::Starting);
     }
 
     #[test]
@@ -596,10 +652,10 @@ mod tests {
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let silent_port = silent.local_addr().unwrap().port();
         let limit = Duration::from_secs(20);
-        let reason = |target: Target| async move { probe(&target, None, limit).await.unwrap_err() };
+        let reason = |target: Target| async move { probe(&target, None, limit).await.unwrap_err().to_string() };
         assert!(reason(target("a", closed, Check::Tcp)).await.contains("refused"));
         let late = probe(&target("a", silent_port, http("/")), None, Duration::from_millis(200)).await;
-        assert!(late.unwrap_err().contains("no answer"));
+        assert!(matches!(late, Err(ProbeError::TimedOut(text)) if text.contains("no answer")));
         assert!(reason(target("a", silent_port, http("no path"))).await.contains("not valid"));
         assert_eq!(probe(&target("a", silent_port, Check::Tcp), None, limit).await, Ok(()));
     }
@@ -611,7 +667,7 @@ mod tests {
         let local = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = local.local_addr().unwrap().port();
         let target_of = |port| target("a", port, Check::Tcp);
-        let error = probe(&target_of(port), advertised, limit).await.unwrap_err();
+        let error = probe(&target_of(port), advertised, limit).await.unwrap_err().to_string();
         let expected = format!("answers at 127.0.0.1:{port} but not at 127.0.0.2:{port}, where balancers connect");
         assert!(error.starts_with(&expected) && error.ends_with("make it listen on 0.0.0.0"), "{error}");
         // No machine has this address, so that only the configured one can be tested.
@@ -621,7 +677,7 @@ mod tests {
         assert_eq!(probe(&target_of(port), advertised, limit).await, Ok(()));
         // Unlike a drop, this also stops the copy in a child process that another test has just forked.
         SockRef::from(&other).shutdown(std::net::Shutdown::Both).unwrap();
-        let error = probe(&target_of(port), advertised, limit).await.unwrap_err();
+        let error = probe(&target_of(port), advertised, limit).await.unwrap_err().to_string();
         assert!(error.starts_with(&format!("connection refused at 127.0.0.2:{port}")), "{error}");
     }
 
@@ -649,7 +705,7 @@ mod tests {
             while stream.write_all(b"x-filler: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa\r\n").await.is_ok() {}
         });
         let error = probe(&target("a", port, http("/")), None, Duration::from_secs(10)).await.unwrap_err();
-        assert!(error.contains("failed"), "{error}");
+        assert!(error.to_string().contains("failed"), "{error}");
     }
 
     #[tokio::test]

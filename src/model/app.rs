@@ -226,6 +226,9 @@ pub enum AppState {
     Ready,
     /// Open requests and connections may finish. New ones go to other backends.
     Draining,
+    /// The health check times out, and has not failed in another way. The application gets new requests only as a last
+    /// resort.
+    Busy,
 }
 
 impl AppState {
@@ -236,6 +239,7 @@ impl AppState {
             Self::Starting => "starting",
             Self::Ready => "ready",
             Self::Draining => "draining",
+            Self::Busy => "busy",
         }
     }
 }

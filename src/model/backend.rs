@@ -92,7 +92,8 @@ impl Load {
     pub fn health(&self) -> BackendHealth {
         match self.health.load(Ordering::SeqCst) {
             0 => BackendHealth::Healthy,
-            1 => BackendHealth::Suspected,
+            1 => BackendHealth::Busy,
+            2 => BackendHealth::Suspected,
             _ => BackendHealth::Down,
         }
     }

@@ -9,9 +9,10 @@
 //! - A state that the backend reports itself (starting, draining, leaving) takes effect immediately.
 //! - A backend is suspected while it does not answer this balancer's probes. It is down if gossip also reports its node
 //!   as down. Data that it sent within the last second ([`EVIDENCE`]) outweighs both.
-//! - A backend is also suspected while this balancer cannot connect to the application, or while the application
-//!   answers nothing.
-//! - If a route has no healthy backend left, the suspected ones serve it as a last resort, or else those that are down.
+//! - A backend is also suspected while this balancer cannot connect to the application.
+//! - A backend is busy while its health check times out, or while the application answers nothing.
+//! - If a route has no healthy backend left, the busy ones serve it as a last resort, or else the suspected ones, or else
+//!   those that are down.
 //!
 //! Among these, the backends with the smallest priority number serve. The others are backups: a request fails over to
 //! one of them if it cannot be sent to any of the first. Only service discovery lists set priorities.
@@ -133,7 +134,7 @@ pub struct Pool {
     /// The backup backends: those with larger priority numbers, the smallest first. They get the requests that none of
     /// `backends` takes.
     pub spares: Vec<Arc<Backend>>,
-    /// Whether `backends` are suspected or down, and used only because the route has no healthy one.
+    /// Whether `backends` are busy, suspected or down, and used only because the route has no healthy one.
     pub is_last_resort: bool,
     /// The load balancing policy and its state.
     pub balancer: Balancer,
@@ -258,6 +259,21 @@ impl Pools {
         };
         let app = |routes: &HttpRoutes| Some(routes.route(host, target).ok()??.app.clone());
         from.redirects(host) && app(from).is_some_and(|clear| app(to) == Some(clear))
+    }
+
+    /// Whether a backend's health is [`BackendHealth::Busy`].
+    #[must_use]
+    pub fn is_busy(&self, backend: &Backend) -> bool {
+        let endpoint = self.endpoints.get(&(backend.app.clone(), backend.address));
+        endpoint.is_some_and(|endpoint| endpoint.condition.health() == BackendHealth::Busy)
+    }
+
+    /// Whether another backend of the same application is healthy and gets requests.
+    #[must_use]
+    pub fn has_healthy_besides(&self, backend: &Backend) -> bool {
+        let pools = self.routes.iter().map(|route| &route.pool);
+        let healthy = pools.filter(|pool| pool.app == backend.app && !pool.is_last_resort);
+        healthy.flat_map(|pool| pool.all_backends()).any(|other| other.address != backend.address)
     }
 
     /// Returns the routes of a listen port for HTTP or TCP.

@@ -135,14 +135,14 @@ impl Lists {
                 let port = line.port.unwrap_or(config.app.port);
                 let app = App { port, weight: line.weight.unwrap_or(config.app.weight), ..config.app.clone() };
                 let check = checks.get(&(&app.name, port, Some(line.host))).copied();
-                let is_ready = check.is_some_and(|check| check.state == AppState::Ready);
+                let is_usable = check.is_some_and(|check| matches!(check.state, AppState::Ready | AppState::Busy));
                 if !seen.insert((line.host, port)) {
                     continue;
                 }
-                if is_ready || !answer.is_empty {
+                if is_usable || !answer.is_empty {
                     backends.push(ListedBackend { member: member(&app, line.host, check), priority: line.priority });
                 }
-                // While a list is empty, the backends of the last one stay if they are healthy. So their checks go on.
+                // While a list is empty, the backends of the last one stay unless they fail. So their checks go on.
                 targets.push(Target { app, address: Some(line.host), ..offering::target(config) });
             }
         }
@@ -168,11 +168,11 @@ impl Lists {
 fn member(app: &App, ip: IpAddr, check: Option<&LocalAppReport>) -> Member {
     let mut hasher = DefaultHasher::new();
     (app.name.as_str(), ip, app.port).hash(&mut hasher);
-    let reach = match check {
-        Some(check) if check.state == AppState::Ready => Reach::Answers,
-        Some(check) if check.reason.is_some() => Reach::Silent,
+    let (reach, state) = match check {
+        Some(check) if matches!(check.state, AppState::Ready | AppState::Busy) => (Reach::Answers, check.state),
+        Some(check) if check.reason.is_some() => (Reach::Silent, AppState::Ready),
         // The first check is not over.
-        _ => Reach::Unknown,
+        _ => (Reach::Unknown, AppState::Ready),
     };
     Member {
         id: NodeId(hasher.finish()),
@@ -182,6 +182,6 @@ fn member(app: &App, ip: IpAddr, check: Option<&LocalAppReport>) -> Member {
         state: MemberState::Alive,
         since: UNIX_EPOCH,
         reach,
-        offer: Some(Arc::new(Offer { apps: vec![(app.clone(), AppState::Ready)] })),
+        offer: Some(Arc::new(Offer { apps: vec![(app.clone(), state)] })),
     }
 }

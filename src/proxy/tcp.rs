@@ -141,7 +141,7 @@ fn connect(
                 shared.counters.retries.inc();
             }
             let connected = {
-                let connecting = pin!(connect::backend(shared, &lease, None, config.timeouts.connect));
+                let connecting = pin!(connect::backend(&worker, &lease, None, config.timeouts.connect));
                 tokio::select! {
                     biased;
                     connected = run_until_removed(shared, &lease, connecting) => connected,

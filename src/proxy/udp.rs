@@ -253,8 +253,8 @@ impl ReadBatch<'_> {
         match backend.load.health() {
             _ if pool.backends.is_empty() => true,
             BackendHealth::Healthy => false,
-            BackendHealth::Suspected if flow.is_answered.get() => !is_silent(PAUSE_MAX),
-            BackendHealth::Suspected | BackendHealth::Down => !is_silent(ANSWER_TIMEOUT),
+            BackendHealth::Busy | BackendHealth::Suspected if flow.is_answered.get() => !is_silent(PAUSE_MAX),
+            BackendHealth::Busy | BackendHealth::Suspected | BackendHealth::Down => !is_silent(ANSWER_TIMEOUT),
         }
     }
 

@@ -347,6 +347,8 @@ pub enum OfferProblem {
     NotFetched(Remark),
     /// The number of further problems, which did not fit into the message.
     More(u32),
+    /// The application at this address answers nothing. It may only be busy, so this rolls back no restart.
+    Silent(AppName, SocketAddr),
 }
 
 impl OfferProblem {
@@ -361,7 +363,7 @@ impl OfferProblem {
     #[must_use]
     pub fn app(&self) -> Option<&AppName> {
         match self {
-            Self::Refused(app, _) | Self::Unreachable(app, ..) => Some(app),
+            Self::Refused(app, _) | Self::Unreachable(app, ..) | Self::Silent(app, _) => Some(app),
             Self::NotFetched(_) | Self::More(_) => None,
         }
     }
@@ -374,6 +376,9 @@ impl fmt::Display for OfferProblem {
             Self::Refused(app, reason) => write!(f, "refuses application {app}: {reason}"),
             Self::Unreachable(app, address, reason) => {
                 write!(f, "cannot connect to application {app} at {address}: {reason}")
+            }
+            Self::Silent(app, address) => {
+                write!(f, "gets no answer from application {app} at {address}: is it busy, stopped or stuck?")
             }
             Self::NotFetched(reason) => write!(f, "cannot fetch the applications of this node: {reason}"),
             Self::More(count) => write!(f, "has {count} more problems with the applications of this node"),

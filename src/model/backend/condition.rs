@@ -13,7 +13,8 @@ use crate::member::{Member, MemberState, Reach};
 /// no such backend, the ready ones with the best health are its last resort.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Condition {
-    /// The state that the backend reports itself. It takes effect immediately.
+    /// The state that the backend reports itself. It takes effect immediately. A busy application counts as ready here,
+    /// with the reason [`HealthReason::CheckTimesOut`].
     pub app_state: AppState,
     /// The reason for the backend's health.
     pub reason: HealthReason,
@@ -28,7 +29,9 @@ pub enum BackendHealth {
     /// The backend answers, even if it is draining. Requests may wait for it.
     #[default]
     Healthy,
-    /// The backend does not answer this balancer's probes. It may come back: requests that can be retried fail over to
+    /// The backend's node answers, but the application does not answer in time. It may be working on a slow request.
+    Busy,
+    /// The backend does not answer this balancer's probes. It may come back: requests that change nothing fail over to
     /// another backend, all others wait.
     Suspected,
     /// The backend's node is down. Open requests are moved or cut once, when the node goes down.
@@ -46,6 +49,8 @@ pub enum HealthReason {
     AnswersProbes,
     /// Its node does not answer probes or is down, but the backend has sent data within the last second.
     ServedRecently,
+    /// The health check of its application times out.
+    CheckTimesOut,
     /// Its node does not answer this balancer's probes.
     NoAnswer,
     /// Its node is down in gossip and does not answer this balancer's probes.
@@ -85,10 +90,11 @@ impl Condition {
     }
 
     /// Returns the health that counts for open requests: a backend that accepts no new connections may still answer
-    /// over the old ones.
+    /// over the old ones, and one that sends nothing at all may be stopped.
     pub(super) fn health_for_open_requests(&self) -> BackendHealth {
         match self.reason {
             HealthReason::CannotConnect { is_serving: true, .. } => BackendHealth::Healthy,
+            HealthReason::CannotConnect { .. } => BackendHealth::Suspected,
             reason => reason.health(),
         }
     }
@@ -108,6 +114,15 @@ impl HealthReason {
         }
     }
 
+    /// Adds the observation that the application's health check times out.
+    #[must_use]
+    pub(crate) fn with_check_timeout(self) -> Self {
+        match self {
+            _ if self.health() == BackendHealth::Healthy => Self::CheckTimesOut,
+            other => other,
+        }
+    }
+
     /// Returns the health of a backend for which this is the reason.
     #[must_use]
     pub fn health(self) -> BackendHealth {
@@ -115,6 +130,7 @@ impl HealthReason {
             Self::Alive | Self::SuspectedByMember | Self::AnswersProbes | Self::ServedRecently => {
                 BackendHealth::Healthy
             }
+            Self::CheckTimesOut | Self::CannotConnect { failure: ConnectFailure::Silent, .. } => BackendHealth::Busy,
             Self::NoAnswer | Self::CannotConnect { .. } => BackendHealth::Suspected,
             Self::NodeDown => BackendHealth::Down,
         }
@@ -130,6 +146,7 @@ impl HealthReason {
             Self::ServedRecently => {
                 Some("it does not answer this balancer's probes, but has served within the last second")
             }
+            Self::CheckTimesOut => Some("its health check times out: it may be busy"),
             Self::NoAnswer => Some("it does not answer this balancer's probes"),
             Self::NodeDown => Some("its node is down"),
             Self::CannotConnect { failure: ConnectFailure::Silent, .. } => Some("it does not answer this balancer"),
@@ -171,7 +188,7 @@ impl ConnectFailure {
             }
             Self::Forbidden => format!("forbidden by the firewall of {from}: allow outgoing TCP to {to}"),
             Self::Silent => {
-                "the connection opens, but the application answers nothing: is it stopped or stuck?".to_owned()
+                "the connection opens, but the application answers nothing: is it busy, stopped or stuck?".to_owned()
             }
         }
     }

@@ -9,7 +9,7 @@ use super::destination::{self, ClusterMap, Destination, Refusal};
 use super::endpoint::Endpoints;
 use super::{Allow, ListedApp, ListedBackend, Refused};
 use crate::app::{App, AppSettings, AppState, RawField};
-use crate::backend::{Backend, BackendHealth, FULL_SHARE, HealthReason, Load};
+use crate::backend::{Backend, BackendHealth, ConnectFailure, FULL_SHARE, HealthReason, Load};
 use crate::member::{Member, MemberState, NodeId, Roster};
 use crate::name::{DomainPattern, NodeName, PathPrefix};
 
@@ -78,6 +78,16 @@ impl Offers<'_> {
             // The health check of a listed backend counts more than its responses, which may be errors.
             reason if allow.is_none() && reason.health() != BackendHealth::Healthy => reason,
             _ => self.endpoints.judge(member, &key),
+        };
+        let (state, reason) = match (state, reason) {
+            // The application's own machine cannot connect either. So the cause is a full listen queue, not a firewall.
+            (AppState::Busy, HealthReason::CannotConnect { failure: ConnectFailure::NoAnswer, is_serving })
+                if allow.is_some() =>
+            {
+                (AppState::Ready, HealthReason::CannotConnect { failure: ConnectFailure::Silent, is_serving })
+            }
+            (AppState::Busy, reason) => (AppState::Ready, reason.with_check_timeout()),
+            other => other,
         };
         if let Some(allow) = allow.filter(|allow| !allow.allows_port(ip, app.listen)) {
             return self.refuse(member, app, reason, allow.refusal(ip, &format!("port {}", app.listen)));

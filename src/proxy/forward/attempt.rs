@@ -25,6 +25,7 @@ use crate::forward::downstream::Downstream;
 use crate::forward::filter::Filtered;
 use crate::forward::http1::Exchange;
 use crate::forward::http2;
+use crate::forward::retry;
 use crate::forward::route::{self, Route};
 use crate::http::chunked::Output;
 use crate::http::head::{Length, ResponseHead};
@@ -46,6 +47,8 @@ pub(crate) enum AttemptError {
     Refused,
     /// The backend closed the connection too early.
     ConnectionLost,
+    /// The connection or the stream failed, but the backend has not closed the connection. It may still run the request.
+    ConnectionFailed,
     /// The backend sent an invalid response. The text says what is wrong with it.
     InvalidResponse(&'static str),
     /// The backend is suspected to be down, and another one can answer the request.
@@ -62,6 +65,18 @@ pub(crate) enum AttemptError {
     FileUnreadable,
     /// The backend was removed, and the setting `on-removal` is `kill`.
     BackendRemoved,
+}
+
+impl AttemptError {
+    /// Converts the error of a connection to a backend, from before the response.
+    pub(crate) fn of_connection(error: &io::Error) -> Self {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+        match error.kind() {
+            BrokenPipe | ConnectionReset | UnexpectedEof => Self::ConnectionLost,
+            // For example, TCP keepalive has given up.
+            _ => Self::ConnectionFailed,
+        }
+    }
 }
 
 /// A failed attempt to use a backend. Its text names the backend and the reason.
@@ -86,6 +101,7 @@ impl fmt::Display for FailedAttempt {
             (AttemptError::NotSent, Some(error)) => return f.write_str(&connect::explain(error)),
             (AttemptError::NotSent | AttemptError::Refused, _) => "accepted no request",
             (AttemptError::InvalidResponse(reason), _) => return write!(f, "sent an invalid response: {reason}"),
+            (AttemptError::ConnectionFailed, _) => "has not answered: its connection failed, or it reset the request",
             (AttemptError::BackendSuspected, _) => "does not answer any more",
             (AttemptError::BackendTimeout, _) => "sent nothing for too long (lb.timeouts)",
             (AttemptError::FileUnreadable, _) => "was given up: cannot read the buffered body from its temporary file",
@@ -206,7 +222,7 @@ impl<'a> Attempt<'a> {
                 Err(AttemptError::NotSent) => {}
                 // The connection was closed just as the request was sent. Try a new one if the request may be sent
                 // twice.
-                Err(AttemptError::ConnectionLost) if self.take_retry() => break,
+                Err(error @ AttemptError::ConnectionLost) if retry::take(error, self.lease, self.request) => break,
                 other => return other,
             }
         }
@@ -369,8 +385,8 @@ impl<'a> Attempt<'a> {
         let (lease, deadline) = (self.lease, self.client.config.timeouts.connect);
         let server_name = self.server_name();
         let mut connecting =
-            pin!(connect::backend(&self.client.worker.shared, lease, server_name.as_deref(), deadline));
-        poll_fn(|cx| match self.check_backend(cx, true) {
+            pin!(connect::backend(&self.client.worker, lease, server_name.as_deref(), deadline));
+        poll_fn(|cx| match self.watch_backend(cx, true) {
             Some(_) => Poll::Ready(None),
             // Until the backend has the request, it may go elsewhere as often as necessary.
             None if self.request.has_moved && self.has_better_backend() => Poll::Ready(None),
@@ -382,6 +398,11 @@ impl<'a> Attempt<'a> {
     /// Returns an error if the attempt must be given up because its backend was removed or is suspected. Wakes the task
     /// of `cx` when that may have changed. `is_waiting` means that no response has begun.
     pub(crate) fn check_backend(&mut self, cx: &Context<'_>, is_waiting: bool) -> Option<AttemptError> {
+        self.watch_backend(cx, is_waiting && self.request.is_safe_to_repeat())
+    }
+
+    /// Like [`Self::check_backend`]. `can_retry` means that another backend could take over without harm.
+    fn watch_backend(&mut self, cx: &Context<'_>, can_retry: bool) -> Option<AttemptError> {
         let changes = &self.client.worker.changes;
         self.notified.get_or_insert_with(|| Notified::new(changes)).register(cx);
         let notifications = changes.notifications();
@@ -389,7 +410,6 @@ impl<'a> Attempt<'a> {
             return None;
         }
         let load = &self.lease.backend().load;
-        let can_retry = is_waiting && self.request.is_repeatable;
         if load.is_removed() && self.client.worker.shared.config.load().on_removal == OnRemoval::Kill {
             // If another backend can answer, the client does not notice the removal.
             let is_harmless = can_retry && load.health() == BackendHealth::Down;
@@ -401,19 +421,13 @@ impl<'a> Attempt<'a> {
         (can_retry && may_move && self.has_better_backend()).then_some(AttemptError::BackendSuspected)
     }
 
-    /// Returns whether the request may be sent again after a backend has received it, and counts that.
-    pub(crate) fn take_retry(&self) -> bool {
-        self.request.is_repeatable && self.lease.backend().load.app().take_retry(Instant::now().into())
-    }
-
     /// Whether the request should go to another backend: this one is removed, or it is suspected while an untried one is
-    /// healthy. Only for requests that may be sent twice. A machine that has lost power or network sends no reset, so
-    /// its requests would otherwise wait for the timeout.
-    pub(crate) fn has_better_backend(&self) -> bool {
+    /// healthy. A machine that has lost power or network sends no reset, so its requests would otherwise wait for the
+    /// timeout.
+    fn has_better_backend(&self) -> bool {
         let load = &self.lease.backend().load;
         match load.health() {
-            _ if !self.request.is_repeatable => false,
-            BackendHealth::Healthy => false,
+            BackendHealth::Healthy | BackendHealth::Busy => false,
             BackendHealth::Down if load.is_removed() => true,
             BackendHealth::Suspected | BackendHealth::Down => {
                 route::current_pool(self.client, self.request).is_some_and(|pool| self.has_untried_backend(&pool))

@@ -360,6 +360,10 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                     self.progress.has_moved = true;
                 }
                 Ok(_) | Err(_) if self.sent == 0 => return Poll::Ready(Err(AttemptError::NotSent)),
+                // A socket reports its error once. The next read would take it for a close by the backend.
+                Err(error) if AttemptError::of_connection(&error) == AttemptError::ConnectionFailed => {
+                    return Poll::Ready(Err(AttemptError::ConnectionFailed));
+                }
                 Ok(_) | Err(_) => self.up = Up::Broken,
             }
         }
@@ -527,7 +531,8 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             match upstream.input.poll_fill_some(cx, &mut upstream.stream, self.downstream.head_room()) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Ok(1..)) => {}
-                Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Err(AttemptError::ConnectionLost)),
+                Poll::Ready(Ok(0)) => return Poll::Ready(Err(AttemptError::ConnectionLost)),
+                Poll::Ready(Err(error)) => return Poll::Ready(Err(AttemptError::of_connection(&error))),
             }
         }
     }

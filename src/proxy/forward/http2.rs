@@ -16,6 +16,7 @@ use crate::forward::attempt::{Attempt, AttemptError, AttemptResult};
 use crate::forward::downstream::Downstream;
 use crate::forward::interim::Interims;
 use crate::forward::progress::{Progress, Stage};
+use crate::forward::retry;
 use crate::http::chunked::{Decoder, Output};
 use crate::http::head::{Field, Length, ResponseHead};
 use crate::http::names::may_trail;
@@ -416,7 +417,11 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
             // Without the head, only the client can send the request again.
             true if self.attempt.request.bytes().is_empty() => AttemptError::Refused,
             true => AttemptError::NotSent,
-            false => AttemptError::ConnectionLost,
+            // After a violation, the proxy itself has closed the connection.
+            false => match error.get_io().filter(|_| self.permit.connection.wire.violation().is_none()) {
+                Some(error) => AttemptError::of_connection(error),
+                None => AttemptError::ConnectionFailed,
+            },
         }
     }
 
@@ -426,8 +431,7 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         match error {
             _ if !self.connection_ended => false,
             AttemptError::NotSent => true,
-            AttemptError::ConnectionLost => !self.permit.is_fresh && self.attempt.take_retry(),
-            _ => false,
+            _ => !self.permit.is_fresh && retry::take(error, self.attempt.lease, self.attempt.request),
         }
     }
 }

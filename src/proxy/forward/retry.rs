@@ -1,10 +1,8 @@
 //! The attempt phase: tries one backend after another until one has answered.
 //!
 //! While nothing was sent, every request can go to another backend: the connect may have failed, or an idle connection
-//! turned out to be closed. After bytes were sent, only a request that may be sent twice is retried: its method is
-//! idempotent, and the proxy has received the whole body. That includes requests whose backend is suspected to be down
-//! before it has begun to answer, if another one is healthy. Failed retries count against the application's retry budget
-//! (`AppLoad::take_retry`). If no backend is left, the request is queued until one can take it (see `queue`).
+//! turned out to be closed. After bytes were sent, [`take`] decides. Failed retries count against the application's
+//! retry budget (`AppLoad::take_retry`). If no backend is left, the request is queued until one can take it (see `queue`).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -141,11 +139,26 @@ fn pick(
     Ok(route.pool.pick(request.client, tried).map(|lease| (lease, route)))
 }
 
+/// Returns whether a request that a backend has received is sent again after `error`, and counts that.
+///
+/// A request that changes nothing may run twice at the same time. PUT and DELETE are idempotent (RFC 9110, 9.2.2), but
+/// they are sent again only if the backend itself has closed the connection. A suspicion or a timeout is not enough: the
+/// application may only be busy.
+pub(super) fn take(error: AttemptError, lease: &Lease, request: &Request) -> bool {
+    let is_allowed = match error {
+        AttemptError::ConnectionLost => request.is_repeatable,
+        AttemptError::ConnectionFailed | AttemptError::BackendSuspected => request.is_safe_to_repeat(),
+        _ => false,
+    };
+    is_allowed && lease.backend().load.app().take_retry(Instant::now().into())
+}
+
 /// Handles a failed attempt. Returns the page for the client if no other backend may be tried.
 fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &Request) -> Result<(), Page> {
     if matches!(
         error,
         AttemptError::ConnectionLost
+            | AttemptError::ConnectionFailed
             | AttemptError::InvalidResponse(_)
             | AttemptError::BackendSuspected
             | AttemptError::BackendTimeout
@@ -154,12 +167,9 @@ fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &
     }
     match error {
         AttemptError::NotSent => Ok(()),
-        AttemptError::ConnectionLost | AttemptError::BackendSuspected
-            if request.is_repeatable && lease.backend().load.app().take_retry(Instant::now().into()) =>
-        {
-            Ok(())
-        }
+        _ if take(error, lease, request) => Ok(()),
         AttemptError::ConnectionLost
+        | AttemptError::ConnectionFailed
         | AttemptError::BackendSuspected
         | AttemptError::InvalidResponse(_)
         | AttemptError::ClientGone

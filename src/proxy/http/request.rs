@@ -43,6 +43,8 @@ pub(crate) struct Request {
     /// The length of the body that the client has declared.
     pub(crate) length: Length,
     is_idempotent: bool,
+    /// Whether the request changes nothing: its method is safe (RFC 9110, 9.2.1), and it asks for no upgrade.
+    is_safe: bool,
     /// Whether the request may be sent twice: the method is idempotent, and no part of the body has to be received.
     pub(crate) is_repeatable: bool,
     /// Whether a backend that had received the request was given up because it was suspected.
@@ -72,11 +74,11 @@ impl Request {
         is_from_https: bool,
         account: &Rc<Account>,
     ) -> Self {
-        const IDEMPOTENT: [&str; 5] = ["GET", "HEAD", "OPTIONS", "PUT", "DELETE"];
         let mut bytes = Scratch::new();
         let mut id = RequestId::random();
         let written = write_request(head, client, &mut id, &mut bytes);
-        let is_idempotent = head.upgrade.is_none() && IDEMPOTENT.contains(&head.method);
+        let is_safe = head.upgrade.is_none() && matches!(head.method, "GET" | "HEAD" | "OPTIONS" | "TRACE");
+        let is_idempotent = is_safe || head.upgrade.is_none() && matches!(head.method, "PUT" | "DELETE");
         let request = Self {
             body_at: bytes.len(),
             bytes,
@@ -84,6 +86,7 @@ impl Request {
             is_head: head.method == "HEAD",
             length: head.length,
             is_idempotent,
+            is_safe,
             is_repeatable: is_idempotent && !head.length.has_body(),
             has_moved: false,
             has_upload: false,
@@ -146,6 +149,11 @@ impl Request {
         self.set_framing(RequestFraming { length: Length::Chunked, ends_connection: true, ..self.framing() });
         self.length = Length::Chunked;
         self.is_repeatable = false;
+    }
+
+    /// Whether the request may be sent again although a backend may still be running it.
+    pub(crate) fn is_safe_to_repeat(&self) -> bool {
+        self.is_safe && self.is_repeatable
     }
 
     /// Whether there is a body whose length is known.

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
+use std::pin::pin;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -16,22 +17,39 @@ use tokio::net::TcpStream;
 
 use crate::io::stream::Stream;
 use crate::shared::Shared;
+use crate::worker::Worker;
 
 /// TCP keepalive: the silence before the first probe, the interval between probes, and their number.
 pub(crate) const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(60), Duration::from_secs(15), 4);
 
 /// Connects to the backend of `lease`. `server_name` is the SNI, if it depends on the request. Counts an error, and
 /// records it as the backend's failure unless this machine caused it.
+///
+/// A busy application does no TLS handshake, and its listen queue may be full. Unless another backend is healthy, it gets
+/// as much time for the connection as for a response.
 pub(crate) async fn backend(
-    shared: &Shared,
+    worker: &Worker,
     lease: &Lease,
     server_name: Option<&str>,
     deadline: Duration,
 ) -> io::Result<Stream> {
-    let opened = tokio::time::timeout(deadline, open(shared, lease.backend(), server_name)).await;
-    let result = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    let (shared, backend) = (&worker.shared, lease.backend());
+    let mut opening = pin!(open(shared, backend, server_name));
+    let (mut waited, mut was_busy) = (Duration::ZERO, false);
+    let result = loop {
+        if let Ok(result) = tokio::time::timeout(deadline, opening.as_mut()).await {
+            break result;
+        }
+        waited += deadline;
+        // If the application has recovered, the kernel's next SYN may still be seconds away.
+        was_busy |= worker.with_pools(|pools| pools.is_busy(backend));
+        let has_time = waited < shared.config.load().timeouts.response;
+        if !was_busy || !has_time || worker.with_pools(|pools| pools.has_healthy_besides(backend)) {
+            break Err(io::ErrorKind::TimedOut.into());
+        }
+    };
     let now = std::time::Instant::now();
-    lease.backend().load.record_connect(result.is_ok(), now);
+    backend.load.record_connect(result.is_ok(), now);
     if let Err(error) = &result {
         shared.counters.connect_failures.inc();
         if !is_local_error(error) {
