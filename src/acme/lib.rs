@@ -497,10 +497,10 @@ impl Https {
         let chains = self.chains.get();
         let (mut certificates, mut pending) = (chains.certificates(), serving.pending(core.pending(), Instant::now()));
         self.needs_port.send_replace(!certificates.is_empty() || !pending.is_empty());
+        let held: Vec<CertificateName> = certificates.iter().map(|one| one.name.clone()).collect();
         let mut challenged = Vec::new();
         if serving.port().problem().is_some() && core.balancer_without_https().is_some() {
-            let held = certificates.iter().map(|one| one.name.clone());
-            challenged = pending.iter().cloned().chain(held).collect();
+            challenged = pending.iter().chain(&held).cloned().collect();
         }
         if !serving.may_use_certificates() {
             (certificates, pending) = (Vec::new(), Vec::new());
@@ -511,7 +511,7 @@ impl Https {
             own.chain(core.challenges_of_others()).map(|(name, digest)| (name.clone(), digest)).collect();
         let thumbprint = chains.keys().map(|keys| keys.thumbprint().into());
         self.managed.send_if_modified(|managed| {
-            let next = Managed { certificates, pending, everywhere, alpn, thumbprint, challenged };
+            let next = Managed { certificates, held, pending, everywhere, alpn, thumbprint, challenged };
             let is_new = **managed != next;
             if is_new {
                 *managed = Arc::new(next);

@@ -5,11 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
-use scrimp_model::app::IpProtocol;
+use scrimp_model::app::{IpProtocol, Transport};
 use scrimp_model::certificate::CertificateName;
 use scrimp_model::member::{NodeId, Roster};
 use scrimp_model::name::Port;
-use scrimp_model::pool::{Pools, PortRoutes};
+use scrimp_model::pool::{Pools, Route};
 use scrimp_report::{CertificateReport, ListenReport, Remark};
 
 use super::redirects::Redirects;
@@ -28,17 +28,24 @@ pub(super) enum Port443 {
     Closed,
     /// Another program or application, or it could not be opened. Holds the reason and a remedy.
     Taken(String),
+    /// A TCP application of the cluster, which had the port before any site had a certificate. Holds the reason and a
+    /// remedy.
+    Tcp(String),
 }
 
 impl Port443 {
     /// Determines the owner from the proxy's `listeners`. `None` means that nginx or HAProxy is known to own the port.
     pub(super) fn of(pools: &Pools, listeners: Option<&[ListenReport]>) -> Self {
+        let is_tcp = |route: &&Route| route.listen == HTTPS && route.transport == Transport::Tcp;
+        if let Some(Route { pool, .. }) = pools.routes.iter().find(is_tcp) {
+            return Self::Tcp(format!(
+                "port 443 is for the TCP application {}: give that another listen port, or set lb.https.mode = \"off\"",
+                pool.app
+            ));
+        }
         let Some(listeners) = listeners else { return Self::Ours };
         if let Some(app) = pools.local_ports.get(&(HTTPS, IpProtocol::Tcp)) {
             return Self::Taken(format!("port 443 of this machine belongs to the application {}", app.name));
-        }
-        if let Some(PortRoutes::Tcp(_)) = pools.stream(HTTPS) {
-            return Self::Taken("port 443 is for a TCP application".to_owned());
         }
         let find = |port: Port| listeners.iter().find(|report| report.port == port && report.transport == "http");
         let addresses = |port: Port| -> BTreeSet<IpAddr> {
@@ -59,7 +66,7 @@ impl Port443 {
     /// Returns why this balancer cannot serve HTTPS, if it cannot.
     pub(super) fn problem(&self) -> Option<&str> {
         match self {
-            Self::Taken(reason) => Some(reason),
+            Self::Taken(reason) | Self::Tcp(reason) => Some(reason),
             Self::Ours | Self::Closed => None,
         }
     }
@@ -142,7 +149,7 @@ impl Serving {
     pub(super) fn explain(&self, reports: &mut [CertificateReport], now: Instant) {
         for report in reports {
             let reason = match &self.port {
-                Port443::Taken(reason) => Some(reason.clone()),
+                Port443::Taken(reason) | Port443::Tcp(reason) => Some(reason.clone()),
                 Port443::Closed if self.is_waiting(now) => {
                     Some("port 443 is left to other programs until this machine has run for 60 s".to_owned())
                 }
@@ -153,6 +160,9 @@ impl Serving {
                 Some(reason) => report.no_redirect = Some(reason),
                 None if report.waits.is_none() => self.redirects.explain(report),
                 None => {}
+            }
+            if let Port443::Tcp(reason) = &self.port {
+                report.problem = Some(format!("{} is served without HTTPS, because {reason}", report.names.join(", ")));
             }
             if report.no_redirect.is_some() && self.without_https.is_some() {
                 (report.no_redirect, report.problem) = (self.without_https.clone(), self.without_https.clone());

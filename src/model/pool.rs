@@ -21,7 +21,8 @@
 //!
 //! An application whose backends run no scrimp is served like the others ([`ListedApp`]).
 //!
-//! An HTTP route of port 80 is copied to port 443 if there is a certificate for its host ([`SecureHosts`]).
+//! An HTTP route of port 80 is copied to port 443 if there is a certificate for its host ([`SecureHosts`]). These
+//! copies, the redirects on port 80 and the ACME challenges there have the rights of a claim.
 //!
 //! An HTTP route stays for a minute after its last backend has left, so that clients get 503 and not 404.
 //!
@@ -250,15 +251,14 @@ pub struct Pools {
 }
 
 impl Pools {
-    /// Whether clients of the HTTP port `clear` must use HTTPS for this host and request target: the same application
-    /// answers them at `tls`, with a certificate that every balancer has.
+    /// Whether clients of the HTTP port `clear` must use HTTPS for this host and request target: they are served at
+    /// `tls`, with a certificate that every balancer has.
     #[must_use]
     pub fn redirects(&self, clear: Port, tls: Port, host: &str, target: &str) -> bool {
         let (Some(PortRoutes::Http(from)), Some(PortRoutes::Http(to))) = (self.stream(clear), self.stream(tls)) else {
             return false;
         };
-        let app = |routes: &HttpRoutes| Some(routes.route(host, target).ok()??.app.clone());
-        from.redirects(host) && app(from).is_some_and(|clear| app(to) == Some(clear))
+        (from.redirects(host) || to.redirects(host)) && matches!(to.route(host, target), Ok(Some(_)))
     }
 
     /// Whether a backend's health is [`BackendHealth::Busy`].
@@ -288,7 +288,7 @@ impl Pools {
     pub fn next(&self, roster: &Roster, inputs: &PoolInputs, now: Instant) -> Self {
         let map = ClusterMap::new(roster, &inputs.machine);
         let own_address = roster.this_node().map(|me| me.address.ip());
-        let local_ports = local_ports::find(&self.local_ports, roster, &map, now);
+        let mut local_ports = local_ports::find(&self.local_ports, roster, &map, now);
         let endpoints = Endpoints::new(&self.endpoints, &inputs.connect_failures, now);
         let mut offers = Offers {
             allow: &inputs.settings.allow,
@@ -300,11 +300,16 @@ impl Pools {
         };
         offers.add_all(roster);
         offers.add_listed(&inputs.listed, roster.me);
-        let mut assignment = Assignment::new(self, inputs.settings.policy, offers.refused, now);
+        let mut assignment = Assignment::new(self, &offers.claims, inputs.settings.policy, offers.refused, now);
+        let (hosts, https_redirect) = (&inputs.secure_hosts, inputs.settings.https_redirect);
+        hosts.refuse_rivals(self, &mut assignment, &mut offers.claims, &mut local_ports, https_redirect);
         assignment.add_routes(offers.claims, &local_ports);
         assignment.keep_routes(&local_ports);
         let Assignment { mut routes, mut refused, recheck_at: grows_at, .. } = assignment;
-        inputs.secure_hosts.add_copies(&mut routes, &local_ports, inputs.settings.https_redirect);
+        hosts.add_copies(&mut routes, &local_ports);
+        if https_redirect {
+            refused.extend(hosts.add_redirects(&mut routes));
+        }
         refused.sort();
         refused.dedup();
         let (endpoints, recheck_at) = offers.endpoints.finish();
@@ -313,7 +318,6 @@ impl Pools {
         let times = local_ports.values().filter_map(LocalApp::free_at).chain(route_ends);
         let recheck_at = times.chain(recheck_at).chain(grows_at).min();
         let (ports, listed) = (routes::by_port(&routes), Arc::clone(&inputs.listed));
-        let https_redirect = inputs.settings.https_redirect;
         Self {
             members: access::member_addresses(roster),
             clients_revision: self.clients_revision + u64::from(access::lists_differ(&self.routes, &routes)),

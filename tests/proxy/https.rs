@@ -59,6 +59,7 @@ impl Site {
             names: hosts.chain(self.managed.pending.iter().map(ToString::to_string)).collect(),
             has_address: self.managed.certificates.iter().any(|one| matches!(one.name, CertificateName::Address(_))),
             everywhere: self.managed.everywhere.iter().map(ToString::to_string).collect(),
+            ..SecureHosts::default()
         };
         self.proxy.managed.send_replace(Arc::new(self.managed.clone()));
         self.proxy.publish(nodes);

@@ -25,28 +25,39 @@ impl<'a> Secure<'a> {
         Self { table, redirected: redirected.filter_map(|route| route.domain.as_ref()).filter(is_exact).collect() }
     }
 
-    /// Whether port 80 must redirect the clients of a host: port 443 has the same applications at these locations.
+    /// Whether port 80 must redirect the clients of a host: port 443 serves all of these locations.
     pub(super) fn redirects(&self, domain: &DomainPattern, locations: &[Location]) -> bool {
-        let apps = |locations: &[Location]| {
-            locations.iter().map(|one| (one.path.clone(), one.app.clone())).collect::<Vec<_>>()
+        let serves_all = |table: &HttpTable<'_>| {
+            let routes: Vec<_> = table.layers(domain).into_iter().flatten().collect();
+            locations.iter().all(|location| routes.iter().any(|(prefix, _)| prefix.covers(&location.path)))
         };
-        let is_same = |table: &HttpTable<'_>| apps(&super::locations(&table.layers(domain))) == apps(locations);
-        self.redirected.contains(domain) && self.table.is_some_and(is_same)
+        self.redirected.contains(domain) && self.table.is_some_and(serves_all)
     }
 
-    /// Returns the servers of port 80 for managed names that are only on port 443.
+    /// Returns the servers of port 80 for names that are only on port 443.
     pub(super) fn others(&self, here: &HttpTable<'_>, environment: &Environment) -> Vec<HttpServer> {
         let domains = self.table.iter().flat_map(|table| table.hosts.keys());
-        let others = domains.filter(|domain| here.any.is_empty() && !here.hosts.contains_key(*domain));
-        let managed = others.filter(|domain| environment.is_managed(domain)).map(ToString::to_string);
-        let (ready, waiting): (Vec<_>, Vec<_>) = managed.partition(|name| environment.everywhere.contains(name));
-        let server = |(names, otherwise)| HttpServer {
+        let (mut ready, mut waiting, mut in_files) = (Vec::new(), Vec::new(), Vec::new());
+        for domain in domains.filter(|domain| !here.hosts.contains_key(*domain)) {
+            let (name, is_redirected) = (domain.to_string(), self.redirected.contains(domain));
+            match environment.is_managed(domain) {
+                true if !is_redirected && !here.any.is_empty() => {}
+                true if environment.everywhere.contains(&name) => ready.push(name),
+                true => waiting.push(name),
+                // Without an application for it, the default server redirects.
+                false if is_redirected && here.layers(domain).iter().any(|layer| !layer.is_empty()) => {
+                    in_files.push(name);
+                }
+                false => {}
+            }
+        }
+        let server = |(names, otherwise, challenges)| HttpServer {
             otherwise,
-            challenges: true,
+            challenges,
             ..super::server(names, Vec::new(), 0, false, environment)
         };
-        let groups = [(ready, "redirect"), (waiting, "not-found")];
-        groups.into_iter().filter(|(names, _)| !names.is_empty()).map(server).collect()
+        let groups = [(ready, "redirect", true), (waiting, "not-found", true), (in_files, "redirect", false)];
+        groups.into_iter().filter(|(names, ..)| !names.is_empty()).map(server).collect()
     }
 }
 

@@ -19,6 +19,8 @@ use crate::name::{DomainPattern, Hostname, NameError};
 pub struct Managed {
     /// The certificates that exist. There is at most one for each name.
     pub certificates: Vec<Arc<ManagedCertificate>>,
+    /// The names that have a certificate. Unlike `certificates`, they are also listed while port 443 cannot be used.
+    pub held: Vec<CertificateName>,
     /// Names that have no certificate yet, also those whose DNS records do not point to this cluster. Port 443 is open
     /// for them with a self-signed certificate, because a proxy in front may forward the CA's validation there.
     pub pending: Vec<CertificateName>,

@@ -80,7 +80,13 @@ pub(super) struct Assignment<'a> {
 }
 
 impl<'a> Assignment<'a> {
-    pub(super) fn new(last: &'a Pools, policy: PolicyName, refused: Vec<Refused>, now: Instant) -> Self {
+    pub(super) fn new(
+        last: &'a Pools,
+        claims: &BTreeMap<RouteKey, Claims>,
+        policy: PolicyName,
+        refused: Vec<Refused>,
+        now: Instant,
+    ) -> Self {
         let mut last_pools: HashMap<&AppName, Vec<&Arc<Pool>>> = HashMap::new();
         for route in &last.routes {
             let pools = last_pools.entry(&route.pool.app).or_default();
@@ -88,7 +94,10 @@ impl<'a> Assignment<'a> {
                 pools.push(&route.pool);
             }
         }
-        let (pools, claimants, routes) = (HashMap::new(), HashSet::new(), Vec::new());
+        let (pools, mut claimants, routes) = (HashMap::new(), HashSet::new(), Vec::new());
+        for (app, claim) in claims.values().flatten() {
+            claimants.extend(claim.names.iter().map(|node| (app.clone(), node.clone())));
+        }
         Self { last, policy, now, last_pools, pools, claimants, routes, refused, recheck_at: None }
     }
 
@@ -98,9 +107,6 @@ impl<'a> Assignment<'a> {
         let last_routes: HashMap<RouteKey, &Route> =
             self.last.routes.iter().map(|route| (route.key(), route)).collect();
         for (key, claims) in claims {
-            for (app, claim) in &claims {
-                self.claimants.extend(claim.names.iter().map(|node| (app.clone(), node.clone())));
-            }
             let (listen, transport) = (key.0, key.1);
             if let Some(local) = local_ports.get(&(listen, transport.ip_protocol())) {
                 let reason =
@@ -115,7 +121,7 @@ impl<'a> Assignment<'a> {
         }
     }
 
-    fn refuse(&mut self, claims: &Claims, refusal: &Refusal) {
+    pub(super) fn refuse(&mut self, claims: &Claims, refusal: &Refusal) {
         for (app, claim) in claims {
             self.refused.extend(claim.nodes.iter().map(|node| refusal.clone().of(*node, app)));
         }
@@ -157,8 +163,7 @@ impl<'a> Assignment<'a> {
             Some(last) => Some((last.clone(), now + RETURN_MAX)),
             None => former,
         };
-        let reason = format!("{} belongs to application {owner}", describe(&key));
-        self.refuse(&claims, &Refusal { reason, remedy: SHARE });
+        self.refuse(&claims, &belongs_to(&key, &owner));
         let nodes = match last.filter(|last| claim.names.is_empty() && last.pool.app == owner) {
             Some(last) => Arc::clone(&last.nodes),
             None => Arc::new(claim.names.clone()),
@@ -178,10 +183,9 @@ impl<'a> Assignment<'a> {
         });
     }
 
-    /// Keeps each HTTP route for [`ROUTE_KEPT`] after the last member that offered its application has left: the member
-    /// may only restart. Routes end at once if one of their members is still there without them, or if something else needs
-    /// their port.
-    pub(super) fn keep_routes(&mut self, local_ports: &LocalPorts) {
+    /// Returns the last HTTP routes whose members have all left, at most [`ROUTE_KEPT`] ago: a member may only restart.
+    /// A route ends at once if one of its members is still there without it.
+    pub(super) fn orphaned_routes(&self) -> Vec<&'a Route> {
         let now = self.now;
         let is_withdrawn = |route: &Route| {
             let app = &route.pool.app;
@@ -194,8 +198,14 @@ impl<'a> Assignment<'a> {
             route.transport == Transport::Http
                 && route.https != AutoHttps::Copy
                 && route.ends_at.is_none_or(|ends_at| ends_at > now)
-                && !local_ports.contains_key(&(route.listen, IpProtocol::Tcp))
         });
+        kept
+    }
+
+    /// Keeps the [`Self::orphaned_routes`], unless something else needs their port.
+    pub(super) fn keep_routes(&mut self, local_ports: &LocalPorts) {
+        let (now, mut kept) = (self.now, self.orphaned_routes());
+        kept.retain(|route| !local_ports.contains_key(&(route.listen, IpProtocol::Tcp)));
         if kept.is_empty() {
             return;
         }
@@ -276,6 +286,11 @@ impl<'a> Assignment<'a> {
             }
         }
     }
+}
+
+/// Returns the refusal for the other applications that claim a route of `owner`.
+pub(super) fn belongs_to(key: &RouteKey, owner: &AppName) -> Refusal {
+    Refusal { reason: format!("{} belongs to application {owner}", describe(key)), remedy: SHARE }
 }
 
 fn describe((listen, transport, domain, path): &RouteKey) -> String {

@@ -1,13 +1,21 @@
 //! Automatic HTTPS: a route on port 80 is also served on port 443 as soon as there is a certificate for its host.
+//!
+//! No application claims these copies, the redirects on port 80 or the ACME challenges. They are defended here against
+//! the claims of other applications, so that no newcomer makes a site fall back to clear text.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::claims::RouteKey;
-use super::{LocalPorts, Route};
+use super::claims::{Assignment, Claims, RouteKey, belongs_to};
+use super::destination::Refusal;
+use super::{LocalPorts, Pools, PortRoutes, Refused, Route};
 use crate::app::{IpProtocol, Transport};
-use crate::name::{DomainPattern, Port};
+use crate::certificate::CertificateName;
+use crate::name::{AppName, DomainPattern, PathPrefix, Port};
+
+/// An HTTP route on port 80 or 443 that is claimed or kept, and its application.
+type Site = (RouteKey, AppName);
 
 /// The hosts that are served over HTTPS although their applications claim port 80.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,6 +28,10 @@ pub struct SecureHosts {
     pub names: BTreeSet<String>,
     /// Whether there is a certificate for the balancer's own address, so that clients can do without a host name.
     pub has_address: bool,
+    /// The names that already have a certificate from ACME.
+    pub issued: BTreeSet<CertificateName>,
+    /// Those of `names` that are in certificates from files.
+    pub in_files: BTreeSet<String>,
     /// The names whose certificate every balancer has. Port 80 redirects their clients to HTTPS.
     pub everywhere: BTreeSet<String>,
 }
@@ -27,8 +39,8 @@ pub struct SecureHosts {
 impl Default for SecureHosts {
     fn default() -> Self {
         let [clear_port, tls_port] = const { [Port::new(80).unwrap(), Port::new(443).unwrap()] };
-        let (names, everywhere) = (BTreeSet::new(), BTreeSet::new());
-        Self { clear_port, tls_port, names, has_address: false, everywhere }
+        let (names, issued, in_files, everywhere) = Default::default();
+        Self { clear_port, tls_port, names, has_address: false, issued, in_files, everywhere }
     }
 }
 
@@ -41,51 +53,148 @@ pub enum AutoHttps {
     None,
     /// A copy on port 443 of a route of port 80.
     Copy,
-    /// A route of port 80 that redirects clients to its copy on port 443.
+    /// Port 80 redirects the clients of the route's host to port 443. The route is one of port 80, or one of port 443 if
+    /// the host has none there.
     Redirect,
 }
 
 impl SecureHosts {
-    /// Copies the routes of port 80 for these hosts to port 443. Routes that applications claim there themselves stay, and
-    /// so does a port 443 that is not for HTTP. With `may_redirect`, routes whose certificate every balancer has redirect to
-    /// their copies.
-    pub(super) fn add_copies(&self, routes: &mut Vec<Route>, local_ports: &LocalPorts, may_redirect: bool) {
-        let is_tcp = |route: &Route| route.listen == self.tls_port && route.transport == Transport::Tcp;
-        if (self.names.is_empty() && !self.has_address)
-            || local_ports.contains_key(&(self.tls_port, IpProtocol::Tcp))
-            || routes.iter().any(is_tcp)
+    /// Removes and refuses the claims that would take HTTPS from a site. `last` are the present pools.
+    pub(super) fn refuse_rivals(
+        &self,
+        last: &Pools,
+        assignment: &mut Assignment<'_>,
+        claims: &mut BTreeMap<RouteKey, Claims>,
+        local_ports: &mut LocalPorts,
+        may_redirect: bool,
+    ) {
+        let claimed = claims.iter().flat_map(|(key, claims)| claims.keys().map(move |app| (key.clone(), app.clone())));
+        let orphaned = assignment.orphaned_routes().into_iter().map(|route| (route.key(), route.pool.app.clone()));
+        let is_site = |((listen, transport, domain, _), _): &Site| {
+            let is_web = *transport == Transport::Http && [self.clear_port, self.tls_port].contains(listen);
+ is_web && (self.has(domain) || self.is_issued(domain))
+        };
+        let sites: BTreeSet<Site> = claimed.chain(orphaned).filter(is_site).collect();
+        for port in [self.clear_port, self.tls_port] {
+            if let Some((_, app)) = sites.iter().find(|(key, _)| self.needs_port(key, port, last, may_redirect)) {
+                let refusal = needed_for_https(port, app, "give the other application another listen port");
+                let rivals = claims.extract_if(.., |key, _| (key.0, key.1) == (port, Transport::Tcp));
+                rivals.for_each(|(_, rivals)| assignment.refuse(&rivals, &refusal));
+            }
+        }
+        if let Some((_, app)) = sites.iter().find(|(key, _)| key.0 == self.clear_port && self.is_issued(&key.2))
+            && let Some(local) = local_ports.remove(&(self.tls_port, IpProtocol::Tcp))
         {
+            let refusal = needed_for_https(self.tls_port, app, "run the other application at another port");
+            assignment.refused.extend(local.node.map(|node| refusal.of(node, &local.name)));
+        }
+        for copy in last.routes.iter().filter(|route| route.https == AutoHttps::Copy) {
+            let (key, app) = (copy.key(), &copy.pool.app);
+            if let Some(claims) = claims.get_mut(&key)
+                && sites.contains(&(with_port(copy, self.clear_port), app.clone()))
+            {
+                let rivals = claims.extract_if(.., |other, _| other != app).collect();
+                assignment.refuse(&rivals, &belongs_to(&key, app));
+            }
+        }
+    }
+
+    /// Whether a site keeps TCP applications from `port`. With a certificate, it does so in any order of arrival, because
+    /// a restarted balancer does not know that order. While it waits for its first one, it only keeps newcomers out.
+    fn needs_port(&self, (listen, _, domain, _): &RouteKey, port: Port, last: &Pools, may_redirect: bool) -> bool {
+        // A certificate from a file needs no ACME challenge on port 80.
+        let is_used = port == self.tls_port || port == *listen || may_redirect || !self.is_in_file(domain);
+        is_used && (self.is_issued(domain) || !matches!(last.stream(port), Some(PortRoutes::Tcp(_))))
+    }
+
+    /// Copies the routes of port 80 for these hosts to port 443. Routes that applications have there themselves stay, and
+    /// so does a port 443 that is not for HTTP.
+    pub(super) fn add_copies(&self, routes: &mut Vec<Route>, local_ports: &LocalPorts) {
+        let is_tcp = |route: &Route| route.listen == self.tls_port && route.transport == Transport::Tcp;
+        if local_ports.contains_key(&(self.tls_port, IpProtocol::Tcp)) || routes.iter().any(is_tcp) {
             return;
         }
-        let claimed: HashSet<RouteKey> =
-            routes.iter().filter(|route| route.listen == self.tls_port).map(Route::key).collect();
-        let mut copies = Vec::new();
-        for route in routes.iter_mut() {
-            if route.listen != self.clear_port || route.transport != Transport::Http || !self.has(&route.domain) {
-                continue;
-            }
-            let copy = Route { listen: self.tls_port, https: AutoHttps::Copy, ..route.clone() };
-            if !claimed.contains(&copy.key()) {
-                if may_redirect && self.is_everywhere(&route.domain) {
-                    route.https = AutoHttps::Redirect;
-                }
-                copies.push(copy);
-            }
-        }
+        let claimed: HashSet<RouteKey> = http_routes(routes, self.tls_port).map(Route::key).collect();
+        let mut copies: Vec<Route> = http_routes(routes, self.clear_port)
+            .filter(|route| self.has(&route.domain) && !claimed.contains(&with_port(route, self.tls_port)))
+            .map(|route| Route { listen: self.tls_port, https: AutoHttps::Copy, ..route.clone() })
+            .collect();
         if !copies.is_empty() {
             routes.append(&mut copies);
             routes.sort_by_cached_key(Route::key);
         }
     }
 
+    /// Marks the routes whose hosts are redirected to HTTPS. Returns the offers for port 80 that get no requests then,
+    /// because another application has their route on port 443.
+    pub(super) fn add_redirects(&self, routes: &mut [Route]) -> Vec<Refused> {
+        let owners: HashMap<RouteKey, AppName> =
+            http_routes(routes, self.tls_port).map(|route| (route.key(), route.pool.app.clone())).collect();
+        let clear_hosts: HashSet<Option<DomainPattern>> =
+            http_routes(routes, self.clear_port).map(|route| route.domain.clone()).collect();
+        let mut refused = Vec::new();
+        for route in routes {
+            let key = with_port(route, self.tls_port);
+            let Some(owner) = owners.get(&key) else { continue };
+            if route.listen == self.clear_port && self.is_everywhere(&route.domain) {
+                route.https = AutoHttps::Redirect;
+                let hidden = route.pool.all_backends().filter(|backend| backend.app != *owner);
+                refused.extend(hidden.map(|backend| belongs_to(&key, owner).of(backend.node, &backend.app)));
+            } else if route.listen == self.tls_port
+                && !clear_hosts.contains(&route.domain)
+                && self.is_whole_secure_host(route)
+            {
+                // Like a claim for its host, this redirect beats applications for wildcards and for any host.
+                route.https = AutoHttps::Redirect;
+            }
+        }
+        refused
+    }
+
+    /// Whether a route has all paths of one host, whose certificate every balancer has.
+    fn is_whole_secure_host(&self, Route { domain, path, .. }: &Route) -> bool {
+        matches!(domain, Some(DomainPattern::Exact(_)))
+            && *path == PathPrefix::root()
+            && (self.is_in_file(domain) || covers(&self.everywhere, domain))
+    }
+
+    /// Whether the balancer has a certificate for a host, or will have one.
     fn has(&self, domain: &Option<DomainPattern>) -> bool {
-        let Some(domain) = domain else { return self.has_address };
-        let domain = domain.to_string();
-        let wildcard = || domain.split_once('.').map(|(_, parent)| format!("*.{parent}"));
-        self.names.contains(&domain) || wildcard().is_some_and(|wildcard| self.names.contains(&wildcard))
+        if domain.is_some() { covers(&self.names, domain) } else { self.has_address }
+    }
+
+    /// Whether the balancer has a certificate for a host now.
+    fn is_issued(&self, domain: &Option<DomainPattern>) -> bool {
+        match domain {
+            Some(host) => self.is_in_file(domain) || self.issued.contains(&CertificateName::Host(host.clone())),
+            None => self.issued.iter().any(|name| name.address().is_some()),
+        }
+    }
+
+    fn is_in_file(&self, domain: &Option<DomainPattern>) -> bool {
+        covers(&self.in_files, domain)
     }
 
     fn is_everywhere(&self, domain: &Option<DomainPattern>) -> bool {
         domain.as_ref().is_some_and(|domain| self.everywhere.contains(&domain.to_string()))
     }
+}
+
+/// Whether one of the `names` of certificates covers a host.
+fn covers(names: &BTreeSet<String>, domain: &Option<DomainPattern>) -> bool {
+    let Some(domain) = domain.as_ref().map(ToString::to_string) else { return false };
+    names.contains(&domain) || domain.split_once('.').is_some_and(|(_, parent)| names.contains(&format!("*.{parent}")))
+}
+
+fn http_routes(routes: &[Route], port: Port) -> impl Iterator<Item = &Route> {
+    routes.iter().filter(move |route| route.listen == port && route.transport == Transport::Http)
+}
+
+/// Returns the key that a route would have on another port.
+fn with_port(route: &Route, port: Port) -> RouteKey {
+    (port, route.transport, route.domain.clone(), route.path.clone())
+}
+
+fn needed_for_https(port: Port, app: &AppName, remedy: &'static str) -> Refusal {
+    Refusal { reason: format!("port {port} is needed for HTTPS of application {app}"), remedy }
 }

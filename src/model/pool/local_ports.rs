@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::destination::ClusterMap;
 use crate::app::IpProtocol;
 use crate::backend::{BackendHealth, HealthReason};
-use crate::member::{Member, MemberState, Roster};
+use crate::member::{Member, MemberState, NodeId, Roster};
 use crate::name::{AppName, Port};
 
 /// Time for which the port of a local application stays reserved after its backend is gone, so that it can restart.
@@ -25,6 +25,9 @@ pub type LocalPorts = BTreeMap<(Port, IpProtocol), LocalApp>;
 pub struct LocalApp {
     /// Its name.
     pub name: AppName,
+    /// The node that offers it; `None` after that is gone.
+    #[serde(skip)]
+    pub(super) node: Option<NodeId>,
     /// Time at which its backend was first found gone; `None` while it is there.
     #[serde(skip)]
     gone_since: Option<Instant>,
@@ -46,11 +49,11 @@ pub(super) fn find(last: &LocalPorts, roster: &Roster, map: &ClusterMap<'_>, now
     for member in roster.members.iter().filter(is_there).filter(|member| map.is_here(member.address.ip())) {
         for (app, _) in member.offer.iter().flat_map(|offer| &offer.apps) {
             let port = (app.port, app.protocol.transport().ip_protocol());
-            ports.insert(port, LocalApp { name: app.name.clone(), gone_since: None });
+            ports.insert(port, LocalApp { name: app.name.clone(), node: Some(member.id), gone_since: None });
         }
     }
     for (port, app) in last {
-        let app = LocalApp { gone_since: app.gone_since.or(Some(now)), ..app.clone() };
+        let app = LocalApp { node: None, gone_since: app.gone_since.or(Some(now)), ..app.clone() };
         if app.free_at().is_some_and(|free_at| now < free_at) {
             ports.entry(*port).or_insert(app);
         }

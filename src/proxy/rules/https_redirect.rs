@@ -27,8 +27,7 @@ pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
     Verdict::Break(answer)
 }
 
-/// Whether the application that has the route on port 80 is served on port 443, with a certificate that every balancer
-/// has.
+/// Whether the request is served on port 443, with a certificate that every balancer has.
 fn must_use_https(request: &RequestContext<'_>) -> bool {
     let (client, Target { host, path, .. }) = (request.client, request.target);
     let https = &client.config.https;

@@ -350,23 +350,69 @@ fn host_with_certificate_is_served_on_443_too() {
 }
 
 #[test]
-fn application_on_443_keeps_its_routes() {
-    let own = App { listen: port(443), ..app("own", &["a.com"], "/own") };
-    let web = app("web", &["a.com"], "/");
-    let other = app("other", &["a.com"], "/own");
+fn route_on_443_stays_with_its_first_application() {
+    let own = node(2, &[App { listen: port(443), ..app("own", &["a.com"], "/") }]);
+    let both = [node(1, &[app("web", &["a.com"], "/")]), own];
     let inputs = secure(&["a.com"], &["a.com"]);
-    let first = next_with(&Pools::default(), &[node(1, &[web.clone(), other.clone()])], &inputs);
-    assert_eq!(ports(&first, "a.com", "/own"), "80:other 443:other");
-    let pools = next_with(&first, &[node(1, &[web.clone(), other, own])], &inputs);
-    assert_eq!(ports(&pools, "a.com", "/own"), "80:other 443:own");
-    assert_eq!(ports(&pools, "a.com", "/"), "80:web 443:web");
-    let redirects = |path| pools.redirects(port(80), port(443), "a.com", path);
-    assert!(redirects("/") && !redirects("/own"), "another application answers there");
-    assert!(pools.refused.is_empty());
-    // A TCP application has the whole port.
-    let pools = next_with(&pools, &[node(1, &[web, stream("tls", Protocol::Tcp, 443)])], &inputs);
-    assert_eq!((tcp(&pools, 443), ports(&pools, "a.com", "/")), ("tls 1".to_owned(), "80:web".to_owned()));
-    assert!(pools.refused.is_empty());
+    for (first, served, loser) in [(0, "80:web 443:web", "own"), (1, "80:web 443:own", "web")] {
+        let pools = next_with(&next_with(&Pools::default(), &both[first..=first], &inputs), &both, &inputs);
+        assert_eq!(ports(&pools, "a.com", "/"), served);
+        assert!(pools.redirects(port(80), port(443), "a.com", "/"));
+        assert_eq!(refused_apps(&pools), [loser]);
+    }
+}
+
+fn refused_apps(pools: &Pools) -> Vec<&str> {
+    let mut apps: Vec<&str> = pools.refused.iter().map(|refused| refused.app.as_str()).collect();
+    apps.dedup();
+    apps
+}
+
+/// Returns the inputs of a balancer that has the ACME certificate of `a.com`.
+fn issued() -> PoolInputs {
+    let mut inputs = secure(&["a.com"], &["a.com"]);
+    inputs.secure_hosts.issued.insert("a.com".parse().unwrap());
+    inputs
+}
+
+#[test]
+fn site_with_a_certificate_keeps_both_ports_in_any_order() {
+    let named = |listen| App { domains: vec!["mail.com".parse().unwrap()], ..stream("mail", Protocol::Tcp, listen) };
+    for (site, listen) in [(80, 80), (80, 443), (443, 80), (443, 443)] {
+        for rival in [stream("mail", Protocol::Tcp, listen), stream("mail", Protocol::Tls, listen), named(listen)] {
+            let both = [node(1, &[App { listen: port(site), ..app("web", &["a.com"], "/") }]), node(2, &[rival])];
+            for first in [&both[..0], &both[..1], &both[1..]] {
+                let pools = next_with(&next_with(&Pools::default(), first, &issued()), &both, &issued());
+                assert!(ports(&pools, "a.com", "/").ends_with("443:web") && refused_apps(&pools) == ["mail"]);
+                // The site's backend restarts, and then stays away.
+                let now = Instant::now();
+                let kept = next_at(&pools, &both[1..], &issued(), now);
+                assert_eq!(refused_apps(&kept), ["mail"]);
+                assert_eq!(tcp(&next_at(&kept, &both[1..], &issued(), now + Duration::from_secs(61)), listen), "mail 2");
+            }
+        }
+    }
+    let udp = [node(1, &[app("web", &["a.com"], "/"), stream("quic", Protocol::Udp, 443)])];
+    assert!(next_with(&Pools::default(), &udp, &issued()).refused.is_empty());
+}
+
+#[test]
+fn site_that_waits_for_its_certificate_keeps_only_newcomers_out() {
+    let both = [node(1, &[app("web", &["a.com"], "/")]), node(2, &[stream("mail", Protocol::Tcp, 443)])];
+    let inputs = secure(&["a.com"], &[]);
+    let after = |first| next_with(&next_with(&Pools::default(), first, &inputs), &both, &inputs);
+    assert_eq!(ports(&after(&both[..1]), "a.com", "/"), "80:web 443:web");
+    assert_eq!(tcp(&after(&both[1..]), 443), "mail 2");
+}
+
+#[test]
+fn application_for_other_hosts_does_not_end_a_redirect() {
+    let site = App { listen: port(443), ..app("web", &["a.com"], "/") };
+    for other in [app("other", &[], "/"), app("other", &["*.com"], "/")] {
+        let pools = next_with(&Pools::default(), &[node(1, &[site.clone(), other])], &issued());
+        let redirects = |host| pools.redirects(port(80), port(443), host, "/");
+        assert!(redirects("a.com") && !redirects("b.com") && pools.refused.is_empty());
+    }
 }
 
 #[test]
