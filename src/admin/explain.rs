@@ -36,13 +36,22 @@ pub struct Target {
     path: String,
 }
 
+/// Converts the host of a URL to its ASCII form, if it is an international name.
+fn with_ascii_host(url: String) -> String {
+    let host = url.split_once("://").and_then(|(_, rest)| rest.split([':', '/', '?', '#']).next()).unwrap_or_default();
+    match host.parse::<Hostname>() {
+        Ok(ascii) if !host.is_ascii() => url.replacen(host, ascii.as_str(), 1),
+        _ => url,
+    }
+}
+
 impl FromStr for Target {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong =
             |why: &str| format!("{text:.100} is not a URL: {why}; expected for example https://example.com/path");
         let whole = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
-        let url: Uri = whole.parse().map_err(|error: InvalidUri| wrong(&error.to_string()))?;
+        let url: Uri = with_ascii_host(whole).parse().map_err(|error: InvalidUri| wrong(&error.to_string()))?;
         let is_tls = match url.scheme_str() {
             Some("http") => false,
             Some("https") => true,

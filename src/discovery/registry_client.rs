@@ -100,7 +100,12 @@ impl RegistryClient {
             None => Vec::new(),
         };
         let identity = match &self.registry.identity {
-            Some((chain, key)) => Some((read_file(chain).await?, read_file(key).await?)),
+            Some((chain, key)) => {
+                let chain = certificate::read_chain(&read_file(chain).await?);
+                let chain = chain.ok_or("the client certificate is not in PEM format")?;
+                let key = certificate::read_key(&read_file(key).await?);
+                Some((chain, key.ok_or("the client's private key is not in PEM format")?).into())
+            }
             None => None,
         };
         Ok(Trust { roots, identity })

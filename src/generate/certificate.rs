@@ -29,6 +29,7 @@ impl CertificateNames {
     pub fn load(files: &Certificate) -> Result<Self, Error> {
         let files = Certificate { chain: literal_path(&files.chain)?, key: literal_path(&files.key)? };
         let names = match std::fs::read(&files.chain) {
+            Ok(pem) if certificate::lacks_line_end(&pem) => return Err(no_line_end(&files.chain)),
             Ok(pem) => leaf_names(&pem).ok_or_else(|| {
                 Error::Certificate(format!(
                     "{} does not begin with a certificate in PEM form: \
@@ -125,6 +126,7 @@ pub fn for_openssl(tls: &BackendTls) -> Result<BackendTls, Error> {
 /// Checks a CA bundle. The proxy trusts each certificate in it, but nginx only the self-signed ones.
 fn check_ca_bundle(file: &Path) -> Result<(), Error> {
     let chain = match std::fs::read(file) {
+        Ok(pem) if certificate::lacks_line_end(&pem) => return Err(no_line_end(file)),
         Ok(pem) => certificate::read_chain(&pem),
         // nginx reads the file as root. This process may lack the permission.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(()),
@@ -164,6 +166,13 @@ fn literal_path(path: &Path) -> Result<PathBuf, Error> {
             path.display()
         ))),
     }
+}
+
+fn no_line_end(file: &Path) -> Error {
+    Error::Certificate(format!(
+        "{} lacks a line end between two blocks, so nginx and HAProxy cannot read it: begin a new line at each -----BEGIN",
+        file.display()
+    ))
 }
 
 fn leaf_names(pem: &[u8]) -> Option<Vec<String>> {

@@ -1,6 +1,7 @@
 //! TLS certificates: parses PEM chains, and reads their names, keys and validity periods.
 
 mod managed;
+mod pem;
 mod self_signed;
 
 use std::net::IpAddr;
@@ -8,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 pub use managed::{CertificateName, Managed, ManagedCertificate, ManagedSummary};
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, ServerName};
+pub use pem::{lacks_line_end, read_chain, read_key};
+use rustls_pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer};
 pub use self_signed::SelfSigned;
 use webpki::EndEntityCert;
 use x509_parser::extensions::ParsedExtension;
@@ -48,11 +49,30 @@ impl Default for BackendTls {
     }
 }
 
-/// Reads all certificates of a PEM file, in their order. Returns `None` if there are none, or if one is invalid.
+/// Sorts a chain so that each certificate is followed by its issuer, as TLS 1.2 requires. The first one stays first.
+/// Certificates that do not belong to its path come last.
+pub fn sort_chain(chain: &mut [CertificateDer<'_>]) {
+    let mut rest = chain;
+    while let Some((below, above)) = rest.split_first_mut() {
+        let Ok((_, below)) = parse_x509_certificate(below) else { return };
+        let is_issuer = |other: &CertificateDer<'_>| {
+            parse_x509_certificate(other).is_ok_and(|(_, other)| other.subject().as_raw() == below.issuer().as_raw())
+        };
+        let Some(at) = above.iter().position(is_issuer) else { return };
+        above[..=at].rotate_right(1);
+        rest = above;
+    }
+}
+
+/// Returns the public key of a certificate of any X.509 version, or `None` if the certificate is malformed.
 #[must_use]
-pub fn read_chain(pem: &[u8]) -> Option<Chain> {
-    let chain: Vec<_> = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().ok()?;
-    (!chain.is_empty() && chain.iter().all(|certificate| EndEntityCert::try_from(certificate).is_ok())).then_some(chain)
+pub fn public_key_info(certificate: &CertificateDer<'_>) -> Option<SubjectPublicKeyInfoDer<'static>> {
+    if let Ok(parsed) = EndEntityCert::try_from(certificate) {
+        return Some(parsed.subject_public_key_info());
+    }
+    // webpki reads only version 3, and only if it knows all critical extensions.
+    let (rest, parsed) = parse_x509_certificate(certificate).ok()?;
+    rest.is_empty().then(|| parsed.public_key().raw.to_vec().into())
 }
 
 /// Returns the DNS names (subject alternative names) of a certificate in lower case, wildcards as `*.example.com`.
@@ -170,6 +190,25 @@ mod tests {
         assert_eq!(read_chain(b"hello"), None);
         assert_eq!(read_chain(format!("{begin}AAAA\n{end}").as_bytes()), None);
         assert_eq!(read_chain(format!("{begin}!!\n{end}").as_bytes()), None);
+    }
+
+    #[test]
+    fn chain_is_sorted_from_the_leaf_to_the_root() {
+        let issue = |name: &str, issuer: &str| {
+            let [subject, issuer] = [name, issuer].map(|name| {
+                let mut wanted = rcgen::CertificateParams::default();
+                wanted.distinguished_name.push(rcgen::DnType::CommonName, name);
+                wanted
+            });
+            let issuer = rcgen::Issuer::new(issuer, rcgen::KeyPair::generate().unwrap());
+            subject.signed_by(&rcgen::KeyPair::generate().unwrap(), &issuer).unwrap().der().clone()
+        };
+        let sorted = [issue("leaf", "middle"), issue("middle", "root"), issue("root", "root"), issue("other", "x")];
+        for order in [[0, 1, 2, 3], [0, 2, 1, 3], [0, 3, 2, 1]] {
+            let mut chain = order.map(|at| sorted[at].clone());
+            sort_chain(&mut chain);
+            assert_eq!(chain, sorted, "{order:?}");
+        }
     }
 
     #[test]

@@ -4,7 +4,6 @@
 //! A value can be written into a log line, a template or a file name without escapes: it never holds white space,
 //! quotes, braces, semicolons, dollar signs or control bytes.
 
-use std::borrow::Cow;
 use std::fmt;
 use std::num::NonZeroU16;
 use std::str::FromStr;
@@ -17,28 +16,14 @@ use serde::{Deserialize, Serialize};
 pub struct NameError {
     what: &'static str,
     given: String,
-    expected: Cow<'static, str>,
+    expected: &'static str,
 }
 
 impl NameError {
     fn new(what: &'static str, given: &str, expected: &'static str) -> Self {
         // Limits the length of error messages.
         let given = given.chars().take(80).collect();
-        Self { what, given, expected: expected.into() }
-    }
-
-    /// Suggests the ASCII form of an internationalized domain name (IDNA, UTS 46), if that form is a valid `T`.
-    fn suggest_ascii_form<T: FromStr>(self, given: &str) -> Self {
-        // A name has at most 253 characters of 4 bytes. The limit bounds the work, which grows quadratically.
-        if given.is_ascii() || given.len() > 4 * 253 {
-            return self;
-        }
-        match idna::domain_to_ascii(given) {
-            Ok(ascii) if ascii.parse::<T>().is_ok() => {
-                Self { expected: format!("write it in its ASCII form (Punycode), {ascii}").into(), ..self }
-            }
-            _ => self,
-        }
+        Self { what, given, expected }
     }
 }
 
@@ -167,7 +152,7 @@ fn is_path_prefix(text: &str) -> bool {
 }
 
 /// A host name of letters, digits, hyphens and underscores, in lower case, at most 253 bytes. RFC 1123 has no underscores,
-/// but browsers, nginx and Docker use such names too. International names are in their ASCII form (`xn--…`).
+/// but browsers, nginx and Docker use such names too. An international name is converted to its ASCII form (`xn--…`).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Hostname(Box<str>);
@@ -178,11 +163,12 @@ impl Hostname {
     pub fn as_str(&self) -> &str {
         &self.0
     }
-}
 
-impl FromStr for Hostname {
-    type Err = NameError;
-    fn from_str(text: &str) -> Result<Self, NameError> {
+    /// Parses a name from the network, where only the ASCII form of an international name is valid.
+    ///
+    /// # Errors
+    /// If the text is no host name.
+    pub fn from_ascii(text: &str) -> Result<Self, NameError> {
         let name = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
         let is_label = |label: &str| {
             (1..=63).contains(&label.len())
@@ -196,9 +182,20 @@ impl FromStr for Hostname {
             Err(NameError::new(
                 "host name",
                 text,
-                "use labels of letters, digits, - and _, joined by dots, at most 253 bytes (international names as xn--…)",
-            ).suggest_ascii_form::<Self>(text))
+                "use labels of letters, digits, - and _, joined by dots, at most 253 bytes",
+            ))
         }
+    }
+}
+
+impl FromStr for Hostname {
+    type Err = NameError;
+    fn from_str(text: &str) -> Result<Self, NameError> {
+        Self::from_ascii(text).or_else(|error| {
+            // A name has at most 253 characters of 4 bytes. The limit bounds the work, which grows quadratically.
+            let ascii = (text.len() <= 4 * 253).then(|| idna::domain_to_ascii(text).ok()).flatten();
+            ascii.and_then(|ascii| Self::from_ascii(&ascii).ok()).ok_or(error)
+        })
     }
 }
 
@@ -263,7 +260,6 @@ impl FromStr for DomainPattern {
                 text,
                 "use a host name like www.example.com, or one wildcard in front: *.example.com",
             )
-            .suggest_ascii_form::<Self>(text)
         })
     }
 }
@@ -340,7 +336,7 @@ mod tests {
 
     #[test]
     fn unsafe_characters_are_refused() {
-        for bad in ["", "a b", "a;b", "a{", "a}", "a\"", "a'", "a$b", "a\n", "a\0", "a\\", "../x", "Ü", "#"] {
+        for bad in ["", "a b", "a;b", "a{", "a}", "a\"", "a'", "a$b", "a\n", "a\0", "a\\", "../x", "Ü;", "；", "#"] {
             assert!(bad.parse::<AppName>().is_err(), "app {bad:?}");
             assert!(bad.parse::<NodeName>().is_err(), "node {bad:?}");
             assert!(bad.parse::<Hostname>().is_err(), "host {bad:?}");
@@ -360,14 +356,15 @@ mod tests {
     }
 
     #[test]
-    fn international_name_gets_its_ascii_form_as_hint() {
-        let error = |text: &str| text.parse::<DomainPattern>().unwrap_err().to_string();
-        assert!(error("münchen.example").ends_with("(Punycode), xn--mnchen-3ya.example"));
-        assert!(error("*.MÜNCHEN.example").ends_with("(Punycode), *.xn--mnchen-3ya.example"));
-        assert!("münchen.example".parse::<Hostname>().unwrap_err().to_string().ends_with(" xn--mnchen-3ya.example"));
+    fn international_name_is_converted_to_its_ascii_form() {
+        let ascii = |text: &str| text.parse::<DomainPattern>().map(|domain| domain.to_string()).ok();
+        assert_eq!(ascii("münchen.example").unwrap(), "xn--mnchen-3ya.example");
+        assert_eq!(ascii("*.MU\u{308}NCHEN.example.").unwrap(), "*.xn--mnchen-3ya.example");
+        assert_eq!(ascii("straße.example").unwrap(), "xn--strae-oqa.example");
         for invalid in ["mün chen.example", "ü..example", &"ü".repeat(100), &"ü".repeat(10_000)] {
-            assert!(!error(invalid).contains("Punycode"), "{invalid:.20}");
+            assert_eq!(ascii(invalid), None, "{invalid:.20}");
         }
+        assert!(Hostname::from_ascii("münchen.example").is_err() && "Ü".parse::<NodeName>().is_err());
     }
 
     #[test]

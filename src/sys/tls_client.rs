@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
-use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, InconsistentKeys, RootCertStore, SignatureScheme};
 
 /// The CAs that a client trusts, and the certificate with which it authenticates. The default trusts no server, and is for
 /// clients that speak no TLS.
@@ -18,8 +18,8 @@ use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertS
 pub struct Trust {
     /// The CAs that may sign a server's certificate.
     pub roots: Vec<CertificateDer<'static>>,
-    /// The client certificate (mutual TLS): its chain and its private key, both as PEM.
-    pub identity: Option<(Vec<u8>, Vec<u8>)>,
+    /// The client certificate (mutual TLS): its chain and its private key.
+    pub identity: Option<Arc<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>>,
 }
 
 impl Trust {
@@ -45,12 +45,15 @@ impl Trust {
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
             .with_root_certificates(roots);
-        let Some((chain, key)) = &self.identity else { return Ok(builder.with_no_client_auth()) };
-        // The errors of the PEM parser quote the file.
-        let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<_, _>>();
-        let chain = chain.map_err(|_| "the client certificate is not in PEM format")?;
-        let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| "the client's private key is not in PEM format")?;
-        builder.with_client_auth_cert(chain, key).map_err(|error| format!("cannot use the client certificate: {error}"))
+        let Some((chain, key)) = self.identity.as_deref() else { return Ok(builder.with_no_client_auth()) };
+        let unusable = |error| format!("cannot use the client certificate: {error}");
+        let key = default_provider().key_provider.load_private_key(key.clone_key()).map_err(unusable)?;
+        let pair = CertifiedKey::new(chain.clone(), key);
+        match pair.keys_match() {
+            Err(error @ Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => Err(unusable(error)),
+            // rustls cannot read a certificate of X.509 version 1, but the server may accept it.
+            _ => Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair)))),
+        }
     }
 }
 

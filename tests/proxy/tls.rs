@@ -412,7 +412,6 @@ fn certificate_errors_name_file_and_remedy() {
     let pem = |path| std::fs::read_to_string(path).unwrap();
     let swapped = pem(&other.files.chain) + &pem(&site.files.chain);
     let swapped = authority.write("swapped.pem", &swapped);
-    let broken = authority.write("broken.pem", &(pem(&site.files.chain) + &pem(&other.files.chain)));
     let locked = authority
         .write("locked.key", "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n");
     let empty = authority.write("empty.pem", "");
@@ -434,7 +433,6 @@ fn certificate_errors_name_file_and_remedy() {
         (&site.files.chain, &locked, "locked.key is locked with a password: openssl pkey"),
         (&site.files.chain, &other.files.key, "other.key is not the key of the certificate in"),
         (&swapped, &site.files.key, "put the site's own certificate first"),
-        (&broken, &site.files.key, "broken.pem is not signed by certificate 2"),
         (&expired.files.chain, &expired.files.key, "expired.pem expired on 20"),
         (&early.files.chain, &early.files.key, "early.pem is not valid before 20"),
     ] {

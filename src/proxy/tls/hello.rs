@@ -122,7 +122,7 @@ fn host_name(extension: &[u8]) -> Option<Hostname> {
     if kind != usize::from(HOST_NAME) || !list.0.is_empty() || !fields.0.is_empty() {
         return None;
     }
-    std::str::from_utf8(name).ok()?.parse().ok()
+    Hostname::from_ascii(std::str::from_utf8(name).ok()?).ok()
 }
 
 /// Reads values from the start of its bytes.

@@ -5,13 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use scrimp_model::certificate;
 use scrimp_model::certificate::{Certificate, Chain};
 use tokio_rustls::rustls::crypto::CryptoProvider;
-use tokio_rustls::rustls::sign::CertifiedKey;
-use tokio_rustls::rustls::{Error, InconsistentKeys};
+use tokio_rustls::rustls::sign::{CertifiedKey, SigningKey};
 
 /// Maximum length of a file. Certificate chains and CA bundles are far shorter.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
@@ -28,7 +26,7 @@ pub(super) struct Loaded {
 
 /// Loads a certificate and its key, and checks them.
 pub(crate) fn load(files: &Certificate, provider: &CryptoProvider, now: SystemTime) -> Result<Loaded, String> {
-    let chain = read_chain(&files.chain)?;
+    let mut chain = read_chain(&files.chain)?;
     let key = read_key(&files.key)?;
     let key = provider.key_provider.load_private_key(key).map_err(|_| {
         format!(
@@ -36,12 +34,9 @@ pub(crate) fn load(files: &Certificate, provider: &CryptoProvider, now: SystemTi
             files.key.display()
         )
     })?;
+    check_key(files, &chain, &*key)?;
+    certificate::sort_chain(&mut chain);
     let key = CertifiedKey::new(chain, key);
-    match key.keys_match() {
-        Ok(()) | Err(Error::InconsistentKeys(InconsistentKeys::Unknown)) => {}
-        Err(_) => return Err(mismatch(files, &key)),
-    }
-    check_order(&files.chain, &key.cert)?;
     let leaf = key.cert.first().ok_or_else(|| no_certificate(&files.chain))?;
     Ok(Loaded {
         names: certificate::dns_names(leaf),
@@ -70,7 +65,7 @@ fn no_certificate(path: &Path) -> String {
 
 fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
     let pem = read(path, "key")?;
-    PrivateKeyDer::from_pem_slice(&pem).map_err(|_| {
+    certificate::read_key(&pem).ok_or_else(|| {
         let shown = path.display();
         if pem.windows(9).any(|window| window == b"ENCRYPTED") {
             format!("the key in {shown} is locked with a password: openssl pkey -in {shown} -out NEW_FILE removes it")
@@ -103,36 +98,16 @@ fn read(path: &Path, what: &str) -> Result<Vec<u8>, String> {
     }
 }
 
-fn mismatch(Certificate { chain, key }: &Certificate, pair: &CertifiedKey) -> String {
-    let (chain, key) = (chain.display(), key.display());
-    let is_for_later_certificate = pair
-        .cert
-        .iter()
-        .skip(1)
-        .any(|other| CertifiedKey::new(vec![other.clone()], Arc::clone(&pair.key)).keys_match() == Ok(()));
-    if is_for_later_certificate {
-        format!("{chain} does not begin with the certificate of {key}: put the site's own certificate first")
-    } else {
-        format!("{key} is not the key of the certificate in {chain}: give the two that were made together")
-    }
-}
-
-/// Checks that each certificate of a chain is followed by the one that signed it.
-fn check_order(path: &Path, chain: &[CertificateDer<'_>]) -> Result<(), String> {
-    let signed_by = |pair: &[CertificateDer<'_>]| {
-        let [below, above] = pair else { return true };
-        match (webpki::EndEntityCert::try_from(below), webpki::EndEntityCert::try_from(above)) {
-            (Ok(below), Ok(above)) => below.issuer() == above.subject(),
-            _ => false,
+/// Checks that a key belongs to the first certificate of a chain.
+fn check_key(files: &Certificate, chain: &[CertificateDer<'_>], key: &dyn SigningKey) -> Result<(), String> {
+    let Some(public) = key.public_key() else { return Ok(()) };
+    let has_key = |one| certificate::public_key_info(one).is_some_and(|own| own == public);
+    let (position, chain, key) = (chain.iter().position(has_key), files.chain.display(), files.key.display());
+    match position {
+        Some(0) => Ok(()),
+        Some(_) => {
+            Err(format!("{chain} does not begin with the certificate of {key}: put the site's own certificate first"))
         }
-    };
-    match chain.windows(2).position(|pair| !signed_by(pair)) {
-        None => Ok(()),
-        Some(at) => Err(format!(
-            "certificate {} in {} is not signed by certificate {}: put each certificate before the one that signed it",
-            at + 1,
-            path.display(),
-            at + 2
-        )),
+        None => Err(format!("{key} is not the key of the certificate in {chain}: give the two that were made together")),
     }
 }

@@ -30,7 +30,7 @@ use crate::tls::table::{Files, Own, Table, answer_to_challenge, host_of};
 use crate::tls::{TlsError, refusal};
 
 /// The ALPN protocols, the preferred one first.
-const ALPN: &[&[u8]] = &[ALPN_HTTP2, b"http/1.1"];
+const ALPN: &[&[u8]] = &[ALPN_HTTP2, b"http/1.1", b"http/1.0"];
 /// The ALPN protocol of the ACME TLS-ALPN-01 challenge (RFC 8737).
 const ALPN_ACME: &[u8] = b"acme-tls/1";
 /// The cipher suites of Mozilla's intermediate profile in its order, without DHE, which no client needs any more. The
