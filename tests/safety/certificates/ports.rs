@@ -137,7 +137,8 @@ fn application_for_any_host_does_not_end_a_redirect() {
 fn newcomers_end_neither_https_nor_its_redirect_behind_nginx() {
     let (authority, cluster, mut nginx) = (Authority::new(), Cluster::new(), Nginx::prepare());
     let lb = generating(&cluster, &mut nginx, &setting(&authority.site("site", &[HOST]).files));
-    let _first = cluster.backend("three", &["db:5432/tcp,listen=443,health=none"]);
+    let database = Origin::echo();
+    let _first = cluster.backend("three", &[&format!("db:{}/tcp,listen=443", database.port())]);
     lb.wait_ready_backends("db", 1);
     redirect_survives_an_application_for_any_host(&cluster, Ipv4Addr::LOCALHOST);
 }
