@@ -250,7 +250,11 @@ pub fn set_offers(board: &Board, roster: &Roster, pools: &Pools) {
             .with_impact(Impact::Offer(one.node, feedback))
     });
     let ending = |ended: &Problem| {
-        let Some(Impact::Offer(_, OfferProblem::Unreachable(app, address, _) | OfferProblem::Silent(app, address))) = ended.impact() else { return None };
+        let Some(Impact::Offer(_, OfferProblem::Unreachable(app, address, _) | OfferProblem::Silent(app, address))) =
+            ended.impact()
+        else {
+            return None;
+        };
         let endpoint = pools.endpoints.get(&(app.clone(), *address))?;
         let is_well =
             endpoint.condition.health() == BackendHealth::Healthy && endpoint.condition.app_state == AppState::Ready;

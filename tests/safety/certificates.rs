@@ -82,7 +82,8 @@ fn check_names_a_missing_line_end_in_generate_mode() {
     let target = authority.directory.path().join("scrimp.conf");
     let generate = format!("template = \"nginx\"\ntarget = {target:?}\ncheck = [\"true\"]\nreload = [\"true\"]\n");
     let certificate = setting(&Certificate { chain, ..own });
-    let config = authority.write("lb.toml", &format!("[lb]\nmode = \"generate\"\n[lb.generate]\n{generate}{certificate}"));
+    let config =
+        authority.write("lb.toml", &format!("[lb]\nmode = \"generate\"\n[lb.generate]\n{generate}{certificate}"));
     let key = Cluster::new();
     let (status, said) = run(&["check", "--config", config.to_str().unwrap(), "--key", key.key.to_str().unwrap()]);
     assert!(!status.success() && said.contains("line end"), "{said}");
@@ -125,7 +126,8 @@ fn backend_with_a_version_1_certificate_must_have_its_key() {
     for (trust, version) in [(&unverified, &TLS12), (&unverified, &TLS13), (&pinned, &TLS13)] {
         for (files, status) in [(&own, 200), (&stolen, 502)] {
             let origin = https_origin(files, version);
-            let site = Site::start(&format!("[lb.backend-tls]\n{trust}\n"), &format!("{}/https,health=/", origin.port()));
+            let site =
+                Site::start(&format!("[lb.backend-tls]\n{trust}\n"), &format!("{}/https,health=/", origin.port()));
             assert_eq!(http_get(site.address, "a", "/").unwrap().0, status, "{trust}, {version:?}");
         }
     }

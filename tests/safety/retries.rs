@@ -103,7 +103,8 @@ fn tls_handshake_waits_for_a_busy_application() {
     });
     let settings = "hold = \"0s\"\n[lb.timeouts]\nconnect = \"200ms\"\n[lb.backend-tls]\nverify = \"off\"\n";
     let (lb, listen) = (cluster.balancer("lb", settings), cluster.listen());
-    let backend = cluster.backend("one", &[&format!("web:{}/https,listen={},health=/up", origin.port(), listen.port())]);
+    let backend =
+        cluster.backend("one", &[&format!("web:{}/https,listen={},health=/up", origin.port(), listen.port())]);
     backend.wait_problem(&["no answer from"]);
     lb.wait_problem(&["last resort"]);
     eventually("the port is open", || TcpStream::connect(listen).is_ok());
@@ -141,7 +142,8 @@ fn slow_request_runs_once(method: &str, body: &str) {
     let cluster = Cluster::new();
     let (lb, listen) = (cluster.balancer("lb", ""), cluster.listen());
     let sites = [Django::start(), Django::start()];
-    let start = |at: usize| cluster.backend(&format!("b{at}"), &[&format!("web:{},listen={}", sites[at].port, listen.port())]);
+    let start =
+        |at: usize| cluster.backend(&format!("b{at}"), &[&format!("web:{},listen={}", sites[at].port, listen.port())]);
     let _backends = [start(0), start(1)];
     lb.wait_ready_backends("web", 2);
     (0..6).for_each(|_| assert_eq!(http_get(listen, "localhost", "/").unwrap().0, 200));

@@ -72,7 +72,7 @@ impl SecureHosts {
         let orphaned = assignment.orphaned_routes().into_iter().map(|route| (route.key(), route.pool.app.clone()));
         let is_site = |((listen, transport, domain, _), _): &Site| {
             let is_web = *transport == Transport::Http && [self.clear_port, self.tls_port].contains(listen);
- is_web && (self.has(domain) || self.is_issued(domain))
+            is_web && (self.has(domain) || self.is_issued(domain))
         };
         let sites: BTreeSet<Site> = claimed.chain(orphaned).filter(is_site).collect();
         for port in [self.clear_port, self.tls_port] {

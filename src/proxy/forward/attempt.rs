@@ -384,8 +384,7 @@ impl<'a> Attempt<'a> {
     async fn dial(&mut self) -> Option<io::Result<Stream>> {
         let (lease, deadline) = (self.lease, self.client.config.timeouts.connect);
         let server_name = self.server_name();
-        let mut connecting =
-            pin!(connect::backend(&self.client.worker, lease, server_name.as_deref(), deadline));
+        let mut connecting = pin!(connect::backend(&self.client.worker, lease, server_name.as_deref(), deadline));
         poll_fn(|cx| match self.watch_backend(cx, true) {
             Some(_) => Poll::Ready(None),
             // Until the backend has the request, it may go elsewhere as often as necessary.

@@ -108,6 +108,8 @@ fn check_key(files: &Certificate, chain: &[CertificateDer<'_>], key: &dyn Signin
         Some(_) => {
             Err(format!("{chain} does not begin with the certificate of {key}: put the site's own certificate first"))
         }
-        None => Err(format!("{key} is not the key of the certificate in {chain}: give the two that were made together")),
+        None => {
+            Err(format!("{key} is not the key of the certificate in {chain}: give the two that were made together"))
+        }
     }
 }
