@@ -9,5 +9,6 @@ pub(crate) mod flood_meter;
 pub(super) mod frames;
 mod hpack;
 pub(crate) mod incoming_body;
+mod pinned;
 pub(crate) mod receive_window;
 pub(crate) mod wire;

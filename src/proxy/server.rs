@@ -240,6 +240,7 @@ impl Worker {
     fn admit(self: &Rc<Self>, port: Port, client: TcpStream, peer: SocketAddr) {
         // A trusted proxy forwards connections of many clients, so it does not count as one address.
         let address = (!self.config().trusts(peer.ip())).then(|| peer.ip());
+        self.thin_out_idle();
         if let Some(slot) = self.find_slot(address, false) {
             return self.serve(port, client, peer, address, slot);
         }
@@ -304,7 +305,7 @@ impl Worker {
         // In a box, since an `async` block around the task would have room for it twice.
         let (worker, mut task) = (Rc::clone(self), Box::pin(task));
         let task = poll_fn(move |cx| {
-            ready!(worker.poll_memory(cx));
+            ready!(worker.poll_memory(cx, Some(at)));
             task.as_mut().poll(cx)
         });
         self.shared.admission.clients.set_task(at, tokio::task::spawn_local(task).abort_handle());

@@ -36,6 +36,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a draining proxy waits for the next request on a connection.
 const DRAIN_IDLE: Duration = Duration::from_secs(1);
 
+/// From this number of addresses on, a full memory budget may be the work of ordinary visitors.
+const CROWD_ADDRESSES: usize = 64;
+
 /// The state that all tasks of one worker share.
 pub(super) struct Worker {
     pub(super) shared: Arc<Shared>,
@@ -125,10 +128,10 @@ impl Worker {
     }
 
     /// Ready unless the memory budget is exceeded. Then the task of `cx` lets evicted connections close first. Otherwise,
-    /// all tasks that are ready would take more memory before any is freed.
+    /// all tasks that are ready would take more memory before any is freed. See `Budget::make_room` for `at`.
     #[inline]
-    pub(super) fn poll_memory(&self, cx: &Context<'_>) -> Poll<()> {
-        if self.shared.memory.make_room(&self.shared.admission.clients) {
+    pub(super) fn poll_memory(&self, cx: &Context<'_>, at: Option<u32>) -> Poll<()> {
+        if self.shared.memory.make_room(&self.shared.admission.clients, at) {
             return Poll::Ready(());
         }
         cx.waker().wake_by_ref();
@@ -139,6 +142,14 @@ impl Worker {
     pub(super) fn close_idle(&self) -> bool {
         let clients = &self.shared.admission.clients;
         self.idle_clients.close_one(Instant::now(), |address| clients.count(address))
+    }
+
+    /// Closes an idle client in favour of a new one if a crowd takes much of the memory budget. Otherwise, keep-alive
+    /// connections would fill it, and busy clients would be evicted since they hold more.
+    pub(super) fn thin_out_idle(&self) {
+        if self.shared.memory.is_crowded() && self.shared.admission.clients.address_count() >= CROWD_ADDRESSES {
+            self.close_idle();
+        }
     }
 
     /// Finds a slot for a client from `address`: a free one, or that of an idle client, or that of a client whose

@@ -4,7 +4,7 @@ mod load;
 mod site;
 
 use std::io::Write as _;
-use std::net::TcpStream;
+use std::net::{Ipv4Addr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -51,6 +51,25 @@ fn lower_budget_applies_to_open_connections() {
     site.set_budget(16 * MIB);
     eventually("connections are closed", || used() <= 16 * MIB && attack.iter().any(is_ended));
     assert_eq!(site.lb.metric("scrimp_client_memory_limit_bytes"), Some((16 * MIB) as f64));
+}
+
+#[test]
+fn crowd_of_visitors_replaces_idle_connections_only() {
+    let site = Site::start(false, "workers = 1", "");
+    site.set_budget(16 * MIB);
+    // Each of them takes less than the busy client. Together they take three quarters of the budget.
+    let visit = |number: u32| Client::new(connect_from(Ipv4Addr::from(0x7f01_0001 + number), site.web).unwrap());
+    let mut busy = visit(0);
+    (1..40).step_by(2).for_each(|stream| busy.post(stream, "/hang", &[("content-length", "1")]));
+    let mut crowd: Vec<Client> = (1..210).map(visit).collect();
+    eventually("an idle connection is closed", || {
+        // Connections are closed only after they have been idle for 1 s.
+        drop(visit(999));
+        crowd[0].read(Duration::from_millis(100));
+        !crowd[0].goaways.is_empty()
+    });
+    assert!(busy.is_alive());
+    assert_eq!(site.lb.metric("scrimp_crowded_out_total{what=\"memory\"}"), Some(0.0));
 }
 
 #[test]
@@ -103,7 +122,7 @@ fn slow_handshake_outlasts_newer_ones_of_a_busy_address() {
 
 /// Opens `connections` HTTP/2 connections with a window of 0, and asks for 100 compressed pages on each. Checks that
 /// `visitor` gets a compressed page.
-fn hold_encoders(coding: &str, connections: usize, budget: u64, visitor: std::net::Ipv4Addr) {
+fn hold_encoders(coding: &str, connections: usize, budget: u64, visitor: Ipv4Addr) {
     let site = Site::start(false, "workers = 1", "");
     site.set_budget(budget);
     let answered = || site.lb.metric("scrimp_http_responses_total{class=\"2xx\"}").unwrap() as usize;

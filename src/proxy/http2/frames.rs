@@ -4,7 +4,8 @@
 
 use h2::Reason;
 
-use crate::http2::hpack::{has_fragment, has_pseudo_field};
+use crate::http2::hpack::{has_fragment, has_pseudo_field, may_add_pseudo_field};
+use crate::http2::pinned::PinnedBuffers;
 
 /// The client connection preface (RFC 9113, 3.4).
 pub(crate) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -101,6 +102,7 @@ pub(crate) struct FrameReader {
     fragments: Vec<u32>,
     /// An unfinished header block of trailers.
     trailers: Option<Vec<u8>>,
+    pinned: PinnedBuffers,
 }
 
 impl FrameReader {
@@ -118,12 +120,18 @@ impl FrameReader {
             passing: None,
             fragments: Vec::new(),
             trailers: None,
+            pinned: PinnedBuffers::default(),
         }
     }
 
     /// Whether the peer has sent its SETTINGS frame, which must come first.
     pub(crate) fn has_settings(&self) -> bool {
         self.has_settings
+    }
+
+    /// Returns the memory in bytes of the read buffers that a client's HPACK table may keep alive.
+    pub(crate) fn pinned_bytes(&self) -> usize {
+        self.pinned.memory()
     }
 
     /// Whether a header block is incomplete, if only because the end of its last frame is missing.
@@ -191,6 +199,9 @@ impl FrameReader {
             &earlier
         };
         let payload = head.block_part(payload);
+        if head.kind == HEADERS && may_add_pseudo_field(payload) {
+            self.pinned.add_entry();
+        }
         let Some(block) = &mut self.trailers else {
             if has_fragment(payload) {
                 self.fragments.push(head.stream);
@@ -215,6 +226,11 @@ impl FrameReader {
         }
         head.check()?;
         self.has_settings = true;
+        self.pinned.add_bytes(HEAD_BYTES + head.length as usize);
+        if head.kind == CONTINUATION {
+            // It may begin in the middle of a header, so it cannot be searched.
+            self.pinned.add_entry();
+        }
         let passing = match (&mut self.opened, head.kind) {
             (Some(opened), HEADERS) if head.stream > *opened => {
                 *opened = head.stream;

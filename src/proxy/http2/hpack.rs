@@ -6,12 +6,17 @@ const PSEUDO: std::ops::RangeInclusive<u64> = 1..=14;
 /// Indices of `:method`, whose value may contain a `#`.
 const METHODS: std::ops::RangeInclusive<u64> = 2..=3;
 
+/// The first index of the dynamic table.
+const DYNAMIC: u64 = 62;
+
 /// One header of a header block.
 struct Field<'b> {
     /// The table index of the header, or of its name. 0 if the name is a literal.
     index: u64,
     name: Option<Text<'b>>,
     value: Option<Text<'b>>,
+    /// Whether the header is added to the dynamic table.
+    is_added: bool,
 }
 
 /// A string literal, which may be Huffman-coded.
@@ -34,10 +39,11 @@ fn fields(mut block: &[u8]) -> impl Iterator<Item = Field<'_>> {
                 }
                 _ => (4, true),
             };
+            let is_added = bits == 6;
             let index = take_number(&mut block, bits)?;
             let name = if is_literal && index == 0 { Some(take_text(&mut block)?) } else { None };
             let value = if is_literal { Some(take_text(&mut block)?) } else { None };
-            return Some(Field { index, name, value });
+            return Some(Field { index, name, value, is_added });
         }
     })
 }
@@ -56,6 +62,13 @@ impl Field<'_> {
 /// Whether a block has a pseudo-header.
 pub(crate) fn has_pseudo_field(block: &[u8]) -> bool {
     fields(block).any(|field| field.is_pseudo())
+}
+
+/// Whether a block may add a pseudo-header to the dynamic table.
+pub(crate) fn may_add_pseudo_field(block: &[u8]) -> bool {
+    // Most blocks only refer to the tables.
+    block.iter().any(|byte| *byte < 0x80)
+        && fields(block).any(|field| field.is_added && (field.is_pseudo() || field.index >= DYNAMIC))
 }
 
 /// Whether the target or the host of a request contains a `#`. `block` is the beginning of its header block, where its

@@ -99,6 +99,11 @@ impl Wire {
         self.0.header_blocks.take()
     }
 
+    /// See [`FrameReader::pinned_bytes`].
+    pub(crate) fn pinned_bytes(&self) -> usize {
+        self.0.reader.borrow().pinned_bytes()
+    }
+
     /// Whether the peer accepts no bytes at the moment, so that frames wait in `h2`.
     pub(crate) fn is_blocked(&self) -> bool {
         self.0.is_blocked.get()

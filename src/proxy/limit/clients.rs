@@ -24,6 +24,8 @@ struct Table {
     places: Vec<Option<Client>>,
     free: Vec<u32>,
     hosts: Hosts,
+    /// Number of connections without an address that were not evicted.
+    proxy_connections: usize,
     last_number: u64,
 }
 
@@ -43,7 +45,7 @@ impl Clients {
     /// Adds a connection of `address` and returns its position in the table.
     pub(crate) fn add(&self, address: Option<IpAddr>, usage: Arc<Usage>) -> u32 {
         let mut table = self.lock();
-        address.into_iter().for_each(|address| table.hosts.add(address));
+        table.count(address);
         table.last_number += 1;
         let client = Some(Client { address, task: None, is_ended: false, number: table.last_number, usage });
         if let Some(at) = table.free.pop() {
@@ -59,8 +61,8 @@ impl Clients {
         let mut table = self.lock();
         let Some(client) = table.client(at).filter(|client| !client.is_ended) else { return };
         let before = client.address.replace(address);
-        before.into_iter().for_each(|before| table.hosts.remove(before));
-        table.hosts.add(address);
+        table.uncount(before);
+        table.count(Some(address));
     }
 
     /// Remembers the task that serves a connection from now on, so that it can be evicted.
@@ -78,8 +80,8 @@ impl Clients {
         let mut table = self.lock();
         let client = table.places.get_mut(at as usize).and_then(Option::take);
         table.free.push(at);
-        if let Some(address) = client.as_ref().and_then(|client| client.address) {
-            table.hosts.remove(address);
+        if let Some(client) = client.as_ref().filter(|client| !client.is_ended) {
+            table.uncount(client.address);
         }
         if table.free.len() == table.places.len() {
             // Frees the memory that many connections have needed.
@@ -92,6 +94,17 @@ impl Clients {
     /// Returns the number of connections that `address` has.
     pub(crate) fn count(&self, address: IpAddr) -> usize {
         self.lock().hosts.count(address)
+    }
+
+    /// Returns the network of a connection, or `None` for a trusted proxy.
+    pub(crate) fn network(&self, at: u32) -> Option<IpAddr> {
+        self.lock().client(at)?.address.map(network)
+    }
+
+    /// Returns the number of addresses. Each connection of a trusted proxy counts as one.
+    pub(crate) fn address_count(&self) -> usize {
+        let table = self.lock();
+        table.hosts.len() + table.proxy_connections
     }
 
     /// Evicts a connection of the address with the most, if the newcomer has fewer. Returns whether it evicted one.
@@ -129,6 +142,20 @@ impl Clients {
 }
 
 impl Table {
+    fn count(&mut self, address: Option<IpAddr>) {
+        match address {
+            Some(address) => self.hosts.add(address),
+            None => self.proxy_connections += 1,
+        }
+    }
+
+    fn uncount(&mut self, address: Option<IpAddr>) {
+        match address {
+            Some(address) => self.hosts.remove(address),
+            None => self.proxy_connections -= 1,
+        }
+    }
+
     fn client(&mut self, at: u32) -> Option<&mut Client> {
         self.places.get_mut(at as usize)?.as_mut()
     }
@@ -154,7 +181,7 @@ impl Table {
         client.is_ended = true;
         let (address, task) = (client.address.take(), client.task.take());
         // It closes soon, and does not count any more.
-        address.into_iter().for_each(|address| self.hosts.remove(address));
+        self.uncount(address);
         task
     }
 }

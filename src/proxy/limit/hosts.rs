@@ -45,7 +45,6 @@ impl Hosts {
     }
 
     /// Returns the number of addresses.
-    #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.0.len()
     }

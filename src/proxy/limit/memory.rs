@@ -41,6 +41,10 @@ const MACHINE_BYTES: u64 = 512 << 20;
 const FREED_PART: usize = 8;
 /// How long connections pause at most for evicted ones to close. After that, more are evicted.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// For this time after an eviction, connections of the address that held most get only one in [`SLOWED_TURNS`] turns.
+/// Otherwise each step of a visitor would wait for the work of all these connections.
+const SLOWED_FOR: Duration = Duration::from_secs(2);
+const SLOWED_TURNS: u8 = 32;
 /// How many requests of one address wait in the queues of applications at the same time. Further ones wait behind them.
 const QUEUED_MAX: usize = 8;
 
@@ -60,8 +64,8 @@ pub(crate) struct Budget {
     used: AtomicUsize,
     /// Highest value of `used` since the last call of [`Self::take_peak`].
     peak: AtomicUsize,
-    /// Set when `used` exceeds `limit`, and cleared by [`Self::make_room`].
-    is_exceeded: AtomicBool,
+    /// Set when `used` exceeds `limit`. [`Self::make_room`] clears it when no connection has to wait any more.
+    is_pressed: AtomicBool,
     /// Number of evicted connections that still hold memory.
     leaving: AtomicUsize,
     last_eviction: Mutex<Option<Eviction>>,
@@ -98,7 +102,7 @@ impl Budget {
             limit: AtomicUsize::new(limit),
             used: AtomicUsize::new(0),
             peak: AtomicUsize::new(0),
-            is_exceeded: AtomicBool::new(false),
+            is_pressed: AtomicBool::new(false),
             leaving: AtomicUsize::new(0),
             last_eviction: Mutex::default(),
             shares: Mutex::default(),
@@ -124,6 +128,11 @@ impl Budget {
         self.used.load(Relaxed)
     }
 
+    /// Whether so much is in use that idle connections should not keep memory from optional uses.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.used() > self.limit() / 8 * 5
+    }
+
     /// Returns the most bytes that were in use since the last call.
     pub(crate) fn take_peak(&self) -> usize {
         self.peak.swap(0, Relaxed)
@@ -134,19 +143,21 @@ impl Budget {
         *lock(&self.last_eviction)
     }
 
-    /// Evicts some of `clients` if the budget is exceeded. Returns `false` while the caller must take no more memory,
-    /// because evicted connections have not closed yet.
+    /// Evicts some of `clients` if the budget is exceeded. Returns `false` if the calling task must let others run first:
+    /// evicted connections have not closed yet, or its address has caused the shortage. `at` is the position in
+    /// `clients` of the connection that the task reads from.
     #[inline]
-    pub(crate) fn make_room(&self, clients: &Clients) -> bool {
-        !self.is_exceeded.load(Relaxed) || self.evict(clients)
+    pub(crate) fn make_room(&self, clients: &Clients, at: Option<u32>) -> bool {
+        !self.is_pressed.load(Relaxed) || self.make_room_under_pressure(clients, at)
     }
 
     #[cold]
-    fn evict(&self, clients: &Clients) -> bool {
+    fn make_room_under_pressure(&self, clients: &Clients, at: Option<u32>) -> bool {
         let mut last = lock(&self.last_eviction);
+        let within = |time| last.filter(|last| last.at.elapsed() < time);
         let (used, limit) = (self.used(), self.limit());
         if used > limit {
-            if self.leaving.load(Relaxed) > 0 && last.is_some_and(|last| last.at.elapsed() < PAUSE_MAX) {
+            if self.leaving.load(Relaxed) > 0 && within(PAUSE_MAX).is_some() {
                 return false;
             }
             let wanted = used - limit + limit / FREED_PART;
@@ -157,8 +168,11 @@ impl Budget {
                 return false;
             }
         }
-        self.is_exceeded.store(false, Relaxed);
-        true
+        let Some(slowed) = within(SLOWED_FOR).and_then(|last| last.network) else {
+            self.is_pressed.store(false, Relaxed);
+            return true;
+        };
+        at.and_then(|at| clients.network(at)) != Some(slowed) || fastrand::u8(..SLOWED_TURNS) == 0
     }
 
     /// Replaces a worker's report of `before` bytes by one of `after` bytes.
@@ -167,7 +181,7 @@ impl Budget {
         self.peak.fetch_max(used, Relaxed);
         self.counters.memory_used.set(used as u64);
         if used > self.limit() {
-            self.is_exceeded.store(true, Relaxed);
+            self.is_pressed.store(true, Relaxed);
         }
     }
 
@@ -267,16 +281,18 @@ mod tests {
             Account::new(&ledger, usage, address.parse().ok()).charge(bytes)
         };
         let (small, large) = (open("192.0.2.1", 20 * MIB), open("192.0.2.2", 44 * MIB));
-        assert!(budget.make_room(&clients));
+        assert!(budget.make_room(&clients, None));
         large.set(45 * MIB);
-        assert!(!budget.make_room(&clients) && !budget.make_room(&clients));
+        assert!(!budget.make_room(&clients, None) && !budget.make_room(&clients, None));
         assert!(large.account().is_evicted() && !small.account().is_evicted());
         drop(large);
-        assert!(budget.make_room(&clients));
+        let _again = open("192.0.2.2", 0);
+        let turns = |at| (0..1000).filter(|_| budget.make_room(&clients, Some(at))).count();
+        assert!(turns(0) == 1000 && (1..200).contains(&turns(2)), "only the address that held most is slowed");
         // A connection that does not close cannot stop the others for long.
         budget.set_limit(16 * MIB);
-        assert!(!budget.make_room(&clients) && small.account().is_evicted());
+        assert!(!budget.make_room(&clients, None) && small.account().is_evicted());
         tokio::time::advance(PAUSE_MAX).await;
-        assert!(budget.make_room(&clients));
+        assert!(budget.make_room(&clients, None));
     }
 }

@@ -178,6 +178,7 @@ impl Driver {
             frames: wire.frames(),
             header_blocks: wire.take_header_blocks(),
             open: open.get(),
+            pinned_bytes: wire.pinned_bytes(),
             is_paused: wire.is_paused(),
             is_in_block: wire.header_block_since().is_some(),
             is_blocked: wire.is_blocked(),

@@ -35,7 +35,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
     let mut checks = 0_u64;
     while shared.stop.run_until_cancelled(sleep(CHECK_INTERVAL)).await.is_some() {
         // The last connection that took memory may not run again for a long time.
-        memory.make_room(&shared.admission.clients);
+        memory.make_room(&shared.admission.clients, None);
         let shortage = memory_problem(memory);
         let is_short = shortage.is_some();
         MEMORY_SHORT.set(shortage);

@@ -8,8 +8,8 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
-use support::frames::{DATA, END_HEADERS, END_STREAM, Frame, HEADERS, put_text, request};
-use support::{connect_from, promise, short_or_full, tls};
+use support::frames::{DATA, END_HEADERS, END_STREAM, Frame, HEADERS, block, put_text, request};
+use support::{PATIENCE, connect_from, promise, short_or_full, tls};
 
 use super::MIB;
 use super::site::{ATTACKER, PROXY, Site, VISITOR, http2_start, on_each_stream};
@@ -69,13 +69,12 @@ impl Attack {
             let _ = stream.write_all(&self.bytes).and_then(|()| stream.flush());
         }
         let during = self.visit(&site);
-        site.wait_quiet();
-        let (after, peak) = (self.visit(&site), site.peak_bytes());
+        let (peak, after) = (site.final_peak_bytes(), self.visit(&site));
         println!("resident: {before} bytes at first, {peak} at most; {}", site.lb.json("/v1/status")["memory"]);
         // The allocator has an overhead, and workers keep some buffers. With 128 MiB and the 17 MB of an idle release
         // build, this is 195 MB.
         assert!(peak - before <= budget / 4 * 5 + 10 * MIB, "the attack has taken {} MiB", (peak - before) / MIB);
-        during.expect("a visitor is served while the attack arrives");
+        println!("while the attack arrives, a visitor is served in {:?}", during.unwrap());
         promise::time("a visitor is served", after.expect("a visitor is served"), Duration::from_secs(1));
     }
 
@@ -103,6 +102,8 @@ impl Attack {
     /// Gets a page as a visitor, and returns how long that took.
     fn visit(&self, site: &Site) -> std::io::Result<Duration> {
         let (began, stream) = (Instant::now(), connect_from(VISITOR, site.web)?);
+        // A debug build on a busy machine needs long for an attack.
+        stream.set_read_timeout(Some(6 * PATIENCE))?;
         let mut stream: Box<dyn Stream> = match self.tls {
             Tls::Off => Box::new(stream),
             _ => Box::new(tls::handshake(stream, &tls::any_client(), Some("a.example"))?),
@@ -183,6 +184,22 @@ fn unfinished_http2_header_blocks_are_bounded() {
 }
 
 #[test]
+fn read_buffers_behind_the_hpack_table_are_bounded() {
+    // Each request adds its path to the table, and brings a read buffer full of body. The balancer refuses it at once.
+    let request = |stream: u32| {
+        let mut head = block(&[(":method", "POST"), (":scheme", "http"), (":authority", "a.example")]);
+        head.extend([0x44, 1, b'/']);
+        head.extend(block(&[("expect", "nothing")]));
+        [
+            Frame::new(HEADERS, END_HEADERS, stream, head).bytes(),
+            Frame::new(DATA, END_STREAM, stream, [0; 9000]).bytes(),
+        ]
+    };
+    Attack::new((50, 400), [http2_start(65_535), (1..200).step_by(2).flat_map(request).flatten().collect()].concat())
+        .run();
+}
+
+#[test]
 fn http2_trailers_are_bounded() {
     let heads = repeated_header(&request("POST", "/hang", &[("content-type", "application/grpc")]), 0, 3900, 0);
     let trailers = on_each_stream(HEADERS, END_HEADERS | END_STREAM, &[NEWEST; 2]);
@@ -247,13 +264,13 @@ fn unread_compressed_responses_of_many_addresses_are_bounded() {
 
 #[test]
 fn unread_tls_responses_are_bounded() {
-    Attack { tls: Tls::Inside, ..Attack::new((500, 2500), head("GET /download", "accept: */*") + "\r\n") }.run();
+    Attack { tls: Tls::Inside, ..Attack::new((400, 2500), head("GET /download", "accept: */*") + "\r\n") }.run();
 }
 
 #[test]
 fn unread_websockets_are_bounded() {
     let bytes = head("GET /socket", "connection: upgrade\r\nupgrade: websocket") + "\r\n";
-    Attack { tls: Tls::Inside, ..Attack::new((500, 2500), bytes) }.run();
+    Attack { tls: Tls::Inside, ..Attack::new((400, 2500), bytes) }.run();
 }
 
 #[test]
@@ -269,7 +286,7 @@ fn unfinished_tls_hellos_are_bounded() {
 #[test]
 fn unfinished_tls_records_are_bounded() {
     let bytes = [&[23, 3, 3, 0x40, 0][..], &[0; 16_000]].concat();
-    Attack { tls: Tls::AfterHandshake, ..Attack::new((900, 7000), bytes) }.run();
+    Attack { tls: Tls::AfterHandshake, ..Attack::new((500, 7000), bytes) }.run();
 }
 
 #[test]

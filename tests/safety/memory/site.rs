@@ -20,11 +20,11 @@ pub(super) struct Site {
     pub(super) lb: Node,
     /// An HTTP application that compresses. See [`serve`] for its paths. Trusted proxies send a PROXY header.
     pub(super) web: SocketAddr,
-    /// The same, with room for one request at a time.
+    /// The application with room for one request at a time.
     pub(super) narrow: SocketAddr,
-    /// The same, as a TCP application.
+    /// The application over TCP.
     pub(super) tcp: SocketAddr,
-    /// The same, as a TCP application with a domain. The balancer reads a `ClientHello` first.
+    /// The application over TCP, with a domain. The balancer reads a `ClientHello` first.
     pub(super) by_name: SocketAddr,
     /// The balancer's configuration, which ends in `[lb.limits]`.
     config: String,
@@ -72,17 +72,13 @@ impl Site {
         1024 * line.trim_end_matches("kB").trim().parse::<u64>().unwrap()
     }
 
-    /// Waits until the balancer has handled all that has arrived: it uses next to no processor time.
-    pub(super) fn wait_quiet(&self) {
-        let ticks = || {
-            let stat = fs::read_to_string(format!("/proc/{}/stat", self.lb.child.id())).unwrap();
-            stat.split(' ').skip(13).take(2).map(|ticks| ticks.parse::<u64>().unwrap()).sum::<u64>()
-        };
-        poll_slowly(6 * PATIENCE, "the balancer is quiet", String::new, || {
-            let before = ticks();
-            thread::sleep(Duration::from_millis(400));
-            (ticks() <= before + 1).then_some(())
-        });
+    /// Waits until the peak of the memory stops growing, and returns it.
+    pub(super) fn final_peak_bytes(&self) -> u64 {
+        poll_slowly(6 * PATIENCE, "the memory stops growing", String::new, || {
+            let before = self.peak_bytes();
+            thread::sleep(Duration::from_millis(600));
+            Some(self.peak_bytes()).filter(|peak| *peak < before + 100_000)
+        })
     }
 }
 

@@ -62,7 +62,7 @@ pub(crate) fn choose(all: Vec<Candidate>, wanted: usize, limit: usize) -> Vec<Ca
     victims
 }
 
-/// Groups connections by address, and leaves out those that are spared.
+/// Groups connections by address, without the spared ones.
 fn holders(mut all: Vec<Candidate>, limit: usize) -> Vec<Holder> {
     let key = |connection: &Candidate| connection.network.ok_or(connection.number);
     let mut holders: HashMap<_, Holder> = HashMap::new();

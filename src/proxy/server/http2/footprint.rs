@@ -25,6 +25,8 @@ pub(crate) struct Turn {
     pub(crate) header_blocks: usize,
     /// Number of requests in progress.
     pub(crate) open: usize,
+    /// Memory of the read buffers that the HPACK table keeps alive.
+    pub(crate) pinned_bytes: usize,
     /// Whether the proxy accepts no requests, so that they wait in `h2`.
     pub(crate) is_paused: bool,
     /// Whether a header block is incomplete.
@@ -86,6 +88,7 @@ impl Footprint {
             CONNECTION_BYTES
                 + self.entries.get() * ENTRY_BYTES
                 + turn.open * TASK_BYTES
+                + turn.pinned_bytes
                 + self.blocks.get() * self.block_bytes
                 + heads.min(streams_max) * head_bytes,
         );
@@ -96,8 +99,15 @@ impl Footprint {
 mod tests {
     use super::*;
 
-    const QUIET: Turn =
-        Turn { frames: 0, header_blocks: 0, open: 0, is_paused: false, is_in_block: false, is_blocked: false };
+    const QUIET: Turn = Turn {
+        frames: 0,
+        header_blocks: 0,
+        open: 0,
+        pinned_bytes: 0,
+        is_paused: false,
+        is_in_block: false,
+        is_blocked: false,
+    };
 
     #[test]
     fn heads_count_while_they_wait_in_h2() {

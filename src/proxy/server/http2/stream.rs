@@ -54,7 +54,7 @@ pub(crate) async fn run(mut exchange: Exchange, phases: Box<impl LaterPhases<Exc
             if session.client.account.is_evicted() {
                 return Poll::Ready(Outcome::ClientGone);
             }
-            ready!(session.client.worker.poll_memory(cx));
+            ready!(session.client.worker.poll_memory(cx, None));
             body.iter().for_each(|body| body.borrow_mut().fill(cx));
             answering.as_mut().poll(cx)
         })
