@@ -1,6 +1,10 @@
 //! The request's id, and the headers that tell an application about its client.
 
-use support::{Origin, eventually};
+use std::net::SocketAddr;
+
+use support::node::Cluster;
+use support::tls::Authority;
+use support::{Origin, eventually, require, until_ok};
 
 use super::{PROXY, Site, TRUSTING, VISITOR, get, get_http2, mirrored};
 
@@ -83,6 +87,27 @@ fn trusted_proxy_can_report_https_in_several_ways() {
             assert_eq!(mirrored(response.text(), "x-forwarded-proto"), [scheme], "{header} from {from}");
         }
     }
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn websocket_over_tls_is_not_redirected_back_to_its_proxy() {
+    require::sandbox();
+    let (cluster, authority, origin) = (Cluster::new(), Authority::new(), Origin::named("served"));
+    let files = authority.site("site", &["example.com"]).files;
+    let certificate = format!("[[lb.certificate]]\nchain = {:?}\nkey = {:?}", files.chain, files.key);
+    let lb = cluster.balancer("lb", &format!("{TRUSTING}{certificate}"));
+    let backends = vec![cluster.backend("web", &[&format!("web:{},listen=443,domain=example.com", origin.port())])];
+    lb.wait_ready_backends("web", 1);
+    let site = Site { listen: SocketAddr::from((cluster.ip, 80)), lb, backends, cluster };
+    until_ok("port 80 is open", || std::net::TcpStream::connect(site.listen));
+    assert_eq!(site.get(PROXY, "X-Forwarded-Proto: wss\r\n").text(), "served");
+    assert_eq!(site.get(PROXY, "X-Forwarded-Proto: ws\r\n").status(), 301);
+
+    // A visitor cannot skip the redirect. Its location is text, whatever bytes the target has.
+    let mut wire = site.connect(VISITOR);
+    wire.send(b"GET /?q=\xe4 HTTP/1.1\r\nHost: example.com\r\nX-Forwarded-Proto: wss\r\n\r\n");
+    assert_eq!(wire.response().field("location"), Some("https://example.com/?q=%E4"));
 }
 
 /// Other spellings of headers that a balancer sets or removes.

@@ -1,4 +1,4 @@
-//! The same rules in generate mode, with the built-in templates.
+//! Request ids, protected headers and NTLM in generate mode, with the built-in templates.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
