@@ -100,7 +100,9 @@ fn memory_of_each_connection_is_bounded() {
         config.limits.memory = Some(128 << 20);
     });
     let port = proxy.free_port();
-    proxy.publish_and_open(&[Node::new(1, vec![http_app("web", port, origin, &[], "/")])], port);
+    let mut app = http_app("web", port, origin, &[], "/");
+    app.settings_mut().buffer_requests = Some(false);
+    proxy.publish_and_open(&[Node::new(1, vec![app])], port);
     proxy.settle();
 
     const IDLE: usize = 400;

@@ -138,10 +138,13 @@ fn read_settings(section: &mut Section<'_>, protocol: Option<Protocol>) -> Optio
         value::choice(node, &versions).map(Some)
     });
     let compress = section.take_or("compress", false, value::boolean);
+    let buffer_requests = section.take_or("buffer-requests", None, |node| value::boolean(node).map(Some));
     let limits = read_limits(section);
     let clients = read_clients(section);
-    if protocol.is_some_and(|protocol| protocol.transport() != Transport::Http) && section.was_given("compress") {
-        section.note(section.place("compress"), "only HTTP applications can have it: remove compress");
+    for key in ["compress", "buffer-requests"] {
+        if protocol.is_some_and(|protocol| protocol.transport() != Transport::Http) && section.was_given(key) {
+            section.note(section.place(key), format!("only HTTP applications can have it: remove {key}"));
+        }
     }
     if protocol.is_some_and(|protocol| protocol != Protocol::Tcp) && section.was_given("proxy-protocol") {
         section.note(section.place("proxy-protocol"), "only tcp applications can have it: remove proxy-protocol");
@@ -151,6 +154,7 @@ fn read_settings(section: &mut Section<'_>, protocol: Option<Protocol>) -> Optio
         proxy_protocol: proxy_protocol?,
         compress: compress?,
         limits,
+        buffer_requests: buffer_requests?,
         clients: clients.ok()?,
         unknown: None,
     })
@@ -347,7 +351,7 @@ struct Spec<'a> {
 
 impl Spec<'_> {
     fn pair(&mut self, key: &str, value: &str) {
-        const KEYS: [&str; 14] = [
+        const KEYS: [&str; 15] = [
             "listen",
             "domain",
             "backend",
@@ -359,6 +363,7 @@ impl Spec<'_> {
             "address",
             "proxy-protocol",
             "compress",
+            "buffer-requests",
             "connections",
             "connection-bandwidth",
             "bandwidth",

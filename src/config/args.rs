@@ -80,6 +80,8 @@ SPEC is NAME:PORT[/PROTOCOL][,key=value]...
              v1 or v2: sends the client's address to a tcp application
   policy     how balancers choose: round-robin, random, least-connections, two-choices or hash
   compress   true: balancers compress text for clients that accept it
+  buffer-requests
+             false: balancers pass on request bodies as they arrive (default: true)
 
 Examples:
   scrimp backend --seed s3://bucket/prefix --app web:8080

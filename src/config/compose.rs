@@ -57,7 +57,7 @@ fn value(key: &str, node: &Node) -> String {
             let values: Vec<String> = nodes.iter().map(|node| value("", node)).collect();
             format!("[{}]", values.join(", "))
         }
-        Value::Word(word) if key == "compress" => word.clone(),
+        Value::Word(word) if ["compress", "buffer-requests"].contains(&key) => word.clone(),
         Value::Word(word) if ["port", "listen", "weight", "connections"].contains(&key) => {
             word.parse::<u32>().map_or_else(|_| quote(word), |number| number.to_string())
         }
@@ -79,7 +79,7 @@ mod tests {
     #[test]
     fn composed_file_has_the_settings_of_the_arguments() {
         let specs = [
-            "web:8080,domain=example.com,domain=*.example.com,health=/up?a=\"b\",weight=50,compress=true,path=/shop,connections=100,\
+            "web:8080,domain=example.com,domain=*.example.com,health=/up?a=\"b\",weight=50,compress=true,buffer-requests=false,path=/shop,connections=100,\
              bandwidth=1MB",
             "db:5432/tcp,listen=5433,proxy-protocol=v2,address=10.0.0.7",
             "docker:",

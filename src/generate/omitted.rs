@@ -13,13 +13,19 @@ pub fn warnings(source: &TemplateSource, model: &Model) -> Vec<String> {
         TemplateSource::Haproxy => {
             let limited =
                 model.pools.iter().filter(|pool| pool.settings.connection_bandwidth > 0 || pool.bandwidth > 0);
-            model.udp.iter().map(udp).chain(limited.map(haproxy_bandwidth)).take(WARNINGS_MAX).collect()
+            let bodies =
+                model.pools.iter().filter_map(|pool| buffering(pool, "HAProxy buffers at most 16 KiB of a body"));
+            model.udp.iter().map(udp).chain(limited.map(haproxy_bandwidth)).chain(bodies).take(WARNINGS_MAX).collect()
         }
         TemplateSource::NginxStream => {
             let headers = model.tcp.iter().filter_map(|port| proxy_protocol(model, port));
             headers.chain(bandwidths(model, false)).take(WARNINGS_MAX).collect()
         }
-        TemplateSource::Nginx => bandwidths(model, true).take(WARNINGS_MAX).collect(),
+        TemplateSource::Nginx => {
+            let h2c = model.pools.iter().filter(|pool| pool.protocol == "h2c");
+            let bodies = h2c.filter_map(|pool| buffering(pool, "nginx cannot buffer bodies for h2c"));
+            bandwidths(model, true).chain(bodies).take(WARNINGS_MAX).collect()
+        }
         TemplateSource::File(_) => Vec::new(),
     }
 }
@@ -38,6 +44,13 @@ fn haproxy_bandwidth(pool: &PoolModel) -> String {
          or a template of your own",
         pool.app
     )
+}
+
+/// Names a pool that has `buffer-requests = true`, although its bodies are not buffered for this `reason`.
+fn buffering(pool: &PoolModel, reason: &str) -> Option<String> {
+    (pool.settings.settings.buffer_requests == Some(true)).then(|| {
+        format!("buffer-requests of application {} does not hold: {reason}; use lb.mode = \"proxy\"", pool.app)
+    })
 }
 
 /// nginx limits single connections, but not all of them together, and none of HTTP/2.

@@ -305,7 +305,7 @@ impl<'j> Context<'j> {
             "vars" | "tracing" | "map" => plan.notes.skip(handler.text_of("handler").unwrap_or_default(), BY_ITSELF),
             "headers" => headers(handler, plan),
             "request_body" => {
-                list(plan, handler, "scrimp does not limit uploads: let the application refuse large ones");
+                list(plan, handler, crate::notes::UPLOAD_LIMIT);
             }
             "rewrite" => self.rewrite = Some(handler),
             "authentication" => guard(handler, matched, site),
@@ -356,7 +356,14 @@ impl<'j> Context<'j> {
             }
             let (place, setting): (SourceLine, String) = (handler.place.clone(), handler.path.clone());
             let (path, upstream) = (path.clone(), upstream.clone());
-            site.routes.push(Route { place, setting, path, upstream, compress: self.compress });
+            site.routes.push(Route {
+                place,
+                setting,
+                path,
+                upstream,
+                compress: self.compress,
+                streams_requests: false,
+            });
         }
     }
 }

@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+/// The note for a limit on the size of request bodies.
+pub(super) const UPLOAD_LIMIT: &str =
+    "scrimp has one limit for all uploads: lb.temporary-files.max-size, 1GiB by default";
 /// The message for settings that are in no table.
 pub(super) const UNKNOWN: &str = "`scrimp migrate` does not know this: see whether your site needs it";
 /// Maximum length of a text from the input in a message.

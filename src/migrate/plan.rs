@@ -79,6 +79,8 @@ pub(super) struct Route {
     pub(super) path: PathPrefix,
     pub(super) upstream: Upstream,
     pub(super) compress: bool,
+    /// Whether the old server was told not to buffer request bodies.
+    pub(super) streams_requests: bool,
 }
 
 /// A path with access control that scrimp cannot reproduce, such as a password.
@@ -335,6 +337,7 @@ impl Plan {
         settings.policy = *policy;
         settings.proxy_protocol = *proxy_protocol;
         settings.compress = route.compress;
+        settings.buffer_requests = route.streams_requests.then_some(false);
         app.normalize();
         let (place, setting) = (route.place.clone(), route.setting.clone());
         let mut backends = backends.clone();

@@ -109,6 +109,9 @@ impl Plan {
         if app.settings.compress {
             writeln!(f, "compress = true")?;
         }
+        if app.settings.streams_requests() {
+            writeln!(f, "buffer-requests = false")?;
+        }
         match health {
             Some(Health { path, interval: Some(interval) }) => {
                 writeln!(f, "health = {{ path = {}, interval = {} }}", text(path), Setting::Time(*interval))?;
@@ -174,6 +177,9 @@ fn spec(app: &App, health: Option<&Health>) -> String {
     }
     if app.settings.compress {
         add(",compress=true".to_owned());
+    }
+    if app.settings.streams_requests() {
+        add(",buffer-requests=false".to_owned());
     }
     if let Some(health) = health {
         add(format!(",health={}", health.path));

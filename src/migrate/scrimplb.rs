@@ -198,6 +198,6 @@ fn application(app: &Json, plan: &mut Plan) {
         backends: vec![backend],
     };
     let (place, setting) = (app.place.clone(), app.path.clone());
-    let route = Route { place, setting, path: PathPrefix::root(), upstream, compress: true };
+    let route = Route { place, setting, path: PathPrefix::root(), upstream, compress: true, streams_requests: false };
     plan.add_site(Site { ports: vec![(listen, listen != HTTP)], domains, routes: vec![route], ..Site::default() });
 }

@@ -32,6 +32,7 @@ pub(crate) mod http2;
 mod interim;
 mod progress;
 mod queue;
+mod request_body;
 mod retry;
 pub(crate) mod route;
 mod upload;
@@ -126,10 +127,13 @@ pub(super) fn run_phases<S: Server>(
         assert!(request.path().as_deref() != Some(PANIC_PATH), "a test wants this panic");
         let forwarded = 'forward: {
             // 5. Receive the body. Its beginning is read in any case, so that the connection can stay open.
-            if !server.is_body_done()
-                && let Err(error) = server.begin_body(request).await
-            {
-                break 'forward body_failure(error);
+            let has_body = !server.is_body_done();
+            if has_body {
+                let pool = route.as_ref().filter(|_| verdict.is_continue()).map(|route| &route.pool);
+                request.is_streamed = pool.is_some_and(|pool| upload::is_stream(pool, request));
+                if let Err(error) = server.begin_body(request).await {
+                    break 'forward body_failure(error);
+                }
             }
             if let ControlFlow::Break(answer) = verdict {
                 break 'forward Ok(Outcome::Answer(answer));
@@ -138,13 +142,19 @@ pub(super) fn run_phases<S: Server>(
                 client.log_page(request, Page::Loop, None);
                 break 'forward Err(Page::Loop);
             }
-            // An upload can take long, so the request is routed again after it. The future is in a box, so that
-            // requests without a body need no memory for it.
-            if !server.is_body_done()
-                && let Some(route) = route.take()
-                && let Err(error) = Box::pin(upload::receive(client, &route.pool, request, server)).await
-            {
-                break 'forward body_failure(error);
+            if has_body && !request.is_streamed {
+                // An upload can take long, so the request is routed again after it. The future is in a box, so that
+                // requests without a body need no memory for it.
+                if !server.is_body_done() {
+                    let route = match route.take().map_or_else(|| route::find_again(client, request), Ok) {
+                        Ok(route) => route,
+                        Err(page) => break 'forward Err(page),
+                    };
+                    if let Err(end) = Box::pin(upload::receive(client, route, request, server)).await {
+                        break 'forward end;
+                    }
+                }
+                request.finish_body();
             }
 
             // 6. Attempt. The pools may have changed while the request waited for the beginning of its body.

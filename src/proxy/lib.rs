@@ -128,6 +128,10 @@ impl Proxy {
             .inspect_err(|_| shared.stop.cancel())?;
         shared.spawn(manager.run());
         shared.spawn(pressure::run(Arc::clone(&shared)));
+        shared.spawn({
+            let reporting = shared.stop.clone().run_until_cancelled_owned(shared.temporary_files.report_failures());
+            async move { reporting.await.unwrap_or_default() }
+        });
         let logging = Arc::clone(&shared);
         shared.spawn(async move { logging.failures.run(logging.stop.clone()).await });
         let request_log = shared.spawn(requests::write_all(batches, Arc::clone(&shared.counters)));

@@ -2,6 +2,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod clients;
+mod disk_shares;
 pub(crate) mod handshakes;
 pub(crate) mod hosts;
 pub(crate) mod idle;

@@ -126,7 +126,7 @@ pub enum RequestLogFormat {
     Combined,
 }
 
-/// Temporary files for bodies that slow clients send or receive (`[lb.temporary-files]`).
+/// Temporary files for request bodies, and for responses to slow clients (`[lb.temporary-files]`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TemporaryFiles {
     /// The directory for the files.

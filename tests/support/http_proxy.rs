@@ -37,7 +37,7 @@ pub fn without_timeouts(config: &mut Config) {
     };
 }
 
-/// Makes the proxy pass on long bodies as they arrive, also those of slow clients.
+/// Makes the proxy pass on responses at the speed of the client, and refuse request bodies above 64 KiB.
 pub fn without_files(config: &mut Config) {
     config.temporary_files = Arc::new(TemporaryFiles { size_max: 0, ..TemporaryFiles::default() });
 }
@@ -79,6 +79,18 @@ impl HttpProxy {
             change(config);
         });
         Self::on(proxy, backends)
+    }
+
+    /// Replaces the application by one with `buffer-requests = false`. It has another port, so no client finds the old one.
+    pub fn streaming(mut self, backends: &[SocketAddr]) -> Self {
+        self.port = self.free_port();
+        let mut nodes = self.nodes(backends);
+        for (app, _) in nodes.iter_mut().flat_map(|node| &mut node.apps) {
+            app.settings_mut().buffer_requests = Some(false);
+        }
+        self.publish(&nodes);
+        self.until_bound(self.port);
+        self
     }
 
     /// Makes this proxy serve the application.

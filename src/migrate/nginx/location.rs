@@ -175,8 +175,8 @@ impl<'d> Locations<'_, 'd> {
         if !path.ends_with('/') && matches!(matcher, Matcher::Prefix(_)) {
             self.open_ends.push((place.clone(), text.clone(), prefix.clone()));
         }
-        let (place, compress) = (place.clone(), scope.compress);
-        site.routes.push(Route { place, setting: text, path: prefix, upstream, compress });
+        let (place, compress, streams_requests) = (place.clone(), scope.compress, scope.streams_requests);
+        site.routes.push(Route { place, setting: text, path: prefix, upstream, compress, streams_requests });
     }
 
     /// Translates a location without `proxy_pass` or `grpc_pass`: it answers itself, serves files or denies access.

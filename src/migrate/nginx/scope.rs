@@ -8,13 +8,15 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use super::parse::Directive;
-use crate::notes::{SourceLine, UNKNOWN};
+use crate::notes::{SourceLine, UNKNOWN, UPLOAD_LIMIT};
 use crate::plan::{Plan, Setting};
 
 /// The inherited directives of a block.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Scope {
     pub(super) compress: bool,
+    /// Whether `proxy_request_buffering` is off.
+    pub(super) streams_requests: bool,
     /// The value of `proxy_set_header Host`.
     host: Option<String>,
     /// The access control directives in effect, by their kind.
@@ -56,7 +58,6 @@ const UNNEEDED: &[(&str, &[&str])] = &[
             "lingering_timeout",
             "proxy_http_version",
             "proxy_buffering",
-            "proxy_request_buffering",
             "proxy_buffer_size",
             "proxy_buffers",
             "proxy_busy_buffers_size",
@@ -352,6 +353,7 @@ impl Scope {
             "proxy_ssl_verify" | "grpc_ssl_verify" => self.verifies = value == "on",
             "set_real_ip_from" => trust(directive, plan),
             "allow" | "satisfy" => {}
+            "proxy_request_buffering" => self.streams_requests = value == "off",
             "gzip" | "brotli" | "zstd" => self.compress = value == "on",
             "proxy_set_header" | "grpc_set_header" => self.request_header(directive, plan),
             "add_header" => response_header(directive, plan),
@@ -359,12 +361,7 @@ impl Scope {
                 let message = "scrimp logs requests only if you ask for it: add [lb.request-log], see operations.md";
                 plan.notes.list(place, &text, message);
             }
-            "client_max_body_size" if value.trim_start_matches('0').is_empty() => {
-                plan.notes.skip(&text, "scrimp does not limit uploads");
-            }
-            "client_max_body_size" => {
-                plan.notes.list(place, &text, "scrimp does not limit uploads: let the application refuse large ones");
-            }
+            "client_max_body_size" => plan.notes.list(place, &text, UPLOAD_LIMIT),
             "proxy_redirect" if matches!(value, "off" | "default") => plan.notes.skip(&text, UNNEEDED[0].0),
             "proxy_redirect" => plan.notes.list(place, &text, LISTED[2].0),
             "real_ip_header" if ["x-forwarded-for", "proxy_protocol"].contains(&&*value.to_ascii_lowercase()) => {}

@@ -68,7 +68,8 @@ pub(super) fn read(block: &[Directive], addresses: &Addresses, plan: &mut Plan) 
                 upstream.name = format!("{protocol}-{}", port.port);
             }
             let (place, setting) = (pass.place.clone(), pass.text());
-            let route = Route { place, setting, path: PathPrefix::root(), upstream, compress: false };
+            let route =
+                Route { place, setting, path: PathPrefix::root(), upstream, compress: false, streams_requests: false };
             plan.add_site(Site { ports: vec![(port.port, false)], routes: vec![route], ..Site::default() });
         }
     }

@@ -31,6 +31,9 @@ pub struct AppSettings {
     pub compress: bool,
     /// The limits for the whole cluster. Not for `udp`.
     pub limits: AppLimits,
+    /// Whether balancers receive the whole body of a request before a backend gets it. With `None` they do, unless
+    /// their program cannot. Only for HTTP.
+    pub buffer_requests: Option<bool>,
     /// The clients that may use the application. With `None`, the default of [`App::clients`](super::App::clients)
     /// applies. In the settings of a pool, `None` means all clients.
     pub clients: Option<Clients>,
@@ -49,7 +52,7 @@ impl AppSettings {
         use Protocol::{H2c, Http, Https, Tcp, Tls};
         const HTTP: &[Protocol] = &[Http, Https, H2c];
         const STREAMS: &[Protocol] = &[Http, Https, H2c, Tcp, Tls];
-        let Self { policy, proxy_protocol, compress, limits, clients, unknown: _ } = self;
+        let Self { policy, proxy_protocol, compress, limits, buffer_requests, clients, unknown: _ } = self;
         let AppLimits { connections, connection_bandwidth, bandwidth } = limits;
         vec![
             Field::optional(1, policy, &Protocol::ALL),
@@ -58,6 +61,7 @@ impl AppSettings {
             Field::optional(4, connections, STREAMS),
             Field::optional(5, connection_bandwidth, STREAMS),
             Field::optional(6, bandwidth, STREAMS),
+            Field::optional(7, buffer_requests, HTTP),
             Field::required(8, clients, &Protocol::ALL),
         ]
     }
@@ -83,11 +87,22 @@ impl AppSettings {
                 // Each backend keeps its own.
                 connections: None,
             },
+            // A backend that expects a length could lose a stream, so bodies are streams only if all backends agree.
+            buffer_requests: offered
+                .iter()
+                .max_by_key(|settings| (!settings.streams_requests(), settings.buffer_requests))
+                .and_then(|settings| settings.buffer_requests),
             clients: Clients::merge(offered.iter().filter_map(|settings| settings.clients.as_ref())),
             // Each backend gets the header that it expects.
             proxy_protocol: None,
             unknown: None,
         }
+    }
+
+    /// Whether balancers pass on the body of each request as it arrives: `buffer-requests = false`.
+    #[must_use]
+    pub fn streams_requests(&self) -> bool {
+        self.buffer_requests == Some(false)
     }
 
     /// Whether nothing is set.
@@ -130,6 +145,19 @@ mod tests {
     fn tags_are_unique_and_ascending() {
         let tags: Vec<u16> = AppSettings::default().fields().iter().map(|field| field.tag).collect();
         assert!(tags.is_sorted_by(|a, b| a < b), "{tags:?}");
+    }
+
+    #[test]
+    fn pool_streams_requests_only_if_all_backends_agree() {
+        let of_pool = |values: &[Option<bool>]| {
+            let settings =
+                |value: &Option<bool>| Arc::new(AppSettings { buffer_requests: *value, ..AppSettings::default() });
+            AppSettings::of_pool(&values.iter().map(settings).collect::<Vec<_>>(), &[], PolicyName::Random)
+                .buffer_requests
+        };
+        assert_eq!(of_pool(&[Some(false), Some(false)]), Some(false));
+        assert_eq!([of_pool(&[]), of_pool(&[Some(false), None]), of_pool(&[None, Some(false)])], [None; 3]);
+        assert_eq!(of_pool(&[Some(true), None, Some(false)]), Some(true));
     }
 
     #[test]

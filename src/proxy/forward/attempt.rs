@@ -27,6 +27,7 @@ use crate::forward::http1::Exchange;
 use crate::forward::http2;
 use crate::forward::retry;
 use crate::forward::route::{self, Route};
+use crate::forward::upload;
 use crate::http::chunked::Output;
 use crate::http::head::{Length, ResponseHead};
 use crate::http::request::Request;
@@ -207,11 +208,12 @@ impl<'a> Attempt<'a> {
         if self.lease.backend().load.health() != BackendHealth::Healthy && self.has_better_backend() {
             return Err(AttemptError::NotSent);
         }
-        if self.lease.backend().protocol == Protocol::H2c {
-            if self.request.file.is_some() {
-                // The application has changed its protocol while the client was sending.
-                return Err(AttemptError::NotSent);
-            }
+        if self.request.is_streamed && !upload::takes_stream(self.lease.backend(), self.request) {
+            // The backend has joined the pool since the request arrived.
+            return Err(AttemptError::NotSent);
+        }
+        // Only HTTP/1.1 has upgrades.
+        if self.lease.backend().protocol == Protocol::H2c && !self.request.is_upgrade() {
             return Box::pin(http2::run(self, downstream)).await;
         }
         let now = Instant::now();

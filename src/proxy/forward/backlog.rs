@@ -5,6 +5,7 @@
 
 use std::io;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use crate::forward::attempt::AttemptError;
 use crate::forward::downstream::Downstream;
@@ -15,6 +16,13 @@ use crate::upstream::http1_pool::Upstream;
 
 /// A client gets at least this many bytes at once.
 const PIECE_BYTES_MIN: usize = 1024;
+/// A client that reads more than this many bytes per second needs no backlog. A disk may be slower.
+const FAST_BYTES_PER_SECOND: u128 = 8 << 20;
+
+/// Whether a client that has read `bytes` in this time is slow.
+pub(crate) fn is_slow(bytes: u64, time: Duration) -> bool {
+    u128::from(bytes) * 1000 < FAST_BYTES_PER_SECOND * time.as_millis()
+}
 
 /// See the module.
 pub(crate) struct Backlog {
@@ -46,8 +54,10 @@ impl Backlog {
     ) -> Poll<Result<(), AttemptError>> {
         while !self.has_failed {
             if !self.held.is_empty() {
+                if !self.file.has_room(self.held.len() as u64) {
+                    break;
+                }
                 match ready!(self.file.poll_append(cx, &self.held)) {
-                    Ok(0) => break,
                     Ok(count) if count == self.held.len() => self.held = Vec::new(),
                     Ok(count) => drop(self.held.drain(..count)),
                     Err(_) => self.has_failed = true,
@@ -63,8 +73,10 @@ impl Backlog {
                     body.consume(&mut upstream.input, ready);
                     return Poll::Ready(Ok(()));
                 }
+                if !self.file.has_room(ready as u64) {
+                    break;
+                }
                 match ready!(self.file.poll_append(cx, bytes)) {
-                    Ok(0) => break,
                     Ok(count) => body.consume(&mut upstream.input, count),
                     Err(_) => self.has_failed = true,
                 }
@@ -93,6 +105,10 @@ impl Backlog {
         client: &mut F,
     ) -> Poll<Result<usize, AttemptError>> {
         let gone = |_: io::Error| AttemptError::ClientGone;
+        if self.file.poll_evicted(cx).is_ready() {
+            // The client reads too slowly for the space that its address holds.
+            return Poll::Ready(Err(AttemptError::ClientTimeout));
+        }
         let is_stored = !self.reader.is_at_end(&self.file);
         if !is_stored && (self.held.is_empty() || self.file.is_writing()) {
             ready!(client.poll_flush(cx)).map_err(gone)?;

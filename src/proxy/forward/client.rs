@@ -18,16 +18,12 @@ use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::http::write::ClientInfo;
 use crate::io::stream::Stream;
-use crate::limit::admission::BackendSlot;
 use crate::limit::memory::Account;
-use crate::limit::temporary_file::TemporaryFile;
+use crate::limit::temporary_file::{FileError, Purpose, TemporaryFile};
 use crate::limit::throttle::Throttle;
 use crate::tls;
 use crate::upstream::private::PrivateConnections;
 use crate::worker::{Settings, Worker};
-
-/// Temporary files get file descriptors at a low priority: that of a client with 100 open requests.
-const REQUESTS_BESIDE_FILES: usize = 100;
 
 /// A client that speaks HTTP, on one connection.
 pub(crate) struct Client {
@@ -98,11 +94,14 @@ impl Client {
         [(Way::Up, up), (Way::Down, down)].map(|(way, pace)| Throttle::new(backend, way, client, Arc::clone(pace)))
     }
 
-    /// Creates a temporary file if a body of this length fits in.
-    pub(crate) fn temporary_file(&self, length: u64) -> Option<TemporaryFile> {
+    /// Creates a temporary file for the body of `request` or of its response. Behind a trusted proxy, the file counts for
+    /// that proxy's client.
+    ///
+    /// # Errors
+    /// No file descriptor is left.
+    pub(crate) fn temporary_file(&self, request: &Request, purpose: Purpose) -> Result<TemporaryFile, FileError> {
         let shared = &self.worker.shared;
-        let slot = BackendSlot::take(&shared.admission, REQUESTS_BESIDE_FILES)?;
-        TemporaryFile::new(&self.config.temporary_files, &shared.temporary_files, Some(slot), length)
+        shared.temporary_files.create(&self.config.temporary_files, &shared.admission, request.client, purpose)
     }
 
     /// Whether the connection uses TLS.

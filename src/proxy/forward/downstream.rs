@@ -11,13 +11,28 @@ use crate::http::chunked::Output;
 use crate::http::head::{Length, ResponseHead};
 use crate::http::request::Request;
 
+/// Tells the client to send the body.
+const CONTINUE: ResponseHead<'static, 'static> = ResponseHead {
+    status: 100,
+    reason: b"Continue",
+    text: &[],
+    fields: &[],
+    has_connection_options: false,
+    length: Length::None,
+    may_trail: false,
+    keeps_alive: true,
+    upgrade: None,
+    request_id: None,
+    added: &[],
+};
+
 /// A [`Downstream`] that a server implements itself, without body filters around it.
 pub(crate) trait Server: Downstream {
     /// Whether one connection can have many requests in progress. Each then keeps only the memory that its head needs.
     const IS_MULTIPLEXED: bool;
 
-    /// Tells `request` how its body begins: HTTP/1 appends the part that arrived with the head, and HTTP/2 finds out
-    /// whether an undeclared body follows. Called once, unless the body is done already.
+    /// Tells `request` how its body begins: HTTP/1 appends the part that arrived with the head, unless the body is a
+    /// stream. HTTP/2 finds out whether an undeclared body follows. Called once, unless the body is done already.
     ///
     /// # Errors
     /// The body is malformed, or the client is gone.
@@ -27,7 +42,7 @@ pub(crate) trait Server: Downstream {
 /// The client's side of a request: an HTTP/1 connection, or a stream of an HTTP/2 connection.
 pub(crate) trait Downstream {
     /// Returns the next part of the request's body, or nothing at its end. The part that was pushed into the request is
-    /// not repeated. Bodies are framed as in HTTP/1.1: a body of unknown length consists of chunks and trailers.
+    /// not repeated. The bytes have no framing.
     fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<Result<&[u8], AttemptError>>;
 
     /// Removes the first `count` bytes that [`Self::poll_body`] has returned, after they were sent.
@@ -36,8 +51,16 @@ pub(crate) trait Downstream {
     /// Whether the whole body was read and consumed.
     fn is_body_done(&self) -> bool;
 
+    /// Returns the trailers of the request that may be forwarded, as lines. They are complete when the body is done.
+    fn trailers(&self) -> &[u8];
+
     /// Whether the client waits for `100 Continue` before it sends the body.
     fn awaits_continue(&self) -> bool;
+
+    /// Sends `100 Continue`. [`Self::poll_flush`] writes it.
+    fn send_continue(&mut self) {
+        self.send_interim(&CONTINUE);
+    }
 
     /// Records that a backend has the request's head. Returns whether to keep the head for another attempt.
     fn head_sent(&mut self) -> bool {

@@ -88,6 +88,10 @@ impl<B: BodyFilter> Downstream for Filtered<'_, B> {
         self.next.is_body_done()
     }
 
+    fn trailers(&self) -> &[u8] {
+        self.next.trailers()
+    }
+
     fn awaits_continue(&self) -> bool {
         self.next.awaits_continue()
     }

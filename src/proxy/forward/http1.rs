@@ -8,16 +8,17 @@ use tokio::io::AsyncWrite;
 use tokio::time::Instant;
 
 use crate::forward::attempt::{Attempt, AttemptError, AttemptResult};
-use crate::forward::backlog::Backlog;
+use crate::forward::backlog::{Backlog, is_slow};
 use crate::forward::downstream::Downstream;
 use crate::forward::interim::Interims;
 use crate::forward::progress::{Progress, Stage};
+use crate::forward::request_body::{Chunks, RequestBody};
 use crate::http::body::Body;
 use crate::http::head::{Length, ResponseHead, Scan};
 use crate::io::splice::Pipe;
 use crate::io::tls_socket;
 use crate::limit::memory::Charge;
-use crate::limit::temporary_file::{Reader, is_slow};
+use crate::limit::temporary_file::Purpose;
 use crate::tcp::relay::TURN_BYTES;
 use crate::upstream::http1_pool::Upstream;
 
@@ -36,7 +37,7 @@ pub(crate) struct Exchange<'x, 'a, F: ?Sized> {
     downstream: &'x mut F,
     /// `None` after the connection was handed on.
     upstream: Option<Box<Upstream>>,
-    /// How much of `attempt.request` was sent: the head, and the beginning of the body that arrived with it.
+    /// How much of `attempt.request` was sent: the head, and a body that is buffered in memory.
     sent: usize,
     up: Up,
     down: Down,
@@ -59,10 +60,11 @@ pub(crate) struct Exchange<'x, 'a, F: ?Sized> {
     backlog: Option<Box<Backlog>>,
     /// The error that ended the backend's part of the response. The client first gets the bytes that had arrived.
     interrupted: Option<AttemptError>,
-    /// Reads the request's temporary file, if it has one.
-    upload: Reader,
     /// Counts the buffers while the exchange waits.
     buffers: Charge,
+    body: RequestBody,
+    /// Frames a streamed body of unknown length.
+    chunks: Option<Box<Chunks>>,
 }
 
 /// Progress of the request, towards the backend.
@@ -98,6 +100,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
         Self {
             progress: Progress::new(attempt, now),
             buffers: attempt.client.account.charge(0),
+            chunks: (attempt.request.framing().length == Length::Chunked).then(Box::default),
             attempt,
             downstream,
             upstream: Some(upstream),
@@ -114,7 +117,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             blocked: None,
             backlog: None,
             interrupted: None,
-            upload: Reader::default(),
+            body: RequestBody::default(),
         }
     }
 
@@ -152,7 +155,8 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
         let upstream = self.upstream.as_ref().map_or(0, |upstream| {
             upstream.input.memory() + if upstream.stream.is_tls() { tls_socket::BACKEND_BYTES } else { 0 }
         });
-        self.buffers.set(upstream + self.backlog.as_ref().map_or(0, |backlog| backlog.memory()) + self.upload.memory());
+        let request = self.body.memory() + self.chunks.as_ref().map_or(0, |chunks| chunks.memory());
+        self.buffers.set(upstream + self.backlog.as_ref().map_or(0, |backlog| backlog.memory()) + request);
     }
 
     fn poll_both(&mut self, cx: &mut Context<'_>) -> Poll<Result<AttemptResult, AttemptError>> {
@@ -176,6 +180,8 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
         if polled.is_pending() {
             let gone = match self.up {
                 Up::Done => self.downstream.poll_client_gone(cx),
+                // The backend gets the whole of a buffered body, even if the client has left.
+                Up::Sending if !self.attempt.request.is_streamed => Poll::Pending,
                 // The client's connection is being read, which shows whether it is still there.
                 Up::Sending if !self.is_blocked => Poll::Pending,
                 Up::Sending | Up::Broken => self.downstream.poll_client_reset(cx),
@@ -220,7 +226,8 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             if !is_slow(self.accepted - before, since.elapsed()) {
                 continue;
             }
-            if let Some(file) = self.attempt.client.temporary_file(body.unread().unwrap_or(1)) {
+            let file = self.attempt.client.temporary_file(self.attempt.request, Purpose::Response);
+            if let Some(file) = file.ok().filter(|file| file.has_room(body.unread().unwrap_or(1))) {
                 let held = self.pipe.take().map_or_else(|| Ok(Vec::new()), Pipe::into_bytes);
                 let held = held.map_err(|_| AttemptError::FileUnreadable)?;
                 // Without a file, the rest must not take a pipe again.
@@ -272,6 +279,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             }
             match self.poll_up(cx, upstream)? {
                 Poll::Ready(Sent::Pieces) => {}
+                Poll::Ready(Sent::All) if matches!(self.down, Down::Switched) => return self.poll_down(cx, upstream),
                 Poll::Ready(Sent::All) | Poll::Pending if was_sent || self.sent == 0 => return Poll::Pending,
                 Poll::Ready(Sent::All) | Poll::Pending => return self.poll_down(cx, upstream),
             }
@@ -283,7 +291,8 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
         let stage = match self.down {
             Down::Head => Stage::Head { is_stream: false },
             Down::Body(_) | Down::Switched => {
-                Stage::Body { is_upload_open: self.up == Up::Sending && self.attempt.request.is_upload() }
+                let request = &self.attempt.request;
+                Stage::Body { is_upload_open: self.up == Up::Sending && request.is_streamed && request.is_upload() }
             }
         };
         self.progress.poll_deadline(cx, self.downstream, &self.attempt.client.config.timeouts, stage)
@@ -301,38 +310,28 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             let request = &*self.attempt.request;
             let head = request.bytes().get(self.sent..).unwrap_or_default();
             let is_head = !head.is_empty();
-            let stored = match &request.file {
-                Some(file) if !is_head => {
-                    ready!(self.upload.poll_read(cx, file, usize::MAX)).map_err(|_| AttemptError::FileUnreadable)?
-                }
-                _ => &[],
+            let piece = match &mut self.chunks {
+                _ if is_head => Poll::Ready(Ok(head)),
+                Some(chunks) => chunks.poll_read(cx, self.downstream, &mut self.progress),
+                None => self.body.poll_read(cx, request, self.downstream, usize::MAX),
             };
-            let is_stored = !stored.is_empty();
-            let bytes = if is_head {
-                head
-            } else if is_stored {
-                stored
-            } else if self.downstream.is_body_done() {
-                &[]
-            } else {
-                match self.downstream.poll_body(cx)? {
-                    Poll::Ready(bytes) => bytes,
-                    Poll::Pending => {
-                        self.progress.set_waits_for_client(!self.downstream.awaits_continue());
-                        let _ = Pin::new(&mut upstream.stream).poll_flush(cx);
-                        return Poll::Pending;
-                    }
-                }
+            let Poll::Ready(bytes) = piece? else {
+                self.progress.set_waits_for_client(request.is_streamed && !self.downstream.awaits_continue());
+                let _ = Pin::new(&mut upstream.stream).poll_flush(cx);
+                return Poll::Pending;
             };
             if bytes.is_empty() {
                 self.up = Up::Done;
                 self.progress.set_waits_for_client(false);
+                if !request.is_repeatable {
+                    self.attempt.request.file = None;
+                }
                 break;
             }
             self.progress.set_waits_for_client(false);
             let Poll::Ready(written) = Pin::new(&mut upstream.stream).poll_write(cx, bytes) else {
                 self.is_blocked = true;
-                self.upload.shrink();
+                self.body.shrink();
                 return Poll::Pending;
             };
             match written {
@@ -350,13 +349,11 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                         }
                     }
                 }
-                Ok(count @ 1..) if is_stored => {
-                    self.upload.consume(count);
-                    self.progress.has_moved = true;
-                }
                 Ok(count @ 1..) => {
-                    self.downstream.consume_body(count);
-                    self.progress.add_request_bytes(count);
+                    match &mut self.chunks {
+                        Some(chunks) => chunks.consume(count),
+                        None => self.body.consume(count, request, self.downstream, &mut self.progress),
+                    }
                     self.progress.has_moved = true;
                 }
                 Ok(_) | Err(_) if self.sent == 0 => return Poll::Ready(Err(AttemptError::NotSent)),
@@ -381,6 +378,9 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             ready!(self.poll_splice(cx, upstream))?;
             match &mut self.down {
                 Down::Head => ready!(self.poll_head(cx, upstream))?,
+                // The rest of the request's body precedes the new protocol.
+                Down::Switched if self.up == Up::Sending => return Poll::Pending,
+                Down::Switched if self.up == Up::Broken => return Poll::Ready(Err(AttemptError::ConnectionLost)),
                 Down::Switched => return self.downstream.poll_finish(cx, &[]).map_err(|_| AttemptError::ClientGone),
                 Down::Body(body) => {
                     let ready = body.ready(&mut upstream.input).map_err(AttemptError::InvalidResponse)?;
@@ -541,9 +541,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
     fn take_head(&mut self, head: &ResponseHead<'_, '_>) -> Result<Option<Down>, AttemptError> {
         let request = &*self.attempt.request;
         match head.status {
-            // Only if the client asked for it, and the request was sent whole: its rest would be taken for the new
-            // protocol.
-            101 if head.upgrade.is_some_and(|to| request.asked_for_protocols(to)) && self.up == Up::Done => {
+            101 if head.upgrade.is_some_and(|to| request.asked_for_protocols(to)) => {
                 self.downstream.send_upgrade(&ResponseHead { request_id: Some(request.id_bytes()), ..*head });
                 Ok(Some(Down::Switched))
             }

@@ -16,8 +16,8 @@ use crate::forward::attempt::{Attempt, AttemptError, AttemptResult};
 use crate::forward::downstream::Downstream;
 use crate::forward::interim::Interims;
 use crate::forward::progress::{Progress, Stage};
+use crate::forward::request_body::RequestBody;
 use crate::forward::retry;
-use crate::http::chunked::{Decoder, Output};
 use crate::http::head::{Field, Length, ResponseHead};
 use crate::http::names::may_trail;
 use crate::http::request::Request;
@@ -53,14 +53,13 @@ pub(crate) async fn run<F: Downstream + ?Sized>(
             continue;
         }
         let (request, up) = Up::of(attempt.request).ok_or(AttemptError::NotSent)?;
-        let is_whole = matches!(up.body, Coding::None);
-        let Ok((response, send)) = permit.sender.send_request(request, is_whole) else {
+        let Ok((response, send)) = permit.sender.send_request(request, up.is_done) else {
             permit.connection.retire();
             continue;
         };
         permit.connection.wire.with_meter(|meter| meter.count_sent(0));
         // `h2` has a copy of the head, and `up` one of the body. Further pieces of the body wait in both.
-        let pieces = if is_whole { 0 } else { 2 * PIECE_BYTES };
+        let pieces = if up.is_done { 0 } else { 2 * PIECE_BYTES };
         let copies = attempt.client.account.charge(STATE_BYTES + attempt.request.bytes().len() + pieces);
         if !downstream.head_sent() {
             attempt.request.release();
@@ -107,21 +106,12 @@ struct Exchange<'x, 'a, F: ?Sized> {
 
 /// The request, on its way to the backend.
 struct Up {
-    body: Coding,
-    /// Bytes of the body that are not decoded yet. They are framed as in HTTP/1.1.
-    raw: Vec<u8>,
-    /// Decoded bytes of the body that wait to be sent.
+    body: RequestBody,
+    /// Bytes of the body that wait to be sent.
     ready: Bytes,
-    /// Whether some of the body was taken from `downstream`. It cannot be sent to another backend then.
+    /// Whether some of a streamed body was taken from `downstream`. It cannot be sent to another backend then.
     has_taken: bool,
     is_done: bool,
-}
-
-/// How the body from `downstream` is framed.
-enum Coding {
-    None,
-    Plain,
-    Chunks(Box<Decoder>),
 }
 
 /// The response, on its way to the client.
@@ -150,34 +140,8 @@ impl Up {
         if framing.expects_continue {
             headers.try_insert(EXPECT, HeaderValue::from_static("100-continue")).ok()?;
         }
-        let body = match framing.length {
-            Length::Chunked => Coding::Chunks(Box::new(Decoder::new(Output::Plain))),
-            length if length.has_body() => Coding::Plain,
-            _ => Coding::None,
-        };
-        let raw = from.body().to_vec();
-        let is_done = matches!(body, Coding::None);
-        Some((request, Self { body, raw, ready: Bytes::new(), has_taken: false, is_done }))
-    }
-
-    /// Removes the framing from the bytes in `raw`.
-    fn decode(&mut self) -> Result<(), AttemptError> {
-        if self.raw.is_empty() || !self.ready.is_empty() {
-            return Ok(());
-        }
-        match &mut self.body {
-            Coding::None => self.raw.clear(),
-            Coding::Plain => self.ready = Bytes::from(std::mem::take(&mut self.raw)),
-            Coding::Chunks(decoder) => {
-                let step = decoder.step(&mut self.raw).map_err(AttemptError::InvalidRequestBody)?;
-                self.ready = Bytes::copy_from_slice(self.raw.get(..step.produced).unwrap_or_default());
-                self.raw.drain(..step.consumed.min(self.raw.len()));
-                if self.raw.is_empty() {
-                    self.raw = Vec::new();
-                }
-            }
-        }
-        Ok(())
+        let (body, ready) = (RequestBody::default(), Bytes::copy_from_slice(from.body()));
+        Some((request, Self { body, ready, has_taken: false, is_done: !framing.length.has_body() }))
     }
 }
 
@@ -232,7 +196,9 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         let is_upload = self.attempt.request.is_upload();
         let stage = match self.down {
             Down::Head(_) => Stage::Head { is_stream: !is_upload },
-            Down::Body { .. } => Stage::Body { is_upload_open: is_upload && !self.up.is_done },
+            Down::Body { .. } => {
+                Stage::Body { is_upload_open: is_upload && self.attempt.request.is_streamed && !self.up.is_done }
+            }
         };
         self.progress.poll_deadline(cx, self.downstream, &self.attempt.client.config.timeouts, stage)
     }
@@ -240,7 +206,6 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
     /// Sends the request. Ready when all of it was sent.
     fn poll_up(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
         while !self.up.is_done {
-            self.up.decode()?;
             if !self.up.ready.is_empty() {
                 let wanted = self.up.ready.len().min(PIECE_BYTES);
                 let mut room = self.send.capacity();
@@ -261,42 +226,32 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
                 self.progress.has_moved = true;
                 continue;
             }
-            let is_complete = match &self.up.body {
-                Coding::Chunks(decoder) => decoder.is_done(),
-                Coding::None | Coding::Plain => self.downstream.is_body_done(),
+            let request = &*self.attempt.request;
+            let Poll::Ready(bytes) = self.up.body.poll_read(cx, request, self.downstream, PIECE_BYTES)? else {
+                self.progress.set_waits_for_client(request.is_streamed && !self.downstream.awaits_continue());
+                return Poll::Pending;
             };
-            if is_complete {
-                self.permit.connection.wire.with_meter(|meter| meter.count_sent(0));
-                let sent = match &self.up.body {
-                    Coding::Chunks(decoder) if !decoder.trailers().is_empty() => {
-                        self.send.send_trailers(read_lines(decoder.trailers()))
-                    }
-                    _ => self.send.send_data(Bytes::new(), true),
-                };
-                let _ = sent;
-                self.up.is_done = true;
-                self.progress.set_waits_for_client(false);
-                break;
-            }
-            match self.downstream.poll_body(cx)? {
-                Poll::Ready(bytes) => {
-                    let count = bytes.len().min(PIECE_BYTES);
-                    self.up.raw.extend_from_slice(bytes.get(..count).unwrap_or_default());
-                    self.up.has_taken |= count > 0;
-                    self.downstream.consume_body(count);
-                    self.progress.add_request_bytes(count);
-                    self.progress.set_waits_for_client(false);
-                    if count == 0 && !self.downstream.is_body_done() {
-                        return Poll::Ready(Err(AttemptError::ClientGone));
-                    }
-                }
-                Poll::Pending => {
-                    self.progress.set_waits_for_client(!self.downstream.awaits_continue());
-                    return Poll::Pending;
-                }
+            self.up.ready = Bytes::copy_from_slice(bytes.get(..PIECE_BYTES).unwrap_or(bytes));
+            self.progress.set_waits_for_client(false);
+            if self.up.ready.is_empty() {
+                self.end_request();
+            } else {
+                self.up.has_taken = request.is_streamed;
+                self.up.body.consume(self.up.ready.len(), request, self.downstream, &mut self.progress);
             }
         }
         Poll::Ready(Ok(()))
+    }
+
+    /// Ends the request. Only a streamed body has trailers.
+    fn end_request(&mut self) {
+        self.permit.connection.wire.with_meter(|meter| meter.count_sent(0));
+        // After an error, the backend may still have answered.
+        let _ = match self.downstream.trailers() {
+            lines @ [_, ..] if self.attempt.request.is_streamed => self.send.send_trailers(read_lines(lines)),
+            _ => self.send.send_data(Bytes::new(), true),
+        };
+        self.up.is_done = true;
     }
 
     /// Relays the response. Ready when all of it was sent.
@@ -394,6 +349,10 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
             Length::UntilClose if body.is_end_stream() => Length::Known(0),
             declared => declared,
         };
+        if self.up.is_done {
+            self.attempt.request.release_upload();
+            self.attempt.request.file = None;
+        }
         let may_trail = !body.is_end_stream();
         with_head(&response, declared, |head| {
             self.attempt.begin_response(self.downstream, &ResponseHead { may_trail, ..*head }, length)
@@ -471,7 +430,7 @@ fn with_head<T>(response: &Response<()>, length: Length, look: impl FnOnce(&Resp
 }
 
 /// Appends those trailers that may be forwarded, as lines.
-fn put_lines(fields: &HeaderMap, lines: &mut Vec<u8>) {
+pub(crate) fn put_lines(fields: &HeaderMap, lines: &mut Vec<u8>) {
     for (name, value) in fields.iter().filter(|(name, _)| may_trail(name.as_str())) {
         put_field(lines, name.as_str().as_bytes(), value.as_bytes());
     }

@@ -1,6 +1,7 @@
 //! The progress of an exchange with a backend, and the timeout that applies to it. Both HTTP versions use this.
 
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -8,6 +9,10 @@ use crate::forward::attempt::{Attempt, AttemptError};
 use crate::forward::downstream::Downstream;
 use crate::http::body_timeout::BodyTimeout;
 use crate::settings::Timeouts;
+
+/// How long a backend may take to answer `Expect: 100-continue`. Then the proxy asks the client for the body, because many
+/// applications ignore that header. curl waits 1 s before it sends the body anyway.
+const CONTINUE_WAIT: Duration = Duration::from_millis(400);
 
 /// How far an exchange has come.
 #[derive(Debug, Clone, Copy)]
@@ -89,6 +94,15 @@ impl Progress {
             let now = Instant::now();
             self.body_timeout.begin_wait(now - self.since, self.waits_for_client);
             self.since = now;
+        }
+        if downstream.awaits_continue() && matches!(stage, Stage::Head { .. }) {
+            ready!(downstream.poll_deadline(cx, self.since + CONTINUE_WAIT));
+            downstream.send_continue();
+            // An error occurs again when the body is read.
+            let _ = downstream.poll_flush(cx);
+            // The exchange must notice that it waits for the client now.
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
         }
         let (wait, error) = match stage {
             Stage::Head { .. } if !self.waits_for_client => (

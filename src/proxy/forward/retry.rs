@@ -7,6 +7,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use scrimp_model::app::Protocol;
 use scrimp_model::backend::Lease;
 use tokio::time::Instant;
 
@@ -155,14 +156,18 @@ pub(super) fn take(error: AttemptError, lease: &Lease, request: &Request) -> boo
 
 /// Handles a failed attempt. Returns the page for the client if no other backend may be tried.
 fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &Request) -> Result<(), Page> {
-    if matches!(
-        error,
-        AttemptError::ConnectionLost
-            | AttemptError::ConnectionFailed
-            | AttemptError::InvalidResponse(_)
-            | AttemptError::BackendSuspected
-            | AttemptError::BackendTimeout
-    ) {
+    // An `h2c` backend need not speak HTTP/1.1. Otherwise any client could get it suspected with upgrades.
+    let may_fail = request.is_upgrade() && lease.backend().protocol == Protocol::H2c;
+    if !may_fail
+        && matches!(
+            error,
+            AttemptError::ConnectionLost
+                | AttemptError::ConnectionFailed
+                | AttemptError::InvalidResponse(_)
+                | AttemptError::BackendSuspected
+                | AttemptError::BackendTimeout
+        )
+    {
         lease.record_failure(Instant::now().into());
     }
     match error {

@@ -1,17 +1,20 @@
-//! Receives the body of a request before a backend gets the request.
+//! Buffers the body of a request before a backend gets the request.
 //!
 //! Many applications serve one request at a time in each process. Such a process would be busy for as long as a slow client
 //! sends. Some applications also ignore a chunked body. So the proxy first receives the body, as nginx does, and sends it
-//! with its length. Up to 8 MiB stay in memory. Longer bodies, and all while memory is short, go to a temporary file.
+//! with its length and without trailers. It answers `Expect: 100-continue` itself. The body of an upgrade is buffered too:
+//! the stream begins after it.
 //!
-//! The proxy passes on other bodies as they arrive: long ones of fast clients, and chunked ones that have more than 8 MiB or
-//! are not complete after 5 s, because they may be streams.
+//! Two kinds of bodies are streams, which the proxy passes on as they arrive: gRPC calls to `h2c` backends, and all bodies
+//! of an application with `buffer-requests = false`. Size, speed and load never decide. If a body cannot be buffered, the
+//! client gets an error.
 
 use std::future::poll_fn;
-use std::task::{Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use scrimp_model::app::Protocol;
+use scrimp_model::backend::Backend;
 use scrimp_model::pool::Pool;
 use tokio::time::Instant;
 
@@ -20,170 +23,203 @@ use crate::forward::bandwidth::Bandwidth;
 use crate::forward::client::Client;
 use crate::forward::downstream::Downstream;
 use crate::forward::filter::Filtered;
+use crate::forward::route::Route;
+use crate::forward::{Outcome, body_failure};
 use crate::http::body_timeout::BodyTimeout;
-use crate::http::head::{Length, ResponseHead};
+use crate::http::head::Length;
+use crate::http::page::Page;
 use crate::http::request::Request;
-use crate::limit::temporary_file::{TemporaryFile, is_slow};
+use crate::limit::temporary_file::{FileError, Purpose, TemporaryFile};
 
-/// Maximum length of a body that stays in memory.
-const BODY_BYTES_MAX: usize = 8 << 20;
-/// How much of a longer body is received to see whether the client is slow.
-const SAMPLE_BYTES: usize = 1 << 20;
-/// Maximum length for backends that speak HTTP/2. They serve many requests at a time, so the body is received only to be able
-/// to send it again.
-const H2C_BODY_BYTES_MAX: u64 = 64 << 10;
-/// How long a body of unknown length is awaited.
-const STREAM_WAIT: Duration = Duration::from_secs(5);
+/// Maximum length of a body that stays in memory. A longer one goes to a temporary file, in pieces of this length.
+const MEMORY_BYTES_MAX: usize = 64 << 10;
+/// Replaces [`MEMORY_BYTES_MAX`] while memory is short. A form or a small JSON document still needs no file.
+const MEMORY_BYTES_MIN: usize = 4 << 10;
 
-/// Tells the client to send the body.
-const CONTINUE: ResponseHead<'static, 'static> = ResponseHead {
-    status: 100,
-    reason: b"Continue",
-    text: &[],
-    fields: &[],
-    has_connection_options: false,
-    length: Length::None,
-    may_trail: false,
-    keeps_alive: true,
-    upgrade: None,
-    request_id: None,
-    added: &[],
-};
+/// Whether the body of `request` is a stream for all backends of `pool`.
+pub(super) fn is_stream(pool: &Pool, request: &Request) -> bool {
+    pool.settings.streams_requests()
+        || pool.all_backends().all(|backend| backend.protocol == Protocol::H2c) && is_grpc(request)
+}
 
-/// Receives the rest of the body into `request`, as far as that is useful for the backends of `pool`.
+/// Whether `backend` accepts the body of `request` as a stream.
+pub(super) fn takes_stream(backend: &Backend, request: &Request) -> bool {
+    backend.settings.streams_requests() || backend.protocol == Protocol::H2c && is_grpc(request)
+}
+
+/// Whether a request is a gRPC call. An upgrade is none, because it reaches the backend over HTTP/1.1.
+fn is_grpc(request: &Request) -> bool {
+    request.method() == Some(b"POST")
+        && !request.is_upgrade()
+        && request.header_values("content-type").any(is_grpc_type)
+}
+
+/// Whether a content type is that of gRPC, with or without a format such as `+proto`. gRPC-Web has no client streams.
+fn is_grpc_type(value: &[u8]) -> bool {
+    let name = value.split(|byte| matches!(byte, b'+' | b';')).next().unwrap_or_default();
+    name.trim_ascii().eq_ignore_ascii_case(b"application/grpc")
+}
+
+/// Why a body was not buffered.
+enum Failure {
+    Client(AttemptError),
+    File(FileError),
+}
+
+impl From<AttemptError> for Failure {
+    fn from(error: AttemptError) -> Self {
+        Self::Client(error)
+    }
+}
+
+impl From<FileError> for Failure {
+    fn from(error: FileError) -> Self {
+        Self::File(error)
+    }
+}
+
+/// Receives the rest of the body into `request`.
 ///
 /// # Errors
-/// The client has sent a malformed body, has stopped sending or is gone.
-pub(crate) async fn receive<F: Downstream>(
+/// How the request ends instead: the body is malformed or cannot be buffered, or the client has stopped sending.
+pub(super) async fn receive<F: Downstream>(
     client: &Client,
-    pool: &Pool,
+    Route { pool, .. }: Route,
     request: &mut Request,
     downstream: &mut F,
-) -> Result<(), AttemptError> {
-    let backend = pool.all_backends().next();
-    let is_h2c = backend.is_some_and(|backend| backend.protocol == Protocol::H2c);
-    let mut file = None;
-    if let Length::Known(length) = request.length {
-        // The backend may refuse the body before the client sends it.
-        if downstream.awaits_continue() || is_h2c && length > H2C_BODY_BYTES_MAX {
-            return Ok(());
-        }
-        if length > BODY_BYTES_MAX as u64 {
-            file = client.temporary_file(length);
-            if file.is_none() {
-                return Ok(());
-            }
-        }
-    } else if is_h2c {
-        // In a gRPC call, both sides may send at the same time.
-        return Ok(());
-    } else if downstream.awaits_continue() {
-        request.remove_expectation();
-        downstream.send_interim(&CONTINUE);
-    }
+) -> Result<(), Result<Outcome, Page>> {
     // An HTTP/2 client may not send more while too many heads wait for a backend, so this one must not count as waiting.
     if !downstream.head_sent() {
-        return Ok(());
+        client.worker.shared.counters.requests_refused.inc();
+        return Err(Ok(Outcome::Refused));
     }
-    match backend.filter(|backend| backend.limits.has_bandwidth()) {
-        Some(backend) => {
-            let mut limited = Filtered::new(downstream, Bandwidth::new(client.throttles(request, backend)));
-            receive_body(client, request, &mut limited, file, !is_h2c).await
-        }
-        None => receive_body(client, request, downstream, file, !is_h2c).await,
-    }
-}
-
-/// Receives the body into memory. If that cannot take it and the client is slow, it goes to `file`, or to a new one if
-/// `may_store`.
-async fn receive_body<F: Downstream>(
-    client: &Client,
-    request: &mut Request,
-    downstream: &mut F,
-    file: Option<TemporaryFile>,
-    may_store: bool,
-) -> Result<(), AttemptError> {
-    let began = Instant::now();
-    let memory_max = if file.is_some() { SAMPLE_BYTES } else { BODY_BYTES_MAX };
-    fill(client, request, downstream, &mut Target::Memory(memory_max)).await?;
-    if downstream.is_body_done() {
-        request.finish_body();
-        return Ok(());
-    }
-    let received = request.body().len();
-    // If memory is short, the sample may be too small to tell.
-    let is_slow = received < SAMPLE_BYTES || is_slow(received as u64, began.elapsed());
-    let Length::Known(length) = request.length else { return Ok(()) };
-    let Some(mut file) = file.or_else(|| client.temporary_file(length)).filter(|_| is_slow && may_store) else {
-        return Ok(());
+    let limited = pool.all_backends().next().filter(|backend| backend.limits.has_bandwidth());
+    let received = match limited.map(|backend| Bandwidth::new(client.throttles(request, backend))) {
+        Some(bandwidth) => Upload::new(client, request, &mut Filtered::new(downstream, bandwidth)).receive().await,
+        None => Upload::new(client, request, downstream).receive().await,
     };
-    let mut stored = 0;
-    while let Some(rest @ [_, ..]) = request.body().get(stored..) {
-        match poll_fn(|cx| file.poll_append(cx, rest)).await {
-            Ok(count @ 1..) => stored += count,
-            Ok(0) | Err(_) => return Ok(()),
-        }
+    received.map_err(|failure| match failure {
+        Failure::Client(error) => body_failure(error),
+        Failure::File(error) => Err(refuse(client, &pool, request, &error)),
+    })
+}
+
+/// Reports a body that cannot be buffered, and returns the page for its client.
+fn refuse(client: &Client, pool: &Pool, request: &Request, error: &FileError) -> Page {
+    let page = if matches!(error, FileError::TooLarge) { Page::BodyTooLarge } else { Page::NoRoomForBody };
+    client.worker.shared.temporary_files.record_failure(&client.config.temporary_files, error);
+    client.log_failure(request, &pool.app, format_args!("{}: the body is not buffered: {error}", page.status()));
+    page
+}
+
+/// A body that is being buffered. Its newest bytes are in the memory of `request`, and the others in `file`.
+struct Upload<'a> {
+    client: &'a Client,
+    request: &'a mut Request,
+    downstream: &'a mut dyn Downstream,
+    file: Option<TemporaryFile>,
+    timeout: BodyTimeout,
+    /// When the present wait for the client began. `None` if bytes have arrived since the last wait.
+    since: Option<Instant>,
+}
+
+impl<'a> Upload<'a> {
+    fn new(client: &'a Client, request: &'a mut Request, downstream: &'a mut dyn Downstream) -> Self {
+        let timeout = BodyTimeout::new(request.is_upload(), client.config.timeouts.body_progress);
+        Self { client, request, downstream, file: None, timeout, since: None }
     }
-    request.clear_body();
-    fill(client, request, downstream, &mut Target::File(&mut file)).await?;
-    request.set_file(file, downstream.is_body_done());
-    Ok(())
-}
 
-/// Where a body is received.
-enum Target<'a> {
-    /// The memory of the request, up to this length.
-    Memory(usize),
-    File(&'a mut TemporaryFile),
-}
-
-/// Receives the rest of the body, or as much as `target` can take.
-async fn fill<F: Downstream>(
-    client: &Client,
-    request: &mut Request,
-    downstream: &mut F,
-    target: &mut Target<'_>,
-) -> Result<(), AttemptError> {
-    let mut timeout = BodyTimeout::new(request.is_upload(), client.config.timeouts.body_progress);
-    timeout.begin_wait(Duration::ZERO, true);
-    let (began, mut since, mut has_moved, mut length) = (Instant::now(), Instant::now(), false, 0);
-    poll_fn(|cx| {
-        // The client may wait for `100 Continue`.
-        if let Poll::Ready(Err(_)) = downstream.poll_flush(cx) {
-            return Poll::Ready(Err(AttemptError::ClientGone));
+    async fn receive(mut self) -> Result<(), Failure> {
+        if let Length::Known(length) = self.request.length
+            && length > MEMORY_BYTES_MAX as u64
+        {
+            self.check_length(length)?;
         }
-        while !downstream.is_body_done() {
-            if matches!(target, Target::Memory(most) if length >= *most || client.account.is_short()) {
-                return Poll::Ready(Ok(()));
+        if self.downstream.awaits_continue() {
+            self.downstream.send_continue();
+        }
+        poll_fn(|cx| self.poll_fill(cx)).await?;
+        while !self.downstream.is_body_done() {
+            self.store().await?;
+            poll_fn(|cx| self.poll_fill(cx)).await?;
+        }
+        if self.file.is_some() {
+            self.store().await?.pin()?;
+            self.request.file = self.file.map(Box::new);
+        }
+        Ok(())
+    }
+
+    /// Checks whether the temporary files can ever take a body of this length.
+    fn check_length(&self, length: u64) -> Result<(), FileError> {
+        if length > self.client.config.temporary_files.size_max { Err(FileError::TooLarge) } else { Ok(()) }
+    }
+
+    /// Receives into memory. Ready when the body is done, or when more bytes wait and the memory is full.
+    fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Failure>> {
+        // The client may wait for `100 Continue`.
+        if let Poll::Ready(Err(_)) = self.downstream.poll_flush(cx) {
+            return Poll::Ready(Err(AttemptError::ClientGone.into()));
+        }
+        while !self.downstream.is_body_done() {
+            let Poll::Ready(bytes) = self.downstream.poll_body(cx)? else {
+                return self.poll_failure(cx).map(Err);
+            };
+            let most = if self.client.account.is_short() { MEMORY_BYTES_MIN } else { MEMORY_BYTES_MAX };
+            let count = bytes.len().min(most.saturating_sub(self.request.body().len()));
+            if count == 0 && !bytes.is_empty() {
+                break;
             }
-            let Poll::Ready(bytes) = downstream.poll_body(cx)? else {
-                if std::mem::take(&mut has_moved) {
-                    let now = Instant::now();
-                    timeout.begin_wait(now - since, true);
-                    since = now;
-                }
-                let (deadline, end) = match request.is_upload() {
-                    true => (since + timeout.left(), Err(AttemptError::ClientTimeout)),
-                    false => (began + STREAM_WAIT, Ok(())),
-                };
-                return downstream.poll_deadline(cx, deadline).map(|()| end);
-            };
-            let count = match target {
-                Target::Memory(_) => {
-                    length = request.push_upload(bytes);
-                    bytes.len()
-                }
-                Target::File(file) => match ready!(file.poll_append(cx, bytes)) {
-                    Ok(0) if !bytes.is_empty() => return Poll::Ready(Ok(())),
-                    Ok(count) => count,
-                    Err(_) => return Poll::Ready(Ok(())),
-                },
-            };
-            downstream.consume_body(count);
-            timeout.add_bytes(count);
-            has_moved = true;
+            self.request.push_upload(bytes.get(..count).unwrap_or_default());
+            self.downstream.consume_body(count);
+            if let Some(since) = self.since.take() {
+                self.timeout.begin_wait(since.elapsed(), false);
+            }
+            self.timeout.add_bytes(count);
         }
         Poll::Ready(Ok(()))
-    })
-    .await
+    }
+
+    /// Ready when the client has paused for too long, or when its file was evicted.
+    fn poll_failure(&mut self, cx: &mut Context<'_>) -> Poll<Failure> {
+        if self.file.as_ref().is_some_and(|file| file.poll_evicted(cx).is_ready()) {
+            return Poll::Ready(FileError::Evicted.into());
+        }
+        let since = *self.since.get_or_insert_with(|| {
+            self.timeout.begin_wait(Duration::ZERO, true);
+            Instant::now()
+        });
+        self.downstream.poll_deadline(cx, since + self.timeout.left()).map(|()| AttemptError::ClientTimeout.into())
+    }
+
+    /// Moves the bytes in memory to the file, and returns the file.
+    async fn store(&mut self) -> Result<&TemporaryFile, FileError> {
+        self.check_length(self.file.as_ref().map_or(0, TemporaryFile::length) + self.request.body().len() as u64)?;
+        let file = match self.file.take() {
+            Some(file) => file,
+            None => self.client.temporary_file(self.request, Purpose::Request)?,
+        };
+        let (file, mut rest) = (self.file.insert(file), self.request.body());
+        while !rest.is_empty() {
+            let count = poll_fn(|cx| file.poll_append(cx, rest)).await?;
+            rest = rest.get(count..).unwrap_or_default();
+        }
+        self.request.clear_body();
+        Ok(file)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_grpc_has_a_grpc_content_type() {
+        for value in ["application/grpc", "application/grpc+proto", "Application/GRPC ; charset=utf-8"] {
+            assert!(is_grpc_type(value.as_bytes()), "{value}");
+        }
+        for value in ["", "application/grpc-web", "application/grpc-web+proto", "text/plain; application/grpc"] {
+            assert!(!is_grpc_type(value.as_bytes()), "{value}");
+        }
+    }
 }

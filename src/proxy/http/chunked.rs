@@ -6,7 +6,6 @@
 use memchr::{memchr, memchr2};
 
 use crate::http::names::{is_blank, is_token_byte, is_value_byte, may_trail, trim_blanks};
-use crate::http::write::put_field;
 
 /// Maximum length of a chunk's size line with its extensions, which clients hardly ever send.
 const SIZE_LINE_MAX: usize = 256;
@@ -48,14 +47,10 @@ pub(crate) fn put_chunk(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Appends the last chunk and those trailers that may be forwarded.
-pub(crate) fn put_end<'t>(out: &mut Vec<u8>, trailers: impl IntoIterator<Item = (&'t str, &'t [u8])>) {
+/// Appends the last chunk. `trailers` are valid lines.
+pub(crate) fn put_end(out: &mut Vec<u8>, trailers: &[u8]) {
     out.extend_from_slice(b"0\r\n");
-    for (name, value) in trailers {
-        if may_trail(name) {
-            put_field(out, name.as_bytes(), value);
-        }
-    }
+    out.extend_from_slice(trailers);
     out.extend_from_slice(b"\r\n");
 }
 
@@ -348,7 +343,7 @@ mod tests {
             let mut out = Vec::new();
             put_chunk(&mut out, &body);
             put_chunk(&mut out, b"");
-            put_end(&mut out, [("x-sum", &b"7"[..]), ("host", b"a"), ("grpc-status", b"0")]);
+            put_end(&mut out, b"x-sum: 7\r\ngrpc-status: 0\r\n");
             assert!(out.starts_with(format!("{size:x}\r\n").as_bytes()));
             let (plain, trailers, is_done, left) = run(&[&out], Output::Plain).unwrap();
             assert_eq!((plain.len(), is_done, left), (size, true, 0));

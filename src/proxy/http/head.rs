@@ -13,7 +13,7 @@ pub(crate) mod raw_bytes;
 mod request;
 mod response;
 
-pub(crate) use fields::parse_decimal;
+pub(crate) use fields::{Expectation, parse_decimal};
 pub(crate) use host::{Host, lower_case};
 use memchr::memchr2;
 pub(crate) use request::{parse_request, parse_request_with_raw_bytes};

@@ -12,6 +12,10 @@ pub(crate) enum Page {
     Misdirected,
     MethodNotAllowed,
     RequestTimeout,
+    /// The body is larger than the temporary files may be.
+    BodyTooLarge,
+    /// The body cannot be buffered at the moment.
+    NoRoomForBody,
     TargetTooLong,
     HeaderTooLarge,
     /// The method is too long to exist.
@@ -35,12 +39,13 @@ impl Page {
             Self::Misdirected => 421,
             Self::MethodNotAllowed => 405,
             Self::RequestTimeout => 408,
+            Self::BodyTooLarge => 413,
             Self::TargetTooLong => 414,
             Self::ExpectationFailed => 417,
             Self::HeaderTooLarge => 431,
             Self::NotImplemented => 501,
             Self::BadGateway => 502,
-            Self::NoBackend | Self::Busy => 503,
+            Self::NoBackend | Self::Busy | Self::NoRoomForBody => 503,
             Self::GatewayTimeout => 504,
             Self::VersionNotSupported => 505,
             Self::Loop => 508,
@@ -55,6 +60,8 @@ impl Page {
             Self::Misdirected => "this connection was opened for another host; open a new one for this host",
             Self::MethodNotAllowed => "this method is not allowed here",
             Self::RequestTimeout => "the request body stopped arriving",
+            Self::BodyTooLarge => "the request body is too large",
+            Self::NoRoomForBody => "there is no room for the request body at the moment",
             Self::TargetTooLong => "the request target is too long",
             Self::HeaderTooLarge => "the request headers are too large or too many",
             Self::NotImplemented => "this method is not supported",
@@ -77,7 +84,7 @@ impl Page {
     pub(crate) fn field(self) -> Option<(&'static str, &'static str)> {
         match self {
             Self::MethodNotAllowed => Some(("allow", "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS")),
-            Self::NoBackend | Self::Busy => Some(("retry-after", "1")),
+            Self::NoBackend | Self::Busy | Self::NoRoomForBody => Some(("retry-after", "1")),
             _ => None,
         }
     }

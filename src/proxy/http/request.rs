@@ -8,7 +8,6 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::http::chunked::{Decoder, Output};
 use crate::http::head::{Length, RequestHead, lower_case, raw_bytes};
 use crate::http::header_index;
 use crate::http::names::tokens;
@@ -33,7 +32,7 @@ const FRAMING_BYTES: usize = 96;
 
 /// A request as it is sent to every backend that is tried.
 pub(crate) struct Request {
-    /// The index of the headers, the head, and the part of the body that was received already, framed as in HTTP/1.1.
+    /// The index of the headers, the head, and a buffered body that is not in `file`.
     bytes: Scratch,
     /// Position of the body.
     body_at: usize,
@@ -53,7 +52,9 @@ pub(crate) struct Request {
     has_upload: bool,
     /// Counts the memory of the request.
     charge: Charge,
-    /// The part of the body that follows `bytes`, if the client is slow.
+    /// Whether the body is passed on as it arrives. Otherwise it is buffered: see `forward::upload`.
+    pub(crate) is_streamed: bool,
+    /// A buffered body that is too long for memory.
     pub(crate) file: Option<Box<TemporaryFile>>,
     /// The address of the original client, also behind trusted proxies.
     pub(crate) client: IpAddr,
@@ -91,6 +92,7 @@ impl Request {
             has_moved: false,
             has_upload: false,
             charge: account.charge(0),
+            is_streamed: false,
             file: None,
             client: client.address,
             is_from_https,
@@ -161,6 +163,11 @@ impl Request {
         matches!(self.length, Length::Known(1..))
     }
 
+    /// Whether the client asks to switch to another protocol.
+    pub(crate) fn is_upgrade(&self) -> bool {
+        self.upgrade.is_some()
+    }
+
     /// Releases unused memory. An HTTP/2 connection can hold a hundred requests.
     pub(crate) fn shrink(&mut self) {
         self.bytes.shrink();
@@ -183,17 +190,16 @@ impl Request {
         }
     }
 
-    /// Appends the part of the body that arrived with the head. It must be framed as in HTTP/1.1.
+    /// Appends the part of the body that arrived with the head.
     pub(crate) fn push_body(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
         self.count_memory();
     }
 
-    /// Appends a part that arrived later. Returns how long the body is now.
-    pub(crate) fn push_upload(&mut self, bytes: &[u8]) -> usize {
+    /// Appends a part that arrived later.
+    pub(crate) fn push_upload(&mut self, bytes: &[u8]) {
         self.push_body(bytes);
         self.has_upload = true;
-        self.bytes.len() - self.body_at
     }
 
     /// Returns the part of the body that is in memory.
@@ -209,30 +215,15 @@ impl Request {
         self.count_memory();
     }
 
-    /// Sets the file with the body. `is_whole` tells whether it has all of it.
-    pub(crate) fn set_file(&mut self, file: TemporaryFile, is_whole: bool) {
-        self.file = Some(Box::new(file));
-        self.is_repeatable = is_whole && self.is_idempotent;
-    }
-
-    /// Records that the whole body was received. A chunked one gets a length, because some applications read no other
-    /// bodies. It stays chunked only if it has trailers.
+    /// Records that the whole body is buffered. Backends get its length, because some applications read no chunked
+    /// bodies. They get no `Expect`, because the client waits for nothing any more.
     pub(crate) fn finish_body(&mut self) {
         self.is_repeatable = self.is_idempotent;
-        let body = &mut self.bytes[self.body_at..];
-        let has_trailers = body != b"0\r\n\r\n" && !body.ends_with(b"\r\n0\r\n\r\n");
-        if self.length != Length::Chunked || has_trailers {
-            return;
+        let framing = self.framing();
+        if self.length == Length::Chunked || framing.expects_continue {
+            let length = self.file.as_ref().map_or_else(|| self.body().len() as u64, |file| file.length());
+            self.set_framing(RequestFraming { length: Length::Known(length), expects_continue: false, ..framing });
         }
-        if let Ok(decoded) = Decoder::new(Output::Plain).step(body) {
-            self.bytes.truncate(self.body_at + decoded.produced);
-            self.set_framing(RequestFraming { length: Length::Known(decoded.produced as u64), ..self.framing() });
-        }
-    }
-
-    /// Removes the field with which the client asks for `100 Continue`, after it got that from the proxy.
-    pub(crate) fn remove_expectation(&mut self) {
-        self.set_framing(RequestFraming { expects_continue: false, ..self.framing() });
     }
 
     /// Returns how the body is declared to backends.
@@ -374,8 +365,7 @@ mod tests {
     #[test]
     fn new_framing_keeps_headers_and_body() {
         let mut request = request("Expect: 100-continue\r\nTransfer-Encoding: chunked\r\nA: 1");
-        request.remove_expectation();
-        request.push_body(b"3\r\nabc\r\n0\r\n\r\n");
+        request.push_body(b"abc");
         request.finish_body();
         let text = String::from_utf8_lossy(request.bytes());
         assert!(text.starts_with("PUT /a?b HTTP/1.1\r\nhost: A.example:81\r\nA: 1\r\n"), "{text}");

@@ -93,11 +93,11 @@ impl RequestFraming {
         if self.expects_continue {
             put(out, &[b"expect: 100-continue\r\n"]);
         }
-        if self.ends_connection {
-            put(out, &[b"connection: close\r\n"]);
-        }
         if let Some(protocol) = upgrade {
-            put(out, &[b"connection: upgrade\r\nupgrade: ", protocol, b"\r\n"]);
+            let close: &[u8] = if self.ends_connection { b", close" } else { b"" };
+            put(out, &[b"connection: upgrade", close, b"\r\nupgrade: ", protocol, b"\r\n"]);
+        } else if self.ends_connection {
+            put(out, &[b"connection: close\r\n"]);
         }
         put(out, &[b"\r\n"]);
     }

@@ -1,67 +1,143 @@
-//! Buffers the bodies of slow clients in temporary files, so that these clients do not tie up an application's workers.
+//! Temporary files for the bodies of requests, and for responses to slow clients.
 //!
 //! A file has no name, so the kernel deletes it when it is closed, also after a crash. Threads of the runtime read and write
 //! it: a slow disk must not stop the other clients of a worker.
+//!
+//! Only bytes that have arrived count. When space or file descriptors run out, a request evicts a file of the address that
+//! holds most (see `disk_shares`). A response evicts nothing, because its backend can wait for the client instead.
+
+mod error;
 
 use std::fs::File;
 use std::io;
+use std::net::IpAddr;
 use std::os::unix::fs::FileExt;
 use std::pin::Pin;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::task::{Context, Poll, Waker, ready};
 
-use rustix::fs::FallocateFlags;
+use rustix::fs::{FallocateFlags, fallocate, fstatfs, fstatvfs};
+use scrimp_report::problem::Problem;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::limit::admission::BackendSlot;
+pub(crate) use self::error::FileError;
+use crate::limit::admission::{Admission, BackendSlot};
+use crate::limit::disk_shares::{DiskShares, FileId};
 use crate::settings::TemporaryFiles;
 
-/// A client that moves more than this many bytes per second is not slow. A disk may be slower.
-const FAST_BYTES_PER_SECOND: u128 = 8 << 20;
 /// Maximum number of bytes that are written or read at once.
 const PIECE_BYTES: usize = 64 * 1024;
 /// How much of a piece stays in memory while its receiver accepts nothing.
 const KEPT_BYTES: usize = 1024;
 /// The part of a file that was read is freed on disk in steps of this many bytes.
 const FREED_BYTES: u64 = 1 << 20;
-/// This share of the disk stays free: a tenth.
-const FREE_SHARE: u64 = 10;
-/// Backoff after a failed write: no file is created for this time.
-const FAILURE_PAUSE: Duration = Duration::from_secs(10);
-/// Minimum time between two warnings.
-const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
+/// A tenth of the disk stays free for other programs, but at most 256 MiB.
+const FREE_PART: u64 = 10;
+const FREE_BYTES_MAX: u64 = 256 << 20;
+/// A tmpfs is memory, so the files take at most a quarter of it. By default, its size is half of the machine's memory.
+const TMPFS_PART: u64 = 4;
+/// The file of a response gets its file descriptor at a low priority: that of a client with 100 open requests.
+const RESPONSE_PRIORITY: usize = 100;
 
-/// Whether a client that has moved `bytes` in this time is slow.
-pub(crate) fn is_slow(bytes: u64, time: Duration) -> bool {
-    u128::from(bytes) * 1000 < FAST_BYTES_PER_SECOND * time.as_millis()
+/// The body that a file holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Request,
+    Response,
 }
 
-/// A temporary file. Bytes are appended to it, and a [`Reader`] reads them.
-pub(crate) struct TemporaryFile {
+/// All temporary files of the proxy.
+#[derive(Debug, Default)]
+pub(crate) struct Usage {
+    shares: Mutex<DiskShares<Owner>>,
+    next_id: AtomicU64,
+    last_failure: watch::Sender<Option<Problem>>,
+}
+
+/// The parts of a file that its eviction needs.
+#[derive(Debug)]
+struct Owner {
     storage: Arc<Storage>,
-    length: u64,
-    /// The piece that is being written, and its length.
-    writing: Option<(Operation<()>, usize)>,
+    /// Counts the file descriptor.
+    slot: BackendSlot,
+    /// Wakes the task that has the file.
+    waker: Option<Waker>,
+}
+
+impl Owner {
+    /// Tells the task that its file was evicted, so that it closes the file. Returns the file's slot.
+    fn notify(self) -> BackendSlot {
+        self.waker.into_iter().for_each(Waker::wake);
+        self.slot
+    }
+}
+
+impl Usage {
+    /// Creates an empty file for a body of the client at `address`.
+    ///
+    /// # Errors
+    /// No file descriptor is left.
+    pub(crate) fn create(
+        self: &Arc<Self>,
+        settings: &Arc<TemporaryFiles>,
+        admission: &Arc<Admission>,
+        address: IpAddr,
+        purpose: Purpose,
+    ) -> Result<TemporaryFile, FileError> {
+        let mut shares = self.lock();
+        let slot = match purpose {
+            Purpose::Request => BackendSlot::take(admission, shares.held_by(address).files)
+                .or_else(|| shares.evict_for_file(address).map(Owner::notify)),
+            Purpose::Response => BackendSlot::take(admission, RESPONSE_PRIORITY),
+        };
+        let slot = slot.ok_or(FileError::NoDescriptor)?;
+        let storage = Arc::new(Storage {
+            settings: Arc::clone(settings),
+            usage: Arc::clone(self),
+            id: self.next_id.fetch_add(1, Relaxed),
+            address,
+            purpose,
+            file: OnceLock::new(),
+            freed: AtomicU64::new(0),
+        });
+        shares.add(storage.id, address, Owner { storage: Arc::clone(&storage), slot, waker: None });
+        Ok(TemporaryFile { storage, length: 0, writing: None })
+    }
+
+    /// Records a failure for `scrimp status`.
+    pub(crate) fn record_failure(&self, settings: &TemporaryFiles, error: &FileError) {
+        self.last_failure.send_replace(Some(error.problem(&settings.directory)));
+    }
+
+    /// Returns the task that shows the recorded failures as a problem.
+    pub(crate) fn report_failures(&self) -> impl Future<Output = ()> + use<> {
+        error::report(self.last_failure.subscribe())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, DiskShares<Owner>> {
+        self.shares.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 /// The file on the disk. It is created when the first piece is written.
+#[derive(Debug)]
 struct Storage {
     settings: Arc<TemporaryFiles>,
-    file: OnceLock<File>,
-    /// Counts its file descriptor.
-    _slot: Option<BackendSlot>,
     usage: Arc<Usage>,
-    /// Up to this length, `usage` counts the file.
-    counted: AtomicU64,
+    id: FileId,
+    address: IpAddr,
+    purpose: Purpose,
+    file: OnceLock<File>,
     /// The part before this offset is freed, on disk and in `usage`.
     freed: AtomicU64,
 }
 
 impl Storage {
-    fn write(&self, piece: &[u8], at: u64) -> io::Result<()> {
+    fn write(&self, piece: &[u8], at: u64) -> Result<(), FileError> {
         let file = match self.file.get() {
             Some(file) => file,
             None => {
@@ -69,16 +145,32 @@ impl Storage {
                 self.file.get_or_init(|| file)
             }
         };
-        let disk = rustix::fs::fstatvfs(file)?;
-        if disk.f_bavail < disk.f_blocks / FREE_SHARE {
-            return Err(io::Error::new(io::ErrorKind::StorageFull, "less than a tenth of the disk is free"));
+        while let Some(evicted) = self.reserve(file, piece.len() as u64)? {
+            evicted.storage.clear();
+            evicted.notify();
         }
-        file.write_all_at(piece, at)
+        Ok(file.write_all_at(piece, at)?)
+    }
+
+    /// Counts `more` bytes and returns `None`, or returns another file that must be cleared first.
+    fn reserve(&self, file: &File, more: u64) -> Result<Option<Owner>, FileError> {
+        let disk = Disk::of(file)?;
+        let mut shares = self.usage.lock();
+        shares.owner(self.id).ok_or(FileError::Evicted)?;
+        let limit = disk.limit(shares.bytes()).min(self.settings.size_max);
+        if shares.bytes() + more <= limit {
+            shares.resize(self.id, |bytes| bytes + more);
+            return Ok(None);
+        }
+        let evicted = if self.purpose == Purpose::Request { shares.evict_for_bytes(self.address, more) } else { None };
+        evicted.map(Some).ok_or(if limit < self.settings.size_max { FileError::DiskFull } else { FileError::Full })
     }
 
     fn read(&self, count: usize, at: u64) -> io::Result<Vec<u8>> {
         let mut piece = vec![0; count];
         self.file.get().ok_or(io::ErrorKind::NotFound)?.read_exact_at(&mut piece, at)?;
+        // If a write has followed an eviction, the file has zeros instead of its earlier bytes.
+        self.usage.lock().owner(self.id).ok_or(io::ErrorKind::NotFound)?;
         Ok(piece)
     }
 
@@ -88,58 +180,66 @@ impl Storage {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         if to > from
             && let Some(file) = self.file.get()
-            && rustix::fs::fallocate(file, flags, from, to - from).is_ok()
+            && fallocate(file, flags, from, to - from).is_ok()
         {
             self.freed.store(to, Relaxed);
-            self.usage.bytes.fetch_sub(to - from, Relaxed);
+            self.usage.lock().resize(self.id, |bytes| bytes.saturating_sub(to - from));
+        }
+    }
+
+    /// Frees the whole file on the disk. If that fails, closing the file frees it.
+    fn clear(&self) {
+        let _ = self.file.get().map(|file| file.set_len(0));
+    }
+}
+
+/// The file system of the files. Its sizes are in bytes.
+struct Disk {
+    size: u64,
+    free: u64,
+    is_tmpfs: bool,
+}
+
+impl Disk {
+    fn of(file: &File) -> io::Result<Self> {
+        let disk = fstatvfs(file)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+        // `TMPFS_MAGIC` in statfs(2).
+        let is_tmpfs = fstatfs(file)?.f_type == 0x0102_1994;
+        Ok(Self { size: bytes(disk.f_blocks), free: bytes(disk.f_bavail), is_tmpfs })
+    }
+
+    /// Returns how large all files may be together, if they now have `used` bytes.
+    fn limit(&self, used: u64) -> u64 {
+        let limit = used.saturating_add(self.free).saturating_sub(FREE_BYTES_MAX.min(self.size / FREE_PART));
+        match self.size {
+            // The file system does not tell its size.
+            0 => u64::MAX,
+            size if self.is_tmpfs => limit.min(size / TMPFS_PART),
+            _ => limit,
         }
     }
 }
 
-impl Drop for Storage {
-    fn drop(&mut self) {
-        self.usage.bytes.fetch_sub(self.counted.load(Relaxed) - self.freed.load(Relaxed), Relaxed);
-    }
+/// A temporary file. Bytes are appended to it, and a [`Reader`] reads them.
+pub(crate) struct TemporaryFile {
+    storage: Arc<Storage>,
+    length: u64,
+    /// The piece that is being written, and its length.
+    writing: Option<(Operation<(), FileError>, usize)>,
 }
 
 impl TemporaryFile {
-    /// Creates a file and reserves `length` bytes. Returns `None` if they do not fit in.
-    pub(crate) fn new(
-        settings: &Arc<TemporaryFiles>,
-        usage: &Arc<Usage>,
-        slot: Option<BackendSlot>,
-        length: u64,
-    ) -> Option<Self> {
-        let storage = Storage {
-            settings: Arc::clone(settings),
-            file: OnceLock::new(),
-            _slot: slot,
-            usage: Arc::clone(usage),
-            counted: AtomicU64::new(0),
-            freed: AtomicU64::new(0),
-        };
-        let file = Self { storage: Arc::new(storage), length: 0, writing: None };
-        let has_failed = usage.failure.lock().unwrap_or_else(PoisonError::into_inner).is_recent(Instant::now());
-        (settings.size_max > 0 && !has_failed && file.reserve(length)).then_some(file)
+    /// Returns how many bytes were appended.
+    pub(crate) fn length(&self) -> u64 {
+        self.length
     }
 
-    /// Reserves the bytes before `end`. Returns `false` if the file would take more than what all files together leave free,
-    /// so that one client cannot take all.
-    fn reserve(&self, end: u64) -> bool {
-        let Storage { settings, usage, counted, freed, .. } = &*self.storage;
-        let more = end.saturating_sub(counted.load(Relaxed));
-        let mine = end.saturating_sub(freed.load(Relaxed));
-        let add = |bytes: u64| bytes.checked_add(more).filter(|all| all.saturating_add(mine) <= settings.size_max);
-        let has_room = more == 0 || usage.bytes.fetch_update(Relaxed, Relaxed, add).is_ok();
-        if has_room {
-            counted.fetch_add(more, Relaxed);
-        }
-        has_room
-    }
-
-    /// Reserves room for the next piece, of at most `rest` bytes. Returns `false` if there is none.
+    /// Whether a response may append its next piece, of at most `rest` bytes. Its address may take no more than all files
+    /// together leave free.
     pub(crate) fn has_room(&self, rest: u64) -> bool {
-        self.writing.is_some() || self.reserve(self.length + rest.min(PIECE_BYTES as u64))
+        let Storage { settings, usage, address, .. } = &*self.storage;
+        self.is_writing() || usage.lock().is_modest(*address, rest.min(PIECE_BYTES as u64), settings.size_max)
     }
 
     /// Returns the memory of the piece that is being written, in bytes.
@@ -152,71 +252,57 @@ impl TemporaryFile {
         self.writing.is_some()
     }
 
-    /// Appends the first bytes of `bytes`. Returns how many were written, or 0 if there is no room. While this is pending, call
-    /// it again with the same bytes.
+    /// Appends the first bytes of `bytes`, and returns how many were written. While this is pending, call it again with the
+    /// same bytes.
     ///
     /// # Errors
-    /// The file cannot be created or written. Its contents have not changed.
-    pub(crate) fn poll_append(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let piece = bytes.get(..PIECE_BYTES).unwrap_or(bytes);
-        if self.writing.is_none() && (piece.is_empty() || !self.reserve(self.length + piece.len() as u64)) {
-            return Poll::Ready(Ok(0));
-        }
+    /// The file has no room or cannot be written. Unless it was evicted, its contents have not changed.
+    pub(crate) fn poll_append(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize, FileError>> {
         let (writing, count) = self.writing.get_or_insert_with(|| {
-            let (storage, at, piece) = (Arc::clone(&self.storage), self.length, piece.to_vec());
-            let count = piece.len();
+            let piece = bytes.get(..PIECE_BYTES).unwrap_or(bytes).to_vec();
+            let (storage, at, count) = (Arc::clone(&self.storage), self.length, piece.len());
             (Operation::start(move || storage.write(&piece, at)), count)
         });
         let (written, count) = (ready!(writing.poll(cx)), *count);
         self.writing = None;
-        if let Err(error) = written {
-            self.warn(&error);
-            return Poll::Ready(Err(error));
+        if let Err(error @ (FileError::Io(_) | FileError::DiskFull)) = &written {
+            self.storage.usage.record_failure(&self.storage.settings, error);
         }
+        written?;
         self.length += count as u64;
         Poll::Ready(Ok(count))
     }
 
-    fn warn(&self, error: &io::Error) {
-        let mut failure = self.storage.usage.failure.lock().unwrap_or_else(PoisonError::into_inner);
-        if failure.record(Instant::now()) {
-            let directory = self.storage.settings.directory.display();
-            tracing::warn!(
-                target: "scrimp_proxy",
-                "cannot write a temporary file in {directory} (lb.temporary-files): {error}. Slow clients keep applications busy \
-                 for as long as they send or receive"
-            );
-        }
+    /// Ready when the file was evicted. Its contents are lost then.
+    pub(crate) fn poll_evicted(&self, cx: &Context<'_>) -> Poll<()> {
+        let mut shares = self.storage.usage.lock();
+        let Some(owner) = shares.owner(self.storage.id) else { return Poll::Ready(()) };
+        owner.waker = Some(cx.waker().clone());
+        Poll::Pending
+    }
+
+    /// Protects the file from eviction, so that a backend gets the whole body.
+    ///
+    /// # Errors
+    /// The file was evicted before.
+    pub(crate) fn pin(&self) -> Result<(), FileError> {
+        self.storage.usage.lock().pin(self.storage.id).then_some(()).ok_or(FileError::Evicted)
     }
 }
 
-/// The disk space that all temporary files use together, and the last failure.
-#[derive(Debug, Default)]
-pub(crate) struct Usage {
-    bytes: AtomicU64,
-    failure: Mutex<Failure>,
-}
-
-/// The last failure to write a temporary file.
-#[derive(Debug, Default)]
-struct Failure {
-    last: Option<Instant>,
-    warned: Option<Instant>,
-}
-
-impl Failure {
-    fn is_recent(&self, now: Instant) -> bool {
-        self.last.is_some_and(|last| now < last + FAILURE_PAUSE)
-    }
-
-    /// Records a failure. Returns whether to log it.
-    fn record(&mut self, now: Instant) -> bool {
-        self.last = Some(now);
-        let is_due = self.warned.is_none_or(|warned| now >= warned + WARNING_INTERVAL);
-        if is_due {
-            self.warned = Some(now);
+impl Drop for TemporaryFile {
+    fn drop(&mut self) {
+        let owner = self.storage.usage.lock().remove(self.storage.id);
+        // Freeing a large file takes too long for a worker.
+        if self.length > FREED_BYTES
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let storage = Arc::clone(&self.storage);
+            runtime.spawn_blocking(move || {
+                storage.clear();
+                drop(owner);
+            });
         }
-        is_due
     }
 }
 
@@ -228,7 +314,7 @@ pub(crate) struct Reader {
     /// The piece that was read last. Its first `used` bytes are consumed.
     piece: Vec<u8>,
     used: usize,
-    reading: Option<Operation<Vec<u8>>>,
+    reading: Option<Operation<Vec<u8>, io::Error>>,
     /// Whether to free the part of the file that was read.
     frees_read_part: bool,
 }
@@ -252,7 +338,7 @@ impl Reader {
     /// Returns the next bytes, or none if all that were written have been read. Reads at most `limit` bytes from the disk.
     ///
     /// # Errors
-    /// The disk is damaged.
+    /// The disk is damaged, or the file was evicted.
     pub(crate) fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
@@ -299,19 +385,19 @@ impl Reader {
 }
 
 /// A disk operation on another thread. Dropping it cancels it if it has not begun.
-struct Operation<T>(JoinHandle<io::Result<T>>);
+struct Operation<T, E>(JoinHandle<Result<T, E>>);
 
-impl<T: Send + 'static> Operation<T> {
-    fn start(operation: impl FnOnce() -> io::Result<T> + Send + 'static) -> Self {
+impl<T: Send + 'static, E: From<io::Error> + Send + 'static> Operation<T, E> {
+    fn start(operation: impl FnOnce() -> Result<T, E> + Send + 'static) -> Self {
         Self(spawn_blocking(operation))
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
-        Pin::new(&mut self.0).poll(cx).map(|ended| ended.unwrap_or_else(|error| Err(error.into())))
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, E>> {
+        Pin::new(&mut self.0).poll(cx).map(|ended| ended.unwrap_or_else(|error| Err(io::Error::from(error).into())))
     }
 }
 
-impl<T> Drop for Operation<T> {
+impl<T, E> Drop for Operation<T, E> {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -323,9 +409,12 @@ mod tests {
     use std::path::PathBuf;
 
     use super::*;
+    use crate::settings::Limits;
 
-    fn settings(directory: &str, size_max: u64) -> Arc<TemporaryFiles> {
-        Arc::new(TemporaryFiles { directory: PathBuf::from(directory), size_max })
+    fn create(usage: &Arc<Usage>, directory: &str, host: u8, purpose: Purpose) -> TemporaryFile {
+        let settings = Arc::new(TemporaryFiles { directory: PathBuf::from(directory), size_max: 4 << 20 });
+        let admission = Arc::new(Admission::new(&Limits::default(), 64 << 20, 1));
+        usage.create(&settings, &admission, IpAddr::from([192, 0, 2, host]), purpose).unwrap()
     }
 
     async fn append(file: &mut TemporaryFile, mut bytes: &[u8]) {
@@ -352,58 +441,48 @@ mod tests {
 
     #[tokio::test]
     async fn files_are_read_as_written() {
-        let (settings, usage) = (settings("/var/tmp", 100 << 20), Arc::new(Usage::default()));
-        let mut file = TemporaryFile::new(&settings, &usage, None, 3 << 20).unwrap();
+        let usage = Arc::default();
+        let mut file = create(&usage, "/var/tmp", 1, Purpose::Response);
         let bytes: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..)).take(3 << 20).collect();
         append(&mut file, &bytes[..100]).await;
         append(&mut file, &bytes[100..]).await;
         assert!(read_all(&file, Reader::default()).await == bytes);
         assert!(read_all(&file, Reader::default()).await == bytes, "it can be read again");
-        assert_eq!(usage.bytes.load(Relaxed), 3 << 20);
+        assert_eq!(usage.lock().bytes(), 3 << 20);
         assert!(read_all(&file, Reader::freeing()).await == bytes);
-        assert_eq!(usage.bytes.load(Relaxed), 1 << 20, "the part that was read is free");
+        assert_eq!(usage.lock().bytes(), 1 << 20, "the part that was read is free");
         drop(file);
-        assert_eq!(usage.bytes.load(Relaxed), 0);
+        assert_eq!(usage.lock().bytes(), 0);
     }
 
-    #[test]
-    fn a_file_takes_at_most_what_the_others_leave_free() {
-        let (settings, usage) = (settings("/var/tmp", 1_000_000), Arc::new(Usage::default()));
-        let new = |length| TemporaryFile::new(&settings, &usage, None, length);
-        assert!(new(500_001).is_none());
-        let first = new(500_000).unwrap();
-        assert!(first.has_room(u64::MAX) && new(250_001).is_none());
-        let second = new(250_000).unwrap();
-        drop(first);
-        let growing = new(0).unwrap();
-        assert!(growing.reserve(375_000) && !growing.reserve(375_001));
-        drop((second, growing));
-        assert_eq!(usage.bytes.load(Relaxed), 0);
-        let off = Arc::new(TemporaryFiles { size_max: 0, ..TemporaryFiles::default() });
-        assert!(TemporaryFile::new(&off, &usage, None, 0).is_none());
+    #[tokio::test]
+    async fn only_requests_evict_files() {
+        let usage = Arc::default();
+        let mut large = create(&usage, "/var/tmp", 1, Purpose::Request);
+        append(&mut large, &vec![1; 4 << 20]).await;
+        for (host, purpose) in [(1, Purpose::Request), (2, Purpose::Response)] {
+            let mut file = create(&usage, "/var/tmp", host, purpose);
+            assert!(matches!(poll_fn(|cx| file.poll_append(cx, b"x")).await, Err(FileError::Full)));
+        }
+        append(&mut create(&usage, "/var/tmp", 2, Purpose::Request), b"x").await;
+        poll_fn(|cx| large.poll_evicted(cx)).await;
+        let mut reader = Reader::default();
+        assert!(large.pin().is_err() && poll_fn(|cx| reader.poll_read(cx, &large, 1).map_ok(drop)).await.is_err());
     }
 
     #[tokio::test]
     async fn failed_write_changes_nothing() {
-        let (settings, usage) = (settings("/proc/no such directory", 1_000_000), Arc::new(Usage::default()));
-        let mut file = TemporaryFile::new(&settings, &usage, None, 0).unwrap();
+        let mut file = create(&Arc::default(), "/proc/no such directory", 1, Purpose::Response);
         assert!(poll_fn(|cx| file.poll_append(cx, b"lost")).await.is_err());
         assert!(Reader::default().is_at_end(&file));
-        assert!(TemporaryFile::new(&settings, &usage, None, 0).is_none(), "no further attempt for now");
     }
 
     #[test]
-    fn failures_are_logged_once_per_hour() {
-        let (mut failure, start) = (Failure::default(), Instant::now());
-        let after = |seconds| start + Duration::from_secs(seconds);
-        let is_logged = [0, 10, 3599, 3600, 3601].map(|seconds| failure.record(after(seconds)));
-        assert_eq!(is_logged, [true, false, false, true, false]);
-        assert!(failure.is_recent(after(3610)) && !failure.is_recent(after(3611)));
-    }
-
-    #[test]
-    fn slow_clients_move_less_than_8_mib_per_second() {
-        assert!(is_slow(0, Duration::from_millis(1)) && is_slow(1 << 20, Duration::from_millis(200)));
-        assert!(!is_slow(2 << 20, Duration::from_millis(200)) && !is_slow(0, Duration::ZERO));
+    fn files_leave_disk_space_and_memory_free() {
+        let limit =
+            |size: u64, free: u64, is_tmpfs| Disk { size: size << 20, free: free << 20, is_tmpfs }.limit(5 << 20);
+        assert_eq!([limit(1000, 500, false), limit(1000, 90, false)], [405 << 20, 0]);
+        assert_eq!(limit(100_000, 1000, false), 749 << 20);
+        assert_eq!([limit(1000, 900, true), limit(1000, 200, true)], [250 << 20, 105 << 20]);
     }
 }

@@ -22,7 +22,7 @@ use crate::forward::downstream::{Downstream, Server};
 use crate::forward::{self, LaterPhases, Outcome, Upgrade};
 use crate::http::answer::Answer;
 use crate::http::body::Body;
-use crate::http::chunked::{Output, put_chunk};
+use crate::http::chunked::{Output, put_chunk, put_end};
 use crate::http::date::put_date;
 use crate::http::head::{FIELDS_INLINE, Length, ResponseHead, Scan, parse_request, parse_request_with_raw_bytes};
 use crate::http::page::Page;
@@ -167,7 +167,7 @@ impl Connection {
             may_be_http2: stream.alpn().is_none_or(|protocol| protocol == ALPN_HTTP2),
             must_be_http2: stream.alpn() == Some(ALPN_HTTP2),
             has_begun: false,
-            body: Body::new(Length::None, Output::Framed),
+            body: Body::new(Length::None, Output::Plain),
             awaits_continue: false,
             is_http11: true,
             wants_close: false,
@@ -319,7 +319,7 @@ impl Connection {
         self.keeps_alive = head.keeps_alive;
         self.wants_close = !head.keeps_alive;
         self.awaits_continue = head.expects_continue && head.length.has_body();
-        self.body = Body::new(head.length, Output::Framed);
+        self.body = Body::new(head.length, Output::Plain);
         self.has_begun = false;
         self.empty_lines = 0;
         self.scan = Scan::default();
@@ -430,13 +430,10 @@ impl Server for Connection {
     async fn begin_body(&mut self, request: &mut Request) -> Result<(), AttemptError> {
         // Refuse a malformed body before a backend gets the request.
         let ready = self.body.ready(&mut self.input).map_err(AttemptError::InvalidRequestBody)?;
-        if ready > 0 {
+        self.awaits_continue &= ready == 0;
+        if ready > 0 && !request.is_streamed {
             request.push_body(self.input.filled().get(..ready).unwrap_or_default());
             self.body.consume(&mut self.input, ready);
-            self.awaits_continue = false;
-            if self.body.is_done() {
-                request.finish_body();
-            }
         }
         self.input.release();
         self.count_buffers();
@@ -466,6 +463,10 @@ impl Downstream for Connection {
 
     fn is_body_done(&self) -> bool {
         self.body.is_done()
+    }
+
+    fn trailers(&self) -> &[u8] {
+        self.body.trailers()
     }
 
     fn awaits_continue(&self) -> bool {
@@ -577,11 +578,7 @@ impl Downstream for Connection {
 
     fn poll_finish(&mut self, cx: &mut Context<'_>, trailers: &[u8]) -> Poll<io::Result<()>> {
         if self.framing == Framing::Chunks {
-            // `trailers` are valid lines.
-            let out = self.output.bytes();
-            out.extend_from_slice(b"0\r\n");
-            out.extend_from_slice(trailers);
-            out.extend_from_slice(b"\r\n");
+            put_end(self.output.bytes(), trailers);
             self.framing = Framing::Unchanged;
         }
         ready!(self.poll_flush(cx))?;

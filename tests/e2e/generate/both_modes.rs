@@ -144,7 +144,7 @@ fn proxy_and_nginx_forward_streams_at_once() {
             let _ = arrived.send(text);
         }
     });
-    let both = BothModes::new(origin.port(), None, "");
+    let both = BothModes::new(origin.port(), None, "buffer-requests = false\n");
     for address in [both.proxy, both.nginx] {
         let mut client = TcpStream::connect(address).unwrap();
         client.set_read_timeout(Some(PATIENCE)).unwrap();

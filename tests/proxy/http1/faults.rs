@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use scrimp_model::app::{AppState, Protocol};
 use scrimp_proxy::Config;
-use support::http_proxy::{Client, GET, HELD_BYTES_MAX, HttpProxy, NEVER, POST, without_files, without_timeouts};
+use support::http_proxy::{Client, GET, HELD_BYTES_MAX, HttpProxy, NEVER, POST, without_timeouts};
 use support::reader::Stop;
 use support::recorder::{Gate, ReceivedRequest, Recorder, Step};
 use support::{
@@ -214,11 +214,11 @@ fn cut_response_resets_http_1_0_client() {
 #[test]
 fn backend_that_closes_after_100_gives_502() {
     let origin = Recorder::new(|_| vec![Step::send("HTTP/1.1 100 Continue\r\n\r\n"), Step::Close]);
-    let proxy = HttpProxy::new(&[origin.address]);
+    let proxy = HttpProxy::new(&[origin.address]).streaming(&[origin.address]);
     let mut client = proxy.client();
     client.send("POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\n");
     let (interim, last) = client.reader.response("POST").unwrap();
-    assert_eq!((interim.len(), last.status()), (1, 502));
+    assert_eq!((interim[0].status(), last.status()), (100, 502));
     assert!(
         matches!(client.reader.rest().1, Stop::End | Stop::Reset),
         "the connection closes, since no backend reads the body"
@@ -237,8 +237,7 @@ fn early_response_arrives_and_closes_connections() {
             }
             target => Step::answer(ok(target)),
         });
-        // With temporary files, the proxy would receive the whole body first if a stall made the client look slow.
-        let proxy = HttpProxy::with(&[origin.address], without_files);
+        let proxy = HttpProxy::new(&[origin.address]).streaming(&[origin.address]);
         let mut client = proxy.client();
         client.send(format!("POST /early HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n", body.len()));
         let mut writer = client.stream.try_clone().unwrap();
@@ -266,7 +265,7 @@ fn early_response_does_not_reset_sending_client() {
     let origin = Recorder::new(|_| {
         vec![Step::send("HTTP/1.1 413 Content Too Large\r\nContent-Length: 3\r\n\r\nbig"), Step::Close]
     });
-    let proxy = HttpProxy::with(&[origin.address], without_files);
+    let proxy = HttpProxy::new(&[origin.address]).streaming(&[origin.address]);
     let mut client = proxy.client();
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9000000\r\n\r\n");
     assert_eq!(client.response("POST").text(), "big");
@@ -285,9 +284,8 @@ fn early_response_keeps_the_order() {
         "/early" => vec![Step::send(ok("early")), wait, Step::Body],
         target => Step::answer(ok(target)),
     });
-    let proxy = HttpProxy::new(&[origin.address]);
+    let proxy = HttpProxy::new(&[origin.address]).streaming(&[origin.address]);
     let mut client = proxy.client();
-    // A body of unknown length is passed on after a pause.
     client.send("POST /early HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhel");
     assert_eq!(client.response("POST").text(), "early");
     // The proxy may keep the connection or not, but bytes of the next request are no part of the body.
@@ -369,10 +367,7 @@ fn client_reset_frees_both_connections() {
         (origin.address, Some(&origin), "GET /rogue HTTP/1.1\r\nHost: a\r\n\r\n"),
         (mute.address, Some(&mute), "GET /mute HTTP/1.1\r\nHost: a\r\n\r\n"),
     ] {
-        let proxy = HttpProxy::with(&[address], |config| {
-            without_files(config);
-            without_timeouts(config);
-        });
+        let proxy = HttpProxy::with(&[address], without_timeouts).streaming(&[address]);
         let before = log.map(|log| log.log().connections.len()).unwrap_or_default();
         let mut client = proxy.client();
         client.send(part);
@@ -522,7 +517,6 @@ fn stalled_upload_gets_408() {
         origin.until("the backend's connection is freed", |log| log.connections.iter().all(|one| one.is_done));
         assert_eq!(origin.log().complete_requests(), 0);
     };
-    // The cases run side by side, because the proxy waits 5 s for each chunked body.
     thread::scope(|scope| {
         for head in [
             "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 100\r\n\r\nhello",
@@ -597,10 +591,8 @@ fn stalled_response_is_cut() {
 #[test]
 fn stalled_upload_ends_a_response_that_has_begun() {
     let origin = rogue(|| vec![Step::send("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf!"), Step::UntilEnd]);
-    let proxy = HttpProxy::with(&[origin.address], |config| {
-        config.timeouts.body_progress = SAFE_TIMEOUT;
-        without_files(config);
-    });
+    let proxy = HttpProxy::with(&[origin.address], |config| config.timeouts.body_progress = SAFE_TIMEOUT)
+        .streaming(&[origin.address]);
     let response = proxy.ask("POST /rogue HTTP/1.1\r\nHost: a\r\nContent-Length: 9000000\r\n\r\nhello");
     assert_eq!((response.status(), response.is_cut, response.text()), (200, true, "half!"));
 }
@@ -726,41 +718,16 @@ fn unrequested_upgrade_gives_502() {
 const EXPECT: &str = "POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\n";
 
 #[test]
-fn expect_100_is_answered_by_the_backend() {
-    let (origin, go) = Recorder::gated(|_, wait| {
-        let go_on = Step::send("HTTP/1.1 100 Continue\r\n\r\n");
-        vec![wait, go_on, Step::Body, Step::send(ok("done"))]
-    });
-    let proxy = HttpProxy::new(&[origin.address]);
-    let mut client = proxy.client();
-    client.send(EXPECT);
-    origin.until("the origin has the header", |log| log.requests.len() == 1);
-    assert!(origin.requests()[0].field("expect").is_some(), "the backend gets the field");
-    // The proxy has forwarded the header, and does not answer itself.
-    client.stream.set_read_timeout(Some(SHORT)).unwrap();
-    assert_eq!(client.reader.response("POST").unwrap_err(), Stop::Timeout);
-    client.stream.set_read_timeout(Some(SOON)).unwrap();
-    go.open();
-    let (interim, _) = client.reader.head().unwrap();
-    assert_eq!(interim.status(), 100);
-    client.send("hello");
-    let (more, last) = client.reader.response("POST").unwrap();
-    assert_eq!((more.len(), last.text()), (0, "done"));
-    assert_eq!(origin.requests()[0].message.body, b"hello");
-}
-
-#[test]
 fn final_response_instead_of_100_needs_no_body() {
     for answer in [
         "HTTP/1.1 417 Expectation Failed\r\nContent-Length: 2\r\n\r\nno",
         "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nno",
     ] {
         let origin = rogue(move || vec![Step::send(answer), Step::UntilEnd]);
-        let proxy = HttpProxy::new(&[origin.address]);
+        let proxy = HttpProxy::new(&[origin.address]).streaming(&[origin.address]);
         let mut client = proxy.client();
         client.send(EXPECT.replacen('/', "/rogue", 1));
-        let (interim, last) = client.reader.response("POST").unwrap();
-        assert_eq!((interim.len(), last.text()), (0, "no"), "the client gets no 100");
+        assert_eq!(client.response("POST").text(), "no");
         // The proxy cannot know whether the next bytes are the body or another request, so it must close the
         // connection.
         client.try_send(get("/smuggled"));
@@ -789,7 +756,7 @@ fn harmless_trailers_pass_and_others_are_removed() {
     let answer =
         format!("HTTP/1.1 200 OK\r\nTrailer: X-Sum\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n{trailers}");
     let origin = Recorder::answering(answer);
-    let proxy = HttpProxy::new(&[origin.address]);
+    let proxy = HttpProxy::new(&[origin.address]).streaming(&[origin.address]);
     let response = proxy.ask(format!(
         "POST / HTTP/1.1\r\nHost: a\r\nTE: trailers\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n{trailers}"
     ));
@@ -1372,7 +1339,7 @@ fn client_reset_behind_many_requests_is_detected() {
 #[test]
 fn client_reset_during_blocked_upload_is_detected() {
     let (deaf, go) = Recorder::gated(|_, wait| vec![wait, Step::Close]);
-    let proxy = HttpProxy::with(&[deaf.address], without_files);
+    let proxy = HttpProxy::new(&[deaf.address]).streaming(&[deaf.address]);
     let mut client = proxy.client();
     client.send("POST / HTTP/1.1\r\nHost: a.example\r\nContent-Length: 1000000000\r\n\r\n");
     deaf.until("the origin has the request", |log| log.requests.len() == 1);
@@ -1408,14 +1375,13 @@ fn connections_to_draining_backend_close_after_response() {
 }
 
 #[test]
-fn silent_backend_gives_504_without_100() {
+fn silent_backend_gives_504_after_100() {
     let (mute, go) = Recorder::gated(|_, wait| vec![wait, Step::Close]);
-    let proxy = HttpProxy::with(&[mute.address], |config| config.timeouts.response = SHORT);
+    let proxy = HttpProxy::with(&[mute.address], |config| config.timeouts.response = SHORT).streaming(&[mute.address]);
     let mut client = proxy.client();
     client.send(EXPECT);
-    let (interim, last) = client.reader.response("POST").unwrap();
-    assert_eq!((interim.len(), last.status()), (0, 504));
-    // The client may still send the body, so the proxy closes the connection.
-    assert_eq!(client.reader.rest().0, b"");
+    assert_eq!(client.reader.head().unwrap().0.status(), 100);
+    client.send("hello");
+    assert_eq!(client.response("POST").status(), 504);
     go.open();
 }

@@ -4,7 +4,6 @@
 use std::io::Write;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use support::frames::{END_HEADERS, END_STREAM, HEADERS, request};
@@ -194,7 +193,7 @@ fn trailers_pass_both_ways() {
             .into_bytes(),
         )
     });
-    let proxy = HttpProxy::on(TestProxy::new(), &[origin.address]);
+    let proxy = HttpProxy::on(TestProxy::new(), &[origin.address]).streaming(&[origin.address]);
     let response = proxy.ask(
         "POST / HTTP/1.1\r\nHost: a\r\nTE: trailers\r\nTrailer: x-sum\r\nTransfer-Encoding: chunked\r\n\r\n\
          2\r\nhi\r\n0\r\nX-Sum: 7\r\n\r\n",
@@ -216,7 +215,7 @@ fn harmful_trailers_are_removed() {
             .into_bytes(),
         )
     });
-    let proxy = HttpProxy::on(TestProxy::new(), &[origin.address]);
+    let proxy = HttpProxy::on(TestProxy::new(), &[origin.address]).streaming(&[origin.address]);
     let mut wire = proxy.wire();
     for _ in 0..2 {
         wire.send(
@@ -412,39 +411,35 @@ fn origin_with_interim(first: &'static str) -> Origin {
 }
 
 #[test]
-fn only_the_backend_asks_for_an_expected_body() {
+fn backend_asks_for_a_streamed_body() {
     const ASK: &str = "POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-Continue\r\nContent-Length: 5\r\n\r\n";
     let origin = origin_with_interim("HTTP/1.1 100 Continue\r\n\r\n");
-    let proxy = HttpProxy::on(TestProxy::new(), &[origin.address]);
+    let proxy = HttpProxy::on(TestProxy::new(), &[origin.address]).streaming(&[origin.address]);
     let mut wire = proxy.wire();
     wire.send(ASK);
     assert_eq!(wire.head().unwrap().status(), 100);
     wire.send("hello");
-    assert_eq!(wire.response().text(), "100-continue: hello");
+    assert_eq!(final_response(&mut wire).text(), "100-continue: hello");
     // A client may send the body at once. A client of HTTP/1.0 gets no interim response.
     assert_eq!(statuses(&proxy, &[ASK, "hello"].concat(), 2), [100, 200]);
     assert_eq!(statuses(&proxy, &[&ASK.replace("/1.1", "/1.0"), "hello"].concat(), 1), [200]);
-    // The proxy itself does not ask for the body.
-    let silent = origin_with_interim("");
-    let proxy = HttpProxy::on(TestProxy::new(), &[silent.address]);
-    let mut wire = proxy.wire();
-    wire.send(ASK);
-    until("the origin has accepted a connection", || silent.accepted() == 1);
-    thread::sleep(Duration::from_millis(50));
-    assert!(!wire.is_readable());
-    wire.send("hello");
-    assert_eq!(wire.response().text(), "100-continue: hello");
     // After a refusal the client may send the body or leave it out, so the proxy closes the connection.
     let unwilling = origin_with_interim("HTTP/1.1 417 Expectation Failed\r\nContent-Length: 0\r\n\r\n");
-    let proxy = HttpProxy::on(TestProxy::new(), &[unwilling.address]);
+    let proxy = HttpProxy::on(TestProxy::new(), &[unwilling.address]).streaming(&[unwilling.address]);
     let mut wire = proxy.wire();
     wire.send(ASK);
-    let response = wire.response();
+    let response = final_response(&mut wire);
     assert_eq!((response.status(), response.field("connection")), (417, Some("close")));
     assert_eq!(wire.rest().unwrap(), b"");
     // Without a reachable backend the client is not asked for the body.
-    let refused = HttpProxy::on(TestProxy::new(), &[closed_address()]);
+    let closed = [closed_address()];
+    let refused = HttpProxy::on(TestProxy::new(), &closed).streaming(&closed);
     assert_eq!(refused.ask(ASK).status(), 502);
+}
+
+/// Reads a response after any number of `100 Continue`. The proxy sends one too if the backend is slow.
+fn final_response(wire: &mut Wire) -> Message {
+    std::iter::repeat_with(|| wire.response()).find(|response| response.status() != 100).unwrap()
 }
 
 /// Sends `request` on a new connection and returns the statuses of the first `count` responses.
@@ -462,7 +457,7 @@ fn early_response_closes_both_connections() {
         wire.send("HTTP/1.1 413 Content Too Large\r\nContent-Length: 3\r\n\r\nbig");
         let _ = wire.rest();
     });
-    let proxy = HttpProxy::with(&[origin.address], without_files);
+    let proxy = HttpProxy::new(&[origin.address]).streaming(&[origin.address]);
     let mut wire = proxy.wire();
     wire.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 10000000\r\n\r\nhello");
     let response = wire.response();
@@ -512,8 +507,7 @@ fn slow_backend_slows_down_the_client() {
         wire.body(&mut request);
         wire.send(ok(&request.body.len().to_string()));
     });
-    // With temporary files, the proxy would take the whole body if a stall made the client look slow.
-    let proxy = HttpProxy::on(TestProxy::with(without_files), &[origin.address]);
+    let proxy = HttpProxy::on(TestProxy::new(), &[origin.address]).streaming(&[origin.address]);
     let mut wire = proxy.wire();
     let size = 100_000_000;
     wire.send(format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {size}\r\n\r\n"));

@@ -1419,7 +1419,7 @@ fn request_hidden_in_a_body_is_not_served() {
 #[test]
 fn chunk_with_a_wrong_size_aborts_the_request() {
     let origin = Recorder::named("a");
-    let proxy = HttpProxy::on(TestProxy::new(), &[origin.address]);
+    let proxy = HttpProxy::on(TestProxy::new(), &[origin.address]).streaming(&[origin.address]);
     let (head, body) = ("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n", "3\r\nabcd\r\n0\r\n\r\n");
     assert_eq!(proxy.ask([head, body].concat()).status(), 400);
     assert_eq!(origin.log().connections.len(), 0);

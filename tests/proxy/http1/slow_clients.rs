@@ -169,6 +169,5 @@ fn slow_clients_are_served_without_room_for_files_too() {
             slow.body(&mut response);
             assert!(!response.is_cut && response.body == *body, "{path}: {} bytes", response.body.len());
         }
-        assert_eq!(upload(&proxy, "POST", &body, || {}).text(), "short");
     }
 }

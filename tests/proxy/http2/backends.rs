@@ -163,7 +163,7 @@ fn quiet_call_outlives_the_timeout_of_uploads() {
     });
     let proxy = h2c_proxy_with(&[origin.address], |config| config.timeouts.body_progress = SHORT);
     let mut client = proxy.http2_client();
-    client.post(1, "/", &[]);
+    client.post(1, "/", &[("content-type", "application/grpc")]);
     client.data(1, 0, "first");
     client.until_within(4 * SHORT, |client| client.answers.contains_key(&1));
     client.data(1, END_STREAM, "last");
@@ -285,7 +285,7 @@ fn cancelled_requests_are_reset_at_the_backend() {
     let proxy = h2c_proxy(&[origin.address]);
     let mut client = proxy.http2_client();
     client.get(1, "/");
-    client.post(3, "/", &[]);
+    client.post(3, "/", &[("content-type", "application/grpc")]);
     client.data(3, 0, "abc");
     until("the proxy has both requests", || proxy.counters.requests.get() == 2);
     assert!(client.is_alive());

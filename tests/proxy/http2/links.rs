@@ -295,7 +295,7 @@ fn ping_with_every_grpc_message_is_accepted() {
     let proxy = h2c_proxy(&[backend.address]);
     let mut client = proxy.http2_client();
     client.sends_window_updates = false;
-    client.post(1, "/", &[]);
+    client.post(1, "/", &[("content-type", "application/grpc")]);
     for number in 1..=MESSAGES {
         client.data(1, 0, "ping!");
         client.until("the answer to the message", |client| {
@@ -366,7 +366,7 @@ fn unread_small_frames_end_no_connection() {
     assert_eq!(client.ask(1, "/").text(), whole);
     // An upload to a backend that stops reading: send until the proxy gives no more window.
     let mut left = client.settings[&4] as usize;
-    client.post(3, "/", &[]);
+    client.post(3, "/", &[("content-type", "application/grpc")]);
     let mut has_window = true;
     while has_window {
         let small = || Frame::new(DATA, 0, 3, [b'x'; 40]).bytes();

@@ -21,8 +21,27 @@ pub(super) struct MessageFields<'b> {
     pub(super) has_connection_options: bool,
     upgrade: Option<&'b [u8]>,
     has_more_upgrades: bool,
-    pub(super) expects_continue: bool,
-    pub(super) has_unknown_expectation: bool,
+    pub(super) expectation: Expectation,
+}
+
+/// What a client asks for in `Expect`. Of several expectations, the greatest one counts.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Expectation {
+    #[default]
+    Nothing,
+    /// The client waits for `100 Continue` before it sends the body.
+    Continue,
+    /// The proxy must answer with status 417.
+    Unknown,
+}
+
+impl Expectation {
+    /// Reads the value of one header. It is a list, which may be empty (RFC 9110, 10.1.1).
+    pub(crate) fn of(value: &[u8]) -> Self {
+        let read =
+            |token: &[u8]| if token.eq_ignore_ascii_case(b"100-continue") { Self::Continue } else { Self::Unknown };
+        names::tokens(value).map(read).max().unwrap_or_default()
+    }
 }
 
 impl<'b> MessageFields<'b> {
@@ -69,9 +88,7 @@ impl<'b> MessageFields<'b> {
             }
             FieldKind::Upgrade => self.has_more_upgrades |= self.upgrade.replace(value).is_some(),
             FieldKind::Expect => {
-                let is_continue = value.eq_ignore_ascii_case(b"100-continue");
-                self.expects_continue |= is_continue;
-                self.has_unknown_expectation |= !is_continue;
+                self.expectation = self.expectation.max(Expectation::of(value));
             }
             _ => {}
         }

@@ -5,7 +5,7 @@ use std::mem::MaybeUninit;
 use memchr::memchr;
 
 use crate::http::head::checks::{METHOD_BYTES_MAX, check_line, is_path, is_url_text};
-use crate::http::head::fields::MessageFields;
+use crate::http::head::fields::{Expectation, MessageFields};
 use crate::http::head::raw_bytes::escape_target;
 use crate::http::head::{FIELDS_INLINE, Field, Host, Length, RequestHead, Scan};
 use crate::http::names;
@@ -117,7 +117,7 @@ fn read_request<'h, 'b>(
     };
     let authority = authority.map(|host| read(host.as_bytes())).transpose()?;
     let length = message.length(is_http11, Length::None).map_err(Page::BadRequest)?;
-    if message.has_unknown_expectation {
+    if message.expectation == Expectation::Unknown {
         return Err(Page::ExpectationFailed);
     }
     Ok(RequestHead {
@@ -132,9 +132,9 @@ fn read_request<'h, 'b>(
         length,
         is_http11,
         keeps_alive: message.keeps_alive(is_http11),
-        upgrade: message.requested_upgrade().filter(|_| is_http11 && !length.has_body()),
+        upgrade: message.requested_upgrade().filter(|_| is_http11),
         // Must be ignored in a request of HTTP/1.0 (RFC 9110, 10.1.1).
-        expects_continue: message.expects_continue && is_http11,
+        expects_continue: message.expectation == Expectation::Continue && is_http11,
     })
 }
 
@@ -429,8 +429,8 @@ mod tests {
         for (fields, is_accepted) in [
             ("Connection: keep-alive, Upgrade\r\nUpgrade: websocket", true),
             ("Connection: upgrade\r\nUpgrade: websocket\r\nContent-Length: 0", true),
-            ("Connection: upgrade\r\nUpgrade: websocket\r\nContent-Length: 1", false),
-            ("Connection: upgrade\r\nUpgrade: websocket\r\nTransfer-Encoding: chunked", false),
+            ("Connection: upgrade\r\nUpgrade: websocket\r\nContent-Length: 1", true),
+            ("Connection: upgrade\r\nUpgrade: websocket\r\nTransfer-Encoding: chunked", true),
             ("Connection: upgrade\r\nUpgrade: a\r\nUpgrade: b", false),
             ("Upgrade: websocket", false),
             ("Connection: upgrade", false),

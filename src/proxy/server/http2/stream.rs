@@ -16,10 +16,10 @@ use tokio::time::{Instant, Sleep};
 
 use crate::forward::attempt::{AttemptError, OtherRequests};
 use crate::forward::downstream::{Downstream, Server};
-use crate::forward::http2::read_lines;
+use crate::forward::http2::{put_lines, read_lines};
 use crate::forward::{self, LaterPhases, Outcome};
 use crate::http::answer::Answer;
-use crate::http::chunked::{Output, put_chunk, put_end};
+use crate::http::chunked::Output;
 use crate::http::date::put_date;
 use crate::http::head::{Field, Length, ResponseHead};
 use crate::http::request::Request;
@@ -81,15 +81,15 @@ pub(crate) struct Exchange {
     is_body_read: bool,
     /// Whether the request declares no body, but the client has not ended the stream yet.
     may_have_body: bool,
-    /// Whether the body has no known length, so that it is forwarded in chunks.
-    is_chunked: bool,
-    /// How much of a request body with known length is missing.
-    unread: u64,
+    /// How much of the request's body is missing, if its length is known.
+    unread: Option<u64>,
     /// The last piece of a body with known length. It is held back until the stream ends, so that a backend never gets
     /// a complete request if the client sends too much.
     held_back: Bytes,
     /// The piece that is being forwarded.
     piece: Bytes,
+    /// The trailers of the request, as lines.
+    trailers: Box<[u8]>,
     /// How many more bytes the client may send after `piece` was forwarded.
     unreleased: usize,
     awaits_continue: bool,
@@ -144,10 +144,10 @@ impl Exchange {
         let exchange = Self {
             is_body_read: is_whole,
             may_have_body: !is_whole && !head.length.has_body(),
-            is_chunked: head.length == Length::Chunked,
-            unread: if let Length::Known(length) = head.length { length } else { 0 },
+            unread: if let Length::Known(length) = head.length { Some(length) } else { None },
             held_back: Bytes::new(),
             piece: Bytes::new(),
+            trailers: Box::default(),
             unreleased: 0,
             awaits_continue: head.expects_continue,
             body: Rc::new(RefCell::new(IncomingBody::new(body, &session.window, &session.client.account))),
@@ -163,7 +163,7 @@ impl Exchange {
         Ok((exchange, phases))
     }
 
-    /// Ready when `piece` contains a framed piece of the body, or when the body has ended.
+    /// Ready when `piece` contains a piece of the body, or when the body has ended.
     fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
         while self.piece.is_empty() && !self.is_body_read {
             let mut body = self.body.borrow_mut();
@@ -171,23 +171,17 @@ impl Exchange {
                 Some(bytes) => {
                     self.awaits_continue = false;
                     self.unreleased = bytes.len();
-                    if self.is_chunked {
-                        let mut chunk = Vec::with_capacity(bytes.len() + 12);
-                        put_chunk(&mut chunk, &bytes);
-                        self.piece = Bytes::from(chunk);
-                        continue;
-                    }
-                    self.unread = self.unread.saturating_sub(bytes.len() as u64);
-                    let is_last = self.unread == 0 && !body.is_end();
+                    self.unread = self.unread.map(|unread| unread.saturating_sub(bytes.len() as u64));
+                    let is_last = self.unread == Some(0) && !body.is_end();
                     *(if is_last { &mut self.held_back } else { &mut self.piece }) = bytes;
                 }
                 None => {
                     let trailers = body.take_trailers();
                     self.is_body_read = true;
-                    self.piece = match self.is_chunked {
-                        true => last_chunk(trailers.as_deref()).map_err(AttemptError::InvalidRequestBody)?,
-                        false => std::mem::take(&mut self.held_back),
-                    };
+                    if let Some(trailers) = trailers {
+                        self.trailers = trailer_lines(&trailers).map_err(AttemptError::InvalidRequestBody)?;
+                    }
+                    self.piece = std::mem::take(&mut self.held_back);
                 }
             }
         }
@@ -230,15 +224,11 @@ impl Server for Exchange {
         if !self.may_have_body {
             return Ok(());
         }
-        self.is_chunked = true;
         let deadline = Instant::now() + self.open.session.client.config.timeouts.header;
         let reading = poll_fn(|cx| self.poll_piece(cx));
         match tokio::time::timeout_at(deadline, reading).await {
             Ok(Ok(())) => {
-                if self.is_body_read {
-                    self.is_chunked = false;
-                    self.piece = Bytes::new();
-                } else {
+                if !self.is_body_read {
                     request.declare_chunks();
                 }
                 Ok(())
@@ -267,6 +257,10 @@ impl Downstream for Exchange {
 
     fn is_body_done(&self) -> bool {
         self.is_body_read && self.piece.is_empty()
+    }
+
+    fn trailers(&self) -> &[u8] {
+        &self.trailers
     }
 
     fn awaits_continue(&self) -> bool {
@@ -453,13 +447,12 @@ fn append_field(fields: &mut HeaderMap, field: &Field<'_>) {
     }
 }
 
-/// Returns the last chunk of a body, with those trailers that may be forwarded.
-fn last_chunk(trailers: Option<&HeaderMap>) -> Result<Bytes, &'static str> {
-    let fields = || trailers.into_iter().flatten();
-    if !fields().all(|(_, value)| validate::is_value(value)) {
+/// Returns those trailers that may be forwarded, as lines.
+fn trailer_lines(trailers: &HeaderMap) -> Result<Box<[u8]>, &'static str> {
+    if !trailers.values().all(validate::is_value) {
         return Err("a trailer has white space around it");
     }
-    let mut chunk = Vec::new();
-    put_end(&mut chunk, fields().map(|(name, value)| (name.as_str(), value.as_bytes())));
-    if chunk.len() > TRAILER_BYTES_MAX { Err("trailers are too long") } else { Ok(Bytes::from(chunk)) }
+    let mut lines = Vec::new();
+    put_lines(trailers, &mut lines);
+    if lines.len() > TRAILER_BYTES_MAX { Err("trailers are too long") } else { Ok(lines.into()) }
 }

@@ -11,7 +11,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, request};
 
 use crate::http::head::checks::{check_line, is_path, is_url_text};
-use crate::http::head::{Field, Host, Length, RequestHead, parse_decimal};
+use crate::http::head::{Expectation, Field, Host, Length, RequestHead, parse_decimal};
 use crate::http::page::Page;
 use crate::settings::Limits;
 
@@ -94,8 +94,8 @@ pub(crate) fn request<'h, 'b>(
     if is_whole && length.has_body() {
         return Err(Refusal::Malformed);
     }
-    let expectations = parts.headers.get_all(EXPECT);
-    if !expectations.iter().all(is_continue) {
+    let expectation = parts.headers.get_all(EXPECT).iter().map(|value| Expectation::of(value.as_bytes())).max();
+    if expectation == Some(Expectation::Unknown) {
         return Err(Refusal::Page(Page::ExpectationFailed));
     }
     Ok(RequestHead {
@@ -110,7 +110,7 @@ pub(crate) fn request<'h, 'b>(
         is_http11: true,
         keeps_alive: true,
         upgrade: None,
-        expects_continue: length.has_body() && expectations.iter().next().is_some(),
+        expects_continue: length.has_body() && expectation == Some(Expectation::Continue),
     })
 }
 
@@ -141,10 +141,6 @@ pub(crate) fn is_value(value: &HeaderValue) -> bool {
     let is_blank = |byte: Option<&u8>| matches!(byte, Some(b' ' | b'\t'));
     let bytes = value.as_bytes();
     !is_blank(bytes.first()) && !is_blank(bytes.last())
-}
-
-fn is_continue(value: &HeaderValue) -> bool {
-    value.as_bytes().eq_ignore_ascii_case(b"100-continue")
 }
 
 #[cfg(test)]

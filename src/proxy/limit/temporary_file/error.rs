@@ -1,0 +1,81 @@
+//! The reasons why a temporary file cannot take a body, and the problem that tells the operator.
+
+use std::path::Path;
+use std::time::Duration;
+use std::{fmt, io};
+
+use scrimp_report::problem::{Kind, Problem};
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+const TEMPORARY_FILES: Kind = Kind::new("temporary-files");
+/// How long the problem stays after the last failure.
+const PROBLEM_TIME: Duration = Duration::from_secs(60);
+/// Minimum time between two updates of the problem.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why a temporary file cannot take more bytes.
+#[derive(Debug)]
+pub(crate) enum FileError {
+    /// The body alone is larger than all files together may be.
+    TooLarge,
+    /// The files have reached their maximum size, and no other address must make way.
+    Full,
+    /// Like [`Self::Full`], but the limit is the file system's.
+    DiskFull,
+    /// No file descriptor is left, and no other address must make way.
+    NoDescriptor,
+    /// The file had to make way for the request of another address.
+    Evicted,
+    Io(io::Error),
+}
+
+impl From<io::Error> for FileError {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
+    }
+}
+
+impl fmt::Display for FileError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::TooLarge => "the body is larger than lb.temporary-files.max-size",
+            Self::Full => "the temporary files have reached lb.temporary-files.max-size",
+            Self::DiskFull => "the file system has too little free space",
+            Self::NoDescriptor => "no file descriptor is left for a temporary file",
+            Self::Evicted => "temporary files were short, and the client's address held most",
+            Self::Io(error) => return write!(f, "cannot write a temporary file: {error}"),
+        })
+    }
+}
+
+impl FileError {
+    /// Describes the failure for the operator. `directory` is that of the files.
+    pub(super) fn problem(&self, directory: &Path) -> Problem {
+        let remedy = match self {
+            Self::TooLarge | Self::Full | Self::Evicted => {
+                "if such uploads are wanted, raise lb.temporary-files.max-size, or give the application buffer-requests = false"
+            }
+            Self::DiskFull => "free some space, or set lb.temporary-files.folder to a directory on a larger disk",
+            Self::NoDescriptor => "raise the limit (LimitNOFILE= in a systemd unit)",
+            Self::Io(_) => "set lb.temporary-files.folder to a directory on a disk that scrimp may write to",
+        };
+        let directory = directory.display();
+        Problem::new(&directory, format!("a body could not be buffered in {directory}: {self}")).with_remedy(remedy)
+    }
+}
+
+/// Keeps the last of the `failures` on the board of problems for [`PROBLEM_TIME`].
+pub(super) async fn report(mut failures: watch::Receiver<Option<Problem>>) {
+    while failures.changed().await.is_ok() {
+        loop {
+            TEMPORARY_FILES.set(failures.get_and_update());
+            sleep(UPDATE_INTERVAL).await;
+            if !matches!(timeout(PROBLEM_TIME, failures.changed()).await, Ok(Ok(()))) {
+                break;
+            }
+        }
+        TEMPORARY_FILES.clear();
+    }
+}
