@@ -81,7 +81,7 @@ pub fn remember_visits(
     mut visited: VisitedAddresses,
     state: &StateDirectory,
 ) -> (VisitedAddresses, impl Future<Output = ()> + use<>) {
-    let file = state.persistent_file("visited");
+    let file = state.file("visited");
     // The machine may have got other addresses since.
     let own = file.read_lines::<SocketAddr>(VISITED_MAX).into_iter().filter(|at| is_local(at.ip()));
     let (all, receiver) = watch::channel(Arc::new(own.collect::<BTreeSet<_>>()));

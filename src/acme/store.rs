@@ -41,11 +41,7 @@ impl Store {
 
 /// The stores for the certificates of a balancer.
 #[derive(Debug)]
-pub struct Stores {
-    all: Vec<Store>,
-    /// Whether one of them survives a restart of the machine or container.
-    is_persistent: bool,
-}
+pub struct Stores(Vec<Store>);
 
 impl Stores {
     /// Chooses the state directory, and the seed stores that can hold objects.
@@ -53,18 +49,19 @@ impl Stores {
     pub fn new(state: &StateDirectory, seeds: impl Iterator<Item = SeedUrl>, cluster: &ClusterName) -> Self {
         let store = |url| Store { url, cluster: cluster.clone() };
         let mut all: Vec<Store> = seeds.map(store).filter(|store| store.open().keeps_objects()).collect();
-        let is_persistent = state.persistent.is_some() || !all.is_empty();
-        all.extend(state.path().map(|directory| store(SeedUrl::File(directory.to_owned()))));
-        Self { all, is_persistent }
+        // If this fails, so does the first write, which is logged.
+        let _ = state.create();
+        all.push(store(SeedUrl::File(state.path.clone())));
+        Self(all)
     }
 }
 
 /// Reads the certificates, and keeps the stores up to date until `closed`.
 pub async fn run(
-    Stores { all: stores, is_persistent }: Stores,
+    Stores(stores): Stores,
     me: NodeName,
     inbox: Inbox,
-    mut documents: watch::Receiver<Arc<Documents>>,
+    documents: watch::Receiver<Arc<Documents>>,
     closed: CancellationToken,
 ) {
     let mut reads = JoinSet::new();
@@ -79,13 +76,6 @@ pub async fn run(
     let mut tasks = JoinSet::new();
     for store in stores {
         tasks.spawn(keep(store, me.clone(), inbox.clone(), documents.clone()));
-    }
-    let first = documents.wait_for(|_| !inbox.is_empty());
-    if !is_persistent && closed.run_until_cancelled(first).await.is_some_and(|first| first.is_ok()) {
-        warn!(
-            "the certificates are lost when this machine or container restarts: set STATE_DIRECTORY to a directory that \
-             stays, such as a volume, or use a seed store"
-        );
     }
     closed.cancelled().await;
 }

@@ -45,7 +45,9 @@ pub(super) async fn run(args: &args::Check) -> Result<(), End> {
             return Err(End::Invalid(closed));
         }
     }
-    print(&summary(&config, &roles))
+    let backend = Unit::of(Role::Backend).filter(|_| Unit::is_chosen(Role::Backend));
+    let notes = backend.iter().flat_map(|unit| unit.readable_keys(&config)).map(|note| format!("note: {note}\n"));
+    print(&(summary(&config, &roles) + &notes.collect::<String>()))
 }
 
 const BALANCER_HAS_NO_CONTAINERS: &str = "only a backend offers the applications in containers: run `scrimp backend` on their \

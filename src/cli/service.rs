@@ -58,25 +58,55 @@ impl Unit {
     /// Returns a message with all files of the configuration that the unit's user cannot use. Returns `None` if there
     /// are none, if the unit runs as root, and if this process is not root and cannot find out.
     pub(super) fn inaccessible_files(&self, config: &Config, role: Role) -> Option<String> {
+        let (account, files) = (self.account()?, files(config, role));
+        let name = account.name;
+        let group = users::group(users::GROUP).filter(|id| *id == account.user.group || account.groups.contains(id));
+        let group = group.map_or(name, |_| users::GROUP);
+        let remedies: Vec<String> = account.run(|| files.iter().filter_map(|file| file.remedy(group)).collect())?;
+        let unit = self.name;
+        (!remedies.is_empty())
+            .then(|| format!("{unit} runs as the user {name}, which cannot use these files:\n{}", remedies.join("\n")))
+    }
+
+    /// Returns a note for each key of the balancer that this unit's user can read. There are none if that is not known.
+    pub(super) fn readable_keys(&self, config: &Config) -> Vec<String> {
+        let Some(account) = self.account() else { return Vec::new() };
+        let of_https = config.lb.https.iter().flat_map(|https| &https.files);
+        let keys = of_https.chain(config.lb.certificates.iter().map(|certificate| &certificate.key));
+        let note = |key: &PathBuf| {
+            let (unit, key) = (self.name, key.display());
+            format!("the program of {unit} can read {key}, which only the balancer needs: see operations.md, systemd")
+        };
+        account.run(|| keys.filter(|key| access(*key, Access::READ_OK).is_ok()).map(note).collect()).unwrap_or_default()
+    }
+
+    /// Returns the user of the unit, or `None` if that is root or does not exist.
+    fn account(&self) -> Option<Account<'_>> {
         let name = self.values("User").last().filter(|name| !name.is_empty())?;
         let user = users::user(name).filter(|user| user.id != 0)?;
         let named = ["Group", "SupplementaryGroups"].map(|setting| self.values(setting));
         let named = named.into_iter().flatten().flat_map(str::split_whitespace).filter_map(users::group);
-        let groups: Vec<u32> = named.chain(users::groups_of(name)).collect();
-        let group = users::group(users::GROUP).filter(|id| *id == user.group || groups.contains(id));
-        let group = group.map_or(name, |_| users::GROUP);
-        let files = files(config, role);
+        Some(Account { name, user, groups: named.chain(users::groups_of(name)).collect() })
+    }
+}
+
+/// The user of a unit, with all its groups.
+struct Account<'a> {
+    name: &'a str,
+    user: users::User,
+    groups: Vec<u32>,
+}
+
+impl Account<'_> {
+    /// Runs `work` on a thread with the permissions of this user. Returns `None` if this process is not root.
+    fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Option<T> {
         let become_user = || {
             // These calls change only this thread.
-            set_thread_groups(&groups.iter().map(|id| Gid::from_raw(*id)).collect::<Vec<_>>())?;
-            set_thread_gid(Gid::from_raw(user.group))?;
-            set_thread_uid(Uid::from_raw(user.id))
+            set_thread_groups(&self.groups.iter().map(|id| Gid::from_raw(*id)).collect::<Vec<_>>())?;
+            set_thread_gid(Gid::from_raw(self.user.group))?;
+            set_thread_uid(Uid::from_raw(self.user.id))
         };
-        let check = || become_user().map(|()| files.iter().filter_map(|file| file.remedy(group)).collect());
-        let remedies: Vec<String> = thread::scope(|scope| scope.spawn(check).join()).ok()?.ok()?;
-        let unit = self.name;
-        (!remedies.is_empty())
-            .then(|| format!("{unit} runs as the user {name}, which cannot use these files:\n{}", remedies.join("\n")))
+        thread::scope(|scope| scope.spawn(|| become_user().map(|()| work())).join()).ok()?.ok()
     }
 }
 

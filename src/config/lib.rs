@@ -24,6 +24,7 @@ mod log;
 mod node;
 mod section;
 mod source;
+mod state;
 mod tree;
 mod value;
 
@@ -41,12 +42,11 @@ pub use key::{key_line, keygen};
 pub use lb::{LbConfig, Mode};
 pub use log::LogConfig;
 pub use node::{GOSSIP_PORT, NodeConfig};
-use scrimp_admin::AdminAddr;
 use scrimp_discovery::Engine;
 use scrimp_model::member::Role;
 use scrimp_sys::state_file::StateDirectory;
 use section::Section;
-use source::{Environment, specs_from_flag_or_env};
+use source::specs_from_flag_or_env;
 use tree::Parsed;
 
 /// The directory of the default configuration files.
@@ -177,7 +177,7 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     // Backends do not offer applications with lists: balancers serve these.
     let is_used = |app: &AppConfig| role != Some(Role::Backend) || app.backends.is_empty();
     let apps = apps.into_iter().map(|(_, app)| app).filter(is_used).collect();
-    let state = state_directory(&admin, env);
+    let state = state::choose(&cluster.name, role, &node.name, env);
     config_errors.into_result(Config {
         role,
         node,
@@ -191,16 +191,6 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
         files: read,
         obsolete,
     })
-}
-
-fn state_directory(admin: &AdminConfig, env: Environment<'_>) -> StateDirectory {
-    let admin_socket = admin.listen.iter().find_map(|address| match address {
-        AdminAddr::Unix(socket) => Some(socket.clone()),
-        AdminAddr::Tcp(_) => None,
-    });
-    // systemd creates the directories of `StateDirectory=`, and separates them by colons.
-    let persistent = env("STATE_DIRECTORY").and_then(|all| Some(PathBuf::from(all.split(':').next()?)));
-    StateDirectory { admin_socket, persistent }
 }
 
 /// Reads only the settings of `[admin]`, for a client of the running node. Errors in other sections do not matter, and

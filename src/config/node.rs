@@ -141,7 +141,7 @@ fn parse_notices(node: &Node) -> Result<Notices, String> {
 }
 
 /// Returns the host's name as a node name. Invalid characters are replaced.
-fn host_name() -> NodeName {
+pub(super) fn host_name() -> NodeName {
     fit_name(&rustix::system::uname().nodename().to_string_lossy())
 }
 

@@ -22,7 +22,7 @@ impl SavedLists {
     /// Chooses the file in the state directory.
     #[must_use]
     pub fn new(state: &StateDirectory) -> Self {
-        Self { file: state.runtime_file("lists"), written: String::new() }
+        Self { file: state.file("lists"), written: String::new() }
     }
 
     /// Returns the lists in the file, by the keys of their sources. Lines that are not valid are ignored.
@@ -72,7 +72,7 @@ mod tests {
     #[test]
     fn lists_are_read_as_they_were_written() {
         let directory = tempfile::tempdir().unwrap();
-        let state = StateDirectory { admin_socket: Some(directory.path().join("scrimp.sock")), persistent: None };
+        let state = StateDirectory { path: directory.path().into(), prefix: "lb".into() };
         let sources: [Source; 3] = ["web.test:80", "srv:_a._tcp.x.test", "file:///x"].map(|text| text.parse().unwrap());
         let lines = |text: &str| text.split(' ').map(|line| line.parse().unwrap()).collect::<Vec<Line>>();
         let first = lines("10.0.0.1:80,weight=3 [fd00::1]:81,priority=2");

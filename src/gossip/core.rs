@@ -100,6 +100,8 @@ pub(crate) enum Input<'a> {
     Message { from: SocketAddr, bytes: &'a [u8] },
     /// The seed store named these addresses.
     Seeds(Vec<SocketAddr>),
+    /// Members have had these addresses, and may be back.
+    RequestJoin(Vec<SocketAddr>),
     /// The applications of this node, or their states, changed.
     Offer(Offer),
     /// This balancer has computed its pools from this roster, and has this feedback for each backend.
@@ -403,6 +405,7 @@ impl Core {
             Input::Message { .. } if self.leaving == Some(true) => {}
             Input::Message { from, bytes } => return self.receive(now, from, bytes),
             Input::Seeds(found) => self.set_seeds(now, &found),
+            Input::RequestJoin(addresses) => self.request_join(&addresses),
             Input::Offer(offer) => self.set_offer(now, offer),
             Input::OfferFeedback { roster, feedback } => self.set_offer_feedback(&roster, feedback),
             Input::Index(digest) => self.set_index(now, digest),

@@ -223,6 +223,7 @@ impl Loop {
             match event {
                 Event::Readable => {}
                 Event::Command(Command::Seeds(found)) => self.decide(Input::Seeds(found)),
+                Event::Command(Command::RequestJoin(addresses)) => self.decide(Input::RequestJoin(addresses)),
                 Event::Command(Command::Offer(offer)) => self.decide(Input::Offer(offer)),
                 Event::Command(Command::OfferFeedback(roster, feedback)) => {
                     self.decide(Input::OfferFeedback { roster, feedback });

@@ -107,6 +107,7 @@ pub struct Gossip {
 #[derive(Debug)]
 enum Command {
     Seeds(Vec<SocketAddr>),
+    RequestJoin(Vec<SocketAddr>),
     Offer(Offer),
     OfferFeedback(Arc<Roster>, HashMap<NodeId, OfferFeedback>),
     WaitForFeedback(oneshot::Sender<JoinReport>),
@@ -225,6 +226,11 @@ impl Gossip {
     /// Replaces the seeds: the addresses of possible members, as read from the seed stores.
     pub async fn seeds(&self, found: Vec<SocketAddr>) {
         self.command(Command::Seeds(found)).await;
+    }
+
+    /// Sends one join request to each of at most 16 addresses, unless a member has it. The seeds do not change.
+    pub async fn request_join(&self, addresses: Vec<SocketAddr>) {
+        self.command(Command::RequestJoin(addresses)).await;
     }
 
     /// Replaces the offer of this node. The caller must have checked it with [`Offer::check`].

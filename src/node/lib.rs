@@ -15,6 +15,7 @@
 mod address;
 mod backend;
 mod balancer;
+mod rejoin;
 mod supervisor;
 mod upgrade;
 mod watchdog;
@@ -39,7 +40,7 @@ use scrimp_report::events::EventLog;
 use scrimp_report::{
     ConfigReport, GossipCounters, JoinReport, KeyId, NoticeReport, SeedCounters, SeedReport, changes, problem,
 };
-use scrimp_seed::{KnownMembers, Pace, SeedUrl, Seeker};
+use scrimp_seed::{Pace, SeedUrl, Seeker};
 use scrimp_sys::address::{Advertise, reachable_addresses, resolve};
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
@@ -259,9 +260,8 @@ impl Node {
             let (gossip, notices) = (Arc::clone(&self.gossip), self.notices.subscribe());
             self.spawn(publish_addresses(gossip, source, local_rx, notices, publish, self.closed.clone()));
         }
-        let remembered = KnownMembers::new(&self.config.state);
-        self.spawn(forward_seeds(Arc::clone(&self.gossip), found_rx, remembered.read(), self.closed.clone()));
-        self.spawn(remembered.keep(self.gossip.roster.clone(), self.closed.clone()));
+        self.spawn(forward_seeds(Arc::clone(&self.gossip), found_rx, self.closed.clone()));
+        rejoin::start(self, role, alone_rx.clone());
         let (stopping, replaced) = (self.stopping.clone(), self.replaced.clone());
         self.spawn(async move {
             // A new process keeps the seed object of this node.
@@ -558,22 +558,9 @@ async fn watch_isolation(
     }
 }
 
-/// Forwards the addresses that the seeker finds to the gossip. While this node is alone, it also tries the members that
-/// it remembers from its last run.
-async fn forward_seeds(
-    gossip: Arc<Gossip>,
-    mut found: mpsc::Receiver<Vec<SocketAddr>>,
-    remembered: Vec<SocketAddr>,
-    closed: CancellationToken,
-) {
-    if !remembered.is_empty() {
-        gossip.seeds(remembered.clone()).await;
-    }
-    while let Some(Some(mut seeds)) = closed.run_until_cancelled(found.recv()).await {
-        if gossip.join.get().alone {
-            let others: Vec<_> = remembered.iter().filter(|address| !seeds.contains(address)).copied().collect();
-            seeds.extend(others);
-        }
+/// Forwards the addresses that the seeker finds to the gossip.
+async fn forward_seeds(gossip: Arc<Gossip>, mut found: mpsc::Receiver<Vec<SocketAddr>>, closed: CancellationToken) {
+    while let Some(Some(seeds)) = closed.run_until_cancelled(found.recv()).await {
         gossip.seeds(seeds).await;
     }
 }

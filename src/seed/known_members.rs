@@ -1,23 +1,64 @@
-//! Saves the addresses of the members, so that a restarted node finds its cluster while the seed stores are down.
+//! Saves the addresses of the members, so that a node finds its cluster after a reboot while its seeds are gone.
 //!
-//! The file is only a hint: nodes without the cluster key do not answer.
+//! A member stays in the file when it leaves or fails: machines that shut down together see each other leave, and must
+//! find each other again. The file is only a hint: nodes without the cluster key do not answer.
 
+use std::fmt;
+use std::io;
 use std::net::SocketAddr;
+use std::str::FromStr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use scrimp_model::backoff::Backoff;
 use scrimp_model::member::{Role, Roster};
+use scrimp_report::problem::{Kind, Problem};
 use scrimp_sys::state_file::{StateDirectory, StateFile};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of addresses in the file. The gossip tries as many.
-const ADDRESSES_MAX: usize = 16;
-/// Minimum time between two writes.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of addresses of each role. One that answers is enough to join.
+const PER_ROLE_MAX: usize = 8;
+/// A member is forgotten when it has been missing this long from a cluster that has a balancer.
+const FORGET_AFTER: Duration = Duration::from_secs(24 * 3600);
+/// How often the list is updated while the roster does not change.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(3600);
+/// The pauses between writes. Members that keep changing cause one write in 10 s.
+const WRITE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(10));
+/// Time without a write after which the backoff starts again.
+const QUIET: Duration = Duration::from_secs(30);
 
-/// The file with the gossip addresses of the members that this node knew last.
+const STATE_DIRECTORY: Kind = Kind::new("state-directory");
+
+/// A node that is or was a member. As a line of the file, it looks like `balancer 10.0.0.1:7377`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct KnownMember {
+    /// Its role.
+    pub role: Role,
+    /// Its address for gossip.
+    pub address: SocketAddr,
+}
+
+impl fmt::Display for KnownMember {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.role.as_str(), self.address)
+    }
+}
+
+impl FromStr for KnownMember {
+    type Err = ();
+
+    fn from_str(line: &str) -> Result<Self, ()> {
+        let (role, address) = line.split_once(' ').ok_or(())?;
+        let role = [Role::Balancer, Role::Backend].into_iter().find(|known| known.as_str() == role).ok_or(())?;
+        Ok(Self { role, address: address.parse().map_err(drop)? })
+    }
+}
+
+/// The file with the members that this node has known.
 #[derive(Debug)]
 pub struct KnownMembers(StateFile);
 
@@ -25,40 +66,157 @@ impl KnownMembers {
     /// Chooses the file in the state directory.
     #[must_use]
     pub fn new(state: &StateDirectory) -> Self {
-        Self(state.runtime_file("members"))
+        Self(state.file("members"))
     }
 
-    /// Returns at most 16 addresses, balancers first. The list is empty if the file cannot be read.
+    /// Returns at most 16 members. Invalid lines are skipped, and the list is empty if the file cannot be read.
     #[must_use]
-    pub fn read(&self) -> Vec<SocketAddr> {
-        self.0.read_lines(ADDRESSES_MAX)
+    pub fn read(&self) -> Vec<KnownMember> {
+        self.0.read_lines(2 * PER_ROLE_MAX)
     }
 
-    /// Writes the file when the members change, until `closed`. While this node is alone, the file stays as it is.
-    pub async fn keep(self, mut roster: watch::Receiver<Arc<Roster>>, closed: CancellationToken) {
-        let mut written = Vec::new();
+    /// Updates `known` and the file from the roster, until `closed`. `known` begins with the content of the file.
+    pub async fn keep(
+        self,
+        known: watch::Sender<Vec<KnownMember>>,
+        mut roster: watch::Receiver<Arc<Roster>>,
+        closed: CancellationToken,
+    ) {
+        let mut list = MemberList::new(&known.get(), Instant::now());
+        let mut writer = Writer { file: self.0, written: list.members(), count: 0, last: Instant::now() };
+        let mut is_running = true;
         loop {
-            let members = addresses(&roster.get_and_update());
-            if !members.is_empty() && members != written {
-                self.0.write_lines(&members);
-                written = members;
-            }
-            let next_change = async {
-                let is_open = roster.changed().await.is_ok();
-                tokio::time::sleep(INTERVAL).await;
-                is_open
-            };
-            if closed.run_until_cancelled(next_change).await != Some(true) {
+            list.update(&roster.get_and_update(), Instant::now());
+            let members = list.members();
+            known.send_replace(members.clone());
+            let pause = writer.write(&members).await;
+            if !is_running {
                 return;
+            }
+            let is_written = writer.written == members;
+            let next_change = async {
+                sleep(pause).await;
+                !is_written || !matches!(timeout(UPDATE_INTERVAL, roster.changed()).await, Ok(Err(_)))
+            };
+            is_running = closed.run_until_cancelled(next_change).await == Some(true);
+        }
+    }
+}
+
+/// Writes the file, and reports a problem while that fails.
+struct Writer {
+    file: StateFile,
+    written: Vec<KnownMember>,
+    /// The number of writes since the last [`QUIET`] time.
+    count: u32,
+    last: Instant,
+}
+
+impl Writer {
+    /// Writes the file if `members` differ from its content. Returns the pause before the next call.
+    async fn write(&mut self, members: &[KnownMember]) -> Duration {
+        if self.written == members {
+            STATE_DIRECTORY.clear();
+            return WRITE_BACKOFF.initial;
+        }
+        let (file, text) = (self.file.clone(), members.iter().map(|member| format!("{member}\n")).collect::<String>());
+        let outcome = spawn_blocking(move || file.write_durably(&text)).await.map_err(io::Error::other).flatten();
+        if outcome.is_ok() {
+            self.written = members.to_vec();
+        }
+        STATE_DIRECTORY.set(outcome.err().map(|error| {
+            let path = self.file.path().display();
+            Problem::new(&path, format!("cannot write {path} ({error}), so this node needs its seeds after a reboot"))
+                .with_remedy("let the user of scrimp write there, or set the variable STATE_DIRECTORY to another directory")
+        }));
+        self.count = if self.last.elapsed() < QUIET { self.count.saturating_add(1) } else { 0 };
+        self.last = Instant::now();
+        WRITE_BACKOFF.delay(self.count)
+    }
+}
+
+/// The members to remember, each with the time when it was last active. The most recent ones come first.
+struct MemberList(Vec<(KnownMember, Instant)>);
+
+impl MemberList {
+    fn new(members: &[KnownMember], now: Instant) -> Self {
+        Self(members.iter().map(|member| (*member, now)).collect())
+    }
+
+    /// Returns the members in an order that does not depend on their states, balancers first.
+    fn members(&self) -> Vec<KnownMember> {
+        let mut members: Vec<KnownMember> = self.0.iter().map(|(member, _)| *member).collect();
+        members.sort_unstable();
+        members
+    }
+
+    /// Adds the active members. Where there is no room, they replace those that have been missing longest.
+    fn update(&mut self, roster: &Roster, now: Instant) {
+        let others = roster.members.iter().filter(|member| member.id != roster.me && member.state.is_active());
+        let mut active: Vec<KnownMember> =
+            others.filter_map(|member| Some(KnownMember { role: member.role?, address: member.address })).collect();
+        // Prefer the members in the list, so that the file of a large cluster seldom changes.
+        active.sort_by_key(|member| !self.0.iter().any(|(known, _)| known == member));
+        // Forget nothing without a balancer: this node may be cut off.
+        let has_balancer = roster.active(Role::Balancer) > 0;
+        let earlier = std::mem::take(&mut self.0).into_iter();
+        let earlier = earlier.map(|(member, seen)| (member, if has_balancer { seen } else { now }));
+        for (member, seen) in active.into_iter().map(|member| (member, now)).chain(earlier) {
+            let has_room = self.0.iter().filter(|(known, _)| known.role == member.role).count() < PER_ROLE_MAX;
+            let is_new = self.0.iter().all(|(known, _)| known.address != member.address);
+            if has_room && is_new && now - seen < FORGET_AFTER {
+                self.0.push((member, seen));
             }
         }
     }
 }
 
-/// Returns the addresses of the other active members, balancers first.
-fn addresses(roster: &Roster) -> Vec<SocketAddr> {
-    let others = roster.members.iter().filter(|member| member.id != roster.me && member.state.is_active());
-    let mut others: Vec<_> = others.map(|member| (member.role != Some(Role::Balancer), member.address)).collect();
-    others.sort();
-    others.into_iter().map(|(_, address)| address).take(ADDRESSES_MAX).collect()
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use scrimp_model::member::{Member, MemberState, NodeId, Reach};
+
+    use super::*;
+
+    /// Returns the roster of a backend. Each number is a port. Those below 100 are balancers.
+    fn roster(ports: impl IntoIterator<Item = u16>) -> Roster {
+        let member = |port: u16| Member {
+            id: NodeId(port.into()),
+            name: None,
+            role: Some(if port < 100 { Role::Balancer } else { Role::Backend }),
+            address: SocketAddr::from(([10, 0, 0, 1], port)),
+            state: MemberState::Alive,
+            since: SystemTime::UNIX_EPOCH,
+            reach: Reach::Unknown,
+            offer: None,
+        };
+        let members = ports.into_iter().chain([999]).map(member).collect();
+        Roster { cluster: "test".parse().unwrap(), me: NodeId(999), members }
+    }
+
+    fn update(list: &mut MemberList, ports: impl IntoIterator<Item = u16>, now: Instant) -> Vec<u16> {
+        list.update(&roster(ports), now);
+        list.members().iter().map(|member| member.address.port()).collect()
+    }
+
+    #[test]
+    fn missing_member_is_forgotten_only_beside_a_balancer() {
+        let now = Instant::now();
+        let mut list = MemberList::new(&[], now);
+        assert_eq!(update(&mut list, [1, 2, 100], now), [1, 2, 100]);
+        assert_eq!(update(&mut list, [100], now + 2 * FORGET_AFTER), [1, 2, 100]);
+        assert_eq!(update(&mut list, [2], now + 2 * FORGET_AFTER), [1, 2, 100]);
+        assert_eq!(update(&mut list, [2], now + 3 * FORGET_AFTER), [2]);
+    }
+
+    #[test]
+    fn full_list_changes_only_when_one_of_its_members_is_missing() {
+        let now = Instant::now();
+        let mut list = MemberList::new(&[], now);
+        let first = update(&mut list, (200..300).chain([1]), now);
+        assert_eq!(first, [1, 200, 201, 202, 203, 204, 205, 206, 207]);
+        assert_eq!(update(&mut list, 100..300, now), first);
+        assert_eq!(update(&mut list, 201..300, now), [1, 201, 202, 203, 204, 205, 206, 207, 208]);
+    }
 }

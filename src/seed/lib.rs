@@ -17,7 +17,7 @@
 //! - [`SeedObject`]: the object that a balancer keeps in a store
 //! - [`SeedStore`]: one store of any kind (S3, directory, fixed host); each kind has its own file
 //! - [`Seeker`]: the task of a running node that reads the stores and keeps its own object fresh
-//! - [`KnownMembers`]: the members of the last run, for a start while all stores are down
+//! - [`KnownMembers`]: the members of earlier runs, for a start while all seeds are gone
 
 mod file;
 mod fixed;
@@ -38,7 +38,7 @@ use tokio::time::timeout;
 
 use self::file::FileStore;
 use self::fixed::FixedStore;
-pub use self::known_members::KnownMembers;
+pub use self::known_members::{KnownMember, KnownMembers};
 pub use self::object::{ADDRESSES_MAX, OBJECT_BYTES_MAX, SeedObject};
 use self::s3::S3Store;
 pub use self::seeker::{Pace, Seeker};

@@ -1,68 +1,87 @@
 //! The state directory of a node, and atomic writes of files.
 
 use std::fmt::Display;
-use std::fs::{self, File, OpenOptions, Permissions};
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 /// Maximum number of bytes that are read from a state file. The largest one has about 50 KB per 1,024 listed backends.
 const BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// Where a node keeps state for its next start. A node also runs without any such directory.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// Permissions of a state file. Other users have no access.
+const FILE_MODE: u32 = 0o640;
+
+/// Where a node keeps state for its next start, also after a reboot. Several nodes can share the directory. It is
+/// created at the first write.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StateDirectory {
-    /// The first unix socket of the admin API. The node can write to its directory, which a reboot usually empties.
-    pub admin_socket: Option<PathBuf>,
-    /// The directory that survives a reboot, from the variable `STATE_DIRECTORY`.
-    pub persistent: Option<PathBuf>,
+    /// The directory.
+    pub path: PathBuf,
+    /// The beginning of this node's file names, such as `default.backend`. No other node of the machine has it.
+    pub prefix: String,
 }
 
 impl StateDirectory {
-    /// Returns the persistent directory, or else that of the admin socket.
+    /// Returns a file of this node: for `members`, it is for example `default.backend.members`.
     #[must_use]
-    pub fn path(&self) -> Option<&Path> {
-        self.persistent.as_deref().or_else(|| self.admin_socket.as_deref()?.parent())
+    pub fn file(&self, kind: &str) -> StateFile {
+        StateFile(self.path.join(format!("{}.{kind}", self.prefix)))
     }
 
-    /// Returns a file beside the admin socket: for `members` and `/run/scrimp.sock`, it is `/run/scrimp.members`.
-    #[must_use]
-    pub fn runtime_file(&self, name: &str) -> StateFile {
-        StateFile(self.admin_socket.as_ref().map(|socket| socket.with_extension(name)))
-    }
-
-    /// Returns a file in the persistent directory. Without that directory, returns the [runtime file](Self::runtime_file).
-    #[must_use]
-    pub fn persistent_file(&self, name: &str) -> StateFile {
-        match &self.persistent {
-            Some(directory) => StateFile(Some(directory.join(name))),
-            None => self.runtime_file(name),
-        }
+    /// Creates the directory if it does not exist.
+    ///
+    /// # Errors
+    /// If it cannot be created.
+    pub fn create(&self) -> io::Result<()> {
+        create_directory(&self.path)
     }
 }
 
-/// A text file with state that the node can also learn again, so errors are ignored. Without a state directory, it is
-/// always empty.
+fn create_directory(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o750).create(path)
+}
+
+/// A text file with state that the node can also learn again. A missing or damaged file never stops a node.
 #[derive(Debug, Clone)]
-pub struct StateFile(Option<PathBuf>);
+pub struct StateFile(PathBuf);
 
 impl StateFile {
+    /// Returns the path of the file.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
     /// Reads the first 16 MiB of the file. The text is empty if the file cannot be read.
     #[must_use]
     pub fn read(&self) -> String {
-        let mut text = String::new();
-        if let Some(file) = self.0.as_ref().and_then(|path| File::open(path).ok()) {
-            let _ = file.take(BYTES_MAX).read_to_string(&mut text);
+        let mut bytes = Vec::new();
+        // Opening a named pipe would block.
+        if self.0.is_file() {
+            let _ = File::open(&self.0).and_then(|file| file.take(BYTES_MAX).read_to_end(&mut bytes));
         }
-        text
+        String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    /// Replaces the file atomically. Does not wait for the disk, so an async task may call this.
+    /// Replaces the file atomically, and ignores errors. Does not wait for the disk, so an async task may call this.
     pub fn write(&self, text: &str) {
-        if let Some(path) = &self.0 {
-            let _ = replace(path, 0o666, |file| file.write_all(text.as_bytes()));
-        }
+        let write = || replace(&self.0, FILE_MODE, |file| file.write_all(text.as_bytes()));
+        let _ = self.create_directory().and_then(|()| write());
+    }
+
+    /// Replaces the file atomically, and blocks until it would survive a power failure.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn write_durably(&self, text: &str) -> io::Result<()> {
+        self.create_directory()?;
+        write_atomic(&self.0, text.as_bytes(), FILE_MODE)
+    }
+
+    fn create_directory(&self) -> io::Result<()> {
+        self.0.parent().map_or(Ok(()), create_directory)
     }
 
     /// Reads at most `count_max` values, one per line. Skips invalid lines.
@@ -111,23 +130,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_beside_the_socket_unless_persistent() {
-        let mut state = StateDirectory { admin_socket: Some("/run/a/scrimp.sock".into()), persistent: None };
-        assert_eq!(state.path(), Some(Path::new("/run/a")));
-        assert_eq!(state.persistent_file("visited").0, Some("/run/a/scrimp.visited".into()));
-        state.persistent = Some("/var/lib/a".into());
-        assert_eq!(state.path(), Some(Path::new("/var/lib/a")));
-        assert_eq!(state.persistent_file("visited").0, Some("/var/lib/a/visited".into()));
-        assert_eq!(state.runtime_file("members").0, Some("/run/a/scrimp.members".into()));
-    }
-
-    #[test]
     fn invalid_and_surplus_lines_are_skipped() {
         let directory = tempfile::tempdir().unwrap();
-        let file = StateFile(Some(directory.path().join("numbers")));
+        let file = StateDirectory { path: directory.path().join("new/state"), prefix: "a".into() }.file("numbers");
         assert_eq!(file.read(), "");
         file.write_lines(["1", "x", "2", "3"]);
         assert_eq!(file.read_lines::<u8>(2), [1, 2]);
+        fs::write(file.path(), b"\xff\0\n7\n").unwrap();
+        assert_eq!(file.read_lines::<u8>(2), [7]);
     }
 
     #[test]

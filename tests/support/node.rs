@@ -97,6 +97,7 @@ impl Cluster {
         }
         command
             .args(arguments)
+            .env("STATE_DIRECTORY", self.directory.path())
             .envs(self.env.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
@@ -139,6 +140,8 @@ fn scrimp_under(words: &[String], program: &Path) -> Command {
     }
     // A node asks no metadata service, also if the tests run in a cloud.
     command.env("AWS_EC2_METADATA_DISABLED", "true").env("SCRIMP_NOTICES", "off");
+    // No node finds the state of another test. The directory is created only if the node has something to save.
+    command.env("STATE_DIRECTORY", std::env::temp_dir().join(format!("scrimp-state-{:016x}", fastrand::u64(..))));
     command
 }
 

@@ -127,6 +127,7 @@ impl Processes {
         }
         command
             .env("SCRIMP_NOTICES", "off")
+            .env("STATE_DIRECTORY", &self.directory)
             .arg(role)
             .args(["--name", name, "--cluster", "demo", "--bind", "127.0.0.1:0", "--log", "info"])
             .args(["--seed", &self.seed_url()])

@@ -158,6 +158,16 @@ impl Core {
         self.schedule_publish(now);
     }
 
+    /// Sends one join request to each address that no member has. Unlike a seed, such an address is not tried again.
+    pub(super) fn request_join(&mut self, addresses: &[SocketAddr]) {
+        for addr in addresses.iter().take(SEEDS_MAX).map(|addr| plain(*addr)) {
+            let is_member = self.foca.iter_members().any(|member| member.id().addr == addr);
+            if !is_member && can_be_node(addr) && !self.is_this_node(addr) && self.leaving.is_none() {
+                self.announce(Identity::unknown_at(addr));
+            }
+        }
+    }
+
     pub(super) fn announce(&mut self, to: Identity) {
         // Every error concerns foca's own state, and an announcement is allowed in all states.
         drop(self.foca.announce(to, &mut self.runtime));

@@ -132,7 +132,7 @@ impl Machines {
         for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("SCRIMP_") || name.starts_with("AWS_")) {
             command.env_remove(name);
         }
-        command.env("AWS_EC2_METADATA_DISABLED", "true");
+        command.env("AWS_EC2_METADATA_DISABLED", "true").env("STATE_DIRECTORY", own.join("state"));
         command
     }
 

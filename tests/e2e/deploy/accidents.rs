@@ -259,7 +259,7 @@ fn restarted_node_joins_while_the_seed_store_is_down() {
     let lb = cluster.balancer("lb", "");
     let mut backend = cluster.backend("a", &["web:1"]);
     backend.wait_alive(&["a", "lb"]);
-    eventually("the members are remembered", || cluster.path("a.members").exists());
+    eventually("the members are remembered", || cluster.path("default.backend.a.members").exists());
     fs::rename(cluster.path("seeds"), cluster.path("unmounted")).unwrap();
     backend.kill();
     let backend = cluster.backend("a", &["web:1"]);
@@ -326,6 +326,7 @@ printf '[Service]\nPrivateDevices=no\n' > /etc/systemd/system/scrimp-lb.service.
 echo SCRIMP_SEED=file:///var/lib/scrimp/seeds > /etc/default/scrimp
 systemctl daemon-reload
 {steps}
+useradd --system --gid scrimp scrimp-backend
 install -d -o scrimp /var/lib/scrimp/seeds
 sed -n '/^\[\[app/,$p' backend.toml >> /etc/scrimp/scrimp.toml
 systemctl reload scrimp-lb
@@ -334,6 +335,9 @@ systemctl reload scrimp-backend
 useradd alice
 usermod --append --groups scrimp alice
 runuser -u alice -- scrimp status
+# The backend saves the balancer's address, and its user cannot signal the balancer.
+until grep balancer /var/lib/scrimp-backend/default.backend.members; do sleep 0.1; done
+runuser -u scrimp-backend -- sh -c "kill -0 $(systemctl show --property MainPID --value scrimp-lb)" && exit 1
 cp /etc/scrimp/scrimp.toml /tmp/right
 echo 'colour = "red"' >> /etc/scrimp/scrimp.toml
 systemctl reload scrimp-lb && exit 1
@@ -537,12 +541,14 @@ impl Machine {
     fn start(&self, unit: &str) -> Service {
         let unit = deployed(unit);
         let (user, directory) = (directive(&unit, "User"), directive(&unit, "RuntimeDirectory"));
-        let made = self.command(&format!("install -d -o {user} -g {user} -m 0755 /run/{directory}")).status().unwrap();
+        let state = format!("/var/lib/{}", directive(&unit, "StateDirectory"));
+        let install = format!("install -d -o {user} -g scrimp -m 0755 /run/{directory} {state}");
+        let made = self.command(&install).status().unwrap();
         assert!(made.success());
         let rights = "--inh-caps=+net_bind_service --ambient-caps=+net_bind_service";
         let start = directive(&unit, "ExecStart");
-        let user = format!("setpriv --reuid={user} --regid={user} --init-groups {rights} {start}");
-        Service(Running(self.command(&user).spawn().unwrap()))
+        let user = format!("setpriv --reuid={user} --regid=scrimp --init-groups {rights} {start}");
+        Service(Running(self.command(&user).env("STATE_DIRECTORY", state).spawn().unwrap()))
     }
 
     /// Runs `scrimp` as a user without rights, which belongs to these groups.
@@ -585,6 +591,7 @@ fn packaged_balancer_and_backend_share_a_machine() {
     machine.wait_for_output("healthcheck", &[]);
     machine.wait_for_output("status", &[": balancer of cluster default, ready"]);
     machine.write("/etc/systemd/system/scrimp-backend.service", &deployed("scrimp-backend.service"));
+    assert!(machine.command("useradd --system --gid scrimp scrimp-backend").status().unwrap().success());
     let backend = machine.start("scrimp-backend.service");
     // The commands find both nodes without `--admin`.
     machine.wait_for_output("apps", &["web: http on port 80 for example.com", "10.99.0.1:8080  ready "]);
@@ -649,6 +656,13 @@ fn check_closed_files(machine: &Machine) {
         assert!(fixes < 4, "the remedies do not help: {text}");
     }
     assert_eq!(fixes, 2, "first the directory and the key, then the file in the directory");
+    run("/run/bin/scrimp keygen /etc/scrimp/https.key && \
+         printf '[lb.https]\\nkey = \"https.key\"\\n' >> /etc/scrimp/scrimp.toml");
+    let note = "the program of scrimp-backend.service can read /etc/scrimp/https.key";
+    assert!(machine.scrimp("check").1.contains(note), "{}", machine.scrimp("check").1);
+    run("groupadd scrimp-lb && usermod --append --groups scrimp-lb scrimp && chgrp scrimp-lb /etc/scrimp/https.key");
+    let (code, text) = machine.scrimp("check");
+    assert!(code == 0 && !text.contains(note), "{text}");
     run("mv /etc/scrimp/before /etc/scrimp/scrimp.toml");
 }
 

@@ -1,0 +1,57 @@
+//! Chooses the state directory, and the names of a node's files in it.
+
+use std::path::PathBuf;
+
+use scrimp_model::member::Role;
+use scrimp_model::name::{ClusterName, NodeName};
+use scrimp_sys::state_file::StateDirectory;
+
+use super::node::host_name;
+use super::source::Environment;
+
+/// The state directory of root. It is not that of a service, whose user could plant symbolic links there.
+const OF_ROOT: &str = "/var/lib/scrimp-root";
+/// The state directory of a user without a home directory.
+const WITHOUT_HOME: &str = "/var/lib/scrimp";
+
+/// Returns where a node keeps its state.
+pub(super) fn choose(cluster: &ClusterName, role: Option<Role>, name: &NodeName, env: Environment<'_>) -> StateDirectory {
+    let role = role.map_or("node", Role::as_str);
+    // A cloud may change the host's name at a reboot. Two nodes of one role on a machine have names of their own.
+    let prefix = if *name == host_name() { format!("{cluster}.{role}") } else { format!("{cluster}.{role}.{name}") };
+    StateDirectory { path: directory(env, rustix::process::geteuid().is_root()), prefix }
+}
+
+fn directory(env: Environment<'_>, is_root: bool) -> PathBuf {
+    // systemd creates the directories of `StateDirectory=`, and separates them by colons.
+    let named = env("STATE_DIRECTORY").filter(|all| !all.is_empty());
+    if let Some(first) = named.as_deref().and_then(|all| all.split(':').next()) {
+        return first.into();
+    }
+    if is_root {
+        return OF_ROOT.into();
+    }
+    // As in the XDG Base Directory Specification.
+    let absolute = |variable| env(variable).map(PathBuf::from).filter(|path| path.is_absolute());
+    let base = absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")));
+    base.map_or_else(|| WITHOUT_HOME.into(), |base| base.join("scrimp"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variable_comes_before_the_directory_of_the_user() {
+        for (variables, is_root, expected) in [
+            (&[("STATE_DIRECTORY", "/a:/b"), ("HOME", "/h")][..], true, "/a"),
+            (&[("STATE_DIRECTORY", ""), ("HOME", "/h")], true, OF_ROOT),
+            (&[("XDG_STATE_HOME", "/x"), ("HOME", "/h")], false, "/x/scrimp"),
+            (&[("XDG_STATE_HOME", "x"), ("HOME", "/h")], false, "/h/.local/state/scrimp"),
+            (&[], false, WITHOUT_HOME),
+        ] {
+            let env = |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, text)| (*text).to_owned());
+            assert_eq!(directory(&env, is_root), PathBuf::from(expected));
+        }
+    }
+}
