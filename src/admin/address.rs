@@ -17,6 +17,27 @@ pub enum AdminAddr {
     Tcp(SocketAddr),
 }
 
+/// The end of the name of a unix socket that only reads.
+const READ_ONLY: &str = ".readonly";
+
+impl AdminAddr {
+    /// Returns the socket beside this one that only reads, such as `scrimp.sock.readonly`. It is safe to forward.
+    /// Returns `None` for a TCP address.
+    #[must_use]
+    pub fn read_only(&self) -> Option<Self> {
+        let Self::Unix(path) = self else { return None };
+        let mut path = path.clone();
+        if !self.is_read_only() {
+            path.as_mut_os_string().push(READ_ONLY);
+        }
+        Some(Self::Unix(path))
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        matches!(self, Self::Unix(path) if path.to_string_lossy().ends_with(READ_ONLY))
+    }
+}
+
 /// The text is not a valid admin address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("admin address {0:?} is not valid: use unix:/run/scrimp-lb/scrimp.sock, or IP:PORT like 127.0.0.1:9377")]

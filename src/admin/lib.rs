@@ -8,6 +8,7 @@ mod bind;
 mod config_files;
 pub mod explain;
 mod history;
+mod invitations;
 mod metrics;
 mod page;
 pub mod problems;
@@ -26,6 +27,7 @@ use std::time::{Duration, SystemTime};
 pub use address::{AdminAddr, AdminAddrError};
 pub use bind::AdminError;
 pub use config_files::read_regular;
+pub use invitations::InvitationRequest;
 pub use routes::is_this_machine;
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Role, Roster};
@@ -88,15 +90,6 @@ pub enum BackendAction {
     Restart,
 }
 
-/// A request for an invitation, which only a balancer can fulfil.
-#[derive(Debug)]
-pub struct InviteRequest {
-    /// How long the invitation is valid.
-    pub valid_for: Duration,
-    /// Receives the invitation, or the reason why there is none.
-    pub answer: oneshot::Sender<Result<String, String>>,
-}
-
 /// The sources of all answers of the admin API.
 #[derive(Debug, Clone)]
 pub struct Sources {
@@ -151,7 +144,7 @@ pub struct Sources {
     /// Receives requests to drain the applications of this machine and to restart their program.
     pub backend: Option<mpsc::Sender<BackendRequest>>,
     /// Receives requests for invitations, if this node is a balancer.
-    pub invitations: Option<mpsc::Sender<InviteRequest>>,
+    pub invitations: Option<mpsc::Sender<InvitationRequest>>,
 }
 
 /// The server with its bound sockets. It accepts connections after [`Admin::serve`] is called.
@@ -163,16 +156,22 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// Binds all addresses. `POST` requests need `token` on TCP addresses that are not loopback ones. This can be
-    /// called outside of a tokio runtime. The socket files are removed when the value is dropped or [`Admin::serve`]
-    /// ends.
+    /// Binds all addresses, and a [read-only socket](AdminAddr::read_only) beside each unix socket. `POST` requests need
+    /// `token` on all TCP addresses. This can be called outside of a tokio runtime. The socket files are removed when
+    /// the value is dropped or [`Admin::serve`] ends.
     ///
     /// # Errors
     /// If an address cannot be bound. The error says what to do.
     pub fn bind(addresses: &[AdminAddr], token: Option<String>) -> Result<Self, AdminError> {
-        let listeners = addresses.iter().map(bind::Listener::bind).collect::<Result<_, _>>()?;
-        let token = token.filter(|token| !token.is_empty()).map(Arc::from);
-        Ok(Self { listeners, token, hosts: Vec::new() })
+        let mut listeners: Vec<_> = addresses.iter().map(bind::Listener::bind).collect::<Result<_, _>>()?;
+        for address in addresses.iter().filter_map(AdminAddr::read_only).filter(|one| !addresses.contains(one)) {
+            match bind::Listener::bind(&address) {
+                Ok(listener) => listeners.push(listener),
+                // This socket was not asked for, so the node also runs without it.
+                Err(error) => tracing::warn!("`scrimp ui` will not reach this node: {error}"),
+            }
+        }
+        Ok(Self { listeners, token: token.map(Arc::from), hosts: Vec::new() })
     }
 
     /// Also allows these host names in requests to TCP addresses. IP addresses, localhost and the names of this machine

@@ -25,27 +25,27 @@ use super::history::{History, Range};
 use super::metrics::{self, Format};
 use super::request_totals::RequestTotals;
 use super::view::{DoneView, ErrorView, RoutingView};
-use super::{BackendAction, BackendRequest, InviteRequest, Lifecycle, Sources, explain, page, show};
+use super::{BackendAction, BackendRequest, Lifecycle, Sources, explain, invitations, page, show};
 
 /// Maximum size of a request body. No request needs a body so far.
 const BODY_BYTES_MAX: usize = 4 * 1024;
 /// Timeout for a reload. It can include a check of a large nginx configuration.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// Default and maximum time that an invitation is valid.
-const INVITATION_LIMITS: [Duration; 2] = [Duration::from_secs(3600), Duration::from_secs(24 * 3600)];
-
 /// Default and maximum time that a request to drain or to restart waits.
 const DRAIN_LIMITS: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(24 * 3600)];
 
 const PATHS: &str = "GET /, /healthz, /readyz, /metrics, /v1/status, /v1/members, /v1/apps, /v1/overview, /v1/events, \
-                     /v1/explain, /v1/routing; POST /v1/reload, /v1/drain, /v1/undrain, /v1/restart, /v1/invite";
+                     /v1/explain, /v1/routing, /v1/invitations; POST /v1/reload, /v1/drain, /v1/undrain, /v1/restart, \
+                     /v1/invite, /v1/invitations/revoke";
 
 /// The kind of address at which a request arrived. It decides whether the request may change something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Via {
     /// The unix socket. File permissions already restrict its users.
     Unix,
+    /// The unix socket that only reads. Through a tunnel of ssh, its client is any process of another machine.
+    ReadOnlyUnix,
     /// TCP on a loopback address. The client is any user of this machine, or a web page in a browser on it.
     Loopback,
     /// TCP on any other address. Any client can connect.
@@ -133,7 +133,9 @@ pub(super) fn router(shared: Shared) -> Router {
         .route("/v1/drain", change(BackendAction::Drain))
         .route("/v1/undrain", change(BackendAction::Undrain))
         .route("/v1/restart", change(BackendAction::Restart))
-        .route("/v1/invite", post(invite))
+        .route("/v1/invite", post(invitations::create))
+        .route("/v1/invitations", get(invitations::list))
+        .route("/v1/invitations/revoke", post(invitations::revoke))
         .fallback(async || failure(StatusCode::NOT_FOUND, format!("this path does not exist; use one of: {PATHS}")))
         .method_not_allowed_fallback(async || {
             failure(
@@ -146,9 +148,9 @@ pub(super) fn router(shared: Shared) -> Router {
         .with_state(shared)
 }
 
-type Node = State<Arc<Shared>>;
+pub(super) type Node = State<Arc<Shared>>;
 
-fn failure(status: StatusCode, error: impl Into<String>) -> Response {
+pub(super) fn failure(status: StatusCode, error: impl Into<String>) -> Response {
     (status, Json(ErrorView { error: error.into() })).into_response()
 }
 
@@ -179,10 +181,14 @@ fn authorize(
         None => is_reading,
     };
     match via {
+        Via::ReadOnlyUnix if !is_reading => {
+            Err((StatusCode::FORBIDDEN, "this socket only reads: for changes, use the one without .readonly"))
+        }
         // Tools such as curl need a host for a socket too, and may name any. But a browser can reach the socket through a
         // tunnel of ssh, and its requests always have a host with a dot, if that is not localhost.
-        Via::Unix if headers.get(HOST).is_none_or(|host| !host.as_bytes().contains(&b'.')) => Ok(()),
+        Via::Unix | Via::ReadOnlyUnix if headers.get(HOST).is_none_or(|host| !host.as_bytes().contains(&b'.')) => Ok(()),
         Via::Network if !is_reading => check_token(token, headers),
+        Via::Loopback if !is_reading && token.is_some() => check_token(token, headers),
         _ if is_known => Ok(()),
         _ => Err((
             StatusCode::FORBIDDEN,
@@ -201,7 +207,7 @@ fn check_token(token: Option<&str>, headers: &HeaderMap) -> Result<(), (StatusCo
     };
     let given = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
     let given = given.and_then(|value| value.strip_prefix(b"Bearer ")).unwrap_or_default();
-    if aws_lc_rs::constant_time::verify_slices_are_equal(given, token.as_bytes()).is_ok() {
+    if !given.is_empty() && aws_lc_rs::constant_time::verify_slices_are_equal(given, token.as_bytes()).is_ok() {
         Ok(())
     } else {
         Err((
@@ -297,7 +303,7 @@ async fn explain(State(shared): Node, query: Result<Query<Url>, QueryRejection>)
 }
 
 /// Returns the value of a parameter in a query, such as `30s` for `deadline` in `deadline=30s`.
-fn parameter<'q>(query: Option<&'q str>, name: &str) -> Option<&'q str> {
+pub(super) fn parameter<'q>(query: Option<&'q str>, name: &str) -> Option<&'q str> {
     query?.split('&').find_map(|part| part.strip_prefix(name)?.strip_prefix('='))
 }
 
@@ -341,31 +347,6 @@ async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(que
         Ok(Ok(message)) => Json(DoneView { message }).into_response(),
         Ok(Err(error)) if action == BackendAction::Restart => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
         Ok(Err(error)) => failure(StatusCode::GATEWAY_TIMEOUT, error),
-        Err(_) => failure(StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down"),
-    }
-}
-
-/// Creates an invitation. It is valid for the time in the query: `for=1h`. Reads the body only to refuse a long one.
-async fn invite(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Response {
-    // All users of this machine can use a loopback address, and others can read what passes through the network.
-    if shared.via != Via::Unix {
-        let error = "an invitation gives access to the cluster key, so ask for it through the node's unix socket";
-        return failure(StatusCode::FORBIDDEN, error);
-    }
-    let Some(requests) = &shared.sources.invitations else {
-        let error = "this node is a backend: run `scrimp invite` on a balancer";
-        return failure(StatusCode::UNPROCESSABLE_ENTITY, error);
-    };
-    let [default, max] = INVITATION_LIMITS;
-    let valid_for = parameter(query.as_deref(), "for").map_or(Ok(default), humantime::parse_duration);
-    let Some(valid_for) = valid_for.ok().filter(|time| *time <= max) else {
-        return failure(StatusCode::BAD_REQUEST, "an invitation is valid for a duration such as 1h, at most 24h");
-    };
-    let (answer, answered) = oneshot::channel();
-    let _ = requests.send(InviteRequest { valid_for, answer }).await;
-    match answered.await {
-        Ok(Ok(message)) => Json(DoneView { message }).into_response(),
-        Ok(Err(error)) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
         Err(_) => failure(StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down"),
     }
 }

@@ -64,6 +64,7 @@ pub(super) async fn run(admin: Admin, sources: Sources, shutdown: CancellationTo
 
 fn via(listener: &Listener) -> Via {
     match listener {
+        Listener::Unix { address, .. } if address.is_read_only() => Via::ReadOnlyUnix,
         Listener::Unix { .. } => Via::Unix,
         Listener::Tcp { bound, .. } => Via::of(bound.ip()),
     }

@@ -12,7 +12,7 @@ use rustix::fs::{Access, access};
 use scrimp_config::args;
 use scrimp_gossip::{Invitation, Welcome};
 use scrimp_model::member::Role;
-use scrimp_report::log;
+use scrimp_report::{InvitationReport, log};
 use scrimp_sys::users;
 use tokio::process::Command;
 use tokio::time::sleep;
@@ -32,10 +32,36 @@ const INPUT_BYTES_MAX: u64 = 1024;
 
 pub(super) async fn invite(args: &args::Invite) -> Result<(), End> {
     let node = ask::client(&args.client).await?;
-    let path = format!("/v1/invite?for={}s", args.valid_for.as_secs().max(1));
-    let invitation = node.post(&path).await.map_err(anyhow::Error::new)?;
-    let address = invitation.parse::<Invitation>().map(|invitation| invitation.address());
-    if let Some(address) = address.ok().filter(|address| address.ip().is_loopback()) {
+    match &args.revoke {
+        Some(id) => revoke(&node, id).await,
+        None if args.list => list(&node).await,
+        None => create(&node, args.valid_for).await,
+    }
+}
+
+async fn list(node: &Client) -> Result<(), End> {
+    let all: Vec<InvitationReport> = node.get("/v1/invitations").await.map_err(anyhow::Error::new)?;
+    if all.is_empty() {
+        return print("this balancer has no invitations that can be used");
+    }
+    print(&all.iter().map(|one| format!("{}  valid until {}\n", one.id, one.expires)).collect::<String>())
+}
+
+/// Revokes the invitation with an id, or all. The invitation itself can stand for its id.
+async fn revoke(node: &Client, given: &str) -> Result<(), End> {
+    let id = given.parse::<Invitation>().map_or_else(|_| given.to_owned(), |invitation| invitation.id());
+    if !id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+        return Err(anyhow!("--revoke: expected all, or an id from `scrimp invite --list`").into());
+    }
+    print(&node.post(&format!("/v1/invitations/revoke?id={id}")).await.map_err(anyhow::Error::new)?)
+}
+
+async fn create(node: &Client, valid_for: Duration) -> Result<(), End> {
+    let path = format!("/v1/invite?for={}s", valid_for.as_secs().max(1));
+    let text = node.post(&path).await.map_err(anyhow::Error::new)?;
+    let invitation = text.parse::<Invitation>().map_err(anyhow::Error::msg)?;
+    let address = invitation.address();
+    if address.ip().is_loopback() {
         log::complain(format_args!(
             "Only this machine can use this line, because the balancer's address is {address}: set node.advertise."
         ));
@@ -43,8 +69,10 @@ pub(super) async fn invite(args: &args::Invite) -> Result<(), End> {
     // Standard output has only the line, so that scripts can use it.
     log::complain(format_args!(
         "Run this line as root on the new machine, within {}. It works once. Add --app NAME:PORT,domain=DOMAIN if an \
-         application runs there, or --lb to make it a balancer. Keep the line secret: it gives access to the whole cluster.",
-        humantime::format_duration(args.valid_for)
+         application runs there, or --lb to make it a balancer. Keep the line secret: it gives access to the whole cluster. \
+         `scrimp invite --revoke {}` revokes it.",
+        humantime::format_duration(valid_for),
+        invitation.id()
     ));
     print(&format!("scrimp join {invitation}"))
 }

@@ -51,6 +51,7 @@ async fn open(args: &args::Ui) -> Result<(), End> {
         };
     }
     let node = ask::client(&args.client).await?;
+    let node = node.address().read_only().map_or(node, |socket| Client::new(socket, None));
     match node.address() {
         AdminAddr::Unix(socket) if !has_display && args.listen.is_none() => {
             let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
@@ -97,7 +98,7 @@ fn open_browser(url: &str) -> std::io::Result<PrivateDirectory> {
     Ok(directory)
 }
 
-/// An SSH tunnel from two sockets in a private directory to the admin sockets on another machine.
+/// An SSH tunnel from two sockets in a private directory to the read-only admin sockets on another machine.
 struct Tunnel {
     ssh: Child,
     host: String,
@@ -135,7 +136,7 @@ impl Tunnel {
         ssh.args(["-N", "-T", "-o", "ExitOnForwardFailure=yes"]);
         let mut nodes = Vec::new();
         for role in roles {
-            let AdminAddr::Unix(there) = scrimp_config::admin_socket(role) else { continue };
+            let Some(AdminAddr::Unix(there)) = scrimp_config::admin_socket(role).read_only() else { continue };
             let here = directory.0.join(role.as_str());
             let mut route = OsString::from(&here);
             route.push(":");

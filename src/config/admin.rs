@@ -58,7 +58,10 @@ pub(super) fn read(
             return value::path(node);
         }
         let file = key::path_of_secret("token", node)?;
-        key::open_secret(&file).map_err(|error| format!("{error}{}", source::remedy(&file)))?;
+        let text = key::read_secret(&file).map_err(|error| format!("{error}{}", source::remedy(&file)))?;
+        if text.lines().next().is_none_or(|line| line.trim().is_empty()) {
+            return Err(format!("the first line of {} is empty: write the token there", file.display()));
+        }
         Ok(file)
     });
     let hosts = section.take_list("hosts", value::word).unwrap_or_default();

@@ -117,7 +117,7 @@ Examples:
   scrimp ui                      for the node on this machine
 
 Without scrimp on the laptop, let ssh make the connection, and open http://localhost:9377/:
-  ssh -L 9377:/run/scrimp-lb/scrimp.sock root@10.0.0.1")]
+  ssh -L 9377:/run/scrimp-lb/scrimp.sock.readonly root@10.0.0.1")]
     Ui(Ui),
     /// Show applications, requests and response times, and update them every 2 s
     #[command(after_help = "\
@@ -196,11 +196,14 @@ nodes, then make it the first line on all nodes, then remove the old one.")]
     Keygen(Keygen),
     /// Print the line with which one new machine joins the cluster
     #[command(after_help = "\
-Run it on a balancer. The line works once and for an hour, and a restart of the balancer ends it.
+Run it on a balancer. The line works once and for an hour. A restart of the balancer revokes it,
+and so does adding or removing a cluster key.
 
 Examples:
   scrimp invite
   scrimp invite --for 10m
+  scrimp invite --list
+  scrimp invite --revoke all
   $(ssh root@10.0.0.1 scrimp invite) --app web:8080      on the new machine, to copy nothing")]
     Invite(Invite),
     /// Join a cluster with a line from `scrimp invite`: get the key, write /etc/scrimp and start
@@ -358,6 +361,12 @@ pub struct Invite {
     /// How long the line is valid, at most 24h
     #[arg(long = "for", value_name = "DURATION", default_value = "1h", value_parser = humantime::parse_duration)]
     pub valid_for: Duration,
+    /// List this balancer's invitations that can still be used
+    #[arg(long, conflicts_with_all = ["valid_for", "revoke"])]
+    pub list: bool,
+    /// Revoke the invitation with this id, or all of this balancer
+    #[arg(long, value_name = "ID|all", conflicts_with = "valid_for", value_hint = ValueHint::Other)]
+    pub revoke: Option<String>,
     /// How to reach the running node.
     #[command(flatten)]
     pub client: Client,

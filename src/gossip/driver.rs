@@ -14,11 +14,11 @@ use scrimp_report::problem::Kind;
 use scrimp_report::{GossipCounters, JoinReport, KeyId, KeyReport};
 use scrimp_sys::heartbeat;
 use scrimp_sys::inherited::PassedSocket;
-use scrimp_sys::time::sleep_until;
+use scrimp_sys::time::{Time, sleep_until};
 use scrimp_sys::watch::Watched as _;
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot, watch};
-use tracing::{debug, trace, warn};
+use tracing::{debug, info, trace, warn};
 
 use super::core::{Core, Dropped, Effect, Input, Settings};
 use super::identity::Identity;
@@ -244,6 +244,12 @@ impl Loop {
                 Event::Command(Command::Invite(seeds, valid_for, done)) => {
                     let _ = done.send(self.invite(seeds, valid_for));
                 }
+                Event::Command(Command::ListInvitations(done)) => {
+                    let _ = done.send(stream::lock(&self.invitations).list(began));
+                }
+                Event::Command(Command::RevokeInvitations(id, done)) => {
+                    let _ = done.send(self.revoke_invitations(id.as_deref(), "by a command"));
+                }
                 Event::Command(Command::WaitForDelivery(done)) => self.wait_for_delivery(done),
                 Event::Command(Command::Sockets(done)) => drop(done.send(self.copy_sockets())),
                 Event::Command(Command::Pause(done, resumed)) => {
@@ -293,7 +299,17 @@ impl Loop {
         let (until, wall_until) = ends.ok_or("this time is too long")?;
         let invitation = Invitation::new(self.core.identity().addr, wall_until, rand::random());
         stream::lock(&self.invitations).add(&invitation, seeds, now, until)?;
+        info!("invitation {} was created: one machine can use it until {}", invitation.id(), Time::from(wall_until));
         Ok(invitation)
+    }
+
+    /// Revokes one invitation or all, and returns their number.
+    fn revoke_invitations(&self, id: Option<&str>, reason: &str) -> usize {
+        let revoked = stream::lock(&self.invitations).revoke(id, Instant::now());
+        for id in &revoked {
+            info!("invitation {id} was revoked {reason}");
+        }
+        revoked.len()
     }
 
     fn copy_sockets(&self) -> std::io::Result<Vec<PassedSocket>> {
@@ -475,6 +491,10 @@ impl Loop {
     /// Replaces the keys. Messages on their way can still be opened if their key is among the new ones.
     fn rekey(&mut self, keys: &[ClusterKey]) {
         let last = self.keys.get();
+        let is_kept = |key: &ClusterKey| keys.contains(key);
+        if last.keyring.secrets().count() != keys.len() || !last.keyring.secrets().all(is_kept) {
+            self.revoke_invitations(None, "because a cluster key was added or removed");
+        }
         let keyring = Arc::new(last.keyring.with(keys));
         self.opener.rekey(&keyring);
         stream::lock(&self.requests).rekey(&keyring);

@@ -10,9 +10,9 @@
 //!  response   response of the handshake, with a Welcome
 //! ```
 //!
-//! A balancer keeps invitations only in memory, so a restart revokes them. It forgets an invitation before it answers
-//! the first valid request for it. It closes the connection without an answer if the request is invalid, whatever the
-//! reason. This module does no I/O.
+//! A balancer keeps invitations only in memory, so a restart revokes them. So does adding or removing a cluster key.
+//! It forgets an invitation before it answers the first valid request for it. It closes the connection without an
+//! answer if the request is invalid, whatever the reason. This module does no I/O.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -22,6 +22,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use scrimp_model::name::ClusterName;
+use scrimp_report::InvitationReport;
 use serde::{Deserialize, Serialize};
 
 use super::cluster_key::{ClusterKey, KEYS_MAX, expand};
@@ -61,6 +62,12 @@ impl Invitation {
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Returns the 8 hex digits that name the invitation in the log and in commands. They reveal nothing of its secret.
+    #[must_use]
+    pub fn id(&self) -> String {
+        id_of(&self.keys().prologue)
     }
 
     /// Returns how long ago the invitation expired, or `None` if it is still valid at `now`.
@@ -125,6 +132,11 @@ impl FromStr for Invitation {
     }
 }
 
+/// Returns the id of the invitation that a request is for.
+pub(super) fn id_of(request: &[u8]) -> String {
+    request.iter().skip(1).take(4).map(|byte| format!("{byte:02x}")).collect()
+}
+
 /// Computes the checksum that detects lost or mistyped characters.
 fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let [a, b, c, d, ..] = scrimp_model::document::digest_of(bytes);
@@ -177,6 +189,7 @@ struct Open {
     keys: Keys,
     until: Instant,
     seeds: Vec<String>,
+    report: InvitationReport,
 }
 
 impl Invitations {
@@ -191,12 +204,25 @@ impl Invitations {
         self.0.retain(|open| open.until > now);
         if self.0.len() >= OPEN_MAX {
             return Err(format!(
-                "{OPEN_MAX} invitations were not used yet: use one of them, or wait until one expires"
+                "{OPEN_MAX} invitations were not used yet: use one of them, or run `scrimp invite --revoke all`"
             ));
         }
         let seeds = seeds.into_iter().filter(|seed| seed.len() <= SEED_BYTES_MAX).take(SEEDS_MAX).collect();
-        self.0.push(Open { keys: invitation.keys(), until, seeds });
+        let expires = (UNIX_EPOCH + Duration::from_secs(invitation.until)).into();
+        let report = InvitationReport { id: invitation.id(), expires };
+        self.0.push(Open { keys: invitation.keys(), until, seeds, report });
         Ok(())
+    }
+
+    /// Returns the invitations that can still be used, the oldest first.
+    pub(super) fn list(&self, now: Instant) -> Vec<InvitationReport> {
+        self.0.iter().filter(|open| open.until > now).map(|open| open.report.clone()).collect()
+    }
+
+    /// Revokes the invitation with this id, or all for `None`. Returns the ids of those that could still be used.
+    pub(super) fn revoke(&mut self, id: Option<&str>, now: Instant) -> Vec<String> {
+        let revoked = self.0.extract_if(.., |open| id.is_none_or(|id| open.report.id == id));
+        revoked.filter(|open| open.until > now).map(|open| open.report.id).collect()
     }
 
     /// Answers a request, and forgets its invitation. `welcome` gets the invitation's seeds. Returns `None` if the request
@@ -213,7 +239,7 @@ impl Invitations {
         let Open { keys, seeds, .. } = &self.0[at];
         let payload = || welcome(seeds.clone()).encode();
         let response = noise::Handshake::new(&keys.secret, prologue).respond(message, payload)?;
-        self.0.swap_remove(at);
+        self.0.remove(at);
         Some(response)
     }
 }

@@ -47,7 +47,7 @@ use scrimp_model::app::Offer;
 use scrimp_model::document::{DocumentDigest, Documents, Indexes};
 use scrimp_model::member::{NodeId, Role, Roster};
 use scrimp_model::name::{ClusterName, NodeName};
-use scrimp_report::{GossipCounters, JoinReport, KeyReport, OfferFeedback};
+use scrimp_report::{GossipCounters, InvitationReport, JoinReport, KeyReport, OfferFeedback};
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
 #[cfg(feature = "testing")]
@@ -117,6 +117,8 @@ enum Command {
     Advertise(SocketAddr),
     Rekey(Vec<ClusterKey>, oneshot::Sender<()>),
     Invite(Vec<String>, Duration, oneshot::Sender<Result<Invitation, String>>),
+    ListInvitations(oneshot::Sender<Vec<InvitationReport>>),
+    RevokeInvitations(Option<String>, oneshot::Sender<usize>),
     WaitForDelivery(oneshot::Sender<()>),
     Sockets(oneshot::Sender<std::io::Result<Vec<PassedSocket>>>),
     Pause(oneshot::Sender<()>, oneshot::Receiver<()>),
@@ -239,7 +241,8 @@ impl Gossip {
     }
 
     /// Rotates the cluster keys, and returns when the new ones are in use. The first one encrypts messages. No message
-    /// is lost, and members that share a key with this node can still decrypt its messages.
+    /// is lost, and members that share a key with this node can still decrypt its messages. Adding or removing a key
+    /// revokes all invitations.
     ///
     /// # Errors
     /// If there are too many keys, or if this would change a node without a key to one with keys or the other way
@@ -269,6 +272,20 @@ impl Gossip {
         let (done, invitation) = oneshot::channel();
         self.command(Command::Invite(seeds, valid_for, done)).await;
         invitation.await.unwrap_or_else(|_| Err("the node is shutting down".to_owned()))
+    }
+
+    /// Returns the invitations that can still be used, the oldest first.
+    pub async fn invitations(&self) -> Vec<InvitationReport> {
+        let (done, list) = oneshot::channel();
+        self.command(Command::ListInvitations(done)).await;
+        list.await.unwrap_or_default()
+    }
+
+    /// Revokes the invitation with this id, or all for `None`. Returns how many were revoked.
+    pub async fn revoke_invitations(&self, id: Option<String>) -> usize {
+        let (done, count) = oneshot::channel();
+        self.command(Command::RevokeInvitations(id, done)).await;
+        count.await.unwrap_or_default()
     }
 
     /// Waits until each member has confirmed the newest offer of this node or did not answer. Returns `false` if the

@@ -169,7 +169,7 @@ impl Server {
         let keys = keyring.secrets().cloned().collect();
         let welcome = |seeds| Welcome { cluster: keyring.cluster().clone(), keys, seeds, time };
         let response = lock(&self.invitations).answer(request, Instant::now(), welcome)?;
-        info!("{from} has used an invitation and has the cluster key now");
+        info!("{from} has used invitation {} and has the cluster key now", invitation::id_of(request));
         Some(response)
     }
 }
@@ -301,7 +301,8 @@ pub async fn accept(invitation: &Invitation) -> Result<Welcome, String> {
 fn refusal(invitation: &Invitation, now: SystemTime) -> String {
     let reason = match invitation.expired_for(now) {
         Some(ago) => format!("it has expired {} min ago by the clock of this machine", ago.as_secs().div_ceil(60)),
-        None => "it was used before, or the balancer was restarted since".to_owned(),
+        None => "it was used before, or the balancer was restarted since, or it was revoked by a command or by a change of \
+                 the cluster keys".to_owned(),
     };
     format!("{} refuses this invitation: {reason}. Run `scrimp invite` there for a new one", invitation.address())
 }

@@ -492,6 +492,15 @@ pub struct ConfigReport {
     pub ignored_apps: Vec<AppName>,
 }
 
+/// An invitation that was not used yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InvitationReport {
+    /// 8 hex digits that name it in the log and in commands. They are no secret.
+    pub id: String,
+    /// When it expires.
+    pub expires: Time,
+}
+
 /// Counts the orders of certificates.
 #[derive(Debug, Default)]
 pub struct HttpsCounters {

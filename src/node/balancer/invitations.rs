@@ -1,8 +1,8 @@
-//! Answers `scrimp invite`: creates the invitations with which new machines join the cluster.
+//! Answers `scrimp invite`: creates, lists and revokes the invitations with which new machines join the cluster.
 
 use std::sync::Arc;
 
-use scrimp_admin::InviteRequest;
+use scrimp_admin::InvitationRequest;
 use scrimp_model::member::{Member, Role, Roster};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::mpsc;
@@ -15,15 +15,22 @@ const REQUESTS_MAX: usize = 4;
 const ADDRESSES_MAX: usize = 8;
 
 /// Starts to answer requests for invitations. Returns the channel for them.
-pub(crate) fn serve(node: &mut Node) -> mpsc::Sender<InviteRequest> {
-    let (requests, mut received) = mpsc::channel::<InviteRequest>(REQUESTS_MAX);
+pub(crate) fn serve(node: &mut Node) -> mpsc::Sender<InvitationRequest> {
+    let (requests, mut received) = mpsc::channel::<InvitationRequest>(REQUESTS_MAX);
     let (gossip, closed) = (Arc::clone(&node.gossip), node.closed.clone());
     let configured: Vec<String> = node.config.cluster.seed_urls().map(str::to_owned).collect();
     node.spawn(async move {
         while let Some(Some(request)) = closed.run_until_cancelled(received.recv()).await {
-            let seeds = seeds(&gossip.roster.get(), &configured);
-            let invitation = gossip.invite(seeds, request.valid_for).await;
-            let _ = request.answer.send(invitation.map(|invitation| invitation.to_string()));
+            match request {
+                InvitationRequest::Create(valid_for, answer) => {
+                    let invitation = gossip.invite(seeds(&gossip.roster.get(), &configured), valid_for).await;
+                    let _ = answer.send(invitation.map(|invitation| invitation.to_string()));
+                }
+                InvitationRequest::List(answer) => drop(answer.send(gossip.invitations().await)),
+                InvitationRequest::Revoke(id, answer) => {
+                    let _ = answer.send(gossip.revoke_invitations(id).await);
+                }
+            }
         }
         closed.cancelled().await;
     });

@@ -1,0 +1,87 @@
+//! The paths that create, list and revoke invitations. Only the full unix socket of a balancer serves them.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::{RawQuery, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+use scrimp_report::InvitationReport;
+use tokio::sync::oneshot;
+
+use super::routes::{Node, Shared, Via, failure, parameter};
+use super::view::DoneView;
+
+/// Default and maximum time that an invitation is valid.
+const LIMITS: [Duration; 2] = [Duration::from_secs(3600), Duration::from_secs(24 * 3600)];
+
+/// A request about invitations, which only a balancer can fulfil. Each has a channel for its answer.
+#[derive(Debug)]
+pub enum InvitationRequest {
+    /// Creates an invitation that is valid for this time. The answer is its text, or the reason why there is none.
+    Create(Duration, oneshot::Sender<Result<String, String>>),
+    /// Lists the invitations that can still be used.
+    List(oneshot::Sender<Vec<InvitationReport>>),
+    /// Revokes the invitation with this id, or all for `None`. The answer is their number.
+    Revoke(Option<String>, oneshot::Sender<usize>),
+}
+
+/// Creates an invitation. It is valid for the time in the query: `for=1h`. Reads the body only to refuse a long one.
+pub(super) async fn create(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Response {
+    let [default, max] = LIMITS;
+    let valid_for = parameter(query.as_deref(), "for").map_or(Ok(default), humantime::parse_duration);
+    let Some(valid_for) = valid_for.ok().filter(|time| *time <= max) else {
+        return failure(StatusCode::BAD_REQUEST, "an invitation is valid for a duration such as 1h, at most 24h");
+    };
+    match ask(&shared, |answer| InvitationRequest::Create(valid_for, answer)).await {
+        Ok(Ok(message)) => Json(DoneView { message }).into_response(),
+        Ok(Err(error)) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
+        Err((status, error)) => failure(status, error),
+    }
+}
+
+/// Lists the invitations that can still be used.
+pub(super) async fn list(State(shared): Node) -> Response {
+    match ask(&shared, InvitationRequest::List).await {
+        Ok(all) => Json(all).into_response(),
+        Err((status, error)) => failure(status, error),
+    }
+}
+
+/// Revokes the invitations that the query names: `id=1a2b3c4d` or `id=all`. Reads the body only to refuse a long one.
+pub(super) async fn revoke(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Response {
+    let Some(id) = parameter(query.as_deref(), "id") else {
+        return failure(StatusCode::BAD_REQUEST, "name the invitation with id=ID, or all with id=all");
+    };
+    let one = (id != "all").then(|| id.to_ascii_lowercase());
+    let message = match ask(&shared, |answer| InvitationRequest::Revoke(one, answer)).await {
+        Ok(0) if id != "all" => {
+            let error = "this balancer has no such invitation: it was used, has expired or is from another balancer; \
+                         see `scrimp invite --list` and the log";
+            return failure(StatusCode::NOT_FOUND, error);
+        }
+        Ok(1) => "revoked 1 invitation".to_owned(),
+        Ok(count) => format!("revoked {count} invitations"),
+        Err((status, error)) => return failure(status, error),
+    };
+    Json(DoneView { message }).into_response()
+}
+
+/// Passes a request to the balancer, and returns its answer.
+async fn ask<T>(
+    shared: &Shared,
+    request: impl FnOnce(oneshot::Sender<T>) -> InvitationRequest,
+) -> Result<T, (StatusCode, &'static str)> {
+    // All users of this machine can use a loopback address, and others can read what passes through the network.
+    if shared.via != Via::Unix {
+        let error = "an invitation gives access to the cluster key, so ask for it through the node's unix socket";
+        return Err((StatusCode::FORBIDDEN, error));
+    }
+    let Some(requests) = &shared.sources.invitations else {
+        return Err((StatusCode::UNPROCESSABLE_ENTITY, "this node is a backend: run `scrimp invite` on a balancer"));
+    };
+    let (answer, answered) = oneshot::channel();
+    let _ = requests.send(request(answer)).await;
+    answered.await.map_err(|_| (StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down"))
+}
