@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::process::ExitCode;
 
 use clap::Parser as _;
+use scrimp_model::redact;
 use scrimp_cli::demo;
 use scrimp_config::args::{Cli, Command, EXIT_CONFIG};
 use scrimp_config::{Config, ConfigErrors, Purpose, Sources, args};
@@ -12,7 +13,10 @@ use scrimp_model::member::Role;
 use scrimp_report::log;
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(error) => return wrong_usage(&error),
+    };
     if let Command::Lb(_) = cli.command {
         if let Some(status) = scrimp_node::detach() {
             return status;
@@ -28,6 +32,17 @@ fn main() -> ExitCode {
     // Do not wait for threads that may hang in a DNS lookup or a file access.
     runtime.shutdown_background();
     status
+}
+
+/// Prints the help, the version or a mistake in the arguments. A mistake may quote a URL, and go to a service's log.
+fn wrong_usage(error: &clap::Error) -> ExitCode {
+    let message = error.render().to_string();
+    let redacted = redact::urls_in(&message);
+    if !error.use_stderr() || redacted == message {
+        error.exit();
+    }
+    log::complain(redacted.trim_end());
+    ExitCode::from(2)
 }
 
 async fn run(command: Command) -> ExitCode {

@@ -60,6 +60,7 @@ use keys::KeySource;
 pub use keys::Secret;
 use order::{OrderError, Session, Window};
 use redirects::TlsFinding;
+use scrimp_model::redact;
 use scrimp_model::certificate::{CertificateName, Managed};
 use scrimp_model::document::Documents;
 use scrimp_model::member::Roster;
@@ -102,7 +103,7 @@ pub enum Mode {
 }
 
 /// A certificate authority (CA) that speaks ACME.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub enum Authority {
     /// Let's Encrypt.
     #[default]
@@ -154,7 +155,8 @@ impl FromStr for Authority {
             url if url.starts_with("https://") && url.parse::<http::Uri>().is_ok() => Ok(Self::Directory(url.into())),
             other => Err(format!(
                 "expected letsencrypt, letsencrypt-staging, zerossl, google or the URL of an ACME directory (https://…), \
-                 found {other:?}"
+                 found {:?}",
+                redact::url(other)
             )),
         }
     }
@@ -167,8 +169,15 @@ impl fmt::Display for Authority {
             Self::LetsEncryptStaging => "the staging service of Let's Encrypt",
             Self::ZeroSsl => "ZeroSSL",
             Self::Google => "Google Trust Services",
-            Self::Directory(url) => url,
+            Self::Directory(url) => return f.pad(&redact::url(url)),
         })
+    }
+}
+
+/// Like `Display`, because the URL may contain a secret.
+impl fmt::Debug for Authority {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
     }
 }
 

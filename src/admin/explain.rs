@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use http::Uri;
 use http::uri::InvalidUri;
+use scrimp_model::redact;
 use scrimp_model::app::Transport;
 use scrimp_model::certificate;
 use scrimp_model::member::{Member, Roster};
@@ -48,8 +49,8 @@ fn with_ascii_host(url: String) -> String {
 impl FromStr for Target {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong =
-            |why: &str| format!("{text:.100} is not a URL: {why}; expected for example https://example.com/path");
+        let shown = redact::url(text);
+        let wrong = |why: &str| format!("{shown:.100} is not a URL: {why}; expected for example https://example.com/path");
         let whole = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
         let url: Uri = with_ascii_host(whole).parse().map_err(|error: InvalidUri| wrong(&error.to_string()))?;
         let is_tls = match url.scheme_str() {

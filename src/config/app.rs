@@ -6,6 +6,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
+use scrimp_model::redact;
 use scrimp_discovery::Engine;
 use scrimp_health::Check;
 use scrimp_model::app::{
@@ -310,9 +311,11 @@ fn check(node: &Node) -> Result<Check, String> {
 /// part that does not have this form. Returns `None` if there is not even a `NAME:PORT`.
 pub(super) fn spec_table(place: &SourcePosition, spec: &str, config_errors: &ErrorCollector) -> Option<Node> {
     const FORM: &str = "write NAME:PORT[/PROTOCOL][,key=value]..., for example web:8080,domain=example.com";
+    let has_secret = redact::url(spec) != spec;
     let mut parts = spec.split(',');
     let head = parts.next().unwrap_or_default();
-    let Some((name, rest)) = head.split_once(':') else {
+    // A URL in place of NAME:PORT would be quoted in pieces, which cannot be redacted.
+    let Some((name, rest)) = head.split_once(':').filter(|_| !head.contains(['@', '?']) && !head.contains("://")) else {
         config_errors.add(place.clone(), format!("expected NAME:PORT, found {}: {FORM}", quote(head)));
         return None;
     };
@@ -332,6 +335,8 @@ pub(super) fn spec_table(place: &SourcePosition, spec: &str, config_errors: &Err
     }
     for part in parts {
         match part.split_once('=') {
+            // A comma in a password or a query cuts off a part of it.
+            None if has_secret => spec.refuse(format!("expected key=value after each comma (in a URL, write %2C): {FORM}")),
             Some((key, value)) => spec.pair(key, value),
             None => spec.refuse(format!("expected key=value, found {}: {FORM}", quote(part))),
         }

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use scrimp_model::redact;
 use scrimp_discovery::Engine;
 use scrimp_model::member::Role;
 use scrimp_model::name::ClusterName;
@@ -34,7 +35,7 @@ pub fn compose(role: Role, cluster: &ClusterName, seeds: &[String], apps: &[Stri
             let _ = write!(text, "\n[[app]]\nbackends = {}\n", quote(spec));
             continue;
         }
-        let Some(table) = app::spec_table(&SourcePosition::flag(format!("--app {spec}")), spec, &config_errors) else {
+        let Some(table) = app::spec_table(&SourcePosition::flag(format!("--app {}", redact::url(spec))), spec, &config_errors) else {
             continue;
         };
         text += "\n[[app]]\n";

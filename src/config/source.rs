@@ -46,19 +46,11 @@ pub(super) fn list_from_flag_or_env(
     words.map(|word| Node::word(SourcePosition::variable(variable), word)).collect()
 }
 
-/// Returns a SPEC for messages. It ends at the first URL if a password or a query may follow.
-fn without_secrets(spec: &str) -> String {
-    match spec.split_once("://") {
-        Some((start, rest)) if rest.contains(['@', '?']) => format!("{start}://…"),
-        _ => spec.to_owned(),
-    }
-}
-
 /// Returns the application SPECs from `--app`, or else from `SCRIMP_APP`, where white space separates them. Each has a
 /// source position that shows the SPEC.
 pub(super) fn specs_from_flag_or_env(flags: &[String], env: Environment<'_>) -> Vec<(SourcePosition, String)> {
     let placed = |origin: &str, spec: &str| {
-        (SourcePosition::flag(format!("{origin} {}", quote(&without_secrets(spec)))), spec.to_owned())
+        (SourcePosition::flag(format!("{origin} {}", quote(spec))), spec.to_owned())
     };
     if !flags.is_empty() {
         return flags.iter().map(|spec| placed("--app", spec)).collect();

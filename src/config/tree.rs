@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
+use scrimp_model::redact;
 use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use toml::de::{DeTable, DeValue};
 
@@ -62,9 +63,11 @@ impl Value {
     }
 }
 
-/// Formats the user's text for an error message: quoted, escaped, and cut after 80 characters.
+/// Formats the user's text for an error message: without the secrets of a URL, quoted, escaped, and cut after 80
+/// characters.
 pub(super) fn quote(text: &str) -> String {
     const CHARS_MAX: usize = 80;
+    let text = redact::url(text);
     match text.char_indices().nth(CHARS_MAX) {
         None => format!("{text:?}"),
         Some((end, _)) => format!("{:?}…", &text[..end]),

@@ -1,6 +1,7 @@
 //! Connections to registries and container engines.
 
 use http::{Response, StatusCode};
+use scrimp_model::redact;
 use scrimp_sys::http_client::{Body, ExchangeError};
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -39,7 +40,7 @@ pub(super) async fn require_ok(response: Result<Response<Body>, ExchangeError>) 
 /// Returns the first line of a server's error without characters that could disturb a terminal.
 pub(super) fn printable(error: &str) -> String {
     let line = error.trim().lines().next().unwrap_or_default();
-    line.chars().filter(|char| !char.is_control()).take(ERROR_CHARS_MAX).collect()
+    redact::urls_in(line).chars().filter(|char| !char.is_control()).take(ERROR_CHARS_MAX).collect()
 }
 
 /// Reads a whole body as JSON.

@@ -51,7 +51,7 @@ impl FromStr for Engine {
         if socket.starts_with('/') {
             Ok(Self { socket: socket.into() })
         } else {
-            Err(format!("{text:?} is not docker: or docker:///PATH/OF/SOCKET"))
+            Err(format!("{:?} is not docker: or docker:///PATH/OF/SOCKET", scrimp_model::redact::url(text)))
         }
     }
 }

@@ -6,6 +6,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
+use scrimp_model::redact;
 use scrimp_model::name::{Hostname, Port, Weight};
 
 /// Maximum number of backends in a list.
@@ -117,9 +118,9 @@ impl fmt::Display for Line {
     }
 }
 
-/// Returns the beginning of a text without characters that could disturb a terminal.
+/// Returns the beginning of a text without the secrets of a URL, and without characters that could disturb a terminal.
 fn shown(text: &str) -> String {
-    text.chars().take(SHOWN_CHARS_MAX).map(|char| if char.is_control() { ' ' } else { char }).collect()
+    redact::url(text).chars().take(SHOWN_CHARS_MAX).map(|char| if char.is_control() { ' ' } else { char }).collect()
 }
 
 /// A whole list.

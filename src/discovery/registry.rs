@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use scrimp_model::redact;
+
 /// Maximum number of servers in a URL. Clusters of etcd and ZooKeeper have 3 to 7.
 const SERVERS_MAX: usize = 16;
 /// Maximum length of an address.
@@ -90,7 +92,7 @@ impl fmt::Display for Registry {
         }
         let servers: Vec<String> = self.servers.iter().map(|(host, port)| format!("{host}:{port}")).collect();
         let database = self.database.map(|number| format!("{number}/")).unwrap_or_default();
-        write!(f, "{scheme}://{}/{database}{key}", servers.join(","))
+        f.write_str(&redact::url(&format!("{scheme}://{}/{database}{key}", servers.join(","))))
     }
 }
 
@@ -183,7 +185,8 @@ fn parse_servers(scheme: Scheme, text: &str) -> Result<Vec<(String, u16)>, Strin
 fn parse_files(scheme: Scheme, options: &str) -> Result<BTreeMap<&str, PathBuf>, String> {
     let mut files = BTreeMap::new();
     for option in options.split('&').filter(|option| !option.is_empty()) {
-        let (name, file) = option.split_once('=').unwrap_or((option, ""));
+        // An option without a name may be a token.
+        let (name, file) = option.split_once('=').ok_or("an option is not NAME=FILE")?;
         if ![scheme.secret, "ca", "cert", "key"].contains(&name) || files.contains_key(name) {
             return Err(format!("{name:?} is not known here, or given twice"));
         }

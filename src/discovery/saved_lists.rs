@@ -62,7 +62,13 @@ fn section(source: &Source, answer: &Arc<Answer>) -> String {
 
 /// Returns the key of a source. It does not show the source, which may contain a password.
 pub fn key(source: &Source) -> String {
-    digest_of(format!("{source:?}").as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect()
+    let whole = match source {
+        Source::Web(url) => url.with_secrets().to_owned(),
+        Source::Command(words) => format!("exec:{words:?}"),
+        Source::Registry(registry) => format!("{registry:?}"),
+        other => other.to_string(),
+    };
+    digest_of(whole.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use scrimp_model::redact;
 use scrimp_sys::dns::DNS_PORT;
 
 use super::consul::Consul;
@@ -25,7 +26,7 @@ use crate::registry::{Kind, Registry};
 use crate::registry_client::RegistryClient;
 
 /// A source of service discovery: where a list of backends is read.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
     /// One backend in the configuration itself, written like a line of a list.
     Fixed(String),
@@ -98,7 +99,7 @@ impl FromStr for Source {
             return if path.is_absolute() {
                 Ok(Self::File(path))
             } else {
-                Err(unknown(format_args!("{text} has no path from /")))
+                Err(unknown(format_args!("{} has no path from /", redact::url(text))))
             };
         }
         if let Some(command) = text.strip_prefix("exec:") {
@@ -117,11 +118,11 @@ impl FromStr for Source {
             return text.parse().map(Self::Web).map_err(unknown);
         }
         if let Some(rest) = text.strip_prefix("srv:") {
-            return srv(rest).ok_or_else(|| unknown(format_args!("{text} is not like srv:_web._tcp.example.com")));
+            let wrong = || unknown(format_args!("{} is not like srv:_web._tcp.example.com", redact::url(text)));
+            return srv(rest).ok_or_else(wrong);
         }
-        // The rest of a URL may contain a secret.
         if let Some((scheme, _)) = text.split_once("://") {
-            return Err(unknown(format_args!("the scheme {scheme:?} is not known")));
+            return Err(unknown(format_args!("the scheme {:?} is not known", redact::url(scheme))));
         }
         Err(unknown(problem))
     }
@@ -142,6 +143,13 @@ fn srv(text: &str) -> Option<Source> {
     };
     let is_name = labels.len() <= 253 && labels.split('.').all(is_label);
     is_name.then(|| Source::Srv { name: name.to_owned(), server })
+}
+
+/// Like `Display`, because URLs and arguments may contain secrets.
+impl fmt::Debug for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
 }
 
 impl fmt::Display for Source {
@@ -178,6 +186,14 @@ mod tests {
     fn command_is_split_as_in_a_shell() {
         let words = ["sh", "-c", "echo $A", "b c", "d e"].map(str::to_owned).to_vec();
         assert_eq!(r#"exec:sh -c 'echo $A' "b c" d\ e"#.parse(), Ok(Source::Command(words)));
+    }
+
+    #[test]
+    fn debug_output_has_no_secret() {
+        for text in ["https://secret:secret@x/?secret", "exec:get secret", "etcd://secret@x/web?password=/secret"] {
+            let shown = format!("{:?}", text.parse::<Source>().unwrap());
+            assert!(!shown.contains("secret"), "{shown}");
+        }
     }
 
     #[test]

@@ -4,9 +4,10 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use scrimp_model::redact;
 use scrimp_sys::http_client::{Client, Route};
 use serde_json::Value;
-use url::{Position, Url};
+use url::Url;
 
 use super::provider::{BYTES_MAX, Listing, Provider, Work};
 use super::registry_client::system_trust;
@@ -15,8 +16,15 @@ use super::registry_client::system_trust;
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// The URL of a list: `http://[USER:PASSWORD@]HOST[:PORT]/PATH` or `https://…`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HttpUrl(Url);
+
+impl HttpUrl {
+    /// Returns the whole URL. It must not be shown.
+    pub(super) fn with_secrets(&self) -> &str {
+        self.0.as_str()
+    }
+}
 
 impl FromStr for HttpUrl {
     type Err = String;
@@ -37,7 +45,13 @@ impl FromStr for HttpUrl {
 /// Writes the URL without user, password and query, which may be secret.
 impl fmt::Display for HttpUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}", self.0.scheme(), &self.0[Position::BeforeHost..Position::AfterPath])
+        f.write_str(&redact::url(self.0.as_str()))
+    }
+}
+
+impl fmt::Debug for HttpUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
     }
 }
 
@@ -117,9 +131,9 @@ mod tests {
     #[test]
     fn address_is_shown_without_secrets() {
         let address = |text: &str| text.parse::<HttpUrl>().map(|address| address.to_string());
-        assert_eq!(address("https://x.test/list?token=secret").as_deref(), Ok("https://x.test/list"));
+        assert_eq!(address("https://x.test/list?token=secret").as_deref(), Ok("https://x.test/list?***"));
         assert_eq!(address("http://[::1]:81/").as_deref(), Ok("http://[::1]:81/"));
-        assert_eq!(address("http://me:secret@x.test/").as_deref(), Ok("http://x.test/"));
+        assert_eq!(address("http://me:secret@x.test/").as_deref(), Ok("http://***@x.test/"));
         for wrong in ["http://", "http:///x", "http://a b/"] {
             assert!(address(wrong).is_err(), "{wrong}");
         }

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use scrimp_model::redact;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
 
@@ -82,7 +83,7 @@ async fn run_within(words: &[String], limit: Duration, kept_bytes: usize) -> Res
         let _ = rustix::process::kill_process_group(group, rustix::process::Signal::KILL);
         let _ = child.wait().await;
     }
-    let command = one_line(words.join(" ").as_bytes());
+    let command = one_line(redact::urls_in(&words.join(" ")).as_bytes());
     match outcome {
         Err(_) => Err(ProgramError::Time(command, limit)),
         Ok(Err(error)) => Err(ProgramError::Start(program.clone(), error.to_string())),

@@ -22,6 +22,7 @@ use std::time::Duration;
 use http::header::{CONNECTION, HOST, USER_AGENT};
 use http::{Request, StatusCode};
 use http_body_util::Full;
+use scrimp_model::redact;
 use scrimp_model::app::{App, AppState, Protocol};
 use scrimp_model::backend::ConnectFailure;
 use scrimp_model::name::{AppName, DomainPattern, Port};
@@ -432,16 +433,18 @@ async fn get(
     address: SocketAddr,
     path: &str,
 ) -> Result<(), String> {
+    // Reasons go to the log and to the balancers, and the query may contain a token.
+    let shown = redact::url(path);
     let request = Request::get(path)
         .header(HOST, host(&target.app, address))
         .header("x-forwarded-proto", "https")
         .header(USER_AGENT, "scrimp-health")
         .header(CONNECTION, "close")
         .body(Full::default())
-        .map_err(|error| format!("the path {path:?} of the health check is not valid: {error}"))?;
+        .map_err(|error| format!("the path {shown:?} of the health check is not valid: {error}"))?;
     let response = http_client::send(stream, request).await;
-    let response = response.map_err(|error| format!("GET {path} at {address} failed: {error}"))?;
-    check_status(response.status(), path, address)
+    let response = response.map_err(|error| format!("GET {shown} at {address} failed: {error}"))?;
+    check_status(response.status(), &shown, address)
 }
 
 fn check_status(status: StatusCode, path: &str, address: SocketAddr) -> Result<(), String> {

@@ -7,6 +7,7 @@
 //! - [`balance`]: the load balancing policies, which pick one backend of a pool.
 //! - [`name`] and [`mod@path`]: validated names, and the normalization of request paths.
 //! - [`certificate`] and [`document`]: TLS certificates, and the documents in which balancers exchange them.
+//! - [`redact`]: hides the secrets in a URL that is shown.
 //!
 //! This crate does no I/O. The current time is an argument.
 
@@ -20,3 +21,4 @@ pub mod member;
 pub mod name;
 pub mod path;
 pub mod pool;
+pub mod redact;

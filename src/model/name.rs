@@ -22,7 +22,7 @@ pub struct NameError {
 impl NameError {
     fn new(what: &'static str, given: &str, expected: &'static str) -> Self {
         // Limits the length of error messages.
-        let given = given.chars().take(80).collect();
+        let given = crate::redact::url(given).chars().take(80).collect();
         Self { what, given, expected }
     }
 }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http::header::{CONNECTION, ETAG};
 use http::uri::Authority;
 use http::{Method, Request, StatusCode};
+use scrimp_model::redact;
 use scrimp_sys::http_client::{Client, ExchangeError, Route};
 use scrimp_sys::tls_client::Trust;
 
@@ -49,7 +50,7 @@ impl FromStr for Endpoint {
         let bare = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
         let authority = bare.parse::<Authority>().ok().filter(|authority| !authority.as_str().contains('@'));
         authority.filter(|authority| !authority.host().is_empty()).map(Self).ok_or_else(|| {
-            let shown: String = text.chars().take(80).collect();
+            let shown: String = redact::url(text).chars().take(80).collect();
             format!("expected the address of a metadata service, like http://169.254.169.254, found {shown:?}")
         })
     }

@@ -23,6 +23,7 @@ use aws_sdk_s3::primitives::ByteStream;
 use aws_sdk_s3::types::Object;
 use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use aws_smithy_http_client::tls::{Provider, TlsContext, TrustStore};
+use scrimp_model::redact;
 use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_sys::http_client;
 use tokio::task::JoinSet;
@@ -520,7 +521,8 @@ impl Location {
     }
 
     fn error(&self, kind: SeedErrorKind, problem: &str) -> SeedError {
-        let store = self.url.endpoint.as_deref().unwrap_or("Amazon's S3");
+        // The endpoint may come from AWS_ENDPOINT_URL, which is not validated.
+        let store = redact::url(self.url.endpoint.as_deref().unwrap_or("Amazon's S3"));
         SeedError::new(kind, format_args!("{store} {problem}"))
     }
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use scrimp_model::redact;
 use scrimp_model::name::{Hostname, Port};
 
 /// The URL of a seed store. It never contains a secret: a URL with access keys is rejected.
@@ -105,7 +106,8 @@ fn parse(text: &str) -> Result<SeedUrl, String> {
         ));
     }
     let Some((scheme, rest)) = text.split_once("://") else {
-        return fixed(text);
+        // The errors of a host quote parts of the text.
+        return if text.contains('@') { Err(NO_KEYS.to_owned()) } else { fixed(text) };
     };
     match scheme.to_ascii_lowercase().as_str() {
         "s3" => {
@@ -123,7 +125,7 @@ fn parse(text: &str) -> Result<SeedUrl, String> {
             "{scheme} addresses are not supported; for an S3-compatible store write \
              s3://BUCKET/PREFIX?endpoint={scheme}://HOST"
         )),
-        _ => Err(format!("unknown kind of seed store {scheme:?}; {FORMS}")),
+        _ => Err(format!("unknown kind of seed store {}; {FORMS}", shown(scheme))),
     }
 }
 
@@ -160,8 +162,11 @@ fn fixed(text: &str) -> Result<SeedUrl, String> {
     let lower = text.to_ascii_lowercase();
     if let Some((scheme @ ("s3" | "file"), _)) = lower.split_once(':') {
         let slashes = if scheme == "s3" { "//" } else { "///" };
-        let rest = &text[scheme.len() + 1..];
+        let rest = redact::url(&text[scheme.len() + 1..]);
         return Err(format!("the slashes are missing; write {scheme}:{slashes}{}", rest.trim_start_matches('/')));
+    }
+    if text.contains('?') {
+        return Err(format!("a host has no settings; {FORMS}"));
     }
     let Some((host, port)) = text.rsplit_once(':') else {
         return Err(format!("the gossip port is missing, as in HOST:7377; or {FORMS}"));
@@ -179,13 +184,13 @@ fn fixed(text: &str) -> Result<SeedUrl, String> {
 
 fn s3(rest: &str) -> Result<S3Url, String> {
     let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
-    if place.contains('@') {
+    if place.contains('@') || (place.contains(':') && query.contains('@')) {
         return Err(NO_KEYS.to_owned());
     }
     let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
     let mut url = S3Url { bucket: bucket_name(bucket)?, prefix: prefix_path(prefix)?, ..S3Url::default() };
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-        let (key, value) = pair.split_once('=').ok_or_else(|| format!("setting {pair:?} has no value"))?;
+        let (key, value) = pair.split_once('=').ok_or("a setting has no value; write NAME=VALUE")?;
         let value = percent_decoded(value).ok_or_else(|| format!("{key} contains an invalid % code"))?;
         set(&mut url, key, value)?;
     }
@@ -237,7 +242,7 @@ fn bucket_name(bucket: &str) -> Result<String, String> {
         Some(_) => "; a server's address is a setting: s3://BUCKET/PREFIX?endpoint=http://HOST:PORT",
         None => "",
     };
-    Err(format!("{bucket:?} is not a bucket's name; use 3 to 63 of a-z, 0-9, . and -{remedy}"))
+    Err(format!("this is not a bucket's name; use 3 to 63 of a-z, 0-9, . and -{remedy}"))
 }
 
 fn prefix_path(prefix: &str) -> Result<String, String> {
@@ -276,7 +281,7 @@ fn endpoint_address(endpoint: &str) -> Result<String, String> {
         (Some("http" | "https"), Some(at)) if !at.host().is_empty() && is_bare && (has_port || at == at.host()) => {
             Ok(endpoint.trim_end_matches('/').to_owned())
         }
-        _ => Err(format!("endpoint {endpoint:?} is not the address of a server; {remedy}")),
+        _ => Err(format!("endpoint {} is not the address of a server; {remedy}", shown(endpoint))),
     }
 }
 
@@ -287,17 +292,9 @@ fn absolute(path: String) -> Result<PathBuf, String> {
     if path.is_absolute() { Ok(path) } else { Err(error.to_owned()) }
 }
 
-/// Returns the text in a form that is safe for messages: shortened, and without anything that may be an access key
-/// (before an `@` or in a setting).
+/// Returns the text in a form that is safe for messages: shortened, and without anything that may be an access key.
 fn shown(text: &str) -> String {
-    let mut settings = text.split(['?', '&']).skip(1).filter_map(|pair| pair.split_once('='));
-    let is_path = |value: &str| percent_decoded(value).is_some_and(|value| value.starts_with('/'));
-    let may_be_secret = |(key, value): (&str, &str)| is_secret(key) || key == "credentials" && !is_path(value);
-    if text.contains('@') || settings.any(may_be_secret) {
-        let scheme = text.split_once("://").map_or("", |(scheme, _)| scheme);
-        return format!("\"{}://…\"", scheme.chars().take(16).collect::<String>().escape_debug());
-    }
-    format!("{:?}", text.chars().take(200).collect::<String>())
+    format!("{:?}", redact::url(text).chars().take(200).collect::<String>())
 }
 
 /// Decodes the value of a setting. Returns `None` for a `%` without two hex digits, and for control characters.

@@ -158,7 +158,7 @@ impl fmt::Display for Advertise {
 }
 
 fn shortened(text: &str) -> String {
-    text.chars().take(80).collect()
+    scrimp_model::redact::url(text).chars().take(80).collect()
 }
 
 /// Returns an error if the address cannot belong to a single machine.

@@ -157,3 +157,103 @@ fn socket_for_a_tunnel_only_reads() {
         assert_eq!(fs::metadata(&socket).unwrap().permissions().mode() & 0o007, 0);
     }
 }
+
+// === secrets in URLs ===
+
+/// Is in each user, password and query below.
+const SECRET: &str = "hush";
+
+#[test]
+fn refused_urls_are_shown_without_secrets() {
+    let cluster = Cluster::new();
+    let urls = [
+        "https://hush:hush@x:y/?hush",
+        "rediss://:hush@x/web",
+        "htps://hush:a/hush@x/",
+        "https:/hush:hush@x/",
+        "hush:hush@x:7377",
+        "file://hush:hush@x/",
+        "srv:hush:hush@x",
+        "docker://hush:hush@x",
+        "s3://id:hush?hush@x/",
+        "s3:x?secret=hush",
+        "consul://x/web?hush",
+        "ftp://me:1,hush,hush@x/",
+    ];
+    let each = |line: &dyn Fn(&str) -> String| urls.map(line).concat();
+    let mut configs = vec![
+        each(&|url| format!("[[app]]\nname = 'web'\nport = 1\nbackends = '{url}'\n")),
+        each(&|url| format!("[[app]]\nname = '{url}'\nport = '{url}'\ndomains = ['{url}']\nhealth = '{url}'\n")),
+        format!("[cluster]\nseeds = [{0}]\n[admin]\nlisten = [{0}]", each(&|url| format!("'{url}',"))),
+    ];
+    let single = |url| format!("[node]\nadvertise = '{url}'\nnotices-endpoint = '{url}'\n[lb.https]\nauthority = '{url}'");
+    configs.extend([urls[0], urls[1]].map(single));
+    let mut commands: Vec<Vec<String>> = Vec::new();
+    for (number, config) in configs.iter().enumerate() {
+        let file = write_secret(&cluster, &format!("{number}.toml"), config);
+        commands.push(vec!["check".to_owned(), format!("--config={}", file.display())]);
+    }
+    let apps = urls.into_iter().flat_map(|url| [format!("--app=web:0,backend={url}"), format!("--app={url}")]);
+    let lb = cluster.balancer("lb", "");
+    for start in [["lb".to_owned(), "--bind=127.0.0.1:0".to_owned()], ["join".to_owned(), invite(lb.wait_ready()).to_string()]] {
+        commands.push(start.into_iter().chain(apps.clone()).collect());
+    }
+    commands.push(vec!["lb".to_owned(), urls[0].to_owned()]);
+    let outcomes = commands.iter().map(|words| run(words)).inspect(|(status, text)| assert!(!status.success(), "{text}"));
+    let said: String = outcomes.map(|(_, text)| text).collect();
+    let leaks: Vec<&str> = said.lines().filter(|line| line.contains(SECRET)).collect();
+    assert!(leaks.is_empty(), "{leaks:#?}");
+}
+
+#[test]
+fn running_nodes_show_no_secret() {
+    let (mut cluster, closed) = (Cluster::new(), closed_address());
+    let failing = Origin::http(|_| Some(b"HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n".to_vec()));
+    let list = write_secret(&cluster, "list", "http://hush:hush@10.0.0.1/\n");
+    let variables = [("AWS_ENDPOINT_URL", format!("http://hush:hush@{closed}")), ("HTTP_PROXY", format!("http://hush:hush@{closed}"))];
+    cluster.env.extend(variables.map(|(name, value)| (name.to_owned(), value)));
+    cluster.env.extend(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name.to_owned(), "test".to_owned())));
+    let config = format!(
+        "[lb]\nbind = ['{}']\n[[app]]\nname = 'listed'\nport = 1\nlisten = {}\n\
+         backends = ['http://hush:hush@list.test/all?hush', 'file://{}']",
+        cluster.ip,
+        cluster.listen().port(),
+        list.display()
+    );
+    let lb = cluster.start("lb", "lb", &config, &["--seed", &cluster.seed, "--seed", "s3://bucket?region=test"]);
+    let app = format!("web:{},listen={},health=/up?hush", failing.port(), cluster.listen().port());
+    let backend = cluster.backend("a", &[&app]);
+    for subject in ["list.test/all", "10.0.0.1", "s3://bucket"] {
+        lb.wait_problem(&[subject]);
+    }
+    backend.wait_problem(&["GET /up", "500"]);
+    lb.wait_alive(&["a", "lb"]);
+    let (invitation, key) = (invite(&lb).to_string(), fs::read_to_string(&cluster.key).unwrap());
+    for node in [lb, backend] {
+        let paths = ["/metrics", "/v1/status", "/v1/members", "/v1/apps", "/v1/overview", "/v1/events", "/v1/routing"];
+        for text in paths.map(|path| node.get(path).unwrap().1).into_iter().chain([node.log()]) {
+            assert!(![SECRET, &invitation, key.trim()].iter().any(|secret| text.contains(secret)), "{text}");
+        }
+    }
+}
+
+#[test]
+fn request_log_hides_the_secrets_of_the_referer() {
+    let (cluster, origin) = (Cluster::new(), Origin::named("shop"));
+    for (name, query, shown) in [("lb-1", false, "https://***@a.test/reset"), ("lb-2", true, "https://***@a.test/reset?t=1")] {
+        let (listen, log) = (cluster.listen(), cluster.path(&format!("{name}.requests")));
+        let config = format!(
+            "[lb.request-log]\nfile = '{}'\nformat = 'combined'\nquery = {query}\n\
+             [[app]]\nname = 'web'\nport = {}\nlisten = {}\nbackends = '127.0.0.1'",
+            log.display(),
+            origin.port(),
+            listen.port()
+        );
+        let lb = cluster.balancer(name, &config);
+        lb.wait_ready_backends("web", 1);
+        exchange(TcpStream::connect(listen).unwrap(), "GET /", "referer: https://hush:hush@a.test/reset?t=1\r\n");
+        let read = || fs::read_to_string(&log).unwrap_or_default();
+        eventually("the request is logged", || read().ends_with('\n'));
+        assert!(read().contains(&format!(" \"{shown}\" ")), "{}", read());
+    }
+}

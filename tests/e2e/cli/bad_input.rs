@@ -231,7 +231,7 @@ fn invalid_seeds_are_refused_with_a_remedy() {
         ("s3://bucket?endpoint=minio", "write endpoint=http://HOST:PORT"),
     ] {
         let words = format!("backend --bind 127.0.0.1:0 --app web:8080 --seed {seed}");
-        expect_output(directory.path(), &words, 78, &["--seed: ", seed, remedy]);
+        expect_output(directory.path(), &words, 78, &["--seed: ", seed.split('?').next().unwrap(), remedy]);
     }
     let words = "lb --bind 127.0.0.1:0 --seed s3://AKIAEXAMPLE:topsecret@bucket/x";
     expect_output(directory.path(), words, 78, &["access keys must not be in the address"]);

@@ -7,6 +7,7 @@ use std::io::Write as _;
 use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use scrimp_model::redact;
 use scrimp_model::backend::Backend;
 use scrimp_sys::time::Time;
 
@@ -84,7 +85,7 @@ pub(super) fn begin(config: &RequestLog, facts: &Facts<'_>, now: SystemTime) -> 
             out.extend_from_slice(facts.protocol.as_bytes());
             out.extend_from_slice(b"\" ");
             let outcome_at = out.len();
-            for text in [facts.referer, facts.user_agent] {
+            for text in [&referer(facts.referer, config.query), facts.user_agent] {
                 out.extend_from_slice(b" \"");
                 put_escaped(&mut out, if text.is_empty() { b"-" } else { text });
                 out.push(b'"');
@@ -93,6 +94,16 @@ pub(super) fn begin(config: &RequestLog, facts: &Facts<'_>, now: SystemTime) -> 
             (out, outcome_at)
         }
     }
+}
+
+/// Returns a referer without user and password. Its query is logged like that of the request.
+fn referer(url: &[u8], with_query: bool) -> Vec<u8> {
+    let (place, query) = url.split_at(url.iter().position(|byte| b"?#".contains(byte)).unwrap_or(url.len()));
+    let mut shown = str::from_utf8(place).map_or_else(|_| b"-".to_vec(), |place| redact::url(place).into_bytes());
+    if with_query {
+        shown.extend_from_slice(query);
+    }
+    shown
 }
 
 /// Appends the outcome of a request.
