@@ -6,6 +6,9 @@
 #   aws cloudformation deploy --stack-name shop --template-file aws.yaml --capabilities CAPABILITY_IAM --parameter-overrides \
 #     Install=https://…/install.sh Domain=example.com Vpc=vpc-… Subnets=subnet-…,subnet-… Start='dnf install -y …'
 # Then let your domain's DNS point to the Address that the stack shows. The balancer gets a certificate by itself.
+#
+# A machine's role can fetch the cluster key. So on a backend only root and scrimp reach the metadata service, which has the
+# role's credentials. Run your application as another user, and not in the group scrimp.
 AWSTemplateFormatVersion: "2010-09-09"
 Description: A scrimp balancer and a group of spot instances
 
@@ -45,7 +48,7 @@ Parameters:
   Image:
     Type: AWS::SSM::Parameter::Value<AWS::EC2::Image::Id>
     Default: /aws/service/ami-amazon-linux-latest/al2023-ami-kernel-default-arm64
-    Description: Amazon Linux for arm64, or another image that has the command aws
+    Description: Amazon Linux for arm64, or another image that has the commands aws and nft
 
 Resources:
   # The balancer leaves its address here, so that new machines find it.
@@ -67,7 +70,7 @@ Resources:
         Version: "2012-10-17"
         Statement:
           - { Effect: Allow, Action: "s3:ListBucket", Resource: !GetAtt Seeds.Arn }
-          - { Effect: Allow, Action: "s3:GetObject", Resource: !Sub "${Seeds.Arn}/clusters/*" }
+          - { Effect: Allow, Action: "s3:GetObject", Resource: !Sub "${Seeds.Arn}/clusters/*/seeds/*" }
           - Effect: Allow
             Action: "ssm:GetParameter"
             Resource: !Sub "arn:${AWS::Partition}:ssm:${AWS::Region}:${AWS::AccountId}:parameter${Key}"
@@ -92,7 +95,7 @@ Resources:
             Version: "2012-10-17"
             Statement:
               - Effect: Allow
-                Action: ["s3:PutObject", "s3:DeleteObject"]
+                Action: ["s3:GetObject", "s3:PutObject", "s3:DeleteObject"]
                 Resource: !Sub "${Seeds.Arn}/clusters/*"
 
   BackendRole:
@@ -158,11 +161,15 @@ Resources:
           umask 027
           aws ssm get-parameter --region ${AWS::Region} --name ${Key} --with-decryption --query Parameter.Value \
             --output text > /etc/scrimp/cluster.key
+          # The keys of the certificates come from this key, which the backends do not have.
+          scrimp keygen /etc/scrimp/https.key
           cat > /etc/scrimp/scrimp.toml << 'END'
           [cluster]
           seeds = ["s3://${Seeds}?region=${AWS::Region}"]
           [lb]
           allow = [{ domains = ["${Domain}"], ports = [80, 443] }]
+          [lb.https]
+          key = "/etc/scrimp/https.key"
           END
           systemctl enable --now scrimp-lb
 
@@ -178,7 +185,8 @@ Resources:
         ImageId: !Ref Image
         IamInstanceProfile: { Arn: !GetAtt BackendProfile.Arn }
         SecurityGroupIds: [!Ref Cluster]
-        MetadataOptions: { HttpTokens: required }
+        # With one hop, the answers of the metadata service reach no container behind a bridge.
+        MetadataOptions: { HttpTokens: required, HttpPutResponseHopLimit: 1 }
         UserData:
           Fn::Base64: !Sub |
             #!/bin/sh -ex
@@ -196,6 +204,28 @@ Resources:
             health = "${Health}"
             END
             )
+            until command -v nft || dnf install -y nftables; do sleep 5; done
+            cat > /etc/scrimp/metadata.nft << 'END'
+            table ip scrimp {
+              chain output {
+                type filter hook output priority 0;
+                ip daddr 169.254.169.254 meta skuid != { "root", "scrimp-backend" } reject
+              }
+            }
+            END
+            cat > /etc/systemd/system/scrimp-metadata.service << END
+            [Unit]
+            Description=limit the metadata service to root and scrimp
+            After=nftables.service
+            Before=network.target
+            [Service]
+            Type=oneshot
+            RemainAfterExit=yes
+            ExecStart=$(command -v nft) -f /etc/scrimp/metadata.nft
+            [Install]
+            WantedBy=multi-user.target
+            END
+            systemctl enable --now scrimp-metadata
             systemctl enable --now scrimp-backend
             ${Start}
 

@@ -530,6 +530,7 @@ impl Process {
         }
         // Caddy is written in Go, whose runtime uses all cores unless GOMAXPROCS limits it.
         command.env("GOMAXPROCS", "1").env("AWS_EC2_METADATA_DISABLED", "true");
+        command.env("STATE_DIRECTORY", log.with_extension("state"));
         command.arg(program).args(arguments);
         let child = command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn();
         let child = child.with_context(|| format!("cannot start {} by setpriv and taskset", program.display()))?;
