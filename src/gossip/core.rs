@@ -216,6 +216,8 @@ struct Peer {
     pull: Pull,
     /// Why the last attempt to fetch its applications failed.
     pull_error: Option<String>,
+    /// Whether its last record could not be decoded.
+    is_record_unreadable: bool,
     echo: Option<Echo>,
     feedback: PeerFeedback,
     /// The newest index of documents that it has named.
@@ -635,6 +637,7 @@ impl Core {
             request_delay: None,
             pull: Pull::Idle,
             pull_error: None,
+            is_record_unreadable: false,
             echo: None,
             feedback: PeerFeedback::default(),
             index: None,

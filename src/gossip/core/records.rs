@@ -73,7 +73,12 @@ impl Core {
 
     /// Handles a record. Accepts it only from its owner, and only if it is newer than the known one.
     pub(super) fn handle_record(&mut self, now: Instant, stamp: Stamp, bytes: &[u8]) -> Result<(), Dropped> {
-        let record = Record::decode(bytes).filter(|record| record.node == stamp.node).ok_or(Dropped::Invalid)?;
+        let record = Record::decode(bytes);
+        if let Some(peer) = self.peers.get_mut(&stamp.node).filter(|peer| peer.is_record_unreadable != record.is_none()) {
+            peer.is_record_unreadable = record.is_none();
+            self.schedule_publish(now);
+        }
+        let record = record.filter(|record| record.node == stamp.node).ok_or(Dropped::Invalid)?;
         if !self.peers.contains_key(&stamp.node) && self.peers.len() >= 2 * MEMBERS_MAX {
             return Err(Dropped::Excess);
         }
@@ -304,11 +309,16 @@ impl Peer {
         self.pull_error.as_ref().filter(|_| self.state.0.is_active() && self.missing_apps().is_some())
     }
 
-    /// Describes for the user why the applications of this node cannot be fetched.
+    /// Describes for the user why the applications of this node cannot be read or fetched.
     pub(super) fn fetch_problem(&self) -> Option<Problem> {
-        let (error, addr) = (self.fetch_error()?, self.addr);
-        let name = self.record.as_ref().map_or_else(String::new, |record| format!("{} at ", record.name));
-        Some(Problem::new(addr, format!("cannot fetch the offer of {name}{addr}: {error}")))
+        let addr = self.addr;
+        let name = || self.record.as_ref().map_or_else(String::new, |record| format!("{} at ", record.name));
+        if self.is_record_unreadable && self.state.0.is_active() {
+            let text = format!("cannot read the offer of {}{addr}, which probably runs another version of scrimp", name());
+            return Some(Problem::new(addr, text).with_remedy("run the same version on both nodes"));
+        }
+        let error = self.fetch_error()?;
+        Some(Problem::new(addr, format!("cannot fetch the offer of {}{addr}: {error}", name())))
     }
 
     /// Sets the node's current address. After a change the new address is not verified yet.

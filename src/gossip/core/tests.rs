@@ -219,6 +219,20 @@ fn record_is_accepted_only_from_its_owner_and_if_newer() {
     assert_eq!(apps_of_web(&core), Some(3));
 }
 
+#[test]
+fn unreadable_record_is_a_problem_until_a_valid_one_arrives() {
+    let (now, web) = (Instant::now(), identity(1, 1));
+    let mut core = balancer(now);
+    introduce(&mut core, now, web, &[]).unwrap();
+    roster(&mut core, now);
+    let is_named = |core: &Core| core.join_report().problems.iter().any(|one| one.to_string().contains("another version"));
+    let (now, record) = (now + Duration::from_millis(30), record_of(web, 1, &offer(1, 1, 1)).encode());
+    assert_eq!(receive(&mut core, now, web, Message::Record(&record[..record.len() - 1])), Err(Dropped::Invalid));
+    assert!(is_named(&core));
+    receive(&mut core, now, web, Message::Record(&record)).unwrap();
+    assert!(!is_named(&core));
+}
+
 /// Takes the messages that the core wants to send, with their destinations.
 fn sent_messages(core: &mut Core) -> Vec<(SocketAddr, Vec<u8>)> {
     let effects = std::iter::from_fn(|| core.next_effect());
