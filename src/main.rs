@@ -5,11 +5,11 @@ use std::fmt::Display;
 use std::process::ExitCode;
 
 use clap::Parser as _;
-use scrimp_model::redact;
 use scrimp_cli::demo;
 use scrimp_config::args::{Cli, Command, EXIT_CONFIG};
 use scrimp_config::{Config, ConfigErrors, Purpose, Sources, args};
 use scrimp_model::member::Role;
+use scrimp_model::redact;
 use scrimp_report::log;
 
 fn main() -> ExitCode {

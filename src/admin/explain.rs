@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use http::Uri;
 use http::uri::InvalidUri;
-use scrimp_model::redact;
 use scrimp_model::app::Transport;
 use scrimp_model::certificate;
 use scrimp_model::member::{Member, Roster};
 use scrimp_model::name::{DomainPattern, Hostname, Port};
 use scrimp_model::path::{RequestPath, merge_first_slashes};
 use scrimp_model::pool::{AutoHttps, Pool, Pools, PortRoutes, Refused, Route, TcpRoutes};
+use scrimp_model::redact;
 use scrimp_report::{CertificateReport, ListenReport};
 use scrimp_sys::watch::Watched as _;
 
@@ -50,7 +50,8 @@ impl FromStr for Target {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
         let shown = redact::url(text);
-        let wrong = |why: &str| format!("{shown:.100} is not a URL: {why}; expected for example https://example.com/path");
+        let wrong =
+            |why: &str| format!("{shown:.100} is not a URL: {why}; expected for example https://example.com/path");
         let whole = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
         let url: Uri = with_ascii_host(whole).parse().map_err(|error: InvalidUri| wrong(&error.to_string()))?;
         let is_tls = match url.scheme_str() {

@@ -186,7 +186,9 @@ fn authorize(
         }
         // Tools such as curl need a host for a socket too, and may name any. But a browser can reach the socket through a
         // tunnel of ssh, and its requests always have a host with a dot, if that is not localhost.
-        Via::Unix | Via::ReadOnlyUnix if headers.get(HOST).is_none_or(|host| !host.as_bytes().contains(&b'.')) => Ok(()),
+        Via::Unix | Via::ReadOnlyUnix if headers.get(HOST).is_none_or(|host| !host.as_bytes().contains(&b'.')) => {
+            Ok(())
+        }
         Via::Network if !is_reading => check_token(token, headers),
         Via::Loopback if !is_reading && token.is_some() => check_token(token, headers),
         _ if is_known => Ok(()),

@@ -6,7 +6,6 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-use scrimp_model::redact;
 use scrimp_discovery::Engine;
 use scrimp_health::Check;
 use scrimp_model::app::{
@@ -14,6 +13,7 @@ use scrimp_model::app::{
     ProxyProtocol, Transport,
 };
 use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
+use scrimp_model::redact;
 
 use super::error::{ErrorCollector, SourcePosition};
 use super::section::{Section, unknown};
@@ -315,7 +315,8 @@ pub(super) fn spec_table(place: &SourcePosition, spec: &str, config_errors: &Err
     let mut parts = spec.split(',');
     let head = parts.next().unwrap_or_default();
     // A URL in place of NAME:PORT would be quoted in pieces, which cannot be redacted.
-    let Some((name, rest)) = head.split_once(':').filter(|_| !head.contains(['@', '?']) && !head.contains("://")) else {
+    let Some((name, rest)) = head.split_once(':').filter(|_| !head.contains(['@', '?']) && !head.contains("://"))
+    else {
         config_errors.add(place.clone(), format!("expected NAME:PORT, found {}: {FORM}", quote(head)));
         return None;
     };
@@ -336,7 +337,9 @@ pub(super) fn spec_table(place: &SourcePosition, spec: &str, config_errors: &Err
     for part in parts {
         match part.split_once('=') {
             // A comma in a password or a query cuts off a part of it.
-            None if has_secret => spec.refuse(format!("expected key=value after each comma (in a URL, write %2C): {FORM}")),
+            None if has_secret => {
+                spec.refuse(format!("expected key=value after each comma (in a URL, write %2C): {FORM}"))
+            }
             Some((key, value)) => spec.pair(key, value),
             None => spec.refuse(format!("expected key=value, found {}: {FORM}", quote(part))),
         }

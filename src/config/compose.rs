@@ -2,10 +2,10 @@
 
 use std::fmt::Write as _;
 
-use scrimp_model::redact;
 use scrimp_discovery::Engine;
 use scrimp_model::member::Role;
 use scrimp_model::name::ClusterName;
+use scrimp_model::redact;
 
 use super::app;
 use super::error::{ConfigErrors, ErrorCollector, SourcePosition};
@@ -35,7 +35,9 @@ pub fn compose(role: Role, cluster: &ClusterName, seeds: &[String], apps: &[Stri
             let _ = write!(text, "\n[[app]]\nbackends = {}\n", quote(spec));
             continue;
         }
-        let Some(table) = app::spec_table(&SourcePosition::flag(format!("--app {}", redact::url(spec))), spec, &config_errors) else {
+        let Some(table) =
+            app::spec_table(&SourcePosition::flag(format!("--app {}", redact::url(spec))), spec, &config_errors)
+        else {
             continue;
         };
         text += "\n[[app]]\n";

@@ -49,9 +49,8 @@ pub(super) fn list_from_flag_or_env(
 /// Returns the application SPECs from `--app`, or else from `SCRIMP_APP`, where white space separates them. Each has a
 /// source position that shows the SPEC.
 pub(super) fn specs_from_flag_or_env(flags: &[String], env: Environment<'_>) -> Vec<(SourcePosition, String)> {
-    let placed = |origin: &str, spec: &str| {
-        (SourcePosition::flag(format!("{origin} {}", quote(spec))), spec.to_owned())
-    };
+    let placed =
+        |origin: &str, spec: &str| (SourcePosition::flag(format!("{origin} {}", quote(spec))), spec.to_owned());
     if !flags.is_empty() {
         return flags.iter().map(|spec| placed("--app", spec)).collect();
     }

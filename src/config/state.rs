@@ -15,7 +15,12 @@ const OF_ROOT: &str = "/var/lib/scrimp-root";
 const WITHOUT_HOME: &str = "/var/lib/scrimp";
 
 /// Returns where a node keeps its state.
-pub(super) fn choose(cluster: &ClusterName, role: Option<Role>, name: &NodeName, env: Environment<'_>) -> StateDirectory {
+pub(super) fn choose(
+    cluster: &ClusterName,
+    role: Option<Role>,
+    name: &NodeName,
+    env: Environment<'_>,
+) -> StateDirectory {
     let role = role.map_or("node", Role::as_str);
     // A cloud may change the host's name at a reboot. Two nodes of one role on a machine have names of their own.
     let prefix = if *name == host_name() { format!("{cluster}.{role}") } else { format!("{cluster}.{role}.{name}") };
@@ -50,7 +55,8 @@ mod tests {
             (&[("XDG_STATE_HOME", "x"), ("HOME", "/h")], false, "/h/.local/state/scrimp"),
             (&[], false, WITHOUT_HOME),
         ] {
-            let env = |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, text)| (*text).to_owned());
+            let env =
+                |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, text)| (*text).to_owned());
             assert_eq!(directory(&env, is_root), PathBuf::from(expected));
         }
     }

@@ -6,8 +6,8 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
-use scrimp_model::redact;
 use scrimp_model::name::{Hostname, Port, Weight};
+use scrimp_model::redact;
 
 /// Maximum number of backends in a list.
 pub(super) const LINES_MAX: usize = 1024;

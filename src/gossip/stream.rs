@@ -301,8 +301,11 @@ pub async fn accept(invitation: &Invitation) -> Result<Welcome, String> {
 fn refusal(invitation: &Invitation, now: SystemTime) -> String {
     let reason = match invitation.expired_for(now) {
         Some(ago) => format!("it has expired {} min ago by the clock of this machine", ago.as_secs().div_ceil(60)),
-        None => "it was used before, or the balancer was restarted since, or it was revoked by a command or by a change of \
-                 the cluster keys".to_owned(),
+        None => {
+            "it was used before, or the balancer was restarted since, or it was revoked by a command or by a change of \
+                 the cluster keys"
+                .to_owned()
+        }
     };
     format!("{} refuses this invitation: {reason}. Run `scrimp invite` there for a new one", invitation.address())
 }

@@ -56,7 +56,9 @@ mod tests {
 
     #[test]
     fn text_without_secrets_stays() {
-        for text in ["", "web:80x", "https://a.test/@me", "http://[::1]:81/", "etcd://a:1,b:2/web", "file:///a", "ü://ü"] {
+        for text in
+            ["", "web:80x", "https://a.test/@me", "http://[::1]:81/", "etcd://a:1,b:2/web", "file:///a", "ü://ü"]
+        {
             assert_eq!(url(text), text);
         }
     }

@@ -27,7 +27,12 @@ pub(super) fn start(node: &mut Node, role: Role, is_isolated: watch::Receiver<bo
     node.spawn_until_closed(ask(Arc::clone(&node.gossip), role, known_rx, is_isolated));
 }
 
-async fn ask(gossip: Arc<Gossip>, role: Role, known: watch::Receiver<Vec<KnownMember>>, is_isolated: watch::Receiver<bool>) {
+async fn ask(
+    gossip: Arc<Gossip>,
+    role: Role,
+    known: watch::Receiver<Vec<KnownMember>>,
+    is_isolated: watch::Receiver<bool>,
+) {
     let mut last = Instant::now();
     loop {
         let is_isolated = is_isolated.get();

@@ -127,7 +127,9 @@ impl Writer {
         STATE_DIRECTORY.set(outcome.err().map(|error| {
             let path = self.file.path().display();
             Problem::new(&path, format!("cannot write {path} ({error}), so this node needs its seeds after a reboot"))
-                .with_remedy("let the user of scrimp write there, or set the variable STATE_DIRECTORY to another directory")
+                .with_remedy(
+                    "let the user of scrimp write there, or set the variable STATE_DIRECTORY to another directory",
+                )
         }));
         self.count = if self.last.elapsed() < QUIET { self.count.saturating_add(1) } else { 0 };
         self.last = Instant::now();

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-use scrimp_model::redact;
 use scrimp_model::name::{Hostname, Port};
+use scrimp_model::redact;
 
 /// The URL of a seed store. It never contains a secret: a URL with access keys is rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]

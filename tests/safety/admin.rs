@@ -186,7 +186,8 @@ fn refused_urls_are_shown_without_secrets() {
         each(&|url| format!("[[app]]\nname = '{url}'\nport = '{url}'\ndomains = ['{url}']\nhealth = '{url}'\n")),
         format!("[cluster]\nseeds = [{0}]\n[admin]\nlisten = [{0}]", each(&|url| format!("'{url}',"))),
     ];
-    let single = |url| format!("[node]\nadvertise = '{url}'\nnotices-endpoint = '{url}'\n[lb.https]\nauthority = '{url}'");
+    let single =
+        |url| format!("[node]\nadvertise = '{url}'\nnotices-endpoint = '{url}'\n[lb.https]\nauthority = '{url}'");
     configs.extend([urls[0], urls[1]].map(single));
     let mut commands: Vec<Vec<String>> = Vec::new();
     for (number, config) in configs.iter().enumerate() {
@@ -195,11 +196,14 @@ fn refused_urls_are_shown_without_secrets() {
     }
     let apps = urls.into_iter().flat_map(|url| [format!("--app=web:0,backend={url}"), format!("--app={url}")]);
     let lb = cluster.balancer("lb", "");
-    for start in [["lb".to_owned(), "--bind=127.0.0.1:0".to_owned()], ["join".to_owned(), invite(lb.wait_ready()).to_string()]] {
+    for start in
+        [["lb".to_owned(), "--bind=127.0.0.1:0".to_owned()], ["join".to_owned(), invite(lb.wait_ready()).to_string()]]
+    {
         commands.push(start.into_iter().chain(apps.clone()).collect());
     }
     commands.push(vec!["lb".to_owned(), urls[0].to_owned()]);
-    let outcomes = commands.iter().map(|words| run(words)).inspect(|(status, text)| assert!(!status.success(), "{text}"));
+    let outcomes =
+        commands.iter().map(|words| run(words)).inspect(|(status, text)| assert!(!status.success(), "{text}"));
     let said: String = outcomes.map(|(_, text)| text).collect();
     let leaks: Vec<&str> = said.lines().filter(|line| line.contains(SECRET)).collect();
     assert!(leaks.is_empty(), "{leaks:#?}");
@@ -210,7 +214,10 @@ fn running_nodes_show_no_secret() {
     let (mut cluster, closed) = (Cluster::new(), closed_address());
     let failing = Origin::http(|_| Some(b"HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n".to_vec()));
     let list = write_secret(&cluster, "list", "http://hush:hush@10.0.0.1/\n");
-    let variables = [("AWS_ENDPOINT_URL", format!("http://hush:hush@{closed}")), ("HTTP_PROXY", format!("http://hush:hush@{closed}"))];
+    let variables = [
+        ("AWS_ENDPOINT_URL", format!("http://hush:hush@{closed}")),
+        ("HTTP_PROXY", format!("http://hush:hush@{closed}")),
+    ];
     cluster.env.extend(variables.map(|(name, value)| (name.to_owned(), value)));
     cluster.env.extend(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name.to_owned(), "test".to_owned())));
     let config = format!(
@@ -240,7 +247,9 @@ fn running_nodes_show_no_secret() {
 #[test]
 fn request_log_hides_the_secrets_of_the_referer() {
     let (cluster, origin) = (Cluster::new(), Origin::named("shop"));
-    for (name, query, shown) in [("lb-1", false, "https://***@a.test/reset"), ("lb-2", true, "https://***@a.test/reset?t=1")] {
+    for (name, query, shown) in
+        [("lb-1", false, "https://***@a.test/reset"), ("lb-2", true, "https://***@a.test/reset?t=1")]
+    {
         let (listen, log) = (cluster.listen(), cluster.path(&format!("{name}.requests")));
         let config = format!(
             "[lb.request-log]\nfile = '{}'\nformat = 'combined'\nquery = {query}\n\

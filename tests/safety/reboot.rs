@@ -46,7 +46,12 @@ impl Site {
         let port = self.ports[SURVIVORS.iter().position(|known| *known == name).unwrap()];
         let bind = format!("127.0.0.1:{port}");
         if name.starts_with("lb") {
-            return self.cluster.start("lb", name, &format!("[lb]\nbind = [\"{}\"]", self.cluster.ip), &["--bind", &bind]);
+            return self.cluster.start(
+                "lb",
+                name,
+                &format!("[lb]\nbind = [\"{}\"]", self.cluster.ip),
+                &["--bind", &bind],
+            );
         }
         let app = format!("web:{},listen={}", self.origin.port(), self.listen.port());
         self.cluster.start("backend", name, "", &["--bind", &bind, "--app", &app])
@@ -207,7 +212,8 @@ fn last_good_list_survives_a_reboot() {
     let (cluster, origin) = (Cluster::new(), Origin::named("shop"));
     let (listen, list) = (cluster.listen(), cluster.path("list"));
     fs::write(&list, format!("127.0.0.1:{}\n", origin.port())).unwrap();
-    let app = format!("[[app]]\nname = 'web'\nport = 1\nlisten = {}\nbackends = 'file://{}'", listen.port(), list.display());
+    let app =
+        format!("[[app]]\nname = 'web'\nport = 1\nlisten = {}\nbackends = 'file://{}'", listen.port(), list.display());
     let mut lb = cluster.balancer("lb", &app);
     eventually("the site answers", || answers(listen));
     lb.end();

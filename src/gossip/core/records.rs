@@ -74,7 +74,8 @@ impl Core {
     /// Handles a record. Accepts it only from its owner, and only if it is newer than the known one.
     pub(super) fn handle_record(&mut self, now: Instant, stamp: Stamp, bytes: &[u8]) -> Result<(), Dropped> {
         let record = Record::decode(bytes);
-        if let Some(peer) = self.peers.get_mut(&stamp.node).filter(|peer| peer.is_record_unreadable != record.is_none()) {
+        if let Some(peer) = self.peers.get_mut(&stamp.node).filter(|peer| peer.is_record_unreadable != record.is_none())
+        {
             peer.is_record_unreadable = record.is_none();
             self.schedule_publish(now);
         }
@@ -314,7 +315,8 @@ impl Peer {
         let addr = self.addr;
         let name = || self.record.as_ref().map_or_else(String::new, |record| format!("{} at ", record.name));
         if self.is_record_unreadable && self.state.0.is_active() {
-            let text = format!("cannot read the offer of {}{addr}, which probably runs another version of scrimp", name());
+            let text =
+                format!("cannot read the offer of {}{addr}, which probably runs another version of scrimp", name());
             return Some(Problem::new(addr, text).with_remedy("run the same version on both nodes"));
         }
         let error = self.fetch_error()?;

@@ -225,7 +225,8 @@ fn unreadable_record_is_a_problem_until_a_valid_one_arrives() {
     let mut core = balancer(now);
     introduce(&mut core, now, web, &[]).unwrap();
     roster(&mut core, now);
-    let is_named = |core: &Core| core.join_report().problems.iter().any(|one| one.to_string().contains("another version"));
+    let is_named =
+        |core: &Core| core.join_report().problems.iter().any(|one| one.to_string().contains("another version"));
     let (now, record) = (now + Duration::from_millis(30), record_of(web, 1, &offer(1, 1, 1)).encode());
     assert_eq!(receive(&mut core, now, web, Message::Record(&record[..record.len() - 1])), Err(Dropped::Invalid));
     assert!(is_named(&core));

@@ -7,8 +7,8 @@ use std::io::Write as _;
 use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use scrimp_model::redact;
 use scrimp_model::backend::Backend;
+use scrimp_model::redact;
 use scrimp_sys::time::Time;
 
 use crate::io::decimal::{put_decimal, put_three_digits};
