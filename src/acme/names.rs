@@ -136,6 +136,7 @@ mod tests {
             state: MemberState::Alive,
             since: SystemTime::UNIX_EPOCH,
             reach: Reach::Answers,
+            is_stopping: false,
             offer: Some(Arc::new(Offer { apps })),
         };
         let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members: vec![member] };

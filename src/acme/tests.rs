@@ -126,6 +126,7 @@ fn roster(me: NodeId, count: usize) -> Roster {
         state: MemberState::Alive,
         since: UNIX_EPOCH,
         reach: Reach::Unknown,
+        is_stopping: false,
         offer: None,
     };
     Roster { cluster: "test".parse().unwrap(), me, members: (0..count).map(member).collect() }

@@ -358,6 +358,7 @@ mod tests {
             state: MemberState::Alive,
             since: SystemTime::UNIX_EPOCH,
             reach: Reach::Unknown,
+            is_stopping: false,
             offer: Some(Arc::new(Offer { apps: apps.into_iter().map(|app| (app, AppState::Ready)).collect() })),
         };
         let roster = Roster { cluster: "c".parse().unwrap(), me: NodeId(1), members: vec![backend] };

@@ -31,7 +31,7 @@ pub use invitations::InvitationRequest;
 pub use routes::is_this_machine;
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Role, Roster};
-use scrimp_model::name::{DomainPattern, NodeName};
+use scrimp_model::name::{AppName, DomainPattern, NodeName};
 use scrimp_model::pool::Pools;
 use scrimp_report::problem::Board;
 use scrimp_report::{
@@ -73,10 +73,26 @@ pub type ReloadAnswer = oneshot::Sender<Result<String, String>>;
 pub struct BackendRequest {
     /// The change that it asks for.
     pub action: BackendAction,
+    /// The applications to drain or to offer again. Empty means all.
+    pub apps: Vec<AppName>,
     /// How long to wait for the balancers or the applications.
     pub limit: Duration,
-    /// Receives a sentence about the result, or the reason why it took too long.
-    pub answer: ReloadAnswer,
+    /// Receives a sentence about the result.
+    pub answer: BackendAnswer,
+}
+
+/// Receives the result of a [`BackendRequest`].
+pub type BackendAnswer = oneshot::Sender<Result<String, BackendError>>;
+
+/// Why a [`BackendRequest`] did not succeed. The texts are for the user.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BackendError {
+    /// The change is not possible, or was taken back.
+    #[error("{0}")]
+    Failed(String),
+    /// The change was made, but the balancers or the applications were not ready at the deadline.
+    #[error("{0}")]
+    Deadline(String),
 }
 
 /// A change of a backend that balancers must confirm.
@@ -84,6 +100,8 @@ pub struct BackendRequest {
 pub enum BackendAction {
     /// `POST /v1/drain`: take the applications out of use.
     Drain,
+    /// `POST /v1/drain?for=restart`: take them out of use for the time of a restart.
+    Pause,
     /// `POST /v1/undrain`: offer them again.
     Undrain,
     /// `POST /v1/restart`: replace the program of the backend by a new one.

@@ -558,7 +558,7 @@ fn local_apps(sources: &Sources) -> Option<Family> {
     let apps = sources.local_apps.as_ref()?.get();
     let states = [AppState::Starting, AppState::Ready, AppState::Busy, AppState::Draining];
     let samples = states.map(|state| {
-        let found = apps.iter().filter(|app| app.state == state).count();
+        let found = apps.iter().filter(|app| app.state.shown() == state).count();
         (vec![("state", state.as_str().to_owned())], count(found))
     });
     Some(gauges("scrimp_local_apps", "This node's own applications, by state", samples))

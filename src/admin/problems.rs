@@ -286,7 +286,7 @@ fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool)
         Some(Problem::new(&app.name, format!("application {} is not ready: {reason}", app.name)))
     };
     board.set(NOT_READY, apps.iter().filter_map(not_ready));
-    let drained = apps.iter().filter(|report| report.state == AppState::Draining && is_drain_manual);
+    let drained = apps.iter().filter(|report| report.state.is_draining() && is_drain_manual);
     let drained = drained.map(|LocalAppReport { app, .. }| {
         let text = format!("application {} is drained", app.name);
         Problem::new(&app.name, text).with_remedy("`scrimp undrain` offers it again")

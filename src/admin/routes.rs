@@ -25,7 +25,7 @@ use super::history::{History, Range};
 use super::metrics::{self, Format};
 use super::request_totals::RequestTotals;
 use super::view::{DoneView, ErrorView, RoutingView};
-use super::{BackendAction, BackendRequest, Lifecycle, Sources, explain, invitations, page, show};
+use super::{BackendAction, BackendError, BackendRequest, Lifecycle, Sources, explain, invitations, page, show};
 
 /// Maximum size of a request body. No request needs a body so far.
 const BODY_BYTES_MAX: usize = 4 * 1024;
@@ -333,7 +333,7 @@ async fn reload(State(shared): Node, _: Bytes) -> Response {
 }
 
 /// Drains or restarts this backend, or offers its applications again. Answers when that is done, or after the time in the
-/// query: `deadline=30s`.
+/// query: `deadline=30s`. `apps=web,api` limits a drain and its end to these applications.
 async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(query): RawQuery) -> Response {
     let Some(requests) = &shared.sources.backend else {
         return failure(StatusCode::UNPROCESSABLE_ENTITY, "this node has no applications");
@@ -343,12 +343,18 @@ async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(que
     let Ok(limit) = deadline.map_or(Ok(default), humantime::parse_duration) else {
         return failure(StatusCode::BAD_REQUEST, "deadline is not a duration such as 30s or 5m");
     };
+    let names = query.iter().flat_map(|query| query.split('&')).filter_map(|part| part.strip_prefix("apps="));
+    let Ok(apps) = names.flat_map(|names| names.split(',')).map(str::parse).collect() else {
+        return failure(StatusCode::BAD_REQUEST, "apps is not a list of application names such as web,api");
+    };
+    let is_pause = action == BackendAction::Drain && parameter(query.as_deref(), "for") == Some("restart");
+    let action = if is_pause { BackendAction::Pause } else { action };
     let (answer, answered) = oneshot::channel();
-    let _ = requests.send(BackendRequest { action, limit: limit.min(max), answer }).await;
+    let _ = requests.send(BackendRequest { action, apps, limit: limit.min(max), answer }).await;
     match answered.await {
         Ok(Ok(message)) => Json(DoneView { message }).into_response(),
-        Ok(Err(error)) if action == BackendAction::Restart => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
-        Ok(Err(error)) => failure(StatusCode::GATEWAY_TIMEOUT, error),
+        Ok(Err(BackendError::Failed(error))) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
+        Ok(Err(BackendError::Deadline(error))) => failure(StatusCode::GATEWAY_TIMEOUT, error),
         Err(_) => failure(StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down"),
     }
 }

@@ -72,6 +72,7 @@ mod tests {
             state: MemberState::Alive,
             since: SystemTime::UNIX_EPOCH,
             reach: Reach::Unknown,
+            is_stopping: false,
             offer: None,
         }
     }

@@ -208,7 +208,10 @@ impl Context<'_> {
                 ("starting", own.and_then(|report| report.reason.as_deref()).map(Into::into))
             }
             (None, AppState::Starting) => ("starting", Some(FAILS_CHECK.into())),
-            (None, AppState::Draining) => {
+            (None, AppState::Finishing) => {
+                ("draining", Some("it finishes open requests, and gets new ones only if no other can".into()))
+            }
+            (None, AppState::Draining | AppState::Pausing | AppState::Closing) => {
                 ("draining", Some("it gets no new requests, and finishes those that are open".into()))
             }
         };

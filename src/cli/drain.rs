@@ -5,7 +5,9 @@ use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
 
+use http::StatusCode;
 use scrimp_config::args;
+use scrimp_model::name::AppName;
 use scrimp_offer::process;
 use scrimp_report::log;
 use scrimp_sys::procfs;
@@ -13,7 +15,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::ask::nodes;
 use super::{End, print};
-use crate::client::Client;
+use crate::client::{Client, ClientError};
 
 /// Extra time for the node to respond after the deadline.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,22 +27,32 @@ const UNDRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) async fn drain(args: args::Drain) -> Result<(), End> {
     let node = backend(&args.client).await?;
     if args.command.is_empty() {
-        return print(&post(&node, "drain", args.deadline).await?);
+        return print(&post(&node, "drain?", &args.apps, args.deadline).await.map_err(anyhow::Error::new)?);
     }
     // From here on, a signal does not end this process before the applications are offered again. The command gets Ctrl-C
     // too.
     let mut signals = Signals::new()?;
     let drained = tokio::select! {
-        drained = post(&node, "drain", args.deadline) => drained,
+        drained = post(&node, "drain?for=restart&", &args.apps, args.deadline) => match drained {
+            Err(ClientError::Refused { status: StatusCode::GATEWAY_TIMEOUT, message }) => {
+                log::complain(format_args!("scrimp: {message}; running the command now"));
+                Ok(())
+            }
+            Err(error @ ClientError::Refused { .. }) => {
+                return Err(anyhow::Error::new(error).context("the command was not run").into());
+            }
+            drained => drained.map(drop).map_err(anyhow::Error::new),
+        },
         () = signals.next() => Err(anyhow::anyhow!("interrupted")),
     };
     if let Err(error) = drained {
         // Do not run the command: it may restart the application and cut open requests.
-        let _ = post(&node, "undrain", Duration::ZERO).await;
+        let _ = post(&node, "undrain?", &args.apps, Duration::ZERO).await;
         return Err(error.context("the command was not run, and the applications are offered again").into());
     }
     let status = process::run(&args.command).await;
-    let offered = post(&node, "undrain", args.deadline.max(UNDRAIN_TIMEOUT)).await;
+    let offered =
+        post(&node, "undrain?", &args.apps, args.deadline.max(UNDRAIN_TIMEOUT)).await.map_err(anyhow::Error::new);
     let status = status.unwrap_or_else(|error| {
         log::complain(format_args!("scrimp: {error}"));
         error.exit_status()
@@ -78,8 +90,9 @@ impl Signals {
     }
 }
 
-pub(super) async fn undrain(args: &args::Client) -> Result<(), End> {
-    print(&post(&backend(args).await?, "undrain", UNDRAIN_TIMEOUT).await?)
+pub(super) async fn undrain(args: &args::Undrain) -> Result<(), End> {
+    let node = backend(&args.client).await?;
+    print(&post(&node, "undrain?", &args.apps, UNDRAIN_TIMEOUT).await.map_err(anyhow::Error::new)?)
 }
 
 /// Restarts the program of the backend.
@@ -87,7 +100,7 @@ pub(super) async fn restart(args: args::Restart) -> Result<(), End> {
     let node = backend(&args.client).await?;
     // First the new program may take that long to answer, then the balancers to finish with the old one.
     let limit = args.deadline.saturating_mul(2).saturating_add(EXIT_TIMEOUT);
-    print(&post_within(&node, "restart", args.deadline, limit).await?)
+    print(&post_within(&node, "restart?", args.deadline, limit).await.map_err(anyhow::Error::new)?)
 }
 
 /// Returns the client for the node that offers the applications of this machine: the backend, or else the balancer.
@@ -97,13 +110,14 @@ async fn backend(args: &args::Client) -> Result<Client, End> {
     Ok(nodes.swap_remove(last))
 }
 
-async fn post(node: &Client, action: &str, deadline: Duration) -> anyhow::Result<String> {
-    post_within(node, action, deadline, deadline).await
+/// Sends a request about `apps`. `action` is the end of the path and the beginning of the query, as in `drain?`.
+async fn post(node: &Client, action: &str, apps: &[AppName], deadline: Duration) -> Result<String, ClientError> {
+    let apps: String = apps.iter().map(|app| format!("apps={app}&")).collect();
+    post_within(node, &format!("{action}{apps}"), deadline, deadline).await
 }
 
 /// Sends a request with this deadline, and waits for the answer for up to `limit`.
-async fn post_within(node: &Client, action: &str, deadline: Duration, limit: Duration) -> anyhow::Result<String> {
-    let path = format!("/v1/{action}?deadline={}ms", deadline.as_millis());
-    let limit = limit.saturating_add(ANSWER_TIMEOUT);
-    node.post_within(&path, limit).await.map_err(anyhow::Error::new)
+async fn post_within(node: &Client, action: &str, deadline: Duration, limit: Duration) -> Result<String, ClientError> {
+    let path = format!("/v1/{action}deadline={}ms", deadline.as_millis());
+    node.post_within(&path, limit.saturating_add(ANSWER_TIMEOUT)).await
 }

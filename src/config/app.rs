@@ -141,6 +141,8 @@ fn read_settings(section: &mut Section<'_>, protocol: Option<Protocol>) -> Optio
     let compress = section.take_or("compress", false, value::boolean);
     let buffer_requests = section.take_or("buffer-requests", None, |node| value::boolean(node).map(Some));
     let limits = read_limits(section);
+    let grace = section.take("drain-grace", |node| value::duration(node, Duration::ZERO..=Duration::from_hours(24)));
+    let drain_grace_ms = grace.and_then(|grace| u32::try_from(grace.as_millis()).ok());
     let clients = read_clients(section);
     for key in ["compress", "buffer-requests"] {
         if protocol.is_some_and(|protocol| protocol.transport() != Transport::Http) && section.was_given(key) {
@@ -157,6 +159,7 @@ fn read_settings(section: &mut Section<'_>, protocol: Option<Protocol>) -> Optio
         limits,
         buffer_requests: buffer_requests?,
         clients: clients.ok()?,
+        drain_grace_ms,
         unknown: None,
     })
 }
@@ -359,7 +362,7 @@ struct Spec<'a> {
 
 impl Spec<'_> {
     fn pair(&mut self, key: &str, value: &str) {
-        const KEYS: [&str; 15] = [
+        const KEYS: [&str; 16] = [
             "listen",
             "domain",
             "backend",
@@ -369,6 +372,7 @@ impl Spec<'_> {
             "policy",
             "health",
             "address",
+            "drain-grace",
             "proxy-protocol",
             "compress",
             "buffer-requests",

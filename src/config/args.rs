@@ -12,6 +12,7 @@ use std::time::Duration;
 use clap::builder::{PossibleValue, PossibleValuesParser, StringValueParser, TypedValueParser};
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueHint};
 use scrimp_model::member::Role;
+use scrimp_model::name::AppName;
 
 /// The exit status for a wrong configuration (`EX_CONFIG` in sysexits.h). For wrong usage, clap exits with 2.
 pub const EXIT_CONFIG: u8 = 78;
@@ -79,6 +80,8 @@ SPEC is NAME:PORT[/PROTOCOL][,key=value]...
   proxy-protocol
              v1 or v2: sends the client's address to a tcp application
   policy     how balancers choose: round-robin, random, least-connections, two-choices or hash
+  drain-grace
+             how long a drain leaves WebSockets, other streams and idle connections open (default: 3s)
   compress   true: balancers compress text for clients that accept it
   buffer-requests
              false: balancers pass on request bodies as they arrive (default: true)
@@ -140,15 +143,19 @@ Examples:
 Examples:
   scrimp drain && sudo poweroff              when it succeeds, no balancer uses this machine any more
   scrimp drain --deadline 5m                 for long downloads
-  scrimp drain -- systemctl restart web      restarts the application without a failed request: drains, runs the
+  scrimp drain web -- systemctl restart web  restarts one application without a failed request: drains it, runs the
                                              command, waits until the application answers, and offers it again
 
-Exit status: 0 if no balancer uses this machine any more, 1 if some still do at the deadline. With a COMMAND, its
-status; at the deadline it is not run, and the applications are offered again.
+Requests and downloads may finish until the deadline. WebSockets, event streams, gRPC streams and idle TCP connections
+are closed gracefully after 3 s (the application's drain-grace), and busy TCP connections at the deadline. The last
+backend of an application keeps serving while the drain waits.
+
+Exit status: 0 if no balancer uses the applications any more, 1 if a request is still open at the deadline. With a
+COMMAND, its status; it runs at the deadline at the latest.
 The applications stay drained until `scrimp undrain`, or until the backend is started again.")]
     Drain(Drain),
     /// Offer the applications of this machine again, as soon as they answer
-    Undrain(Client),
+    Undrain(Undrain),
     /// Replace the program that the backend runs by a new one, without a failed request
     #[command(after_help = "\
 Examples:
@@ -158,7 +165,7 @@ Examples:
 With port auto, a new program is started beside the old one. When it answers its health check, it gets all new
 requests. The old one gets the signal TERM when its last request has ended, or at the deadline. If the new program
 does not answer, nothing has changed. If it ends within 4 s, or if a balancer cannot connect to it, the old one takes
-over again.
+over again. WebSockets and other streams are closed as by `scrimp drain`.
 
 With a fixed port, both cannot run at the same time. The old program is drained and ended first. Meanwhile, other
 machines serve its requests. If there are none, the requests wait for up to 5 s.
@@ -292,12 +299,26 @@ pub struct Backend {
 /// Arguments of `drain`.
 #[derive(Debug, Clone, Args)]
 pub struct Drain {
+    /// The applications to drain (default: all of this machine)
+    #[arg(value_name = "APP")]
+    pub apps: Vec<AppName>,
     /// How long to wait for the balancers, for example 5m
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
     pub deadline: Duration,
     /// A command to run while this machine is drained
     #[arg(last = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
     pub command: Vec<OsString>,
+    /// How to reach the running node.
+    #[command(flatten)]
+    pub client: Client,
+}
+
+/// Arguments of `undrain`.
+#[derive(Debug, Clone, Args)]
+pub struct Undrain {
+    /// The applications to offer again (default: all of this machine)
+    #[arg(value_name = "APP")]
+    pub apps: Vec<AppName>,
     /// How to reach the running node.
     #[command(flatten)]
     pub client: Client,
@@ -609,7 +630,9 @@ mod tests {
             "scrimp reload",
             "scrimp drain --deadline 5s",
             "scrimp drain -- systemctl restart web",
+            "scrimp drain web api -- systemctl restart web",
             "scrimp undrain",
+            "scrimp undrain web",
             "scrimp restart --deadline 2m",
             "scrimp render --roster f",
             "scrimp migrate -",

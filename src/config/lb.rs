@@ -65,7 +65,7 @@ impl LbConfig {
         let generate = read_generate(generate, mode, needs_files, &proxy);
         let https = super::https::read(section.section("https"), needs_files);
         section.finish();
-        let pools = PoolSettings { allow, policy, https_redirect: proxy.https.redirect };
+        let pools = PoolSettings { allow, policy, https_redirect: proxy.https.redirect, can_hold: mode == Mode::Proxy };
         Self { mode, proxy, pools, generate: generate.filter(|_| mode == Mode::Generate), certificates, https }
     }
 }

@@ -41,6 +41,7 @@ use certificate::CertificateNames;
 use managed::{CertificateDirectory, Own};
 use reload_limiter::ReloadLimiter;
 use scrimp_model::app::AppState;
+use scrimp_model::backend::Drain;
 use scrimp_model::backoff::Backoff;
 pub use scrimp_model::certificate::{BackendTls, Certificate};
 use scrimp_model::certificate::{Managed, ManagedSummary};
@@ -380,6 +381,13 @@ impl Run {
         // From here on, nginx may use the backends that are ready, so record that in their loads before the reload.
         let ready = pools.endpoints.values().filter(|endpoint| endpoint.condition.app_state == AppState::Ready);
         ready.for_each(|endpoint| endpoint.load.set_condition(&endpoint.condition));
+        // The last backend stays in the file while it drains. A reload leaves its open requests to old workers, whose end
+        // shows that they have finished.
+        let is_last = |drain: Option<Drain>| drain.is_some_and(|drain| drain.is_last);
+        if pools.endpoints.values().any(|endpoint| is_last(pools.drain_of(endpoint)) && !is_last(endpoint.load.drain()))
+        {
+            self.generator.apply.force_reload();
+        }
         let (outcome, mut warnings) = match apply::blocking(render).await {
             Ok((Rendered { text, omitted }, own)) => {
                 let outcome = self.generator.apply.apply(&text).await;

@@ -1,5 +1,7 @@
 //! Warnings for applications that the program behind a built-in template cannot serve as their backends expect.
 
+use std::collections::BTreeSet;
+
 use super::TemplateSource;
 use super::pools::PoolModel;
 use crate::variables::{Model, StreamPort};
@@ -9,6 +11,26 @@ const WARNINGS_MAX: usize = 10;
 
 /// Returns the warnings, at most 10.
 pub fn warnings(source: &TemplateSource, model: &Model) -> Vec<String> {
+    let mut all = of_template(source, model);
+    all.extend(drain_graces(model));
+    all.truncate(WARNINGS_MAX);
+    all
+}
+
+/// nginx and HAProxy hold the connections, so scrimp cannot end them with any template.
+fn drain_graces(model: &Model) -> BTreeSet<String> {
+    let pools = model.pools.iter().filter(|pool| pool.settings.settings.drain_grace_ms.is_some());
+    let warning = |pool: &PoolModel| {
+        format!(
+            "drain-grace of application {} has no effect in generate mode: set worker_shutdown_timeout in nginx or \
+             hard-stop-after in HAProxy",
+            pool.app
+        )
+    };
+    pools.map(warning).collect()
+}
+
+fn of_template(source: &TemplateSource, model: &Model) -> Vec<String> {
     match source {
         TemplateSource::Haproxy => {
             let limited =

@@ -68,7 +68,7 @@ use self::records::Pull;
 use super::codec::Codec;
 use super::identity::Identity;
 use super::message::{self, Message, STAMP_BYTES_MAX, Stamp, Tag};
-use super::record::{Apps, AppsDigest, Record};
+use super::record::{Apps, AppsDigest, Presence, Record};
 use super::seal;
 
 /// The longest UDP payload that is sent: IPv6's minimum MTU of 1,280 bytes, minus 48 bytes of headers, minus a margin
@@ -104,6 +104,8 @@ pub(crate) enum Input<'a> {
     RequestJoin(Vec<SocketAddr>),
     /// The applications of this node, or their states, changed.
     Offer(Offer),
+    /// This balancer is about to stop, or no longer.
+    Stopping(bool),
     /// This balancer has computed its pools from this roster, and has this feedback for each backend.
     OfferFeedback { roster: Arc<Roster>, feedback: HashMap<NodeId, OfferFeedback> },
     /// The index of this balancer's documents changed to this digest.
@@ -327,7 +329,7 @@ impl Core {
             version: 1,
             name: settings.name.clone(),
             role: settings.role,
-            is_leaving: false,
+            presence: Presence::Staying,
             states: Vec::new(),
             apps: Apps::Inline(Vec::new()),
         };
@@ -408,6 +410,7 @@ impl Core {
             Input::Message { from, bytes } => return self.receive(now, from, bytes),
             Input::Seeds(found) => self.set_seeds(now, &found),
             Input::RequestJoin(addresses) => self.request_join(&addresses),
+            Input::Stopping(is_stopping) => self.set_stopping(now, is_stopping),
             Input::Offer(offer) => self.set_offer(now, offer),
             Input::OfferFeedback { roster, feedback } => self.set_offer_feedback(&roster, feedback),
             Input::Index(digest) => self.set_index(now, digest),

@@ -109,6 +109,7 @@ enum Command {
     Seeds(Vec<SocketAddr>),
     RequestJoin(Vec<SocketAddr>),
     Offer(Offer),
+    Stopping(bool),
     OfferFeedback(Arc<Roster>, HashMap<NodeId, OfferFeedback>),
     WaitForFeedback(oneshot::Sender<JoinReport>),
     Documents(Arc<Documents>),
@@ -238,6 +239,11 @@ impl Gossip {
     /// Replaces the offer of this node. The caller must have checked it with [`Offer::check`].
     pub async fn offer(&self, offer: Offer) {
         self.command(Command::Offer(offer)).await;
+    }
+
+    /// Tells the members whether this balancer is about to stop, so that they do not count on it.
+    pub async fn set_stopping(&self, is_stopping: bool) {
+        self.command(Command::Stopping(is_stopping)).await;
     }
 
     /// Rotates the cluster keys, and returns when the new ones are in use. The first one encrypts messages. No message

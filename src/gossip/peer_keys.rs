@@ -106,6 +106,7 @@ mod tests {
             state: scrimp_model::member::MemberState::Alive,
             since: std::time::UNIX_EPOCH,
             reach: scrimp_model::member::Reach::Unknown,
+            is_stopping: false,
             offer: None,
         };
         Roster { cluster: "a".parse().unwrap(), me: NodeId(0), members: members.iter().map(member).collect() }

@@ -32,12 +32,22 @@ pub(crate) struct Record {
     pub(crate) name: NodeName,
     /// Whether it is a balancer or a backend.
     pub(crate) role: Role,
-    /// Whether the node is leaving the cluster.
-    pub(crate) is_leaving: bool,
+    /// Whether the node stays in the cluster.
+    pub(crate) presence: Presence,
     /// The state of each application, in the order of the applications.
     pub(crate) states: Vec<AppState>,
     /// The applications.
     pub(crate) apps: Apps,
+}
+
+/// Whether a node stays in the cluster. Gossip encodes the position in this list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Presence {
+    Staying,
+    /// This is its last record.
+    Leaving,
+    /// It still serves, but is about to stop.
+    Stopping,
 }
 
 /// The applications of a node, or the digest with which they can be fetched.
@@ -138,7 +148,7 @@ mod tests {
             version: 3,
             name: "web-1".parse().unwrap(),
             role: Role::Backend,
-            is_leaving: false,
+            presence: Presence::Staying,
             states: vec![AppState::Ready; apps.len()],
             apps: Apps::Inline(apps),
         }

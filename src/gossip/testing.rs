@@ -18,7 +18,7 @@ use super::core::{Core, DATAGRAM_BYTES_MAX, Effect, Input, MEMBERS_MAX, Settings
 use super::identity::Identity;
 use super::invitation::{Invitation, Invitations, Welcome};
 use super::message::{self, Message, Stamp, Tag};
-use super::record::{Apps, Record, decode_apps, digest_of, encode_apps};
+use super::record::{Apps, Presence, Record, decode_apps, digest_of, encode_apps};
 use super::seal::{Channel, ClusterKey, Keyring, OVERHEAD_BYTES, Opener, Sealer};
 use super::stream::{RESPONSE_BYTES_MAX, read_frame};
 
@@ -430,7 +430,7 @@ impl Live {
                     version: number as u32,
                     name: node_name(script.byte()),
                     role: if script.byte().is_multiple_of(2) { Role::Backend } else { Role::Balancer },
-                    is_leaving: script.byte() == 1,
+                    presence: if script.byte() == 1 { Presence::Leaving } else { Presence::Staying },
                     states,
                     apps,
                 };

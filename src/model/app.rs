@@ -217,6 +217,10 @@ pub struct App {
 }
 
 /// Whether a backend can take requests for an application.
+///
+/// A drain begins with `Finishing` and goes on to `Pausing` or `Draining`, or to `Closing` at its deadline. Users see all
+/// four as `draining`.
+// Gossip encodes the position in this list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AppState {
@@ -229,16 +233,41 @@ pub enum AppState {
     /// The health check times out, and has not failed in another way. The application gets new requests only as a last
     /// resort.
     Busy,
+    /// Like `Draining`, but the last backend of a route still gets new requests.
+    #[serde(rename(serialize = "draining"))]
+    Finishing,
+    /// Like `Draining`, for the time of a restart. nginx and HAProxy cannot hold requests, so they keep the last backend
+    /// of a route.
+    #[serde(rename(serialize = "draining"))]
+    Pausing,
+    /// Like `Pausing`, at the deadline of the drain: balancers also end the TCP connections that are in use.
+    #[serde(rename(serialize = "draining"))]
+    Closing,
 }
 
 impl AppState {
+    /// Returns the state that users see: `Draining` for each step of a drain.
+    #[must_use]
+    pub fn shown(self) -> Self {
+        match self {
+            Self::Starting | Self::Ready | Self::Busy => self,
+            Self::Draining | Self::Finishing | Self::Pausing | Self::Closing => Self::Draining,
+        }
+    }
+
+    /// Whether this is a step of a drain.
+    #[must_use]
+    pub fn is_draining(self) -> bool {
+        self.shown() == Self::Draining
+    }
+
     /// Returns the name used in tables and JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Starting => "starting",
             Self::Ready => "ready",
-            Self::Draining => "draining",
+            Self::Draining | Self::Finishing | Self::Pausing | Self::Closing => "draining",
             Self::Busy => "busy",
         }
     }

@@ -11,12 +11,12 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 pub use app_load::AppLoad;
 pub use bandwidth::{Pace, Transfer, Way, piece_bytes};
-pub use condition::{BackendHealth, CONNECT_PROBE_TIMEOUT, Condition, ConnectFailure, HealthReason};
+pub use condition::{BackendHealth, CONNECT_PROBE_TIMEOUT, Condition, ConnectFailure, Drain, HealthReason};
 pub use refusals::Refusals;
 pub use responses::{BOUNDS_MS, ResponseCounts, Responses};
 use serde::{Deserialize, Serialize};
@@ -49,6 +49,13 @@ pub struct Load {
     is_removed: AtomicBool,
     /// Whether the application is starting or draining.
     is_unready: AtomicBool,
+    /// The drain in progress.
+    drain: Mutex<Option<Drain>>,
+    /// Whether `drain` is set, so that requests need no lock at other times.
+    is_draining: AtomicBool,
+    /// While the last backend of a route drains and still serves: the open requests and connections that would not end
+    /// soon if it got no new ones.
+    pub lasting: AtomicU32,
     /// The load of the application at all its addresses. Shared by all its `Load`s.
     app: Arc<AppLoad>,
     /// A [`BackendHealth`] as a number.
@@ -102,6 +109,24 @@ impl Load {
     #[must_use]
     pub fn is_unready(&self) -> bool {
         self.is_unready.load(Ordering::Relaxed)
+    }
+
+    /// Publishes a step of the backend's drain to its open requests. `None` ends the drain.
+    pub fn set_drain(&self, drain: Option<Drain>) {
+        *self.drain.lock().unwrap_or_else(PoisonError::into_inner) = drain;
+        self.is_draining.store(drain.is_some(), Ordering::Release);
+    }
+
+    /// Whether a drain is in progress.
+    #[must_use]
+    pub fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Acquire)
+    }
+
+    /// Returns the drain in progress, if there is one.
+    #[must_use]
+    pub fn drain(&self) -> Option<Drain> {
+        self.is_draining().then(|| *self.drain.lock().unwrap_or_else(PoisonError::into_inner))?
     }
 
     /// Whether the backend was removed: see [`Load::removed`].

@@ -122,6 +122,8 @@ pub struct Member {
     pub since: SystemTime,
     /// The result of this node's own probes.
     pub reach: Reach,
+    /// Whether it is a balancer that still serves, but is about to stop.
+    pub is_stopping: bool,
     /// The applications that it offers, or `None` until the offer has arrived.
     pub offer: Option<Arc<Offer>>,
 }
@@ -174,6 +176,7 @@ mod testing {
                 state: MemberState::Alive,
                 since: SystemTime::UNIX_EPOCH,
                 reach,
+                is_stopping: false,
                 offer: Some(Arc::new(Offer { apps: vec![(app, AppState::Ready)] })),
             };
             let beside = if backend.ip().is_loopback() { [127, 0, 0, 99] } else { [10, 0, 0, 99] };
@@ -183,6 +186,7 @@ mod testing {
                 role: Some(Role::Balancer),
                 address: SocketAddr::from((beside, 7377)),
                 reach: Reach::Unknown,
+                is_stopping: false,
                 offer: None,
                 ..member.clone()
             };

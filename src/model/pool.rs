@@ -14,6 +14,9 @@
 //! - If a route has no healthy backend left, the busy ones serve it as a last resort, or else the suspected ones, or else
 //!   those that are down.
 //!
+//! A backend that begins to drain still serves the routes that have no other working backend, while its open requests
+//! finish ([`AppState::Finishing`]).
+//!
 //! Among these, the backends with the smallest priority number serve. The others are backups: a request fails over to
 //! one of them if it cannot be sent to any of the first. Only service discovery lists set priorities.
 //!
@@ -66,7 +69,7 @@ pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
 pub use snapshot::{MissingPool, Snapshot};
 
 use crate::app::{App, AppSettings, AppState, IpProtocol, PolicyName};
-use crate::backend::{AppLoad, Backend, BackendHealth, HealthReason, Lease, Load};
+use crate::backend::{AppLoad, Backend, BackendHealth, Drain, HealthReason, Lease, Load};
 use crate::balance::Balancer;
 use crate::member::{Member, NodeId, Role, Roster};
 use crate::name::{AppName, Port};
@@ -80,11 +83,13 @@ pub struct PoolSettings {
     pub policy: PolicyName,
     /// Whether port 80 redirects to HTTPS at all (`lb.https-redirect`).
     pub https_redirect: bool,
+    /// Whether requests can wait for a backend. In nginx and HAProxy they cannot: see [`AppState::Pausing`].
+    pub can_hold: bool,
 }
 
 impl Default for PoolSettings {
     fn default() -> Self {
-        Self { allow: Allow::default(), policy: PolicyName::default(), https_redirect: true }
+        Self { allow: Allow::default(), policy: PolicyName::default(), https_redirect: true, can_hold: true }
     }
 }
 
@@ -292,6 +297,7 @@ impl Pools {
         let endpoints = Endpoints::new(&self.endpoints, &inputs.connect_failures, now);
         let mut offers = Offers {
             allow: &inputs.settings.allow,
+            can_hold: inputs.settings.can_hold,
             map,
             endpoints,
             claims: BTreeMap::new(),
@@ -352,9 +358,24 @@ impl Pools {
     /// Returns the number of open requests and connections at each endpoint, also of those from before its node was gone for
     /// a moment.
     pub fn open(&self) -> impl Iterator<Item = (&EndpointKey, u32)> {
+        self.all_loads().map(|(key, load)| (key, load.active.load(Ordering::SeqCst)))
+    }
+
+    /// Returns the present and the former loads of each endpoint.
+    pub fn all_loads(&self) -> impl Iterator<Item = (&EndpointKey, &Arc<Load>)> {
         let present = self.endpoints.iter().map(|(key, endpoint)| (key, &endpoint.load));
         let former = self.former_loads.iter().flat_map(|(key, loads)| loads.iter().map(move |load| (key, load)));
-        present.chain(former).map(|(key, load)| (key, load.active.load(Ordering::SeqCst)))
+        present.chain(former)
+    }
+
+    /// Returns the drain of an endpoint in these pools, or `None` if it does not drain.
+    #[must_use]
+    pub fn drain_of(&self, Endpoint { condition, load, .. }: &Endpoint) -> Option<Drain> {
+        condition.app_state.is_draining().then(|| {
+            let mut serving = self.routes.iter().flat_map(|route| route.pool.all_backends());
+            let is_last = serving.any(|backend| Arc::ptr_eq(&backend.load, load));
+            Drain { state: condition.app_state, since: condition.since, is_last }
+        })
     }
 
     /// Returns the applications to which this balancer cannot connect, sorted.
@@ -386,7 +407,14 @@ impl Pools {
                 load.mark_removed();
             }
         }
-        next.endpoints.values().for_each(|endpoint| endpoint.load.set_condition(&endpoint.condition));
+        for (key, endpoint) in &next.endpoints {
+            let drain = next.drain_of(endpoint);
+            endpoint.load.set_drain(drain);
+            endpoint.load.set_condition(&endpoint.condition);
+            for former in next.former_loads.get(key).into_iter().flatten() {
+                former.set_drain(drain.map(|drain| Drain { is_last: false, ..drain }));
+            }
+        }
     }
 }
 

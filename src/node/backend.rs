@@ -29,7 +29,7 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn run(config: Config, program: &[OsString], read_config: ReadConfig) -> anyhow::Result<u8> {
     let mut node = Node::start(config, Role::Backend).await?;
     let apps = choose_ports(std::mem::take(&mut node.config.apps), |_| None)?;
-    let offering = node.start_offering(apps, watch::channel(Some(0)).1);
+    let offering = node.start_offering(apps, None);
     let keeper = ProgramSupervisor::start(program, node.config.node.restarts_program, offering.clone())?;
     node.spawn(offering.clone().follow(node.stopping.clone()));
     let (applications, has_program) = (offering.offered(), !program.is_empty());
@@ -72,7 +72,7 @@ pub async fn run(config: Config, program: &[OsString], read_config: ReadConfig) 
     let status = match status {
         // Nothing answers any more, so there is nothing to wait for.
         Some(status) => {
-            offering.set(Some(AppState::Starting)).await;
+            offering.set(&[], Some(AppState::Starting)).await;
             let told = node.gossip.wait_for_delivery(ANNOUNCE_TIMEOUT);
             node.abort.run_until_cancelled(told).await.map(|_| status)
         }
@@ -88,7 +88,7 @@ pub async fn run(config: Config, program: &[OsString], read_config: ReadConfig) 
 /// one.
 async fn drain_and_stop(offering: &Offering, program: impl Future<Output = u8>, end: CancellationToken) -> u8 {
     let drained = async {
-        if let Err(error) = offering.drain(DRAIN_TIMEOUT).await {
+        if let Err(error) = offering.drain(&[], AppState::Draining, DRAIN_TIMEOUT).await {
             warn!("{error}");
         }
         end.cancel();

@@ -25,7 +25,7 @@ use scrimp_model::member::Role;
 use scrimp_model::name::Port;
 use scrimp_model::pool::{ListedApp, Machine, PoolSettings, Pools, SecureHosts};
 use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback, OpenInOldProcesses};
-use scrimp_offer::offering::Offering;
+use scrimp_offer::offering::{Offering, OpenHere};
 use scrimp_offer::{DRAIN_TIMEOUT, listed};
 use scrimp_proxy::Proxy;
 use scrimp_report::problem::{Kind, Problem};
@@ -92,7 +92,7 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
     // Until now, the last clients of this balancer could use its applications.
     if offering.has_apps() {
         let left = Duration::from_secs(DRAIN_TIMEOUT.saturating_sub(began.elapsed()).as_secs());
-        if let Err(error) = offering.used_by_others().drain(left.max(DRAIN_MIN)).await {
+        if let Err(error) = offering.used_by_others().drain(&[], AppState::Draining, left.max(DRAIN_MIN)).await {
             warn!("{error}");
         }
     }
@@ -179,7 +179,7 @@ impl Balancer {
         if let Some((mut old, _)) = node.old.take() {
             sockets::wait_until_used().await;
             old.finish().await?;
-            tokio::spawn(old.follow(open));
+            tokio::spawn(old.follow(open, pools.clone()));
         }
         node.serve_admin(sources);
         node.ready();
@@ -247,7 +247,7 @@ impl Balancer {
         sockets.extend(self.output.sockets()?);
         sockets.extend(inherited::copy_unused()?);
         let mut new =
-            Successor::start(program, &sockets, &node.gossip, node.first_started, self.offering.is_drained()).await?;
+            Successor::start(program, &sockets, &node.gossip, node.first_started, self.offering.select(true)).await?;
         let process = new.process();
         notify_systemd(&[sd_notify::NotifyState::MainPid(process)]);
         new.finish().await?;
@@ -261,7 +261,7 @@ impl Balancer {
         node.replaced.cancel();
         node.closed.cancel();
         let parts = std::mem::take(&mut node.parts).join();
-        tokio::spawn(new.report_open(pools, elsewhere.clone()));
+        tokio::spawn(new.report_open(pools, elsewhere.clone(), output.drain_notifier()));
         // The new process learns about the connections of older ones through this one.
         let older = async { drop(elsewhere.wait_for(|open| open.as_ref().is_some_and(HashMap::is_empty)).await) };
         tokio::select! {
@@ -300,15 +300,15 @@ type ListReports = watch::Receiver<Arc<Vec<ListReport>>>;
 
 /// Starts to offer the applications of this machine. The returned sender takes the number of requests that this
 /// balancer has open to them while they drain.
-async fn start_offering(node: &mut Node) -> (Offering, watch::Sender<Option<u32>>) {
+async fn start_offering(node: &mut Node) -> (Offering, watch::Sender<OpenHere>) {
     let (open_here, open_here_rx) = watch::channel(None);
     let apps = of_this_machine(&node.config);
-    let offering = node.start_offering(apps, open_here_rx);
+    let offering = node.start_offering(apps, Some(open_here_rx));
     if let Some((_, old)) = &node.old {
         // The other balancers use the applications all the time, so they must not hear that these are starting.
         offering.wait_until_checked().await;
-        if old.is_drained {
-            offering.set(Some(AppState::Draining)).await;
+        if let Some(names) = &old.drained {
+            offering.set(names, Some(AppState::Draining)).await;
         }
     }
     node.spawn(offering.clone().follow(node.closed.clone()));
@@ -325,7 +325,7 @@ fn start_pools(
     feedback: Feedback,
     lists: ListReports,
     offering: Offering,
-    open_here: watch::Sender<Option<u32>>,
+    open_here: watch::Sender<OpenHere>,
 ) -> watch::Receiver<Arc<Pools>> {
     let known = node.old.as_ref().map(|(_, node)| node.members.clone());
     let places = with_lists(&node.config).iter().map(|app| app.backends.len()).sum();
@@ -351,7 +351,7 @@ async fn update_pools(
     own_ports: Vec<(Port, IpProtocol)>,
     pools: watch::Sender<Arc<Pools>>,
     mut feedback: Feedback,
-    open_here: watch::Sender<Option<u32>>,
+    open_here: watch::Sender<OpenHere>,
     closed: CancellationToken,
 ) {
     let mut roster = gossip.roster.clone();
@@ -368,7 +368,7 @@ async fn update_pools(
         loop {
             let (mut all, is_waiting) = feedback.compute(&members, &next, Instant::now());
             let open = all.remove(&members.me).and_then(|own| own.open);
-            open_here.send_if_modified(|last| std::mem::replace(last, open) != open);
+            open_here.send_replace(open.and_then(|open| Some((members.this_node()?.offer.clone()?, open))));
             gossip.offer_feedback(Arc::clone(&members), all).await;
             let recount_at = is_waiting.then(|| Instant::now() + COUNT_INTERVAL);
             tokio::select! {
@@ -507,6 +507,14 @@ impl Running {
         match self {
             Self::Proxy(proxy) => proxy.sockets(),
             Self::Generate(_) => Ok(Vec::new()),
+        }
+    }
+
+    /// See [`Proxy::drain_notifier`]. In generate mode, this process has no connections.
+    fn drain_notifier(&self) -> Option<impl Fn() + Send + use<>> {
+        match self {
+            Self::Proxy(proxy) => Some(proxy.drain_notifier()),
+            Self::Generate(_) => None,
         }
     }
 

@@ -34,7 +34,7 @@ use scrimp_model::app::IpProtocol;
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Member, Role, Roster};
 use scrimp_model::name::Port;
-use scrimp_offer::offering::Offering;
+use scrimp_offer::offering::{Offering, OpenHere};
 use scrimp_offer::{DRAIN_TIMEOUT, notices};
 use scrimp_report::events::EventLog;
 use scrimp_report::{
@@ -187,6 +187,10 @@ impl Node {
             let (roster, report) = (node.gossip.roster.clone(), node.notices.clone());
             node.spawn(notices::run(source, role, roster, report, node.closed.clone()));
         }
+        if role == Role::Balancer {
+            let (gossip, report) = (Arc::clone(&node.gossip), node.notices.subscribe());
+            node.spawn(notices::announce(gossip, report, node.stopping.clone(), node.closed.clone()));
+        }
         Ok(node)
     }
 
@@ -271,7 +275,7 @@ impl Node {
     }
 
     /// Starts the health checks of this node's applications. See [`Offering::new`].
-    fn start_offering(&mut self, apps: Vec<AppConfig>, open_here: watch::Receiver<Option<u32>>) -> Offering {
+    fn start_offering(&mut self, apps: Vec<AppConfig>, open_here: Option<watch::Receiver<OpenHere>>) -> Offering {
         let (offering, checks) =
             Offering::new(&self.gossip, self.notices.subscribe(), apps, open_here, self.closed.clone());
         self.spawn(checks);

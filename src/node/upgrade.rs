@@ -1,6 +1,7 @@
 //! Zero-downtime binary upgrade of a balancer: the side of the old process. `takeover` is the side of the new process,
 //! `link` the protocol between them, and `sockets` takes the inherited sockets.
 
+mod drains;
 pub(crate) mod link;
 pub(crate) mod sockets;
 pub(crate) mod takeover;
@@ -10,13 +11,14 @@ use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf, absolute};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 use std::{env, fs};
 
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
 use scrimp_gossip::{Gossip, Pause};
 use scrimp_model::member::{Role, Roster};
+use scrimp_model::name::AppName;
 use scrimp_model::pool::Pools;
 use scrimp_offer::feedback::{COUNT_INTERVAL, OpenInOldProcesses, count_all};
 use scrimp_sys::inherited;
@@ -27,7 +29,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::upgrade::link::{Link, VARIABLE};
-use crate::upgrade::takeover::{ATTACHED, DRAINED};
+use crate::upgrade::takeover::ATTACHED;
 
 /// Timeout for the new process to read its configuration, and again for it to open its ports.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,7 +94,7 @@ impl Successor {
         sockets: &[PassedSocket],
         gossip: &Gossip,
         first_started: SystemTime,
-        is_drained: bool,
+        drained: Option<Vec<AppName>>,
     ) -> anyhow::Result<Self> {
         anyhow::ensure!(
             std::process::id() != 1,
@@ -114,7 +116,7 @@ impl Successor {
         let mut new = Self { link: Link::new(ours)?, child, process: None, pause: None };
         new.wait_for("prepared").await?;
         let started = first_started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
-        let drained = if is_drained { DRAINED } else { "" };
+        let drained = drains::write_own(drained.as_deref());
         let node = format!("{started} {} {drained}", known_members(&gossip.roster.get()));
         new.pause = Some(gossip.pause().await);
         new.link.send("begin", &node).await?;
@@ -141,11 +143,13 @@ impl Successor {
     }
 
     /// Reports the open requests of this process and older ones to the new process, until that closes the link. The new
-    /// process must not confirm a backend's drain before they have finished.
+    /// process must not confirm a backend's drain before they have finished. It tells this one which backends drain,
+    /// and `notify` tells the connections.
     pub(super) async fn report_open(
         mut self,
         pools: watch::Receiver<Arc<Pools>>,
         older: watch::Receiver<OpenInOldProcesses>,
+        notify: Option<impl Fn() + Send>,
     ) {
         // Until then, clients can send requests on connections that were idle.
         sleep(IDLE_CLOSE_DELAY).await;
@@ -159,7 +163,14 @@ impl Successor {
                 }
                 last = open;
             }
-            sleep(COUNT_INTERVAL).await;
+            match timeout(COUNT_INTERVAL, self.link.receive()).await {
+                Ok(Ok(Some((word, text)))) if word == drains::WORD => {
+                    drains::apply(&text, &pools.get(), Instant::now());
+                    notify.iter().for_each(|notify| notify());
+                }
+                Ok(Ok(None) | Err(_)) => return,
+                Ok(Ok(Some(_))) | Err(_) => {}
+            }
         }
     }
 

@@ -77,14 +77,14 @@ fn is_near(notice: &Notice, now: SystemTime) -> bool {
 }
 
 /// Returns whether other nodes can take the requests of this one: each of its applications is ready on another node, and if
-/// it is a balancer, there is another balancer.
+/// it is a balancer, there is another balancer that does not stop too.
 #[must_use]
 pub fn has_stand_in(roster: &Roster) -> bool {
     let Some(me) = roster.this_node() else { return false };
     let others = || roster.members.iter().filter(|member| member.id != me.id && member.state.is_active());
     let mut apps = me.offer.iter().flat_map(|offer| &offer.apps).peekable();
     let has_other = match me.role {
-        Some(Role::Balancer) => others().any(|member| member.role == me.role),
+        Some(Role::Balancer) => others().any(|member| member.role == me.role && !member.is_stopping),
         // A backend offers nothing until its first health checks have ended.
         _ => apps.peek().is_some(),
     };
@@ -214,6 +214,8 @@ mod tests {
         let balancer = base.members[0].clone();
         let second = Member { id: NodeId(3), ..balancer.clone() };
         assert!(!has_stand_in(&base));
+        let stopping = Member { is_stopping: true, ..second.clone() };
+        assert!(!has_stand_in(&Roster { members: [&base.members[..], &[stopping]].concat(), ..base.clone() }));
         assert!(has_stand_in(&Roster { members: [&base.members[..], &[second]].concat(), ..base }));
     }
 }

@@ -3,14 +3,15 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use scrimp_generate::workers::Program;
 use scrimp_gossip::Gossip;
-use scrimp_model::app::{App, AppState};
-use scrimp_model::backend::Load;
+use scrimp_model::app::{App, AppState, Offer, Protocol};
+use scrimp_model::backend::{Drain, Load};
 use scrimp_model::member::{Member, NodeId, Roster};
-use scrimp_model::pool::{AutoHttps, EndpointKey, Pools, Route};
+use scrimp_model::pool::{AutoHttps, Endpoint, EndpointKey, Pools, Route};
 use scrimp_report::problem::{Board, Impact};
 use scrimp_report::{OfferFeedback, OfferProblem};
 use scrimp_sys::watch::Watched as _;
@@ -34,8 +35,8 @@ pub type OpenInOldProcesses = Option<HashMap<SocketAddr, u32>>;
 pub struct Feedback {
     /// The program that serves clients, in generate mode.
     program: Option<Program>,
-    /// The backends that drain and get no new requests, and since when.
-    unused_since: HashMap<NodeId, Instant>,
+    /// The offers of the backends that drain, and since when this balancer acts on them.
+    in_effect_since: HashMap<NodeId, (Arc<Offer>, Instant)>,
     elsewhere: watch::Receiver<OpenInOldProcesses>,
     board: Arc<Board>,
     impacts: watch::Receiver<Arc<Vec<Impact>>>,
@@ -45,7 +46,7 @@ impl Feedback {
     /// Creates the feedback of a balancer about the problems on `board`. `program` is the one that serves clients, or
     /// `None` in proxy mode.
     pub fn new(program: Option<Program>, elsewhere: watch::Receiver<OpenInOldProcesses>, board: Arc<Board>) -> Self {
-        Self { program, unused_since: HashMap::new(), elsewhere, impacts: board.impacts(), board }
+        Self { program, in_effect_since: HashMap::new(), elsewhere, impacts: board.impacts(), board }
     }
 
     /// Waits until a problem that affects backends appears or ends.
@@ -63,24 +64,22 @@ impl Feedback {
         for (node, problem) in offer_problems(&self.impacts.get_and_update(), pools) {
             all.entry(node).or_default().problems.push(problem);
         }
-        let last = std::mem::take(&mut self.unused_since);
+        let last = std::mem::take(&mut self.in_effect_since);
         let mut is_waiting = false;
         for member in roster.members.iter().filter(|member| member.state.is_active()) {
             let apps = member.offer.iter().flat_map(|offer| &offer.apps);
-            let draining: Vec<&App> =
-                apps.filter(|(_, state)| *state == AppState::Draining).map(|(app, _)| app).collect();
-            if draining.is_empty() {
-                continue;
-            }
-            let loads = loads(member, &draining, pools);
+            let draining: Vec<&App> = apps.filter(|(_, state)| state.is_draining()).map(|(app, _)| app).collect();
+            let Some(offer) = member.offer.as_ref().filter(|_| !draining.is_empty()) else { continue };
+            let endpoints = endpoints(member, &draining, pools);
             let mut open = None;
-            if loads.iter().all(|load| load.is_unready()) {
-                let since = last.get(&member.id).copied().unwrap_or(now);
-                self.unused_since.insert(member.id, since);
+            if endpoints.iter().all(|endpoint| is_in_effect(endpoint, pools)) {
+                let since = last.get(&member.id).filter(|(last, _)| last == offer).map_or(now, |(_, since)| *since);
+                self.in_effect_since.insert(member.id, (Arc::clone(offer), since));
                 open = self.count_elsewhere(member, &draining).filter(|_| now - since >= SETTLE);
-                open = open.map(|elsewhere| elsewhere + self.count_open(member, &draining, pools));
+                open = open.map(|elsewhere| elsewhere + self.count_open(member, &draining, pools, now));
             }
-            is_waiting |= open != Some(0);
+            // A backend that still serves can get long requests at any time.
+            is_waiting |= open != Some(0) || offer.apps.iter().any(|(_, state)| *state == AppState::Finishing);
             all.entry(member.id).or_default().open = open;
         }
         (all, is_waiting)
@@ -92,20 +91,34 @@ impl Feedback {
         Some(apps.iter().filter_map(|app| open.get(&address(member, app))).sum())
     }
 
-    fn count_open(&self, member: &Member, apps: &[&App], pools: &Pools) -> u32 {
-        let is_wanted =
-            |(name, at): &EndpointKey| apps.iter().any(|app| app.name == *name && address(member, app) == *at);
-        match &self.program {
-            Some(program) => program.count_old_workers(),
-            None => pools.open().filter(|(key, _)| is_wanted(key)).map(|(_, open)| open).sum(),
+    fn count_open(&self, member: &Member, apps: &[&App], pools: &Pools, now: Instant) -> u32 {
+        if let Some(program) = &self.program {
+            return program.count_old_workers();
         }
+        let count = |((name, at), load): (&EndpointKey, &Arc<Load>)| {
+            let app = apps.iter().find(|app| app.name == *name && address(member, app) == *at)?;
+            // UDP flows are not told apart: all get the grace period.
+            let has_flows =
+                |drain: &Drain| app.protocol == Protocol::Udp && now < drain.since + app.settings.drain_grace();
+            let is_serving = load.drain().is_some_and(|drain| drain.is_last && !has_flows(&drain));
+            Some(if is_serving { &load.lasting } else { &load.active }.load(Ordering::SeqCst))
+        };
+        pools.all_loads().filter_map(count).sum()
     }
 }
 
-/// Returns the loads of applications of a member, without those that this balancer refuses.
-fn loads<'a>(member: &Member, apps: &[&App], pools: &'a Pools) -> Vec<&'a Arc<Load>> {
-    let endpoint = |app: &App| pools.endpoints.get(&(app.name.clone(), address(member, app)));
-    apps.iter().filter_map(|app| Some(&endpoint(app)?.load)).collect()
+/// Returns the endpoints of applications of a member, without those that this balancer refuses.
+fn endpoints<'a>(member: &Member, apps: &[&App], pools: &'a Pools) -> Vec<&'a Endpoint> {
+    apps.iter().filter_map(|app| pools.endpoints.get(&(app.name.clone(), address(member, app)))).collect()
+}
+
+/// Whether the proxy or the generated file does what this step of a drain demands. Only in the first steps may the last
+/// backend of a route still get requests.
+fn is_in_effect(endpoint: &Endpoint, pools: &Pools) -> bool {
+    let is_last = |drain: Option<Drain>| drain.is_some_and(|drain| drain.is_last);
+    let is_serving = is_last(pools.drain_of(endpoint));
+    let may_serve = matches!(endpoint.condition.app_state, AppState::Finishing | AppState::Pausing);
+    endpoint.load.is_unready() && is_last(endpoint.load.drain()) == is_serving && (may_serve || !is_serving)
 }
 
 /// Returns the address at which a member serves an application.

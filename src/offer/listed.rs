@@ -182,6 +182,7 @@ fn member(app: &App, ip: IpAddr, check: Option<&LocalAppReport>) -> Member {
         state: MemberState::Alive,
         since: UNIX_EPOCH,
         reach,
+        is_stopping: false,
         offer: Some(Arc::new(Offer { apps: vec![(app.clone(), state)] })),
     }
 }

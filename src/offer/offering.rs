@@ -1,34 +1,34 @@
-//! The applications that a node offers to the cluster, and their draining: the balancers send no new requests and
-//! finish the open ones.
+//! The applications that a node offers to the cluster, and their states. `drain` takes them out of rotation and back.
 //!
 //! A user and a termination notice can each drain a backend. It serves again when neither wants that.
 //!
 //! A balancer can offer applications of its own machine too. If a backend runs on the same machine and offers them, the
 //! balancer leaves them to it.
 
+mod drain;
+mod overrides;
+
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use scrimp_admin::{BackendAction, BackendRequest};
+pub use drain::OpenHere;
+use overrides::Overrides;
+use scrimp_admin::{BackendAction, BackendError, BackendRequest};
 use scrimp_config::AppConfig;
 use scrimp_gossip::Gossip;
-use scrimp_health::{Check, Target};
+use scrimp_health::Target;
 use scrimp_model::app::{App, AppState, Offer};
 use scrimp_model::member::{Member, Role, Roster};
 use scrimp_model::name::{AppName, NodeName, Port};
-use scrimp_report::{JoinReport, LocalAppReport, NoticeReport, OfferProblem, Reaction};
+use scrimp_report::{LocalAppReport, NoticeReport, OfferProblem, Reaction};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tracing::info;
 
-/// Poll interval for the feedback of the balancers, and for probes of an application.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of one probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for the balancers to confirm that the applications are offered again.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// The answer to `scrimp restart` without a program.
 const NO_PROGRAM: &str = "this node runs no program that it could restart: use `scrimp drain -- COMMAND` with \
     the command that restarts yours, or start it with `scrimp backend ... -- ./server`";
@@ -43,15 +43,14 @@ pub struct Offering {
     /// The applications that are checked: all of `apps`.
     targets: watch::Sender<Arc<Vec<Target>>>,
     reports: watch::Receiver<Arc<Vec<LocalAppReport>>>,
-    /// The state of all applications. `None`: each has the state that its health check reports.
-    state: watch::Sender<Option<AppState>>,
+    /// The states that replace those of the health checks.
+    overrides: watch::Sender<Overrides>,
     /// The termination notices for this machine.
     notices: watch::Receiver<Arc<NoticeReport>>,
     /// The applications with the states that are offered.
     offered: watch::Sender<Arc<Vec<LocalAppReport>>>,
-    /// The number of requests and connections that this node itself has open to its applications while they drain.
-    /// `None` as long as it may send new requests.
-    open_here: watch::Receiver<Option<u32>>,
+    /// This node's own use of its applications. `None` if it serves no clients.
+    open_here: Option<watch::Receiver<OpenHere>>,
 }
 
 /// The applications of this node. While its program is replaced, two programs serve them, at different ports.
@@ -63,6 +62,8 @@ struct Apps {
     next: Vec<AppConfig>,
     /// The applications at the ports of old programs, which drain.
     old: Vec<AppConfig>,
+    /// The applications in `old` whose drain has reached its deadline.
+    closing: Vec<AppConfig>,
     /// The applications in containers, with the ports at which these are published.
     containers: Vec<AppConfig>,
     /// Applications that a backend on this machine offers.
@@ -97,13 +98,13 @@ fn has(apps: &[AppConfig], app: &App) -> bool {
 }
 
 impl Offering {
-    /// Returns the offering of `apps`, and the task that runs their health checks until `closed`. `open_here` is the
-    /// number of requests and connections that the node itself has open to them.
+    /// Returns the offering of `apps`, and the task that runs their health checks until `closed`. `open_here` is a
+    /// balancer's own use of them.
     pub fn new(
         gossip: &Arc<Gossip>,
         notices: watch::Receiver<Arc<NoticeReport>>,
         apps: Vec<AppConfig>,
-        open_here: watch::Receiver<Option<u32>>,
+        open_here: Option<watch::Receiver<OpenHere>>,
         closed: CancellationToken,
     ) -> (Self, impl Future<Output = ()> + use<>) {
         let (reports, reports_rx) = watch::channel(Arc::default());
@@ -112,7 +113,7 @@ impl Offering {
             apps: watch::Sender::default(),
             targets: watch::Sender::default(),
             reports: reports_rx,
-            state: watch::Sender::new(None),
+            overrides: watch::Sender::default(),
             notices,
             offered: watch::Sender::default(),
             open_here,
@@ -272,7 +273,10 @@ impl Offering {
 
     /// Removes the drained applications of an old program from the offer. The balancers close open connections to them.
     pub async fn remove_old(&self, apps: &[AppConfig]) {
-        self.change_apps(|all| all.old.retain(|app| !has(apps, &app.app)));
+        self.change_apps(|all| {
+            all.old.retain(|app| !has(apps, &app.app));
+            all.closing.retain(|app| !has(apps, &app.app));
+        });
         self.publish().await;
     }
 
@@ -288,15 +292,19 @@ impl Offering {
         reports.retain(|report| apps.offers(&report.app));
         let reaction = self.notices.get().reaction;
         let drains = (reaction == Some(Reaction::Drain)).then_some(AppState::Draining);
-        if let Some(state) = self.state.get().or(drains) {
-            // The health of an application does not matter while it is out of rotation.
-            reports.iter_mut().for_each(|report| (report.state, report.reason) = (state, None));
+        let overrides = self.overrides.get();
+        for report in &mut reports {
+            let Some(state) = overrides.of(&report.app.name).or(drains) else { continue };
+            // An application that is down must not keep serving. Otherwise health does not matter while it is out of rotation.
+            let is_unfit = state == AppState::Finishing && report.state == AppState::Starting;
+            (report.state, report.reason) = (if is_unfit { AppState::Draining } else { state }, None);
         }
         if reaction == Some(Reaction::ReduceWeight) {
             reports.iter_mut().for_each(|report| report.app.weight = report.app.weight.reduced());
         }
         for report in reports.iter_mut().filter(|report| has(&apps.old, &report.app)) {
-            (report.state, report.reason) = (AppState::Draining, None);
+            let state = if has(&apps.closing, &report.app) { AppState::Closing } else { AppState::Draining };
+            (report.state, report.reason) = (state, None);
         }
         note_changes(&mut reports, &self.offered.get(), SystemTime::now());
         let offer = Offer { apps: reports.iter().map(|report| (report.app.clone(), report.state)).collect() };
@@ -304,14 +312,11 @@ impl Offering {
         self.gossip.offer(offer).await;
     }
 
-    /// Sets the state of all applications, or leaves it to the health checks, and offers them.
-    pub async fn set(&self, state: Option<AppState>) {
-        self.state.send_replace(state);
+    /// Sets the state of the applications with these names, or leaves it to the health checks, and offers them. No names
+    /// mean all applications, also future ones.
+    pub async fn set(&self, names: &[AppName], state: Option<AppState>) {
+        self.overrides.send_modify(|overrides| overrides.change(names, |_| state));
         self.publish().await;
-    }
-
-    fn is_balancer(&self) -> bool {
-        self.gossip.roster.get().this_node().is_some_and(|me| me.role == Some(Role::Balancer))
     }
 
     /// Returns whether this node has applications.
@@ -319,9 +324,15 @@ impl Offering {
         !self.apps.get().running.is_empty()
     }
 
-    /// Returns whether the applications are drained until `scrimp undrain`.
-    pub fn is_drained(&self) -> bool {
-        self.state.get() == Some(AppState::Draining)
+    /// Returns the applications that are drained until `scrimp undrain`, or with `is_drained` false the others. The list is
+    /// empty if that holds for all applications, and `None` if it holds for none.
+    pub fn select(&self, is_drained: bool) -> Option<Vec<AppName>> {
+        self.overrides.get().select(&self.names(), is_drained)
+    }
+
+    /// Returns the names of the applications, sorted.
+    fn names(&self) -> BTreeSet<AppName> {
+        self.apps.get().all().map(|app| app.app.name.clone()).collect()
     }
 
     /// Offers the applications whenever a health check reports a new state, or a termination notice changes it, until
@@ -341,7 +352,7 @@ impl Offering {
 
     /// Returns the offering of a balancer that has served its last client, so that only others use the applications.
     pub fn used_by_others(self) -> Self {
-        Self { open_here: watch::channel(Some(0)).1, ..self }
+        Self { open_here: None, ..self }
     }
 
     /// Waits until this node's own roster has its applications.
@@ -376,106 +387,16 @@ impl Offering {
                 if request.action == BackendAction::Restart {
                     match restarts {
                         Some(restarts) => drop(restarts.send(request).await),
-                        None => drop(request.answer.send(Err(NO_PROGRAM.to_owned()))),
+                        None => drop(request.answer.send(Err(BackendError::Failed(NO_PROGRAM.to_owned())))),
                     }
                     return;
                 }
-                let BackendRequest { action, limit, mut answer } = request;
-                let drains = action == BackendAction::Drain;
-                let work = async { if drains { offering.drain(limit).await } else { offering.undrain(limit).await } };
-                tokio::select! {
-                    outcome = work => drop(answer.send(outcome)),
-                    // Without a client, only the wait for the balancers ends. The backend still drains.
-                    () = answer.closed(), if drains => {}
-                    () = stopping.cancelled() => {}
+                // The change goes on if the client leaves.
+                if let Some(outcome) = stopping.run_until_cancelled(offering.apply(&request)).await {
+                    let _ = request.answer.send(outcome);
                 }
             });
         }
-    }
-
-    /// Tells the balancers to send no new requests, and waits until the open ones have finished. Balancers that are
-    /// down are ignored.
-    ///
-    /// # Errors
-    /// If there is no application, or if that takes longer than `limit`. The text names the balancers that still use this
-    /// backend. It stays drained.
-    pub async fn drain(&self, limit: Duration) -> Result<String, String> {
-        if self.is_balancer() && !self.has_apps() {
-            return Err("this balancer offers no application of its own machine: there is nothing to drain".to_owned());
-        }
-        info!("draining: the balancers have {limit:?} to finish open requests");
-        self.set(Some(AppState::Draining)).await;
-        let mut state = self.state.subscribe();
-        tokio::select! {
-            drained = self.wait_until_unused(limit) => drained.map_err(|users| format!("not drained within {limit:?}: {users}"))?,
-            _ = state.wait_for(|state| *state != Some(AppState::Draining)) => {
-                return Err("the applications were offered again in the meantime (`scrimp undrain`)".to_owned());
-            }
-        }
-        info!("drained: no balancer uses this node any more");
-        Ok("drained: no balancer uses this node any more".to_owned())
-    }
-
-    /// Waits until the balancers have finished all open requests at the drained applications. Balancers that are down are
-    /// ignored.
-    ///
-    /// # Errors
-    /// If that takes longer than `limit`. The text names the balancers that still use them.
-    pub async fn wait_until_unused(&self, limit: Duration) -> Result<(), String> {
-        let deadline = Instant::now() + limit;
-        loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let report = self.gossip.wait_for_feedback(left).await;
-            let open_here = self.open_here.get();
-            let is_unused = |report: &JoinReport| {
-                open_here == Some(0) && report.feedback.values().all(|feedback| feedback.open == Some(0))
-            };
-            if self.offered.get().is_empty() || report.as_ref().is_some_and(is_unused) {
-                return Ok(());
-            }
-            if left.is_zero() {
-                let report = report.unwrap_or_else(|| JoinReport::clone(&self.gossip.join.get()));
-                return Err(users(&report, open_here));
-            }
-            sleep(POLL_INTERVAL.min(left)).await;
-        }
-    }
-
-    /// Waits until all applications are healthy, and offers them again.
-    ///
-    /// # Errors
-    /// If an application is not healthy within `limit`. The other applications are offered all the same.
-    pub async fn undrain(&self, limit: Duration) -> Result<String, String> {
-        let deadline = Instant::now() + limit;
-        let apps = self.apps.get();
-        let targets: Vec<Target> = apps.running.iter().chain(&apps.containers).map(target).collect();
-        let mut failure = None;
-        // The last health check may have been before a restart of the application.
-        for target in targets.iter().filter(|target| target.check != Check::None) {
-            let advertised = self.gossip.roster.get().this_node().map(|me| me.address.ip());
-            while let Err(reason) = scrimp_health::probe(target, advertised, PROBE_TIMEOUT).await {
-                if Instant::now() >= deadline {
-                    failure = Some(format!("{} does not answer: {reason}", target.app.name));
-                    break;
-                }
-                sleep(POLL_INTERVAL).await;
-            }
-        }
-        self.set(None).await;
-        let notice = NoticeReport::clone(&self.notices.get());
-        if notice.reaction == Some(Reaction::Drain) {
-            let text = notice.text.unwrap_or_default();
-            return Ok(format!("the applications are offered again when the termination notice is withdrawn ({text})"));
-        }
-        info!("the applications are offered again");
-        if let Some(failure) = failure {
-            return Err(format!("{failure}; it is offered as soon as it answers"));
-        }
-        let are_ready = |reports: &Arc<Vec<LocalAppReport>>| reports.iter().all(|app| app.state != AppState::Starting);
-        let mut offered = self.offered();
-        let _ = tokio::time::timeout_at(deadline, offered.wait_for(are_ready)).await;
-        let _ = self.gossip.wait_for_feedback(CONFIRM_TIMEOUT).await;
-        Ok("the applications are offered again".to_owned())
     }
 }
 
@@ -489,23 +410,11 @@ fn note_changes(reports: &mut [LocalAppReport], last: &[LocalAppReport], now: Sy
     for report in reports {
         // While a program is replaced, two of its runs have the same name.
         let is_same = |last: &&LocalAppReport| {
-            (&last.app.name, last.app.port, last.state) == (&report.app.name, report.app.port, report.state)
+            (&last.app.name, last.app.port, last.state.shown())
+                == (&report.app.name, report.app.port, report.state.shown())
         };
         report.since = last.iter().find(is_same).map_or_else(|| Some(now.into()), |last| last.since);
     }
-}
-
-/// Lists the balancers that use this node, with their numbers of open requests. `open_here` is the node's own number.
-fn users(report: &JoinReport, open_here: Option<u32>) -> String {
-    let others = report.feedback.iter().map(|(balancer, feedback)| (format!("balancer {balancer}"), feedback.open));
-    let users = others.chain([("this balancer".to_owned(), open_here)]).filter(|(_, open)| *open != Some(0));
-    let users = users.map(|(balancer, open)| match open {
-        Some(open) => {
-            format!("{balancer} still has {open} open (requests, connections or old workers of nginx or HAProxy)")
-        }
-        None => format!("{balancer} has not confirmed that it sends nothing new"),
-    });
-    users.collect::<Vec<_>>().join("; ")
 }
 
 /// Returns the applications that backends on this machine offer.

@@ -9,8 +9,9 @@ use std::ffi::OsString;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
-use scrimp_admin::{BackendRequest, ReloadAnswer};
+use scrimp_admin::{BackendAnswer, BackendError, BackendRequest};
 use scrimp_config::AppConfig;
+use scrimp_model::app::AppState;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::name::{NodeName, Port};
 use scrimp_report::ProgramReport;
@@ -214,7 +215,7 @@ impl ProgramSupervisor {
     }
 
     /// Lets a new program at other ports take over. If it fails within [`TRIAL`], rolls back to the old one.
-    async fn replace(&mut self, limit: Duration, mut answer: ReloadAnswer) {
+    async fn replace(&mut self, limit: Duration, mut answer: BackendAnswer) {
         let started = self.start_next(limit, answer.closed()).await;
         let (new, new_apps) = match started {
             Ok(started) => started,
@@ -274,7 +275,7 @@ impl ProgramSupervisor {
     ) {
         let (offering, end) = (self.offering.clone(), self.end_old.clone());
         self.old.spawn(async move {
-            let unused = end.run_until_cancelled(offering.wait_until_unused(limit)).await;
+            let unused = end.run_until_cancelled(offering.drain_old(&apps, limit)).await;
             program.stop(DRAIN_TIMEOUT).await;
             program.kill_rest();
             offering.remove_old(&apps).await;
@@ -314,10 +315,10 @@ impl ProgramSupervisor {
 
     /// Ends the program and starts it again at the same ports. Its applications are drained in the meantime.
     async fn restart_in_place(&mut self, limit: Duration) -> Result<String, String> {
-        let was_drained = self.offering.is_drained();
-        if !was_drained {
+        let in_use = self.offering.select(false);
+        if let Some(names) = &in_use {
             tokio::select! {
-                drained = self.offering.drain(limit) => if let Err(error) = drained { warn!("{error}") },
+                drained = self.offering.drain(names, AppState::Pausing, limit) => if let Err(error) = drained { warn!("{error}") },
                 _ = exit_status(&mut self.program) => {}
             }
         }
@@ -329,20 +330,20 @@ impl ProgramSupervisor {
         }
         if let Err(error) = self.start_program() {
             self.fail(error.to_string());
-            if !was_drained {
-                self.offering.set(None).await;
+            if let Some(names) = &in_use {
+                self.offering.set(names, None).await;
             }
             return Err(error.to_string());
         }
         self.forget_failures();
         let pid = self.report.get().pid.unwrap_or_default();
-        if was_drained {
+        let Some(names) = in_use else {
             return Ok(format!("restarted: process {pid} runs now; it is drained until `scrimp undrain`"));
-        }
+        };
         tokio::select! {
-            offered = self.offering.undrain(limit) => offered.map(|text| format!("restarted as process {pid}: {text}")),
+            offered = self.offering.undrain(&names, limit) => offered.map(|text| format!("restarted as process {pid}: {text}")),
             status = exit_status(&mut self.program) => {
-                self.offering.set(None).await;
+                self.offering.set(&names, None).await;
                 let reason = format!("the new {} exited with {}", self.name(), describe(status));
                 Err(format!("{reason}. The old one had ended before, because its port is fixed: with port auto, both run \
                              at the same time, and a failure changes nothing"))
@@ -352,12 +353,12 @@ impl ProgramSupervisor {
 }
 
 /// Logs the result of a restart, and sends it to the client.
-fn report_restart(outcome: Result<String, String>, answer: ReloadAnswer) {
+fn report_restart(outcome: Result<String, String>, answer: BackendAnswer) {
     match &outcome {
         Ok(text) => info!("{text}"),
         Err(text) => warn!("restart: {text}"),
     }
-    let _ = answer.send(outcome);
+    let _ = answer.send(outcome.map_err(BackendError::Failed));
 }
 
 /// Waits until the program exits. Without a program, this never returns.

@@ -18,7 +18,7 @@
 //!
 //! An attempt (`attempt`) runs the exchange of the backend's HTTP version (`http1`, `http2`), whose timeouts are in
 //! `progress`. `compress` and `bandwidth` are body filters (`filter`). `queue` holds a request while no backend can take
-//! it, and `backlog` buffers the response for a slow client.
+//! it, and `backlog` buffers the response for a slow client. `stream` ends endless responses during a drain.
 
 pub(crate) mod attempt;
 mod backlog;
@@ -35,6 +35,7 @@ mod queue;
 mod request_body;
 mod retry;
 pub(crate) mod route;
+mod stream;
 mod upload;
 
 use std::net::IpAddr;
@@ -77,6 +78,7 @@ pub(super) enum Outcome {
 pub(super) struct Upgrade {
     pub(super) backend: Upstream,
     pub(super) lease: Lease,
+    pub(super) is_websocket: bool,
     /// The address of the original client.
     pub(super) client: IpAddr,
     /// The line in the request log. It is written when this is dropped, so keep it until the connection ends.

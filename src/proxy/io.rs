@@ -1,6 +1,7 @@
 //! I/O building blocks of the proxy: streams, buffer pools, splice, the PROXY protocol, timers and an LRU list.
 
 pub(crate) mod alarm;
+pub(crate) mod boundary;
 pub(crate) mod buffer;
 pub(crate) mod decimal;
 pub(crate) mod discard;

@@ -189,6 +189,13 @@ impl Proxy {
         Ok(copies.into_iter().flatten().collect())
     }
 
+    /// Returns a function that tells open connections that the drain of a backend has changed. The proxy no longer follows
+    /// the pools during [`Proxy::finish`].
+    pub fn drain_notifier(&self) -> impl Fn() + Send + use<> {
+        let loads_updated = self.shared.loads_updated.clone();
+        move || loads_updated.send_replace(())
+    }
+
     /// Ends the proxy while another process accepts clients from the same sockets. Each connection ends after its next
     /// response. Returns how many connections were still open at `deadline`, and are cut.
     pub async fn finish(mut self, deadline: Duration) -> usize {
@@ -206,7 +213,7 @@ impl Proxy {
     /// accepted, until all that were open at first have ended: for 1 s at least, so that others notice that this balancer
     /// leaves, and until `deadline` at most. Then the listen ports close. Connections that were accepted in the meantime
     /// have until `deadline` too, but at least 5 s. A UDP flow is finished when it has its answer, or has waited 1 s for
-    /// it. Returns how many connections were cut.
+    /// it. Streams and idle TCP connections end after their `drain-grace`. Returns how many connections were cut.
     pub async fn drain(mut self, deadline: Duration) -> usize {
         let (admission, began) = (&self.shared.admission, Instant::now());
         admission.begin_drain();

@@ -109,6 +109,7 @@ async fn run(
         idle_clients: Rc::default(),
         next: Mutex::default(),
         draining_since: Cell::default(),
+        is_stopping: Cell::default(),
         udp: Udp::default(),
         request_lines,
         index,
@@ -127,6 +128,8 @@ async fn run(
             _ = &mut sweeping => break,
             () = shared.draining.cancelled(), if !worker.is_draining() => {
                 worker.draining_since.set(Some(Instant::now()));
+                worker.is_stopping.set(shared.admission.is_draining());
+                worker.changes.notify_waiters();
                 worker.drain_started.notify_waiters();
                 worker.idle_clients.wake();
             }

@@ -23,7 +23,7 @@ use crate::forward::attempt::{AttemptError, FailedAttempt};
 use crate::io::proxy_protocol;
 use crate::io::stream::{Stream, reset_on_close};
 use crate::limit::memory::{Account, Charge};
-use crate::tcp::relay::Endpoint;
+use crate::tcp::relay::{Endpoint, Payload};
 use crate::tls;
 use crate::upstream::connect;
 use crate::upstream::connect::is_local_error;
@@ -31,7 +31,7 @@ use crate::upstream::removal::run_until_removed;
 use crate::upstream::retries::Attempts;
 use crate::worker::{ConnectionGuard, Worker, is_full};
 
-/// How often a client that is queued at the connection limit checks for a new backend.
+/// How often a queued client checks for a new backend.
 const ROOM_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Memory of the future that connects to a backend.
@@ -58,12 +58,10 @@ pub(super) fn serve(
         let Some(Connected { mut client, peer, mut backend, ahead, lease }) = connecting.await else {
             return;
         };
-        let shared = &worker.shared;
-        let counters = &shared.counters;
-        let idle = shared.config.load().timeouts.tcp_idle;
+        let counters = &worker.shared.counters;
         let client_end = Endpoint { stream: &mut client, ahead, sent: Some(&counters.bytes_in) };
         let backend_end = Endpoint { stream: &mut backend, ahead: Bytes::new(), sent: Some(&counters.bytes_out) };
-        relay::run(shared, guard.account(), &lease, peer.ip(), client_end, backend_end, idle).await;
+        relay::run(&worker, guard.account(), &lease, peer.ip(), client_end, backend_end, Payload::Tcp).await;
     }
 }
 
@@ -190,7 +188,8 @@ fn connect(
 }
 
 /// Chooses a backend that is not in `tried`. If all have as many connections as their limits allow, waits until one has
-/// ended, for at most `hold`. Then `pool` is the newest one. Returns `None` without a backend.
+/// ended, for at most `hold`. It also waits while the pool is empty, as during a restart of its only backend. Then `pool` is
+/// the newest one. Returns `None` without a backend.
 async fn pick(
     pool: &mut Arc<Pool>,
     current: &impl Fn() -> Option<Arc<Pool>>,
@@ -204,10 +203,13 @@ async fn pick(
         if let Some(lease) = pool.pick(peer.ip(), tried) {
             return Some(lease);
         }
-        let app = Arc::clone(pool.limited_app(tried)?);
+        let limited = pool.limited_app(tried).cloned();
+        if hold.is_zero() || limited.is_none() && !pool.backends.is_empty() {
+            return None;
+        }
         let until = *until.get_or_insert_with(|| Instant::now() + hold);
         tokio::select! {
-            () = account.wait_for_room(&app) => {}
+            Some(()) = async { account.wait_for_room(limited.as_ref()?).await; Some(()) } => {}
             // A new backend may have room.
             () = sleep(ROOM_INTERVAL) => {}
         }

@@ -26,7 +26,8 @@ use std::time::Duration;
 
 use flows::{FlowId, Flows, Group, Key};
 use rustix::io::Errno;
-use scrimp_model::backend::{BackendHealth, Lease};
+use scrimp_model::app::AppState;
+use scrimp_model::backend::{Backend, BackendHealth, Lease, Load};
 use scrimp_model::name::Port;
 use scrimp_model::pool::Pool;
 use scrimp_report::Counter;
@@ -128,11 +129,21 @@ pub(super) async fn sweep(worker: Rc<Worker>) {
             flows.remove(id);
         }
         // A quiet flow must not hold back a backend that drains. The client's next datagram starts a new flow.
-        let is_unready = |entry: &Entry| entry.flow.lease.backend().load.is_unready();
-        let quiet = flows.all_quiet(now.into(), ANSWER_TIMEOUT).filter(|(_, entry)| is_unready(entry));
-        let quiet: Vec<FlowId> = quiet.map(|(id, _)| id).collect();
-        quiet.into_iter().for_each(|id| drop(flows.remove(id)));
+        let is_unused = |load: &Load| load.is_unready() && !load.drain().is_some_and(|drain| drain.is_last);
+        let quiet = flows.all_quiet(now.into(), ANSWER_TIMEOUT);
+        let quiet = quiet.filter(|(_, entry)| is_unused(&entry.flow.lease.backend().load));
+        let all = flows.all_quiet(now.into(), Duration::ZERO);
+        let overdue = all.filter(|(_, entry)| is_grace_over(entry.flow.lease.backend(), now));
+        let ended: Vec<FlowId> = quiet.chain(overdue).map(|(id, _)| id).collect();
+        ended.into_iter().for_each(|id| drop(flows.remove(id)));
     }
+}
+
+/// Whether the drain of a backend ends its busy flows too. It has such flows only if no other backend could take them.
+fn is_grace_over(backend: &Backend, now: Instant) -> bool {
+    backend.load.drain().filter(|drain| !drain.is_last).is_some_and(|drain| {
+        drain.state == AppState::Closing || drain.since + backend.settings.drain_grace() <= now.into_std()
+    })
 }
 
 /// Reads several datagrams from one socket.

@@ -47,7 +47,7 @@ pub(super) struct Worker {
     pub(super) account: Rc<Account>,
     pub(super) upstreams: UpstreamPool,
     pub(super) http2_connections: Connections,
-    /// Notified when new pools are published and the loads of their backends are updated.
+    /// Notified when new pools are published and the loads of their backends are updated, and when the proxy drains.
     pub(super) changes: Rc<LocalNotify>,
     /// Notified when the proxy begins to drain.
     pub(super) drain_started: Rc<LocalNotify>,
@@ -57,6 +57,8 @@ pub(super) struct Worker {
     pub(super) next: Mutex<()>,
     /// When the proxy began to drain.
     pub(super) draining_since: Cell<Option<Instant>>,
+    /// Whether the proxy drains because the balancer stops. A process that was replaced drains too, but keeps its streams.
+    pub(super) is_stopping: Cell<bool>,
     pub(super) udp: Udp,
     pub(super) request_lines: Rc<Lines>,
     pub(super) index: usize,

@@ -332,7 +332,7 @@ pub struct OfferFeedback {
     pub problems: Vec<OfferProblem>,
     /// `None` while the balancer may send new requests to the backend. After the backend has begun to drain: how many
     /// requests, connections and UDP flows are still open there. In generate mode, how many nginx workers may still
-    /// have some.
+    /// have some. While the last backend of a route still serves, only those count that would not end soon.
     pub open: Option<u32>,
 }
 

@@ -191,6 +191,7 @@ mod tests {
             state: MemberState::Alive,
             since: SystemTime::UNIX_EPOCH,
             reach: Reach::Unknown,
+            is_stopping: false,
             offer: None,
         };
         let members = ports.into_iter().chain([999]).map(member).collect();

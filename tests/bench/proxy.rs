@@ -927,6 +927,7 @@ fn pools(backends: u16, policy: PolicyName) -> anyhow::Result<Pools> {
             state: MemberState::Alive,
             since: SystemTime::UNIX_EPOCH,
             reach: Reach::Unknown,
+            is_stopping: false,
             offer: Some(std::sync::Arc::new(Offer { apps: vec![(app.clone(), AppState::Ready)] })),
         })
     };

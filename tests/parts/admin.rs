@@ -65,6 +65,7 @@ fn member(id: u64, role: Role, state: MemberState, apps: Vec<(App, AppState)>) -
         state,
         since: SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000),
         reach: Reach::Unknown,
+        is_stopping: false,
         offer: (role == Role::Backend).then(|| Arc::new(Offer { apps })),
     }
 }

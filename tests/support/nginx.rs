@@ -53,6 +53,7 @@ pub fn member(number: u64, ip: &str, apps: Vec<App>) -> Member {
         state: MemberState::Alive,
         since: SystemTime::UNIX_EPOCH,
         reach: Reach::Unknown,
+        is_stopping: false,
         offer: Some(Arc::new(Offer { apps })),
     }
 }

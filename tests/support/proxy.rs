@@ -56,6 +56,7 @@ impl Node {
             state: self.state,
             since: SystemTime::UNIX_EPOCH,
             reach: self.reach,
+            is_stopping: false,
             offer: Some(Arc::new(Offer { apps: self.apps.clone() })),
         }
     }

@@ -52,6 +52,7 @@ fn roster(balancers: &[u64]) -> Roster {
         state: MemberState::Alive,
         since: SystemTime::UNIX_EPOCH,
         reach: Reach::Unknown,
+        is_stopping: false,
         offer: None,
     };
     Roster {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use rand::RngExt as _;
 use scrimp_model::member::MemberState;
 
-use super::{Core, Extension, Message, NodeId, Reach, Role, Timer};
+use super::{Core, Extension, Message, NodeId, Presence, Reach, Role, Timer};
 
 /// Interval between two answered requests.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -142,7 +142,7 @@ impl super::Peer {
     /// Returns whether a balancer would send requests to this node: it has applications and has not left. A node that is
     /// down counts too, until it is forgotten.
     fn is_routable(&self) -> bool {
-        self.record.as_ref().is_some_and(|record| !record.is_leaving)
+        self.record.as_ref().is_some_and(|record| record.presence != Presence::Leaving)
             && self.state.0 != MemberState::Left
             && self.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty())
     }

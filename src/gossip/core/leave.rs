@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Core, Effect, Timer};
+use super::{Core, Effect, Presence, Timer};
 
 /// Timeout for the acknowledgements of the last record.
 const LEAVE_DELAY: Duration = Duration::from_secs(1);
@@ -12,13 +12,22 @@ const LEAVE_ROUNDS: u8 = 4;
 const LEAVE_ROUND: Duration = Duration::from_millis(60);
 
 impl Core {
+    /// Tells the members whether this node is about to stop.
+    pub(super) fn set_stopping(&mut self, now: Instant, is_stopping: bool) {
+        let presence = if is_stopping { Presence::Stopping } else { Presence::Staying };
+        if self.leaving.is_none() && self.record.presence != presence {
+            self.record.presence = presence;
+            self.distribute_record(now);
+        }
+    }
+
     /// Sends the last record of this node, which says that it leaves.
     pub(super) fn start_leaving(&mut self, now: Instant) {
         if self.leaving.is_some() {
             return;
         }
         self.leaving = Some(false);
-        self.record.is_leaving = true;
+        self.record.presence = Presence::Leaving;
         self.distribute_record(now);
         let delay = if self.is_alone() { Duration::ZERO } else { LEAVE_DELAY };
         self.schedule(now, delay, Timer::Leave(0));

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use scrimp_model::member::Member;
 
-use super::{Apps, Core, Effect, Extension, Identity, MemberState, NodeId, Peer, Reach, Role, Roster, Timer};
+use super::{Apps, Core, Effect, Extension, Identity, MemberState, NodeId, Peer, Presence, Reach, Role, Roster, Timer};
 use crate::record::build_offer;
 
 /// Debounce time: changes are batched before a new roster is published.
@@ -85,7 +85,7 @@ impl Core {
     fn update_member(&mut self, wall: SystemTime, node: NodeId, state: MemberState) -> Option<Member> {
         let needs_verification = self.settings.role == Role::Balancer && self.has(Extension::EchoRequests);
         let peer = self.peers.get_mut(&node)?;
-        let has_left = peer.record.as_ref().is_some_and(|record| record.is_leaving);
+        let has_left = peer.record.as_ref().is_some_and(|record| record.presence == Presence::Leaving);
         let state = if has_left { MemberState::Left } else { state };
         if !state.is_active() && (!peer.was_in_roster || peer.record.is_none()) {
             return None;
@@ -133,9 +133,10 @@ impl Core {
             name: Some(self.record.name.clone()),
             role: Some(self.record.role),
             address: self.foca.identity().addr,
-            state: if self.record.is_leaving { MemberState::Left } else { MemberState::Alive },
+            state: if self.record.presence == Presence::Leaving { MemberState::Left } else { MemberState::Alive },
             since: self.started.1,
             reach: Reach::Unknown,
+            is_stopping: self.record.presence == Presence::Stopping,
             offer: build_offer(apps, &self.record.states),
         }
     }
@@ -160,6 +161,7 @@ impl Peer {
             state: self.state.0,
             since: self.state.1,
             reach: reach.unwrap_or_default(),
+            is_stopping: self.record.as_ref().is_some_and(|record| record.presence == Presence::Stopping),
             offer,
         }
     }

@@ -54,7 +54,15 @@ fn introduce(core: &mut Core, now: Instant, from: Identity, members: &[Identity]
 fn record_of(id: Identity, version: u32, apps: &Offer) -> Record {
     let (apps, states) = apps.apps.iter().cloned().unzip();
     let name = format!("n{}", id.node.0).parse().unwrap();
-    Record { node: id.node, version, name, role: Role::Backend, is_leaving: false, states, apps: Apps::Inline(apps) }
+    Record {
+        node: id.node,
+        version,
+        name,
+        role: Role::Backend,
+        presence: Presence::Staying,
+        states,
+        apps: Apps::Inline(apps),
+    }
 }
 
 /// Returns the newest roster after 30 ms.

@@ -11,11 +11,15 @@
 //! 3. Act on it in the proxy, and in the templates as `settings.NAME`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::encoding::{Field, RawField};
 use super::{AppLimits, Clients, PolicyName, Protocol, ProxyProtocol};
+
+/// Default of `drain-grace`. A stopping balancer gives its last clients 5 s, and their streams must end before that.
+const DRAIN_GRACE: Duration = Duration::from_secs(3);
 
 /// The settings of an application. The default has nothing set.
 ///
@@ -37,6 +41,9 @@ pub struct AppSettings {
     /// The clients that may use the application. With `None`, the default of [`App::clients`](super::App::clients)
     /// applies. In the settings of a pool, `None` means all clients.
     pub clients: Option<Clients>,
+    /// The setting `drain-grace` in milliseconds: see [`AppSettings::drain_grace`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub drain_grace_ms: Option<u32>,
     /// The first required field of a received offer that this version does not understand. Balancers refuse the
     /// application if there is one.
     #[serde(skip)]
@@ -52,7 +59,8 @@ impl AppSettings {
         use Protocol::{H2c, Http, Https, Tcp, Tls};
         const HTTP: &[Protocol] = &[Http, Https, H2c];
         const STREAMS: &[Protocol] = &[Http, Https, H2c, Tcp, Tls];
-        let Self { policy, proxy_protocol, compress, limits, buffer_requests, clients, unknown: _ } = self;
+        let Self { policy, proxy_protocol, compress, limits, buffer_requests, clients, drain_grace_ms, unknown: _ } =
+            self;
         let AppLimits { connections, connection_bandwidth, bandwidth } = limits;
         vec![
             Field::optional(1, policy, &Protocol::ALL),
@@ -63,6 +71,7 @@ impl AppSettings {
             Field::optional(6, bandwidth, STREAMS),
             Field::optional(7, buffer_requests, HTTP),
             Field::required(8, clients, &Protocol::ALL),
+            Field::optional(12, drain_grace_ms, &Protocol::ALL),
         ]
     }
 
@@ -95,6 +104,7 @@ impl AppSettings {
             clients: Clients::merge(offered.iter().filter_map(|settings| settings.clients.as_ref())),
             // Each backend gets the header that it expects.
             proxy_protocol: None,
+            drain_grace_ms: serving.iter().filter_map(|settings| settings.drain_grace_ms).max(),
             unknown: None,
         }
     }
@@ -103,6 +113,12 @@ impl AppSettings {
     #[must_use]
     pub fn streams_requests(&self) -> bool {
         self.buffer_requests == Some(false)
+    }
+
+    /// Returns how long a drain leaves streams open, and for how long a TCP connection must be idle to be ended.
+    #[must_use]
+    pub fn drain_grace(&self) -> Duration {
+        self.drain_grace_ms.map_or(DRAIN_GRACE, |ms| Duration::from_millis(ms.into()))
     }
 
     /// Whether nothing is set.

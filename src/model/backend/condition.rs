@@ -18,8 +18,19 @@ pub struct Condition {
     pub app_state: AppState,
     /// The reason for the backend's health.
     pub reason: HealthReason,
-    /// Time at which `app_state` or the health last changed.
+    /// Time at which `app_state` or the health last changed. The steps of a drain count as one state.
     pub since: Instant,
+}
+
+/// The drain of one application at one address, as this balancer carries it out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Drain {
+    /// The step of the drain.
+    pub state: AppState,
+    /// Time at which this balancer learned of the drain. The grace period counts from here.
+    pub since: Instant,
+    /// Whether the backend still gets new requests, because it is the last one of a route.
+    pub is_last: bool,
 }
 
 /// Health of a backend according to gossip, this balancer's probes and recent responses. The best comes first.

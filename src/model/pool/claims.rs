@@ -34,6 +34,8 @@ pub(super) struct Claim {
     pub(super) offered: Vec<Arc<AppSettings>>,
     /// The backends whose application is ready.
     pub(super) ready: Vec<ReadyBackend>,
+    /// The backends that drain, but may still serve if no healthy or busy one is ready.
+    pub(super) draining: Vec<ReadyBackend>,
     /// The nodes that make the claim and are not down.
     pub(super) nodes: Vec<NodeId>,
     /// The names of these nodes.
@@ -224,7 +226,10 @@ impl<'a> Assignment<'a> {
     /// Returns the pool for a claim. Routes of one application with the same backends share one pool, and so one
     /// balancer. An unchanged pool is reused. A changed one continues the balancer of `last`, the former pool of the
     /// route.
-    fn pool(&mut self, app: AppName, claim: Claim, last: Option<&'a Arc<Pool>>) -> Arc<Pool> {
+    fn pool(&mut self, app: AppName, mut claim: Claim, last: Option<&'a Arc<Pool>>) -> Arc<Pool> {
+        if claim.ready.iter().all(|ready| ready.health > BackendHealth::Busy) {
+            claim.ready.append(&mut claim.draining);
+        }
         let class = |ready: &ReadyBackend| (ready.health, ready.backend.priority);
         let (health, priority) = claim.ready.iter().map(class).min().unwrap_or_default();
         let is_last_resort = health != BackendHealth::Healthy;
@@ -270,7 +275,8 @@ impl<'a> Assignment<'a> {
     }
 
     /// Reduces the shares of backends that are new in their pool. If they are more than half of it, they get their full
-    /// shares: the few old ones could not do the work of all, for example at the end of a deployment.
+    /// shares: the few old ones could not do the work of all, for example at the end of a deployment. For the
+    /// same reason, the shares stay large enough to relieve the largest old backend.
     fn slow_start(&mut self, ready: &mut [ReadyBackend]) {
         let Some(oldest) = ready.iter().map(|ready| ready.since).min() else { return };
         let now = self.now;
@@ -278,9 +284,11 @@ impl<'a> Assignment<'a> {
         if ready.iter().filter(is_new).count() * 2 > ready.len() {
             return;
         }
+        let least = slow_start::least_share(ready.iter().map(|ready| (ready.backend.weight, is_new(&ready))));
         for ReadyBackend { since, backend, .. } in ready {
             let (tenths, grows_at) = slow_start::share(*since, oldest, now);
             if let Some(grows_at) = grows_at {
+                let tenths = tenths.max(least);
                 *backend = Arc::new(Backend { tenths, ..Backend::clone(backend) });
                 self.recheck_at = Some(self.recheck_at.map_or(grows_at, |other| other.min(grows_at)));
             }

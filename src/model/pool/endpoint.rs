@@ -181,7 +181,8 @@ impl<'a> Endpoints<'a> {
 
 /// Returns since when an endpoint has its condition. `last` is the endpoint in the last pools.
 fn since(last: Option<&Endpoint>, condition: &Condition, now: Instant) -> Instant {
-    let is_same = |last: &Condition| last.app_state == condition.app_state && last.health() == condition.health();
+    let is_same =
+        |last: &Condition| last.app_state.shown() == condition.app_state.shown() && last.health() == condition.health();
     last.map(|last| last.condition).filter(is_same).map_or(now, |last| last.since)
 }
 

@@ -19,6 +19,8 @@ const UPGRADE: &str = "upgrade scrimp on the balancer, or remove the newer setti
 /// Collects the offers of all members.
 pub(super) struct Offers<'a> {
     pub(super) allow: &'a Allow,
+    /// See [`PoolSettings::can_hold`](super::PoolSettings::can_hold).
+    pub(super) can_hold: bool,
     pub(super) map: ClusterMap<'a>,
     pub(super) endpoints: Endpoints<'a>,
     /// The applications that claim each route.
@@ -102,7 +104,12 @@ impl Offers<'_> {
             }
             None => self.endpoints.add(key, member, node_name, app, reason, state),
         };
-        let ready = added.filter(|_| state == AppState::Ready).map(|(load, since)| {
+        let may_serve = match state {
+            AppState::Ready | AppState::Busy | AppState::Finishing => true,
+            AppState::Pausing | AppState::Closing => !self.can_hold,
+            AppState::Starting | AppState::Draining => false,
+        };
+        let ready = added.filter(|_| may_serve).map(|(load, since)| {
             let limits = app.settings.limits.share(self.balancers);
             let backend = Backend { priority, limits, ..backend(member, node_name, app, destination, load) };
             let backend = Arc::new(backend);
@@ -119,7 +126,8 @@ impl Offers<'_> {
                 claim.nodes.push(member.id);
                 claim.names.insert(node_name.clone());
             }
-            claim.ready.extend(ready.clone());
+            let backends = if state.is_draining() { &mut claim.draining } else { &mut claim.ready };
+            backends.extend(ready.clone());
         }
     }
 

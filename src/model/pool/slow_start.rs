@@ -3,13 +3,36 @@
 //! In that time it fills its caches and compiles its code. Its share grows by a tenth each second. Backends that became
 //! ready within [`WARM_UP`] after the oldest one of their pool get their full share at once: then the whole cluster is
 //! new, or this balancer is. While more than half of a pool is new, all get their full share.
+//!
+//! Slow start never pushes a backend above 60 % of the requests. So the last old backend of a rolling deployment is not
+//! overloaded, whether the others drain, restart or are gone.
 
 use std::time::{Duration, Instant};
 
 use crate::backend::FULL_SHARE;
+use crate::name::Weight;
 
 /// Time until a new backend gets its full share.
 const WARM_UP: Duration = Duration::from_secs(10);
+
+/// The largest part of all requests that slow start gives to one backend, in percent.
+const PERCENT_MAX: u64 = 60;
+
+/// Returns the tenths that new backends get at least. `pool` lists the weight of each backend, and whether it is new.
+pub(super) fn least_share(pool: impl Iterator<Item = (Weight, bool)>) -> u8 {
+    let (mut new, mut old, mut largest) = (0, 0, 0);
+    for (weight, is_new) in pool {
+        let weight = u64::from(weight.get());
+        if is_new {
+            new += weight;
+        } else {
+            (old, largest) = (old + weight, weight.max(largest));
+        }
+    }
+    let full = u64::from(FULL_SHARE);
+    let is_enough = |tenths: &u8| largest * full * 100 <= (old * full + new * u64::from(*tenths)) * PERCENT_MAX;
+    (1..FULL_SHARE).find(is_enough).unwrap_or(FULL_SHARE)
+}
 
 /// Returns the tenths of its full share for a backend that has been ready since `since`, and when they change next.
 /// `oldest` is the time since which the oldest backend of the pool has been ready.

@@ -50,6 +50,7 @@ impl Node {
             state: self.state,
             since: SystemTime::UNIX_EPOCH + Duration::from_secs(self.since),
             reach: self.reach,
+            is_stopping: false,
             offer: Some(Arc::new(Offer { apps: self.apps.clone() })),
         }
     }

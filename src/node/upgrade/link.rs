@@ -8,7 +8,8 @@
 //!  pauses its gossip          ── begin ────► joins the cluster and opens its ports
 //!                             ◄── ready ────
 //!  tells systemd              ── finish ───► is this node now
-//!  finishes its connections
+//!  finishes its connections   ── open ─────► counts them for backends that drain
+//!  ends streams of these      ◄── drains ───
 //! ```
 //!
 //! Until `finish`, the old process can go on as before. The new one may send `failed` with a reason at any time.
@@ -27,27 +28,33 @@ const LINE_BYTES_MAX: u64 = 512 * 1024;
 
 /// One end of the connection.
 #[derive(Debug)]
-pub(crate) struct Link(BufReader<UnixStream>);
+pub(crate) struct Link {
+    stream: BufReader<UnixStream>,
+    /// The beginning of the next line.
+    line: Vec<u8>,
+}
 
 impl Link {
     pub(crate) fn new(stream: StdStream) -> io::Result<Self> {
         stream.set_nonblocking(true)?;
-        Ok(Self(BufReader::new(UnixStream::from_std(stream)?)))
+        Ok(Self { stream: BufReader::new(UnixStream::from_std(stream)?), line: Vec::new() })
     }
 
     /// Sends a word, and further text after a space.
     pub(crate) async fn send(&mut self, word: &str, text: &str) -> io::Result<()> {
-        self.0.write_all(format!("{word} {text}\n").as_bytes()).await
+        self.stream.write_all(format!("{word} {text}\n").as_bytes()).await
     }
 
-    /// Receives the next line as a word and the text after it. Returns `None` at the end of the connection.
+    /// Receives the next line as a word and the text after it. Returns `None` at the end of the connection. Nothing
+    /// is lost if this is cancelled.
     pub(crate) async fn receive(&mut self) -> io::Result<Option<(String, String)>> {
-        let mut line = String::new();
-        match (&mut self.0).take(LINE_BYTES_MAX).read_line(&mut line).await {
+        let room = LINE_BYTES_MAX.saturating_sub(self.line.len() as u64);
+        match (&mut self.stream).take(room).read_until(b'\n', &mut self.line).await {
             // The other process has ended without reading everything.
             Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
             read => read?,
         };
+        let line = String::from_utf8(std::mem::take(&mut self.line)).map_err(io::Error::other)?;
         let Some(line) = line.strip_suffix('\n') else { return Ok(None) };
         let (word, text) = line.split_once(' ').unwrap_or((line, ""));
         Ok(Some((word.to_owned(), text.to_owned())))

@@ -9,15 +9,19 @@ use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
-use scrimp_offer::feedback::OpenInOldProcesses;
+use scrimp_model::name::AppName;
+use scrimp_model::pool::Pools;
+use scrimp_offer::feedback::{COUNT_INTERVAL, OpenInOldProcesses};
 use scrimp_report::log;
 use scrimp_sys::inherited;
+use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
+use super::drains;
 use super::link::{Link, VARIABLE};
 
 /// The first value of [`VARIABLE`]: the process must detach itself from the old one.
@@ -27,9 +31,6 @@ const DETACHED: &str = "detached";
 
 /// Timeout for each step of the old process.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The word for a node whose applications are drained, among the addresses of its members. Earlier versions ignore it.
-pub(crate) const DRAINED: &str = "drained";
 
 /// The connection to the old process, as long as this one may still fail.
 static OLD_PROCESS: Mutex<Option<UnixStream>> = Mutex::new(None);
@@ -83,8 +84,8 @@ pub(crate) struct OldNode {
     pub(crate) started: SystemTime,
     /// The addresses of the members whose applications it knows.
     pub(crate) members: Vec<SocketAddr>,
-    /// Whether the applications of this machine are drained until `scrimp undrain`.
-    pub(crate) is_drained: bool,
+    /// The applications of this machine that are drained until `scrimp undrain`, if any. Empty means all.
+    pub(crate) drained: Option<Vec<AppName>>,
 }
 
 /// A replacement in progress.
@@ -113,7 +114,7 @@ impl Takeover {
         Ok(OldNode {
             started: SystemTime::UNIX_EPOCH + Duration::from_millis(started),
             members: members.split(' ').filter_map(|address| address.parse().ok()).collect(),
-            is_drained: members.split(' ').any(|word| word == DRAINED),
+            drained: drains::read_own(members),
         })
     }
 
@@ -126,11 +127,20 @@ impl Takeover {
         Ok(())
     }
 
-    /// Publishes the open requests of the old process, until it exits.
-    pub(crate) async fn follow(mut self, open: watch::Sender<OpenInOldProcesses>) {
-        while let Ok(Some((word, text))) = self.0.receive().await {
-            if word == "open" {
-                open.send_replace(Some(text.split(' ').filter_map(read_count).collect()));
+    /// Publishes the open requests of the old process, and tells it which backends in `pools` drain, until it exits.
+    pub(crate) async fn follow(mut self, open: watch::Sender<OpenInOldProcesses>, pools: watch::Receiver<Arc<Pools>>) {
+        let mut told = String::new();
+        loop {
+            match tokio::time::timeout(COUNT_INTERVAL, self.0.receive()).await {
+                Ok(Ok(Some((word, text)))) if word == "open" => {
+                    open.send_replace(Some(text.split(' ').filter_map(read_count).collect()));
+                }
+                Ok(Ok(None) | Err(_)) => break,
+                Ok(Ok(Some(_))) | Err(_) => {}
+            }
+            let draining = drains::write(&pools.get());
+            if draining != told && self.0.send(drains::WORD, &draining).await.is_ok() {
+                told = draining;
             }
         }
         open.send_replace(Some(HashMap::new()));

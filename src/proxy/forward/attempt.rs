@@ -27,16 +27,19 @@ use crate::forward::http1::Exchange;
 use crate::forward::http2;
 use crate::forward::retry;
 use crate::forward::route::{self, Route};
+use crate::forward::stream;
 use crate::forward::upload;
 use crate::http::chunked::Output;
 use crate::http::head::{Length, ResponseHead};
 use crate::http::request::Request;
+use crate::io::boundary::Boundaries;
 use crate::io::notify::Notified;
 use crate::io::stream::Stream;
 use crate::limit::admission::BackendSlot;
 use crate::rules::{self, ResponseContext};
 use crate::settings::OnRemoval;
 use crate::upstream::connect;
+use crate::upstream::drain::DrainWatch;
 use crate::upstream::http1_pool::Upstream;
 
 /// Why an attempt failed, or why its response is incomplete.
@@ -150,6 +153,8 @@ pub(crate) enum AttemptResult {
     Interrupted(AttemptError),
     /// The backend has switched to another protocol on this connection.
     Upgraded(Box<Upstream>),
+    /// A drain has ended a stream. The client's response must still be ended, with these trailers.
+    Drained { trailers: &'static [u8] },
 }
 
 /// An attempt to get a response from one backend.
@@ -169,6 +174,9 @@ pub(crate) struct Attempt<'a> {
     changes_seen: u64,
     /// Held until the attempt ends, if it uses the one connection that each client may always have.
     turn: Option<SemaphorePermit<'a>>,
+    /// The position in the response, if that is a stream.
+    pub(super) stream: Option<Box<Boundaries>>,
+    pub(super) drain: DrainWatch,
     /// Why the last connect failed.
     pub(crate) connect_error: Option<io::Error>,
 }
@@ -195,6 +203,8 @@ impl<'a> Attempt<'a> {
             notified: None,
             changes_seen,
             turn: None,
+            stream: None,
+            drain: DrainWatch::default(),
             connect_error: None,
         }
     }
@@ -305,17 +315,26 @@ impl<'a> Attempt<'a> {
         &mut self,
         downstream: &mut F,
         head: &ResponseHead<'_, '_>,
-        length: Length,
+        mut length: Length,
     ) -> Output {
         let pool = self.pool.take();
         let added = rules::on_response(&ResponseContext { client: self.client, pool: pool.as_deref() });
         let request_id = Some(self.request.id_bytes());
-        downstream.begin_response(&ResponseHead { request_id, added: added.as_slice(), ..*head }, length)
+        let mut head = ResponseHead { request_id, added: added.as_slice(), ..*head };
+        if matches!(length, Length::Chunked | Length::UntilClose) {
+            self.stream = stream::recognize(&head);
+            if self.stream.is_some() {
+                // The backend's chunks are not passed on, so that the stream can end in the middle of one.
+                (head.length, length) = (Length::UntilClose, Length::UntilClose);
+            }
+        }
+        downstream.begin_response(&head, length)
     }
 
     /// Frees the backend before the attempt ends, because it has sent the whole response.
     pub(crate) fn free_backend(&mut self) {
         self.lease.end();
+        self.drain = DrainWatch::default();
         self.turn = None;
     }
 

@@ -20,6 +20,7 @@ use crate::io::tls_socket;
 use crate::limit::memory::Charge;
 use crate::limit::temporary_file::Purpose;
 use crate::tcp::relay::TURN_BYTES;
+use crate::upstream::drain::Usage;
 use crate::upstream::http1_pool::Upstream;
 
 /// Maximum length of a response head.
@@ -140,6 +141,13 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
         if polled.is_pending() {
             self.count_buffers();
             polled = self.poll_deadline(cx).map(Err);
+        }
+        if polled.is_pending() && self.attempt.is_drain_near() && self.upstream.is_some() {
+            let is_read = matches!(&self.down, Down::Body(body) if body.is_read());
+            let usage = if is_read { Usage::Request } else { self.attempt.usage(false, None) };
+            if let Some(drained) = self.attempt.poll_drain(cx, usage) {
+                return Poll::Ready(Ok(drained));
+            }
         }
         match polled {
             Poll::Ready(Err(error)) if !matches!(self.down, Down::Head) => {
@@ -386,12 +394,16 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                     let ready = body.ready(&mut upstream.input).map_err(AttemptError::InvalidResponse)?;
                     if ready > 0 {
                         let bytes = upstream.input.filled().get(..ready).unwrap_or_default();
+                        let bytes = if body.is_read() { bytes } else { self.attempt.sendable(bytes) };
+                        if bytes.is_empty() {
+                            return Poll::Pending;
+                        }
                         let Poll::Ready(count) = self.downstream.poll_send(cx, bytes) else {
                             upstream.input.shrink();
                             return Poll::Pending;
                         };
                         let count = count.map_err(|_| AttemptError::ClientGone)?;
-                        self.attempt.request.log(|entry| entry.add_bytes(count));
+                        self.attempt.record_sent(bytes, count);
                         self.accepted += count as u64;
                         body.consume(&mut upstream.input, count);
                         self.progress.has_moved = true;

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use h2::client::ResponseFuture;
 use h2::{Reason, RecvStream, SendStream};
-use http::header::{CONTENT_LENGTH, EXPECT};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, EXPECT};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Uri};
 use tokio::time::Instant;
@@ -18,6 +18,7 @@ use crate::forward::interim::Interims;
 use crate::forward::progress::{Progress, Stage};
 use crate::forward::request_body::RequestBody;
 use crate::forward::retry;
+use crate::forward::stream;
 use crate::http::head::{Field, Length, ResponseHead};
 use crate::http::names::may_trail;
 use crate::http::request::Request;
@@ -26,6 +27,7 @@ use crate::http2::frames::PIECE_BYTES;
 use crate::http2::incoming_body::IncomingBody;
 use crate::io::buffer::consume;
 use crate::limit::memory::Charge;
+use crate::upstream::drain::Usage;
 use crate::upstream::http2_pool;
 use crate::upstream::http2_pool::StreamPermit;
 
@@ -53,6 +55,7 @@ pub(crate) async fn run<F: Downstream + ?Sized>(
             continue;
         }
         let (request, up) = Up::of(attempt.request).ok_or(AttemptError::NotSent)?;
+        let is_grpc = request.headers().get(CONTENT_TYPE).is_some_and(|value| stream::is_grpc(value.as_bytes()));
         let Ok((response, send)) = permit.sender.send_request(request, up.is_done) else {
             permit.connection.retire();
             continue;
@@ -77,6 +80,7 @@ pub(crate) async fn run<F: Downstream + ?Sized>(
             interims: Interims::default(),
             response_bytes: 0,
             began: now,
+            is_grpc,
             connection_ended: false,
         };
         match poll_fn(|cx| exchange.poll(cx)).await {
@@ -100,6 +104,7 @@ struct Exchange<'x, 'a, F: ?Sized> {
     response_bytes: usize,
     progress: Progress,
     began: Instant,
+    is_grpc: bool,
     /// Whether the connection ended before a response began.
     connection_ended: bool,
 }
@@ -176,8 +181,27 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
                 let _ = self.downstream.poll_flush(cx);
                 Poll::Ready(Ok(AttemptResult::Interrupted(error)))
             }
+            Poll::Pending if self.attempt.is_drain_near() => self.poll_drain(cx).map(Ok),
             Poll::Pending => Poll::Pending,
         }
+    }
+
+    /// Ready when a drain ends the response. A gRPC call without a response gets a head, so that its status can follow.
+    fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<AttemptResult> {
+        let is_waiting = matches!(self.down, Down::Head(_));
+        let usage = match self.down {
+            Down::Body { is_read: true, .. } => Usage::Request,
+            _ => self.attempt.usage(self.is_grpc && is_waiting, (!self.up.is_done).then_some(self.progress.since)),
+        };
+        let Some(drained) = self.attempt.poll_drain(cx, usage) else { return Poll::Pending };
+        if is_waiting {
+            let mut response = Response::new(());
+            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+            let length = Length::UntilClose;
+            with_head(&response, length, |head| self.attempt.begin_response(self.downstream, head, length));
+            self.attempt.request.log(|entry| entry.begin_response(200, Instant::now()));
+        }
+        Poll::Ready(drained)
     }
 
     fn poll_both(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
@@ -292,9 +316,10 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
                     // Needed even if the client is slow: see `incoming_body`.
                     body.fill(cx);
                     if !piece.is_empty() {
+                        let bytes @ [_, ..] = self.attempt.sendable(piece) else { return Poll::Pending };
                         let count =
-                            ready!(self.downstream.poll_send(cx, piece)).map_err(|_| AttemptError::ClientGone)?;
-                        self.attempt.request.log(|entry| entry.add_bytes(count));
+                            ready!(self.downstream.poll_send(cx, bytes)).map_err(|_| AttemptError::ClientGone)?;
+                        self.attempt.record_sent(bytes, count);
                         consume(piece, count);
                         body.release_window(count);
                         self.progress.has_moved = true;

@@ -16,7 +16,7 @@ use crate::forward::client::Client;
 use crate::forward::downstream::Downstream;
 use crate::forward::queue::{Hold, HoldEnd};
 use crate::forward::route::{self, Route};
-use crate::forward::{Outcome, Upgrade};
+use crate::forward::{Outcome, Upgrade, stream};
 use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::log::requests::Entry;
@@ -93,9 +93,15 @@ pub(super) async fn until_answered<F: Downstream>(
                 return Ok(Outcome::Upgraded(Box::new(Upgrade {
                     backend: *upstream,
                     lease,
+                    is_websocket: request.asked_for_protocols(b"websocket"),
                     client: request.client,
                     log_entry: None,
                 })));
+            }
+            Ok(AttemptResult::Drained { trailers }) => {
+                drop(attempt);
+                lease.end();
+                return Ok(Box::pin(stream::finish(client, downstream, trailers)).await);
             }
             Err(AttemptError::ClientGone) => return Ok(Outcome::ClientGone),
             Err(AttemptError::Refused) => return Ok(Outcome::Refused),

@@ -226,6 +226,11 @@ impl Admission {
         self.is_draining.store(true, Ordering::Release);
     }
 
+    /// Whether [`Self::begin_drain`] was called.
+    pub(crate) fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Acquire)
+    }
+
     /// Waits until all connections have ended that were open when the drain began.
     pub(crate) async fn early_closed(&self) {
         while self.open() > self.late.load(Ordering::Acquire) {

@@ -3,6 +3,8 @@
 //! Small pieces are copied through a buffer. Bulk data between two connections without TLS is moved through a pipe in
 //! the kernel ([`crate::io::splice`]). The size of its pieces decides which way a direction takes.
 
+mod ending;
+
 use std::future::poll_fn;
 use std::io;
 use std::net::IpAddr;
@@ -13,6 +15,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use ending::Ending;
+pub(crate) use ending::Payload;
 use rustix::net::SendFlags;
 use scrimp_model::backend::{Backend, BackendHealth, Lease, Load, Way};
 use scrimp_report::Counter;
@@ -22,6 +26,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep};
 
 use crate::io::alarm::Alarm;
+use crate::io::boundary::Boundaries;
 use crate::io::buffer;
 use crate::io::buffer::BUFFER_BYTES;
 use crate::io::splice::{Bulk, Pipe};
@@ -32,6 +37,7 @@ use crate::limit::throttle::Throttle;
 use crate::shared::Shared;
 use crate::upstream::connect::{KEEPALIVE, keep_alive};
 use crate::upstream::removal::RemovalWatch;
+use crate::worker::Worker;
 
 /// After a connection has failed: how long the input of the other one is read and discarded. A close with unread input
 /// would cause a reset, which destroys bytes that the peer has not received yet. Later, the kernel must deliver them.
@@ -61,13 +67,15 @@ enum Outcome {
     BackendBroke,
     /// The backend was removed, and its connections are cut.
     Removed,
+    /// A drain ends the connections in an orderly way.
+    Drained,
 }
 
 /// How long the machine of a backend may leave bytes unacknowledged after it was found to be down.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// Relays bytes until both directions have ended, a connection fails, no bytes move for `idle`, or the backend of
-/// `lease` is removed and its connections are cut. Counts the outcome. `peer` is the address of the client.
+/// Relays bytes until both directions have ended, a connection fails, no bytes move for `tcp-idle`, or the backend of
+/// `lease` is drained or removed. Counts the outcome. `peer` is the address of the client.
 ///
 /// If one connection fails, the other one is reset, so that its peer sees a failure too. The exception is a connection
 /// that fails after its side has sent everything: then the relay counts as finished.
@@ -75,18 +83,20 @@ const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// With thousands of connections, a small piece costs mostly the time to load this state from memory. So the future is
 /// small and hardly nested. (An `async fn` reserves space for its arguments twice.)
 pub(crate) fn run<'a>(
-    shared: &'a Shared,
+    worker: &'a Worker,
     account: &Rc<Account>,
     lease: &'a Lease,
     peer: IpAddr,
     client: Endpoint<'a>,
     backend: Endpoint<'a>,
-    idle: Duration,
+    payload: Payload,
 ) -> impl Future<Output = ()> + 'a {
-    let load = &lease.backend().load;
+    let (shared, load) = (&*worker.shared, &lease.backend().load);
+    let idle = shared.config.load().timeouts.tcp_idle;
     let tls = account.charge(if backend.stream.is_tls() { tls_socket::BACKEND_BYTES } else { 0 });
     let buffers = account.charge(0);
     let mut relay = Relay::new(client, backend, load, idle);
+    let mut ending = Ending::new(worker, payload, &mut relay.down);
     if lease.backend().limits.has_bandwidth() {
         relay.limit(shared, lease.backend(), peer.to_canonical());
     }
@@ -103,7 +113,7 @@ pub(crate) fn run<'a>(
                     relay.limit_silence();
                     let polled = relay.poll(cx, &mut alarm);
                     buffers.set(relay.up.memory() + relay.down.memory());
-                    polled
+                    ending.poll(cx, worker, lease, &mut relay, polled)
                 }
             });
             outcome.await
@@ -114,10 +124,12 @@ pub(crate) fn run<'a>(
             Outcome::Finished => true,
             Outcome::BackendBroke => relay.down.is_done,
             Outcome::ClientBroke => relay.up.is_done,
-            Outcome::Idle | Outcome::Removed => false,
+            Outcome::Idle | Outcome::Removed | Outcome::Drained => false,
         };
-        // `linger` takes one more buffer.
-        buffers.set(buffers.bytes() + BUFFER_BYTES);
+        if outcome != Outcome::Drained {
+            // `linger` takes one more buffer.
+            buffers.set(buffers.bytes() + BUFFER_BYTES);
+        }
         match outcome {
             Outcome::BackendBroke if relay.is_finished => Box::pin(linger(&mut relay.client, idle)).await,
             Outcome::ClientBroke if relay.is_finished => Box::pin(linger(&mut relay.backend, idle)).await,
@@ -135,6 +147,7 @@ pub(crate) fn run<'a>(
                 });
             }
             Outcome::Removed => shared.counters.killed.inc(),
+            Outcome::Drained => Box::pin(ending::close(&mut relay, lease)).await,
             Outcome::Finished | Outcome::Idle | Outcome::ClientBroke => {}
         }
     }
@@ -161,6 +174,8 @@ struct Relay<'a> {
     /// Detects a reset by a client that is not being read, so that its backend does not work in vain. Otherwise a read
     /// detects it. Backends are read until they have sent everything, and need no such future.
     client_reset: Option<Pin<Box<dyn Future<Output = ()> + 'a>>>,
+    /// Whether the last bytes went to the backend, which may be working on a request.
+    is_answer_due: bool,
     /// Whether one side received everything that the other one sent.
     is_finished: bool,
 }
@@ -190,6 +205,7 @@ impl<'a> Relay<'a> {
             is_backend_down: false,
             backend_reset: None,
             client_reset: None,
+            is_answer_due: false,
             is_finished: false,
         }
     }
@@ -219,7 +235,7 @@ impl<'a> Relay<'a> {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>, alarm: &mut Alarm<&mut Sleep>) -> Poll<Outcome> {
-        let before = self.up.moved + self.down.moved;
+        let before = (self.up.moved, self.down.moved);
         let up = self.up.poll(cx, &mut self.client, &mut self.backend, self.down.is_done);
         let down = self.down.poll(cx, &mut self.backend, &mut self.client, self.up.is_done);
         match (up, down) {
@@ -232,7 +248,7 @@ impl<'a> Relay<'a> {
             (Poll::Ready(Ok(())), Poll::Ready(Ok(()))) => return Poll::Ready(Outcome::Finished),
             _ => {}
         }
-        let has_moved = self.up.moved + self.down.moved != before;
+        let has_moved = (self.up.moved, self.down.moved) != before;
         // The client is not being read: it has ended its direction, or the backend accepts no more bytes. If bytes have
         // just moved, skip the check, which would take a lock for every piece.
         let is_watched = has_moved && self.client_reset.is_some();
@@ -250,6 +266,7 @@ impl<'a> Relay<'a> {
         }
         if has_moved {
             self.moved_at = Instant::now();
+            self.is_answer_due = self.down.moved == before.1;
             if std::mem::take(&mut self.down.has_arrived) {
                 self.load.record_success(self.moved_at.into());
             }
@@ -316,6 +333,8 @@ struct Direction<'a> {
     bulk: Bulk,
     /// `None` if the application has no bandwidth limit.
     throttle: Option<Box<Throttle>>,
+    /// The position in the messages that were read. Only for the backend's side of a WebSocket.
+    boundaries: Option<Box<Boundaries>>,
     /// The receiver's TLS layer may still hold written bytes.
     needs_flush: bool,
     is_eof: bool,
@@ -345,6 +364,7 @@ impl<'a> Direction<'a> {
             pipe: None,
             bulk: Bulk::default(),
             throttle: None,
+            boundaries: None,
             needs_flush: false,
             is_eof: false,
             is_done: false,
@@ -451,6 +471,7 @@ impl<'a> Direction<'a> {
         }
         if self.end > 0 {
             self.read_more(cx, from);
+            self.follow_messages();
         }
         if self.readiness == Readiness::Registered {
             if let Some(sent @ 1..) = transmit(to, self.waiting(), SendFlags::empty()).map_err(|_| BrokenSide::To)? {
@@ -465,6 +486,14 @@ impl<'a> Direction<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Follows the messages in a buffer that was just filled. Drops those behind the last one, if a drain ends them.
+    #[inline]
+    fn follow_messages(&mut self) {
+        if let (Some(boundaries), Some(buffer)) = (&mut self.boundaries, &self.buffer) {
+            self.end = boundaries.pass(buffer.get(..self.end).unwrap_or_default());
+        }
     }
 
     /// Counts bytes that were read.
@@ -562,7 +591,9 @@ impl<'a> Direction<'a> {
                 if let (Some(tcp), 1..) = (from.plain(), count) {
                     self.read_more(cx, tcp);
                 }
-                return Poll::Ready(Ok(self.end));
+                let count = self.end;
+                self.follow_messages();
+                return Poll::Ready(Ok(count));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Relays bytes after an HTTP upgrade, such as WebSocket, without inspecting them.
+//! Relays bytes after an HTTP upgrade, such as WebSocket, without changing them.
 
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -8,15 +8,16 @@ use scrimp_model::backend::Lease;
 
 use crate::io::stream::Stream;
 use crate::limit::memory::Account;
-use crate::shared::Shared;
 use crate::tcp::relay;
-use crate::tcp::relay::Endpoint;
+use crate::tcp::relay::{Endpoint, Payload};
 use crate::upstream::http1_pool::Upstream;
+use crate::worker::Worker;
 
 /// An upgraded connection to a backend.
 pub(crate) struct Tunnel {
     pub(crate) backend: Upstream,
     pub(crate) lease: Lease,
+    pub(crate) is_websocket: bool,
 }
 
 impl Tunnel {
@@ -24,18 +25,18 @@ impl Tunnel {
     /// client sent right behind its request.
     pub(crate) async fn run(
         self,
-        shared: &Shared,
+        worker: &Worker,
         account: &Rc<Account>,
         peer: IpAddr,
         client: &mut Stream,
         ahead: Bytes,
     ) {
-        let Self { backend: Upstream { stream: mut backend, input, slot: _slot, .. }, lease } = self;
+        let Self { backend: Upstream { stream: mut backend, input, slot: _slot, .. }, lease, is_websocket } = self;
         let behind = Bytes::copy_from_slice(input.filled());
         drop(input);
-        let idle = shared.config.load().timeouts.tcp_idle;
+        let payload = if is_websocket { Payload::WebSocket } else { Payload::Upgraded };
         let client_end = Endpoint { stream: client, ahead, sent: None };
         let backend_end = Endpoint { stream: &mut backend, ahead: behind, sent: None };
-        relay::run(shared, account, &lease, peer, client_end, backend_end, idle).await;
+        relay::run(worker, account, &lease, peer, client_end, backend_end, payload).await;
     }
 }

@@ -120,6 +120,7 @@ mod tests {
             state: *state,
             since: SystemTime::UNIX_EPOCH,
             reach: *reach,
+            is_stopping: false,
             offer: None,
         };
         Roster { cluster: "c".parse().unwrap(), me: NodeId(0), members: members.iter().map(member).collect() }

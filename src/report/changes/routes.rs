@@ -119,7 +119,7 @@ type OfferLog = ChangeLog<EndpointKey, AppState>;
 
 /// Returns the lines about applications of backends to log now, and when to call this again at the latest.
 fn update_offers(log: &mut OfferLog, pools: &Pools, now: Instant) -> (Vec<Line>, Option<Instant>) {
-    let states = pools.endpoints.iter().map(|(key, endpoint)| (key.clone(), endpoint.condition.app_state));
+    let states = pools.endpoints.iter().map(|(key, endpoint)| (key.clone(), endpoint.condition.app_state.shown()));
     log.update(states.collect(), now, |key, change| {
         let (app, node) = (&key.0, &pools.endpoints.get(key)?.node_name);
         let line = match (change.last, change.now?) {

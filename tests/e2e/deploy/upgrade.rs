@@ -246,17 +246,20 @@ impl LongConnections {
         (status.success(), text)
     }
 
-    /// Uses the WebSocket again, and waits for the end of the download.
-    fn finish(&mut self) {
+    fn use_tunnel(&mut self) {
         self.tunnel.write_all(b"still here").unwrap();
         let mut echo = [0; 10];
         self.tunnel.read_exact(&mut echo).unwrap();
         assert_eq!(&echo, b"still here");
+    }
+
+    /// Waits for the end of the download.
+    fn finish(&mut self) {
         let download = self.download.take().unwrap();
         assert!(!download.is_finished(), "the download ended too early");
         self.may_end.store(true, Ordering::Relaxed);
         assert_eq!(download.join().unwrap(), DOWNLOAD_BYTES);
-        self.tunnel.shutdown(Shutdown::Both).unwrap();
+        let _ = self.tunnel.shutdown(Shutdown::Both);
     }
 }
 
@@ -322,10 +325,12 @@ fn caddy_7222_reloads_and_upgrades_fail_no_request() {
         }
     });
     // The first process has these connections. The last one must know that when their backend drains.
+    long.use_tunnel();
     eventually("the last process counts connections of the first", || {
         let (is_drained, text) = long.drain("1s");
         assert!(!is_drained, "{text}");
-        text.contains("balancer lb still has 2 open")
+        // The drain ends the WebSocket, and waits for the download.
+        text.contains("balancer lb still has 1 open")
     });
     long.finish();
     let (is_drained, text) = long.drain("20s");

@@ -49,6 +49,30 @@ fn reported_state_counts_even_for_the_last_backend() {
 }
 
 #[test]
+fn last_backend_serves_while_it_finishes() {
+    let [one, other] = [1, 2].map(|id| node(id, &[app("a", &["h.com"], "/")]));
+    let others = [
+        (other.clone(), "a 2"),
+        (other.clone().with(AppState::Starting), "a 1"),
+        (other.clone().with(AppState::Draining), "a 1"),
+        (other.clone().reached(Reach::Silent), "a 1"),
+        (other.with(AppState::Finishing), "a 1 2"),
+    ];
+    for (other, expected) in others {
+        let pools = pools(&[one.clone().with(AppState::Finishing), other]);
+        assert_eq!(served(&pools, "h.com", "/"), expected);
+        assert_eq!(pools.drain_of(&pools.endpoints[&key(1)]).unwrap().is_last, expected != "a 2");
+    }
+    for (state, without_hold) in [(AppState::Pausing, "a 1"), (AppState::Closing, "a 1"), (AppState::Draining, "a")] {
+        let nodes = [one.clone().with(state)];
+        assert_eq!(served(&pools(&nodes), "h.com", "/"), "a");
+        let mut inputs = PoolInputs::default();
+        inputs.settings.can_hold = false;
+        assert_eq!(served(&next_at(&Pools::default(), &nodes, &inputs, Instant::now()), "h.com", "/"), without_hold);
+    }
+}
+
+#[test]
 fn istio_20135_last_resort_is_the_healthiest_that_is_left() {
     let all: Vec<Node> = (1..=3).map(|id| node(id, &[app("a", &["h.com"], "/")])).collect();
     let seen = |views: [(MemberState, Reach); 3]| {
@@ -371,6 +395,8 @@ fn traefik_4845_new_backend_gets_its_full_share_after_10_s() {
     // A backend that was away is new again.
     let away = [nodes[0].clone().reached(Reach::Silent), nodes[1].clone(), nodes[2].clone()];
     assert_eq!(tenths(&at(&at(&pools, &away, 100), &nodes, 101)), [1, 10, 10]);
+    let beside_one_old = [nodes[0].clone(), nodes[1].clone().with(AppState::Finishing), nodes[2].clone()];
+    assert_eq!(tenths(&at(&at(&pools, &nodes[1..], 100), &beside_one_old, 101)), [7, 10], "none gets more than 60 %");
     // A deployment restarts one backend after the other. The last old one must not do the work of all.
     pools = at(&at(&pools, &nodes[1..], 200), &nodes, 202);
     assert_eq!(tenths(&pools), [1, 10, 10]);

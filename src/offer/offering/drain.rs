@@ -1,0 +1,256 @@
+//! Drains applications: takes them out of rotation without a failed request, and offers them again.
+//!
+//! ```text
+//!  Ready ──► Finishing ── no balancer has a long request open ──► Draining or Pausing ── nothing is open ──► drained
+//!               │  ▲                                                       │
+//!               │  └────────────── something is still open after 3 s ──────┘
+//!               └── shortly before the deadline ──► Closing
+//! ```
+//!
+//! While an application is `Finishing`, balancers still use it for routes that have no other backend. In the next step they
+//! hold these requests, so that step must be short. The backend takes the steps, because one balancer cannot know what the
+//! others have open.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use scrimp_admin::{BackendAction, BackendError, BackendRequest};
+use scrimp_config::AppConfig;
+use scrimp_health::Check;
+use scrimp_model::app::{AppState, Offer};
+use scrimp_model::member::Role;
+use scrimp_model::name::AppName;
+use scrimp_report::{JoinReport, LocalAppReport, NoticeReport, Reaction};
+use scrimp_sys::watch::Watched as _;
+use tokio::time::{Instant, sleep, timeout_at};
+use tracing::info;
+
+use super::{Offering, PROBE_TIMEOUT, target};
+
+/// Poll interval for the feedback of the balancers, and for probes of an application.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Timeout for the balancers to confirm that the applications are offered again.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the last backend of a route gets no requests while its drain waits. Balancers hold requests for 5 s by default,
+/// and generate mode may need 2 s for a reload.
+const PAUSE_MAX: Duration = Duration::from_secs(3);
+/// Time before the deadline at which balancers end the TCP connections that are in use. At most half of the whole time.
+const CLOSING_TIME: Duration = Duration::from_secs(2);
+
+/// An offer of a balancer, and how many requests and connections the balancer itself has open to its draining applications.
+/// `None` as long as it has not acted on that offer.
+pub type OpenHere = Option<(Arc<Offer>, u32)>;
+
+/// The times of one drain.
+#[derive(Clone, Copy)]
+struct Schedule {
+    closing: Instant,
+    deadline: Instant,
+}
+
+impl Schedule {
+    fn within(limit: Duration) -> Self {
+        let deadline = Instant::now() + limit;
+        Self { closing: deadline - CLOSING_TIME.min(limit / 2), deadline }
+    }
+}
+
+impl Offering {
+    /// Carries out a request to drain applications or to offer them again.
+    pub(super) async fn apply(&self, request: &BackendRequest) -> Result<String, BackendError> {
+        let (names, limit) = (&request.apps[..], request.limit);
+        self.check_names(names)?;
+        match request.action {
+            BackendAction::Drain => self.drain(names, AppState::Draining, limit).await,
+            BackendAction::Pause => self.drain(names, AppState::Pausing, limit).await,
+            BackendAction::Undrain | BackendAction::Restart => {
+                self.undrain(names, limit).await.map_err(BackendError::Deadline)
+            }
+        }
+    }
+
+    fn check_names(&self, names: &[AppName]) -> Result<(), BackendError> {
+        let (present, overrides) = (self.names(), self.overrides.get());
+        let Some(unknown) = names.iter().find(|name| !present.contains(name) && !overrides.knows(name)) else {
+            return Ok(());
+        };
+        let present = if present.is_empty() { "none".to_owned() } else { list(&present) };
+        Err(BackendError::Failed(format!("this node has no application {unknown}: its applications are {present}")))
+    }
+
+    /// Drains the applications with these names, or all without names, and waits until no balancer uses them. `goal` is
+    /// their state then: `Draining` or `Pausing`. Balancers that are down are ignored.
+    ///
+    /// # Errors
+    /// If there is no application, or if the drain is taken back. If it takes longer than `limit`, the text names the
+    /// balancers that still use the applications. These stay drained.
+    pub async fn drain(&self, names: &[AppName], goal: AppState, limit: Duration) -> Result<String, BackendError> {
+        let is_balancer = self.gossip.roster.get().this_node().is_some_and(|me| me.role == Some(Role::Balancer));
+        if is_balancer && !self.has_apps() {
+            let text = "this balancer offers no application of its own machine: there is nothing to drain";
+            return Err(BackendError::Failed(text.to_owned()));
+        }
+        info!("draining: the balancers have {limit:?} to finish open requests");
+        // Applications that are drained already must not serve again.
+        let in_use: Vec<AppName> =
+            self.names().into_iter().filter(|name| self.overrides.get().of(name).is_none()).collect();
+        let first_step = |state| match state {
+            None => Some(AppState::Finishing),
+            Some(AppState::Closing) => Some(AppState::Draining),
+            state => state,
+        };
+        self.overrides.send_modify(|overrides| overrides.change(names, first_step));
+        let mut overrides = self.overrides.subscribe();
+        tokio::select! {
+            biased;
+            () = async { drop(overrides.wait_for(|overrides| !overrides.are_drained(names)).await) } => {
+                let text = "the applications were offered again in the meantime (`scrimp undrain`)";
+                return Err(BackendError::Failed(text.to_owned()));
+            }
+            drained = self.take_steps(names, &in_use, goal, Schedule::within(limit)) => {
+                drained.map_err(|users| BackendError::Deadline(format!("not drained within {limit:?}: {users}")))?;
+            }
+        }
+        let subject = if names.is_empty() { "this node".to_owned() } else { format!("{} of this node", list(names)) };
+        let text = format!("drained: no balancer uses {subject} any more");
+        info!("{text}");
+        Ok(text)
+    }
+
+    /// Takes the steps of a drain. Of `names`, only those in `in_use` may go back to `Finishing`.
+    async fn take_steps(
+        &self,
+        names: &[AppName],
+        in_use: &[AppName],
+        goal: AppState,
+        schedule: Schedule,
+    ) -> Result<(), String> {
+        let is_named = |name: &&AppName| names.is_empty() || names.contains(name);
+        let in_use: Vec<AppName> = in_use.iter().filter(is_named).cloned().collect();
+        self.publish().await;
+        while self.wait_until_unused(schedule.closing).await.is_ok() {
+            self.step(names, |state| if state == AppState::Draining { state } else { goal }).await;
+            if self.wait_until_unused(schedule.closing.min(Instant::now() + PAUSE_MAX)).await.is_ok() {
+                return Ok(());
+            }
+            if Instant::now() >= schedule.closing {
+                break;
+            }
+            if !in_use.is_empty() {
+                self.step(&in_use, |state| if state == goal { AppState::Finishing } else { state }).await;
+            }
+        }
+        self.step(names, |_| AppState::Closing).await;
+        self.wait_until_unused(schedule.deadline).await
+    }
+
+    /// Changes the state of those of `names` that drain, and offers them.
+    async fn step(&self, names: &[AppName], next: impl Fn(AppState) -> AppState) {
+        let next = |state: Option<AppState>| state.map(|state| if state.is_draining() { next(state) } else { state });
+        self.overrides.send_modify(|overrides| overrides.change(names, next));
+        self.publish().await;
+    }
+
+    /// Waits until no balancer uses `apps`, the applications of an old program.
+    ///
+    /// # Errors
+    /// If that takes longer than `limit`. The text names the balancers that still use them.
+    pub async fn drain_old(&self, apps: &[AppConfig], limit: Duration) -> Result<(), String> {
+        let schedule = Schedule::within(limit);
+        if self.wait_until_unused(schedule.closing).await.is_ok() {
+            return Ok(());
+        }
+        self.change_apps(|all| all.closing.extend_from_slice(apps));
+        self.publish().await;
+        self.wait_until_unused(schedule.deadline).await
+    }
+
+    /// Waits until all balancers report that nothing is open at the draining applications. The error names the others.
+    async fn wait_until_unused(&self, deadline: Instant) -> Result<(), String> {
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            let report = self.gossip.wait_for_feedback(left).await;
+            let open_here = self.open_here();
+            let is_unused = |report: &JoinReport| {
+                open_here == Some(0) && report.feedback.values().all(|feedback| feedback.open == Some(0))
+            };
+            if !self.offered.get().iter().any(|app| app.state.is_draining()) || report.as_ref().is_some_and(is_unused) {
+                return Ok(());
+            }
+            if left.is_zero() {
+                let report = report.unwrap_or_else(|| JoinReport::clone(&self.gossip.join.get()));
+                return Err(users(&report, open_here));
+            }
+            sleep(POLL_INTERVAL.min(left)).await;
+        }
+    }
+
+    /// Returns how much this node itself has open. Returns `None` if its count is about an earlier step.
+    fn open_here(&self) -> Option<u32> {
+        let Some(open_here) = &self.open_here else { return Some(0) };
+        let (offer, open) = open_here.get()?;
+        let is_counted = |report: &LocalAppReport| offer.apps.contains(&(report.app.clone(), report.state));
+        self.offered.get().iter().all(is_counted).then_some(open)
+    }
+
+    /// Waits until the applications with these names are healthy, or all without names, and offers them again.
+    ///
+    /// # Errors
+    /// If an application is not healthy within `limit`. The other applications are offered all the same.
+    pub async fn undrain(&self, names: &[AppName], limit: Duration) -> Result<String, String> {
+        let deadline = Instant::now() + limit;
+        let is_named = |name: &AppName| names.is_empty() || names.contains(name);
+        let apps = self.apps.get();
+        let targets = apps.running.iter().chain(&apps.containers).filter(|app| is_named(&app.app.name)).map(target);
+        let targets: Vec<_> = targets.filter(|target| target.check != Check::None).collect();
+        let mut failure = None;
+        // The last health check may have been before a restart of the application.
+        for target in &targets {
+            let advertised = self.gossip.roster.get().this_node().map(|me| me.address.ip());
+            while let Err(reason) = scrimp_health::probe(target, advertised, PROBE_TIMEOUT).await {
+                if Instant::now() >= deadline {
+                    failure = Some(format!("{} does not answer: {reason}", target.app.name));
+                    break;
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+        self.set(names, None).await;
+        let notice = NoticeReport::clone(&self.notices.get());
+        if notice.reaction == Some(Reaction::Drain) {
+            let text = notice.text.unwrap_or_default();
+            return Ok(format!("the applications are offered again when the termination notice is withdrawn ({text})"));
+        }
+        let text = if names.is_empty() {
+            "the applications are offered again".to_owned()
+        } else {
+            format!("offered again: {}", list(names))
+        };
+        info!("{text}");
+        if let Some(failure) = failure {
+            return Err(format!("{failure}; it is offered as soon as it answers"));
+        }
+        let is_starting = |report: &LocalAppReport| report.state == AppState::Starting && is_named(&report.app.name);
+        let mut offered = self.offered();
+        let _ = timeout_at(deadline, offered.wait_for(|reports| !reports.iter().any(is_starting))).await;
+        let _ = self.gossip.wait_for_feedback(CONFIRM_TIMEOUT).await;
+        Ok(text)
+    }
+}
+
+fn list<'a>(names: impl IntoIterator<Item = &'a AppName>) -> String {
+    names.into_iter().map(AppName::as_str).collect::<Vec<_>>().join(", ")
+}
+
+/// Lists the balancers that use this node, with their numbers of open requests. `open_here` is the node's own number.
+fn users(report: &JoinReport, open_here: Option<u32>) -> String {
+    let others = report.feedback.iter().map(|(balancer, feedback)| (format!("balancer {balancer}"), feedback.open));
+    let users = others.chain([("this balancer".to_owned(), open_here)]).filter(|(_, open)| *open != Some(0));
+    let users = users.map(|(balancer, open)| match open {
+        Some(open) => {
+            format!("{balancer} still has {open} open (requests, connections or old workers of nginx or HAProxy)")
+        }
+        None => format!("{balancer} has not confirmed that it sends nothing new"),
+    });
+    users.collect::<Vec<_>>().join("; ")
+}

@@ -1,0 +1,80 @@
+//! The states that a drain gives to applications, instead of those of their health checks. This module does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use scrimp_model::app::AppState;
+use scrimp_model::name::AppName;
+
+/// A state for all applications, with exceptions by name. `None` leaves the state to the health check.
+///
+/// In all methods, an empty list of names stands for all applications, also for future ones.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Overrides {
+    all: Option<AppState>,
+    named: BTreeMap<AppName, Option<AppState>>,
+}
+
+impl Overrides {
+    pub(super) fn of(&self, name: &AppName) -> Option<AppState> {
+        self.named.get(name).copied().unwrap_or(self.all)
+    }
+
+    /// Whether the application has a state of its own. It may be gone for a moment, as a container that is replaced.
+    pub(super) fn knows(&self, name: &AppName) -> bool {
+        self.named.contains_key(name)
+    }
+
+    /// Replaces the state of each of `names` by the result of `next`.
+    pub(super) fn change(&mut self, names: &[AppName], next: impl Fn(Option<AppState>) -> Option<AppState>) {
+        if names.is_empty() {
+            self.all = next(self.all);
+            self.named.values_mut().for_each(|state| *state = next(*state));
+        }
+        for name in names {
+            self.named.insert(name.clone(), next(self.of(name)));
+        }
+        self.named.retain(|_, state| *state != self.all);
+    }
+
+    /// Whether each of `names` is in a step of a drain.
+    pub(super) fn are_drained(&self, names: &[AppName]) -> bool {
+        match names {
+            [] => self.named.values().chain([&self.all]).copied().all(is_drained),
+            names => names.iter().all(|name| is_drained(self.of(name))),
+        }
+    }
+
+    /// Returns those of the `present` applications that are drained, or are not. Returns `None` if there is none.
+    pub(super) fn select(&self, present: &BTreeSet<AppName>, wanted: bool) -> Option<Vec<AppName>> {
+        if self.named.is_empty() {
+            return (is_drained(self.all) == wanted).then(Vec::new);
+        }
+        let names: Vec<AppName> = present.iter().filter(|name| is_drained(self.of(name)) == wanted).cloned().collect();
+        (!names.is_empty()).then_some(names)
+    }
+}
+
+fn is_drained(state: Option<AppState>) -> bool {
+    state.is_some_and(AppState::is_draining)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_change_counts_for_its_applications_only() {
+        let [db, web]: [AppName; 2] = ["db", "web"].map(|name| name.parse().unwrap());
+        let present = BTreeSet::from([db.clone(), web.clone()]);
+        let mut overrides = Overrides::default();
+        let mut after = |names: &[AppName], state| {
+            overrides.change(names, |_| state);
+            (overrides.select(&present, true), overrides.select(&present, false))
+        };
+        let (all, only_db, only_web) = (Some(vec![]), Some(vec![db.clone()]), Some(vec![web.clone()]));
+        assert_eq!(after(std::slice::from_ref(&web), Some(AppState::Draining)), (only_web.clone(), only_db.clone()));
+        assert_eq!(after(&[], Some(AppState::Draining)), (all.clone(), None));
+        assert_eq!(after(&[web], None), (only_db, only_web));
+        assert_eq!(after(&[], None), (None, all));
+    }
+}

@@ -1,0 +1,96 @@
+//! Responses without an end of their own: recognizes them, and ends them when a drain demands it.
+
+use std::future::poll_fn;
+use std::task::Context;
+
+use tokio::time::{Instant, timeout};
+
+use crate::forward::Outcome;
+use crate::forward::attempt::{Attempt, AttemptError, AttemptResult};
+use crate::forward::client::Client;
+use crate::forward::downstream::Downstream;
+use crate::http::head::ResponseHead;
+use crate::io::boundary::{Boundaries, GRPC_UNAVAILABLE};
+use crate::upstream::drain::{Demand, Usage};
+
+/// Recognizes a stream by the content type of a response without a length. Returns `None` for other responses.
+pub(crate) fn recognize(head: &ResponseHead<'_, '_>) -> Option<Box<Boundaries>> {
+    let value = |name| head.fields.iter().find(|field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value);
+    let content_type = value("content-type")?;
+    let boundaries = if is_type(content_type, b"text/event-stream") {
+        if value("content-encoding").is_some() { Boundaries::opaque() } else { Boundaries::events() }
+    } else if is_type(content_type, b"multipart/x-mixed-replace") {
+        Boundaries::opaque()
+    } else if is_grpc(content_type) {
+        Boundaries::grpc()
+    } else {
+        return None;
+    };
+    Some(Box::new(boundaries))
+}
+
+/// Whether this value of `Content-Type` stands for gRPC.
+pub(crate) fn is_grpc(content_type: &[u8]) -> bool {
+    is_type(content_type, b"application/grpc")
+}
+
+/// Whether a value of `Content-Type` names the type `wanted`, with any suffix and parameters.
+fn is_type(value: &[u8], wanted: &[u8]) -> bool {
+    value.split_at_checked(wanted.len()).is_some_and(|(name, rest)| {
+        matches!(rest, [] | [b';' | b'+' | b' ' | b'\t', ..]) && name.eq_ignore_ascii_case(wanted)
+    })
+}
+
+impl Attempt<'_> {
+    /// Whether [`Self::poll_drain`] must be called.
+    #[inline]
+    pub(crate) fn is_drain_near(&self) -> bool {
+        self.drain.is_needed(&self.client.worker, &self.lease.backend().load)
+    }
+
+    /// Returns how the response so far uses the backend. `quiet_since` is the time of the last progress, if the client has
+    /// not ended its request. A gRPC call is a stream as soon as it goes on after a message.
+    pub(crate) fn usage(&self, is_grpc: bool, quiet_since: Option<Instant>) -> Usage {
+        match &self.stream {
+            Some(stream) if !stream.may_be_unary() => Usage::Stream,
+            None if !is_grpc => Usage::Request,
+            _ => Usage::Unknown { idle_since: quiet_since },
+        }
+    }
+
+    /// Returns the result of the attempt if a drain ends it now.
+    pub(crate) fn poll_drain(&mut self, cx: &mut Context<'_>, usage: Usage) -> Option<AttemptResult> {
+        let demand = self.drain.poll(cx, &self.client.worker, self.lease.backend(), usage)?;
+        let trailers = match &mut self.stream {
+            _ if usage == Usage::Request => return None,
+            Some(stream) => (stream.end() || demand == Demand::EndNow).then(|| stream.farewell())?,
+            None => GRPC_UNAVAILABLE,
+        };
+        Some(AttemptResult::Drained { trailers })
+    }
+
+    /// Returns the part of `bytes` that the client may get. It is empty if a drain ends the response here.
+    #[inline]
+    pub(crate) fn sendable<'b>(&self, bytes: &'b [u8]) -> &'b [u8] {
+        self.stream.as_ref().map_or(bytes, |stream| stream.passable(bytes))
+    }
+
+    /// Records that the client has accepted the first `count` of `bytes`.
+    #[inline]
+    pub(crate) fn record_sent(&mut self, bytes: &[u8], count: usize) {
+        self.request.log(|entry| entry.add_bytes(count));
+        if let Some(stream) = &mut self.stream {
+            stream.pass(bytes.get(..count).unwrap_or(bytes));
+        }
+    }
+}
+
+/// Ends the body of a response whose backend was drained.
+pub(super) async fn finish<F: Downstream>(client: &Client, downstream: &mut F, trailers: &[u8]) -> Outcome {
+    let finished = poll_fn(|cx| downstream.poll_finish(cx, trailers));
+    match timeout(client.config.timeouts.body_progress, finished).await {
+        Ok(Ok(())) => Outcome::Complete,
+        Ok(Err(_)) => Outcome::Interrupted(AttemptError::ClientGone),
+        Err(_) => Outcome::Interrupted(AttemptError::ClientTimeout),
+    }
+}

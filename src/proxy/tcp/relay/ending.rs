@@ -1,0 +1,147 @@
+//! Ends a relay in an orderly way when a drain demands it: with a FIN, and for WebSocket with a close frame before that.
+
+use std::future::poll_fn;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use scrimp_model::backend::Lease;
+use tokio::time::timeout;
+
+use super::{Direction, LINGER_MAX, Outcome, Relay};
+use crate::io::boundary::Boundaries;
+use crate::io::discard::discard;
+use crate::io::notify::Notified;
+use crate::io::stream::StreamRef;
+use crate::upstream::drain::{Demand, DrainWatch, Usage};
+use crate::worker::Worker;
+
+/// How long the last bytes of the client may take to reach the backend, such as its answer to a close frame.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long late bytes are read and dropped. They would cause a reset. An idle client may not see the FIN for hours.
+const LINGER: Duration = Duration::from_secs(1);
+
+/// What a relay carries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Payload {
+    /// The connection of a `tcp` or `tls` application.
+    Tcp,
+    WebSocket,
+    /// Another protocol after an HTTP upgrade.
+    Upgraded,
+}
+
+/// Watches for a drain on behalf of a relay.
+pub(super) struct Ending {
+    payload: Payload,
+    watch: DrainWatch,
+    changes: Notified,
+    is_registered: bool,
+    /// Whether the backend has got the FIN already, and may still answer the client's last request.
+    is_half_closed: bool,
+}
+
+impl Ending {
+    /// `down` is the direction from the backend, before it has moved any bytes.
+    pub(super) fn new(worker: &Worker, payload: Payload, down: &mut Direction<'_>) -> Self {
+        if payload == Payload::WebSocket {
+            // Frames cannot be seen in a pipe.
+            down.bulk.disable();
+            down.boundaries = Some(Box::new(Boundaries::websocket()));
+            down.follow_messages();
+        }
+        let (watch, changes) = (DrainWatch::default(), Notified::new(&worker.changes));
+        Self { payload, watch, changes, is_registered: false, is_half_closed: false }
+    }
+
+    /// Returns `polled`, the result of the relay's turn, or [`Outcome::Drained`] if [`close`] must follow.
+    #[inline]
+    pub(super) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        worker: &Worker,
+        lease: &Lease,
+        relay: &mut Relay<'_>,
+        polled: Poll<Outcome>,
+    ) -> Poll<Outcome> {
+        if !std::mem::replace(&mut self.is_registered, true) {
+            self.changes.register(cx);
+        }
+        match polled {
+            Poll::Pending if self.watch.is_needed(worker, relay.load) => self.poll_drain(cx, worker, lease, relay),
+            Poll::Ready(Outcome::Finished) if self.is_half_closed => Poll::Ready(Outcome::Drained),
+            polled => polled,
+        }
+    }
+
+    #[cold]
+    fn poll_drain(
+        &mut self,
+        cx: &mut Context<'_>,
+        worker: &Worker,
+        lease: &Lease,
+        relay: &mut Relay<'_>,
+    ) -> Poll<Outcome> {
+        let usage = self.usage(relay);
+        let Some(demand) = self.watch.poll(cx, worker, lease.backend(), usage) else { return Poll::Pending };
+        if self.payload == Payload::Tcp && relay.is_answer_due && !self.is_half_closed {
+            // A slow query looks like an idle connection. The backend answers it before it reads the FIN, and then closes.
+            (self.is_half_closed, self.watch) = (true, DrainWatch::default());
+            relay.up.end_with(&[]);
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let is_at_boundary = relay.down.boundaries.as_mut().is_none_or(|boundaries| boundaries.end());
+        if is_at_boundary || demand == Demand::EndNow { Poll::Ready(Outcome::Drained) } else { Poll::Pending }
+    }
+
+    fn usage(&self, relay: &Relay<'_>) -> Usage {
+        if self.payload != Payload::Tcp {
+            return Usage::Stream;
+        }
+        // Bytes that wait for a slow receiver are a transfer in progress.
+        let is_empty = |direction: &Direction<'_>| direction.is_waiting || direction.is_done;
+        let is_idle = is_empty(&relay.up) && is_empty(&relay.down) && !(self.is_half_closed && relay.is_answer_due);
+        Usage::Unknown { idle_since: is_idle.then_some(relay.moved_at) }
+    }
+}
+
+impl Direction<'_> {
+    /// Reads no more, and ends the direction after the bytes that it holds and `last`.
+    fn end_with(&mut self, last: &[u8]) {
+        if !last.is_empty() && !self.is_eof {
+            let bytes = [self.waiting(), last].concat();
+            self.release();
+            (self.start, self.end, self.buffer) = (0, bytes.len(), Some(bytes));
+        }
+        (self.is_eof, self.is_waiting) = (true, false);
+    }
+}
+
+/// Ends both connections. The backend is free after [`REPLY_TIMEOUT`] at most, even if the client is slow.
+pub(super) async fn close(relay: &mut Relay<'_>, lease: &Lease) {
+    let Relay { up, down, client, backend, is_finished, .. } = relay;
+    match down.boundaries.take() {
+        // The client answers the close frame with its own, which tells the backend.
+        Some(boundaries) => down.end_with(boundaries.farewell()),
+        None => [&mut *up, &mut *down].into_iter().for_each(|direction| direction.end_with(&[])),
+    }
+    let both = poll_fn(|cx| {
+        let _ = down.poll(cx, backend, client, false);
+        up.poll(cx, client, backend, false)
+    });
+    let _ = timeout(REPLY_TIMEOUT, both).await;
+    let _ = poll_fn(|cx| Poll::Ready(backend.poll_close_write(cx))).await;
+    lease.end();
+    let rest = timeout(LINGER_MAX, poll_fn(|cx| down.poll(cx, backend, client, false))).await;
+    *is_finished = matches!(rest, Ok(Ok(())));
+    if *is_finished {
+        // A relay that has finished by itself has left the FIN to the close.
+        let _ = poll_fn(|cx| Poll::Ready(client.poll_close_write(cx))).await;
+        let _ = timeout(LINGER, async { tokio::join!(discard_input(client), discard_input(backend)) }).await;
+    }
+}
+
+/// Reads and drops input until it ends. Holds no buffer while it waits, because a drain ends thousands of connections at once.
+async fn discard_input(side: &mut StreamRef<'_>) {
+    discard(LINGER, |cx| side.poll_read(cx, &mut [0; 2048]).map(Result::unwrap_or_default)).await;
+}
