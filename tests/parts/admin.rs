@@ -533,7 +533,7 @@ async fn status_lists_all_problems() {
     }
 
     // The total includes the problems that have no sentence of their own.
-    let one = reports.local_apps.borrow()[0].clone();
+    let one = reports.local_apps.get()[0].clone();
     let many = (0..15).map(|number| LocalAppReport { app: app(&format!("web{number}"), 8080, &[]), ..one.clone() });
     reports.local_apps.send_replace(Arc::new(many.collect()));
     let text = table::status(&server.client().status().await.unwrap(), SystemTime::now(), 100);

@@ -270,11 +270,10 @@ impl<'a> Attempt<'a> {
     pub(crate) fn keep_idle(&self, mut upstream: Box<Upstream>, since: Instant) {
         let (worker, backend) = (&self.client.worker, self.lease.backend());
         upstream.is_private |= self.request.authenticates_connection();
-        match upstream.is_private {
-            true => {
-                self.client.private_connections.keep(&worker.shared.admission, self.request.client, backend, upstream)
-            }
-            false => worker.upstreams.keep(&worker.shared.admission, backend, upstream, since),
+        if upstream.is_private {
+            self.client.private_connections.keep(&worker.shared.admission, self.request.client, backend, upstream);
+        } else {
+            worker.upstreams.keep(&worker.shared.admission, backend, upstream, since);
         }
     }
 
