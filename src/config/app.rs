@@ -341,7 +341,7 @@ pub(super) fn spec_table(place: &SourcePosition, spec: &str, config_errors: &Err
         match part.split_once('=') {
             // A comma in a password or a query cuts off a part of it.
             None if has_secret => {
-                spec.refuse(format!("expected key=value after each comma (in a URL, write %2C): {FORM}"))
+                spec.refuse(format!("expected key=value after each comma (in a URL, write %2C): {FORM}"));
             }
             Some((key, value)) => spec.pair(key, value),
             None => spec.refuse(format!("expected key=value, found {}: {FORM}", quote(part))),
