@@ -9,6 +9,7 @@ use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
+use super::admission::Admission;
 use super::line::{Host, Line, List};
 
 /// Time between two reads of a list with host names.
@@ -29,30 +30,34 @@ impl Names {
         self.known.is_empty()
     }
 
-    /// Replaces each host name by its addresses. A name that cannot be resolved keeps its last ones. Sorts the lines, and
-    /// removes duplicates.
-    pub(super) async fn resolve(&mut self, list: List<Host>) -> List {
+    /// Replaces each host name by its addresses. A name that cannot be resolved keeps its last ones. Leaves out the addresses
+    /// that `admission` refuses, sorts the lines, and removes duplicates.
+    pub(super) async fn resolve(&mut self, list: List<Host>, admission: &Admission) -> List {
         let name = |line: &Line<Host>| match &line.host {
             Host::Name(name) => Some(name.clone()),
             Host::Ip(_) => None,
         };
         let names: BTreeSet<Hostname> = list.lines.iter().filter_map(name).collect();
-        let mut failures = self.look_up(&names).await.into_iter();
-        let mut lines = Vec::new();
+        let failures = self.look_up(&names).await;
+        let (mut lines, mut refused) = (Vec::new(), Vec::new());
         for Line { host, port, priority, weight } in list.lines {
-            let ips = match host {
-                Host::Ip(ip) => vec![ip],
-                Host::Name(name) => self.known.get(&name).cloned().unwrap_or_default(),
+            let (ips, name) = match host {
+                Host::Ip(ip) => (vec![ip], None),
+                Host::Name(name) => (self.known.get(&name).cloned().unwrap_or_default(), Some(name)),
             };
-            lines.extend(ips.into_iter().map(|host| Line { host, port, priority, weight }));
+            for line in ips.into_iter().map(|host| Line { host, port, priority, weight }) {
+                let address = Line { priority: 0, weight: None, ..line };
+                match (admission.refusal(line.host, name.as_ref()), &name) {
+                    (None, _) => lines.push(line),
+                    (Some(reason), None) => refused.push(format!("left out: {address} {reason}")),
+                    (Some(reason), Some(name)) => refused.push(format!("left out: {name} at {address} {reason}")),
+                }
+            }
         }
         lines.sort_unstable();
         lines.dedup_by_key(|line| (line.host, line.port));
-        let problem = failures.next().map(|first| match failures.len() {
-            0 => first,
-            more => format!("{first}; {more} more names"),
-        });
-        let problems: Vec<String> = list.problem.into_iter().chain(problem).collect();
+        let summaries = [summary(&refused, "refused addresses"), summary(&failures, "names")];
+        let problems: Vec<String> = list.problem.into_iter().chain(summaries.into_iter().flatten()).collect();
         List { lines, problem: Some(problems.join("; ")).filter(|problem| !problem.is_empty()) }
     }
 
@@ -80,6 +85,15 @@ impl Names {
         };
         let _ = timeout(RESOLVE_TIMEOUT, all).await;
         failed.into_iter().map(|(name, error)| format!("cannot resolve {name}: {error}")).collect()
+    }
+}
+
+/// Returns the first problem, and how many more `things` have one.
+fn summary(problems: &[String], things: &str) -> Option<String> {
+    match problems {
+        [] => None,
+        [only] => Some(only.clone()),
+        [first, more @ ..] => Some(format!("{first}; {} more {things}", more.len())),
     }
 }
 

@@ -35,7 +35,7 @@ impl Provider for Srv {
         Box::pin(async {
             let answer = dns::srv_records(&self.name, self.server).await?;
             self.interval = answer.ttl.map_or(INTERVAL_EMPTY, |ttl| ttl.clamp(INTERVAL_MIN, INTERVAL_MAX));
-            Ok(Listing { text: lines(&answer.targets), is_authoritative: answer.is_unavailable })
+            Ok(Listing { is_authoritative: answer.is_unavailable, ..lines(&answer.targets).into() })
         })
     }
 

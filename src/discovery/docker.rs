@@ -1,23 +1,30 @@
 //! Containers of Docker or Podman that have the label `scrimp.app`.
 
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use http::Request;
+use http::{Request, Response, StatusCode};
 use scrimp_model::app::Transport;
 use scrimp_model::name::Port;
 use scrimp_sys::http_client::{Body, Client, ExchangeError, Route};
 use scrimp_sys::tls_client::Trust;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
-use super::connection::{self, ANSWER_BYTES_MAX};
+use super::connection;
 use super::provider::{Listing, Provider, READ_INTERVAL, Work};
 
 /// The label whose value describes the applications of a container.
 const LABEL: &str = "scrimp.app";
+/// The label that is `True` for the containers of `docker compose run`. They have the other labels of their service.
+const ONE_OFF: &str = "com.docker.compose.oneoff";
+/// The key that scrimp adds to a container in the engine's answer: the value of [`LABEL`] in its image.
+const IMAGE_LABEL: &str = "scrimp.image-label";
+/// The key that scrimp adds to a container without listed networks: its network mode, such as `host` or `none`.
+const NETWORK_MODE: &str = "scrimp.network-mode";
 /// The socket of Docker. Podman has it too if `podman-docker` is installed.
 const SOCKET: &str = "/var/run/docker.sock";
 
@@ -65,7 +72,8 @@ impl fmt::Display for Engine {
     }
 }
 
-/// Reads the containers of an engine. The text of a listing is the answer itself, for [`Container::read_all`].
+/// Reads the containers of an engine. The text of a listing is its answer, with the keys [`IMAGE_LABEL`] and
+/// [`NETWORK_MODE`] added, for [`Container::read_all`].
 pub(super) struct Docker {
     engine: Engine,
     client: Client,
@@ -73,35 +81,68 @@ pub(super) struct Docker {
     events: Option<Body>,
     /// When the last event arrived.
     event_at: Option<Instant>,
+    /// The value of [`LABEL`] in each image in use, by the id of the image. An image never changes.
+    image_labels: HashMap<String, Value>,
 }
 
 impl Docker {
     pub(super) fn new(engine: Engine) -> Self {
         let client = Client::new(&Route::Socket(engine.socket.clone()), &Trust::default(), None);
-        Self { engine, client, events: None, event_at: None }
+        Self { engine, client, events: None, event_at: None, image_labels: HashMap::new() }
     }
 
-    async fn get(&self, path: &str) -> Result<Body, String> {
+    async fn send(&self, path: &str) -> Result<Response<Body>, String> {
         let request = Request::get(format!("http://docker{path}")).body(Bytes::new());
         let response = self.client.send_idempotent(&request.map_err(|error| error.to_string())?).await;
-        if let Err(ExchangeError::Connect(cause)) = &response {
-            return Err(format!("cannot connect to {}: {cause}", self.engine.socket.display()));
+        response.map_err(|error| match error {
+            ExchangeError::Connect(cause) => format!("cannot connect to {}: {cause}", self.engine.socket.display()),
+            error => error.to_string(),
+        })
+    }
+
+    async fn get(&self, path: &str) -> Result<Response<Body>, String> {
+        connection::require_ok(Ok(self.send(path).await?)).await
+    }
+
+    /// Returns the details of one of the `containers` or `images`. Returns `null` if the engine has none with this id.
+    async fn inspect(&self, kind: &str, id: &str) -> Result<Value, String> {
+        if id.is_empty() {
+            return Ok(Value::Null);
         }
-        Ok(connection::require_ok(response).await?.into_body())
+        let response = self.send(&format!("/{kind}/{id}/json")).await?;
+        if response.status() == StatusCode::NOT_FOUND {
+            return Ok(Value::Null);
+        }
+        connection::read_json(connection::require_ok(Ok(response)).await?).await
     }
 
     async fn text(&mut self) -> Result<String, String> {
         // Ask for the events first, so that no change between both is missed.
-        self.events = Some(self.get(EVENTS).await?);
-        let answer = self.get(CONTAINERS).await?.read(ANSWER_BYTES_MAX).await;
-        Ok(String::from_utf8_lossy(&answer.map_err(|error| error.to_string())?).into_owned())
+        self.events = Some(self.get(EVENTS).await?.into_body());
+        let mut answer = connection::read_json(self.get(CONTAINERS).await?).await?;
+        let mut in_use = HashSet::new();
+        for container in answer.as_array_mut().into_iter().flatten().filter(|container| container.is_object()) {
+            let [id, image] = ["Id", "ImageID"].map(|key| container[key].as_str().unwrap_or_default().to_owned());
+            if !self.image_labels.contains_key(&image) {
+                let label = self.inspect("images", &image).await?["Config"]["Labels"][LABEL].clone();
+                self.image_labels.insert(image.clone(), label);
+            }
+            container[IMAGE_LABEL] = self.image_labels[&image].clone();
+            in_use.insert(image);
+            // Podman 4 lists no networks for the host's, for none, and for that of a rootless container.
+            if container["NetworkSettings"]["Networks"].as_object().is_none_or(Map::is_empty) {
+                container[NETWORK_MODE] = self.inspect("containers", &id).await?["HostConfig"]["NetworkMode"].clone();
+            }
+        }
+        self.image_labels.retain(|image, _| in_use.contains(image));
+        Ok(answer.to_string())
     }
 }
 
 impl Provider for Docker {
     fn read(&mut self) -> Work<'_, Listing> {
         // The engine knows when all containers are gone.
-        Box::pin(async { Ok(Listing { text: self.text().await?, is_authoritative: true }) })
+        Box::pin(async { Ok(Listing { is_authoritative: true, ..self.text().await?.into() }) })
     }
 
     fn changed(&mut self) -> Work<'_, ()> {
@@ -135,8 +176,10 @@ pub struct Containers {
 pub struct Container {
     /// Its name.
     pub name: String,
-    /// The value of the label: the applications, as `--app` describes them, with white space between them.
-    pub apps: String,
+    /// The value of the label.
+    apps: String,
+    /// Whether its image has the label with the same value.
+    is_label_inherited: bool,
     /// Whether its own health check, if it has one, passes.
     pub is_healthy: bool,
     /// Whether it has no network of its own, so that its ports are those of this machine.
@@ -155,7 +198,7 @@ struct PublishedPort {
 }
 
 impl Container {
-    /// Reads the engine's answer.
+    /// Reads the engine's answer. Leaves out the containers of `docker compose run`.
     ///
     /// # Errors
     /// If the answer is not a list of containers.
@@ -168,14 +211,31 @@ impl Container {
     fn read(container: &Value) -> Option<Self> {
         let networks = &container["NetworkSettings"]["Networks"];
         let status = container["Status"].as_str().unwrap_or_default();
+        let labels = &container["Labels"];
+        if labels[ONE_OFF].as_str().is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+            return None;
+        }
         Some(Self {
             name: container["Names"][0].as_str().unwrap_or("?").trim_start_matches('/').to_owned(),
-            apps: container["Labels"][LABEL].as_str()?.to_owned(),
+            apps: labels[LABEL].as_str()?.to_owned(),
+            is_label_inherited: container[IMAGE_LABEL] == labels[LABEL],
             is_healthy: !["(unhealthy)", "(health: starting)"].iter().any(|state| status.contains(state)),
-            // Podman lists no networks then.
-            has_host_network: networks.is_null() || networks.get("host").is_some(),
+            has_host_network: container[NETWORK_MODE] == "host" || networks.get("host").is_some(),
             published: container["Ports"].as_array().into_iter().flatten().filter_map(PublishedPort::read).collect(),
         })
+    }
+
+    /// Returns the applications in the label, as `--app` describes them.
+    ///
+    /// # Errors
+    /// If the label comes from the image, whose author must not choose domains and ports. The text says what to do.
+    pub fn apps(&self) -> Result<impl Iterator<Item = &str>, String> {
+        if self.is_label_inherited {
+            return Err(format!(
+                "the label {LABEL} comes from the image, and is ignored: remove it there, and start the container with --label"
+            ));
+        }
+        Ok(self.apps.split_whitespace())
     }
 
     /// Returns the port of this machine that leads to a port of the container.
@@ -238,7 +298,8 @@ mod tests {
             assert!(port("published", 8081, Transport::Http).unwrap_err().contains("-p 8081"));
             assert!(port("published", 8080, Transport::Udp).unwrap_err().contains("-p 8080/udp"));
             assert!(port("local", 8080, Transport::Tcp).unwrap_err().contains("this machine only"));
-            assert_eq!(port("host", 8080, Transport::Http), Ok(8080));
+            // Podman's list does not tell the host's network from none.
+            assert_eq!(port("host", 8080, Transport::Http).ok(), (answer == DOCKER).then_some(8080));
         }
         let containers = Container::read_all(DOCKER).unwrap();
         assert_eq!(containers.iter().filter(|container| !container.is_healthy).count(), 1);

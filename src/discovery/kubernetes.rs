@@ -40,7 +40,7 @@ impl Kubernetes {
 impl Provider for Kubernetes {
     fn read(&mut self) -> Work<'_, Listing> {
         // Kubernetes knows when all pods are gone.
-        Box::pin(async { Ok(Listing { text: self.text().await?, is_authoritative: true }) })
+        Box::pin(async { Ok(Listing { is_authoritative: true, ..self.text().await?.into() }) })
     }
 
     fn changed(&mut self) -> Work<'_, ()> {

@@ -11,9 +11,11 @@
 //! - A read takes at most 5 s. A list has at most 1 MiB and 1,024 lines.
 //! - Host names in a list are resolved each time, and the list is then read every 5 s. A name that cannot be resolved keeps
 //!   its last addresses.
+//! - Only a source on this machine may name this machine. No source may name a link-local address or a metadata service.
 //!
 //! Each kind of source has its own file, which implements `Provider`.
 
+mod admission;
 mod answers;
 mod connection;
 mod consul;
@@ -39,6 +41,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use admission::Admission;
 use dns_hosts::Names;
 use docker::Docker;
 pub use docker::{Container, Containers, Engine};
@@ -95,9 +98,11 @@ pub async fn follow(source: Source, answers: watch::Sender<Answers>, stop: Cance
     let follow = async {
         loop {
             let read = reader.next().await;
-            let list = read.and_then(|Listing { text, is_authoritative }| Ok((List::read(&text)?, is_authoritative)));
-            match list {
-                Ok((list, is_authoritative)) => answer.update(names.resolve(list).await, is_authoritative),
+            match read.and_then(|listing| Ok((List::read(&listing.text)?, listing))) {
+                Ok((list, listing)) => {
+                    let admission = Admission::new(&source, &listing).await;
+                    answer.update(names.resolve(list, &admission).await, listing.is_authoritative);
+                }
                 Err(problem) => answer.fail(problem),
             }
             reader.interval = if names.is_empty() { Duration::MAX } else { dns_hosts::INTERVAL };

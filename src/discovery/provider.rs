@@ -43,10 +43,12 @@ pub(super) struct Listing {
     /// Whether an empty list removes all backends at once, because the source knows that they are gone. Otherwise those that
     /// answer stay in use, because a registry may have lost its content.
     pub(super) is_authoritative: bool,
+    /// Whether the source has redirected the reader to another machine.
+    pub(super) is_from_elsewhere: bool,
 }
 
 impl From<String> for Listing {
     fn from(text: String) -> Self {
-        Self { text, is_authoritative: false }
+        Self { text, ..Self::default() }
     }
 }

@@ -9,6 +9,7 @@ use std::str::FromStr;
 
 use scrimp_model::redact;
 use scrimp_sys::dns::DNS_PORT;
+use scrimp_sys::local_address::OwnAddresses;
 
 use super::consul::Consul;
 use super::dns_srv::Srv;
@@ -50,6 +51,17 @@ pub enum Source {
 }
 
 impl Source {
+    /// Whether the list comes from this machine. A server counts if the source names it by an address of this machine, or as
+    /// `localhost`. The system's DNS servers do not: they pass on the answers of others.
+    pub(super) fn is_local(&self, own: &OwnAddresses) -> bool {
+        match self {
+            Self::Fixed(_) | Self::File(_) | Self::Input | Self::Command(_) => true,
+            Self::Registry(registry) => registry.servers.iter().all(|(host, _)| own.is_host(host)),
+            Self::Web(address) => own.is_host(address.host()),
+            Self::Srv { server, .. } => server.is_some_and(|server| own.contains(server.ip())),
+        }
+    }
+
     /// Returns the provider that reads this source. It begins with the first read.
     pub(super) fn open(&self) -> Box<dyn Provider> {
         match self {

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use scrimp_model::redact;
-use scrimp_sys::http_client::{Client, Route};
+use scrimp_sys::http_client::{Client, Route, is_on_this_machine};
 use serde_json::Value;
 use url::Url;
 
@@ -23,6 +23,10 @@ impl HttpUrl {
     /// Returns the whole URL. It must not be shown.
     pub(super) fn with_secrets(&self) -> &str {
         self.0.as_str()
+    }
+
+    pub(super) fn host(&self) -> &str {
+        self.0.host_str().unwrap_or_default()
     }
 }
 
@@ -66,25 +70,25 @@ impl Web {
         Self { address, client: None }
     }
 
-    async fn text(&mut self) -> Result<String, String> {
+    async fn listing(&mut self) -> Result<Listing, String> {
         let client = match &self.client {
             Some(client) => client,
             None => self.client.insert(Client::new(&Route::Environment, &system_trust().await?, None)),
         };
         let response = client.get(&self.address.0, "text/plain, application/json, */*").await;
-        let response = response.map_err(|error| error.to_string())?;
+        let (response, url) = response.map_err(|error| error.to_string())?;
         // An error page may repeat the URL with a secret in its query, so the message does not quote it.
         if response.status() != http::StatusCode::OK {
             return Err(format!("the answer has status {}", response.status()));
         }
         let body = response.into_body().read(BYTES_MAX).await.map_err(|error| error.to_string())?;
-        lines(&String::from_utf8_lossy(&body))
+        Ok(Listing { is_from_elsewhere: !is_on_this_machine(&url), ..lines(&String::from_utf8_lossy(&body))?.into() })
     }
 }
 
 impl Provider for Web {
     fn read(&mut self) -> Work<'_, Listing> {
-        Box::pin(async { self.text().await.map(Into::into) })
+        Box::pin(self.listing())
     }
 
     fn interval(&self) -> Duration {

@@ -59,7 +59,7 @@ use std::time::Instant;
 pub use allow::{Allow, AllowRule};
 use claims::Assignment;
 use destination::ClusterMap;
-pub use destination::Machine;
+pub use destination::{Machine, forbidden, plain};
 use endpoint::Endpoints;
 pub use endpoint::{ConnectFailures, EVIDENCE, Endpoint, EndpointKey, Unreachable};
 pub use https::{AutoHttps, SecureHosts};

@@ -43,8 +43,12 @@ pub async fn run(
 fn apps(containers: &[Container]) -> (Vec<AppConfig>, Vec<String>) {
     let (mut apps, mut problems) = (Vec::new(), Vec::new());
     for container in containers.iter().filter(|container| container.is_healthy) {
-        for spec in container.apps.split_whitespace() {
-            match app(container, spec) {
+        let all = match container.apps() {
+            Ok(specs) => specs.map(|spec| app(container, spec)).collect(),
+            Err(problem) => vec![Err(problem)],
+        };
+        for app in all {
+            match app {
                 Ok(app) => apps.push(app),
                 Err(problem) => problems.push(format!("container {}: {problem}", container.name)),
             }

@@ -5,7 +5,6 @@
 //!
 //! Both return a [`Body`], which is read with a size limit. No error contains a URL, because URLs may contain secrets.
 
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -17,10 +16,13 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use reqwest::redirect::Policy;
+use scrimp_model::pool::forbidden;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::lookup_host;
 use tokio_util::task::AbortOnDropHandle;
 use url::{Host, Url};
 
+use crate::local_address::OwnAddresses;
 use crate::tls_client::Trust;
 
 /// Maximum size of the response head of a probe.
@@ -34,7 +36,7 @@ const IDLE_CONNECTIONS_MAX: usize = 2;
 #[derive(Debug, Clone)]
 pub enum Route {
     /// Through the forward proxy in `HTTPS_PROXY`, `HTTP_PROXY` or `ALL_PROXY`, if one is set. Hosts in `NO_PROXY`,
-    /// `localhost` and loopback addresses are reached directly.
+    /// `localhost` and the addresses of this machine are reached directly.
     Environment,
     /// Never through a proxy.
     Direct,
@@ -47,7 +49,7 @@ pub enum Route {
 pub struct Client {
     /// The pool for the route, or the reason why it could not be built.
     routed: Result<reqwest::Client, ExchangeError>,
-    /// The pool for loopback addresses, which a proxy would take for its own.
+    /// The pool for this machine. A proxy would take a loopback address for its own.
     loopback: Result<reqwest::Client, ExchangeError>,
     timeout: Option<Duration>,
 }
@@ -144,20 +146,23 @@ impl Client {
     }
 
     /// Sends `GET` like [`Client::send_idempotent`], and follows up to 10 redirects. `USER:PASSWORD@` in the URL is
-    /// sent as basic authentication, and only to the URL's own server.
+    /// sent as basic authentication, and only to the URL's own server. Also returns the URL that has answered.
     ///
     /// # Errors
-    /// If no response head arrives, after more than 10 redirects, or after a redirect from HTTPS to HTTP.
-    pub async fn get(&self, url: &Url, accept: &'static str) -> Result<Response<Body>, ExchangeError> {
+    /// If no response head arrives, or after more than 10 redirects. Also after a redirect from HTTPS to HTTP, to a
+    /// metadata service, or from another machine to this one.
+    pub async fn get(&self, url: &Url, accept: &'static str) -> Result<(Response<Body>, Url), ExchangeError> {
         let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(accept))]);
         let mut url = url.clone();
         for _ in 0..=REDIRECTS_MAX {
             let response = self.exchange_with_retry(&Method::GET, &url, &headers, &Bytes::new()).await?;
             let is_redirect = matches!(response.status().as_u16(), 301..=303 | 307 | 308);
-            match response.headers().get(LOCATION).filter(|_| is_redirect) {
-                Some(location) => url = redirect_target(&url, &String::from_utf8_lossy(location.as_bytes()))?,
-                None => return Ok(response),
-            }
+            let next = match response.headers().get(LOCATION).filter(|_| is_redirect) {
+                Some(location) => redirect_target(&url, &String::from_utf8_lossy(location.as_bytes()))?,
+                None => return Ok((response, url)),
+            };
+            check_redirect(&url, &next).await?;
+            url = next;
         }
         Err(ExchangeError::Redirect("more than 10 times"))
     }
@@ -182,7 +187,7 @@ impl Client {
         headers: &HeaderMap,
         body: &Bytes,
     ) -> Result<Response<Body>, ExchangeError> {
-        let pool = if is_loopback(url) { &self.loopback } else { &self.routed };
+        let pool = if is_on_this_machine(url) { &self.loopback } else { &self.routed };
         let mut request =
             pool.clone()?.request(method.clone(), url.clone()).headers(headers.clone()).body(body.clone());
         let timeout = self.timeout;
@@ -200,13 +205,32 @@ fn url_of(request: &Request<Bytes>) -> Result<Url, ExchangeError> {
     url.map_err(|error| ExchangeError::Invalid(format!("the URL is not valid: {error}")))
 }
 
-fn is_loopback(url: &Url) -> bool {
+/// Whether a URL names `localhost` or an address of this machine.
+#[must_use]
+pub fn is_on_this_machine(url: &Url) -> bool {
     match url.host() {
         Some(Host::Domain(name)) => name == "localhost",
-        Some(Host::Ipv4(ip)) => ip.is_loopback(),
-        Some(Host::Ipv6(ip)) => IpAddr::from(ip).to_canonical().is_loopback(),
+        Some(Host::Ipv4(ip)) => OwnAddresses::read().contains(ip.into()),
+        Some(Host::Ipv6(ip)) => OwnAddresses::read().contains(ip.into()),
         None => false,
     }
+}
+
+/// Refuses a redirect to a cloud's metadata service, and one from another machine to this one (SSRF).
+async fn check_redirect(from: &Url, to: &Url) -> Result<(), ExchangeError> {
+    let Some(host) = to.host_str().filter(|_| to.host() != from.host()) else { return Ok(()) };
+    // A name without an address may still have one for a forward proxy.
+    let Ok(addresses) = lookup_host(format!("{host}:0")).await else { return Ok(()) };
+    let own = OwnAddresses::read();
+    for ip in addresses.map(|address| address.ip()) {
+        if forbidden(ip).is_some() {
+            return Err(ExchangeError::Redirect("to a link-local or reserved address"));
+        }
+        if own.contains(ip) && !is_on_this_machine(from) {
+            return Err(ExchangeError::Redirect("to this machine"));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the URL that a `Location` header leads to. It has the credentials of `from` only if it names the same
@@ -332,7 +356,7 @@ mod tests {
         const MOVED: &str = "HTTP/1.1 301 Moved\r\nlocation: /\r\nconnection: close\r\n\r\n";
         let get = async |responses, bytes_max, timeout| {
             let client = Client::new(&Route::Direct, &Trust::default(), timeout);
-            client.get(&server(responses).await, "*/*").await?.into_body().read(bytes_max).await
+            client.get(&server(responses).await, "*/*").await?.0.into_body().read(bytes_max).await
         };
         assert_eq!(get(vec!["", MOVED, OK], 3, None).await.unwrap(), "abc");
         let closed = get(vec!["", "", OK], 3, None).await.unwrap_err();

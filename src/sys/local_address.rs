@@ -4,6 +4,8 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
+use scrimp_model::pool::plain;
+
 /// Returns the local address from which this machine sends to `target`. This sends nothing: connecting a UDP socket
 /// only looks into the kernel's routing table.
 ///
@@ -21,6 +23,34 @@ pub fn source_for(target: SocketAddr) -> io::Result<IpAddr> {
 pub fn is_local(ip: IpAddr) -> bool {
     // Packets to 127.0.0.2 and the like come from 127.0.0.1.
     ip.is_loopback() || source_for(SocketAddr::new(ip, 9)).is_ok_and(|source| source == ip)
+}
+
+/// The addresses at which a connection reaches this machine.
+#[derive(Debug)]
+pub struct OwnAddresses {
+    interfaces: Vec<IpAddr>,
+}
+
+impl OwnAddresses {
+    /// Reads the addresses of the network interfaces.
+    #[must_use]
+    pub fn read() -> Self {
+        Self { interfaces: if_addrs::get_if_addrs().unwrap_or_default().iter().map(if_addrs::Interface::ip).collect() }
+    }
+
+    /// Whether an address leads to this machine, in any spelling.
+    #[must_use]
+    pub fn contains(&self, ip: IpAddr) -> bool {
+        let ip = plain(ip);
+        // `is_local` misses the second address of a subnet: packets to it come from the first one.
+        ip.is_loopback() || ip.is_unspecified() || self.interfaces.contains(&ip) || is_local(ip)
+    }
+
+    /// Whether a host, as a URL has it, is `localhost` or an address of this machine. Other names are not resolved.
+    #[must_use]
+    pub fn is_host(&self, host: &str) -> bool {
+        host.eq_ignore_ascii_case("localhost") || host.trim_matches(['[', ']']).parse().is_ok_and(|ip| self.contains(ip))
+    }
 }
 
 /// Whether machines on the internet can reach an address.

@@ -8,6 +8,7 @@ mod bodies;
 mod certificates;
 mod deploys;
 mod generated;
+mod lists;
 mod memory;
 mod messages;
 mod migrate;

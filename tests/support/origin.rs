@@ -97,7 +97,12 @@ impl Origin {
     /// Starts an HTTP server that answers each request with the bytes that `answer` returns. `None` closes the
     /// connection.
     pub fn http(answer: impl Fn(&Message) -> Option<Vec<u8>> + Send + Sync + 'static) -> Self {
-        Self::start(move |stream| {
+        Self::http_at(&format!("127.0.0.1:{}", free_port()), answer)
+    }
+
+    /// Like [`Origin::http`], at `address`.
+    pub fn http_at(address: &str, answer: impl Fn(&Message) -> Option<Vec<u8>> + Send + Sync + 'static) -> Self {
+        Self::start_at(address, move |_, stream| {
             let mut wire = Wire::new(stream);
             while let Some(request) = wire.request() {
                 let Some(response) = answer(&request) else {

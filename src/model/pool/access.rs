@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::destination::{forbidden, plain};
+use super::destination::forbidden;
 use super::{Pool, Pools, Route};
 use crate::app::Clients;
 use crate::backend::{Backend, BackendHealth, HealthReason};
@@ -33,7 +33,7 @@ pub(super) fn member_addresses(roster: &Roster) -> BTreeSet<IpAddr> {
         member.state != MemberState::Left && HealthReason::of(member).health() != BackendHealth::Down
     };
     let addresses = roster.members.iter().filter(is_up).map(|member| member.address.ip().to_canonical());
-    addresses.filter(|ip| forbidden(plain(*ip)).is_none()).collect()
+    addresses.filter(|ip| forbidden(*ip).is_none()).collect()
 }
 
 /// Whether two routing tables differ in the routes that have a list of clients, or in these lists.

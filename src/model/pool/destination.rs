@@ -110,7 +110,8 @@ impl<'a> ClusterMap<'a> {
         Ok(Destination(SocketAddr::new(member.address.ip(), app.port.get())))
     }
 
-    /// Returns the validated address of a backend from service discovery. It may also be on this machine.
+    /// Returns the validated address of a backend from service discovery. It may be on this machine: discovery
+    /// passes such an address on only from a source on this machine.
     ///
     /// # Errors
     /// If the address leads to a cloud's metadata service, to scrimp itself, or back to this balancer.
@@ -132,8 +133,10 @@ impl<'a> ClusterMap<'a> {
     }
 }
 
-/// Returns why no backend can be at an address, wherever the balancer is.
-pub(super) fn forbidden(ip: IpAddr) -> Option<&'static str> {
+/// Returns why no backend can be at an address, wherever the balancer is. The text follows the address in a message.
+#[must_use]
+pub fn forbidden(ip: IpAddr) -> Option<&'static str> {
+    let ip = plain(ip);
     let (is_unspecified, is_link_local) = match ip {
         IpAddr::V4(ip) => (ip.octets()[0] == 0, ip.is_link_local()),
         IpAddr::V6(ip) => (ip.is_unspecified(), ip.is_unicast_link_local()),
@@ -180,7 +183,8 @@ fn is_cloud_service(ip: IpAddr) -> bool {
 
 /// Returns the IPv4 address that an IPv6 address stands for: mapped, compatible, or translated by NAT64. Any other
 /// address is returned as it is.
-pub(super) fn plain(ip: IpAddr) -> IpAddr {
+#[must_use]
+pub fn plain(ip: IpAddr) -> IpAddr {
     let IpAddr::V6(v6) = ip else { return ip };
     match v6.segments() {
         _ if v6.is_loopback() || v6.is_unspecified() => ip,

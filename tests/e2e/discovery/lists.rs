@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use scrimp_model::certificate::Certificate;
+use support::hosts::Lab;
 use support::node::{self, Cluster, DemoApp, Node, http_get};
 use support::{Origin, PATIENCE, Running, eventually_within, free_port, poll_slowly, require, short_or_full, tls};
 
@@ -192,14 +193,19 @@ fn srv_records_are_followed_and_kept_while_the_server_is_down() {
 #[test]
 #[ignore = "needs dnsmasq and namespaces"]
 fn srv_name_is_completed_by_the_search_domains() {
-    require::sandbox();
-    let (cluster, a) = (Cluster::new(), Origin::http_line("a"));
-    let (resolv_conf, listen) = (cluster.path("resolv.conf"), cluster.listen());
+    let lab = Lab::new(&["lb", "web"], false);
+    let (cluster, web) = (&lab.cluster, lab.at("web", 8000));
+    let resolv_conf = cluster.path("resolv.conf");
     fs::write(&resolv_conf, "nameserver 127.0.0.1\nsearch none.x.test x.test\n").unwrap();
     let mount = require::command("mount").arg("--bind").arg(resolv_conf).arg("/etc/resolv.conf").status();
     assert!(mount.unwrap().success());
-    let _dns = Dns::start(53, &srv("_web._tcp", "a", a.port(), 1, 1));
-    await_answers(&balancer(&cluster, listen, "\"srv:_web._tcp\""), listen, &["a"]);
+    // The system's DNS server may not name the balancer's machine.
+    let _a = lab.inside("web", || Origin::http_at(&web.to_string(), |_| Some(support::ok("a"))));
+    let records = srv("_web._tcp", "a", web.port(), 1, 1).map(|record| record.replace("127.0.0.1", &web.ip().to_string()));
+    lab.inside("lb", || {
+        let (_dns, listen) = (Dns::start(53, &records), cluster.listen());
+        await_answers(&balancer(cluster, listen, "\"srv:_web._tcp\""), listen, &["a"]);
+    });
 }
 
 /// Starts nginx, which serves the files in a directory at `port` with TLS.

@@ -56,10 +56,15 @@ impl<'a> Podman<'a> {
 
     /// Starts a container with the web server.
     fn start_server(&self, name: &str, label: &str) {
+        self.start_server_with(name, label, "--publish=8080");
+    }
+
+    /// Like [`Podman::start_server`], with another option for its network.
+    fn start_server_with(&self, name: &str, label: &str, network: &str) {
         let label = format!("scrimp.app={label}");
         // The runtime may not raise limits.
         let limits = ["--ulimit", "nofile=1024:1024", "--ulimit", "nproc=1024:1024"];
-        let options = ["run", "--detach", "--name", name, "--publish", "8080", "--label", &label];
+        let options = ["run", "--detach", "--name", name, network, "--label", &label];
         let output =
             self.run(&[&options[..], &limits[..], &["box", "/bin/busybox", "sh", "-c", SERVER, name]].concat());
         assert!(output.status.success(), "container {name}: {}", String::from_utf8_lossy(&output.stderr));
@@ -127,6 +132,15 @@ fn containers_with_a_label_are_offered() {
     assert!(stop.status.success());
     await_answers(lab, backend, &["one"]);
     backend.wait_no_problem();
+
+    // Podman lists no networks for both of these.
+    podman.start_server_with("none", "web:8080,domain=shop.example,health=/", "--network=none");
+    backend.wait_problem(&["container none: port 8080 is not published"]);
+    podman.start_server_with("host", "web:8080,domain=shop.example,health=/", "--network=host");
+    await_answers(lab, backend, &["host", "one"]);
+    assert!(podman.run(&["rm", "--force", "--time", "0", "none", "host"]).status.success());
+    backend.wait_no_problem();
+    await_answers(lab, backend, &["one"]);
 
     // An application of the configuration may not be that of a container, with another check.
     let port = backend.json("/v1/status")["local_apps"][0]["port"].as_u64().unwrap();

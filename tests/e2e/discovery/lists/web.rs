@@ -81,10 +81,10 @@ fn reads_share_one_connection_and_loopback_needs_no_proxy() {
 #[test]
 #[ignore = "needs nginx"]
 fn list_is_read_through_https_proxy() {
-    let (mut cluster, a) = (Cluster::new(), Origin::http_line("a"));
+    let mut cluster = Cluster::new();
     let (listen, port, authority) = (cluster.listen(), free_port(), tls::Authority::new());
     let _nginx = serve_files(authority.directory.path(), port, &authority.site("site", &["list.invalid"]).files);
-    authority.write("web.txt", &a.address.to_string());
+    authority.write("web.txt", "127.0.0.1:81");
     // Only the proxy knows where list.invalid is.
     let proxy = Origin::start(move |stream| {
         let mut client = Wire::new(stream);
@@ -99,5 +99,6 @@ fn list_is_read_through_https_proxy() {
     });
     cluster.env.push(("SSL_CERT_FILE".to_owned(), authority.file().display().to_string()));
     cluster.env.push(("HTTPS_PROXY".to_owned(), format!("http://{}", proxy.address)));
-    await_answers(&balancer(&cluster, listen, "\"https://list.invalid/web.txt\""), listen, &["a"]);
+    // A list behind a proxy is remote, even if the proxy is on this machine.
+    balancer(&cluster, listen, "\"https://list.invalid/web.txt\"").wait_problem(&["127.0.0.1:81 is this machine"]);
 }
