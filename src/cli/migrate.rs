@@ -1,14 +1,14 @@
 //! `scrimp migrate`: converts a configuration of nginx, Caddy or scrimplb, and prints the result.
 
 use std::fmt::Write as _;
-use std::fs::File;
-use std::io::Read;
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
 use scrimp_config::args;
-use scrimp_migrate::{Input, Notes, migrate};
+use scrimp_migrate::{Disk, Input, Notes, migrate};
 use scrimp_report::log;
 
 use super::{End, print};
@@ -17,7 +17,7 @@ const BYTES_MAX: u64 = 16 << 20;
 
 pub(super) fn run(args: &args::Migrate) -> Result<(), End> {
     let inputs = args.files.iter().map(|file| read(file)).collect::<Result<Vec<Input>, _>>()?;
-    let plan = migrate(&inputs).map_err(anyhow::Error::new)?;
+    let plan = migrate(&inputs, &LocalDisk).map_err(anyhow::Error::new)?;
     if plan.is_empty() {
         log::complain(notes(&plan.notes));
         return Err(anyhow::anyhow!("found no application that scrimp could serve").into());
@@ -32,14 +32,34 @@ fn read(path: &Path) -> anyhow::Result<Input> {
     let is_input = path.as_os_str() == "-";
     let name = if is_input { "standard input".to_owned() } else { path.display().to_string() };
     let reader: Box<dyn Read> = if is_input {
-        Box::new(std::io::stdin())
+        Box::new(io::stdin())
     } else {
         Box::new(File::open(path).with_context(|| format!("cannot open {name}"))?)
     };
+    let text = read_text(reader).with_context(|| format!("cannot read {name}"))?;
+    Ok((Arc::from(name), text))
+}
+
+fn read_text(reader: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
-    reader.take(BYTES_MAX + 1).read_to_end(&mut bytes).with_context(|| format!("cannot read {name}"))?;
-    anyhow::ensure!(bytes.len() as u64 <= BYTES_MAX, "{name} has more than 16 MiB");
-    Ok((Arc::from(name), String::from_utf8_lossy(&bytes).into_owned()))
+    reader.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > BYTES_MAX {
+        return Err(io::Error::other("it has more than 16 MiB"));
+    }
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// The files of this machine.
+struct LocalDisk;
+
+impl Disk for LocalDisk {
+    fn read(&self, path: &str) -> io::Result<String> {
+        read_text(File::open(path)?)
+    }
+
+    fn list(&self, directory: &str) -> io::Result<Vec<String>> {
+        fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+    }
 }
 
 /// Returns the records as text for the user.

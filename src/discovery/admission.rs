@@ -39,7 +39,9 @@ impl Admission {
             (Some(_), None) => None,
             (Some(hosts), Some(name)) if defines(hosts, name.as_str(), ip) => None,
             _ if !self.own.contains(ip) => None,
-            (Some(_), Some(_)) => Some("is this machine, to which a name from the DNS may not lead (write the address)"),
+            (Some(_), Some(_)) => {
+                Some("is this machine, to which a name from the DNS may not lead (write the address)")
+            }
             (None, _) => Some("is this machine, which a remote list may not name (write it into `backends` itself)"),
         })
     }

@@ -1,16 +1,20 @@
 //! Translates Caddy's JSON configuration, as `caddy adapt` prints it.
 
+mod guards;
+mod matcher;
 mod proxy;
 mod tls;
 
 use std::collections::HashSet;
 use std::time::Duration;
 
-use scrimp_model::name::{DomainPattern, PathPrefix, Port};
+use matcher::{Matched, PathRule, matched};
+use scrimp_model::name::{DomainPattern, Port};
 
 use super::json::Json;
 use super::notes::{SourceLine, UNKNOWN, shown};
-use super::plan::{Guard, HTTP, HTTPS, Origin, Plan, Redirect, Route, Setting, Site};
+use super::plan::{HTTP, HTTPS, ONE_ADDRESS, Origin, Plan, Redirect, Route, Setting, Site};
+use super::protection::Guard;
 
 const BY_ITSELF: &str = "scrimp does this by itself";
 const NO_ANSWERS: &str = "scrimp serves no files and gives no answers of its own: these requests go to the application that \
@@ -108,7 +112,7 @@ fn server(server: &Json, clear: Port, tls: Option<&Json>, plan: &mut Plan) {
         match address.text().strip_prefix(':').and_then(|port| port.parse::<Port>().ok()) {
             Some(port) => ports.push(port),
             None => {
-                list(plan, address, "scrimp opens all ports at the same addresses, so this is left out: see lb.bind");
+                list(plan, address, ONE_ADDRESS);
             }
         }
     }
@@ -122,6 +126,7 @@ fn server(server: &Json, clear: Port, tls: Option<&Json>, plan: &mut Plan) {
         compress: false,
         rewrite: None,
         is_partial: false,
+        condition: None,
         inexact: None,
     };
     start.sites(routes, plan);
@@ -142,17 +147,9 @@ struct Context<'j> {
     rewrite: Option<&'j Json>,
     /// Whether an enclosing route has matchers that scrimp does not support.
     is_partial: bool,
-    /// The last path rule that does not end with `/*`.
-    inexact: Option<&'j Json>,
-}
-
-/// The path matchers of a route, translated to prefixes.
-struct Matched<'j> {
-    /// The prefixes. Never empty.
-    paths: Vec<PathPrefix>,
-    /// Whether the route has other conditions too.
-    is_partial: bool,
-    /// A path rule that does not end with `/*`.
+    /// The matcher of an enclosing route that may tell clients apart.
+    condition: Option<&'j Json>,
+    /// The last path rule that ends with `*` within a segment.
     inexact: Option<&'j Json>,
 }
 
@@ -175,7 +172,7 @@ impl<'j> Context<'j> {
         for (hosts, domains) in groups {
             let mut site = self.site(domains);
             let mut context = Self { hosts, ..self.clone() };
-            context.routes(routes, &PathPrefix::root(), &mut site, plan);
+            context.routes(routes, &PathRule::root(), &mut site, plan);
             context.add(site, plan);
         }
         for route in routes {
@@ -189,15 +186,8 @@ impl<'j> Context<'j> {
     fn site(&self, domains: Vec<DomainPattern>) -> Site {
         let ports = self.ports.iter().map(|port| (*port, tls::is_secure(self.server, *port, self.clear, &domains)));
         let ports = ports.collect();
-        // A server that requires client certificates (mTLS) is not open to all.
-        let policies = self.server.get("tls_connection_policies").map(Json::elements).unwrap_or_default();
-        let guards = policies.iter().filter_map(|policy| policy.get("client_authentication")).map(|asks| Guard {
-            place: asks.place.clone(),
-            setting: asks.setting(),
-            path: PathPrefix::root(),
-            is_beginning: false,
-        });
-        Site { ports, domains, routes: Vec::new(), guards: guards.collect() }
+        let guards = guards::of_server(self.server, &domains);
+        Site { ports, domains, guards, ..Site::default() }
     }
 
     fn add(&self, site: Site, plan: &mut Plan) {
@@ -217,23 +207,29 @@ impl<'j> Context<'j> {
     }
 
     /// Adds the routes for requests below `outer`. Returns whether an earlier route takes all requests.
-    fn routes(&mut self, routes: &'j [Json], outer: &PathPrefix, site: &mut Site, plan: &mut Plan) -> bool {
-        for route in routes {
-            let Some(matched) = self.matched(route, outer) else { continue };
+    fn routes(&mut self, routes: &'j [Json], outer: &PathRule, site: &mut Site, plan: &mut Plan) -> bool {
+        for (at, route) in routes.iter().enumerate() {
+            let Some(matched) = matched(route, &self.hosts, outer) else { continue };
             route.note_unknown_keys(&["match", "handle", "group", "terminal"], &mut plan.notes);
             let is_whole = matched.paths.contains(outer) && !matched.is_partial;
             // Handlers of a route with conditions change nothing for the later routes.
-            let is_partial = self.is_partial || matched.is_partial;
-            let mut inner = Self { is_partial, inexact: matched.inexact.or(self.inexact), ..self.clone() };
-            let mut is_last = false;
-            for handler in route.get("handle").map(Json::elements).unwrap_or_default() {
-                is_last = inner.handler(handler, &matched, site, plan);
-                if is_last {
-                    break;
-                }
+            let mut inner = Self {
+                is_partial: self.is_partial || matched.is_partial,
+                condition: matched.condition.or(self.condition),
+                inexact: matched.inexact.or(self.inexact),
+                ..self.clone()
+            };
+            let handlers = route.get("handle").map(Json::elements).unwrap_or_default();
+            let is_last = handlers.iter().any(|handler| inner.handler(handler, &matched, site, plan));
+            let is_terminal = route.text_of("terminal") == Some("true");
+            // Only one route of a group runs. A route that does not answer keeps its requests from the others.
+            let group = route.text_of("group");
+            let has_rival = || group.is_some() && routes[at + 1..].iter().any(|later| later.text_of("group") == group);
+            if !is_last && ((is_terminal && !is_whole) || has_rival()) {
+                guards::protect(route, &matched.paths, site);
             }
             if is_whole {
-                if is_last || route.text_of("terminal") == Some("true") {
+                if is_last || is_terminal {
                     return true;
                 }
                 (self.compress, self.rewrite) = (inner.compress, inner.rewrite);
@@ -242,48 +238,16 @@ impl<'j> Context<'j> {
         false
     }
 
-    /// Returns the paths below `outer` that a route matches. Returns `None` if it matches only other hosts.
-    fn matched(&self, route: &'j Json, outer: &PathPrefix) -> Option<Matched<'j>> {
-        let all = route.get("match").map(Json::elements).unwrap_or_default();
-        let is_mine = |matcher: &&Json| matcher.get("host").is_none_or(|hosts| self.hosts.contains(&hosts));
-        let matchers: Vec<&Json> = all.iter().filter(is_mine).collect();
-        if matchers.is_empty() && !all.is_empty() {
-            return None;
-        }
-        let mut matched = Matched { paths: Vec::new(), is_partial: false, inexact: None };
-        for matcher in matchers {
-            matched.is_partial |= matcher.entries().iter().any(|(key, _)| !matches!(key.as_str(), "host" | "path"));
-            let Some(paths) = matcher.get("path") else {
-                matched.paths.push(outer.clone());
-                continue;
-            };
-            for path in paths.elements() {
-                let text = path.text();
-                let prefix = text.strip_suffix('*').unwrap_or(text);
-                match prefix.parse::<PathPrefix>() {
-                    Ok(prefix) if outer.covers(prefix.as_str()) => {
-                        if !text.ends_with("/*") {
-                            matched.inexact = Some(path);
-                        }
-                        matched.paths.push(prefix);
-                    }
-                    Ok(prefix) if prefix.covers(outer.as_str()) => matched.paths.push(outer.clone()),
-                    _ => matched.is_partial = true,
-                }
-            }
-        }
-        // A path rule that scrimp does not know could be for any path.
-        if matched.paths.is_empty() {
-            matched.paths.push(outer.clone());
-        }
-        matched.paths.sort_unstable();
-        matched.paths.dedup();
-        Some(matched)
-    }
-
     /// Translates a handler. Returns whether it answers all requests that it gets.
     fn handler(&mut self, handler: &'j Json, matched: &Matched, site: &mut Site, plan: &mut Plan) -> bool {
-        match handler.text_of("handler").unwrap_or_default() {
+        let name = handler.text_of("handler").unwrap_or_default();
+        // Strangers may get this answer in place of the application's.
+        let condition = self.condition.filter(|_| ["reverse_proxy", "static_response", "file_server"].contains(&name));
+        let is_harmless = guards::is_harmless(handler, &matched.paths, self.is_partial, &site.domains);
+        if let Some(line) = if is_harmless { condition } else { Some(handler) } {
+            guards::protect(line, &matched.paths, site);
+        }
+        match name {
             "subroute" => {
                 handler.note_unknown_keys(&["handler", "routes"], &mut plan.notes);
                 let inner = handler.get("routes").map(Json::elements).unwrap_or_default();
@@ -292,6 +256,11 @@ impl<'j> Context<'j> {
                     is_done &= self.clone().routes(inner, path, site, plan);
                 }
                 return is_done;
+            }
+            "reverse_proxy" if handler.get("handle_response").is_some() => {
+                let message = "scrimp has no forward_auth and no handle_response, so this is left out: let the application \
+                               check the login";
+                list(plan, handler, message);
             }
             "reverse_proxy" => {
                 self.reverse_proxy(handler, matched, site, plan);
@@ -302,27 +271,16 @@ impl<'j> Context<'j> {
                     .note_unknown_keys(&["handler", "encodings", "prefer", "minimum_length", "match"], &mut plan.notes);
                 self.compress = true;
             }
-            "vars" | "tracing" | "map" => plan.notes.skip(handler.text_of("handler").unwrap_or_default(), BY_ITSELF),
+            "vars" | "tracing" | "map" => plan.notes.skip(name, BY_ITSELF),
             "headers" => headers(handler, plan),
             "request_body" => {
                 list(plan, handler, crate::notes::UPLOAD_LIMIT);
             }
             "rewrite" => self.rewrite = Some(handler),
-            "authentication" => guard(handler, matched, site),
-            "error" => {
-                guard(handler, matched, site);
-                return true;
-            }
-            "static_response" => {
-                let status = handler.text_of("status_code").unwrap_or("200");
-                if status.starts_with('4') || handler.text_of("abort") == Some("true") {
-                    guard(handler, matched, site);
-                } else {
-                    list(plan, handler, NO_ANSWERS);
-                }
-                return true;
-            }
-            "file_server" => {
+            "authentication" => {}
+            "error" => return true,
+            "static_response" if guards::status(handler).starts_with('4') => return true,
+            "static_response" | "file_server" => {
                 list(plan, handler, NO_ANSWERS);
                 return true;
             }
@@ -345,34 +303,27 @@ impl<'j> Context<'j> {
         if let Some(path) = self.inexact {
             list(plan, path, "scrimp uses this for the path itself and for all below it, and for no others");
         }
-        for path in &matched.paths {
-            if site.routes.iter().any(|earlier| earlier.path.covers(path.as_str())) {
+        for PathRule { prefix, is_exact } in &matched.paths {
+            if site.prefix_route(prefix).is_some() {
                 list(plan, handler, "an earlier route takes these requests");
                 continue;
             }
-            // Access control in an earlier handler also covers the paths below its own.
-            if let Some(guard) = site.guards.iter().find(|guard| guard.path.covers(path.as_str())).cloned() {
-                site.guards.push(Guard { path: path.clone(), ..guard });
+            // An earlier handler runs first, even if its path is shorter.
+            if let Some(guard) = site.guards.iter().find(|guard| guard.is_around(prefix)).cloned() {
+                site.guards.push(Guard { path: prefix.to_string(), ..guard });
             }
             let (place, setting): (SourceLine, String) = (handler.place.clone(), handler.path.clone());
-            let (path, upstream) = (path.clone(), upstream.clone());
+            let (path, upstream) = (prefix.clone(), upstream.clone());
             site.routes.push(Route {
                 place,
                 setting,
                 path,
+                is_exact: *is_exact,
                 upstream,
                 compress: self.compress,
                 streams_requests: false,
             });
         }
-    }
-}
-
-/// Records that a handler restricts access to these paths.
-fn guard(handler: &Json, matched: &Matched, site: &mut Site) {
-    for path in &matched.paths {
-        let (place, setting) = (handler.place.clone(), handler.path.clone());
-        site.guards.push(Guard { place, setting, path: path.clone(), is_beginning: false });
     }
 }
 

@@ -1,33 +1,36 @@
 //! Translates nginx's configuration: the top level, and the `server` blocks of `http`. The files in `nginx/` handle the
 //! syntax and the other blocks.
 
+mod directives;
+mod guards;
+mod include;
+mod listen;
 mod location;
 mod parse;
 mod scope;
 mod stream;
 mod upstream;
 
-use std::collections::{BTreeSet, HashMap};
-use std::net::IpAddr;
-
+use guards::Restrictions;
+use listen::{Addresses, Defaults, Listen, listens};
 use location::{Locations, Matcher, https_redirect, matcher};
 use parse::Directive;
 use scope::Scope;
 use scrimp_model::name::{DomainPattern, PathPrefix, Port};
-use upstream::{Listen, Upstreams, listen, upstreams};
+use upstream::{Upstreams, upstreams};
 
 use super::notes::SourceLine;
-use super::plan::{HTTP, OTHER_HOST, Plan, Setting, Site};
-use super::{Input, MigrateError};
+use super::plan::{OTHER_HOST, Plan, Setting, Site};
+use super::{Disk, Input, MigrateError};
 
 /// Directives of a `server` that this file translates.
 const OWN: [&str; 9] =
     ["listen", "server_name", "ssl", "ssl_certificate", "ssl_certificate_key", "location", "return", "if", "rewrite"];
 
-pub(super) fn read(inputs: &[Input], plan: &mut Plan) -> Result<(), MigrateError> {
-    let all = parse::parse(inputs)?;
+pub(super) fn read(inputs: &[Input], disk: &dyn Disk, plan: &mut Plan) -> Result<(), MigrateError> {
+    let all = include::expand(inputs, disk, &mut plan.notes)?;
     let is_known = |directive: &Directive| matches!(&*directive.name, "http" | "stream" | "server" | "upstream");
-    if !all.iter().any(is_known) {
+    if !all.iter().any(|one| is_known(one) || one.name == "include") {
         return Err(MigrateError::Unknown(
             "this is no configuration of nginx (use `nginx -T`), Caddy (use `caddy adapt`) or scrimplb",
         ));
@@ -35,14 +38,10 @@ pub(super) fn read(inputs: &[Input], plan: &mut Plan) -> Result<(), MigrateError
     let blocks =
         |name: &str| all.iter().filter(|one| one.name == name).map(|one| one.inner().to_vec()).collect::<Vec<_>>();
     // A site's own file has no enclosing `http` block.
-    let (fragment, main): (Vec<Directive>, Vec<Directive>) =
-        all.iter().cloned().partition(|directive| matches!(&*directive.name, "server" | "upstream" | "map"));
+    let fragment = all.iter().filter(|one| !["http", "stream", "events"].contains(&&*one.name)).cloned();
     let http: Vec<Directive> = blocks("http").into_iter().flatten().chain(fragment).collect();
     let stream: Vec<Directive> = blocks("stream").into_iter().flatten().collect();
-    for directive in main.iter().filter(|one| !["http", "stream", "events"].contains(&&*one.name)) {
-        scope::known(directive, plan);
-    }
-    blocks("events").iter().flatten().for_each(|directive| scope::known(directive, plan));
+    blocks("events").iter().flatten().for_each(|directive| directives::known(directive, plan));
     let servers = || http.iter().chain(&stream).filter(|one| one.name == "server");
     let addresses = Addresses::of(servers());
     addresses.bind(plan);
@@ -57,82 +56,13 @@ fn read_http(block: &[Directive], addresses: &Addresses, plan: &mut Plan) {
     let scope = Scope::default().enter(block, plan, is_own);
     certificates(block, plan);
     let servers: Vec<&Directive> = block.iter().filter(|directive| directive.name == "server").collect();
-    let defaults = defaults(&servers);
-    for (at, server) in servers.into_iter().enumerate() {
-        let is_default = defaults.values().any(|default| default.0 == at);
-        Server { upstreams: &upstreams, addresses, is_default, plan }.read(server, &scope);
-    }
-}
-
-/// Returns each port's default server, which gets requests for unknown hosts: its index, and whether it has
-/// `default_server`.
-fn defaults(servers: &[&Directive]) -> HashMap<Port, (usize, bool)> {
-    let mut defaults: HashMap<Port, (usize, bool)> = HashMap::new();
-    for (at, server) in servers.iter().enumerate() {
-        for listen in server.inner().iter().filter(|one| one.name == "listen").filter_map(listen) {
-            let default = defaults.entry(listen.port).or_insert((at, listen.is_default));
-            if listen.is_default && !default.1 {
-                *default = (at, true);
-            }
-        }
-    }
-    defaults
-}
-
-/// The addresses at which servers listen. scrimp opens all ports at the same ones.
-struct Addresses {
-    /// The addresses of all servers, if they have the same.
-    common: Option<BTreeSet<IpAddr>>,
-}
-
-impl Addresses {
-    fn of<'d>(servers: impl Iterator<Item = &'d Directive>) -> Self {
-        let of_server = |server: &Directive| -> BTreeSet<Option<IpAddr>> {
-            server
-                .inner()
-                .iter()
-                .filter(|one| one.name == "listen")
-                .filter_map(listen)
-                .map(|listen| listen.ip)
-                .collect()
-        };
-        let mut all: Vec<BTreeSet<Option<IpAddr>>> = servers.map(of_server).collect();
-        all.dedup();
-        let common = if let [only] = all.as_slice() { only.iter().copied().collect::<Option<_>>() } else { None };
-        Self { common: common.filter(|set: &BTreeSet<IpAddr>| !set.is_empty()) }
-    }
-
-    fn bind(&self, plan: &mut Plan) {
-        if let Some(common) = &self.common {
-            let bind = Setting::Texts(common.iter().map(ToString::to_string).collect());
-            plan.settings.entry("lb").or_default().insert("bind", bind);
-        }
-    }
-
-    /// Returns the ports of a server that scrimp can open.
-    fn ports(&self, block: &[Directive], plan: &mut Plan) -> Vec<Listen> {
-        let mut ports = Vec::new();
-        for directive in block.iter().filter(|directive| directive.name == "listen") {
-            let (place, text) = (&directive.place, directive.text());
-            let Some(listen) = listen(directive) else {
-                plan.notes.list(place, &text, "scrimp listens only on ports: this is left out");
-                continue;
-            };
-            if let (Some(ip), None) = (listen.ip, &self.common) {
-                if ip.is_loopback() {
-                    let message = "scrimp opens all ports at the same addresses, so this is left out: it would be open to \
-                                   other machines. Let its clients ask the application itself";
-                    plan.notes.list(place, &text, message);
-                    continue;
-                }
-                plan.notes.list(place, &text, "scrimp opens all ports at the same addresses: see lb.bind");
-            }
-            if directive.args.iter().any(|argument| argument == "quic") {
-                plan.notes.list(place, &text, "scrimp has no HTTP/3: clients use HTTP/2");
-            }
-            ports.push(listen);
-        }
-        ports
+    let (defaults, restrictions) = (Defaults::of(&servers), Restrictions::default().enter(block, &[]));
+    for (index, server) in servers.into_iter().enumerate() {
+        Server { upstreams: &upstreams, addresses, defaults: &defaults, index, plan }.read(
+            server,
+            &scope,
+            &restrictions,
+        );
     }
 }
 
@@ -148,55 +78,78 @@ fn certificates(block: &[Directive], plan: &mut Plan) {
 struct Server<'a, 'd> {
     upstreams: &'a Upstreams<'d>,
     addresses: &'a Addresses,
-    /// Whether it gets requests for unknown hosts.
-    is_default: bool,
+    defaults: &'a Defaults,
+    /// Its position among the servers.
+    index: usize,
     plan: &'a mut Plan,
 }
 
 impl Server<'_, '_> {
-    fn read(mut self, server: &Directive, outer: &Scope) {
+    fn read<'d>(mut self, server: &'d Directive, outer: &Scope, restrictions: &Restrictions<'d>) {
         let block = server.inner();
-        let mut scope = outer.enter(block, self.plan, |name| OWN.contains(&name));
+        let scope = outer.enter(block, self.plan, |name| OWN.contains(&name));
         certificates(block, self.plan);
-        let mut site = Site { ports: self.ports(server), domains: self.domains(block), ..Site::default() };
-        if self.answers_itself(block, &mut scope, &mut site) {
-            return self.plan.add_site(site);
+        let (domains, has_patterns) = self.domains(block);
+        let (ports, guards) = (self.ports(server, &domains), restrictions.guards(block, &domains));
+        let mut site = Site { ports: ports.clone(), domains, guards, ..Site::default() };
+        if !self.answers_itself(block, &mut site) {
+            self.locations(server, &scope, &mut site);
         }
-        let named = block.iter().filter(|one| one.name == "location" && one.arg(0).starts_with('@')).collect();
-        let (own, redirects) = (own_location(block), self.plan.redirects.len());
-        let mut locations = Locations { upstreams: self.upstreams, named, open_ends: Vec::new(), plan: self.plan };
-        for location in block.iter().filter(|directive| directive.name == "location").chain(&own) {
-            locations.add(location, &scope, &mut site);
-        }
-        let open_ends = locations.open_ends;
-        for (place, text, path) in open_ends {
-            check_open_end(&place, &text, &path, &site, self.plan);
-        }
-        let is_unused = site.routes.is_empty() && site.guards.is_empty();
-        if is_unused && self.plan.redirects.len() == redirects {
-            let message = "no location of this server passes requests to an application, so scrimp does not serve it";
-            self.plan.notes.list(&server.place, &name(block), message);
-        } else if self.is_default && !is_unused && !site.domains.is_empty() {
-            let message = "nginx also answers unknown hosts here, and scrimp answers 404: add the hosts that are missing to \
-                           `domains` of the application";
-            self.plan.notes.list(&server.place, &name(block), message);
-        }
-        if let Some((place, setting)) = scope.guard().filter(|_| site.routes.is_empty()) {
-            // The server has only static files, but its restricted clients must not reach the application of a
-            // wildcard.
-            Matcher::Prefix("/").protect(place, setting, &mut site);
+        // The guards also hold for the hosts and addresses of this server that scrimp does not serve.
+        for listen in listens(block).iter().filter(|listen| !listen.ip.is_some_and(|ip| ip.is_loopback())) {
+            let guards =
+                Site { ports: vec![(listen.port, listen.is_tls)], guards: site.guards.clone(), ..Site::default() };
+            if has_patterns {
+                self.plan.add_site(guards.clone());
+            }
+            if listen.ip.is_some() && !ports.iter().any(|(port, _)| *port == listen.port) {
+                // At its address, nginx uses no server that listens at the wildcard address.
+                let hides_all_hosts = site.routes.is_empty() && (listen.is_default || site.domains.is_empty());
+                self.plan.add_site(Site { domains: site.domains.clone(), hides_all_hosts, ..guards });
+            }
         }
         self.plan.add_site(site);
     }
 
-    fn ports(&mut self, server: &Directive) -> Vec<(Port, bool)> {
+    /// Adds the routes of the server's locations to `site`.
+    fn locations(&mut self, server: &Directive, scope: &Scope, site: &mut Site) {
+        let block = server.inner();
+        let named = block.iter().filter(|one| one.name == "location" && one.arg(0).starts_with('@')).collect();
+        let (own, redirects) = (own_location(block), self.plan.redirects.len());
+        let mut locations = Locations { upstreams: self.upstreams, named, open_ends: Vec::new(), plan: self.plan };
+        for location in block.iter().filter(|directive| directive.name == "location").chain(&own) {
+            locations.add(location, scope, site);
+        }
+        let open_ends = locations.open_ends;
+        for (place, text, path) in open_ends {
+            check_open_end(&place, &text, &path, site, self.plan);
+        }
+        let is_default = listens(block).iter().any(|listen| self.defaults.is_default(self.index, listen));
+        if site.routes.is_empty() && self.plan.redirects.len() == redirects {
+            let message = "no location of this server passes requests to an application, so scrimp does not serve it";
+            self.plan.notes.list(&server.place, &name(block), message);
+        } else if is_default && !site.routes.is_empty() && !site.domains.is_empty() {
+            let message = "nginx also answers unknown hosts here, and scrimp answers 404: add the hosts that are missing to \
+                           `domains` of the application";
+            self.plan.notes.list(&server.place, &name(block), message);
+        }
+    }
+
+    /// Returns the ports that scrimp opens for the server, each with whether clients speak TLS there.
+    fn ports(&mut self, server: &Directive, domains: &[DomainPattern]) -> Vec<(Port, bool)> {
         let block = server.inner();
         let is_tls = block.iter().any(|one| one.name == "ssl" && one.arg(0) == "on");
-        let listens = self.addresses.ports(block, self.plan);
-        let mut ports: Vec<(Port, bool)> = listens.iter().map(|one| (one.port, one.is_tls || is_tls)).collect();
-        if !block.iter().any(|directive| directive.name == "listen") {
-            ports.push((HTTP, is_tls));
+        let mut listens = self.addresses.ports(block, self.plan);
+        // An application without domains gets all unknown hosts, as only the default server did.
+        let is_hidden = |listen: &&Listen| domains.is_empty() && !self.defaults.is_default(self.index, listen);
+        let hidden: Vec<Port> = listens.iter().filter(is_hidden).map(|listen| listen.port).collect();
+        if !hidden.is_empty() {
+            let message = "another server gets the unknown hosts of this port, so this is left out: it would answer for all \
+                           of them. Name its hosts in `server_name` and run this again";
+            self.plan.notes.list(&server.place, &name(block), message);
+            listens.retain(|listen| !hidden.contains(&listen.port));
         }
+        let mut ports: Vec<(Port, bool)> = listens.iter().map(|one| (one.port, one.is_tls || is_tls)).collect();
         ports.sort_unstable();
         ports.dedup_by_key(|(port, _)| *port);
         for listen in listens.iter().filter(|listen| listen.has_proxy_protocol) {
@@ -218,9 +171,9 @@ impl Server<'_, '_> {
         }
     }
 
-    /// Returns the hosts. Empty means any host.
-    fn domains(&mut self, block: &[Directive]) -> Vec<DomainPattern> {
-        let mut domains = Vec::new();
+    /// Returns the hosts, and whether there are more in patterns that scrimp does not know. Empty means any host.
+    fn domains(&mut self, block: &[Directive]) -> (Vec<DomainPattern>, bool) {
+        let (mut domains, mut has_patterns) = (Vec::new(), false);
         for directive in block.iter().filter(|directive| directive.name == "server_name") {
             for name in directive.args.iter().filter(|name| !matches!(name.as_str(), "" | "_")) {
                 let both = name.strip_prefix('.').map(|name| [name.to_owned(), format!("*.{name}")]);
@@ -232,16 +185,17 @@ impl Server<'_, '_> {
                             let message = "scrimp knows hosts like www.example.com and *.example.com: add those that you \
                                            need to `domains`";
                             self.plan.notes.list(&directive.place, name, message);
+                            has_patterns = true;
                         }
                     }
                 }
             }
         }
-        domains
+        (domains, has_patterns)
     }
 
     /// Handles servers that answer all requests themselves. Returns whether this is one.
-    fn answers_itself(&mut self, block: &[Directive], scope: &mut Scope, site: &mut Site) -> bool {
+    fn answers_itself(&mut self, block: &[Directive], site: &mut Site) -> bool {
         let had_ports = !site.ports.is_empty();
         for directive in block {
             match (directive.name.as_str(), https_redirect(directive, &site.domains)) {
@@ -253,10 +207,9 @@ impl Server<'_, '_> {
                     // With `$scheme`, the same server answers HTTPS.
                     site.ports.retain(|(_, is_tls)| *is_tls);
                 }
-                ("if", None) => scope.condition(directive, self.plan),
-                ("rewrite", None) => scope::known(directive, self.plan),
+                ("if" | "rewrite", None) => directives::known(directive, self.plan),
                 ("return", None) => {
-                    self.answer(directive, site);
+                    self.answer(directive);
                     return true;
                 }
                 _ => {}
@@ -266,13 +219,10 @@ impl Server<'_, '_> {
     }
 
     /// Handles a `return` that applies to all requests of a server.
-    fn answer(&mut self, answer: &Directive, site: &mut Site) {
+    fn answer(&mut self, answer: &Directive) {
         let (place, text) = (&answer.place, answer.text());
         if answer.arg(0).starts_with('4') {
             self.plan.notes.skip(&text, "scrimp answers 404 for hosts that it does not know");
-            if !site.domains.is_empty() {
-                Matcher::Prefix("/").protect(place, &text, site);
-            }
         } else if answer.args.iter().any(|argument| argument.starts_with("http")) {
             self.plan.notes.list(place, &text, OTHER_HOST);
         } else {

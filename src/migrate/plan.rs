@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use scrimp_model::app::{App, AppState, Offer, PolicyName, Protocol, ProxyProtocol, Transport};
+use scrimp_model::app::{App, AppState, Clients, Offer, PolicyName, Protocol, ProxyProtocol, Transport};
 use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port};
 
-use super::notes::{Notes, SourceLine, shown};
+use super::notes::{Notes, SourceLine};
+use super::protection::{Guard, Protection};
 
 pub(super) const HTTP: Port = const { Port::new(80).unwrap() };
 pub(super) const HTTPS: Port = const { Port::new(443).unwrap() };
@@ -19,6 +20,10 @@ const BACKENDS_MAX: usize = 64;
 /// The message for redirects to another host.
 pub(super) const OTHER_HOST: &str = "scrimp leads no host to another one: add the hosts that are redirected here to \
                                      `domains` of the application, and let that redirect them";
+/// The message for a port that the old server opened at some addresses only.
+pub(super) const ONE_ADDRESS: &str = "scrimp opens all ports at the same addresses, so this is left out: it would be open \
+                                      to other machines. Add an [[app]] that names its clients in `clients`, or use a \
+                                      second balancer with lb.bind";
 
 /// The program whose configuration was read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -77,28 +82,12 @@ pub(super) struct Route {
     /// The setting, for messages.
     pub(super) setting: String,
     pub(super) path: PathPrefix,
+    /// Whether the old server passed on only this path, and none below it.
+    pub(super) is_exact: bool,
     pub(super) upstream: Upstream,
     pub(super) compress: bool,
     /// Whether the old server was told not to buffer request bodies.
     pub(super) streams_requests: bool,
-}
-
-/// A path with access control that scrimp cannot reproduce, such as a password.
-#[derive(Debug, Clone)]
-pub(super) struct Guard {
-    pub(super) place: SourceLine,
-    pub(super) setting: String,
-    pub(super) path: PathPrefix,
-    /// Whether it protects all paths that begin with these characters, as a regular expression does: `/admin` then also
-    /// protects `/administrator`.
-    pub(super) is_beginning: bool,
-}
-
-impl Guard {
-    /// Whether an application at `path` would get requests that this guard restricts.
-    fn affects(&self, path: &PathPrefix) -> bool {
-        path.covers(self.path.as_str()) || (self.is_beginning && path.as_str().starts_with(self.path.as_str()))
-    }
 }
 
 /// The hosts, ports and paths of one server block.
@@ -109,29 +98,22 @@ pub(super) struct Site {
     /// The hosts; empty for any host.
     pub(super) domains: Vec<DomainPattern>,
     pub(super) routes: Vec<Route>,
+    /// The clients that may connect. `None`: the default of scrimp.
+    pub(super) clients: Option<Clients>,
     pub(super) guards: Vec<Guard>,
+    /// Whether its guards also hold for the hosts of all other sites at its ports.
+    pub(super) hides_all_hosts: bool,
 }
 
 impl Site {
-    fn has_port(&self, port: Port) -> bool {
+    pub(super) fn has_port(&self, port: Port) -> bool {
         self.ports.iter().any(|(own, _)| *own == port)
     }
 
-    /// Returns a host of `other` that this site has too, perhaps by a wildcard. The text is empty if both are for any host.
-    fn shared_host(&self, other: &Self) -> Option<String> {
-        let is_mine =
-            |host: &&DomainPattern| self.domains.is_empty() || self.domains.iter().any(|domain| domain.covers(host));
-        let is_any = self.domains.is_empty() && other.domains.is_empty();
-        other.domains.iter().find(is_mine).map(ToString::to_string).or_else(|| is_any.then(String::new))
-    }
-
-    /// Returns the guard of `path`, or of a path below it.
-    fn guard(&self, path: &PathPrefix) -> Option<&Guard> {
-        let within = |outer: &PathPrefix| self.guards.iter().find(|guard| guard.affects(outer));
-        let is_open =
-            || self.routes.iter().any(|route| route.path.covers(path.as_str()) && within(&route.path).is_none());
-        let around = || self.guards.iter().find(|guard| guard.path.covers(path.as_str()) && !is_open());
-        within(path).or_else(around)
+    /// Returns the route with the longest prefix that covers `path`. Exact routes do not count.
+    pub(super) fn prefix_route(&self, path: &PathPrefix) -> Option<&Route> {
+        let routes = self.routes.iter().filter(|route| !route.is_exact && route.path.covers(path.as_str()));
+        routes.max_by_key(|route| route.path.as_str().len())
     }
 }
 
@@ -168,6 +150,8 @@ pub struct Plan {
     /// The sites of the old configuration. They become `services` when all are known.
     sites: Vec<Site>,
     pub(super) services: Vec<Service>,
+    /// Whether an application is left out because the old server protected it.
+    pub(super) has_protected_routes: bool,
     /// Settings by table and key.
     pub(super) settings: BTreeMap<&'static str, BTreeMap<&'static str, Setting>>,
     /// The files of the certificates: chain and key.
@@ -283,44 +267,39 @@ impl Plan {
     /// Turns the sites into applications. Leaves out those that would expose what the old server protected.
     fn add_services(&mut self) {
         let sites = std::mem::take(&mut self.sites);
-        let guarded: Vec<&Site> = sites.iter().filter(|site| !site.guards.is_empty()).collect();
+        let redirects = self.redirects.clone();
+        let protection = Protection::new(&sites, &redirects);
         for site in &sites {
             for route in &site.routes {
+                if route.is_exact && !self.widen(site, route) {
+                    continue;
+                }
                 for (listen, is_secure) in &site.ports {
-                    match guarded.iter().find_map(|other| self.opened(site, route, *listen, other)) {
-                        Some(message) => self.notes.list(&route.place, &route.setting, message),
-                        None => self.add_route(site, route, *listen, *is_secure),
+                    if protection.allows(site, route, *listen, &mut self.notes) {
+                        self.add_route(site, route, *listen, *is_secure);
+                    } else {
+                        self.has_protected_routes = true;
                     }
                 }
             }
         }
     }
 
-    /// Returns a message if `route` would expose a path that `other` protects. That is `site` itself, or a site with a
-    /// more specific host: requests for a host without an application go to a wildcard, or to the application for any
-    /// host.
-    fn opened(&self, site: &Site, route: &Route, listen: Port, other: &Site) -> Option<String> {
-        let is_http = route.upstream.protocol.transport() == Transport::Http;
-        let host = site.shared_host(other).filter(|_| is_http)?;
-        let guard = other.guard(&route.path).filter(|_| self.shares_port(site, listen, other))?;
-        let remedy = if std::ptr::eq(site, other) { "" } else { ". Or name the hosts of this site one by one" };
-        Some(format!(
-            "scrimp cannot protect {host}{} as {} line {} does ({}), so this is left out: it would be open to all. Let the \
-             application protect it, remove that line and run this again{remedy}",
-            guard.path,
-            shown(&guard.place.file),
-            guard.place.line,
-            shown(&guard.setting)
-        ))
-    }
-
-    /// Whether an application of `site` at this port can get requests that the old server passed to `other`.
-    fn shares_port(&self, site: &Site, listen: Port, other: &Site) -> bool {
-        let from = || self.redirects.iter().flat_map(|redirect| &redirect.from);
-        let redirected = |host: &DomainPattern| from().any(|redirected| redirected.covers(host));
-        // scrimp also serves the applications of port 80 on port 443, and redirects only hosts that have none on port 80.
-        let is_http = listen == HTTP && other.has_port(HTTPS);
-        other.has_port(listen) || (is_http && (site.has_port(HTTPS) || other.domains.iter().any(redirected)))
+    /// Whether a route for one exact path becomes an application, which also gets the paths below it.
+    fn widen(&mut self, site: &Site, route: &Route) -> bool {
+        let (message, is_kept) = match site.prefix_route(&route.path) {
+            Some(outer) if outer.upstream == route.upstream => return false,
+            Some(outer) if !route.path.covers(outer.path.as_str()) => {
+                ("scrimp uses this for the paths below it too", true)
+            }
+            _ => (
+                "scrimp would pass on the paths below this one too, so this is left out. If the application may get \
+                 them, make this a prefix and run this again",
+                false,
+            ),
+        };
+        self.notes.list(&route.place, &route.setting, message);
+        is_kept
     }
 
     fn add_route(&mut self, site: &Site, route: &Route, listen: Port, is_secure: bool) {
@@ -338,6 +317,7 @@ impl Plan {
         settings.proxy_protocol = *proxy_protocol;
         settings.compress = route.compress;
         settings.buffer_requests = route.streams_requests.then_some(false);
+        settings.clients.clone_from(&site.clients);
         app.normalize();
         let (place, setting) = (route.place.clone(), route.setting.clone());
         let mut backends = backends.clone();

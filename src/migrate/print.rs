@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::net::IpAddr;
 
-use scrimp_model::app::{App, Protocol, Transport};
+use scrimp_model::app::{App, Clients, Protocol, Transport};
 use scrimp_model::name::{PathPrefix, Port, Weight};
 
 use super::plan::{Backend, Health, Origin, Plan, Service, Setting};
@@ -42,6 +42,9 @@ impl Plan {
         };
         let machine = if role == "lb" { "On the balancer" } else { "On this backend" };
         writeln!(f, "# Made by `scrimp migrate` from the configuration of {from}.\n#")?;
+        if self.has_protected_routes {
+            writeln!(f, "# Not complete: applications that {from} protected are left out. The messages name them.\n#")?;
+        }
         writeln!(f, "# {machine}, save this as /etc/scrimp/scrimp.toml. Then run:")?;
         if role == "lb" {
             writeln!(f, "#   scrimp keygen /etc/scrimp/cluster.key")?;
@@ -112,6 +115,11 @@ impl Plan {
         if app.settings.streams_requests() {
             writeln!(f, "buffer-requests = false")?;
         }
+        match clients(app).as_slice() {
+            [] => {}
+            [only] => writeln!(f, "clients = {}", text(only))?,
+            several => writeln!(f, "clients = {}", Setting::Texts(several.to_vec()))?,
+        }
         match health {
             Some(Health { path, interval: Some(interval) }) => {
                 writeln!(f, "health = {{ path = {}, interval = {} }}", text(path), Setting::Time(*interval))?;
@@ -130,6 +138,11 @@ impl Plan {
         let lines = backends.iter().zip(weights(backends)).map(line).collect();
         writeln!(f, "backends = {}", Setting::Texts(lines))
     }
+}
+
+/// Returns the entries of `clients`, if it is set.
+fn clients(app: &App) -> Vec<String> {
+    app.settings.clients.iter().flat_map(Clients::ranges).map(ToString::to_string).collect()
 }
 
 /// Returns the weights in scrimp's scale, in which 100 is the default and 1000 the maximum.
@@ -181,6 +194,7 @@ fn spec(app: &App, health: Option<&Health>) -> String {
     if app.settings.streams_requests() {
         add(",buffer-requests=false".to_owned());
     }
+    clients(app).iter().for_each(|client| add(format!(",client={client}")));
     if let Some(health) = health {
         add(format!(",health={}", health.path));
     }

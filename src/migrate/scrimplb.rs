@@ -186,7 +186,9 @@ fn application(app: &Json, plan: &mut Plan) {
         return list(plan, app, "this application is left out: it has no domain");
     }
     if listen == HTTP {
-        list(plan, app, "scrimplb refuses this port, and scrimp serves it without TLS");
+        let message = "this application is left out: scrimplb refuses port 80, and scrimp would serve it without TLS. Set \
+                       listen-port to 443 and run this again";
+        return list(plan, app, message);
     }
     let backend = Backend { address: ([127, 0, 0, 1], port.get()).into(), weight: 1 };
     let upstream = Upstream {
@@ -198,6 +200,14 @@ fn application(app: &Json, plan: &mut Plan) {
         backends: vec![backend],
     };
     let (place, setting) = (app.place.clone(), app.path.clone());
-    let route = Route { place, setting, path: PathPrefix::root(), upstream, compress: true, streams_requests: false };
-    plan.add_site(Site { ports: vec![(listen, listen != HTTP)], domains, routes: vec![route], ..Site::default() });
+    let route = Route {
+        place,
+        setting,
+        path: PathPrefix::root(),
+        is_exact: false,
+        upstream,
+        compress: true,
+        streams_requests: false,
+    };
+    plan.add_site(Site { ports: vec![(listen, true)], domains, routes: vec![route], ..Site::default() });
 }

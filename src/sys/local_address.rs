@@ -49,7 +49,8 @@ impl OwnAddresses {
     /// Whether a host, as a URL has it, is `localhost` or an address of this machine. Other names are not resolved.
     #[must_use]
     pub fn is_host(&self, host: &str) -> bool {
-        host.eq_ignore_ascii_case("localhost") || host.trim_matches(['[', ']']).parse().is_ok_and(|ip| self.contains(ip))
+        host.eq_ignore_ascii_case("localhost")
+            || host.trim_matches(['[', ']']).parse().is_ok_and(|ip| self.contains(ip))
     }
 }
 

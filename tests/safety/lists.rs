@@ -69,7 +69,12 @@ impl Hosts {
 fn hostile_list() -> Vec<u8> {
     let hosts = ["127.0.0.1", "127.8.8.8", "[::1]", "[::ffff:127.0.0.1]", "0.0.0.0", "[::]", "10.77.0.1", "10.77.0.9"];
     let names = ["[::ffff:10.77.0.1]", "localhost", "0x7f000001"];
-    ok(&hosts.iter().chain(&names).map(|host| format!("{host}:{PRIVATE_PORT}\n")).chain([GOOD.to_owned()]).collect::<String>())
+    ok(&hosts
+        .iter()
+        .chain(&names)
+        .map(|host| format!("{host}:{PRIVATE_PORT}\n"))
+        .chain([GOOD.to_owned()])
+        .collect::<String>())
 }
 
 fn redirect(url: &str) -> Vec<u8> {
@@ -90,7 +95,8 @@ fn remote_list_cannot_name_the_balancers_machine() {
 fn generated_file_has_no_address_that_a_remote_list_may_not_name() {
     let mut hosts = Hosts::new();
     let (_list, target) = (hosts.serve("other", "10.77.0.2:81", hostile_list()), hosts.lab.cluster.path("nginx.conf"));
-    let generate = format!("mode = \"generate\"\n[lb.generate]\ntarget = {target:?}\ncheck = [\"true\"]\nreload = [\"true\"]");
+    let generate =
+        format!("mode = \"generate\"\n[lb.generate]\ntarget = {target:?}\ncheck = [\"true\"]\nreload = [\"true\"]");
     hosts.start_balancer(&generate, &["http://10.77.0.2:81/"]);
     let file = || fs::read_to_string(&target).unwrap_or_default();
     eventually("the file has the good backend", || file().contains(GOOD));

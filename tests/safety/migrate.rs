@@ -1,1 +1,310 @@
 //! `scrimp migrate` never opens what the old server protected.
+//!
+//! Each test asks the real nginx or Caddy first, and then a balancer with the translated configuration.
+
+use std::fs;
+use std::io::Write as _;
+use std::net::{SocketAddr, TcpStream};
+use std::process::{Command, Stdio};
+
+use support::hosts::Lab;
+use support::node::{Cluster, scrimp};
+use support::{Origin, Running, Wire, eventually, ok, require};
+
+/// The host of the old server, the balancer and the application.
+const LB: &str = "lb";
+/// The address of that host at which the clients ask. It is not in a private network.
+const PUBLIC: [u8; 4] = [203, 0, 113, 1];
+/// The answer of the application at port 8000.
+const SECRET: &str = "the application";
+/// A location of nginx with the application.
+const ROOT: &str = "location / { proxy_pass http://127.0.0.1:8000; }";
+
+/// A request: port, host and path.
+type Request = (u16, String, &'static str);
+
+fn request(port: u16, host: &str, path: &'static str) -> Request {
+    (port, host.to_owned(), path)
+}
+
+/// A machine with the application at port 8000, and a login service that refuses all at port 8001.
+struct Machine {
+    lab: Lab,
+    _origins: [Origin; 2],
+}
+
+impl Machine {
+    fn new() -> Self {
+        let lab = Lab::new(&[LB], false);
+        lab.ip(LB, "address add 10.8.0.1/32 dev eth0\naddress add 203.0.113.1/32 dev eth0\n");
+        let refusal = b"HTTP/1.1 401 Unauthorized\r\ncontent-length: 0\r\n\r\n";
+        let origins = lab.inside(LB, || {
+            let app = Origin::http_at("127.0.0.1:8000", |_| Some(ok(SECRET)));
+            [app, Origin::http_at("127.0.0.1:8001", |_| Some(refusal.to_vec()))]
+        });
+        Self { lab, _origins: origins }
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        let path = self.lab.cluster.path(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+
+    /// Writes `nginx.conf` with these blocks, and returns the command that serves it.
+    fn nginx(&self, http: &str, stream: &str) -> Command {
+        let module = require::file("/usr/lib/nginx/modules/ngx_stream_module.so", "libnginx-mod-stream");
+        let main = "daemon off; master_process off; user root; pid nginx.pid; error_log stderr; events {}";
+        let blocks = format!("http {{ access_log off; proxy_http_version 1.1;\n{http}\n}}\nstream {{\n{stream}\n}}");
+        self.write("nginx.conf", &format!("load_module {}; {main}\n{blocks}\n", module.display()));
+        // nginx changes the owner of the directories there.
+        assert!(require::command("mount").args(["-t", "tmpfs", "tmpfs", "/var/lib/nginx"]).status().unwrap().success());
+        let mut command = require::command("nginx");
+        command.arg("-c").arg(self.lab.cluster.path("nginx.conf")).arg("-p").arg(self.lab.cluster.directory.path());
+        command
+    }
+
+    /// Writes `caddy.json` for a Caddyfile with these sites, and returns the command that serves it.
+    fn caddy(&self, sites: &str) -> Command {
+        self.write("Caddyfile", &format!("{{\nadmin off\n}}\n{sites}\n"));
+        let caddy = |arguments: [&str; 3]| {
+            let (mut command, home) =
+                (Command::new(require::tool("caddy/bin/caddy")), self.lab.cluster.directory.path());
+            command.args(arguments).current_dir(home).env("HOME", home);
+            command
+        };
+        let output = caddy(["adapt", "--config", "Caddyfile"]).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        self.write("caddy.json", &String::from_utf8_lossy(&output.stdout));
+        caddy(["run", "--config", "caddy.json"])
+    }
+
+    /// Returns the answer to a request, or `None` if the connection is refused or closed.
+    fn ask(&self, (port, host, path): &Request) -> Option<(u16, String)> {
+        let mut stream = self.lab.inside(LB, || TcpStream::connect(SocketAddr::from((PUBLIC, *port)))).ok()?;
+        stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n\r\n").as_bytes()).ok()?;
+        let mut wire = Wire::new(stream);
+        let mut response = wire.head()?;
+        wire.body(&mut response);
+        Some((response.status(), response.text().to_owned()))
+    }
+
+    fn is_served(&self, request: &Request) -> bool {
+        self.ask(request).is_some_and(|(_, body)| body == SECRET)
+    }
+
+    /// Checks that the old server, and then a balancer with the translation of `file`, passes `open` to the application
+    /// and `protected` to none. Returns the messages of `scrimp migrate`.
+    fn compare(&mut self, mut old: Command, file: &str, open: &[Request], protected: &[Request]) -> String {
+        let server = self.lab.inside(LB, || Running(old.stdin(Stdio::null()).spawn().unwrap()));
+        eventually("the old server answers", || open.iter().all(|request| self.is_served(request)));
+        let served: Vec<&Request> = protected.iter().filter(|request| self.is_served(request)).collect();
+        assert!(served.is_empty(), "the old server does not protect {served:?}");
+        drop(server);
+
+        let output = scrimp().arg("migrate").arg(self.lab.cluster.path(file)).output().unwrap();
+        let [config, notes] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        println!("{config}\n{notes}");
+        assert!(!config.is_empty(), "nothing was translated");
+        self.lab.start_with(LB, "lb", &config, &[]);
+        eventually("the balancer answers", || open.iter().all(|request| self.is_served(request)));
+        // Any other answer, such as 503, shows a route.
+        let is_routed = |request: &&Request| self.ask(request).is_some_and(|(status, _)| status != 404);
+        let opened: Vec<&Request> = protected.iter().filter(is_routed).collect();
+        assert!(opened.is_empty(), "scrimp opens {opened:?}");
+        notes
+    }
+}
+
+/// Returns a server of nginx at port 80 with the application at `/`.
+fn server(name: &str, lines: &str) -> String {
+    format!("server {{ listen 80; server_name {name};\n{lines}\n{ROOT} }}\n")
+}
+
+/// Returns a site of Caddy at port 80 with the application after these lines.
+fn site(name: &str, lines: &str) -> String {
+    format!("http://{name} {{\n{lines}\nreverse_proxy 127.0.0.1:8000\n}}\n")
+}
+
+/// Returns an open site, and one for each case: a name, its lines and a path that they protect. Also returns the requests
+/// for these paths.
+fn sites(site: fn(&str, &str) -> String, cases: &[(&str, &str, &'static str)]) -> (String, Vec<Request>) {
+    let text: String = cases.iter().map(|(name, lines, _)| site(name, lines)).collect();
+    (site("open", "") + &text, cases.iter().map(|(name, _, path)| request(80, name, path)).collect())
+}
+
+#[test]
+#[ignore = "needs namespaces and nginx"]
+fn included_files_of_nginx_are_read_from_the_disk() {
+    let mut machine = Machine::new();
+    machine.write("office", "allow 10.8.0.0/24; deny all;");
+    machine.write("rules/a.conf", "location /admin/ { include office; root /srv; }");
+    machine.write("sites/more.conf", &server("more", ""));
+    let (text, protected) =
+        sites(server, &[("file", "include office;", "/"), ("pattern", "include rules/*.conf;", "/admin/")]);
+    let nginx = machine.nginx(&format!("{text} include sites/*.conf;"), "");
+    let notes = machine.compare(nginx, "nginx.conf", &[request(80, "open", "/")], &protected);
+    eventually("the included site answers", || machine.is_served(&request(80, "more", "/")));
+    assert!(notes.contains("office line 1 does (deny all)"), "{notes}");
+}
+
+#[test]
+fn include_that_cannot_be_read_leaves_the_application_out() {
+    let cluster = Cluster::new();
+    let (text, _) = sites(server, &[("hidden.test", "include /none/office;", "/")]);
+    fs::write(cluster.path("site"), format!("{text}{}", server("usual.test", "include /none/proxy_params;"))).unwrap();
+    let output = scrimp().arg("migrate").arg(cluster.path("site")).output().unwrap();
+    let [config, notes] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    assert!(config.contains("usual.test") && !config.contains("hidden.test"), "{config}");
+    assert!(notes.contains("include /none/office\n    this cannot be read"), "{notes}");
+}
+
+#[test]
+#[ignore = "needs namespaces and nginx"]
+fn paths_that_nginx_refuses_stay_closed() {
+    let (mut text, protected) = sites(
+        server,
+        &[
+            ("if", "location /admin/ { if ($remote_addr != 10.8.0.2) { return 403; } }", "/admin/"),
+            ("login", "if ($cookie_session = '') { return 302 https://login.test$request_uri; }", "/"),
+            ("geo", "if ($stranger) { return 302 /login; }", "/"),
+            ("method", "if ($request_method = GET) { return 405; }", "/"),
+            ("agent", "if ($http_user_agent != monitor) { return 403; }", "/"),
+            ("dotfiles", "location ~ /\\.git { deny all; }", "/.git/config"),
+            ("either", "location ~ ^/a/|/secret\\.txt { return 404; }", "/secret.txt"),
+            ("exact", "location = /metrics { return 302 /; }", "/metrics"),
+            ("empty", "location /debug { }", "/debug"),
+            ("named", "location /admin { try_files $uri @no; } location @no { return 403; }", "/admin"),
+            ("nested", "location /a { root /srv; location /a/b { deny all; } }", "/a/b"),
+            ("rewrite", "rewrite ^/admin /login redirect;", "/admin"),
+            ("referer", "valid_referers a.test; if ($invalid_referer) { return 302 /; }", "/"),
+            ("backend", "location /admin { proxy_pass http://$by_client; }", "/admin"),
+        ],
+    );
+    text += "geo $stranger { default 1; 10.8.0.0/24 0; } geo $by_client { default 127.0.0.1:8001; }";
+    let mut machine = Machine::new();
+    machine.compare(machine.nginx(&text, ""), "nginx.conf", &[request(80, "open", "/")], &protected);
+}
+
+#[test]
+#[ignore = "needs namespaces and nginx"]
+fn hosts_and_paths_that_nginx_hides_reach_no_broader_application() {
+    let pass = "proxy_pass http://127.0.0.1:8000;";
+    let text = [
+        server("open", ""),
+        format!("server {{ server_name hook; location = /hook {{ {pass} }} location / {{ deny all; }} }}"),
+        server("*.wild", ""),
+        "server { server_name admin.wild; return 302 https://login.test/; }".to_owned(),
+        server("~^[a-z]+\\.pattern$", ""),
+        "server { listen 80 default_server; return 444; }".to_owned(),
+    ];
+    let protected = [request(80, "hook", "/hook/x"), request(80, "admin.wild", "/"), request(80, "unknown", "/")];
+    let mut machine = Machine::new();
+    machine.compare(machine.nginx(&text.concat(), ""), "nginx.conf", &[request(80, "open", "/")], &protected);
+}
+
+#[test]
+#[ignore = "needs namespaces and nginx"]
+fn ports_that_nginx_opens_at_one_address_stay_closed_at_others() {
+    let refusing = "server { listen 80 default_server; return 404; }";
+    let http = format!("{} {refusing} server {{ listen 10.8.0.1:80; server_name inner; {ROOT} }}", server("open", ""));
+    let stream = "server { listen 10.8.0.1:5432; proxy_pass 127.0.0.1:8000; }";
+    let mut machine = Machine::new();
+    let protected = [request(80, "inner", "/"), request(5432, "db", "/")];
+    machine.compare(machine.nginx(&http, stream), "nginx.conf", &[request(80, "open", "/")], &protected);
+    assert!(machine.lab.inside(LB, || TcpStream::connect(SocketAddr::from((PUBLIC, 5432))).is_err()));
+}
+
+#[test]
+#[ignore = "needs namespaces and nginx"]
+fn stream_ports_keep_the_clients_of_nginx() {
+    let mut machine = Machine::new();
+    machine.write("office", "allow 10.8.0.0/24; deny all;");
+    let rules =
+        [(5001, ""), (5002, "allow 203.0.113.0/24; deny all;"), (5003, "include office;"), (5004, "deny 203.0.113.1;")];
+    let servers =
+        rules.map(|(port, lines)| format!("server {{ listen {port}; {lines} proxy_pass 127.0.0.1:8000; }}\n"));
+    let requests = rules.map(|(port, _)| request(port, "db", "/"));
+    let notes = machine.compare(machine.nginx("", &servers.concat()), "nginx.conf", &requests[..2], &requests[2..]);
+    assert!(notes.contains("clients = \"any\""), "{notes}");
+}
+
+#[test]
+#[ignore = "needs namespaces and nginx"]
+fn ordinary_site_of_nginx_is_served() {
+    let site = "server { listen 80; listen [::]:80; server_name shop.test www.shop.test; root /srv; index index.html;
+        client_max_body_size 20m; add_header X-Frame-Options DENY; error_page 502 /50x.html; charset utf-8;
+        location / { try_files $uri @app; }
+        location @app { include /etc/nginx/proxy_params; proxy_redirect off; proxy_pass http://127.0.0.1:8000; }
+        location /static/ { alias /srv/static/; expires 1y; }
+        location ~* \\.(css|js)$ { expires max; }
+        location = /50x.html { root /srv; }
+        location = /favicon.ico { access_log off; log_not_found off; }
+        location ^~ /.well-known/acme-challenge/ { allow all; root /srv; } }";
+    let http = "sendfile on; tcp_nopush on; types_hash_max_size 2048; include /etc/nginx/mime.types; gzip on;
+        default_type application/octet-stream; ssl_prefer_server_ciphers on; include conf.d/*.conf; include sites/*;";
+    let mut machine = Machine::new();
+    machine.write("sites/shop", site);
+    machine.write(
+        "sites/default",
+        "server { listen 80 default_server; server_name _; location / { try_files $uri =404; } }",
+    );
+    let open = [request(80, "shop.test", "/"), request(80, "www.shop.test", "/cart")];
+    machine.compare(machine.nginx(http, ""), "nginx.conf", &open, &[request(80, "unknown", "/")]);
+}
+
+#[test]
+#[ignore = "needs namespaces and Caddy"]
+fn forward_auth_of_caddy_is_protection() {
+    let (text, protected) = sites(
+        site,
+        &[
+            ("all", "forward_auth 127.0.0.1:8001 {\nuri /check\n}", "/"),
+            ("most", "@private not path /public/*\nforward_auth @private 127.0.0.1:8001 {\nuri /check\n}", "/"),
+            ("path", "forward_auth /admin/* 127.0.0.1:8001 {\nuri /check\n}", "/admin/"),
+        ],
+    );
+    let mut machine = Machine::new();
+    let notes = machine.compare(machine.caddy(&text), "caddy.json", &[request(80, "open", "/")], &protected);
+    assert!(notes.contains("forward_auth"), "{notes}");
+}
+
+#[test]
+#[ignore = "needs namespaces and Caddy"]
+fn paths_that_caddy_refuses_stay_closed() {
+    let (mut text, mut protected) = sites(
+        site,
+        &[
+            ("respond", "@out not remote_ip 10.8.0.0/24\nrespond @out \"come back later\"", "/"),
+            ("redir", "@out not remote_ip 10.8.0.0/24\nredir @out https://login.test/", "/"),
+            ("files", "@out not client_ip 10.8.0.0/24\nhandle @out {\nfile_server\n}", "/"),
+            ("proxy", "@out not header X-Token a\nreverse_proxy @out 127.0.0.1:8001", "/"),
+            ("rewrite", "rewrite /admin/* /robots.txt\nrespond /robots.txt no", "/admin/"),
+            ("import", "import closed", "/admin"),
+        ],
+    );
+    let proxy = "reverse_proxy 127.0.0.1:8000";
+    text = format!(
+        "(closed) {{\nredir /admin /login\n}}\n{text}
+        http://empty {{\nhandle /admin/* {{\n}}\nhandle {{\n{proxy}\n}}\n}}
+        http://exact {{\nhandle /hook {{\n{proxy}\n}}\nhandle {{\nabort\n}}\n}}
+        http://longer {{\nrespond /adm* 403\nreverse_proxy /admin/* 127.0.0.1:8000\n}}
+        http://ordinary {{\nencode gzip\nheader -Server\nrespond /robots.txt no\nhandle_path /static/* {{\nfile_server\n}}
+        handle {{\n{proxy} {{\nheader_up X-Real-IP {{remote_host}}\n}}\n}}\n}}"
+    );
+    protected.extend([
+        request(80, "empty", "/admin/"),
+        request(80, "exact", "/hook/x"),
+        request(80, "longer", "/admin/"),
+    ]);
+    let (mut machine, open) = (Machine::new(), [request(80, "open", "/"), request(80, "ordinary", "/")]);
+    machine.compare(machine.caddy(&text), "caddy.json", &open, &protected);
+}
+
+#[test]
+fn port_that_scrimplb_refuses_is_left_out() {
+    let output =
+        scrimp().arg("migrate").arg(support::repository("tests/fixtures/migrate/scrimplb-backend-s3.json")).output();
+    let config = String::from_utf8(output.unwrap().stdout).unwrap();
+    assert!(config.contains("safe.test") && !config.contains("old.test"), "{config}");
+}

@@ -64,7 +64,7 @@ fn hello(bytes: &[u8]) {
 /// Runs the parsers of `scrimp migrate`. The result must always be valid TOML, whatever the input names are.
 fn migrate(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes).into_owned();
-    match scrimp_migrate::migrate(&[(Arc::from("input"), text)]) {
+    match scrimp_migrate::migrate(&[(Arc::from("input"), text)], &std::collections::BTreeMap::new()) {
         Ok(plan) => {
             let config = plan.to_string();
             config.parse::<toml::Table>().unwrap_or_else(|error| panic!("{error}\n{config}"));

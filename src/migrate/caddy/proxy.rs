@@ -47,7 +47,7 @@ pub(super) fn upstream(handler: &Json, plan: &mut Plan) -> Option<Upstream> {
                 value,
                 "scrimp takes lists from files and programs: see settings.md, Backends without scrimp",
             ),
-            "rewrite" | "handle_response" => list(plan, value, NO_CHANGES),
+            "rewrite" => list(plan, value, NO_CHANGES),
             _ => list(plan, value, UNKNOWN),
         }
     }

@@ -4,14 +4,14 @@ use scrimp_model::app::Protocol;
 use scrimp_model::name::{DomainPattern, PathPrefix};
 
 use super::parse::Directive;
-use super::scope::{self, Scope};
+use super::scope::Scope;
 use super::upstream::{Upstreams, upstream};
+use super::{directives, guards};
 use crate::notes::SourceLine;
-use crate::plan::{Guard, Plan, Route, Setting, Site};
+use crate::plan::{Plan, Route, Setting, Site};
 
 /// Directives of a `location` that this file translates, so that `Scope` skips them.
-const OWN: [&str; 10] =
-    ["location", "proxy_pass", "grpc_pass", "try_files", "return", "rewrite", "if", "set", "root", "include"];
+const OWN: [&str; 9] = ["location", "proxy_pass", "grpc_pass", "try_files", "return", "rewrite", "if", "set", "root"];
 
 /// The locations of one server.
 pub(super) struct Locations<'a, 'd> {
@@ -31,22 +31,6 @@ pub(super) enum Matcher<'d> {
     Named,
 }
 
-impl Matcher<'_> {
-    /// Marks the matched paths as access-restricted. Returns `false` if they are unknown: for a named location, or a
-    /// pattern for file names, which can have any path.
-    pub(super) fn protect(&self, place: &SourceLine, setting: &str, site: &mut Site) -> bool {
-        let paths = match self {
-            Self::Prefix(path) | Self::Exact(path) => vec![path.parse().unwrap_or_else(|_| PathPrefix::root())],
-            Self::Pattern(pattern) => beginnings(pattern),
-            Self::Named => Vec::new(),
-        };
-        let (is_known, is_beginning) = (!paths.is_empty(), matches!(self, Self::Pattern(_)));
-        let guard = |path| Guard { place: place.clone(), setting: setting.to_owned(), path, is_beginning };
-        site.guards.extend(paths.into_iter().map(guard));
-        is_known
-    }
-}
-
 /// A location's `proxy_pass` or `grpc_pass`, and the block that contains it.
 struct Target<'d> {
     pass: &'d Directive,
@@ -59,7 +43,10 @@ pub(super) fn matcher(location: &Directive) -> Matcher<'_> {
         ("~" | "~*", pattern) => Matcher::Pattern(pattern),
         ("^~", path) => Matcher::Prefix(path),
         (name, _) if name.starts_with('@') => Matcher::Named,
-        (path, _) => Matcher::Prefix(path),
+        // nginx needs no space after these modifiers.
+        (path, _) if path.starts_with('=') => Matcher::Exact(&path[1..]),
+        (pattern, _) if pattern.starts_with('~') => Matcher::Pattern(pattern.trim_start_matches(['~', '*'])),
+        (path, _) => Matcher::Prefix(path.strip_prefix("^~").unwrap_or(path)),
     }
 }
 
@@ -99,11 +86,11 @@ impl<'d> Locations<'_, 'd> {
 
     /// Returns the scope of a location's block.
     fn enter(&mut self, block: &[Directive], outer: &Scope, site: &Site) -> Scope {
-        let mut scope = outer.enter(block, self.plan, |name| OWN.contains(&name));
+        let scope = outer.enter(block, self.plan, |name| OWN.contains(&name));
         for condition in block.iter().filter(|directive| directive.name == "if") {
             match https_redirect(condition, &site.domains) {
                 Some(hosts) => self.plan.add_redirect(&condition.place, &condition.text(), site, hosts),
-                None => scope.condition(condition, self.plan),
+                None => directives::known(condition, self.plan),
             }
         }
         scope
@@ -131,17 +118,8 @@ impl<'d> Locations<'_, 'd> {
         site: &mut Site,
     ) {
         let (place, text, pass) = (&location.place, location.text(), target.pass);
-        if let Some((place, setting)) = scope.guard()
-            && !matcher.protect(place, setting, site)
-        {
-            // Any path could be protected.
-            Matcher::Pattern("").protect(place, setting, site);
-        }
         let path = match matcher {
-            Matcher::Exact(path) if *path != "/" => {
-                self.plan.notes.list(place, &text, "scrimp uses this for the paths below it too");
-                *path
-            }
+            Matcher::Exact(path) if *path != "/" => *path,
             Matcher::Prefix(path) => *path,
             _ => {
                 let message =
@@ -175,12 +153,13 @@ impl<'d> Locations<'_, 'd> {
         if !path.ends_with('/') && matches!(matcher, Matcher::Prefix(_)) {
             self.open_ends.push((place.clone(), text.clone(), prefix.clone()));
         }
-        let (place, compress, streams_requests) = (place.clone(), scope.compress, scope.streams_requests);
-        site.routes.push(Route { place, setting: text, path: prefix, upstream, compress, streams_requests });
+        let (place, compress, is_exact) = (place.clone(), scope.compress, matches!(matcher, Matcher::Exact(_)));
+        let streams_requests = scope.streams_requests;
+        site.routes.push(Route { place, setting: text, path: prefix, is_exact, upstream, compress, streams_requests });
     }
 
     /// Translates a location without `proxy_pass` or `grpc_pass`: it answers itself, serves files or denies access.
-    fn without_backend(&mut self, location: &Directive, matcher: &Matcher<'_>, site: &mut Site) {
+    fn without_backend(&mut self, location: &Directive, matcher: &Matcher<'_>, site: &Site) {
         let (place, text, block) = (&location.place, location.text(), location.inner());
         let is_whole = matches!(matcher, Matcher::Prefix("/"));
         let answers = block.iter().filter(|one| one.name != "if");
@@ -188,18 +167,15 @@ impl<'d> Locations<'_, 'd> {
         if let Some((redirect, hosts)) = redirects.find(|(_, hosts)| is_whole || *hosts == site.domains) {
             return self.plan.add_redirect(&redirect.place, &redirect.text(), site, hosts);
         }
-        let guard = block.iter().find(|one| refuses(one));
-        let is_open = guard.is_some_and(|guard| !matcher.protect(&guard.place, &guard.text(), site));
         let has_answer = block.iter().any(|one| ["root", "alias", "try_files", "stub_status"].contains(&&*one.name));
+        let is_error = |one: &Directive| one.name == "deny" || (one.name == "return" && one.arg(0).starts_with('4'));
         let message = if text.contains("well-known/acme-challenge") {
             "certbot cannot answer here any more: before the certificate expires, remove [[lb.certificate]] and [lb.https]"
-        } else if is_open {
-            "nginx protected these paths, and scrimp cannot: let the application refuse them, or they are open to all"
         } else if block.iter().any(|one| one.name.ends_with("_pass")) {
             "scrimp passes on only HTTP: let nginx or the application itself speak that on its machine, and add this \
              machine to `backends`"
         } else if !has_answer
-            && (guard.is_some() || (!block.is_empty() && block.iter().all(|one| one.name == "location")))
+            && (block.iter().any(is_error) || (!block.is_empty() && block.iter().all(|one| one.name == "location")))
         {
             return;
         } else {
@@ -208,29 +184,6 @@ impl<'d> Locations<'_, 'd> {
         };
         self.plan.notes.list(place, &text, message);
     }
-}
-
-/// Whether a directive restricts access to its location.
-fn refuses(directive: &Directive) -> bool {
-    let is_error = directive.name == "return" && directive.arg(0).starts_with('4');
-    is_error || scope::guard(directive).is_some_and(|(_, is_on)| is_on)
-}
-
-/// Returns the prefixes of the paths that a regular expression matches: `/a` and `/b` for `^/(a|b)$`, and `/` if they
-/// can begin with anything. Returns none for patterns of file names, such as `/\.git` and `\.sql$`.
-fn beginnings(pattern: &str) -> Vec<PathPrefix> {
-    const OPTIONAL: [char; 3] = ['?', '*', '{'];
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-_".contains(c);
-    let whole = pattern.strip_prefix('^').filter(|whole| !whole.contains("|^")).unwrap_or_default();
-    let (path, rest) = whole.split_at(whole.find(|c| !is_plain(c)).unwrap_or(whole.len()));
-    if path.len() <= 1 && !rest.starts_with('(') && pattern.contains("\\.") {
-        return Vec::new();
-    }
-    let path = if rest.starts_with(OPTIONAL) { &path[..path.len().saturating_sub(1)] } else { path };
-    let group = rest.strip_prefix('(').and_then(|rest| rest.strip_prefix("?:").unwrap_or(rest).split_once(')'));
-    let group = group.filter(|(words, _)| words.chars().all(|c| is_plain(c) || c == '|'));
-    let words = group.filter(|(_, after)| !after.starts_with(OPTIONAL)).map_or("", |(words, _)| words);
-    words.split('|').map(|word| format!("{path}{word}").parse().unwrap_or_else(|_| PathPrefix::root())).collect()
 }
 
 /// Splits the argument of `proxy_pass` into protocol, host and path.
@@ -257,24 +210,38 @@ fn split<'d>(pass: &'d Directive, plan: &mut Plan) -> Option<(Protocol, &'d str,
 /// Returns the hosts to which a directive redirects the clients of `domains`, if it redirects all of them to the same
 /// path over HTTPS. An empty list means any host.
 pub(super) fn https_redirect(directive: &Directive, domains: &[DomainPattern]) -> Option<Vec<DomainPattern>> {
+    if directive.name == "if" {
+        let all = directive.inner().iter().map(|one| https_redirect(one, domains));
+        // A condition on the host is not for all clients.
+        let is_for_all = |hosts: &Vec<DomainPattern>| hosts == domains || !directive.text().contains("host");
+        return all.collect::<Option<Vec<_>>>()?.pop().filter(is_for_all).filter(|_| has_harmless_condition(directive));
+    }
+    match same_path_redirect(directive)? {
+        ("https", "$host" | "$http_host") => Some(domains.to_vec()),
+        ("https", "$server_name") => Some(domains.iter().take(1).cloned().collect()),
+        ("https", host) => Some(vec![host.parse().ok()?]),
+        _ => None,
+    }
+}
+
+/// Whether an `if` tests only the scheme or the host of the request, and nothing about its client or path.
+pub(super) fn has_harmless_condition(directive: &Directive) -> bool {
+    const VARIABLES: [&str; 7] =
+        ["$scheme", "$https", "$ssl_protocol", "$server_port", "$http_x_forwarded_proto", "$host", "$http_host"];
+    guards::condition(directive).first().is_some_and(|variable| VARIABLES.contains(variable))
+}
+
+/// Returns the scheme and the host, as written, to which a `return` or `rewrite` redirects all requests with their path.
+pub(super) fn same_path_redirect(directive: &Directive) -> Option<(&str, &str)> {
     const ALL_PATHS: [&str; 7] = ["^", ".*", "^.*$", "^(.*)", "^(.*)$", "^/(.*)", "^/(.*)$"];
     const SAME_PATH: [&str; 6] = ["$request_uri", "$request_uri?", "$1", "/$1", "$uri", "$uri$is_args$args"];
     let target = match (directive.name.as_str(), directive.args.as_slice()) {
-        ("if", _) => {
-            let all = directive.inner().iter().map(|one| https_redirect(one, domains));
-            // A condition on the host is not for all clients.
-            let is_for_all = |hosts: &Vec<DomainPattern>| hosts == domains || !directive.text().contains("host");
-            return all.collect::<Option<Vec<_>>>()?.pop().filter(is_for_all);
-        }
-        ("return", [target] | [_, target]) => target,
+        ("return", [target]) => target,
+        ("return", [status, target]) if status.starts_with('3') => target,
         ("rewrite", [pattern, target, ..]) if ALL_PATHS.contains(&pattern.as_str()) => target,
         _ => return None,
     };
-    let target = target.strip_prefix("https://")?;
+    let (scheme, target) = target.split_once("://")?;
     let path = SAME_PATH.iter().filter(|path| target.ends_with(**path)).max_by_key(|path| path.len())?;
-    match target.strip_suffix(path)? {
-        "$host" | "$http_host" => Some(domains.to_vec()),
-        "$server_name" => Some(domains.iter().take(1).cloned().collect()),
-        host => Some(vec![host.parse().ok()?]),
-    }
+    Some((scheme, target.strip_suffix(path)?))
 }

@@ -1,18 +1,15 @@
-//! Parses nginx's configuration: one file, or the output of `nginx -T`, which concatenates all files.
+//! Parses a file of nginx's configuration.
 
 use std::collections::VecDeque;
 use std::iter::Peekable;
 use std::str::Chars;
 use std::sync::Arc;
 
+use crate::MigrateError;
 use crate::notes::SourceLine;
-use crate::{Input, MigrateError};
 
-/// `nginx -T` writes this line before each file.
-const FILE_MARK: &str = "# configuration file ";
-const DEPTH_MAX: usize = 64;
-/// Maximum number of directives after includes were replaced.
-const DIRECTIVES_MAX: usize = 200_000;
+/// Maximum number of nested blocks and includes.
+pub(super) const DEPTH_MAX: usize = 64;
 
 /// A directive with its arguments and its block, if it has one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,104 +37,9 @@ impl Directive {
     }
 }
 
-/// Parses all files and expands each `include`. An `include` stays if it names a file that is not among the inputs.
-pub(super) fn parse(inputs: &[Input]) -> Result<Vec<Directive>, MigrateError> {
-    let mut files = Vec::new();
-    for (name, text) in inputs {
-        for (file, first_line, part) in split(name, text) {
-            let directives = Parser::new(&file, first_line, part).block()?;
-            files.push((file, directives));
-        }
-    }
-    let is_dump = inputs.iter().any(|(_, text)| text.contains(FILE_MARK));
-    let mut budget = DIRECTIVES_MAX;
-    let roots = if is_dump { &files[..files.len().min(1)] } else { &files[..] };
-    let mut all = Vec::new();
-    for (file, directives) in roots {
-        let directory = file.rsplit_once('/').map_or("", |(directory, _)| directory);
-        all.extend(Includes { files: &files, directory }.replace(directives, 0, &mut budget));
-    }
-    if budget == 0 {
-        let place = SourceLine { file: inputs[0].0.clone(), line: 1 };
-        return Err(MigrateError::Syntax { place, message: "the included files have too many lines".to_owned() });
-    }
-    Ok(all)
-}
-
-/// Splits the output of `nginx -T` into its files. Returns each with its name and the number of its first line.
-fn split<'t>(name: &Arc<str>, text: &'t str) -> Vec<(Arc<str>, usize, &'t str)> {
-    let is_mark = |at: usize| at == 0 || text.as_bytes()[at - 1] == b'\n';
-    let starts: Vec<usize> = text.match_indices(FILE_MARK).map(|(at, _)| at).filter(|at| is_mark(*at)).collect();
-    if starts.is_empty() {
-        return vec![(Arc::clone(name), 1, text)];
-    }
-    let ends = starts.iter().skip(1).copied().chain([text.len()]);
-    let part = |(start, end): (&usize, usize)| {
-        let whole = &text[*start..end];
-        let (mark, rest) = whole.split_once('\n').unwrap_or((whole, ""));
-        (Arc::from(mark[FILE_MARK.len()..].trim_end().trim_end_matches(':')), 1, rest)
-    };
-    starts.iter().zip(ends).map(part).collect()
-}
-
-struct Includes<'f> {
-    files: &'f [(Arc<str>, Vec<Directive>)],
-    /// The directory of the main file, to which relative names refer.
-    directory: &'f str,
-}
-
-impl Includes<'_> {
-    fn replace(&self, directives: &[Directive], depth: usize, budget: &mut usize) -> Vec<Directive> {
-        let mut all = Vec::new();
-        for directive in directives {
-            if *budget == 0 || depth > DEPTH_MAX {
-                *budget = 0;
-                return all;
-            }
-            *budget -= 1;
-            let found = if directive.name == "include" { self.find(directive.arg(0)) } else { Vec::new() };
-            if found.is_empty() {
-                let block = directive.block.as_ref().map(|block| self.replace(block, depth + 1, budget));
-                all.push(Directive { block, ..directive.clone() });
-            }
-            for included in found {
-                all.extend(self.replace(included, depth + 1, budget));
-            }
-        }
-        all
-    }
-
-    fn find(&self, pattern: &str) -> Vec<&[Directive]> {
-        let whole = if pattern.starts_with('/') { pattern.to_owned() } else { format!("{}/{pattern}", self.directory) };
-        let is_found = |name: &str| name == pattern || matches(&whole, name);
-        self.files.iter().filter(|(name, _)| is_found(name)).map(|(_, block)| block.as_slice()).collect()
-    }
-}
-
-/// Whether a file name matches a glob with `*` and `?`, which do not match a slash.
-fn matches(pattern: &str, name: &str) -> bool {
-    let (pattern, name): (Vec<char>, Vec<char>) = (pattern.chars().collect(), name.chars().collect());
-    // The position after the last star, and how much of the name it has taken.
-    let (mut at, mut done, mut star) = (0, 0, None);
-    while done < name.len() {
-        match pattern.get(at) {
-            Some('*') => {
-                star = Some((at + 1, done));
-                at += 1;
-            }
-            Some(wanted) if *wanted == name[done] || (*wanted == '?' && name[done] != '/') => {
-                (at, done) = (at + 1, done + 1);
-            }
-            _ => match star {
-                Some((after, taken)) if name[taken] != '/' => {
-                    star = Some((after, taken + 1));
-                    (at, done) = (after, taken + 1);
-                }
-                _ => return false,
-            },
-        }
-    }
-    pattern[at..].iter().all(|rest| *rest == '*')
+/// Parses one file.
+pub(super) fn parse(file: &Arc<str>, text: &str) -> Result<Vec<Directive>, MigrateError> {
+    Parser { file, line: 1, chars: text.chars().peekable() }.block()
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -154,11 +56,7 @@ struct Parser<'t> {
     chars: Peekable<Chars<'t>>,
 }
 
-impl<'t> Parser<'t> {
-    fn new(file: &'t Arc<str>, line: usize, text: &'t str) -> Self {
-        Self { file, line, chars: text.chars().peekable() }
-    }
-
+impl Parser<'_> {
     fn place(&self) -> SourceLine {
         SourceLine { file: Arc::clone(self.file), line: self.line }
     }
@@ -304,7 +202,7 @@ mod tests {
             };
             block.iter().map(one).collect::<Vec<_>>().join("; ")
         }
-        parse(&[(Arc::from("f"), text.to_owned())]).map(|all| show(&all)).map_err(|error| error.to_string())
+        parse(&Arc::from("f"), text).map(|all| show(&all)).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -315,36 +213,10 @@ mod tests {
     }
 
     #[test]
-    fn included_files_take_the_place_of_their_include() {
-        let text = "nginx: the configuration file is ok\n# configuration file /etc/nginx/nginx.conf:\nhttp { include \
-                    conf.d/*.conf; include /x/none/*; }\n\n# configuration file /etc/nginx/conf.d/a.conf:\n\na 1;\n# \
-                    configuration file /etc/nginx/conf.d/b.conf:\ninclude more;\n# configuration file /etc/nginx/more:\nm;";
-        let expected = "/etc/nginx/nginx.conf:1:http {/etc/nginx/conf.d/a.conf:2:a 1; /etc/nginx/more:1:m; \
-                        /etc/nginx/nginx.conf:1:include /x/none/*}";
-        assert_eq!(parsed(text).unwrap(), expected);
-    }
-
-    #[test]
     fn malformed_text_is_refused_with_its_line() {
         for (text, line) in [("a;\n}", 2), ("a {\nb;", 2), ("a", 1), ("{", 1), ("a\n b }", 2), ("\"", 1), (";", 1)] {
             assert!(parsed(text).is_err_and(|error| error.starts_with(&format!("f:{line}: "))), "{text}");
         }
         assert!(parsed(&"a {".repeat(1000)).is_err());
-        let circle = "# configuration file /a:\ninclude /a; include /a;\n";
-        assert!(parsed(circle).is_err());
-    }
-
-    #[test]
-    fn patterns_match_within_a_folder() {
-        for (pattern, name, is_match) in [
-            ("/a/*.conf", "/a/b.conf", true),
-            ("/a/*", "/a/b/c", false),
-            ("/a/?.x", "/a/b.x", true),
-            ("/a/*b*", "/a/abcb", true),
-            ("/*/b", "/a/b", true),
-            ("/a", "/ab", false),
-        ] {
-            assert_eq!(matches(pattern, name), is_match, "{pattern} {name}");
-        }
     }
 }

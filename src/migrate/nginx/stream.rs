@@ -1,11 +1,12 @@
 //! Translates nginx's `stream` block: TCP and UDP proxying.
 
-use scrimp_model::app::{Protocol, ProxyProtocol};
+use scrimp_model::app::{ClientRange, Clients, Protocol, ProxyProtocol};
 use scrimp_model::name::PathPrefix;
 
+use super::listen::{Addresses, Listen};
 use super::parse::Directive;
-use super::upstream::{Listen, upstream, upstreams};
-use super::{Addresses, scope};
+use super::upstream::{upstream, upstreams};
+use super::{directives, scope};
 use crate::plan::{Plan, Route, Setting, Site};
 
 /// Directives that this file translates.
@@ -29,12 +30,15 @@ pub(super) fn read(block: &[Directive], addresses: &Addresses, plan: &mut Plan) 
     for server in block.iter().filter(|directive| directive.name == "server") {
         let inner = server.inner();
         notes(inner, plan);
-        if let Some(deny) = inner.iter().chain(block).find(|directive| directive.name == "deny") {
-            let message = "scrimp lets all clients in, so this server is left out: protect its port with a firewall, remove this \
-                           line and run this again";
-            plan.notes.list(&deny.place, &deny.text(), message);
-            continue;
-        }
+        let clients = match clients(inner, block) {
+            Ok(clients) => clients,
+            Err(line) => {
+                let message = "this may refuse clients, so its server is left out: add an [[app]] that names them in \
+                               `clients`, or remove this line and run this again";
+                plan.notes.list(&line.place, &line.text(), message);
+                continue;
+            }
+        };
         let ports = addresses.ports(inner, plan);
         let Some(pass) = inner.iter().find(|directive| directive.name == "proxy_pass") else {
             plan.notes.list(&server.place, "server", "this server passes nothing on: it is left out");
@@ -68,11 +72,52 @@ pub(super) fn read(block: &[Directive], addresses: &Addresses, plan: &mut Plan) 
                 upstream.name = format!("{protocol}-{}", port.port);
             }
             let (place, setting) = (pass.place.clone(), pass.text());
-            let route =
-                Route { place, setting, path: PathPrefix::root(), upstream, compress: false, streams_requests: false };
-            plan.add_site(Site { ports: vec![(port.port, false)], routes: vec![route], ..Site::default() });
+            let route = Route {
+                place,
+                setting,
+                path: PathPrefix::root(),
+                is_exact: false,
+                upstream,
+                compress: false,
+                streams_requests: false,
+            };
+            if clients.is_any() {
+                let message = "nginx let all clients use this port, so it gets clients = \"any\": remove that if only \
+                               private networks and members need it";
+                plan.notes.list(&pass.place, &pass.text(), message);
+            }
+            let (ports, clients) = (vec![(port.port, false)], Some(clients.clone()));
+            plan.add_site(Site { ports, routes: vec![route], clients, ..Site::default() });
         }
     }
+}
+
+/// Returns the clients that a server in the block `stream` accepts. The error is a line that may refuse clients in a way
+/// that `clients` cannot: all but a list of `allow` that ends with `deny all`.
+fn clients<'d>(server: &'d [Directive], stream: &'d [Directive]) -> Result<Clients, &'d Directive> {
+    let is_rule = |one: &&Directive| matches!(&*one.name, "allow" | "deny");
+    let all = || server.iter().chain(stream);
+    if let Some(line) = all().find(|one| !is_rule(one) && one.name != "proxy_pass" && !directives::is_harmless(one)) {
+        return Err(line);
+    }
+    // A server with a rule inherits none.
+    let rules = if server.iter().any(|one| is_rule(&one)) { server } else { stream };
+    let mut allowed = Vec::new();
+    for rule in rules.iter().filter(is_rule) {
+        match (rule.name.as_str(), rule.arg(0)) {
+            ("allow", "all") => break,
+            ("allow", network) => match network.parse() {
+                Ok(network @ ClientRange::Network(_)) => allowed.push(network),
+                _ => return Err(rule),
+            },
+            // With `set_real_ip_from`, the rules are for the address in a PROXY header.
+            (_, "all") if !all().any(|one| one.name == "set_real_ip_from") => {
+                return allowed.try_into().map_err(|_| rule);
+            }
+            _ => return Err(rule),
+        }
+    }
+    Ok(Clients::any())
 }
 
 /// Translates the directives of one level that do not belong to one application.
@@ -88,7 +133,7 @@ fn notes(block: &[Directive], plan: &mut Plan) {
                 plan.notes.skip(&text, "scrimp ends UDP flows after a pause");
             }
             name if OWN.contains(&name) || scope::global(directive, plan) => {}
-            _ => scope::known(directive, plan),
+            _ => directives::known(directive, plan),
         }
     }
 }

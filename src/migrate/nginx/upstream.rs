@@ -1,7 +1,6 @@
-//! Translates `upstream` blocks, `proxy_pass` and `listen`.
+//! Translates `upstream` blocks and `proxy_pass`.
 
 use std::collections::HashMap;
-use std::net::IpAddr;
 
 use scrimp_model::app::{PolicyName, Protocol};
 use scrimp_model::name::Port;
@@ -72,7 +71,7 @@ fn members(block: &Directive, port: Port, upstream: &mut Upstream, plan: &mut Pl
                 PolicyName::Hash
             }
             _ => {
-                super::scope::known(directive, plan);
+                super::directives::known(directive, plan);
                 continue;
             }
         };
@@ -107,42 +106,4 @@ fn server(directive: &Directive, port: Port, plan: &mut Plan) -> Option<Backend>
         }
     }
     plan.address(place, directive.arg(0), port).map(|address| Backend { address, weight })
-}
-
-/// A port at which a server listens.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Listen {
-    /// The IP address. `None` for the wildcard address.
-    pub(super) ip: Option<IpAddr>,
-    pub(super) port: Port,
-    pub(super) is_tls: bool,
-    pub(super) is_default: bool,
-    pub(super) is_udp: bool,
-    pub(super) has_proxy_protocol: bool,
-}
-
-/// Parses the arguments of `listen`. Returns `None` for Unix sockets and malformed ones.
-pub(super) fn listen(directive: &Directive) -> Option<Listen> {
-    let text = directive.arg(0);
-    let has = |word: &str| directive.args.iter().any(|argument| argument == word);
-    let (host, port) = match text.parse::<Port>() {
-        Ok(port) => ("*", port),
-        Err(_) => match text.rsplit_once(':') {
-            Some((host, port)) if !port.contains(']') => (host, port.parse().ok()?),
-            _ => (text, HTTP),
-        },
-    };
-    let ip: Option<IpAddr> = match host.trim_matches(['[', ']']) {
-        "*" => None,
-        "localhost" => Some(IpAddr::from([127, 0, 0, 1])),
-        ip => Some(ip.parse().ok()?),
-    };
-    Some(Listen {
-        ip: ip.filter(|ip| !ip.is_unspecified()),
-        port,
-        is_tls: has("ssl") || has("quic"),
-        is_default: has("default_server") || has("default"),
-        is_udp: has("udp"),
-        has_proxy_protocol: has("proxy_protocol"),
-    })
 }

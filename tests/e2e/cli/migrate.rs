@@ -230,7 +230,8 @@ fn balancer_answers_like_the_nginx_that_it_replaces() {
     let (config, notes) = migrate(&[&file]);
     check(&lab, &config);
     let findings: Vec<&str> = notes.lines().filter(|line| line.starts_with("    ")).collect();
-    assert!(findings.len() == 1 && findings[0].contains("unknown hosts"), "{notes}");
+    let expected = ["uploads", "unknown hosts", "clients"];
+    assert!(findings.len() == 3 && findings.iter().zip(expected).all(|(line, word)| line.contains(word)), "{notes}");
     assert!(config.contains("weight=300") && config.contains("response = \"5m\""), "{config}");
     start_balancer(&mut lab, &config, &[80, 443, 5432]);
     eventually("the same answers", || answers(&lab, &urls) == before);

@@ -201,7 +201,8 @@ fn srv_name_is_completed_by_the_search_domains() {
     assert!(mount.unwrap().success());
     // The system's DNS server may not name the balancer's machine.
     let _a = lab.inside("web", || Origin::http_at(&web.to_string(), |_| Some(support::ok("a"))));
-    let records = srv("_web._tcp", "a", web.port(), 1, 1).map(|record| record.replace("127.0.0.1", &web.ip().to_string()));
+    let records =
+        srv("_web._tcp", "a", web.port(), 1, 1).map(|record| record.replace("127.0.0.1", &web.ip().to_string()));
     lab.inside("lb", || {
         let (_dns, listen) = (Dns::start(53, &records), cluster.listen());
         await_answers(&balancer(cluster, listen, "\"srv:_web._tcp\""), listen, &["a"]);

@@ -1,0 +1,343 @@
+//! The directives of nginx that are known to be harmless. Any other one counts as protection, so add a name here only
+//! if no argument can make it refuse a request, or hide a path of the application.
+
+use super::parse::Directive;
+use crate::notes::UNKNOWN;
+use crate::plan::Plan;
+
+pub(super) const BY_ITSELF: &str = "scrimp does this by itself";
+pub(super) const NO_CHANGES: &str = "scrimp changes no responses: let the application do this";
+
+/// Directives that the other files translate. `allow` alone refuses no client, and `satisfy` only combines others.
+const TRANSLATED: &str = "access_log add_header allow brotli client_body_timeout client_header_timeout \
+    client_max_body_size grpc_connect_timeout grpc_read_timeout grpc_send_timeout gzip keepalive_timeout \
+    large_client_header_buffers listen location proxy_connect_timeout proxy_protocol proxy_read_timeout \
+    proxy_redirect proxy_request_buffering proxy_responses proxy_send_timeout proxy_ssl proxy_timeout real_ip_header \
+    satisfy send_timeout server server_name set_real_ip_from ssl ssl_certificate ssl_certificate_key ssl_preread \
+    zstd";
+
+/// Harmless directives without a remedy of their own. A name that ends with `_` stands for all that begin with it.
+const OTHERS: &str = "add_header_inherit aio_write brotli_ charset_map fastcgi_ geoip_ \
+    geoip2 grpc_buffer_size grpc_next_upstream grpc_socket_keepalive grpc_ssl_ gzip_ http2_ http3 http3_ \
+    ignore_invalid_headers limit_conn_ limit_req_ open_log_file_cache proxy_bind proxy_cache_ \
+    proxy_download_rate proxy_half_close proxy_ignore_client_abort proxy_requests proxy_ssl_ proxy_upload_rate quic_ \
+    read_ahead scgi_ send_lowat sendfile_max_chunk slice source_charset ssl_handshake_timeout ssl_password_file \
+    ssl_stapling_ sub_filter_ timer_resolution underscores_in_headers uwsgi_ worker_ zstd_";
+
+/// Access control that `off` ends for a block.
+const SWITCHES: &str = "auth_basic auth_digest auth_jwt auth_ldap auth_pam auth_request modsecurity ssl_reject_handshake \
+    ssl_verify_client";
+
+/// Directives that scrimp does not need, grouped by reason.
+const UNNEEDED: &[(&str, &[&str])] = &[
+    (
+        BY_ITSELF,
+        &[
+            "worker_processes",
+            "worker_rlimit_nofile",
+            "worker_connections",
+            "worker_cpu_affinity",
+            "worker_priority",
+            "worker_shutdown_timeout",
+            "multi_accept",
+            "accept_mutex",
+            "use",
+            "pcre_jit",
+            "thread_pool",
+            "sendfile",
+            "tcp_nopush",
+            "tcp_nodelay",
+            "aio",
+            "directio",
+            "http2",
+            "http2_max_concurrent_streams",
+            "keepalive",
+            "keepalive_requests",
+            "keepalive_time",
+            "keepalive_disable",
+            "reset_timedout_connection",
+            "lingering_close",
+            "lingering_time",
+            "lingering_timeout",
+            "proxy_http_version",
+            "proxy_buffering",
+            "proxy_buffer_size",
+            "proxy_buffers",
+            "proxy_busy_buffers_size",
+            "proxy_max_temp_file_size",
+            "proxy_temp_file_write_size",
+            "proxy_temp_path",
+            "proxy_socket_keepalive",
+            "proxy_next_upstream",
+            "proxy_next_upstream_timeout",
+            "proxy_next_upstream_tries",
+            "client_body_buffer_size",
+            "client_header_buffer_size",
+            "client_body_temp_path",
+            "client_body_in_file_only",
+            "client_body_in_single_buffer",
+            "types_hash_max_size",
+            "types_hash_bucket_size",
+            "server_names_hash_bucket_size",
+            "server_names_hash_max_size",
+            "variables_hash_max_size",
+            "variables_hash_bucket_size",
+            "proxy_headers_hash_max_size",
+            "proxy_headers_hash_bucket_size",
+            "map_hash_bucket_size",
+            "map_hash_max_size",
+            "http2_recv_buffer_size",
+            "preread_buffer_size",
+            "preread_timeout",
+            "request_pool_size",
+            "connection_pool_size",
+            "output_buffers",
+            "postpone_output",
+            "http2_chunk_size",
+            "zone",
+            "open_file_cache",
+            "open_file_cache_valid",
+            "open_file_cache_min_uses",
+            "open_file_cache_errors",
+        ],
+    ),
+    (
+        "scrimp's own program, user and log have their settings in its systemd unit",
+        &[
+            "user",
+            "pid",
+            "daemon",
+            "master_process",
+            "error_log",
+            "load_module",
+            "env",
+            "lock_file",
+            "working_directory",
+            "debug_connection",
+            "worker_aio_requests",
+            "log_not_found",
+            "log_subrequest",
+            "ssl_engine",
+        ],
+    ),
+    (
+        "scrimp uses TLS 1.2 and 1.3 with the ciphers that Mozilla recommends",
+        &[
+            "ssl_protocols",
+            "ssl_ciphers",
+            "ssl_prefer_server_ciphers",
+            "ssl_session_cache",
+            "ssl_session_timeout",
+            "ssl_session_tickets",
+            "ssl_session_ticket_key",
+            "ssl_dhparam",
+            "ssl_ecdh_curve",
+            "ssl_buffer_size",
+            "ssl_conf_command",
+            "ssl_stapling",
+            "ssl_stapling_verify",
+            "ssl_trusted_certificate",
+            "ssl_early_data",
+            "proxy_ssl_protocols",
+            "proxy_ssl_ciphers",
+            "proxy_ssl_session_reuse",
+            "proxy_ssl_server_name",
+        ],
+    ),
+    (
+        "scrimp chooses itself which responses it compresses, and how",
+        &[
+            "gzip_types",
+            "gzip_comp_level",
+            "gzip_vary",
+            "gzip_proxied",
+            "gzip_min_length",
+            "gzip_buffers",
+            "gzip_http_version",
+            "gzip_disable",
+            "gzip_static",
+            "gunzip",
+        ],
+    ),
+    (
+        "only for files, and each location with files is listed",
+        &[
+            "root",
+            "alias",
+            "index",
+            "types",
+            "default_type",
+            "charset_types",
+            "autoindex",
+            "etag",
+            "if_modified_since",
+            "max_ranges",
+            "disable_symlinks",
+            "server_tokens",
+            "absolute_redirect",
+            "port_in_redirect",
+            "server_name_in_redirect",
+            "merge_slashes",
+            "recursive_error_pages",
+            "override_charset",
+            "try_files",
+            "msie_padding",
+            "msie_refresh",
+            "chunked_transfer_encoding",
+        ],
+    ),
+    (
+        "a definition; the lines that use it are listed",
+        &[
+            "map",
+            "geo",
+            "log_format",
+            "limit_req_zone",
+            "limit_conn_zone",
+            "limit_req_status",
+            "limit_conn_status",
+            "limit_req_log_level",
+            "limit_conn_log_level",
+            "split_clients",
+            "proxy_cache_path",
+            "set",
+            "set_random",
+            "resolver",
+            "resolver_timeout",
+            "upstream",
+            "fastcgi_param",
+            "fastcgi_index",
+            "fastcgi_split_path_info",
+            "fastcgi_cache_path",
+            "auth_basic_user_file",
+            "proxy_cache_key",
+            "proxy_cache_valid",
+            "proxy_cache_lock",
+            "proxy_cache_use_stale",
+            "proxy_cache_bypass",
+            "proxy_no_cache",
+            "proxy_cache_methods",
+            "proxy_cache_revalidate",
+            "proxy_cache_background_update",
+            "proxy_cache_min_uses",
+            "proxy_cache_lock_timeout",
+            "real_ip_recursive",
+            "ssl_client_certificate",
+            "ssl_verify_depth",
+            "ssl_crl",
+            "auth_request_set",
+            "rewrite_log",
+            "uninitialized_variable_warn",
+        ],
+    ),
+];
+
+/// Unsupported directives, grouped by remedy.
+const LISTED: &[(&str, &[&str])] = &[
+    (
+        "scrimp has no cache: the application gets all requests. If it needs a cache, put that in front of it",
+        &["proxy_cache", "fastcgi_cache", "proxy_store"],
+    ),
+    (
+        "scrimp does not limit how often clients ask: `connections` in the [[app]] limits the open requests of each backend",
+        &["limit_req", "limit_conn"],
+    ),
+    (
+        NO_CHANGES,
+        &[
+            "sub_filter",
+            "sub_filter_once",
+            "sub_filter_types",
+            "proxy_hide_header",
+            "proxy_pass_header",
+            "proxy_cookie_path",
+            "proxy_cookie_domain",
+            "proxy_cookie_flags",
+            "proxy_ignore_headers",
+            "more_set_headers",
+            "more_clear_headers",
+            "add_trailer",
+            "add_before_body",
+            "add_after_body",
+            "ssi",
+            "userid",
+            "proxy_force_ranges",
+            "charset",
+            "expires",
+        ],
+    ),
+    (
+        "scrimp shows a page of your own if an application cannot answer: set lb.error-page to its file",
+        &["error_page", "proxy_intercept_errors"],
+    ),
+    (
+        "scrimp passes each request on once, and unchanged: let the application do this",
+        &["mirror", "mirror_request_body"],
+    ),
+    ("scrimp does not proxy this: leave it to nginx", &["mail", "rtmp"]),
+    (
+        "write the port on which the old server answered this into your monitoring anew: scrimp has /metrics on its admin \
+      address, see operations.md",
+        &["stub_status"],
+    ),
+    (
+        "set `connection-bandwidth` in the [[app]]: it limits the bytes per second of each connection",
+        &["limit_rate", "limit_rate_after", "proxy_limit_rate"],
+    ),
+];
+
+/// Whether a list of names has this one.
+fn has(list: &str, name: &str) -> bool {
+    list.split_whitespace().any(|known| known == name || (known.ends_with('_') && name.starts_with(known)))
+}
+
+/// Returns the text of the group that has this name.
+fn find(table: &'static [(&'static str, &'static [&'static str])], name: &str) -> Option<&'static str> {
+    table.iter().find(|(_, names)| names.contains(&name)).map(|(text, _)| *text)
+}
+
+/// Whether a directive ends access control that its block inherits: `auth_basic off`.
+pub(super) fn is_switched_off(directive: &Directive) -> bool {
+    directive.args == ["off"] && has(SWITCHES, &directive.name)
+}
+
+/// Whether a directive is known to refuse no request.
+pub(super) fn is_harmless(directive: &Directive) -> bool {
+    let name = directive.name.as_str();
+    let is_in_table = find(UNNEEDED, name).or_else(|| find(LISTED, name)).is_some();
+    is_in_table || has(TRANSLATED, name) || has(OTHERS, name) || is_switched_off(directive)
+}
+
+/// Reports a directive that is not translated: as unneeded, unsupported or unknown.
+pub(super) fn known(directive: &Directive, plan: &mut Plan) {
+    let name = directive.name.as_str();
+    let message = match (find(UNNEEDED, name), find(LISTED, name), name) {
+        (Some(reason), ..) => return plan.notes.skip(name, reason),
+        _ if directive.args == ["off"] && is_harmless(directive) => {
+            return plan.notes.skip(&directive.text(), "scrimp does not do this either");
+        }
+        (_, Some(remedy), _) => remedy,
+        (.., "if") => "scrimp has no conditions: let the application do this",
+        (.., "rewrite") => "scrimp does not change paths: let the application serve the path that clients see",
+        // The note of the application that is left out names these.
+        (.., "allow" | "deny" | "satisfy" | "include" | "internal" | "limit_except") => return,
+        _ if has(SWITCHES, name) => return,
+        _ => UNKNOWN,
+    };
+    plan.notes.list(&directive.place, &directive.text(), message);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_directive_is_in_one_table() {
+        let mut names: Vec<&str> =
+            [UNNEEDED, LISTED].concat().iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        names.extend([TRANSLATED, OTHERS, SWITCHES].iter().flat_map(|list| list.split_whitespace()));
+        names.sort_unstable();
+        let twice: Vec<_> = names.windows(2).filter(|pair| pair[0] == pair[1]).collect();
+        assert!(twice.is_empty(), "{twice:?}");
+    }
+}

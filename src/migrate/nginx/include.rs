@@ -1,0 +1,275 @@
+//! Replaces each `include` by the directives of its files: those among the inputs, or else those on the disk.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::parse::{DEPTH_MAX, Directive, parse};
+use crate::notes::{Notes, SourceLine, shown};
+use crate::{Disk, Input, MigrateError};
+
+/// `nginx -T` writes this, a path and a colon before each file.
+const FILE_MARK: &str = "# configuration file ";
+/// Maximum number of directives after includes were replaced.
+const DIRECTIVES_MAX: usize = 200_000;
+/// The files of nginx's packages and of certbot. They refuse no request, so they may be missing.
+const STANDARD_FILES: [&str; 7] = [
+    "mime.types",
+    "proxy_params",
+    "fastcgi_params",
+    "fastcgi.conf",
+    "scgi_params",
+    "uwsgi_params",
+    "options-ssl-nginx.conf",
+];
+
+/// Parses all inputs and expands each `include`. One whose files cannot be read stays, and counts as protection.
+pub(super) fn expand(inputs: &[Input], disk: &dyn Disk, notes: &mut Notes) -> Result<Vec<Directive>, MigrateError> {
+    let (mut files, mut roots) = (BTreeMap::new(), Vec::new());
+    for (name, text) in inputs {
+        let dump = split_dump(text);
+        let is_dump = dump.is_some();
+        let parts = dump.unwrap_or_else(|| vec![(Arc::clone(name), text.as_str())]);
+        for (at, (file, text)) in parts.into_iter().enumerate() {
+            let directives: Rc<[Directive]> = parse(&file, text)?.into();
+            if at == 0 {
+                roots.push((Arc::clone(&file), Rc::clone(&directives), is_dump));
+            }
+            files.insert(file, directives);
+        }
+    }
+    let (directory, included) = (String::new(), BTreeSet::new());
+    let mut includes = Includes { files, included, disk, notes, directory, is_dump: false, budget: DIRECTIVES_MAX };
+    let mut expanded = Vec::new();
+    for (file, directives, is_dump) in roots {
+        (includes.directory, includes.is_dump) = (main_directory(&file, &directives, disk), is_dump);
+        expanded.push((file, includes.replace(&directives, 0)?));
+    }
+    Ok(expanded.into_iter().filter(|(file, _)| !includes.included.contains(file)).flat_map(|(_, all)| all).collect())
+}
+
+/// Splits the output of `nginx -T` into its files. Returns `None` for any other text.
+fn split_dump(text: &str) -> Option<Vec<(Arc<str>, &str)>> {
+    // The name of each file, and where its text begins and ends.
+    let (mut files, mut at): (Vec<(&str, usize, usize)>, usize) = (Vec::new(), 0);
+    for line in text.split_inclusive('\n') {
+        at += line.len();
+        let name = line.trim_end().strip_prefix(FILE_MARK).and_then(|name| name.strip_suffix(':'));
+        match (name.filter(|name| name.starts_with(['/', '.'])), files.last_mut()) {
+            (Some(name), _) => files.push((name, at, at)),
+            (None, Some((_, _, end))) => *end = at,
+            // Messages of nginx precede the first file.
+            (None, None) if line.trim_end().ends_with([';', '{', '}']) => return None,
+            (None, None) => {}
+        }
+    }
+    let file = |(name, start, end): &(&str, usize, usize)| (Arc::from(*name), &text[*start..*end]);
+    (!files.is_empty()).then(|| files.iter().map(file).collect())
+}
+
+/// Returns the directory of `nginx.conf`, to which relative names refer. It is empty or ends with a slash. The file of
+/// one site is usually one level below it.
+fn main_directory(file: &str, directives: &[Directive], disk: &dyn Disk) -> String {
+    let own = file.rfind('/').map_or("", |slash| &file[..=slash]);
+    let is_main = directives.iter().any(|one| matches!(&*one.name, "http" | "stream" | "events"));
+    let has_main = |directory: &str| disk.read(&format!("{directory}nginx.conf")).is_ok();
+    let parent = format!("{own}../");
+    if !is_main && !has_main(own) && has_main(&parent) { parent } else { own.to_owned() }
+}
+
+struct Includes<'a> {
+    /// The inputs, and the files that were read from the disk.
+    files: BTreeMap<Arc<str>, Rc<[Directive]>>,
+    /// The files that an `include` has named.
+    included: BTreeSet<Arc<str>>,
+    disk: &'a dyn Disk,
+    notes: &'a mut Notes,
+    /// The beginning of relative names.
+    directory: String,
+    /// Whether the input is from `nginx -T`, which has all files that match a pattern.
+    is_dump: bool,
+    /// The number of directives that may still follow.
+    budget: usize,
+}
+
+impl Includes<'_> {
+    fn replace(&mut self, directives: &[Directive], depth: usize) -> Result<Vec<Directive>, MigrateError> {
+        let mut all = Vec::new();
+        for directive in directives {
+            let Directive { place, name, args, block } = directive;
+            if self.budget == 0 || depth > DEPTH_MAX {
+                let message = "the included files have too many lines".to_owned();
+                return Err(MigrateError::Syntax { place: place.clone(), message });
+            }
+            self.budget -= 1;
+            let files = if name == "include" { self.load(directive)? } else { None };
+            for file in files.iter().flatten() {
+                all.extend(self.replace(file, depth + 1)?);
+            }
+            if files.is_none() {
+                let block = block.as_ref().map(|block| self.replace(block, depth + 1)).transpose()?;
+                all.push(Directive { place: place.clone(), name: name.clone(), args: args.clone(), block });
+            }
+        }
+        Ok(all)
+    }
+
+    /// Returns the directives of each file of an `include`. Returns `None`, and adds a note, if one cannot be read.
+    fn load(&mut self, include: &Directive) -> Result<Option<Vec<Rc<[Directive]>>>, MigrateError> {
+        let (place, text) = (&include.place, include.text());
+        let names = match self.names(include.arg(0)) {
+            Ok(names) => names,
+            Err(error) => return Ok(self.unreadable(place, &text, &error)),
+        };
+        if names.is_empty() && !self.is_dump {
+            let message = "no file matches this here: if one does for nginx, run `nginx -T | scrimp migrate -` there";
+            self.notes.list(place, &text, message);
+        }
+        let mut all = Vec::new();
+        for name in names {
+            if !self.files.contains_key(&name) {
+                match self.disk.read(&name) {
+                    Ok(text) => drop(self.files.insert(Arc::clone(&name), parse(&name, &text)?.into())),
+                    Err(_) if STANDARD_FILES.contains(&name.rsplit('/').next().unwrap_or_default()) => {
+                        self.notes.skip(&text, "a standard file that is missing here");
+                    }
+                    Err(error) => return Ok(self.unreadable(place, &text, &error)),
+                }
+            }
+            all.extend(self.files.get(&name).cloned());
+            self.included.insert(name);
+        }
+        Ok(Some(all))
+    }
+
+    fn unreadable<T>(&mut self, place: &SourceLine, setting: &str, error: &io::Error) -> Option<T> {
+        let message = format!(
+            "this cannot be read ({}) and may refuse requests, so the applications behind it are left out: run `nginx -T \
+             | scrimp migrate -` as root",
+            shown(&error.to_string())
+        );
+        self.notes.list(place, setting, message);
+        None
+    }
+
+    /// Returns the files that the argument of an `include` names, in nginx's order.
+    fn names(&self, argument: &str) -> io::Result<BTreeSet<Arc<str>>> {
+        let directory = if argument.starts_with('/') { "" } else { &self.directory };
+        let pattern = format!("{directory}{argument}");
+        if argument.contains('[') {
+            return Err(io::Error::other("patterns with [ are not supported"));
+        }
+        if !argument.contains(['*', '?']) {
+            return Ok([Arc::from(pattern)].into());
+        }
+        if self.is_dump {
+            return Ok(self.files.keys().filter(|name| matches(&pattern, name)).cloned().collect());
+        }
+        Ok(self.glob(&pattern)?.into_iter().map(Arc::from).collect())
+    }
+
+    /// Returns the paths on the disk that match a pattern. As in a shell, `*` matches no name that begins with a dot.
+    fn glob(&self, pattern: &str) -> io::Result<Vec<String>> {
+        let (start, name) = pattern.split_at(pattern.rfind('/').map_or(0, |slash| slash + 1));
+        let directories = match start.strip_suffix('/').filter(|parent| parent.contains(['*', '?'])) {
+            Some(parent) => self.glob(parent)?.into_iter().map(|directory| directory + "/").collect(),
+            None => vec![start.to_owned()],
+        };
+        let is_match = |entry: &&String| matches(name, entry) && (name.starts_with('.') || !entry.starts_with('.'));
+        let mut paths = Vec::new();
+        for directory in directories {
+            match self.disk.list(if directory.is_empty() { "." } else { &directory }) {
+                Ok(all) => paths.extend(all.iter().filter(is_match).map(|entry| format!("{directory}{entry}"))),
+                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(paths)
+    }
+}
+
+/// Whether a file name matches a glob with `*` and `?`, which do not match a slash.
+fn matches(pattern: &str, name: &str) -> bool {
+    let (pattern, name): (Vec<char>, Vec<char>) = (pattern.chars().collect(), name.chars().collect());
+    // The position after the last star, and how much of the name it has taken.
+    let (mut at, mut done, mut star) = (0, 0, None);
+    while done < name.len() {
+        match pattern.get(at) {
+            Some('*') => {
+                star = Some((at + 1, done));
+                at += 1;
+            }
+            Some(wanted) if *wanted == name[done] || (*wanted == '?' && name[done] != '/') => {
+                (at, done) = (at + 1, done + 1);
+            }
+            _ => match star {
+                Some((after, taken)) if name[taken] != '/' => {
+                    star = Some((after, taken + 1));
+                    (at, done) = (after, taken + 1);
+                }
+                _ => return false,
+            },
+        }
+    }
+    pattern[at..].iter().all(|rest| *rest == '*')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns each directive with its place, and the notes.
+    fn expanded(name: &str, text: &str, disk: &[(&str, &str)]) -> Result<(String, String), MigrateError> {
+        let disk: BTreeMap<&str, &str> = disk.iter().copied().collect();
+        let mut notes = Notes::default();
+        let all = expand(&[(Arc::from(name), text.to_owned())], &disk, &mut notes)?;
+        let all: Vec<String> = all.iter().map(|one| format!("{}:{}", one.place, one.text())).collect();
+        Ok((all.join("; "), notes.findings.iter().map(ToString::to_string).collect()))
+    }
+
+    #[test]
+    fn included_files_of_a_dump_take_the_place_of_their_include() {
+        let text = "nginx: the configuration file is ok\n# configuration file /n/nginx.conf:\ninclude conf.d/*.conf; \
+                    include /x/*;\n\n# configuration file /n/conf.d/a.conf:\n\na 1;\n# configuration file \
+                    /n/conf.d/b.conf:\ninclude more;\n# configuration file /n/more:\nm;";
+        let expected = ("/n/conf.d/a.conf:2:a 1; /n/more:1:m".to_owned(), String::new());
+        assert_eq!(expanded("f", text, &[("/x/other", "other;")]), Ok(expected));
+        assert!(expanded("f", "# configuration file /a:\ninclude /a; include /a;\n", &[]).is_err());
+        // A comment does not make a dump.
+        assert_eq!(expanded("f", "a;\n# configuration file /b:\nb;", &[]).unwrap().0, "f:1:a; f:3:b");
+    }
+
+    #[test]
+    fn included_files_are_read_from_the_disk() {
+        let disk = [("/n/s/b.conf", "b;"), ("/n/s/a.conf", "include x;"), ("/n/s/.c.conf", "c;"), ("/n/x", "x;")];
+        for pattern in ["s/*.conf", "/n/*/?.conf"] {
+            let text = format!("include {pattern}; include mime.types;");
+            assert_eq!(expanded("/n/f", &text, &disk), Ok(("/n/x:1:x; /n/s/b.conf:1:b".to_owned(), String::new())));
+        }
+        let disk = [("s/../nginx.conf", ""), ("s/../x", "x;"), ("s/x", "wrong;")];
+        assert_eq!(expanded("s/site", "include x;", &disk).unwrap().0, "s/../x:1:x");
+    }
+
+    #[test]
+    fn include_that_cannot_be_read_stays() {
+        for (name, stays) in [("acl", true), ("[ab].conf", true), ("none/*.conf", false)] {
+            let (all, notes) = expanded("f", &format!("include {name};"), &[]).unwrap();
+            assert!(all.is_empty() != stays && notes.contains(name), "{all}\n{notes}");
+        }
+    }
+
+    #[test]
+    fn patterns_match_within_a_folder() {
+        for (pattern, name, is_match) in [
+            ("/a/*.conf", "/a/b.conf", true),
+            ("/a/*", "/a/b/c", false),
+            ("/a/?.x", "/a/b.x", true),
+            ("/a/*b*", "/a/abcb", true),
+            ("/*/b", "/a/b", true),
+            ("/a", "/ab", false),
+        ] {
+            assert_eq!(matches(pattern, name), is_match, "{pattern} {name}");
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! Decides which applications are left out, because they would get requests that the old server refused.
+//!
+//! The translators do not look for access control. They know the settings that are harmless, and make a [`Guard`] of
+//! each other one. An application is left out if it would get a request below a guard: at its own path, at a longer
+//! one, or at a host that falls to its wildcard.
+
+#[cfg(test)]
+mod tests;
+
+use scrimp_model::app::Transport;
+use scrimp_model::name::{DomainPattern, PathPrefix, Port};
+
+use crate::notes::{Notes, SourceLine, shown};
+use crate::plan::{HTTP, HTTPS, Redirect, Route, Site};
+
+/// Maximum number of guards that the notes name for one application.
+const NAMED_GUARDS_MAX: usize = 8;
+
+/// Request headers that describe the connection or the proxy. An application grants no access because of them.
+const HARMLESS_HEADERS: &str = "accept-encoding cache-control connection early-data forwarded front-end-https host \
+    http2-settings if-modified-since if-none-match if-range keep-alive origin proxy proxy-connection range \
+    sec-websocket-extensions sec-websocket-key sec-websocket-protocol sec-websocket-version te upgrade via \
+    x-correlation-id x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-prefix x-forwarded-proto \
+    x-forwarded-protocol x-forwarded-scheme x-forwarded-server x-forwarded-ssl x-frame-options x-host x-nginx-proxy \
+    x-queue-start x-real-ip x-real-port x-request-id x-request-start x-scheme x-script-name x-url-scheme";
+
+/// A setting of the old server that may refuse requests, such as a password.
+#[derive(Debug, Clone)]
+pub(super) struct Guard {
+    pub(super) place: SourceLine,
+    /// The setting, for messages.
+    pub(super) setting: String,
+    /// A path, or its first characters. It is compared in any case, as Caddy and `location ~*` do.
+    pub(super) path: String,
+    pub(super) extent: Extent,
+}
+
+/// The requests that a guard applies to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Extent {
+    /// Requests for its path only.
+    Exact,
+    /// Paths that begin with its path, unless the site has a route with a longer one. `/admin` also protects
+    /// `/administrator`.
+    Prefix,
+    /// All paths that begin with its path. A regular expression of nginx also wins over longer prefixes.
+    Pattern,
+}
+
+impl Guard {
+    /// Whether the guard's path is `path` or below it.
+    fn is_within(&self, path: &PathPrefix) -> bool {
+        let rest = strip_prefix(&self.path, path.as_str().trim_end_matches('/'));
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    }
+
+    /// Whether the guard applies to `path` and to the paths below it, if no route makes an exception.
+    pub(super) fn is_around(&self, path: &PathPrefix) -> bool {
+        self.extent != Extent::Exact && strip_prefix(path.as_str(), &self.path).is_some()
+    }
+
+    /// Whether an application at `path` would get requests that this guard of `site` applies to.
+    fn affects(&self, path: &PathPrefix, site: &Site) -> bool {
+        let is_longer = |route: &Route| route.path.as_str().len() > self.path.len();
+        let is_exception = || self.extent == Extent::Prefix && site.prefix_route(path).is_some_and(is_longer);
+        self.is_within(path) || (self.is_around(path) && !is_exception())
+    }
+}
+
+/// Removes a prefix, which may be in another case.
+fn strip_prefix<'t>(text: &'t str, prefix: &str) -> Option<&'t str> {
+    text.split_at_checked(prefix.len()).filter(|(start, _)| start.eq_ignore_ascii_case(prefix)).map(|(_, rest)| rest)
+}
+
+/// The protection of all sites of the old server.
+pub(super) struct Protection<'p> {
+    /// The sites that have guards.
+    sites: Vec<&'p Site>,
+    redirects: &'p [Redirect],
+}
+
+impl<'p> Protection<'p> {
+    pub(super) fn new(sites: &'p [Site], redirects: &'p [Redirect]) -> Self {
+        Self { sites: sites.iter().filter(|site| !site.guards.is_empty()).collect(), redirects }
+    }
+
+    /// Whether a route of `site` opens nothing at this port. If it does, the notes get the reason and the remedy.
+    ///
+    /// The guards of `site` count, and those of sites with more specific hosts: requests for a host without an
+    /// application go to a wildcard, or to the application for any host.
+    pub(super) fn allows(&self, site: &Site, route: &Route, listen: Port, notes: &mut Notes) -> bool {
+        if route.upstream.protocol.transport() != Transport::Http {
+            return true;
+        }
+        for other in &self.sites {
+            let Some(host) = shared_host(site, other).filter(|_| self.shares_port(site, listen, other)) else {
+                continue;
+            };
+            let mut guards = other.guards.iter().filter(|guard| guard.affects(&route.path, other));
+            let Some(first) = guards.next() else { continue };
+            notes.list(&route.place, &route.setting, reason(first, &host, std::ptr::eq(site, *other)));
+            for guard in guards.take(NAMED_GUARDS_MAX).filter(|guard| guard.place != first.place) {
+                let message = "this may refuse requests too: the application stays left out until it is removed";
+                notes.list(&guard.place, &guard.setting, message);
+            }
+            return false;
+        }
+        true
+    }
+
+    /// Whether an application of `site` at this port can get requests that the old server passed to `other`.
+    fn shares_port(&self, site: &Site, listen: Port, other: &Site) -> bool {
+        let from = || self.redirects.iter().flat_map(|redirect| &redirect.from);
+        let is_redirected = |host: &DomainPattern| from().any(|redirected| redirected.covers(host));
+        // scrimp serves the domains of port 80 on port 443 too, and redirects only hosts without an application on 80.
+        let is_reached = || !site.domains.is_empty() || site.has_port(HTTPS) || other.domains.iter().any(is_redirected);
+        other.has_port(listen) || (listen == HTTP && other.has_port(HTTPS) && is_reached())
+    }
+}
+
+/// Returns a host of `other` that `site` has too, perhaps by a wildcard. An empty text stands for any host.
+fn shared_host(site: &Site, other: &Site) -> Option<String> {
+    let is_mine = |host: &&DomainPattern| site.domains.is_empty() || site.domains.iter().any(|own| own.covers(host));
+    let is_any = other.hides_all_hosts || (site.domains.is_empty() && other.domains.is_empty());
+    other.domains.iter().find(is_mine).map(ToString::to_string).or_else(|| is_any.then(String::new))
+}
+
+/// Returns the message for an application that is left out. `is_own` says whether the guard is in its own site.
+fn reason(guard: &Guard, host: &str, is_own: bool) -> String {
+    let hosts = if is_own { "" } else { ". Or name the hosts of this site one by one" };
+    format!(
+        "scrimp cannot protect {host}{} as {} line {} does ({}), so this is left out: it would be open to all. If that \
+         line refuses requests, let the application refuse them. Then remove the line and run this again{hosts}",
+        shown(&guard.path),
+        shown(&guard.place.file),
+        guard.place.line,
+        shown(&guard.setting)
+    )
+}
+
+/// Whether it is harmless that a client chooses this request header, which the old server set or removed. It is not for
+/// `X-User`: the application may trust that.
+pub(super) fn is_harmless_header(name: &str) -> bool {
+    HARMLESS_HEADERS.split_whitespace().any(|known| known.eq_ignore_ascii_case(name))
+}
+
+/// Whether a fixed response for a path hides nothing of the application. `location` is the target of a redirect.
+pub(super) fn is_harmless_answer(path: &str, is_exact: bool, status: &str, location: &str) -> bool {
+    const PUBLIC: [&str; 5] = ["/favicon.ico", "/robots.txt", "/health", "/healthz", "/ping"];
+    let is_public = PUBLIC.contains(&path) || path.starts_with("/.well-known/");
+    let adds_slash = is_exact && location.strip_suffix('/') == Some(path);
+    path.starts_with("/.well-known/acme-challenge") || (status.starts_with(['2', '3']) && (is_public || adds_slash))
+}
+
+/// Whether `target` names the same site as `domains`: it is one of them, or differs from each only by `www.`.
+pub(super) fn is_same_site(target: &str, domains: &[DomainPattern]) -> bool {
+    let hosts = || domains.iter().map(ToString::to_string);
+    let is_alias = |host: String| host.trim_start_matches("www.") == target.trim_start_matches("www.");
+    hosts().any(|host| host == target) || (!domains.is_empty() && hosts().all(is_alias))
+}

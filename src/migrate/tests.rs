@@ -1,0 +1,191 @@
+//! Tests of whole translations.
+
+use super::*;
+
+pub(super) fn translated(text: &str) -> (String, String) {
+    let plan = migrate(&[(Arc::from("f"), text.to_owned())], &BTreeMap::new()).unwrap();
+    let notes: Vec<String> = plan.notes.findings.iter().map(ToString::to_string).collect();
+    (plan.to_string(), notes.join("\n"))
+}
+
+/// Translates a server of nginx with an application at `/`.
+pub(super) fn site(more: &str) -> (String, String) {
+    let host = "proxy_set_header Host $host;";
+    translated(&format!(
+        "server {{ listen 80 default_server; {host}\nlocation / {{ proxy_pass http://10.0.0.5; }}\n{more} }}"
+    ))
+}
+
+#[test]
+fn what_scrimp_cannot_do_is_left_out_and_listed() {
+    for (line, message) in [
+        ("location /old/ { proxy_pass http://10.0.0.6/; }", "does not change paths"),
+        ("location ~ x { proxy_pass http://10.0.0.6; }", "by host and by the beginning of the path"),
+        ("location /a/ { proxy_pass http://app:80; }", "needs the IP address"),
+        ("location /a/ { fastcgi_pass 10.0.0.6:80; }", "passes on only HTTP"),
+        ("location /a/ { root /a; }", "serves no files"),
+    ] {
+        let (config, notes) = site(line);
+        assert!(config.matches("\n[[app]]\n").count() == 1 && !config.contains("10.0.0.6"), "{config}");
+        assert!(notes.contains("f:3: ") && notes.contains(message), "{notes}");
+    }
+    let (config, notes) = site("} server { listen 127.0.0.1:81; location / { proxy_pass http://10.0.0.6; }");
+    assert!(!config.contains("10.0.0.6") && notes.contains("open to other machines"), "{config}{notes}");
+}
+
+#[test]
+fn redirect_to_https_keeps_port_80() {
+    let secure = "server { listen 443 ssl; server_name a.b; location / { proxy_pass http://10.0.0.5; } }";
+    for (redirect, leads_others) in [
+        ("server_name a.b; location / { return 301 https://$host$request_uri; }", false),
+        ("server_name a.b; return 301 https://a.b$request_uri;", false),
+        ("server_name a.b www.a.b; return 301 https://a.b$request_uri;", true),
+        ("server_name a.b www.a.b; return 301 https://$server_name$request_uri;", true),
+        ("server_name a.b www.a.b; location / { return 301 https://a.b$request_uri; }", true),
+        ("server_name _; return 301 https://a.b$request_uri;", true),
+        ("server_name www.a.b; return 301 https://a.b$request_uri;", true),
+        ("server_name a.b www.a.b; if ($scheme = http) { return 301 https://a.b$request_uri; }", true),
+    ] {
+        let (config, notes) = translated(&format!("{secure}\nserver {{ listen 80; {redirect} }}"));
+        assert!(config.contains("[[app]]") && !config.contains("https-redirect"), "{redirect}\n{config}");
+        let findings: Vec<&str> = notes.lines().filter(|line| line.starts_with("f:2: ")).collect();
+        assert_eq!(findings.len(), usize::from(leads_others), "{redirect}\n{notes}");
+        assert_eq!(notes.contains("leads no host to another"), leads_others, "{redirect}\n{notes}");
+    }
+    let other = "server { server_name a.b www.a.b; if ($host = www.a.b) { return 301 https://a.b$request_uri; } \
+                 location / { proxy_pass http://10.0.0.5; } }";
+    let (config, notes) = translated(other);
+    assert!(config.contains("listen = 80") && notes.contains("has no conditions"), "{config}{notes}");
+}
+
+#[test]
+fn files_beside_an_application_are_listed() {
+    let app = "location @app { proxy_pass http://10.0.0.5; }";
+    for (files, place) in [
+        ("try_files $uri @app;", "f:2: try_files $uri @app"),
+        ("location / { try_files $uri $uri/ @app; }", "f:2: try_files $uri $uri/ @app"),
+        ("location /x/ { proxy_pass http://10.0.0.5; }\nroot /srv;", "f:3: location /"),
+    ] {
+        let (config, notes) = translated(&format!("server {{ server_name a.b; {app}\n{files} }}"));
+        assert!(config.contains("[[app]]") && notes.contains(place), "{files}\n{config}\n{notes}");
+        assert!(notes.contains("scrimp serves no files") && !notes.contains("no location"), "{files}\n{notes}");
+    }
+}
+
+#[test]
+fn other_formats_are_refused_with_what_to_do() {
+    let error = |text: &str| migrate(&[(Arc::from("f"), text.to_owned())], &BTreeMap::new()).unwrap_err().to_string();
+    for caddy in [
+        "a.b {\n\treverse_proxy 10.0.0.5\n}",
+        "{\n\temail a@b\n}\na.b {\n\treverse_proxy /x/* 10.0.0.5\n}",
+        "a.b\nreverse_proxy 10.0.0.5",
+        "a.b {\n\troot * /srv\n\tfile_server\n}",
+    ] {
+        assert!(error(caddy).contains("caddy adapt --config"), "{caddy}: {}", error(caddy));
+    }
+    let haproxy = "global\n  maxconn 9\nfrontend a\n  bind :80\n  default_backend b\nbackend b\n  server c 10.0.0.5:80";
+    assert!(error(haproxy).contains("HAProxy's configuration is not supported"), "{}", error(haproxy));
+    for broken in ["server {\n  listen 80\n}", "{\"apps\": 1", "x"] {
+        assert!(error(broken).starts_with("f:"), "{broken}: {}", error(broken));
+    }
+}
+
+#[test]
+fn upstream_keeps_weights_and_policy() {
+    let upstream = "upstream u { ip_hash; server 10.0.0.5:81 weight=3; server 10.0.0.6:82; server 10.0.0.7 down; }";
+    let server = "server { server_name a.b; location /x/ { proxy_pass http://u; } }";
+    let (config, _) = translated(&format!("{upstream} {server}"));
+    assert!(config.contains("backends = [\"10.0.0.5,weight=300\", \"10.0.0.6:82\"]"), "{config}");
+    assert!(config.contains("policy = \"hash\"") && config.contains("path = \"/x/\""), "{config}");
+    let command =
+        "# On 10.0.0.6:\n#   scrimp backend --seed BALANCER:7377 --app u:82/http,domain=a.b,path=/x/,policy=hash\n";
+    assert!(config.contains(command), "{config}");
+}
+
+#[test]
+fn no_directive_of_nginx_is_passed_over_in_silence() {
+    let text = "events { } http { upstream u { server 10.0.0.5; } server { location / { proxy_pass http://u; } \
+                location /a { location /a/b { proxy_pass http://u; } } } } \
+                stream { server { listen 81; proxy_pass 10.0.0.5:81; } }";
+    assert!(!translated(text).1.contains("strange"));
+    for (at, _) in text.match_indices('}') {
+        let (before, after) = text.split_at(at);
+        let notes = translated(&format!("{before}strange on;{after}")).1;
+        assert!(notes.contains("strange on"), "{before}<strange>: {notes}");
+    }
+}
+
+/// Translates these routes of a Caddy server on port 80.
+pub(super) fn caddy(routes: &[&str]) -> (String, String) {
+    let routes = routes.join(", ");
+    translated(&format!(
+        r#"{{"apps": {{"http": {{"servers": {{"s": {{"listen": [":80"], "routes": [{routes}]}}}}}}}}}}"#
+    ))
+}
+
+/// Returns a Caddy route with these matchers that leads to an application.
+pub(super) fn to_app(matchers: &str, address: &str) -> String {
+    format!(
+        r#"{{"match": [{{{matchers}}}], "handle": [{{"handler": "reverse_proxy", "upstreams": [{{"dial": "{address}"}}]}}]}}"#
+    )
+}
+
+/// Returns a Caddy route for these hosts with inner routes.
+pub(super) fn subroute(hosts: &str, routes: &[&str]) -> String {
+    let routes = routes.join(", ");
+    format!(
+        r#"{{"match": [{{"host": [{hosts}]}}], "handle": [{{"handler": "subroute", "routes": [{routes}]}}], "terminal": true}}"#
+    )
+}
+
+#[test]
+fn password_of_a_whole_caddy_site_protects_its_paths() {
+    let api = to_app(r#""path": ["/api/*"]"#, "10.0.0.5:80");
+    assert!(caddy(&[&api]).0.contains("path = \"/api/\""), "{}", caddy(&[&api]).0);
+    let (config, notes) = caddy(&[r#"{"handle": [{"handler": "authentication"}]}"#, &api]);
+    assert!(!config.contains("[[app]]") && notes.contains("scrimp cannot protect /api/"), "{config}{notes}");
+}
+
+#[test]
+fn hosts_within_a_caddy_site_become_sites() {
+    let app = to_app(r#""host": ["app.a.b"]"#, "10.0.0.5:80");
+    let wiki = to_app("", "10.0.0.6:80");
+    let wiki = subroute(r#""wiki.a.b""#, &[r#"{"handle": [{"handler": "authentication"}]}"#, &wiki]);
+    let rest = r#"{"handle": [{"handler": "static_response", "abort": true}]}"#;
+    let (config, notes) = caddy(&[&subroute(r#""*.a.b""#, &[&app, &wiki, rest])]);
+    assert!(config.matches("\n[[app]]\n").count() == 1 && config.contains("domains = [\"app.a.b\"]"), "{config}");
+    assert!(notes.contains("scrimp cannot protect wiki.a.b/ as"), "{notes}");
+}
+
+#[test]
+fn redirected_host_within_a_caddy_site_is_listed() {
+    let redirect =
+        r#"{"match": [{"host": ["www.a.b"]}], "handle": [{"handler": "static_response", "status_code": 302}]}"#;
+    let site = subroute(r#""a.b", "www.a.b""#, &[redirect, &to_app("", "10.0.0.5:80")]);
+    let (config, notes) = caddy(&[&site]);
+    assert!(config.contains("domains = [\"a.b\"]"), "{config}");
+    assert!(notes.contains("gives no answers of its own"), "{notes}");
+}
+
+#[test]
+fn no_key_of_caddy_is_passed_over_in_silence() {
+    let text = r#"{"apps": {"http": {"servers": {"s": {"listen": [":443"], "automatic_https": {}, "routes": [{"match":
+        [{"host": ["a.b"]}], "handle": [{"handler": "subroute", "routes": [{"handle": [{"handler": "encode"}]},
+        {"match": [{"path": ["/a/*"]}], "handle": [{"handler": "reverse_proxy", "transport": {"protocol": "http", "tls": {}},
+        "health_checks": {"active": {"uri": "/up"}, "passive": {}}, "load_balancing": {"selection_policy": {"policy":
+        "ip_hash"}}, "headers": {"request": {}}, "upstreams": [{"dial": "10.0.0.5:80"}]}]}]}]}],
+        "tls_connection_policies": [{"match": {"sni": []}, "certificate_selection": {}}]}}},
+        "tls": {"certificates": {"load_files": [{"certificate": "/c", "key": "/k"}]},
+        "automation": {"policies": [{"issuers": [{"module": "acme"}]}]}}}}"#;
+    let usual = translated(text);
+    assert!(usual.0.contains("mode = \"on\"") && usual.0.contains("health = \"/up\""), "{}", usual.0);
+    for (at, _) in text.match_indices('{') {
+        let (before, after) = text.split_at(at + 1);
+        let comma = if after.starts_with('}') { "" } else { "," };
+        // In `servers`, each key is a server.
+        if !before.ends_with("\"servers\": {") {
+            let notes = translated(&format!("{before}\"strange\": [1]{comma}{after}")).1;
+            assert_ne!(notes, usual.1, "{before}<strange>");
+        }
+    }
+}
