@@ -98,6 +98,8 @@ fn memory_of_each_connection_is_bounded() {
         config.workers = 1;
         // The budget of a machine with 512 MB.
         config.limits.memory = Some(128 << 20);
+        // Without files, all that a stalled client holds is in memory, and nothing is on its way to the disk.
+        Arc::make_mut(&mut config.temporary_files).size_max = 0;
     });
     let port = proxy.free_port();
     let mut app = http_app("web", port, origin, &[], "/");
@@ -148,7 +150,8 @@ fn memory_of_each_connection_is_bounded() {
         stalled_http2(http2_connection(&proxy, port, window, true), false, "/", 1, "")
     });
     println!("1,000 slow HTTP/2 clients: {each} bytes each");
-    assert!(1000 * each <= 64 << 20, "{each} bytes for each of 1,000 slow clients");
+    // Send buffers are optional memory, which ends at three quarters of the budget.
+    assert!(1000 * each <= 96 << 20, "{each} bytes for each of 1,000 slow clients");
 
     // Idle connections to backends. They come last, since this origin answers no second request on them. Its own memory for
     // them counts too.

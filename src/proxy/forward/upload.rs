@@ -199,6 +199,8 @@ impl<'a> Upload<'a> {
             Some(file) => file,
             None => self.client.temporary_file(self.request, Purpose::Request)?,
         };
+        // The thread that writes the file gets a copy.
+        let _copy = self.client.account.charge(self.request.body().len());
         let (file, mut rest) = (self.file.insert(file), self.request.body());
         while !rest.is_empty() {
             let count = poll_fn(|cx| file.poll_append(cx, rest)).await?;
