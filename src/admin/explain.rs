@@ -129,6 +129,7 @@ pub(super) fn explain(sources: &Sources, target: &Target) -> Option<ExplainView>
             view.answer = served(&pools, target, &pool);
             view.backends = backends(&show::apps(sources).apps, &pools, target, &pool);
             view.notes.push(next_backend(&pool));
+            view.notes.extend(only_for(&pool).map(|only| format!("{only}; others get 403")));
         }
         Verdict::Redirect => {
             view.answer = format!("{target}: clients are sent to https://{}{}", target.host, target.path);
@@ -260,7 +261,13 @@ fn tcp_answer(routes: &TcpRoutes, target: &Target) -> String {
 }
 
 fn passed_on(port: Port, pool: &Pool) -> String {
-    format!("port {port} passes on TCP connections to {}, which decides about the request", pool.app)
+    let only = only_for(pool).map(|only| format!("; {only}")).unwrap_or_default();
+    format!("port {port} passes on TCP connections to {}, which decides about the request{only}", pool.app)
+}
+
+/// Names the clients that may use a pool. Returns `None` if all may.
+fn only_for(pool: &Pool) -> Option<String> {
+    pool.settings.clients.as_ref().map(|clients| format!("the setting `clients` admits: {clients}"))
 }
 
 /// Returns a port or a path at which the same host is served, or else the most similar host.

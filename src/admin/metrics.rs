@@ -468,6 +468,11 @@ fn proxy(of: &ProxyCounters) -> Vec<Family> {
             &of.proxy_header_failures,
         ),
         counter("scrimp_empty_pool_connections", "Client connections closed for want of a backend", &of.empty_pool),
+        counter(
+            "scrimp_forbidden",
+            "Requests, connections and datagrams refused by the setting clients",
+            &of.forbidden,
+        ),
         counter("scrimp_http_requests", "HTTP requests taken", &of.requests),
         counters("scrimp_http_responses", "HTTP responses, whoever made them", "class", responses),
         counters("scrimp_http_errors", "HTTP responses that the balancer made itself", "reason", errors),

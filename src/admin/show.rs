@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::{Instant, SystemTime};
 
-use scrimp_model::app::{App, AppState};
+use scrimp_model::app::{App, AppState, Clients};
 use scrimp_model::backend::{BackendHealth, HealthReason, Load};
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::{AppName, DomainPattern, Port};
@@ -128,7 +128,7 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
         served,
         is_counting: sources.proxy_counters.is_some(),
     };
-    let mut entries: BTreeMap<_, Vec<BackendView>> = BTreeMap::new();
+    let mut entries: BTreeMap<_, (Vec<BackendView>, Vec<Clients>)> = BTreeMap::new();
     let listed = pools.iter().flat_map(|pools| pools.listed.iter()).flat_map(|app| &app.backends);
     let listed = listed.map(|backend| (&backend.member, backend.priority));
     let members = roster.members.iter().filter(|member| member.state != MemberState::Left).map(|member| (member, 0));
@@ -136,16 +136,19 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
         for (app, state) in member.offer.iter().flat_map(|offer| &offer.apps) {
             let key = (&app.name, app.listen, app.protocol, &app.domains, &app.path);
             let view = context.backend(member, app, *state).map(|view| BackendView { priority, ..view });
-            entries.entry(key).or_default().extend(view);
+            let (backends, lists) = entries.entry(key).or_default();
+            backends.extend(view);
+            lists.push(app.clients());
         }
     }
-    let apps = entries.into_iter().map(|((name, listen, protocol, domains, path), backends)| AppView {
+    let apps = entries.into_iter().map(|((name, listen, protocol, domains, path), (backends, lists))| AppView {
         name: name.to_string(),
         protocol: protocol.to_string(),
         listen: listen.get(),
         https: pools.as_ref().is_some_and(|pools| is_copied(pools, name, listen, domains)),
         domains: domains.iter().map(ToString::to_string).collect(),
         path: path.to_string(),
+        clients: Clients::merge(lists.iter()),
         backends,
     });
     AppsView { apps: apps.collect() }

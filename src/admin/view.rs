@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use scrimp_model::app::{AppSettings, shared};
+use scrimp_model::app::{AppSettings, Clients, shared};
 use scrimp_model::certificate::ManagedSummary;
 use scrimp_model::pool::Snapshot;
 use scrimp_report::events::EventsView;
@@ -239,6 +239,9 @@ pub struct AppView {
     pub domains: Vec<String>,
     /// The path prefix that it serves.
     pub path: String,
+    /// The clients that may use it, also by default. Left out of the JSON if all may.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clients: Option<Clients>,
     /// The backends that offer it. Empty if all of them are gone.
     pub backends: Vec<BackendView>,
 }

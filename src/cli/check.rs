@@ -22,8 +22,9 @@ pub(super) async fn run(args: &args::Check) -> Result<(), End> {
     if config.lb.mode == Mode::Proxy && config.role != Some(Role::Backend) {
         scrimp_proxy::tls::check(&config.lb.proxy).map_err(|error| End::Invalid(format!("lb.certificate: {error}")))?;
     }
-    if let (Mode::Generate, Some(generate)) = (config.lb.mode, &config.lb.generate) {
-        let generator = Generator::new(generate.clone(), Arc::default()).map_err(|error| invalid(&error))?;
+    let generator = config.lb.generate.clone().map(|generate| Generator::new(generate, Arc::default()));
+    let generator = generator.transpose().map_err(|error| invalid(&error))?;
+    if let Some(generator) = &generator {
         generator.check().await.map_err(|error| invalid(&error))?;
     }
     let mut roles: Vec<Role> = config.role.into_iter().collect();
@@ -47,7 +48,7 @@ pub(super) async fn run(args: &args::Check) -> Result<(), End> {
     }
     let backend = Unit::of(Role::Backend).filter(|_| Unit::is_chosen(Role::Backend));
     let notes = backend.iter().flat_map(|unit| unit.readable_keys(&config)).map(|note| format!("note: {note}\n"));
-    print(&(summary(&config, &roles) + &notes.collect::<String>()))
+    print(&(summary(&config, &roles, generator.as_ref()) + &notes.collect::<String>()))
 }
 
 const BALANCER_HAS_NO_CONTAINERS: &str = "only a backend offers the applications in containers: run `scrimp backend` on their \
@@ -65,7 +66,7 @@ fn invalid(error: &scrimp_generate::Error) -> End {
     End::Invalid(format!("lb.generate: {error}"))
 }
 
-fn summary(config: &Config, roles: &[Role]) -> String {
+fn summary(config: &Config, roles: &[Role], generator: Option<&Generator>) -> String {
     let read = match config.files.as_slice() {
         [] => "no file; defaults, flags and environment".to_owned(),
         files => files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(", "),
@@ -82,20 +83,28 @@ fn summary(config: &Config, roles: &[Role]) -> String {
         "read: {read}\nvalid for {role} {} of cluster {}; seeds: {seeds}\n",
         config.node.name, config.cluster.name
     );
-    for AppConfig { app, backends, has_auto_port, .. } in &config.apps {
+    for one @ AppConfig { app, backends, has_auto_port, .. } in &config.apps {
         let is_ignored = roles == [Role::Balancer] && backends.is_empty() && *has_auto_port;
         let ignored = if is_ignored { "; a balancer ignores it" } else { "" };
         text += &format!(
-            "application {}: {} on port {}, served on port {}{ignored}\n",
-            app.name, app.protocol, app.port, app.listen
+            "application {}: {} on port {}, served on port {}{ignored}; clients: {}\n",
+            app.name,
+            app.protocol,
+            app.port,
+            app.listen,
+            app.clients()
         );
-        if let Some(note) = app.tls_note() {
+        let of_template = generator.iter().flat_map(|generator| generator.warnings(app));
+        for note in app.tls_note().into_iter().chain(one.ignored_keys()).chain(of_template) {
             text += &format!("note: {}: {note}\n", app.name);
         }
     }
     if let Some(engine) = &config.engine {
         let ignored = if roles == [Role::Balancer] { "; a balancer ignores them" } else { "" };
         text += &format!("containers of {engine} with the label scrimp.app{ignored}\n");
+    }
+    for note in config.lb.ignored_keys(generator) {
+        text += &format!("note: {note}\n");
     }
     for place in &config.obsolete {
         text += &format!("note: {place}: this setting has no effect any more: remove it\n");

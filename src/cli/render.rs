@@ -4,12 +4,11 @@
 //! command decides nothing about them: it passes them to the code that also writes the balancer's file.
 
 use std::io::Read as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::Context as _;
 use scrimp_admin::view::RoutingView;
-use scrimp_config::{Config, args};
-use scrimp_generate::TemplateSource;
+use scrimp_config::args;
 use scrimp_report::log;
 
 use super::{End, ask, inspect, print};
@@ -38,18 +37,10 @@ pub(super) async fn run(args: &args::Render) -> Result<(), End> {
         );
     }
     let pools = routing.snapshot.restore().context("the routes are not as `scrimp apps --json` prints them")?;
-    print(&scrimp_generate::preview(&settings(&config), &pools, &routing.certificates).map_err(anyhow::Error::new)?)
-}
-
-fn settings(config: &Config) -> scrimp_generate::Config {
-    config.lb.generate.clone().unwrap_or_else(|| scrimp_generate::Config {
-        template: TemplateSource::Nginx,
-        target: PathBuf::from("/etc/nginx/conf.d/scrimp.conf"),
-        check: None,
-        reload: None,
-        certificates: config.lb.certificates.clone(),
-        backend_tls: config.lb.proxy.backend_tls.clone(),
-    })
+    print(
+        &scrimp_generate::preview(&config.lb.generate_or_default(), &pools, &routing.certificates)
+            .map_err(anyhow::Error::new)?,
+    )
 }
 
 fn read(path: &Path) -> anyhow::Result<RoutingView> {

@@ -182,6 +182,9 @@ fn app(app: &AppView, now: SystemTime, width: usize) -> String {
         let _ = write!(head, ", path {}", app.path);
     }
     head.push('\n');
+    if let Some(clients) = &app.clients {
+        head += &wrap("  ", &format!("clients: {clients}"), width);
+    }
     if app.backends.is_empty() {
         return head + "  no backends: all nodes that offered this application are gone\n";
     }
@@ -548,6 +551,7 @@ mod tests {
         let draining = BackendView { state: "draining".into(), since, ..backend("d", Some("it gets no new requests")) };
         let view = AppsView {
             apps: vec![AppView {
+                clients: None,
                 name: "web".into(),
                 protocol: "http".into(),
                 listen: 80,
@@ -595,6 +599,7 @@ mod tests {
 
         let backend = |node: &str, address: &str| BackendView { address: address.into(), ..backend(node, None) };
         let app = |backends| AppView {
+            clients: None,
             name: "web".into(),
             protocol: "http".into(),
             listen: 80,

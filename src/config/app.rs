@@ -41,6 +41,21 @@ pub struct AppConfig {
     pub backends: Vec<scrimp_discovery::Source>,
 }
 
+impl AppConfig {
+    /// Returns a sentence for each key that is set and has no effect on this kind of application.
+    #[must_use]
+    pub fn ignored_keys(&self) -> Vec<String> {
+        let protocol = self.app.protocol;
+        let has_no_path = !matches!(protocol, Protocol::Http | Protocol::Https);
+        let path = (has_no_path && matches!(self.health, Check::Http { .. })).then(|| {
+            format!("the path in `health` has no effect: of {protocol} applications, only the port is tested")
+        });
+        let address = (self.address.is_some() && !self.backends.is_empty())
+            .then(|| "`address` has no effect: each of the `backends` is checked at its own address".to_owned());
+        path.into_iter().chain(address).collect()
+    }
+}
+
 /// An application and the source position in the configuration that defines it.
 pub(super) type Placed = (SourcePosition, AppConfig);
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use scrimp_generate::TemplateSource;
+use scrimp_generate::{Generator, LbSettings, TemplateSource};
 use scrimp_model::app::PRIVATE_NETWORKS;
 use scrimp_model::certificate::{BackendTls, Certificate};
 use scrimp_model::name::{AppName, DomainPattern};
@@ -17,6 +17,7 @@ use scrimp_model::pool::{Allow, AllowRule, PoolSettings};
 use scrimp_proxy::{Https, Limits, OnRemoval, RequestLog, RequestLogFormat, TemporaryFiles, Timeouts};
 
 use super::app::policy;
+use super::error::SourcePosition;
 use super::section::{Section, unknown};
 use super::source::remedy;
 use super::tree::{Node, Value, quote};
@@ -27,7 +28,7 @@ use super::value;
 pub struct LbConfig {
     /// Which program forwards the requests.
     pub mode: Mode,
-    /// The settings of the proxy. Generate mode ignores them.
+    /// The settings of the proxy. Generate mode uses some of them: see [`LbConfig::ignored_keys`].
     pub proxy: scrimp_proxy::Config,
     /// The rules for offers of backends, and the default policy.
     pub pools: PoolSettings,
@@ -37,6 +38,8 @@ pub struct LbConfig {
     pub certificates: Vec<Certificate>,
     /// The ACME settings. `None` if automatic HTTPS is off.
     pub https: Option<scrimp_acme::Settings>,
+    /// The source position of each key that the file has.
+    given: Vec<SourcePosition>,
 }
 
 /// Which program forwards the requests.
@@ -52,6 +55,7 @@ pub enum Mode {
 impl LbConfig {
     /// Reads `[lb]`. If `needs_files`, the files that it names must exist.
     pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Self {
+        let given = section.given_keys();
         let modes = [("proxy", Mode::Proxy), ("generate", Mode::Generate)];
         let mode = section.take("mode", |node| value::choice(node, &modes)).unwrap_or_default();
         let rules = allow(&mut section);
@@ -66,7 +70,34 @@ impl LbConfig {
         let https = super::https::read(section.section("https"), needs_files);
         section.finish();
         let pools = PoolSettings { allow, policy, https_redirect: proxy.https.redirect, can_hold: mode == Mode::Proxy };
-        Self { mode, proxy, pools, generate: generate.filter(|_| mode == Mode::Generate), certificates, https }
+        Self { mode, proxy, pools, generate: generate.filter(|_| mode == Mode::Generate), certificates, https, given }
+    }
+
+    /// Returns a sentence for each key that is set and has no effect in this mode. `generator` is `None` in proxy mode.
+    #[must_use]
+    pub fn ignored_keys(&self, generator: Option<&Generator>) -> Vec<String> {
+        let sentence = |place: &SourcePosition| {
+            let key = place.key_path().strip_prefix("lb.")?;
+            let why = match generator {
+                None if key.starts_with("generate.") => "in proxy mode: set lb.mode = \"generate\"",
+                Some(generator) if generator.uses(key) => return None,
+                Some(_) if key.starts_with("timeouts.response") => {
+                    "with this template: nginx and HAProxy use the longer of response and response-pause for both. Set \
+                     both"
+                }
+                Some(_) => "with this template: use lb.mode = \"proxy\"",
+                None => return None,
+            };
+            Some(format!("{place}: this setting has no effect {why}, or remove it"))
+        };
+        self.given.iter().filter_map(sentence).collect()
+    }
+
+    /// Returns the settings of generate mode. In proxy mode, these are the defaults for nginx.
+    #[must_use]
+    pub fn generate_or_default(&self) -> scrimp_generate::Config {
+        let default = || generate_config(TemplateSource::Nginx, "/etc/nginx/conf.d/scrimp.conf".into(), &self.proxy);
+        self.generate.clone().unwrap_or_else(default)
     }
 }
 
@@ -386,14 +417,25 @@ fn read_generate(
     let check = section.take("check", command);
     let reload = section.take("reload", command);
     section.finish();
-    Some(scrimp_generate::Config {
-        template: template?,
-        target: target?,
-        check,
-        reload,
+    Some(scrimp_generate::Config { check, reload, ..generate_config(template?, target?, proxy) })
+}
+
+/// Returns settings of generate mode with the template's default commands.
+fn generate_config(template: TemplateSource, target: PathBuf, proxy: &scrimp_proxy::Config) -> scrimp_generate::Config {
+    scrimp_generate::Config {
+        template,
+        target,
+        check: None,
+        reload: None,
         certificates: proxy.certificates.clone(),
         backend_tls: proxy.backend_tls.clone(),
-    })
+        lb: LbSettings {
+            trusted_proxies: proxy.trusted_proxies.clone(),
+            proxy_protocol: proxy.proxy_protocol.clone(),
+            https_redirect: proxy.https.redirect,
+            timeouts: proxy.timeouts.clone(),
+        },
+    }
 }
 
 fn template(node: &Node, is_used: bool) -> Result<TemplateSource, String> {

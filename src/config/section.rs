@@ -39,6 +39,17 @@ impl<'n> Section<'n> {
         self.entries.contains_key(key)
     }
 
+    /// Returns the source positions of all keys that were not taken yet, also in nested tables. A list counts as one value.
+    pub(super) fn given_keys(&self) -> Vec<SourcePosition> {
+        fn leaves(entry: &Entry) -> Vec<SourcePosition> {
+            match &entry.node.value {
+                Value::Table(entries) => entries.iter().flat_map(leaves).collect(),
+                _ => vec![entry.place.clone()],
+            }
+        }
+        self.entries.values().flat_map(leaves).collect()
+    }
+
     /// Returns whether the value of `key` is a table.
     pub(super) fn has_table(&self, key: &str) -> bool {
         self.entries.get(key).is_some_and(|entry| matches!(entry.node.value, Value::Table(_)))

@@ -8,7 +8,7 @@
 //! Changes within 0.1 s lead to one reload. Many changes in a row lead to about one reload in 2 s ([`reload_limiter`]).
 //!
 //! - Rendering: `template.rs`, with the variables of `variables.rs`, `pools.rs` and `paths.rs`. `omitted.rs` warns of
-//!   what a built-in template cannot serve.
+//!   what a template cannot serve. `settings.rs` and `probe.rs` find the settings that it ignores.
 //! - Applying: `apply.rs`, which uses `target.rs` (atomic file replacement), `program.rs` (subprocesses) and
 //!   `workers.rs` (confirms the reload).
 //! - Specific to one program: `nginx.rs`, `include.rs` and `haproxy.rs`.
@@ -23,8 +23,10 @@ pub mod nginx;
 pub mod omitted;
 pub mod paths;
 pub mod pools;
+mod probe;
 pub mod program;
 pub mod reload_limiter;
+pub mod settings;
 pub mod target;
 pub mod template;
 pub mod variables;
@@ -39,8 +41,9 @@ use std::time::{Duration, Instant, SystemTime};
 use apply::{Apply, Outcome};
 use certificate::CertificateNames;
 use managed::{CertificateDirectory, Own};
+use probe::Probe;
 use reload_limiter::ReloadLimiter;
-use scrimp_model::app::AppState;
+use scrimp_model::app::{App, AppState};
 use scrimp_model::backend::Drain;
 use scrimp_model::backoff::Backoff;
 pub use scrimp_model::certificate::{BackendTls, Certificate};
@@ -49,6 +52,7 @@ use scrimp_model::pool::{Pools, Route};
 use scrimp_report::{GenerateCounters, GenerateReport};
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
+pub use settings::LbSettings;
 pub use template::{Template, TemplateError};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -74,6 +78,8 @@ pub struct Config {
     pub certificates: Vec<Certificate>,
     /// Settings for the verification of backends' certificates.
     pub backend_tls: BackendTls,
+    /// The other settings of `[lb]` that templates get.
+    pub lb: LbSettings,
 }
 
 /// The source of a template.
@@ -188,6 +194,7 @@ impl Renderer {
             ipv6: TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok(),
             certificates: config.certificates.iter().map(CertificateNames::load).collect::<Result<_, _>>()?,
             backend_tls,
+            lb: config.lb.clone(),
             ..Environment::default()
         };
         Ok(Self { source: config.template.clone(), template, environment })
@@ -199,7 +206,12 @@ impl Renderer {
         (environment.thumbprint, environment.everywhere) = (own.thumbprint.clone(), own.everywhere.clone());
         environment.challenged = own.challenged.clone();
         let model = Model::new(pools, &environment)?;
-        Ok(Rendered { omitted: omitted::warnings(&self.source, &model), text: self.template.render(&model)? })
+        let omitted = omitted::warnings(&self.source, &model, &self.probe().ignored_keys(pools));
+        Ok(Rendered { omitted, text: self.template.render(&model)? })
+    }
+
+    fn probe(&self) -> Probe<'_> {
+        Probe { template: &self.template, environment: &self.environment, now: Instant::now() }
     }
 }
 
@@ -256,6 +268,26 @@ impl Generator {
     pub fn render(&self, pools: &Pools) -> Result<String, Error> {
         self.counters.renders.inc();
         self.renderer.render(pools, &Own::default()).map(|rendered| rendered.text)
+    }
+
+    /// Whether a key of `[lb]`, such as `timeouts.connect`, has an effect with the template.
+    #[must_use]
+    pub fn uses(&self, key: &str) -> bool {
+        self.renderer.template.uses(key, &self.renderer.environment.lb).unwrap_or(false)
+    }
+
+    /// Returns what the template would not do for an application: the warnings that `scrimp status` would show, or that it
+    /// does not serve the protocol.
+    #[must_use]
+    pub fn warnings(&self, app: &App) -> Vec<String> {
+        let pools = probe::sample_pools(&[vec![app.clone()]], Instant::now());
+        match self.renderer.render(&pools, &Own::default()) {
+            Ok(rendered) if rendered.omitted.is_empty() && !self.renderer.probe().serves(app.protocol) => {
+                vec![format!("the template does not serve {} applications, such as {}", app.protocol, app.name)]
+            }
+            Ok(rendered) => rendered.omitted,
+            Err(error) => vec![error.to_string()],
+        }
     }
 
     /// Checks an empty configuration together with nginx's current one. Changes nothing.

@@ -1,25 +1,59 @@
-//! Warnings for applications that the program behind a built-in template cannot serve as their backends expect.
+//! Warnings for applications that a template does not serve as their backends expect.
 
 use std::collections::BTreeSet;
+
+use scrimp_model::name::AppName;
 
 use super::TemplateSource;
 use super::pools::PoolModel;
 use crate::variables::{Model, StreamPort};
 
-/// Maximum number of warnings.
+/// Maximum number of warnings. One more says how many are left out.
 const WARNINGS_MAX: usize = 10;
 
-/// Returns the warnings, at most 10.
-pub fn warnings(source: &TemplateSource, model: &Model) -> Vec<String> {
-    let mut all = of_template(source, model);
+/// Returns the warnings. `ignored` are the keys of applications that the template ignores.
+pub fn warnings(source: &TemplateSource, model: &Model, ignored: &BTreeSet<(&AppName, &str)>) -> Vec<String> {
+    let mut all: Vec<String> = match source {
+        TemplateSource::Haproxy => {
+            let bodies =
+                model.all_pools().filter_map(|pool| buffering(pool, "HAProxy buffers at most 16 KiB of a body"));
+            model.udp.iter().map(udp).chain(bodies).collect()
+        }
+        TemplateSource::NginxStream => {
+            let headers = model.tcp.iter().filter_map(|port| proxy_protocol(model, port));
+            headers.chain(model.tcp.iter().filter_map(tls_beside_names)).chain(backups(model, false)).collect()
+        }
+        TemplateSource::Nginx => {
+            let h2c = model.all_pools().filter(|pool| pool.protocol == "h2c");
+            let bodies = h2c.filter_map(|pool| buffering(pool, "nginx cannot buffer bodies for h2c"));
+            backups(model, true).chain(bodies).collect()
+        }
+        TemplateSource::File(_) => Vec::new(),
+    };
     all.extend(drain_graces(model));
-    all.truncate(WARNINGS_MAX);
+    all.extend(ignored.iter().map(|(app, key)| ignored_key(source, app, key)));
+    if let Some(more @ 1..) = all.len().checked_sub(WARNINGS_MAX) {
+        all.truncate(WARNINGS_MAX);
+        all.push(format!("and {more} more warnings about the template"));
+    }
     all
+}
+
+fn ignored_key(source: &TemplateSource, app: &AppName, key: &str) -> String {
+    if key == "clients" {
+        return format!(
+            "application {app} is not served: the template does not check its setting `clients`; use restricted_pools and \
+             access as the built-in templates do, or set clients = \"any\""
+        );
+    }
+    let remedy =
+        if matches!(source, TemplateSource::File(_)) { "use it in the template" } else { "use lb.mode = \"proxy\"" };
+    format!("the setting `{key}` of application {app} has no effect: the template ignores it; {remedy}, or remove it")
 }
 
 /// nginx and HAProxy hold the connections, so scrimp cannot end them with any template.
 fn drain_graces(model: &Model) -> BTreeSet<String> {
-    let pools = model.pools.iter().filter(|pool| pool.settings.settings.drain_grace_ms.is_some());
+    let pools = model.all_pools().filter(|pool| pool.settings.settings.drain_grace_ms.is_some());
     let warning = |pool: &PoolModel| {
         format!(
             "drain-grace of application {} has no effect in generate mode: set worker_shutdown_timeout in nginx or \
@@ -30,28 +64,6 @@ fn drain_graces(model: &Model) -> BTreeSet<String> {
     pools.map(warning).collect()
 }
 
-fn of_template(source: &TemplateSource, model: &Model) -> Vec<String> {
-    match source {
-        TemplateSource::Haproxy => {
-            let limited =
-                model.pools.iter().filter(|pool| pool.settings.connection_bandwidth > 0 || pool.bandwidth > 0);
-            let bodies =
-                model.pools.iter().filter_map(|pool| buffering(pool, "HAProxy buffers at most 16 KiB of a body"));
-            model.udp.iter().map(udp).chain(limited.map(haproxy_bandwidth)).chain(bodies).take(WARNINGS_MAX).collect()
-        }
-        TemplateSource::NginxStream => {
-            let headers = model.tcp.iter().filter_map(|port| proxy_protocol(model, port));
-            headers.chain(bandwidths(model, false)).take(WARNINGS_MAX).collect()
-        }
-        TemplateSource::Nginx => {
-            let h2c = model.pools.iter().filter(|pool| pool.protocol == "h2c");
-            let bodies = h2c.filter_map(|pool| buffering(pool, "nginx cannot buffer bodies for h2c"));
-            bandwidths(model, true).chain(bodies).take(WARNINGS_MAX).collect()
-        }
-        TemplateSource::File(_) => Vec::new(),
-    }
-}
-
 fn udp(port: &StreamPort) -> String {
     format!(
         "UDP port {} of application {} is not served: HAProxy cannot forward UDP; run a second balancer with lb.mode = \
@@ -60,12 +72,17 @@ fn udp(port: &StreamPort) -> String {
     )
 }
 
-fn haproxy_bandwidth(pool: &PoolModel) -> String {
-    format!(
-        "the bandwidth of application {} is not limited: HAProxy can do that only from version 2.7; use lb.mode = \"proxy\", \
-         or a template of your own",
-        pool.app
-    )
+/// nginx has backup servers only for two policies.
+fn backups(model: &Model, is_http: bool) -> impl Iterator<Item = String> {
+    let pools = model.all_pools().filter(move |pool| (pool.transport == "http") == is_http);
+    let pools = pools.filter(|pool| !["round-robin", "least-connections"].contains(&pool.policy));
+    pools.filter(|pool| pool.backends.iter().any(|backend| backend.backup)).map(|pool| {
+        format!(
+            "nginx does not retry requests of application {} at backends with a larger `priority`: it has no backup servers \
+             with the policy {}; use round-robin or least-connections",
+            pool.app, pool.policy
+        )
+    })
 }
 
 /// Names a pool that has `buffer-requests = true`, although its bodies are not buffered for this `reason`.
@@ -75,33 +92,25 @@ fn buffering(pool: &PoolModel, reason: &str) -> Option<String> {
     })
 }
 
-/// nginx limits single connections, but not all of them together, and none of HTTP/2.
-fn bandwidths(model: &Model, is_http: bool) -> impl Iterator<Item = String> {
-    let pools = model.pools.iter().filter(move |pool| (pool.transport == "http") == is_http);
-    pools.filter_map(|pool| {
-        let app = &pool.app;
-        if pool.protocol == "h2c" && (pool.settings.connection_bandwidth > 0 || pool.bandwidth > 0) {
-            return Some(format!(
-                "the bandwidth of application {app} is not limited: nginx cannot do that for h2c; use lb.mode = \"proxy\""
-            ));
-        }
-        (pool.bandwidth > 0).then(|| {
-            format!(
-                "the bandwidth of application {app} is not limited as a whole: nginx can limit only single connections \
-                 (connection-bandwidth); use lb.mode = \"proxy\""
-            )
-        })
+/// nginx decides for a whole port whether it uses TLS towards backends.
+fn tls_beside_names(port: &StreamPort) -> Option<String> {
+    (port.protocol == "tls" && !port.names.is_empty()).then(|| {
+        format!(
+            "application {} is not served: nginx cannot use TLS for only some backends of TCP port {}; give the \
+             application a port of its own",
+            port.app, port.listen
+        )
     })
 }
 
 /// nginx sends only version 1 of the header, and decides about it for a whole port.
 fn proxy_protocol(model: &Model, port: &StreamPort) -> Option<String> {
     let expects_header = |pool: &str| {
-        let backends = model.pools.iter().filter(|other| other.name == pool).flat_map(|pool| &pool.backends);
+        let backends = model.all_pools().filter(|other| other.name == pool).flat_map(|pool| &pool.backends);
         backends.into_iter().any(|backend| !backend.proxy_protocol.is_empty())
     };
-    if port.names.iter().any(|name| expects_header(&name.pool))
-        || (!port.names.is_empty() && expects_header(&port.pool))
+    if port.names.iter().any(|name| expects_header(&name.settings.access.pool))
+        || (!port.names.is_empty() && expects_header(&port.settings.access.pool))
     {
         return Some(format!(
             "no application on TCP port {} gets a PROXY protocol header: nginx cannot send it only to some of them; give \

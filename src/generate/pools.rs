@@ -11,6 +11,8 @@ use scrimp_model::name::{DomainPattern, Hostname, NodeName, PathPrefix};
 use scrimp_model::pool::{Pool, Route};
 use serde::Serialize;
 
+use crate::settings::networks_text;
+
 /// The backends of one application.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PoolModel {
@@ -31,6 +33,8 @@ pub struct PoolModel {
     /// The settings that hold for the pool.
     #[serde(flatten)]
     pub settings: SettingsModel,
+    /// The networks of the clients that may use the pool, if `access.list` is not 0.
+    pub clients: Vec<String>,
     /// Bytes per second for all clients together, of which this balancer may use its part. 0 means no limit.
     pub bandwidth: u64,
     /// Size in KiB of the shared memory zone that nginx needs for this pool.
@@ -49,12 +53,26 @@ pub struct SettingsModel {
     pub compress: bool,
     /// Short for `settings.limits.connection_bandwidth`, in bytes per second. 0 means no limit.
     pub connection_bandwidth: u64,
+    /// The pool for templates that check the setting `clients`.
+    pub access: Access,
+}
+
+/// The pool of a route, and whether all clients may use it.
+///
+/// A pool with a list of clients is named only here and in `restricted_pools`. A template that does not know these
+/// variables sees a route without backends, and so opens nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Access {
+    /// The name of the pool. Empty if no backend is ready.
+    pub pool: String,
+    /// A number for the pool's list of clients, unique in the file. 0 means that all clients may use the pool.
+    pub list: usize,
 }
 
 impl SettingsModel {
     pub(super) fn new(settings: Arc<AppSettings>) -> Self {
         let connection_bandwidth = settings.limits.connection_bandwidth.map_or(0, NonZeroU64::get);
-        Self { compress: settings.compress, connection_bandwidth, settings }
+        Self { compress: settings.compress, connection_bandwidth, settings, access: Access::default() }
     }
 }
 
@@ -105,8 +123,9 @@ type BackendKey = (SocketAddr, Protocol, u16, u16, NodeName, AppLimits);
 type PoolKey = (u16, Transport, String, Arc<AppSettings>, Vec<BackendKey>);
 
 /// All pools. Routes with the same backends share one.
-#[derive(Default)]
 pub(super) struct PoolTable<'a> {
+    /// The addresses of the cluster's members.
+    members: &'a BTreeSet<IpAddr>,
     /// The configured name for the certificates of all backends.
     server_name: Option<&'a Hostname>,
     pub(super) pools: Vec<PoolModel>,
@@ -115,8 +134,8 @@ pub(super) struct PoolTable<'a> {
 }
 
 impl<'a> PoolTable<'a> {
-    pub(super) fn new(server_name: Option<&'a Hostname>) -> Self {
-        Self { server_name, ..Self::default() }
+    pub(super) fn new(members: &'a BTreeSet<IpAddr>, server_name: Option<&'a Hostname>) -> Self {
+        Self { members, server_name, pools: Vec::new(), by_content: BTreeMap::new(), names: BTreeSet::new() }
     }
 
     /// Returns the names for a route. Adds its pool if no earlier route has the same backends.
@@ -130,7 +149,12 @@ impl<'a> PoolTable<'a> {
             Some(at) => *at,
             None => {
                 let name = self.unique_name(route);
-                self.pools.push(pool_model(name, route, self.server_name));
+                let mut pool = pool_model(name, route, self.server_name);
+                if let Some(clients) = &route.pool.settings.clients {
+                    pool.clients = networks_text(&clients.networks(self.members));
+                    pool.settings.access.list = self.pools.len() + 1;
+                }
+                self.pools.push(pool);
                 self.by_content.insert(key, self.pools.len() - 1);
                 self.pools.len() - 1
             }
@@ -139,7 +163,7 @@ impl<'a> PoolTable<'a> {
         let proxy_protocol = pool.backends.first().map_or("", |backend| backend.proxy_protocol);
         Target {
             app,
-            pool: pool.name.clone(),
+            pool: if pool.settings.access.list == 0 { pool.name.clone() } else { String::new() },
             protocol: pool.protocol,
             proxy_protocol,
             settings: pool.settings.clone(),
@@ -205,6 +229,7 @@ fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> Po
     reduce_weights(&mut all, policy);
     let (backends, left_out) = all.into_iter().partition::<Vec<_>, _>(|backend| backend.protocol == protocol.as_str());
     let bandwidth_shares = route.pool.backends.iter().filter_map(|backend| backend.limits.bandwidth);
+    let access = Access { pool: name.clone(), list: 0 };
     PoolModel {
         name,
         app: route.pool.app.to_string(),
@@ -215,7 +240,8 @@ fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> Po
         zone_kib: 64 + backends.len(),
         backends,
         left_out,
-        settings: SettingsModel::new(Arc::clone(&route.pool.settings)),
+        settings: SettingsModel { access, ..SettingsModel::new(Arc::clone(&route.pool.settings)) },
+        clients: Vec::new(),
         bandwidth: bandwidth_shares.min().map_or(0, NonZeroU64::get),
     }
 }

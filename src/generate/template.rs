@@ -12,7 +12,8 @@ use tera::{Context, ErrorKind, Tera};
 
 use super::TemplateSource;
 use super::paths::{PathMap, PathRule};
-use super::pools::{BackendModel, PoolModel, SettingsModel};
+use super::pools::{Access, BackendModel, PoolModel, SettingsModel};
+use super::settings::{LbModel, LbSettings};
 use crate::variables::{BackendTlsModel, HostRule, HttpPort, HttpServer, Location, Model, StreamName, StreamPort};
 
 /// Maximum size of a rendered configuration.
@@ -213,7 +214,9 @@ impl Model {
     fn empty_sample() -> Self {
         Self {
             ipv6: false,
+            lb: LbModel::new(&LbSettings::default()),
             pools: Vec::new(),
+            restricted_pools: Vec::new(),
             protocols: BTreeSet::new(),
             backend_tls: BackendTlsModel { verify: true, ca: String::new() },
             thumbprint: String::new(),
@@ -227,14 +230,14 @@ impl Model {
     }
 
     /// Returns a model with all kinds of entries, with and without backends.
-    fn full_sample() -> Self {
+    pub(crate) fn full_sample() -> Self {
         let stream = |listen, pool: &str| StreamPort {
             listen,
             app: "db".to_owned(),
             pool: pool.to_owned(),
             protocol: "tls",
             proxy_protocol: "",
-            settings: sample_settings(),
+            settings: sample_settings(pool),
             names: vec![],
         };
         let name = |name: &str, pool: &str| StreamName {
@@ -242,11 +245,20 @@ impl Model {
             pattern: format!("str {name}"),
             app: "db".to_owned(),
             pool: pool.to_owned(),
-            settings: sample_settings(),
+            settings: sample_settings(pool),
         };
         let names = vec![name("*.example.com", "scrimp-5432-db-0"), name("example.com", "")];
+        let mut restricted = sample_pool("scrimp-6379-cache-0", "tcp", "tcp");
+        (restricted.settings.access.list, restricted.clients) = (1, vec!["10.0.0.0/8".to_owned()]);
+        let internal = StreamPort { settings: restricted.settings.clone(), ..stream(6379, "") };
         Self {
             ipv6: true,
+            lb: LbModel {
+                trusted_proxies: vec!["10.0.0.0/8".to_owned()],
+                proxy_protocol_ports: vec![80, 5432],
+                ..LbModel::new(&LbSettings::default())
+            },
+            restricted_pools: vec![restricted],
             pools: vec![
                 sample_pool("scrimp-443-web-0", "http", "http"),
                 sample_pool("scrimp-443-shop-0", "http", "https"),
@@ -261,7 +273,12 @@ impl Model {
                 rules: vec![PathRule { pattern: "^/rpc/".to_owned(), path: "/rpc".to_owned() }],
             }],
             http: vec![sample_port(80, false), sample_port(443, true)],
-            tcp: vec![stream(5432, "scrimp-5432-db-0"), stream(5433, ""), StreamPort { names, ..stream(5434, "") }],
+            tcp: vec![
+                stream(5432, "scrimp-5432-db-0"),
+                stream(5433, ""),
+                StreamPort { names, ..stream(5434, "") },
+                internal,
+            ],
             udp: vec![stream(53, "scrimp-53-dns-0"), stream(54, "")],
             names_bucket_bytes: 128,
             stream_names_bucket_bytes: 128,
@@ -269,9 +286,10 @@ impl Model {
     }
 }
 
-fn sample_settings() -> SettingsModel {
+fn sample_settings(pool: &str) -> SettingsModel {
     let limits = AppLimits { connection_bandwidth: NonZeroU64::new(1_000_000), ..AppLimits::default() };
-    SettingsModel::new(Arc::new(AppSettings { compress: true, limits, ..AppSettings::default() }))
+    let settings = Arc::new(AppSettings { compress: true, limits, ..AppSettings::default() });
+    SettingsModel { access: Access { pool: pool.to_owned(), list: 0 }, ..SettingsModel::new(settings) }
 }
 
 fn sample_pool(name: &str, transport: &'static str, protocol: &'static str) -> PoolModel {
@@ -294,7 +312,8 @@ fn sample_pool(name: &str, transport: &'static str, protocol: &'static str) -> P
         protocol,
         backends: vec![backend(protocol)],
         left_out: vec![backend("https")],
-        settings: sample_settings(),
+        settings: sample_settings(name),
+        clients: Vec::new(),
         bandwidth: 0,
         zone_kib: 64,
     }
@@ -307,7 +326,7 @@ fn sample_port(listen: u16, tls: bool) -> HttpPort {
         app: "web".to_owned(),
         pool: pool.to_owned(),
         protocol,
-        settings: sample_settings(),
+        settings: sample_settings(pool),
     };
     let server = |default, otherwise, locations| HttpServer {
         default,

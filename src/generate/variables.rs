@@ -22,6 +22,7 @@ use serde::Serialize;
 use super::certificate::CertificateNames;
 use super::paths::{self, PathMap, PathRule};
 use super::pools::{PoolModel, PoolTable, SettingsModel, Target, route_key};
+use super::settings::{LbModel, LbSettings};
 
 /// Facts about this machine that templates need.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -38,6 +39,8 @@ pub struct Environment {
     pub everywhere: BTreeSet<String>,
     /// Settings for the verification of backends' certificates. If no `ca` is configured, it is the system's CA bundle.
     pub backend_tls: BackendTls,
+    /// The other settings of `[lb]`.
+    pub lb: LbSettings,
 }
 
 /// All top-level variables of a template.
@@ -45,8 +48,13 @@ pub struct Environment {
 pub struct Model {
     /// Whether sockets can be opened on `[::]`.
     pub ipv6: bool,
-    /// The pools that the ports below refer to. Each has at least one backend.
+    /// Trusted proxies and timeouts.
+    #[serde(flatten)]
+    pub lb: LbModel,
+    /// The pools that all clients may use. Each has at least one backend.
     pub pools: Vec<PoolModel>,
+    /// The pools that have a list of clients: see [`Access`](super::pools::Access).
+    pub restricted_pools: Vec<PoolModel>,
     /// The protocols of all pools, sorted.
     pub protocols: BTreeSet<&'static str>,
     /// Verification of the certificates of `https` and `tls` backends.
@@ -143,7 +151,7 @@ pub struct Location {
     pub matches: Vec<String>,
     /// The application.
     pub app: String,
-    /// The name of its pool. Empty if no backend is ready.
+    /// The name of its pool. Empty if no backend is ready, or if the pool has a list of clients.
     pub pool: String,
     /// The protocol of the pool: `http`, `https` or `h2c`. Empty without a pool.
     pub protocol: &'static str,
@@ -159,7 +167,7 @@ pub struct StreamPort {
     pub listen: u16,
     /// The application.
     pub app: String,
-    /// The name of its pool. Empty if no backend is ready.
+    /// The name of its pool. Empty if no backend is ready, or if the pool has a list of clients.
     pub pool: String,
     /// The protocol of the pool: `tcp`, `tls` or `udp`. Empty without a pool.
     pub protocol: &'static str,
@@ -182,7 +190,7 @@ pub struct StreamName {
     pub pattern: String,
     /// The application.
     pub app: String,
-    /// The name of its pool. Empty if no backend is ready.
+    /// The name of its pool. Empty if no backend is ready, or if the pool has a list of clients.
     pub pool: String,
     /// The settings of its pool.
     #[serde(flatten)]
@@ -209,14 +217,17 @@ impl Model {
     pub fn new(pools: &Pools, environment: &Environment) -> Result<Self, TooManyRoutes> {
         let mut routes: Vec<&Route> = pools.routes.iter().collect();
         routes.sort_by_cached_key(|route| route_key(route));
-        let mut table = PoolTable::new(environment.backend_tls.server_name.as_ref());
+        let mut table = PoolTable::new(&pools.members, environment.backend_tls.server_name.as_ref());
         let targets: Vec<Target> = routes.iter().map(|route| table.target(route)).collect();
         let mut path_maps = PathMaps::default();
         let http = http_ports(pools, &routes, &targets, environment, &mut path_maps)?;
         let stream = |transport| stream_ports(&routes, &targets, transport);
         let tcp = stream(Transport::Tcp);
+        let protocols = table.pools.iter().map(|pool| pool.protocol).collect();
+        let (pools, restricted_pools) = table.pools.into_iter().partition(|pool| pool.settings.access.list == 0);
         Ok(Self {
             ipv6: environment.ipv6,
+            lb: LbModel::new(&environment.lb),
             names_bucket_bytes: names_bucket_bytes(&http),
             stream_names_bucket_bytes: bucket_bytes(
                 tcp.iter().flat_map(|port| &port.names).map(|name| name.name.len()),
@@ -224,8 +235,9 @@ impl Model {
             http,
             tcp,
             udp: stream(Transport::Udp),
-            protocols: table.pools.iter().map(|pool| pool.protocol).collect(),
-            pools: table.pools,
+            protocols,
+            pools,
+            restricted_pools,
             backend_tls: BackendTlsModel {
                 verify: environment.backend_tls.verify,
                 ca: environment.backend_tls.ca.as_deref().map(path_text).unwrap_or_default(),
@@ -233,6 +245,11 @@ impl Model {
             thumbprint: environment.thumbprint.clone(),
             path_maps: path_maps.maps,
         })
+    }
+
+    /// Returns the pools with and without a list of clients.
+    pub fn all_pools(&self) -> impl Iterator<Item = &PoolModel> {
+        self.pools.iter().chain(&self.restricted_pools)
     }
 }
 
@@ -408,14 +425,14 @@ fn http_port(
         })
         .collect();
     if listen == 80 {
-        servers.extend(secure.others(table, environment));
+        servers.extend(secure.others(table, environment, path_maps));
     }
     servers.sort_by(|a, b| a.names.cmp(&b.names));
     let mut default = default_server(listen, table, tls, environment);
     default.path_map = path_maps.number(&[&table.any], &default.locations);
     // An application for any host may have an ACME client of its own.
     default.challenges = answers && table.any.is_empty();
-    servers.push(default);
+    servers.push(secure.default_server(default, environment, path_maps));
     let certificates = certificates.iter().filter(|_| tls).map(|certificate| path_text(&certificate.files.chain));
     HttpPort { listen, tls, certificates: certificates.collect(), hosts: host_rules(&servers), servers }
 }
@@ -462,7 +479,7 @@ fn default_server(listen: u16, table: &HttpTable<'_>, tls: bool, environment: &E
     let mut server = server(Vec::new(), locations(&[&table.any]), 0, tls, environment);
     if table.any.is_empty() {
         server.otherwise = match (listen, table.hosts.is_empty()) {
-            (80, _) if environment.has_files() => "redirect",
+            (80, _) if environment.has_files() && environment.lb.https_redirect => "redirect",
             (_, true) => "unavailable",
             (_, false) => "not-found",
         };

@@ -22,3 +22,4 @@ pub mod name;
 pub mod path;
 pub mod pool;
 pub mod redact;
+pub mod timeouts;

@@ -412,20 +412,15 @@ impl Output {
     fn prepare(config: &Config) -> anyhow::Result<Self> {
         match (config.lb.mode, &config.lb.generate) {
             (Mode::Generate, Some(generate)) => {
-                let proxy = &config.lb.proxy;
-                if !proxy.trusted_proxies.is_empty() || !proxy.proxy_protocol.is_empty() {
-                    warn!(
-                        "lb.trusted-proxies and lb.proxy-protocol have no effect in generate mode, so applications may see \
-                         the address of a proxy instead of the client's: see nginx.md"
-                    );
-                }
                 let counters = Arc::<GenerateCounters>::default();
                 let generator = Generator::new(generate.clone(), Arc::clone(&counters))?;
+                log_ignored_keys(config, Some(&generator));
                 Ok(Self::Generate(Box::new(generator), counters))
             }
             (Mode::Generate, None) => anyhow::bail!("lb.mode is \"generate\", but lb.generate is missing"),
             (Mode::Proxy, _) => {
                 scrimp_proxy::tls::load(&config.lb.proxy)?;
+                log_ignored_keys(config, None);
                 Ok(Self::Proxy)
             }
         }
@@ -456,6 +451,10 @@ impl Output {
             }
         }
     }
+}
+
+fn log_ignored_keys(config: &Config, generator: Option<&Generator>) {
+    config.lb.ignored_keys(generator).iter().for_each(|sentence| warn!("{sentence}"));
 }
 
 impl Running {
@@ -495,6 +494,7 @@ impl Running {
                 {
                     let generator = Generator::new(generate.clone(), Arc::clone(&generating.counters))
                         .map_err(|error| error.to_string())?;
+                    log_ignored_keys(new, Some(&generator));
                     generating.replace(generator).await;
                 }
             }

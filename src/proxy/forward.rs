@@ -148,7 +148,7 @@ pub(super) fn run_phases<S: Server>(
                 // An upload can take long, so the request is routed again after it. The future is in a box, so that
                 // requests without a body need no memory for it.
                 if !server.is_body_done() {
-                    let route = match route.take().map_or_else(|| route::find_again(client, request), Ok) {
+                    let route = match route.take().map_or_else(|| route::find_permitted(client, request), Ok) {
                         Ok(route) => route,
                         Err(page) => break 'forward Err(page),
                     };

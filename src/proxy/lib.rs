@@ -10,11 +10,13 @@
 //! | `server` | accepts clients, and speaks HTTP/1 and HTTP/2 with them |
 //! | `forward` | the phases of an HTTP request; `forward/route.rs` routes it |
 //! | `rules` | request and response rules, such as the HTTPS redirect |
+//! | `access` | the IP allowlist of an application, for all protocols |
 //! | `upstream` | connections to backends |
 //! | `tcp`, `udp` | applications that speak no HTTP |
 //! | `http`, `http2`, `tls` | the protocols, for both sides |
 //! | `limit`, `log`, `io` | resource limits, the request and failure logs, sockets and buffers |
 
+mod access;
 mod forward;
 mod http;
 mod http2;

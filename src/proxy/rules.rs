@@ -4,14 +4,19 @@
 //! holds for HTTP/1 and HTTP/2, towards clients and backends. The settings of the balancer are in `client.config`, and
 //! those of the application in `pool.settings`.
 //!
+//! A rule that protects an application belongs in [`on_route`]. A request is routed again after its upload and for each
+//! retry, and may then reach another application.
+//!
 //! Rules run for every request and do no I/O. Each is inlined and begins with the check whether it is turned on, so
 //! that a rule that is off costs one branch.
 
 mod acme_challenge;
+mod clients;
 mod hsts;
 mod https_redirect;
 mod misdirected;
 
+use std::net::IpAddr;
 use std::ops::ControlFlow;
 
 use scrimp_model::pool::Pool;
@@ -36,6 +41,14 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) pool: Result<&'a Pool, &'a Page>,
 }
 
+/// The input of a rule that protects an application.
+pub(crate) struct RouteContext<'a> {
+    pub(crate) client: &'a Client,
+    /// The address of the original client, also behind trusted proxies.
+    pub(crate) address: IpAddr,
+    pub(crate) pool: &'a Pool,
+}
+
 /// The input of a response rule.
 pub(crate) struct ResponseContext<'a> {
     pub(crate) client: &'a Client,
@@ -50,7 +63,20 @@ pub(crate) fn on_request(request: &RequestContext<'_>) -> Verdict {
     acme_challenge::apply(request)?;
     misdirected::apply(request)?;
     https_redirect::apply(request)?;
-    Verdict::Continue(())
+    let Ok(pool) = request.pool else { return Verdict::Continue(()) };
+    match on_route(&RouteContext { client: request.client, address: request.target.client, pool }) {
+        Ok(()) => Verdict::Continue(()),
+        Err(page) => Verdict::Break(Answer::page(page)),
+    }
+}
+
+/// Applies the rules that protect an application. They run for each route that a request gets.
+///
+/// # Errors
+/// The page that the client gets instead.
+#[inline]
+pub(crate) fn on_route(route: &RouteContext<'_>) -> Result<(), Page> {
+    clients::apply(route)
 }
 
 /// Applies the response rules, and returns the headers that they set. These replace headers with the same names, in

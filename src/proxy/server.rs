@@ -30,6 +30,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 use tracing::trace;
 
+use crate::access::ListChanges;
 use crate::io::proxy_protocol::Parsed;
 use crate::io::stream::reset_on_close;
 use crate::io::{buffer, proxy_protocol, splice};
@@ -105,6 +106,7 @@ async fn run(
         ledger,
         account,
         changes: Rc::default(),
+        list_changes: ListChanges::default(),
         drain_started: Rc::default(),
         idle_clients: Rc::default(),
         next: Mutex::default(),
@@ -138,6 +140,7 @@ async fn run(
             }
             Ok(()) = loads_updated.changed() => {
                 worker.changes.notify_waiters();
+                worker.note_list_changes();
                 worker.upstreams.sweep();
             }
             // An error means that the manager has ended, and that all ports are closed. It disables this branch.

@@ -54,6 +54,7 @@ pub(super) fn serve(
     // On the heap, since its memory is needed only until the backend is connected.
     let connecting =
         Box::pin(connect(Rc::clone(&worker), client, peer, port, is_by_name, since, guard.account().charge(0)));
+    let changes_seen = worker.changes.notifications();
     async move {
         let Some(Connected { mut client, peer, mut backend, ahead, lease }) = connecting.await else {
             return;
@@ -61,7 +62,9 @@ pub(super) fn serve(
         let counters = &worker.shared.counters;
         let client_end = Endpoint { stream: &mut client, ahead, sent: Some(&counters.bytes_in) };
         let backend_end = Endpoint { stream: &mut backend, ahead: Bytes::new(), sent: Some(&counters.bytes_out) };
-        relay::run(&worker, guard.account(), &lease, peer.ip(), client_end, backend_end, Payload::Tcp).await;
+        let relay =
+            pin!(relay::run(&worker, guard.account(), &lease, peer.ip(), client_end, backend_end, Payload::Tcp));
+        worker.run_while_admitted(lease.backend(), peer.ip(), changes_seen, relay).await;
     }
 }
 
@@ -108,14 +111,20 @@ fn connect(
                 }
             }
         }
-        let current = || current_pool(&worker, port, name.as_ref());
         // The pools may have changed while the client was slow to send its SNI.
-        let Some(mut pool) = current() else {
+        let Some(mut pool) = current_pool(&worker, port, name.as_ref()) else {
             shared.counters.empty_pool.inc();
             log_unserved(&worker, peer, port, name.as_ref());
             reset_on_close(&client);
             return None;
         };
+        let admits = |pool: &Arc<Pool>| worker.admits(pool, peer.ip(), format_args!("TCP port {port}"));
+        if !admits(&pool) {
+            reset_on_close(&client);
+            return None;
+        }
+        // A later pool may be that of another application.
+        let current = || current_pool(&worker, port, name.as_ref()).filter(admits);
         let log = |pool: &Pool, reason: &dyn fmt::Display| {
             let client = peer.ip().to_canonical();
             shared.failures.record(&pool.app, || format!("TCP port {port} for {client}: {reason}"));

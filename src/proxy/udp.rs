@@ -195,6 +195,14 @@ impl ReadBatch<'_> {
             self.count(|counters| &counters.udp_unanswerable);
             return;
         }
+        let port = self.listener.bound.port();
+        if self
+            .pool
+            .as_ref()
+            .is_some_and(|pool| !self.worker.admits(pool, client.ip(), format_args!("UDP port {port}")))
+        {
+            return;
+        }
         let now = *self.now.get_or_insert_with(Instant::now);
         let key = Key { group: self.group, client, local };
         let mut flows = self.worker.udp.flows.borrow_mut();
@@ -447,7 +455,14 @@ fn pick(pool: &Pool, client: SocketAddr, tried: &[SocketAddr], now: Instant) -> 
 /// Starts a task that forwards the answers of a flow.
 fn spawn_answers(worker: &Rc<Worker>, flow: &Rc<Flow>) -> AbortHandle {
     let (worker, flow) = (Rc::clone(worker), Rc::clone(flow));
-    tokio::task::spawn_local(async move { forward_answers(&worker, &flow).await }).abort_handle()
+    let changes_seen = worker.changes.notifications();
+    let answer = async move {
+        let answers = pin!(forward_answers(&worker, &flow));
+        if worker.run_while_admitted(flow.lease.backend(), flow.client.ip(), changes_seen, answers).await.is_none() {
+            end_flow(&worker, &flow);
+        }
+    };
+    tokio::task::spawn_local(answer).abort_handle()
 }
 
 /// Forwards answers until it is aborted, or the backend is removed and its flows are cut.

@@ -17,6 +17,7 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout};
 
+use crate::access::ListChanges;
 use crate::http::page::Page;
 use crate::io::notify::LocalNotify;
 use crate::limit::admission::Slot;
@@ -49,6 +50,7 @@ pub(super) struct Worker {
     pub(super) http2_connections: Connections,
     /// Notified when new pools are published and the loads of their backends are updated, and when the proxy drains.
     pub(super) changes: Rc<LocalNotify>,
+    pub(super) list_changes: ListChanges,
     /// Notified when the proxy begins to drain.
     pub(super) drain_started: Rc<LocalNotify>,
     /// Clients without a request.

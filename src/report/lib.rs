@@ -169,6 +169,8 @@ pub struct ProxyCounters {
     pub proxy_header_failures: Counter,
     /// Client connections closed because the pool was empty (TCP).
     pub empty_pool: Counter,
+    /// Requests, connections and datagrams that the setting `clients` of their application has refused or ended.
+    pub forbidden: Counter,
     /// HTTP requests received.
     pub requests: Counter,
     /// HTTP responses by class: index 1 to 5 for 1xx to 5xx, from backends and from the proxy.

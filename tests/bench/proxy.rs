@@ -625,6 +625,7 @@ impl Bench {
             reload: None,
             certificates: Vec::new(),
             backend_tls: scrimp_generate::BackendTls::default(),
+            lb: scrimp_generate::LbSettings::default(),
         };
         let mut samples = Vec::new();
         for _ in 0..self.options.rounds {

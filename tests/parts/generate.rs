@@ -818,6 +818,7 @@ impl Scripted {
             reload: self.reload.command(),
             certificates: Vec::new(),
             backend_tls: BackendTls::default(),
+            lb: scrimp_generate::LbSettings::default(),
         }
     }
 

@@ -294,6 +294,7 @@ fn pauses_of_a_response_are_not_cut() {
     let listen = free_port();
     let offer = pools(vec![member(1, "127.0.0.1", vec![web("web", origin.port(), listen, &[])])]);
     let config = Haproxy::prepare().config();
-    let _haproxy = with_template(("timeout client 30s", "timeout client 200ms"), config, &offer);
+    let _haproxy =
+        with_template(("timeout client {{ timeouts.body_progress }}ms", "timeout client 200ms"), config, &offer);
     assert_eq!(await_status(listen, "a.example", "/", 200).body, "ab");
 }

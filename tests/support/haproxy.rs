@@ -75,6 +75,7 @@ impl Haproxy {
             reload: None,
             certificates: Vec::new(),
             backend_tls: BackendTls::default(),
+            lb: scrimp_generate::LbSettings::default(),
         }
     }
 }

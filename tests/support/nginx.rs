@@ -269,6 +269,7 @@ impl Nginx {
             reload: self.command(&["-s", "reload"]),
             certificates: Vec::new(),
             backend_tls: BackendTls::default(),
+            lb: scrimp_generate::LbSettings::default(),
         }
     }
 

@@ -175,6 +175,7 @@ mod tests {
             problems: vec!["web-3 does not answer this balancer's probes".into()],
             problem_count: 1,
             apps: vec![AppView {
+                clients: None,
                 name: "web".into(),
                 protocol: "http".into(),
                 listen: 80,

@@ -2,12 +2,12 @@
 //!
 //! This module does no I/O.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
 use scrimp_model::name::DomainPattern;
 use scrimp_model::pool::{AutoHttps, Route};
 
-use super::{Environment, HttpServer, HttpTable, Location};
+use super::{Environment, HttpServer, HttpTable, Location, PathMaps};
 
 /// The hosts of port 443, as far as port 80 must know them.
 pub(super) struct Secure<'a> {
@@ -35,30 +35,77 @@ impl<'a> Secure<'a> {
     }
 
     /// Returns the servers of port 80 for names that are only on port 443.
-    pub(super) fn others(&self, here: &HttpTable<'_>, environment: &Environment) -> Vec<HttpServer> {
-        let domains = self.table.iter().flat_map(|table| table.hosts.keys());
-        let (mut ready, mut waiting, mut in_files) = (Vec::new(), Vec::new(), Vec::new());
-        for domain in domains.filter(|domain| !here.hosts.contains_key(*domain)) {
-            let (name, is_redirected) = (domain.to_string(), self.redirected.contains(domain));
-            match environment.is_managed(domain) {
-                true if !is_redirected && !here.any.is_empty() => {}
-                true if environment.everywhere.contains(&name) => ready.push(name),
-                true => waiting.push(name),
-                // Without an application for it, the default server redirects.
-                false if is_redirected && here.layers(domain).iter().any(|layer| !layer.is_empty()) => {
-                    in_files.push(name);
-                }
-                false => {}
-            }
+    pub(super) fn others(
+        &self,
+        here: &HttpTable<'_>,
+        environment: &Environment,
+        maps: &mut PathMaps,
+    ) -> Vec<HttpServer> {
+        let Some(table) = self.table else { return Vec::new() };
+        // The parts of a key are `challenges`, `otherwise`, and the path map and the locations of port 443.
+        let mut groups: BTreeMap<(bool, &str, usize, Vec<Location>), Vec<String>> = BTreeMap::new();
+        for domain in table.hosts.keys().filter(|domain| !here.hosts.contains_key(*domain)) {
+            let (name, is_managed) = (domain.to_string(), environment.is_managed(domain));
+            let is_redirected = self.redirected.contains(domain);
+            let is_free = here.layers(domain).iter().all(|layer| layer.is_empty());
+            let is_behind_proxy = environment.lb.trusts_headers_at_80();
+            let redirects = environment.lb.https_redirect
+                && match is_managed {
+                    true if !is_redirected && !here.any.is_empty() => continue,
+                    true => environment.everywhere.contains(&name),
+                    // Without an application for it, the default server redirects, but it cannot serve a proxy.
+                    false if is_free => is_behind_proxy && environment.has_files(),
+                    false => is_redirected,
+                };
+            let key = if redirects && is_behind_proxy {
+                let layers = table.layers(domain);
+                let locations = super::locations(&layers);
+                (is_managed, "redirect", maps.number(&layers, &locations), locations)
+            } else if redirects {
+                (is_managed, "redirect", 0, Vec::new())
+            } else if is_managed && (is_redirected || here.any.is_empty()) {
+                (true, "not-found", 0, Vec::new())
+            } else {
+                continue;
+            };
+            groups.entry(key).or_default().push(name);
         }
-        let server = |(names, otherwise, challenges)| HttpServer {
-            otherwise,
-            challenges,
-            ..super::server(names, Vec::new(), 0, false, environment)
+        let server = |((challenges, otherwise, path_map, locations), names)| {
+            let server =
+                HttpServer { challenges, otherwise, ..super::server(names, Vec::new(), 0, false, environment) };
+            behind_proxy(server, locations, path_map, environment)
         };
-        let groups = [(ready, "redirect", true), (waiting, "not-found", true), (in_files, "redirect", false)];
-        groups.into_iter().filter(|(names, ..)| !names.is_empty()).map(server).collect()
+        groups.into_iter().map(server).collect()
     }
+
+    /// Gives a default server that only redirects to HTTPS the applications for any host of port 443.
+    pub(super) fn default_server(
+        &self,
+        server: HttpServer,
+        environment: &Environment,
+        maps: &mut PathMaps,
+    ) -> HttpServer {
+        let is_needed = server.otherwise == "redirect" && environment.lb.trusts_headers_at_80();
+        let Some(table) = self.table.filter(|_| is_needed) else { return server };
+        let locations = super::locations(&[&table.any]);
+        let path_map = maps.number(&[&table.any], &locations);
+        behind_proxy(server, locations, path_map, environment)
+    }
+}
+
+/// Lets a server of port 80 serve these locations of port 443 to a trusted proxy that has ended TLS. A redirect would lead
+/// back to that proxy. Other clients are still redirected.
+fn behind_proxy(
+    server: HttpServer,
+    locations: Vec<Location>,
+    path_map: usize,
+    environment: &Environment,
+) -> HttpServer {
+    if locations.is_empty() {
+        return server;
+    }
+    let served = super::server(server.names, locations, 0, false, environment);
+    HttpServer { challenges: server.challenges, redirects: true, path_map, ..served }
 }
 
 impl Environment {

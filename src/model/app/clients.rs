@@ -181,7 +181,7 @@ impl Clients {
     /// One backend with a list protects the route for all. If several have one, a client needs to be in only one of
     /// them, so that old and new clients work during a change. But a wide list, such as `0.0.0.0/0`, never extends a
     /// narrow one: a single backend cannot open what the others protect. A union of more than 256 entries is cut.
-    pub(super) fn merge<'a>(lists: impl Iterator<Item = &'a Self>) -> Option<Self> {
+    pub fn merge<'a>(lists: impl Iterator<Item = &'a Self>) -> Option<Self> {
         let lists: BTreeSet<&Self> = lists.collect();
         let narrowest = lists.iter().map(|list| list.width()).min().filter(|width| *width != Width::Any)?;
         let ranges = lists.iter().filter(|list| list.width() == narrowest).flat_map(|list| &list.0);

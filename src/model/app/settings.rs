@@ -8,7 +8,8 @@
 //! 1. Add its field here. The compiler then asks for its tag in `AppSettings::fields`, and for its value in
 //!    [`AppSettings::of_pool`]. Its default must mean "not set".
 //! 2. Parse it in `read_settings` of `config/app.rs`.
-//! 3. Act on it in the proxy, and in the templates as `settings.NAME`.
+//! 3. Act on it in the proxy, and in the templates as `settings.NAME`. The compiler asks for it in `generate/probe.rs`,
+//!    which finds the templates that ignore it.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -61,6 +61,8 @@ pub(crate) enum AttemptError {
     ClientTimeout,
     /// The client has closed its connection or cancelled the request.
     ClientGone,
+    /// The setting `clients` has changed, and no longer admits the client.
+    ClientForbidden,
     /// The client sent a malformed body.
     InvalidRequestBody(&'static str),
     /// The backend did not answer in time.
@@ -115,6 +117,7 @@ impl fmt::Display for FailedAttempt {
                 AttemptError::ConnectionLost
                 | AttemptError::ClientTimeout
                 | AttemptError::ClientGone
+                | AttemptError::ClientForbidden
                 | AttemptError::InvalidRequestBody(_),
                 _,
             ) => "closed the connection too early",
@@ -425,8 +428,12 @@ impl<'a> Attempt<'a> {
         let changes = &self.client.worker.changes;
         self.notified.get_or_insert_with(|| Notified::new(changes)).register(cx);
         let notifications = changes.notifications();
-        if std::mem::replace(&mut self.changes_seen, notifications) == notifications {
+        let seen = std::mem::replace(&mut self.changes_seen, notifications);
+        if seen == notifications {
             return None;
+        }
+        if self.client.worker.is_revoked(self.lease.backend(), self.request.client, seen) {
+            return Some(AttemptError::ClientForbidden);
         }
         let load = &self.lease.backend().load;
         if load.is_removed() && self.client.worker.shared.config.load().on_removal == OnRemoval::Kill {

@@ -40,7 +40,7 @@ pub(super) async fn until_answered<F: Downstream>(
     let mut hold = None;
     let page = loop {
         let picked = if attempts.allows_another() {
-            let route = first_route.take().map_or_else(|| route::find_again(client, request), Ok);
+            let route = first_route.take().map_or_else(|| route::find_permitted(client, request), Ok);
             route.and_then(|route| pick(client, request, route, attempts.addresses()))
         } else {
             Ok(None)
@@ -64,7 +64,7 @@ pub(super) async fn until_answered<F: Downstream>(
                 }
                 continue;
             }
-            Err(page) if attempts.is_empty() => break page,
+            Err(page) if attempts.is_empty() || page == Page::Forbidden => break page,
             // The route was removed in the meantime.
             Err(_) => break Page::BadGateway,
         };
@@ -186,6 +186,7 @@ fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &
         | AttemptError::ClientGone
         | AttemptError::FileUnreadable
         | AttemptError::Refused => Err(Page::BadGateway),
+        AttemptError::ClientForbidden => Err(Page::Forbidden),
         AttemptError::ClientTimeout => Err(Page::RequestTimeout),
         AttemptError::InvalidRequestBody(reason) => Err(Page::BadRequest(reason)),
         AttemptError::BackendTimeout => Err(Page::GatewayTimeout),
@@ -201,7 +202,7 @@ fn record_interrupted(client: &Client, request: &mut Request, lease: &Lease, err
     let counters = &client.worker.shared.counters;
     match error {
         AttemptError::BackendRemoved => counters.killed.inc(),
-        AttemptError::ClientGone | AttemptError::InvalidRequestBody(_) => return,
+        AttemptError::ClientGone | AttemptError::ClientForbidden | AttemptError::InvalidRequestBody(_) => return,
         _ => counters.broken.inc(),
     }
     if error == AttemptError::ClientTimeout {

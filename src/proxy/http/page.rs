@@ -7,6 +7,8 @@
 pub(crate) enum Page {
     /// The request is malformed or ambiguous, for this reason.
     BadRequest(&'static str),
+    /// The application's setting `clients` does not admit the client.
+    Forbidden,
     NoRoute,
     /// The TLS connection was opened for another host, whose certificate is not valid for the requested one.
     Misdirected,
@@ -35,6 +37,7 @@ impl Page {
     pub(crate) fn status(self) -> u16 {
         match self {
             Self::BadRequest(_) => 400,
+            Self::Forbidden => 403,
             Self::NoRoute => 404,
             Self::Misdirected => 421,
             Self::MethodNotAllowed => 405,
@@ -56,6 +59,7 @@ impl Page {
     pub(crate) fn text(self) -> &'static str {
         match self {
             Self::BadRequest(reason) => reason,
+            Self::Forbidden => "this application does not serve your address",
             Self::NoRoute => "no application is served for this host and path",
             Self::Misdirected => "this connection was opened for another host; open a new one for this host",
             Self::MethodNotAllowed => "this method is not allowed here",

@@ -1,6 +1,7 @@
 //! Relays bytes after an HTTP upgrade, such as WebSocket, without changing them.
 
 use std::net::IpAddr;
+use std::pin::pin;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -37,6 +38,7 @@ impl Tunnel {
         let payload = if is_websocket { Payload::WebSocket } else { Payload::Upgraded };
         let client_end = Endpoint { stream: client, ahead, sent: None };
         let backend_end = Endpoint { stream: &mut backend, ahead: behind, sent: None };
-        relay::run(worker, account, &lease, peer, client_end, backend_end, payload).await;
+        let relay = pin!(relay::run(worker, account, &lease, peer, client_end, backend_end, payload));
+        worker.run_while_admitted(lease.backend(), peer, worker.changes.notifications(), relay).await;
     }
 }

@@ -98,7 +98,7 @@ fn unknown_required_setting_refuses_only_its_application() {
     let key = ClusterKey(std::array::from_fn(|_| fastrand::u8(..)));
     fs::write(&cluster.key, scrimp_config::key_line(&key)).unwrap();
     let (origin, listen) = (Origin::http_line("web"), cluster.listen());
-    let lb = cluster.balancer("lb", "");
+    let lb = cluster.balancer("lb", "hold = \"0s\"");
     let status = lb.wait_json("/v1/status", "it has an address", |status| status["node"]["address"].is_string());
 
     // A backend of a later version: its applications have a setting with tag 900.
@@ -127,7 +127,7 @@ fn unknown_required_setting_refuses_only_its_application() {
 
     lb.wait_ready_backends("optional", 1);
     assert_eq!(http_get(listen, "optional.example", "/").unwrap().0, 200);
-    assert_eq!(http_get(listen, "required.example", "/").unwrap().0, 404);
+    assert_eq!(http_get(listen, "required.example", "/").unwrap().0, 503);
     let why = ["required", "a setting that this balancer's version does not know (tag 900)", "upgrade scrimp"];
     lb.wait_problem(&why);
     assert_eq!(lb.json("/v1/status")["refused"].as_array().unwrap().len(), 1);

@@ -19,7 +19,15 @@ const TARGET: &str = "SCRIMP_TEST_TARGET";
 fn prepare(target: PathBuf) -> Apply {
     let (template, nothing) = (TemplateSource::File("unused".into()), Some(Vec::new()));
     let (certificates, backend_tls) = (Vec::new(), BackendTls::default());
-    let config = Config { template, target, check: nothing.clone(), reload: nothing, certificates, backend_tls };
+    let config = Config {
+        template,
+        target,
+        check: nothing.clone(),
+        reload: nothing,
+        certificates,
+        backend_tls,
+        lb: scrimp_generate::LbSettings::default(),
+    };
     Apply::new(&config, Arc::default()).unwrap()
 }
 

@@ -90,8 +90,8 @@ fn tokens(text: &str) -> Result<Vec<Token>, String> {
     Ok(tokens)
 }
 
-const HTTP: &[&str] = &["server_names_hash_bucket_size", "map", "upstream", "server"];
-const STREAM: &[&str] = &["map_hash_bucket_size", "map", "upstream", "server"];
+const HTTP: &[&str] = &["server_names_hash_bucket_size", "map", "geo", "upstream", "server"];
+const STREAM: &[&str] = &["map_hash_bucket_size", "map", "geo", "upstream", "server"];
 const UPSTREAM: &[&str] = &["zone", "least_conn", "random", "hash", "server", "keepalive", "keepalive_timeout"];
 const MAP: &[&str] = &[
     "default",
@@ -209,6 +209,7 @@ pub(crate) fn check(directives: &[Directive], stream: bool) -> Result<(), String
             "map" if directive.words[2].starts_with("$scrimp_path_") => paths(inside)?,
             "map" if stream => by_name(inside)?,
             "map" => only(inside, MAP, "map")?,
+            "geo" => networks(inside)?,
             "upstream" => only(inside, UPSTREAM, "upstream")?,
             "server" if stream => only(inside, STREAM_SERVER, "server")?,
             "server" => {
@@ -244,6 +245,24 @@ fn certificate_names(entries: &[Directive]) -> Result<(), String> {
     Ok(())
 }
 
+/// Checks a list of clients: networks, each with `1` or an upstream.
+fn networks(entries: &[Directive]) -> Result<(), String> {
+    for entry in entries {
+        let is_valid = match entry.words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+            ["default", refusal] => refusal.starts_with("refused-"),
+            [network, value] => {
+                let is_network = network.split_once('/').is_some_and(|(ip, _)| ip.parse::<std::net::IpAddr>().is_ok());
+                is_network && (value == "1" || value.starts_with("scrimp-"))
+            }
+            _ => false,
+        };
+        if !is_valid || entry.block.is_some() {
+            return Err(format!("{:?} in a list of clients", entry.words));
+        }
+    }
+    no_duplicates(&entries.iter().map(Directive::name).collect::<Vec<_>>(), "network")
+}
+
 /// Checks a map from regular expressions to paths.
 fn paths(entries: &[Directive]) -> Result<(), String> {
     for entry in entries {
@@ -264,14 +283,15 @@ fn paths(entries: &[Directive]) -> Result<(), String> {
 
 /// Checks a map from server names to upstreams. An entry may have an empty upstream.
 fn by_name(entries: &[Directive]) -> Result<(), String> {
+    let is_pool = |pool: &str| pool.is_empty() || pool.starts_with("scrimp-") || pool.starts_with("$scrimp_clients_");
     for entry in entries {
         let is_valid = match entry.words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             ["hostnames"] => true,
-            ["default", pool] => pool.is_empty() || pool.starts_with("scrimp-"),
+            ["default", pool] => is_pool(pool),
             [name, pool] => {
                 let name = name.strip_prefix("\\\\").map(|name| name.strip_prefix("*.").unwrap_or(name));
                 let is_host = |name: &str| name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
-                name.is_some_and(is_host) && (pool.is_empty() || pool.starts_with("scrimp-"))
+                name.is_some_and(is_host) && is_pool(pool)
             }
             _ => false,
         };
@@ -283,7 +303,7 @@ fn by_name(entries: &[Directive]) -> Result<(), String> {
 }
 
 fn only(directives: &[Directive], allowed: &[&str], place: &str) -> Result<(), String> {
-    let nests = ["map", "upstream", "location", "if"];
+    let nests = ["map", "geo", "upstream", "location", "if"];
     for directive in directives {
         if !allowed.contains(&directive.name()) {
             return Err(format!("{:?} in {place}", directive.words));
@@ -306,6 +326,12 @@ fn check_references(directives: &[Directive]) -> Result<(), String> {
             return Err(format!("an upstream without servers: {:?}", upstream.words));
         }
     }
+    // The variable of a list of clients stands for the upstream in that list.
+    let lists = directives.iter().filter(|d| d.name() == "geo");
+    let is_known = |entry: &Directive| entry.name() == "default" || names.contains(&entry.words[1].as_str());
+    let lists: Vec<&str> =
+        lists.filter(|list| list.block.iter().flatten().all(is_known)).map(|list| &*list.words[1]).collect();
+    let names = [names, lists].concat();
     let (mut server_names, mut defaults) = (Vec::new(), Vec::new());
     for server in directives.iter().filter(|d| d.name() == "server") {
         let locations: Vec<String> = server.children("location").map(|l| l.words[1..].join(" ")).collect();
@@ -315,7 +341,7 @@ fn check_references(directives: &[Directive]) -> Result<(), String> {
             let Some(target) = pass.words.get(1).filter(|_| pass.name().ends_with("_pass")) else { continue };
             let target = target.split_once("://").map_or(target.as_str(), |(_, name)| name);
             let target = target.strip_suffix("$scrimp_target").unwrap_or(target);
-            if let Some(port) = target.strip_prefix("$scrimp_") {
+            if let Some(port) = target.strip_prefix("$scrimp_").filter(|_| !names.contains(&target)) {
                 let is_map = |d: &&Directive| d.words == ["map", "$ssl_preread_server_name", target];
                 let map = directives.iter().find(is_map).ok_or_else(|| format!("no map for port {port}"))?;
                 let pools = map.block.iter().flatten().filter_map(|entry| entry.words.get(1));

@@ -1,0 +1,136 @@
+//! Finds the settings of applications that a template ignores. It renders a sample application with and without a
+//! setting, and compares the texts. This module does no I/O.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::num::{NonZeroU32, NonZeroU64};
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
+
+use scrimp_model::app::{
+    App, AppLimits, AppSettings, AppState, ClientRange, Clients, Offer, PolicyName, Protocol, ProxyProtocol,
+};
+use scrimp_model::backend::Backend;
+use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
+use scrimp_model::name::{AppName, Port, Weight};
+use scrimp_model::pool::{Allow, AllowRule, Pool, PoolInputs, PoolSettings, Pools};
+
+use crate::template::Template;
+use crate::variables::{Environment, Model};
+
+/// The address of the first sample backend, and that of a sample client (RFC 5737).
+const BACKEND: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+const CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
+
+/// Gives a sample application one setting.
+type Change = fn(&mut App);
+
+/// Returns the keys that are set for a backend. The compiler asks for each new setting here.
+fn given_keys(pool: &Pool, backend: &Backend) -> impl Iterator<Item = (&'static str, Change)> {
+    // No template can apply `drain-grace`, and `omitted` says so.
+    let AppSettings {
+        policy,
+        proxy_protocol,
+        compress,
+        limits,
+        buffer_requests,
+        clients: _,
+        drain_grace_ms: _,
+        unknown: _,
+    } = &*backend.settings;
+    let AppLimits { connections, connection_bandwidth, bandwidth } = limits;
+    let keys: &[(&str, bool, Change)] = &[
+        ("weight", backend.weight != Weight::default(), |app| app.weight = Weight::try_from(7).unwrap_or_default()),
+        ("policy", policy.is_some(), |app| app.settings_mut().policy = Some(PolicyName::Hash)),
+        ("proxy-protocol", proxy_protocol.is_some(), |app| app.settings_mut().proxy_protocol = Some(ProxyProtocol::V1)),
+        ("compress", *compress, |app| app.settings_mut().compress = true),
+        ("connections", connections.is_some(), |app| app.settings_mut().limits.connections = NonZeroU32::new(7)),
+        ("connection-bandwidth", connection_bandwidth.is_some(), |app| {
+            app.settings_mut().limits.connection_bandwidth = NonZeroU64::new(70_000);
+        }),
+        ("bandwidth", bandwidth.is_some(), |app| app.settings_mut().limits.bandwidth = NonZeroU64::new(70_000)),
+        // nginx and HAProxy never buffer for h2c. `omitted` warns of that.
+        ("buffer-requests", buffer_requests.is_some() && backend.protocol != Protocol::H2c, |app| {
+            app.settings_mut().buffer_requests = Some(false);
+        }),
+        // The pool also knows the default.
+        ("clients", pool.settings.clients.is_some(), |app| {
+            app.settings_mut().clients =
+                Clients::try_from(vec![ClientRange::Network(ipnet::Ipv4Net::from(CLIENT).into())]).ok();
+        }),
+    ];
+    let given = keys.iter().filter(|(_, is_given, _)| *is_given).map(|(key, _, change)| (*key, *change));
+    given.collect::<Vec<_>>().into_iter()
+}
+
+/// Tests a template with sample applications.
+pub(crate) struct Probe<'a> {
+    pub(crate) template: &'a Template,
+    pub(crate) environment: &'a Environment,
+    pub(crate) now: Instant,
+}
+
+impl Probe<'_> {
+    /// Returns each application of `pools` with each of its keys that the template ignores. Skips applications whose
+    /// protocol the template does not serve: another balancer may serve them.
+    pub(crate) fn ignored_keys<'p>(&self, pools: &'p Pools) -> BTreeSet<(&'p AppName, &'static str)> {
+        let (mut known, mut ignored) = (HashMap::new(), BTreeSet::new());
+        let mut seen = BTreeSet::new();
+        for pool in pools.routes.iter().map(|route| &route.pool).filter(|pool| seen.insert(Arc::as_ptr(pool))) {
+            for backend in pool.all_backends() {
+                for (key, change) in given_keys(pool, backend) {
+                    let protocol = backend.protocol;
+                    if *known.entry((protocol, key)).or_insert_with(|| self.ignores(protocol, key, change)) {
+                        ignored.insert((&pool.app, key));
+                    }
+                }
+            }
+        }
+        ignored
+    }
+
+    /// Whether the template lists the backends of an application with this protocol.
+    pub(crate) fn serves(&self, protocol: Protocol) -> bool {
+        self.render(protocol, |_| {}).contains(&BACKEND.to_string())
+    }
+
+    fn ignores(&self, protocol: Protocol, key: &str, change: Change) -> bool {
+        let (usual, changed) = (self.render(protocol, |_| {}), self.render(protocol, change));
+        // A list of clients changes the text of an older template too, which then gets no pool.
+        let is_used = if key == "clients" { changed.contains(&CLIENT.to_string()) } else { changed != usual };
+        usual.contains(&BACKEND.to_string()) && !is_used
+    }
+
+    /// Renders a public application with two backends. Only the first can have another weight. An error gives an empty text.
+    fn render(&self, protocol: Protocol, change: Change) -> String {
+        let (port, listen) = const { (Port::new(8080).unwrap(), Port::new(8000).unwrap()) };
+        let Ok(name) = "sample".parse() else { return String::new() };
+        let mut app = App::new(name, protocol, port, listen);
+        app.settings_mut().clients = Some(Clients::any());
+        change(&mut app);
+        let second = App { weight: Weight::default(), ..app.clone() };
+        let model = Model::new(&sample_pools(&[vec![app], vec![second]], self.now), self.environment);
+        model.ok().and_then(|model| self.template.render(&model).ok()).unwrap_or_default()
+    }
+}
+
+/// Returns the pools for backends that offer these applications, all of them ready.
+pub(crate) fn sample_pools(offers: &[Vec<App>], now: Instant) -> Pools {
+    let member = |(number, apps): (u32, &Vec<App>)| Member {
+        id: NodeId(u64::from(number) + 1),
+        name: format!("sample-{number}").parse().ok(),
+        role: Some(Role::Backend),
+        address: SocketAddr::from((Ipv4Addr::from_bits(BACKEND.to_bits() + number), 1)),
+        state: MemberState::Alive,
+        since: SystemTime::UNIX_EPOCH,
+        reach: Reach::Unknown,
+        is_stopping: false,
+        offer: Some(Arc::new(Offer { apps: apps.iter().map(|app| (app.clone(), AppState::Ready)).collect() })),
+    };
+    let Ok(cluster) = "sample".parse() else { return Pools::default() };
+    let roster = Roster { cluster, me: NodeId(0), members: (0..).zip(offers).map(member).collect() };
+    let ports = offers.iter().flatten().map(|app| app.listen).collect();
+    let allow = Allow { rules: vec![AllowRule { ports, ..AllowRule::default() }] };
+    let inputs = PoolInputs { settings: PoolSettings { allow, ..PoolSettings::default() }, ..PoolInputs::default() };
+    Pools::default().next(&roster, &inputs, now)
+}

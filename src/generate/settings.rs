@@ -1,0 +1,146 @@
+//! The settings of `[lb]` that templates get, and the test of whether a template uses a setting.
+//!
+//! No list says what a template supports. A setting counts as used if a change of it changes the rendered text. That also
+//! holds for a user's template, and a new setting counts as ignored until a template gets it. This module does no I/O.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use ipnet::{IpNet, Ipv6Net};
+use scrimp_model::name::Port;
+use scrimp_model::timeouts::Timeouts;
+use serde::Serialize;
+
+use crate::template::{Template, TemplateError};
+use crate::variables::{HttpServer, Model};
+
+/// The settings that generate mode shares with the proxy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LbSettings {
+    /// Proxies in front, whose `X-Forwarded-…` headers count.
+    pub trusted_proxies: Vec<IpNet>,
+    /// Listen ports at which these proxies send a PROXY protocol header.
+    pub proxy_protocol: Vec<Port>,
+    /// Whether port 80 redirects to HTTPS.
+    pub https_redirect: bool,
+    /// Timeouts for clients and backends.
+    pub timeouts: Timeouts,
+}
+
+impl Default for LbSettings {
+    fn default() -> Self {
+        Self {
+            trusted_proxies: Vec::new(),
+            proxy_protocol: Vec::new(),
+            https_redirect: true,
+            timeouts: Timeouts::default(),
+        }
+    }
+}
+
+impl LbSettings {
+    /// Whether a trusted proxy can say at port 80 that its client has used HTTPS.
+    pub(crate) fn trusts_headers_at_80(&self) -> bool {
+        !self.trusted_proxies.is_empty() && !self.proxy_protocol.iter().any(|port| port.get() == 80)
+    }
+}
+
+/// [`LbSettings`] as top-level variables.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct LbModel {
+    /// The networks of the trusted proxies, sorted.
+    pub trusted_proxies: Vec<String>,
+    /// The listen ports at which they send a PROXY protocol header.
+    pub proxy_protocol_ports: Vec<u16>,
+    /// The timeouts in milliseconds, by their keys with `_` for `-`.
+    pub timeouts: BTreeMap<&'static str, u64>,
+}
+
+impl LbModel {
+    pub(crate) fn new(settings: &LbSettings) -> Self {
+        let all = &settings.timeouts;
+        let timeouts = [
+            ("connect", all.connect),
+            ("first_byte", all.first_byte),
+            ("header", all.header),
+            ("body_progress", all.body_progress),
+            ("idle", all.idle),
+            ("response", all.response),
+            ("response_pause", all.response_pause),
+            ("tcp_idle", all.tcp_idle),
+            ("udp_idle", all.udp_idle),
+        ];
+        Self {
+            trusted_proxies: networks_text(&settings.trusted_proxies),
+            proxy_protocol_ports: settings.proxy_protocol.iter().map(|port| port.get()).collect(),
+            timeouts: timeouts.map(|(key, span)| (key, u64::try_from(span.as_millis()).unwrap_or(u64::MAX))).into(),
+        }
+    }
+}
+
+/// Writes networks so that nginx, HAProxy and the proxy all find the same clients in them.
+pub(crate) fn networks_text(networks: &[IpNet]) -> Vec<String> {
+    let portable = |network: IpNet| match network {
+        // nginx cannot parse this address, which no client has.
+        IpNet::V4(v4) if v4.addr() == Ipv4Addr::BROADCAST => Vec::new(),
+        // HAProxy would find all IPv4 clients in `::/0`, as mapped addresses. No client but `::1` is in `::/8`.
+        IpNet::V6(v6) if v6.contains(&Ipv4Addr::UNSPECIFIED.to_ipv6_mapped()) => {
+            let upper_half = |bits: u8| Ipv6Net::new_assert(Ipv6Addr::from_bits(1 << (128 - bits)), bits);
+            (v6.prefix_len() + 1..=8).chain([128]).rev().map(upper_half).map(IpNet::V6).collect()
+        }
+        _ => vec![network],
+    };
+    IpNet::aggregate(&networks.to_vec()).into_iter().flat_map(portable).map(|network| network.to_string()).collect()
+}
+
+impl Template {
+    /// Whether a key of `[lb]`, such as `timeouts.connect`, has an effect with this template and these settings.
+    pub(crate) fn uses(&self, key: &str, settings: &LbSettings) -> Result<bool, TemplateError> {
+        let mut sample = Model { lb: LbModel::new(settings), ..Model::full_sample() };
+        if !settings.proxy_protocol.is_empty() {
+            sample.lb.proxy_protocol_ports = vec![sample.http[0].listen, sample.tcp[0].listen];
+        }
+        let mut changed = sample.clone();
+        match key.split_once('.').unwrap_or((key, "")) {
+            // scrimp itself applies these. A template that ignores `backend-tls` is refused.
+            ("mode" | "generate" | "allow" | "https" | "backend-tls", _) => return Ok(true),
+            ("policy", _) => changed.pools.iter_mut().for_each(|pool| pool.policy = "hash"),
+            ("trusted-proxies", _) => changed.lb.trusted_proxies.push("192.0.2.0/24".to_owned()),
+            ("proxy-protocol", _) => {
+                changed.lb.proxy_protocol_ports.extend([sample.http[1].listen, sample.tcp[1].listen]);
+            }
+            ("https-redirect", _) => {
+                servers(&mut changed).for_each(|server| (server.redirects, server.otherwise) = (false, "not-found"));
+            }
+            ("certificate", _) => {
+                changed.http.iter_mut().for_each(|port| port.certificates.clear());
+                servers(&mut changed).for_each(|server| server.chain.clear());
+            }
+            // A small step finds the timeout that loses against a longer one, where a program has one for both.
+            ("timeouts", name) => match changed.lb.timeouts.get_mut(name.replace('-', "_").as_str()) {
+                Some(milliseconds) => *milliseconds += 1,
+                None => return Ok(false),
+            },
+            _ => return Ok(false),
+        }
+        Ok(self.render(&changed)? != self.render(&sample)?)
+    }
+}
+
+fn servers(model: &mut Model) -> impl Iterator<Item = &mut HttpServer> {
+    model.http.iter_mut().flat_map(|port| &mut port.servers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn networks_mean_the_same_to_all_programs() {
+        let text = |networks: &[&str]| {
+            networks_text(&networks.iter().map(|net| net.parse().unwrap()).collect::<Vec<_>>()).join(" ")
+        };
+        assert_eq!(text(&["10.0.0.0/8", "10.1.2.3/32", "255.255.255.255/32", "::1/128"]), "10.0.0.0/8 ::1/128");
+        assert_eq!(text(&["::/0"]), "::1/128 100::/8 200::/7 400::/6 800::/5 1000::/4 2000::/3 4000::/2 8000::/1");
+    }
+}

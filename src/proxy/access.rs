@@ -1,0 +1,91 @@
+//! Enforces the setting `clients`, the IP allowlist of an application, for requests, connections and UDP flows. Those that
+//! are open when the list changes end if it no longer admits their client.
+
+use std::cell::Cell;
+use std::fmt;
+use std::future::poll_fn;
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::Poll;
+
+use scrimp_model::backend::Backend;
+use scrimp_model::pool::Pool;
+
+use crate::io::notify::{LocalNotify, Notified};
+use crate::worker::Worker;
+
+/// Tracks when the lists of clients change. The pools change far more often, which must not wake idle connections.
+#[derive(Default)]
+pub(crate) struct ListChanges {
+    /// The last `Pools::clients_revision` that the worker has seen.
+    revision: Cell<u64>,
+    /// The number of notifications of `Worker::changes` at the last change of a list.
+    changed_at: Cell<u64>,
+    notify: Rc<LocalNotify>,
+}
+
+impl Worker {
+    /// Whether a client may use a pool. A refusal is counted and logged. `place` begins its line, such as "TCP port 5432".
+    #[inline]
+    pub(crate) fn admits(&self, pool: &Pool, client: IpAddr, place: impl fmt::Display) -> bool {
+        let Some(clients) = &pool.settings.clients else { return true };
+        if self.with_pools(|pools| pools.admits(pool, client)) {
+            return true;
+        }
+        let (app, client) = (&pool.app, client.to_canonical());
+        self.shared.counters.forbidden.inc();
+        self.shared.failures.record(app, || {
+            format!(
+                "{place} for {client}: refused by the setting `clients` of {app} ({:.200}): to serve this client, add its \
+                 address there, or set clients = \"any\"",
+                clients.to_string()
+            )
+        });
+        false
+    }
+
+    /// Wakes the open connections if a list has changed. Call it after each notification of `changes`.
+    pub(crate) fn note_list_changes(&self) {
+        let revision = self.with_pools(|pools| pools.clients_revision);
+        if self.list_changes.revision.replace(revision) != revision {
+            self.list_changes.changed_at.set(self.changes.notifications());
+            self.list_changes.notify.notify_waiters();
+        }
+    }
+
+    /// Whether a client has lost its access to a backend, which is counted and logged. `since` is the number of
+    /// notifications of `changes` at the last check.
+    pub(crate) fn is_revoked(&self, backend: &Backend, client: IpAddr, since: u64) -> bool {
+        if self.list_changes.changed_at.get() <= since || self.with_pools(|pools| pools.still_admits(backend, client)) {
+            return false;
+        }
+        let (app, client) = (&backend.app, client.to_canonical());
+        self.shared.counters.forbidden.inc();
+        let line = || format!("connection for {client}: closed, because the setting `clients` of {app} has changed");
+        self.shared.failures.record(app, line);
+        true
+    }
+
+    /// Runs `work` to its end. Returns `None` if the client loses its access before: see [`Worker::is_revoked`].
+    pub(crate) fn run_while_admitted<'a, T>(
+        &'a self,
+        backend: &'a Backend,
+        client: IpAddr,
+        mut since: u64,
+        mut work: Pin<&'a mut impl Future<Output = T>>,
+    ) -> impl Future<Output = Option<T>> + 'a {
+        let mut notified = None;
+        poll_fn(move |cx| {
+            // A connection stays in its task, so one registration is enough.
+            if notified.is_none() {
+                notified.insert(Notified::new(&self.list_changes.notify)).register(cx);
+            }
+            let changed_at = self.list_changes.changed_at.get();
+            if changed_at > since && self.is_revoked(backend, client, std::mem::replace(&mut since, changed_at)) {
+                return Poll::Ready(None);
+            }
+            work.as_mut().poll(cx).map(Some)
+        })
+    }
+}
