@@ -226,3 +226,30 @@ fn delete_stays_with_a_backend_whose_node_is_silent() {
     gate.open();
     assert_eq!((delete.response().text(), runs.load(Ordering::SeqCst)), ("first", 1));
 }
+
+#[test]
+#[ignore = "needs nginx"]
+fn nginx_does_not_repeat_a_delete_after_a_timeout() {
+    let (cluster, mut nginx) = (Cluster::new(), Nginx::prepare());
+    let _lb = generating(&cluster, &mut nginx, "[lb.timeouts]\nresponse = \"1s\"\nresponse-pause = \"1s\"\n");
+    let (gate, runs, listen) = (Gate::new(), Arc::new(AtomicUsize::new(0)), cluster.listen());
+    let names = ["first", "second"];
+    let _backends = names.map(|name| {
+        let (held, runs) = (gate.clone(), Arc::clone(&runs));
+        let origin = Origin::http(move |request| {
+            if request.line.starts_with("DELETE") {
+                runs.fetch_add(1, Ordering::SeqCst);
+                held.wait();
+            }
+            Some(ok(name))
+        });
+        (cluster.backend(name, &[&format!("web:{},listen={}", origin.port(), listen.port())]), origin)
+    });
+    for name in names {
+        eventually(name, || http_get(listen, "x", "/").is_ok_and(|(_, body)| body == name));
+    }
+    assert_eq!(send(listen, "DELETE", "/item", "").response().status(), 504);
+    eventually("the request has arrived", || runs.load(Ordering::SeqCst) > 0);
+    assert_eq!(runs.load(Ordering::SeqCst), 1);
+    gate.open();
+}

@@ -10,7 +10,7 @@ const JOINED: &str = "----------BEGIN ";
 /// The byte order mark (BOM) that Windows programs write at the beginning of a file.
 const BOM: char = '\u{feff}';
 
-/// Reads the certificates of a PEM file, each once and in their order. Skips keys and text. Returns `None` if there is
+/// Reads the certificates of a PEM file in their order. Skips duplicates, keys and text. Returns `None` if there is
 /// no certificate, or if one is malformed.
 #[must_use]
 pub fn read_chain(pem: &[u8]) -> Option<Chain> {

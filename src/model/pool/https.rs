@@ -30,7 +30,7 @@ pub struct SecureHosts {
     pub has_address: bool,
     /// The names that already have a certificate from ACME.
     pub issued: BTreeSet<CertificateName>,
-    /// Those of `names` that are in certificates from files.
+    /// The names in certificates from files. `names` has them too.
     pub in_files: BTreeSet<String>,
     /// The names whose certificate every balancer has. Port 80 redirects their clients to HTTPS.
     pub everywhere: BTreeSet<String>,
