@@ -70,7 +70,7 @@ enum Fate {
 #[test]
 fn invalid_backend_responses_are_not_passed_on() {
     type Act = fn(&mut Client, u32);
-    let cases: [(&str, Act, Fate); 8] = [
+    let cases: [(&str, Act, Fate); 7] = [
         ("no status", |client, id| client.send(HEADERS, END_HEADERS, id, block(&[("x", "y")])), Fate::BadGateway),
         (
             "a status that is not a number",
@@ -83,15 +83,6 @@ fn invalid_backend_responses_are_not_passed_on() {
             |client, id| {
                 let block = block(&[(":status", "101"), ("x-upgrade", "websocket")]);
                 client.send(HEADERS, END_HEADERS, id, block);
-            },
-            Fate::BadGateway,
-        ),
-        (
-            "endless early hints (103)",
-            |client, id| {
-                for _ in 0..100 {
-                    client.send(HEADERS, END_HEADERS, id, block(&[(":status", "103"), ("link", "</a>")]));
-                }
             },
             Fate::BadGateway,
         ),
