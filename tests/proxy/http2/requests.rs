@@ -90,27 +90,23 @@ fn bodies_pass_both_ways() {
     let mut client = proxy.http2_client();
     let body: Vec<u8> = (0..1_000_000_u32).flat_map(u32::to_le_bytes).take(1_500_000).collect();
     let length = body.len().to_string();
-    let mut whole = 65535;
+    // The client confirms no later SETTINGS, so a larger window for streams never applies.
+    let (mut whole, initial) = (65535, client.settings[&4] as usize);
     for (stream, fields) in [(1, &[("content-length", &*length)][..]), (3, &[])] {
         client.post(stream, "/", fields);
         // Send only as much as the windows allow.
-        let (mut sent, mut granted) = (0, 0);
+        let (mut sent, mut window) = (0, initial);
         while sent < body.len() {
-            // The proxy may enlarge the windows of all streams.
-            let initial = client.settings[&4];
-            let count = (body.len() - sent).min(16000).min(initial as usize + granted - sent).min(whole);
+            let count = (body.len() - sent).min(16000).min(window).min(whole);
             if count == 0 {
                 // One for the stream before may come late.
-                client.until("a window", |client| {
-                    client.settings[&4] != initial
-                        || [0, stream].iter().any(|id| client.window_updates.contains_key(id))
-                });
+                client.until("a window", |client| [0, stream].iter().any(|id| client.window_updates.contains_key(id)));
                 whole += client.window_updates.remove(&0).unwrap_or_default();
-                granted += client.window_updates.remove(&stream).unwrap_or_default();
+                window += client.window_updates.remove(&stream).unwrap_or_default();
                 continue;
             }
             client.data(stream, 0, &body[sent..sent + count]);
-            (sent, whole) = (sent + count, whole - count);
+            (sent, window, whole) = (sent + count, window - count, whole - count);
         }
         client.data(stream, END_STREAM, []);
         let answer = client.answer(stream);

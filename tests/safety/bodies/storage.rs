@@ -58,7 +58,9 @@ fn paused_uploads_change_no_other_body() {
     let site = site_with_files(Cluster::new(), origin.port(), "", "1GiB");
     let head = format!("{PUT}Content-Length: 8000000\r\n\r\n");
     let _paused: Vec<Wire> =
-        (0..8).map(|_| site.send_from(2, [head.as_bytes(), &vec![0; 7_000_000]].concat())).collect();
+        (0..7).map(|_| site.send_from(2, [head.as_bytes(), &vec![0; 7_150_000]].concat())).collect();
+    // The pause is the input of this test.
+    std::thread::sleep(std::time::Duration::from_millis(500));
     assert_eq!(end_upload(begin_upload(&site, 3, "", 500_000)), (200, "500000 500000".to_owned()));
 }
 
