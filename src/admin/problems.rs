@@ -182,7 +182,7 @@ fn set_stores(board: &Board, stores: &[StoreReport]) {
 
 fn set_lists(board: &Board, lists: &[ListReport]) {
     const LIST: Kind = Kind::new("list");
-    let subject = |list: &ListReport| format!("{}: {}", list.subject(), list.place);
+    let subject = |list: &ListReport| format!("{}: {}", list.subject(), list.source);
     let problem = |list: &ListReport| {
         let problem = list.problem.as_ref()?;
         Some(Problem::new(subject(list), format!("{}: {problem}", subject(list))))

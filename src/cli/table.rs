@@ -119,11 +119,11 @@ fn keys_in_use(view: &MembersView, width: usize) -> String {
 fn lists_line(lists: &[ListReport], now: SystemTime, width: usize) -> String {
     let subject = lists.first().map_or("", ListReport::subject);
     let backends = number(lists.iter().map(|list| list.backends).sum(), "backend");
-    let places: Vec<String> = lists.iter().map(|list| list.place.clone()).collect();
+    let sources: Vec<String> = lists.iter().map(|list| list.source.clone()).collect();
     let is_read = lists.iter().all(|list| list.read_at.is_some());
     let oldest = lists.iter().filter_map(|list| list.read_at).min().filter(|_| is_read);
     let read = oldest.map_or_else(|| "not read yet".to_owned(), |read| format!("read {}", ago(read, now)));
-    format!("{subject}: {backends} from {}, {read}", shorten(&places, width.saturating_sub(60), "-"))
+    format!("{subject}: {backends} from {}, {read}", shorten(&sources, width.saturating_sub(60), "-"))
 }
 
 /// Describes one of this node's cluster keys, and which members use it or do not have it.
@@ -650,9 +650,9 @@ mod tests {
 
     #[test]
     fn lists_of_an_application_share_a_line() {
-        let list = |place: &str, backends, seconds: Option<u64>| ListReport {
+        let list = |source: &str, backends, seconds: Option<u64>| ListReport {
             app: Some("web".parse().unwrap()),
-            place: place.into(),
+            source: source.into(),
             backends,
             read_at: seconds.map(|seconds| (now() - Duration::from_secs(seconds)).into()),
             problem: None,

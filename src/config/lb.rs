@@ -39,7 +39,7 @@ pub struct LbConfig {
     /// The ACME settings. `None` if automatic HTTPS is off.
     pub https: Option<scrimp_acme::Settings>,
     /// The source position of each key that the file has.
-    given: Vec<SourcePosition>,
+    pub(crate) given: Vec<SourcePosition>,
 }
 
 /// Which program forwards the requests.

@@ -22,6 +22,7 @@ mod key;
 mod lb;
 mod log;
 mod node;
+mod reload;
 mod section;
 mod source;
 mod state;
@@ -42,6 +43,7 @@ pub use key::{key_line, keygen};
 pub use lb::{LbConfig, Mode};
 pub use log::LogConfig;
 pub use node::{GOSSIP_PORT, NodeConfig};
+pub use reload::{check_reload, restart_needed};
 use scrimp_discovery::Engine;
 use scrimp_model::member::Role;
 use scrimp_sys::state_file::StateDirectory;
@@ -225,33 +227,6 @@ impl Config {
             is_auto: self.node.finds_address(),
         }
     }
-}
-
-/// Returns the names of the changed settings that need a restart.
-#[must_use]
-pub fn restart_needed(old: &Config, new: &Config) -> Vec<&'static str> {
-    [
-        ("node.name", old.node.name != new.node.name),
-        ("node.bind", old.node.bind != new.node.bind),
-        ("node.advertise", old.node.advertise != new.node.advertise),
-        ("node.notices", old.node.notices != new.node.notices),
-        ("app.backends", old.engine != new.engine),
-        ("node.restart", old.node.restarts_program != new.node.restarts_program),
-        ("cluster.name", old.cluster.name != new.cluster.name),
-        ("cluster.seeds", old.cluster.seed_urls().ne(new.cluster.seed_urls())),
-        ("admin.listen", old.admin.listen != new.admin.listen),
-        ("admin.hosts", old.admin.hosts != new.admin.hosts),
-        ("admin.token", old.admin.token_hash != new.admin.token_hash),
-        ("log.level", old.log.filter != new.log.filter),
-        ("log.format", old.log.format != new.log.format),
-        ("lb.mode", old.lb.mode != new.lb.mode),
-        ("lb.bind", old.lb.proxy.bind != new.lb.proxy.bind),
-        ("lb.workers", old.lb.proxy.workers != new.lb.proxy.workers),
-        ("lb.https", old.lb.https != new.lb.https),
-    ]
-    .into_iter()
-    .filter_map(|(name, differs)| differs.then_some(name))
-    .collect()
 }
 
 /// Returns the applications from `--app`, or else from `SCRIMP_APP`, or else from the files. Those in the files are

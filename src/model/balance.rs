@@ -63,8 +63,8 @@ impl Balancer {
         if let (Policy::RoundRobin(old), Policy::RoundRobin(new))
         | (Policy::LeastConnections(old), Policy::LeastConnections(new)) = (&self.policy, &next.policy)
         {
-            let place = |at: usize| backends.binary_search_by_key(&last.get(at)?.address, |b| b.address).ok();
-            new.resume(old.upcoming().find_map(place));
+            let position = |at: usize| backends.binary_search_by_key(&last.get(at)?.address, |b| b.address).ok();
+            new.resume(old.upcoming().find_map(position));
         }
         next
     }

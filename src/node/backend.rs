@@ -16,7 +16,8 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
-use super::{Node, NodeEvent, ReadConfig, Refusal, read_again};
+use super::reload::{Refusal, read_again};
+use super::{Node, NodeEvent, ReadConfig};
 
 /// Timeout for telling all members that the program has exited.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -2,49 +2,40 @@
 
 pub(crate) mod acme;
 pub(crate) mod invitations;
-mod pool_inputs;
+mod output;
+mod pools;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pool_inputs::InputChannels;
+use output::{Output, Running};
+use pools::{InputChannels, update_pools};
 use scrimp_acme::{Https, Inbox, certificate_files, secure_hosts};
 use scrimp_admin::ReloadAnswer;
 use scrimp_config::{AppConfig, Config, Mode};
 use scrimp_discovery::saved_lists::SavedLists;
-use scrimp_generate::Generator;
 use scrimp_generate::workers::Program;
-use scrimp_gossip::Gossip;
 use scrimp_health::connect_probes;
-use scrimp_model::app::{AppState, IpProtocol};
+use scrimp_model::app::AppState;
 use scrimp_model::certificate::{Certificate, Managed};
 use scrimp_model::member::Role;
-use scrimp_model::name::Port;
-use scrimp_model::pool::{ListedApp, Machine, PoolSettings, Pools, SecureHosts};
-use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback, OpenInOldProcesses};
+use scrimp_model::pool::{ListedApp, PoolSettings, Pools, SecureHosts};
+use scrimp_offer::feedback::{Feedback, OpenInOldProcesses};
 use scrimp_offer::offering::{Offering, OpenHere};
 use scrimp_offer::{DRAIN_TIMEOUT, listed};
-use scrimp_proxy::Proxy;
 use scrimp_report::problem::{Kind, Problem};
-use scrimp_report::{ConfigReport, GenerateCounters, GenerateReport, ListReport, ProxyCounters, changes, problem};
-use scrimp_seed::KnownMembers;
+use scrimp_report::{ConfigReport, ListReport, changes, problem};
+use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
-use scrimp_sys::time::sleep_until;
-use scrimp_sys::watch::Watched as _;
-use scrimp_sys::{address, inherited};
 use tokio::sync::watch;
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::{info, warn};
 
+use super::reload::{Refusal, read_again};
 use super::upgrade::{Executable, Successor, has_service_manager};
-use super::{Node, NodeEvent, ReadConfig, Refusal, notify_systemd, read_again};
+use super::{Node, NodeEvent, ReadConfig, notify_systemd};
 use crate::upgrade::sockets;
-
-/// Timeout for a replaced process to finish its open connections.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Minimum time for other balancers to finish their requests to the applications of this machine.
 const DRAIN_MIN: Duration = Duration::from_secs(5);
@@ -208,10 +199,7 @@ impl Balancer {
         self.listed.send_replace(Arc::new(with_lists(&self.node.config)));
         self.offering.replace_apps(of_this_machine(&self.node.config)).await;
         let lb = &mut self.node.config.lb;
-        lb.pools = new.lb.pools;
-        lb.generate = new.lb.generate;
-        lb.certificates = new.lb.certificates;
-        lb.proxy = scrimp_proxy::Config { bind: lb.proxy.bind.clone(), workers: lb.proxy.workers, ..new.lb.proxy };
+        lb.reload(new.lb);
         self.certificates.send_replace(lb.certificates.clone());
         self.generate.send_replace(lb.generate.clone());
         self.inbox.iter().for_each(|inbox| inbox.rekey(&acme::secrets(&self.node.config)));
@@ -328,323 +316,17 @@ fn start_pools(
     open_here: watch::Sender<OpenHere>,
 ) -> watch::Receiver<Arc<Pools>> {
     let known = node.old.as_ref().map(|(_, node)| node.members.clone());
-    let places = with_lists(&node.config).iter().map(|app| app.backends.len()).sum();
+    let sources = with_lists(&node.config).iter().map(|app| app.backends.len()).sum();
     let (pools_tx, pools) = watch::channel(Arc::default());
     let (gossip, closed, own_ports) = (Arc::clone(&node.gossip), node.closed.clone(), node.own_ports.clone());
     node.spawn(async move {
         if known.is_some() || !inherited::unused_ports().is_empty() {
             let offers = sockets::wait_for_offers(&gossip, known.as_deref());
             let own = offering.wait_until_offered();
-            let all = async { tokio::join!(offers, own, listed::wait_until_read(lists, places)) };
+            let all = async { tokio::join!(offers, own, listed::wait_until_read(lists, sources)) };
             let _ = closed.run_until_cancelled(all).await;
         }
         update_pools(gossip, inputs, own_ports, pools_tx, feedback, open_here, closed).await;
     });
     pools
-}
-
-/// Computes the pools again when the roster or an input changes, and when `recheck_at` of the last pools is due. Tells
-/// the backends which of their applications are refused, and how much is open there while they drain.
-async fn update_pools(
-    gossip: Arc<Gossip>,
-    mut inputs: InputChannels,
-    own_ports: Vec<(Port, IpProtocol)>,
-    pools: watch::Sender<Arc<Pools>>,
-    mut feedback: Feedback,
-    open_here: watch::Sender<OpenHere>,
-    closed: CancellationToken,
-) {
-    let mut roster = gossip.roster.clone();
-    loop {
-        // This machine's addresses may have changed since the last time.
-        let addresses = address::local_addresses().unwrap_or_default().into_iter().map(|local| local.ip).collect();
-        let members = roster.get_and_update();
-        let next = {
-            let machine = Machine { addresses, ports: own_ports.clone() };
-            pools.get().next(&members, &inputs.read(machine), Instant::now())
-        };
-        let next = Arc::new(next);
-        pools.send_replace(Arc::clone(&next));
-        loop {
-            let (mut all, is_waiting) = feedback.compute(&members, &next, Instant::now());
-            let open = all.remove(&members.me).and_then(|own| own.open);
-            open_here.send_replace(open.and_then(|open| Some((members.this_node()?.offer.clone()?, open))));
-            gossip.offer_feedback(Arc::clone(&members), all).await;
-            let recount_at = is_waiting.then(|| Instant::now() + COUNT_INTERVAL);
-            tokio::select! {
-                changed = roster.changed() => if changed.is_err() { return } else { break },
-                has_changed = inputs.changed() => if has_changed { break } else { return },
-                () = sleep_until(next.recheck_at) => break,
-                () = sleep_until(recount_at) => {}
-                () = feedback.problems_changed() => {}
-                () = closed.cancelled() => return,
-            }
-        }
-    }
-}
-
-/// The proxy or the generator, checked and not yet running.
-enum Output {
-    Proxy,
-    Generate(Box<Generator>, Arc<GenerateCounters>),
-}
-
-/// The running proxy or generator.
-enum Running {
-    Proxy(Proxy),
-    Generate(Generating),
-}
-
-struct Generating {
-    pools: watch::Receiver<Arc<Pools>>,
-    managed: watch::Receiver<Arc<Managed>>,
-    report: watch::Sender<Arc<GenerateReport>>,
-    counters: Arc<GenerateCounters>,
-    /// See [`Generator::files_hash`].
-    files_hash: u64,
-    stop: CancellationToken,
-    /// Cancelled if the task ends although `stop` was not cancelled.
-    failed: CancellationToken,
-    task: tokio::task::JoinHandle<()>,
-}
-
-impl Output {
-    fn prepare(config: &Config) -> anyhow::Result<Self> {
-        match (config.lb.mode, &config.lb.generate) {
-            (Mode::Generate, Some(generate)) => {
-                let counters = Arc::<GenerateCounters>::default();
-                let generator = Generator::new(generate.clone(), Arc::clone(&counters))?;
-                log_ignored_keys(config, Some(&generator));
-                Ok(Self::Generate(Box::new(generator), counters))
-            }
-            (Mode::Generate, None) => anyhow::bail!("lb.mode is \"generate\", but lb.generate is missing"),
-            (Mode::Proxy, _) => {
-                scrimp_proxy::tls::load(&config.lb.proxy)?;
-                log_ignored_keys(config, None);
-                Ok(Self::Proxy)
-            }
-        }
-    }
-
-    fn start(
-        self,
-        config: &Config,
-        pools: watch::Receiver<Arc<Pools>>,
-        managed: watch::Receiver<Arc<Managed>>,
-        sources: &mut scrimp_admin::Sources,
-    ) -> anyhow::Result<Running> {
-        match self {
-            Self::Proxy => {
-                let counters = Arc::<ProxyCounters>::default();
-                let proxy = Proxy::start(config.lb.proxy.clone(), pools, managed, Arc::clone(&counters))?;
-                sources.listeners = Some(proxy.listeners());
-                sources.proxy_counters = Some(counters);
-                Ok(Running::Proxy(proxy))
-            }
-            Self::Generate(mut generator, counters) => {
-                generator.expects_members = !KnownMembers::new(&config.state).read().is_empty();
-                let (report, report_rx) = watch::channel(Arc::default());
-                sources.generate = Some(report_rx);
-                sources.generate_counters = Some(Arc::clone(&counters));
-                let failed = CancellationToken::new();
-                Ok(Running::Generate(Generating::start(*generator, pools, managed, report, counters, failed)))
-            }
-        }
-    }
-}
-
-fn log_ignored_keys(config: &Config, generator: Option<&Generator>) {
-    config.lb.ignored_keys(generator).iter().for_each(|sentence| warn!("{sentence}"));
-}
-
-impl Running {
-    /// See [`Proxy::visited`]. Generate mode has no such data.
-    fn visited(&self) -> Option<watch::Receiver<Arc<BTreeSet<SocketAddr>>>> {
-        match self {
-            Self::Proxy(proxy) => Some(proxy.visited()),
-            Self::Generate(_) => None,
-        }
-    }
-
-    fn name(&self) -> &'static str {
-        match self {
-            Self::Proxy(_) => "proxy",
-            Self::Generate(_) => "generate",
-        }
-    }
-
-    /// Returns a future that completes when a part of the proxy or the generator has stopped.
-    fn stopped(&self) -> WaitForCancellationFutureOwned {
-        match self {
-            Self::Proxy(proxy) => proxy.stopped(),
-            Self::Generate(generating) => generating.failed.clone().cancelled_owned(),
-        }
-    }
-
-    /// Applies the settings that can change while running. On an error, the old ones stay in use.
-    async fn reload(&mut self, old: &Config, new: &Config) -> Result<(), String> {
-        match self {
-            Self::Proxy(proxy) => {
-                proxy.reload_certificates(&new.lb.proxy).map_err(|error| error.to_string())?;
-                proxy.reconfigure(new.lb.proxy.clone());
-            }
-            Self::Generate(generating) => {
-                if let Some(generate) = &new.lb.generate
-                    && old.lb.mode == new.lb.mode
-                {
-                    let generator = Generator::new(generate.clone(), Arc::clone(&generating.counters))
-                        .map_err(|error| error.to_string())?;
-                    log_ignored_keys(new, Some(&generator));
-                    generating.replace(generator).await;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns copies of the listening sockets, for the process that replaces this one.
-    fn sockets(&self) -> io::Result<Vec<PassedSocket>> {
-        match self {
-            Self::Proxy(proxy) => proxy.sockets(),
-            Self::Generate(_) => Ok(Vec::new()),
-        }
-    }
-
-    /// See [`Proxy::drain_notifier`]. In generate mode, this process has no connections.
-    fn drain_notifier(&self) -> Option<impl Fn() + Send + use<>> {
-        match self {
-            Self::Proxy(proxy) => Some(proxy.drain_notifier()),
-            Self::Generate(_) => None,
-        }
-    }
-
-    /// Finishes open connections, while another process serves new clients.
-    async fn finish(self) {
-        match self {
-            Self::Proxy(proxy) => {
-                let cut = proxy.finish(FINISH_TIMEOUT).await;
-                if cut > 0 {
-                    warn!("closed {cut} connections that were still open after {FINISH_TIMEOUT:?}");
-                }
-            }
-            Self::Generate(generating) => generating.end().await,
-        }
-    }
-
-    async fn end(self) {
-        match self {
-            Self::Proxy(proxy) => {
-                let cut = proxy.drain(DRAIN_TIMEOUT).await;
-                if cut > 0 {
-                    warn!("closed {cut} connections that were still open after {DRAIN_TIMEOUT:?}");
-                }
-            }
-            // nginx keeps running with the last valid file.
-            Self::Generate(generating) => generating.end().await,
-        }
-    }
-}
-
-impl Generating {
-    fn start(
-        generator: Generator,
-        pools: watch::Receiver<Arc<Pools>>,
-        managed: watch::Receiver<Arc<Managed>>,
-        report: watch::Sender<Arc<GenerateReport>>,
-        counters: Arc<GenerateCounters>,
-        failed: CancellationToken,
-    ) -> Self {
-        let (stop, files_hash) = (CancellationToken::new(), generator.files_hash());
-        let run = generator.run(pools.clone(), managed.clone(), report.clone(), stop.clone());
-        let (guard, stopped) = (failed.clone().drop_guard(), stop.clone());
-        let task = tokio::spawn(async move {
-            tracing::trace!("started: generate");
-            run.await;
-            if stopped.is_cancelled() {
-                guard.disarm();
-            }
-        });
-        Self { pools, managed, report, counters, files_hash, stop, failed, task }
-    }
-
-    async fn replace(&mut self, mut generator: Generator) {
-        if generator.files_hash() != self.files_hash {
-            generator.force_reload();
-        }
-        self.stop.cancel();
-        let _ = (&mut self.task).await;
-        let (report, counters) = (self.report.clone(), Arc::clone(&self.counters));
-        let (pools, managed) = (self.pools.clone(), self.managed.clone());
-        *self = Self::start(generator, pools, managed, report, counters, self.failed.clone());
-    }
-
-    async fn end(self) {
-        self.stop.cancel();
-        let _ = self.task.await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-
-    use scrimp_gossip::Bound;
-    use scrimp_model::app::Protocol;
-    use scrimp_model::member::{Reach, Roster};
-
-    use super::*;
-
-    fn roster(reach: Reach) -> Arc<Roster> {
-        let backend = ([10, 0, 0, 1], 8080).into();
-        Arc::new(Roster::of_one(backend, Protocol::Tcp, Port::new(8080).unwrap(), reach))
-    }
-
-    fn start_gossip() -> Gossip {
-        let bind = ([127, 0, 0, 1], 0).into();
-        let (cluster, name) = ("test".parse().unwrap(), "lb".parse().unwrap());
-        let config =
-            scrimp_gossip::Config { cluster, keys: Vec::new(), name, role: Role::Balancer, bind, is_auto: false };
-        let bound = Bound::bind(config).unwrap();
-        let address = bound.address();
-        bound.start(address, Arc::default()).unwrap()
-    }
-
-    #[tokio::test]
-    async fn postponed_suspicion_takes_effect_without_a_new_roster() {
-        let (rosters, roster_rx) = watch::channel(roster(Reach::Answers));
-        let (_settings, settings) = watch::channel(PoolSettings::default());
-        let inputs = InputChannels {
-            settings,
-            connect_failures: watch::channel(Arc::default()).1,
-            secure_hosts: watch::channel(SecureHosts::default()).1,
-            listed: watch::channel(Arc::default()).1,
-        };
-        let (pools_tx, mut pools) = watch::channel(Arc::default());
-        let closed = CancellationToken::new();
-        let mut gossip = start_gossip();
-        gossip.roster = roster_rx;
-        let task = tokio::spawn(update_pools(
-            Arc::new(gossip),
-            inputs,
-            Vec::new(),
-            pools_tx,
-            Feedback::new(None, watch::channel(Some(HashMap::new())).1, Arc::default()),
-            watch::Sender::new(None),
-            closed.clone(),
-        ));
-        pools.changed().await.unwrap();
-        let load = Arc::clone(pools.get_and_update().loads().next().unwrap());
-        load.record_success(Instant::now());
-        rosters.send_replace(roster(Reach::Silent));
-        pools.changed().await.unwrap();
-        let is_postponed = pools.get_and_update().unhealthy() == 0;
-        // On a busy machine the success may be old already.
-        let is_old = load.since_success(Instant::now()).unwrap() >= scrimp_model::pool::EVIDENCE;
-        assert!(is_postponed || is_old, "the recent success postpones the suspicion");
-        // No further roster arrives.
-        let soon = tokio::time::timeout(Duration::from_secs(20), pools.wait_for(|pools| pools.unhealthy() > 0));
-        assert!(soon.await.is_ok_and(|pools| pools.is_ok()));
-        assert!(load.since_success(Instant::now()).unwrap() >= scrimp_model::pool::EVIDENCE);
-        closed.cancel();
-        task.await.unwrap();
-    }
 }

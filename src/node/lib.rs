@@ -15,45 +15,43 @@
 mod address;
 mod backend;
 mod balancer;
+mod bind;
 mod rejoin;
+mod reload;
+mod seeds;
+mod signals;
 mod supervisor;
 mod upgrade;
 mod watchdog;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
 pub use backend::run as run_backend;
 pub use balancer::run as run_balancer;
-use scrimp_admin::{Admin, AdminAddr, Lifecycle, NodeInfo, ReloadAnswer, Sources};
+use scrimp_admin::{Admin, Lifecycle, NodeInfo, ReloadAnswer, Sources};
 use scrimp_config::{AppConfig, Config, ConfigErrors};
-use scrimp_gossip::{Bound, ClusterKey, Gossip};
+use scrimp_gossip::Gossip;
 use scrimp_model::app::IpProtocol;
 use scrimp_model::certificate::Managed;
-use scrimp_model::member::{Member, Role, Roster};
+use scrimp_model::member::Role;
 use scrimp_model::name::Port;
 use scrimp_offer::offering::{Offering, OpenHere};
 use scrimp_offer::{DRAIN_TIMEOUT, notices};
 use scrimp_report::events::EventLog;
-use scrimp_report::{
-    ConfigReport, GossipCounters, JoinReport, KeyId, NoticeReport, SeedCounters, SeedReport, changes, problem,
-};
-use scrimp_seed::{Pace, SeedUrl, Seeker};
-use scrimp_sys::address::{Advertise, reachable_addresses, resolve};
-use scrimp_sys::inherited;
+use scrimp_report::{ConfigReport, GossipCounters, NoticeReport, SeedCounters, SeedReport, changes, problem};
+use scrimp_sys::address::resolve;
 use scrimp_sys::inherited::PassedSocket;
-use scrimp_sys::watch::Watched as _;
-use socket2::Type;
 use supervisor::Supervisor;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use self::address::{SeedSource, follow_interface, publish_addresses, watch_addresses};
+use crate::bind::{bind_admin, bind_gossip, own_ports};
+use crate::reload::files_in_use;
+use crate::signals::Signals;
 use crate::upgrade::sockets;
 use crate::upgrade::takeover::{OldNode, Takeover};
 pub use crate::upgrade::takeover::{connect as connect_old_process, detach, report_failure};
@@ -61,10 +59,12 @@ pub use crate::upgrade::takeover::{connect as connect_old_process, detach, repor
 /// Reads the configuration again, from the same sources as at the start.
 pub type ReadConfig = Box<dyn Fn() -> Result<Config, ConfigErrors> + Send>;
 
-/// Capacity of the channel that carries lists of addresses from the seed stores to the gossip.
-const FOUND_MAX: usize = 16;
 /// How many reload requests can wait. Further ones get the answer that a reload is in progress.
 const RELOADS_MAX: usize = 1;
+/// Stop signals that follow the first one within this time count as the same one.
+const SAME_STOP: Duration = Duration::from_millis(500);
+/// Time between aborting the shutdown steps and the exit of the process.
+const ABORT_DELAY: Duration = Duration::from_millis(100);
 
 /// The parts that nodes of both roles have.
 struct Node {
@@ -216,64 +216,6 @@ impl Node {
         });
     }
 
-    async fn start_seeds(
-        &mut self,
-        role: Role,
-        bind: SocketAddr,
-        advertise: SocketAddr,
-        report: watch::Sender<Arc<SeedReport>>,
-    ) -> anyhow::Result<()> {
-        let urls = self.config.cluster.seed_urls().map(str::parse).collect::<Result<Vec<SeedUrl>, _>>()?;
-        if urls.is_empty() {
-            info!("no seeds are configured (cluster.seeds): other nodes need the address of this node as their seed");
-        }
-        let seeker = Seeker {
-            urls,
-            cluster: self.config.cluster.name.clone(),
-            me: self.config.node.name.clone(),
-            id: self.gossip.id,
-            role,
-            pace: Pace::default(),
-            counters: Arc::clone(&self.seed_counters),
-            report,
-        };
-        let is_auto = self.config.node.finds_address();
-        let (local, local_rx) = watch::channel(Vec::new());
-        if is_auto {
-            local.send_replace(reachable_addresses(bind).unwrap_or_default());
-            self.gossip.local_addresses(local.get()).await;
-            self.spawn(watch_addresses(Arc::clone(&self.gossip), bind, local, self.closed.clone()));
-        }
-        if let setting @ (Advertise::Interface(_) | Advertise::Ipv6) = self.config.node.advertise.clone() {
-            self.spawn(follow_interface(Arc::clone(&self.gossip), setting, bind, advertise, self.closed.clone()));
-        }
-        let source = SeedSource { node: self.config.node.name.clone(), started: self.first_started, is_auto };
-        // Create the object before the seeker starts, so that the seeker writes it before its first read.
-        let object = (role == Role::Balancer).then(|| source.object(advertise, &local_rx.get())).flatten();
-        let (publish, publish_rx) = watch::channel(object);
-        let (alone, alone_rx) = watch::channel(true);
-        let (found, found_rx) = mpsc::channel(FOUND_MAX);
-        self.spawn(watch_isolation(
-            role,
-            self.gossip.roster.clone(),
-            self.gossip.join.clone(),
-            alone,
-            self.closed.clone(),
-        ));
-        if role == Role::Balancer {
-            let (gossip, notices) = (Arc::clone(&self.gossip), self.notices.subscribe());
-            self.spawn(publish_addresses(gossip, source, local_rx, notices, publish, self.closed.clone()));
-        }
-        self.spawn(forward_seeds(Arc::clone(&self.gossip), found_rx, self.closed.clone()));
-        rejoin::start(self, role, alone_rx.clone());
-        let (stopping, replaced) = (self.stopping.clone(), self.replaced.clone());
-        self.spawn(async move {
-            // A new process keeps the seed object of this node.
-            replaced.run_until_cancelled(seeker.run(publish_rx, alone_rx, found, stopping)).await;
-        });
-        Ok(())
-    }
-
     /// Starts the health checks of this node's applications. See [`Offering::new`].
     fn start_offering(&mut self, apps: Vec<AppConfig>, open_here: Option<watch::Receiver<OpenHere>>) -> Offering {
         let (offering, checks) =
@@ -341,67 +283,6 @@ impl Node {
         }
     }
 
-    /// Applies the cluster keys of a new configuration. Returns a text about them, which is empty if they did not
-    /// change.
-    async fn apply_keys(&mut self, new: &Config) -> Result<String, String> {
-        let keys = &new.cluster.keys;
-        if *keys == self.config.cluster.keys {
-            return Ok(String::new());
-        }
-        self.gossip.rekey(keys.clone()).await.map_err(|error| format!("cluster.key: {error}"))?;
-        self.config.cluster.keys.clone_from(keys);
-        let ids: Vec<KeyId> = keys.iter().map(ClusterKey::id).collect();
-        let lost = self.lost_without(&ids);
-        if !lost.is_empty() {
-            warn!("these members have none of this node's cluster keys now: {}", lost.join(", "));
-        }
-        let names: Vec<String> = ids.iter().map(ToString::to_string).collect();
-        let in_use = match names.as_slice() {
-            [only] => format!("; cluster key {only} is in use"),
-            [first, others @ ..] => format!("; cluster key {first} is in use, also accepted: {}", others.join(", ")),
-            [] => String::new(),
-        };
-        let lost = match lost.as_slice() {
-            [] => String::new(),
-            some => format!("; unreachable until they get one of these keys: {}", some.join(", ")),
-        };
-        Ok(in_use + &lost)
-    }
-
-    /// Logs and reports the outcome of a reload, and sends it to the client that has requested the reload. A refusal stays
-    /// in the report until a reload succeeds.
-    fn finish_reload(&self, answer: Option<ReloadAnswer>, outcome: Result<(String, ConfigReport), Refusal>) {
-        let outcome = match outcome {
-            Ok((done, report)) => {
-                info!("configuration read again: {done}");
-                self.files.send_replace(Arc::new(report));
-                Ok(done)
-            }
-            Err(Refusal { reason, blocks_start }) => {
-                warn!("{NOT_RELOADED}: {}", reason.replace('\n', "; "));
-                self.files.send_modify(|report| {
-                    let report = Arc::make_mut(report);
-                    report.refused_at = Some(SystemTime::now().into());
-                    (report.error, report.blocks_start) = (Some(reason.clone()), blocks_start);
-                });
-                Err(format!("{NOT_RELOADED}:\n{reason}"))
-            }
-        };
-        answer.map(|answer| answer.send(outcome));
-    }
-
-    /// Returns the names of active members that have none of these keys, at most 20.
-    fn lost_without(&self, keys: &[KeyId]) -> Vec<String> {
-        let (roster, report) = (self.gossip.roster.get(), self.gossip.keys.get());
-        let has_none = |member: &&Member| {
-            let known = report.members.get(&member.id).filter(|_| member.state.is_active());
-            known.is_some_and(|known| !known.opens.iter().any(|id| keys.contains(id)))
-        };
-        let name =
-            |member: &Member| member.name.as_ref().map_or_else(|| member.address.to_string(), ToString::to_string);
-        roster.members.iter().filter(has_none).take(20).map(name).collect()
-    }
-
     /// Begins the graceful shutdown: the node is no longer ready, and the seeker removes its seed object. A further
     /// stop signal ends the process immediately, unless it comes within [`SAME_STOP`]: some supervisors and terminals
     /// send two.
@@ -437,203 +318,9 @@ impl Node {
     }
 }
 
-const NOT_RELOADED: &str = "the new configuration was not applied, the old one stays in use";
-
-const NO_KEY_LEFT: &str = "cluster.key: this node runs with a key, and the new configuration has none: restore the key file, \
-                           or restart the node to run without a key";
-const FIRST_KEY: &str = "cluster.key: this node runs without a key: restart all nodes of the cluster to introduce one";
-
-/// Why a new configuration was not applied.
-struct Refusal {
-    reason: String,
-    /// Whether a restart with this configuration would fail too.
-    blocks_start: bool,
-}
-
-impl From<String> for Refusal {
-    fn from(reason: String) -> Self {
-        Self { reason, blocks_start: true }
-    }
-}
-
-impl Refusal {
-    /// Returns the refusal of a change that only a restart can apply.
-    fn until_restart(reason: &str) -> Self {
-        Self { reason: reason.to_owned(), blocks_start: false }
-    }
-}
-
-/// Returns the report for a configuration that was just applied.
-fn files_in_use(config: &Config, role: Role) -> ConfigReport {
-    let is_ignored = |app: &&AppConfig| role == Role::Balancer && app.backends.is_empty() && app.has_auto_port;
-    let ignored = config.apps.iter().filter(is_ignored);
-    ConfigReport {
-        files: config.files.iter().filter_map(|file| Some((file.clone(), scrimp_admin::read_regular(file)?))).collect(),
-        ignored_apps: ignored.map(|app| app.app.name.clone()).collect(),
-        ..ConfigReport::default()
-    }
-}
-
-/// Reads the configuration again. Also returns a note that names the changed settings which only a restart applies, and
-/// the report for the time when the configuration is applied.
-fn read_again(old: &Config, role: Role, read_config: &ReadConfig) -> Result<(Config, String, ConfigReport), Refusal> {
-    let new = read_config().map_err(|config_errors| config_errors.to_string())?;
-    match (old.cluster.keys.is_empty(), new.cluster.keys.is_empty()) {
-        (false, true) => return Err(Refusal::until_restart(NO_KEY_LEFT)),
-        (true, false) => return Err(Refusal::until_restart(FIRST_KEY)),
-        _ => {}
-    }
-    let changed = scrimp_config::restart_needed(old, &new);
-    let note = match changed.as_slice() {
-        [] => String::new(),
-        some => format!("; changed, but only a restart applies: {}", some.join(", ")),
-    };
-    let needs_restart = changed.into_iter().map(str::to_owned).collect();
-    let report = ConfigReport { needs_restart, ..files_in_use(&new, role) };
-    Ok((new, note, report))
-}
-
-fn bind_admin(config: &Config) -> anyhow::Result<Option<Admin>> {
-    let token = config.admin.token.as_ref().map(|path| {
-        std::fs::read_to_string(path)
-            .map(|text| text.lines().next().unwrap_or_default().trim().to_owned())
-            .with_context(|| format!("admin.token: cannot read {}", path.display()))
-    });
-    match Admin::bind(&config.admin.listen, token.transpose()?) {
-        Ok(admin) => Ok(Some(admin.with_hosts(config.admin.hosts.clone()))),
-        // The default socket was not asked for, so the node also runs without it.
-        Err(error) if config.admin.is_default => {
-            warn!("`scrimp status` will not reach this node: {error}");
-            Ok(None)
-        }
-        Err(error) => Err(anyhow::Error::new(error).context("admin.listen")),
-    }
-}
-
-/// Lists the ports at which this node itself answers. No offer may lead there.
-fn own_ports(gossip: SocketAddr, admin: Option<&Admin>) -> Vec<(Port, IpProtocol)> {
-    let admin = admin.into_iter().flat_map(Admin::addresses).filter_map(|address| match address {
-        AdminAddr::Tcp(address) => Some((address.port(), IpProtocol::Tcp)),
-        AdminAddr::Unix(_) => None,
-    });
-    let all = [(gossip.port(), IpProtocol::Tcp), (gossip.port(), IpProtocol::Udp)].into_iter().chain(admin);
-    all.filter_map(|(port, protocol)| Some((Port::new(port)?, protocol))).collect()
-}
-
-/// Binds the port of the gossip. If a balancer and a backend run on one machine and no port is configured, the second
-/// one uses the next port. `has_admin` says whether this node could bind its admin addresses. If not, another node of
-/// the same role runs here, and a port in use is an error.
-fn bind_gossip(config: &Config, role: Role, has_admin: bool) -> anyhow::Result<Bound> {
-    let first = config.gossip(role);
-    let next = SocketAddr::new(first.bind.ip(), scrimp_config::GOSSIP_PORT + 1);
-    if config.node.is_default_bind && inherited::has(Type::DGRAM, &next.into()) {
-        return Bound::bind(scrimp_gossip::Config { bind: next, ..first });
-    }
-    let has_choice = config.node.is_default_bind && has_admin;
-    Bound::bind(first).or_else(|error| {
-        let second = scrimp_gossip::Config { bind: next, ..config.gossip(role) };
-        let bound = has_choice.then(|| Bound::bind(second).ok()).flatten().ok_or(error)?;
-        info!(
-            "port {} is in use: the gossip uses {next}; open this port between the machines too",
-            scrimp_config::GOSSIP_PORT
-        );
-        Ok(bound)
-    })
-}
-
-/// Tells the seeker whether this node is isolated and needs a seed soon. A backend that knows no balancer counts as
-/// isolated: a balancer that restarts does not know the backends, and its address is in the seed stores.
-async fn watch_isolation(
-    role: Role,
-    mut roster: watch::Receiver<Arc<Roster>>,
-    mut join: watch::Receiver<Arc<JoinReport>>,
-    alone: watch::Sender<bool>,
-    closed: CancellationToken,
-) {
-    loop {
-        let lacks_balancer = role == Role::Backend && roster.get_and_update().active(Role::Balancer) == 0;
-        let is_alone = join.get_and_update().alone || lacks_balancer;
-        alone.send_if_modified(|last| std::mem::replace(last, is_alone) != is_alone);
-        tokio::select! {
-            changed = roster.changed() => if changed.is_err() { return },
-            changed = join.changed() => if changed.is_err() { return },
-            () = closed.cancelled() => return,
-        }
-    }
-}
-
-/// Forwards the addresses that the seeker finds to the gossip.
-async fn forward_seeds(gossip: Arc<Gossip>, mut found: mpsc::Receiver<Vec<SocketAddr>>, closed: CancellationToken) {
-    while let Some(Some(seeds)) = closed.run_until_cancelled(found.recv()).await {
-        gossip.seeds(seeds).await;
-    }
-}
-
 /// Sends a state to systemd. Does nothing if this process is not a systemd service.
 fn notify_systemd(state: &[sd_notify::NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(state) {
         warn!("cannot notify systemd: {error}");
     }
 }
-
-/// The Unix signals that a node handles.
-struct Signals {
-    stop: Option<(Signal, Signal)>,
-    reload: Option<Signal>,
-    reopen: Option<Signal>,
-    upgrade: Option<Signal>,
-}
-
-impl Signals {
-    fn new() -> anyhow::Result<Self> {
-        let listen = |kind| signal(kind).context("cannot listen for signals");
-        Ok(Self {
-            stop: Some((listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?)),
-            reload: Some(listen(SignalKind::hangup())?),
-            reopen: Some(listen(SignalKind::user_defined1())?),
-            upgrade: Some(listen(SignalKind::user_defined2())?),
-        })
-    }
-
-    fn none() -> Self {
-        Self { stop: None, reload: None, reopen: None, upgrade: None }
-    }
-
-    /// Waits for the next signal to stop.
-    async fn stop(&mut self) {
-        match &mut self.stop {
-            Some((terminate, interrupt)) => {
-                tokio::select! {
-                    _ = terminate.recv() => {}
-                    _ = interrupt.recv() => {}
-                }
-            }
-            None => std::future::pending().await,
-        }
-    }
-
-    /// Waits for the next signal.
-    async fn next(&mut self) -> NodeEvent {
-        let (Some((terminate, interrupt)), Some(reload), Some(reopen), Some(upgrade)) =
-            (&mut self.stop, &mut self.reload, &mut self.reopen, &mut self.upgrade)
-        else {
-            return std::future::pending().await;
-        };
-        loop {
-            tokio::select! {
-                _ = terminate.recv() => return NodeEvent::Stop,
-                _ = interrupt.recv() => return NodeEvent::Stop,
-                _ = reload.recv() => return NodeEvent::Reload(None),
-                _ = upgrade.recv() => return NodeEvent::Upgrade,
-                // Some tools send this signal so that a program reopens its log file. There is none, but without this
-                // branch the signal would kill the process.
-                _ = reopen.recv() => {}
-            }
-        }
-    }
-}
-
-/// Stop signals that follow the first one within this time count as the same one.
-const SAME_STOP: Duration = Duration::from_millis(500);
-/// Time between aborting the shutdown steps and the exit of the process.
-const ABORT_DELAY: Duration = Duration::from_millis(100);

@@ -19,7 +19,7 @@ pub async fn run(
     reports: watch::Sender<Arc<Vec<ListReport>>>,
     stopping: CancellationToken,
 ) {
-    let place = engine.to_string();
+    let source = engine.to_string();
     let (containers, mut read) = watch::channel(Containers::default());
     let offer = async {
         loop {
@@ -29,7 +29,7 @@ pub async fn run(
             problems.extend(offering.set_containers(apps).err());
             let problem = problem.or_else(|| (!problems.is_empty()).then(|| problems.join("; ")));
             let report =
-                ListReport { app: None, place: place.clone(), backends, read_at: read_at.map(Into::into), problem };
+                ListReport { app: None, source: source.clone(), backends, read_at: read_at.map(Into::into), problem };
             reports.send_replace(Arc::new(vec![report]));
             if read.changed().await.is_err() {
                 return;

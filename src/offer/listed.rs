@@ -54,10 +54,10 @@ pub fn check_input(apps: &[AppConfig], is_successor: bool) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Waits until all lists have been read once, for at most 1 s. `places` is their number.
-pub async fn wait_until_read(mut reports: watch::Receiver<Arc<Vec<ListReport>>>, places: usize) {
+/// Waits until all lists have been read once, for at most 1 s. `sources` is their number.
+pub async fn wait_until_read(mut reports: watch::Receiver<Arc<Vec<ListReport>>>, sources: usize) {
     let is_read = |list: &ListReport| list.read_at.is_some() || list.problem.is_some();
-    let are_read = |lists: &Arc<Vec<ListReport>>| lists.len() == places && lists.iter().all(is_read);
+    let are_read = |lists: &Arc<Vec<ListReport>>| lists.len() == sources && lists.iter().all(is_read);
     let _ = timeout(FIRST_READ_TIMEOUT, reports.wait_for(are_read)).await;
 }
 
@@ -77,17 +77,17 @@ async fn follow(
     let mut earlier = saved.read();
     loop {
         let current = apps.get_and_update();
-        let places: BTreeSet<&Source> = current.iter().flat_map(|app| &app.backends).collect();
-        followed.retain(|place, _| places.contains(place));
-        answers.send_modify(|all| all.retain(|place, _| places.contains(place)));
-        for place in places {
-            followed.entry(place.clone()).or_insert_with(|| {
-                if let Some(lines) = earlier.remove(&saved_lists::key(place)) {
+        let sources: BTreeSet<&Source> = current.iter().flat_map(|app| &app.backends).collect();
+        followed.retain(|source, _| sources.contains(source));
+        answers.send_modify(|all| all.retain(|source, _| sources.contains(source)));
+        for source in sources {
+            followed.entry(source.clone()).or_insert_with(|| {
+                if let Some(lines) = earlier.remove(&saved_lists::key(source)) {
                     let answer = Arc::new(Answer { lines, ..Answer::default() });
-                    answers.send_modify(|all| drop(all.insert(place.clone(), answer)));
+                    answers.send_modify(|all| drop(all.insert(source.clone(), answer)));
                 }
                 let stop = CancellationToken::new();
-                tokio::spawn(scrimp_discovery::follow(place.clone(), answers.clone(), stop.clone()));
+                tokio::spawn(scrimp_discovery::follow(source.clone(), answers.clone(), stop.clone()));
                 stop.drop_guard()
             });
         }
@@ -130,7 +130,7 @@ impl Lists {
         let checks: HashMap<(&AppName, Port, Option<IpAddr>), &LocalAppReport> =
             self.checks.iter().map(|check| ((&check.app.name, check.app.port, check.address), check)).collect();
         let (mut targets, mut backends, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
-        for answer in config.backends.iter().filter_map(|place| self.answers.get(place)) {
+        for answer in config.backends.iter().filter_map(|source| self.answers.get(source)) {
             for line in &answer.lines {
                 let port = line.port.unwrap_or(config.app.port);
                 let app = App { port, weight: line.weight.unwrap_or(config.app.weight), ..config.app.clone() };
@@ -150,17 +150,17 @@ impl Lists {
     }
 
     fn reports(&self, apps: &[AppConfig]) -> Vec<ListReport> {
-        let report = |app: &AppConfig, place: &Source| {
-            let answer = self.answers.get(place).map(|answer| Answer::clone(answer)).unwrap_or_default();
+        let report = |app: &AppConfig, source: &Source| {
+            let answer = self.answers.get(source).map(|answer| Answer::clone(answer)).unwrap_or_default();
             ListReport {
                 app: Some(app.app.name.clone()),
-                place: place.to_string(),
+                source: source.to_string(),
                 backends: answer.lines.len(),
                 read_at: answer.read_at.map(Into::into),
                 problem: answer.problem,
             }
         };
-        apps.iter().flat_map(|app| app.backends.iter().map(move |place| report(app, place))).collect()
+        apps.iter().flat_map(|app| app.backends.iter().map(move |source| report(app, source))).collect()
     }
 }
 

@@ -146,7 +146,7 @@ pub struct ProxyCounters {
     pub connections_closed: Counter,
     /// Failed accepts, for example without free file descriptors.
     pub accept_failures: Counter,
-    /// Client connections closed at once: no place was free, and too many clients waited for one.
+    /// Client connections closed at once: no slot was free, and too many clients waited for one.
     pub connections_refused: Counter,
     /// Client connections and TLS handshakes ended to make room for another client.
     pub connections_ended: Counter,
@@ -627,13 +627,14 @@ pub struct LocalAppReport {
 pub struct ListReport {
     /// The application. `None` for containers, whose labels name their applications.
     pub app: Option<AppName>,
-    /// The place of the list.
-    pub place: String,
+    /// The source of the list. JSON and metrics call it `place`.
+    #[serde(rename = "place")]
+    pub source: String,
     /// Number of backends in the last good list.
     pub backends: usize,
     /// When that list was read. `None` before the first one.
     pub read_at: Option<Time>,
-    /// The problem of the place or of its newest list.
+    /// The problem of the source or of its newest list.
     pub problem: Option<String>,
 }
 

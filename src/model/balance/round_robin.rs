@@ -89,8 +89,8 @@ fn sorted_schedule(weights: &[u32]) -> Vec<u32> {
     let mut turns: Vec<(u64, u32)> = Vec::new();
     for (at, weight) in weights.iter().enumerate() {
         let first = (at as u64).wrapping_mul(0x9e37_79b9) % ROUND;
-        let place = |turn: u32| (u64::from(turn) * ROUND + first) / u64::from((*weight).max(1));
-        turns.extend((0..*weight).map(|turn| (place(turn), index(at))));
+        let position = |turn: u32| (u64::from(turn) * ROUND + first) / u64::from((*weight).max(1));
+        turns.extend((0..*weight).map(|turn| (position(turn), index(at))));
     }
     turns.sort_unstable();
     turns.into_iter().map(|(_, at)| at).collect()

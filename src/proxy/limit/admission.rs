@@ -8,8 +8,8 @@
 //! for parallel requests of one HTTP/2 client, for idle pooled connections, for connections that many clients share,
 //! and for temporary files.
 //!
-//! When places for clients run out, idle clients are closed, and then clients of the address with the most connections
-//! (see `clients`). When places for extra backend connections run out, HTTP/2 clients with many open requests wait
+//! When slots for clients run out, idle clients are closed, and then clients of the address with the most connections
+//! (see `clients`). When slots for extra backend connections run out, HTTP/2 clients with many open requests wait
 //! first.
 
 use std::net::IpAddr;
@@ -57,7 +57,7 @@ const SHARE_OF_CONNECTIONS: usize = 4;
 /// One in 16 slots is for flows, however many connections there are.
 const SHARE_OF_FLOWS: usize = 16;
 
-/// One in 8 places is for extra backend connections, however many clients there are.
+/// One in 8 slots is for extra backend connections, however many clients there are.
 const SHARE_OF_EXTRA: usize = 8;
 
 /// Memory of a UDP flow, with its task and its entries in tables.
@@ -175,15 +175,15 @@ impl Admission {
     }
 
     /// Returns the number of slots for connections and flows.
-    fn places(&self) -> usize {
+    fn slots(&self) -> usize {
         self.descriptors.saturating_sub(self.listening.load(Ordering::Relaxed))
     }
 
     /// Returns the number of slots for connections.
     fn connections(&self) -> usize {
-        let places = self.places();
-        let kept_for_flows = self.flows_limit.load(Ordering::Relaxed).min(places / SHARE_OF_FLOWS);
-        places.saturating_sub(self.flows.load(Ordering::Relaxed).max(kept_for_flows))
+        let slots = self.slots();
+        let kept_for_flows = self.flows_limit.load(Ordering::Relaxed).min(slots / SHARE_OF_FLOWS);
+        slots.saturating_sub(self.flows.load(Ordering::Relaxed).max(kept_for_flows))
     }
 
     /// Returns how many client connections the file descriptors allow.
@@ -253,20 +253,20 @@ impl Admission {
     }
 
     pub(crate) fn enter_flow(&self) -> bool {
-        let places = self.places().saturating_sub(self.extra.load(Ordering::Relaxed));
-        let left = places.saturating_sub(self.open.load(Ordering::Relaxed).saturating_mul(2));
+        let slots = self.slots().saturating_sub(self.extra.load(Ordering::Relaxed));
+        let left = slots.saturating_sub(self.open.load(Ordering::Relaxed).saturating_mul(2));
         // Some slots stay free for connections.
         let connections = match self.limit.load(Ordering::Relaxed) {
             0 => usize::MAX,
             some => some.saturating_mul(2),
         };
-        let most = places - connections.min(places / SHARE_OF_CONNECTIONS);
+        let most = slots - connections.min(slots / SHARE_OF_CONNECTIONS);
         enter(&self.flows, self.flows_limit.load(Ordering::Relaxed).min(most).min(left))
     }
 
     /// Returns the limit of extra backend connections for a client with `others` other open requests. With 1 other
-    /// request, the client may fill 3/4 of the places, with 2 others 2/3, and with 99 others half. So clients with few
-    /// requests still find places.
+    /// request, the client may fill 3/4 of the slots, with 2 others 2/3, and with 99 others half. So clients with few
+    /// requests still find slots.
     fn extra_limit(&self, others: usize) -> usize {
         let all = self.connections();
         let half = all.saturating_sub(self.open.load(Ordering::Relaxed).saturating_mul(2)).min(all / 2) / 2;
@@ -365,7 +365,7 @@ impl Drop for Waiting {
     }
 }
 
-/// The place of one extra backend connection or temporary file. Dropping it frees the place.
+/// The slot of one extra backend connection or temporary file. Dropping it frees the slot.
 #[derive(Debug)]
 pub(crate) struct BackendSlot(Arc<Admission>);
 
@@ -426,8 +426,8 @@ fn raise_descriptor_limit() -> u64 {
 mod tests {
     use super::*;
 
-    fn with_places(places: usize, connections: Option<u32>, udp_flows: u32) -> Arc<Admission> {
-        let admission = Admission { descriptors: places, ..Admission::new(&Limits::default(), usize::MAX, 1) };
+    fn with_slots(slots: usize, connections: Option<u32>, udp_flows: u32) -> Arc<Admission> {
+        let admission = Admission { descriptors: slots, ..Admission::new(&Limits::default(), usize::MAX, 1) };
         admission.set_limits(&Limits { connections, udp_flows, ..Limits::default() }, usize::MAX);
         Arc::new(admission)
     }
@@ -441,33 +441,33 @@ mod tests {
 
     #[test]
     fn places_are_shared_between_connections_and_flows() {
-        assert_eq!(enter_all(&with_places(400, None, 100)), (100, 131));
-        assert_eq!(enter_all(&with_places(400, None, 1000)), (300, 44), "flows leave connections a quarter");
+        assert_eq!(enter_all(&with_slots(400, None, 100)), (100, 131));
+        assert_eq!(enter_all(&with_slots(400, None, 1000)), (300, 44), "flows leave connections a quarter");
         assert_eq!(
-            enter_all(&with_places(400, Some(10), 1000)),
+            enter_all(&with_slots(400, Some(10), 1000)),
             (380, 9),
             "or the limit of connections, if that is lower"
         );
-        assert_eq!(enter_all(&with_places(400, Some(1000), 0)), (0, 175), "no more than the descriptors allow");
+        assert_eq!(enter_all(&with_slots(400, Some(1000), 0)), (0, 175), "no more than the descriptors allow");
     }
 
     #[test]
     fn connections_leave_flows_some_places() {
-        let admission = with_places(400, None, 1000);
+        let admission = with_slots(400, None, 1000);
         let clients: Vec<Slot> = (0..1000).map_while(|_| Slot::take(&admission, None)).collect();
         assert_eq!((clients.len(), enter_all(&admission).0), (164, 72));
     }
 
     #[test]
     fn flows_take_a_quarter_of_the_memory() {
-        let admission = with_places(400, None, 1000);
+        let admission = with_slots(400, None, 1000);
         admission.set_limits(&Limits::default(), 40 * FLOW_BYTES);
         assert_eq!(enter_all(&admission).0, 10);
     }
 
     #[test]
     fn listen_sockets_come_first() {
-        let admission = with_places(400, None, 0);
+        let admission = with_slots(400, None, 0);
         assert_eq!(admission.check_listening(300), Ok(()));
         admission.set_listening(300);
         assert_eq!(enter_all(&admission), (0, 44));
@@ -476,20 +476,20 @@ mod tests {
 
     #[test]
     fn client_with_many_requests_leaves_places_to_others() {
-        let admission = with_places(400, None, 0);
+        let admission = with_slots(400, None, 0);
         let mut extra = Vec::new();
         let mut open = |others| {
             extra.extend((0..1000).map_while(|_| BackendSlot::take(&admission, others)));
             extra.len()
         };
         assert_eq!([99, 2, 1, 0].map(&mut open), [101, 133, 150, 200]);
-        // Each client connection takes another place for a connection to a backend.
+        // Each client connection takes another slot for a connection to a backend.
         assert_eq!(enter_all(&admission), (0, 100));
     }
 
     #[test]
     fn crowd_of_clients_leaves_places_for_extra_connections() {
-        let admission = with_places(400, None, 0);
+        let admission = with_slots(400, None, 0);
         let clients: Vec<Slot> = (0..1000).map_while(|_| Slot::take(&admission, None)).collect();
         let extra: Vec<BackendSlot> = (0..1000).map_while(|_| BackendSlot::take(&admission, 0)).collect();
         assert_eq!((clients.len(), extra.len()), (175, 50));

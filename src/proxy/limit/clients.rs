@@ -21,7 +21,7 @@ pub(crate) struct Clients(Mutex<Table>);
 
 #[derive(Debug, Default)]
 struct Table {
-    places: Vec<Option<Client>>,
+    slots: Vec<Option<Client>>,
     free: Vec<u32>,
     hosts: Hosts,
     /// Number of connections without an address that were not evicted.
@@ -49,11 +49,11 @@ impl Clients {
         table.last_number += 1;
         let client = Some(Client { address, task: None, is_ended: false, number: table.last_number, usage });
         if let Some(at) = table.free.pop() {
-            table.places[at as usize] = client;
+            table.slots[at as usize] = client;
             return at;
         }
-        table.places.push(client);
-        u32::try_from(table.places.len() - 1).unwrap_or(u32::MAX)
+        table.slots.push(client);
+        u32::try_from(table.slots.len() - 1).unwrap_or(u32::MAX)
     }
 
     /// Counts a connection for `address` from now on: a trusted proxy has sent the client's address.
@@ -78,14 +78,14 @@ impl Clients {
     /// Removes a connection that is closed.
     pub(crate) fn remove(&self, at: u32) {
         let mut table = self.lock();
-        let client = table.places.get_mut(at as usize).and_then(Option::take);
+        let client = table.slots.get_mut(at as usize).and_then(Option::take);
         table.free.push(at);
         if let Some(client) = client.as_ref().filter(|client| !client.is_ended) {
             table.uncount(client.address);
         }
-        if table.free.len() == table.places.len() {
+        if table.free.len() == table.slots.len() {
             // Frees the memory that many connections have needed.
-            (table.places, table.free) = (Vec::new(), Vec::new());
+            (table.slots, table.free) = (Vec::new(), Vec::new());
         }
         drop(table);
         drop(client);
@@ -121,14 +121,14 @@ impl Clients {
         mark: impl Fn(&Usage),
     ) -> Vec<Candidate> {
         let mut table = self.lock();
-        let candidates = table.places.iter().enumerate().filter_map(|(at, client)| {
+        let candidates = table.slots.iter().enumerate().filter_map(|(at, client)| {
             let Client { address, number, usage, .. } = client.as_ref().filter(|client| !client.is_ended)?;
             Some(Candidate { at, number: *number, network: address.map(network), bytes: usage.bytes() })
         });
         let victims = choose(candidates.collect());
         let mut tasks = Vec::new();
         for victim in &victims {
-            table.places[victim.at].iter().for_each(|client| mark(&client.usage));
+            table.slots[victim.at].iter().for_each(|client| mark(&client.usage));
             tasks.extend(table.end(victim.at));
         }
         drop(table);
@@ -157,14 +157,14 @@ impl Table {
     }
 
     fn client(&mut self, at: u32) -> Option<&mut Client> {
-        self.places.get_mut(at as usize)?.as_mut()
+        self.slots.get_mut(at as usize)?.as_mut()
     }
 
     fn take_one_of_busiest(&mut self, newcomer: Option<IpAddr>) -> Option<AbortHandle> {
-        let length = self.places.len();
+        let length = self.slots.len();
         let draw = |number| if length <= DRAWS { number } else { fastrand::usize(..length) };
         let drawn = (0..length.min(DRAWS)).map(draw).filter_map(|at| {
-            let client = self.places[at].as_ref().filter(|client| client.task.is_some())?;
+            let client = self.slots[at].as_ref().filter(|client| client.task.is_some())?;
             Some((self.hosts.count(client.address?), at))
         });
         let (most, at) = drawn.max()?;
@@ -177,7 +177,7 @@ impl Table {
 
     /// Marks a connection as evicted, and returns its task if it has one yet.
     fn end(&mut self, at: usize) -> Option<AbortHandle> {
-        let client = self.places[at].as_mut()?;
+        let client = self.slots[at].as_mut()?;
         client.is_ended = true;
         let (address, task) = (client.address.take(), client.task.take());
         // It closes soon, and does not count any more.

@@ -18,12 +18,12 @@ impl Names {
         let mut all = Self::default();
         for (at, names) in certificates.into_iter().enumerate() {
             for name in names {
-                let places = match name.strip_prefix("*.") {
+                let positions = match name.strip_prefix("*.") {
                     Some(parent) => all.wildcard.entry(parent.to_owned()).or_default(),
                     None => all.exact.entry(name.clone()).or_default(),
                 };
-                if places.last() != Some(&at) {
-                    places.push(at);
+                if positions.last() != Some(&at) {
+                    positions.push(at);
                 }
             }
         }

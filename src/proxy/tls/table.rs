@@ -158,11 +158,11 @@ impl Table {
     /// wildcard. Without SNI, or without a certificate for it, returns the first certificate from a file, or else the
     /// self-signed one.
     pub(super) fn resolve(&self, hello: &ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let (places, others) = match hello.server_name().map(host_of).map(|name| (name, self.names.find(name))) {
+        let (positions, others) = match hello.server_name().map(host_of).map(|name| (name, self.names.find(name))) {
             None | Some((_, [])) => (&[0][..], &[][..]),
-            Some((name, places)) => (places, self.names.wildcards(name)),
+            Some((name, positions)) => (positions, self.names.wildcards(name)),
         };
-        let mut keys = places.iter().chain(others).filter_map(|at| self.keys.get(*at));
+        let mut keys = positions.iter().chain(others).filter_map(|at| self.keys.get(*at));
         let suits = |key: &&Arc<CertifiedKey>| key.key.choose_scheme(hello.signature_schemes()).is_some();
         keys.clone().find(suits).or_else(|| keys.next()).cloned()
     }

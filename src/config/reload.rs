@@ -1,0 +1,57 @@
+//! Decides which changes a reload applies, which ones wait for a restart, and which ones it refuses.
+//!
+//! This module does no I/O.
+
+use crate::{Config, LbConfig};
+
+const NO_KEY_LEFT: &str = "cluster.key: this node runs with a key, and the new configuration has none: restore the key file, \
+                           or restart the node to run without a key";
+const FIRST_KEY: &str = "cluster.key: this node runs without a key: restart all nodes of the cluster to introduce one";
+
+/// Checks whether a node that runs with `old` can reload `new`.
+///
+/// # Errors
+/// The reason and the remedy, if one of the two has a cluster key and the other has none.
+pub fn check_reload(old: &Config, new: &Config) -> Result<(), &'static str> {
+    match (old.cluster.keys.is_empty(), new.cluster.keys.is_empty()) {
+        (false, true) => Err(NO_KEY_LEFT),
+        (true, false) => Err(FIRST_KEY),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the names of the changed settings that need a restart.
+#[must_use]
+pub fn restart_needed(old: &Config, new: &Config) -> Vec<&'static str> {
+    [
+        ("node.name", old.node.name != new.node.name),
+        ("node.bind", old.node.bind != new.node.bind),
+        ("node.advertise", old.node.advertise != new.node.advertise),
+        ("node.notices", old.node.notices != new.node.notices),
+        ("app.backends", old.engine != new.engine),
+        ("node.restart", old.node.restarts_program != new.node.restarts_program),
+        ("cluster.name", old.cluster.name != new.cluster.name),
+        ("cluster.seeds", old.cluster.seed_urls().ne(new.cluster.seed_urls())),
+        ("admin.listen", old.admin.listen != new.admin.listen),
+        ("admin.hosts", old.admin.hosts != new.admin.hosts),
+        ("admin.token", old.admin.token_hash != new.admin.token_hash),
+        ("log.level", old.log.filter != new.log.filter),
+        ("log.format", old.log.format != new.log.format),
+        ("lb.mode", old.lb.mode != new.lb.mode),
+        ("lb.bind", old.lb.proxy.bind != new.lb.proxy.bind),
+        ("lb.workers", old.lb.proxy.workers != new.lb.proxy.workers),
+        ("lb.https", old.lb.https != new.lb.https),
+    ]
+    .into_iter()
+    .filter_map(|(name, differs)| differs.then_some(name))
+    .collect()
+}
+
+impl LbConfig {
+    /// Takes all settings of `new` except those that [`restart_needed`] names.
+    pub fn reload(&mut self, new: Self) {
+        let Self { mode: _, https: _, proxy, pools, generate, certificates, given } = new;
+        self.proxy = scrimp_proxy::Config { bind: self.proxy.bind.clone(), workers: self.proxy.workers, ..proxy };
+        (self.pools, self.generate, self.certificates, self.given) = (pools, generate, certificates, given);
+    }
+}

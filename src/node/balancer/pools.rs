@@ -1,0 +1,160 @@
+//! Computes the pools again whenever one of their inputs changes. Each input has a channel with one writer.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use scrimp_gossip::Gossip;
+use scrimp_model::app::IpProtocol;
+use scrimp_model::name::Port;
+use scrimp_model::pool::{ConnectFailures, ListedApp, Machine, PoolInputs, PoolSettings, Pools, SecureHosts};
+use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback};
+use scrimp_offer::offering::OpenHere;
+use scrimp_sys::address;
+use scrimp_sys::time::sleep_until;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// The receiving ends of the channels.
+pub(super) struct InputChannels {
+    /// Written by a reload.
+    pub(super) settings: watch::Receiver<PoolSettings>,
+    /// Written by the probes of backends.
+    pub(super) connect_failures: watch::Receiver<Arc<ConnectFailures>>,
+    /// Written by the task that watches certificates.
+    pub(super) secure_hosts: watch::Receiver<SecureHosts>,
+    /// Written by service discovery.
+    pub(super) listed: watch::Receiver<Arc<Vec<ListedApp>>>,
+}
+
+impl InputChannels {
+    /// Returns the newest inputs, and marks them as seen.
+    fn read(&mut self, machine: Machine) -> PoolInputs {
+        PoolInputs {
+            settings: self.settings.get_and_update(),
+            machine,
+            connect_failures: self.connect_failures.get_and_update(),
+            secure_hosts: self.secure_hosts.get_and_update(),
+            listed: self.listed.get_and_update(),
+        }
+    }
+
+    /// Waits until an input changes. Returns `false` if all writers have ended. An input keeps its last value after its
+    /// writer has ended.
+    async fn changed(&mut self) -> bool {
+        tokio::select! {
+            Ok(()) = self.settings.changed() => true,
+            Ok(()) = self.connect_failures.changed() => true,
+            Ok(()) = self.secure_hosts.changed() => true,
+            Ok(()) = self.listed.changed() => true,
+            else => false,
+        }
+    }
+}
+
+/// Computes the pools again when the roster or an input changes, and when `recheck_at` of the last pools is due. Tells
+/// the backends which of their applications are refused, and how much is open there while they drain.
+pub(super) async fn update_pools(
+    gossip: Arc<Gossip>,
+    mut inputs: InputChannels,
+    own_ports: Vec<(Port, IpProtocol)>,
+    pools: watch::Sender<Arc<Pools>>,
+    mut feedback: Feedback,
+    open_here: watch::Sender<OpenHere>,
+    closed: CancellationToken,
+) {
+    let mut roster = gossip.roster.clone();
+    loop {
+        // This machine's addresses may have changed since the last time.
+        let addresses = address::local_addresses().unwrap_or_default().into_iter().map(|local| local.ip).collect();
+        let members = roster.get_and_update();
+        let next = {
+            let machine = Machine { addresses, ports: own_ports.clone() };
+            pools.get().next(&members, &inputs.read(machine), Instant::now())
+        };
+        let next = Arc::new(next);
+        pools.send_replace(Arc::clone(&next));
+        loop {
+            let (mut all, is_waiting) = feedback.compute(&members, &next, Instant::now());
+            let open = all.remove(&members.me).and_then(|own| own.open);
+            open_here.send_replace(open.and_then(|open| Some((members.this_node()?.offer.clone()?, open))));
+            gossip.offer_feedback(Arc::clone(&members), all).await;
+            let recount_at = is_waiting.then(|| Instant::now() + COUNT_INTERVAL);
+            tokio::select! {
+                changed = roster.changed() => if changed.is_err() { return } else { break },
+                has_changed = inputs.changed() => if has_changed { break } else { return },
+                () = sleep_until(next.recheck_at) => break,
+                () = sleep_until(recount_at) => {}
+                () = feedback.problems_changed() => {}
+                () = closed.cancelled() => return,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+    use std::time::Duration;
+
+    use scrimp_gossip::Bound;
+    use scrimp_model::app::Protocol;
+    use scrimp_model::member::{Reach, Role, Roster};
+
+    use super::*;
+
+    fn roster(reach: Reach) -> Arc<Roster> {
+        let backend = ([10, 0, 0, 1], 8080).into();
+        Arc::new(Roster::of_one(backend, Protocol::Tcp, Port::new(8080).unwrap(), reach))
+    }
+
+    fn start_gossip() -> Gossip {
+        let bind = ([127, 0, 0, 1], 0).into();
+        let (cluster, name) = ("test".parse().unwrap(), "lb".parse().unwrap());
+        let config =
+            scrimp_gossip::Config { cluster, keys: Vec::new(), name, role: Role::Balancer, bind, is_auto: false };
+        let bound = Bound::bind(config).unwrap();
+        let address = bound.address();
+        bound.start(address, Arc::default()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn postponed_suspicion_takes_effect_without_a_new_roster() {
+        let (rosters, roster_rx) = watch::channel(roster(Reach::Answers));
+        let (_settings, settings) = watch::channel(PoolSettings::default());
+        let inputs = InputChannels {
+            settings,
+            connect_failures: watch::channel(Arc::default()).1,
+            secure_hosts: watch::channel(SecureHosts::default()).1,
+            listed: watch::channel(Arc::default()).1,
+        };
+        let (pools_tx, mut pools) = watch::channel(Arc::default());
+        let closed = CancellationToken::new();
+        let mut gossip = start_gossip();
+        gossip.roster = roster_rx;
+        let task = tokio::spawn(update_pools(
+            Arc::new(gossip),
+            inputs,
+            Vec::new(),
+            pools_tx,
+            Feedback::new(None, watch::channel(Some(HashMap::new())).1, Arc::default()),
+            watch::Sender::new(None),
+            closed.clone(),
+        ));
+        pools.changed().await.unwrap();
+        let load = Arc::clone(pools.get_and_update().loads().next().unwrap());
+        load.record_success(Instant::now());
+        rosters.send_replace(roster(Reach::Silent));
+        pools.changed().await.unwrap();
+        let is_postponed = pools.get_and_update().unhealthy() == 0;
+        // On a busy machine the success may be old already.
+        let is_old = load.since_success(Instant::now()).unwrap() >= scrimp_model::pool::EVIDENCE;
+        assert!(is_postponed || is_old, "the recent success postpones the suspicion");
+        // No further roster arrives.
+        let soon = tokio::time::timeout(Duration::from_secs(20), pools.wait_for(|pools| pools.unhealthy() > 0));
+        assert!(soon.await.is_ok_and(|pools| pools.is_ok()));
+        assert!(load.since_success(Instant::now()).unwrap() >= scrimp_model::pool::EVIDENCE);
+        closed.cancel();
+        task.await.unwrap();
+    }
+}

@@ -1,0 +1,62 @@
+//! Binds the sockets of the admin API and the gossip.
+
+use std::net::SocketAddr;
+
+use anyhow::Context as _;
+use scrimp_admin::{Admin, AdminAddr};
+use scrimp_config::Config;
+use scrimp_gossip::Bound;
+use scrimp_model::app::IpProtocol;
+use scrimp_model::member::Role;
+use scrimp_model::name::Port;
+use scrimp_sys::inherited;
+use socket2::Type;
+use tracing::{info, warn};
+
+pub(super) fn bind_admin(config: &Config) -> anyhow::Result<Option<Admin>> {
+    let token = config.admin.token.as_ref().map(|path| {
+        std::fs::read_to_string(path)
+            .map(|text| text.lines().next().unwrap_or_default().trim().to_owned())
+            .with_context(|| format!("admin.token: cannot read {}", path.display()))
+    });
+    match Admin::bind(&config.admin.listen, token.transpose()?) {
+        Ok(admin) => Ok(Some(admin.with_hosts(config.admin.hosts.clone()))),
+        // The default socket was not asked for, so the node also runs without it.
+        Err(error) if config.admin.is_default => {
+            warn!("`scrimp status` will not reach this node: {error}");
+            Ok(None)
+        }
+        Err(error) => Err(anyhow::Error::new(error).context("admin.listen")),
+    }
+}
+
+/// Lists the ports at which this node itself answers. No offer may lead there.
+pub(super) fn own_ports(gossip: SocketAddr, admin: Option<&Admin>) -> Vec<(Port, IpProtocol)> {
+    let admin = admin.into_iter().flat_map(Admin::addresses).filter_map(|address| match address {
+        AdminAddr::Tcp(address) => Some((address.port(), IpProtocol::Tcp)),
+        AdminAddr::Unix(_) => None,
+    });
+    let all = [(gossip.port(), IpProtocol::Tcp), (gossip.port(), IpProtocol::Udp)].into_iter().chain(admin);
+    all.filter_map(|(port, protocol)| Some((Port::new(port)?, protocol))).collect()
+}
+
+/// Binds the port of the gossip. If a balancer and a backend run on one machine and no port is configured, the second
+/// one uses the next port. `has_admin` says whether this node could bind its admin addresses. If not, another node of
+/// the same role runs here, and a port in use is an error.
+pub(super) fn bind_gossip(config: &Config, role: Role, has_admin: bool) -> anyhow::Result<Bound> {
+    let first = config.gossip(role);
+    let next = SocketAddr::new(first.bind.ip(), scrimp_config::GOSSIP_PORT + 1);
+    if config.node.is_default_bind && inherited::has(Type::DGRAM, &next.into()) {
+        return Bound::bind(scrimp_gossip::Config { bind: next, ..first });
+    }
+    let has_choice = config.node.is_default_bind && has_admin;
+    Bound::bind(first).or_else(|error| {
+        let second = scrimp_gossip::Config { bind: next, ..config.gossip(role) };
+        let bound = has_choice.then(|| Bound::bind(second).ok()).flatten().ok_or(error)?;
+        info!(
+            "port {} is in use: the gossip uses {next}; open this port between the machines too",
+            scrimp_config::GOSSIP_PORT
+        );
+        Ok(bound)
+    })
+}

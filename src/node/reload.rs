@@ -1,0 +1,123 @@
+//! The steps of a reload that both roles share. `scrimp_config` decides which changes it may apply.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use scrimp_admin::ReloadAnswer;
+use scrimp_config::{AppConfig, Config, check_reload, restart_needed};
+use scrimp_gossip::ClusterKey;
+use scrimp_model::member::{Member, Role};
+use scrimp_report::{ConfigReport, KeyId};
+use scrimp_sys::watch::Watched as _;
+use tracing::{info, warn};
+
+use crate::{Node, ReadConfig};
+
+const NOT_RELOADED: &str = "the new configuration was not applied, the old one stays in use";
+
+/// Why a new configuration was not applied.
+pub(super) struct Refusal {
+    reason: String,
+    /// Whether a restart with this configuration would fail too.
+    blocks_start: bool,
+}
+
+impl From<String> for Refusal {
+    fn from(reason: String) -> Self {
+        Self { reason, blocks_start: true }
+    }
+}
+
+/// Returns the report for a configuration that was just applied.
+pub(super) fn files_in_use(config: &Config, role: Role) -> ConfigReport {
+    let is_ignored = |app: &&AppConfig| role == Role::Balancer && app.backends.is_empty() && app.has_auto_port;
+    let ignored = config.apps.iter().filter(is_ignored);
+    ConfigReport {
+        files: config.files.iter().filter_map(|file| Some((file.clone(), scrimp_admin::read_regular(file)?))).collect(),
+        ignored_apps: ignored.map(|app| app.app.name.clone()).collect(),
+        ..ConfigReport::default()
+    }
+}
+
+/// Reads the configuration again. Also returns a note that names the changed settings which only a restart applies, and
+/// the report for the time when the configuration is applied.
+pub(super) fn read_again(
+    old: &Config,
+    role: Role,
+    read_config: &ReadConfig,
+) -> Result<(Config, String, ConfigReport), Refusal> {
+    let new = read_config().map_err(|config_errors| config_errors.to_string())?;
+    // A restart can apply such a change.
+    check_reload(old, &new).map_err(|reason| Refusal { reason: reason.to_owned(), blocks_start: false })?;
+    let changed = restart_needed(old, &new);
+    let note = match changed.as_slice() {
+        [] => String::new(),
+        some => format!("; changed, but only a restart applies: {}", some.join(", ")),
+    };
+    let needs_restart = changed.into_iter().map(str::to_owned).collect();
+    let report = ConfigReport { needs_restart, ..files_in_use(&new, role) };
+    Ok((new, note, report))
+}
+
+impl Node {
+    /// Applies the cluster keys of a new configuration. Returns a text about them, which is empty if they did not
+    /// change.
+    pub(super) async fn apply_keys(&mut self, new: &Config) -> Result<String, String> {
+        let keys = &new.cluster.keys;
+        if *keys == self.config.cluster.keys {
+            return Ok(String::new());
+        }
+        self.gossip.rekey(keys.clone()).await.map_err(|error| format!("cluster.key: {error}"))?;
+        self.config.cluster.keys.clone_from(keys);
+        let ids: Vec<KeyId> = keys.iter().map(ClusterKey::id).collect();
+        let lost = self.lost_without(&ids);
+        if !lost.is_empty() {
+            warn!("these members have none of this node's cluster keys now: {}", lost.join(", "));
+        }
+        let names: Vec<String> = ids.iter().map(ToString::to_string).collect();
+        let in_use = match names.as_slice() {
+            [only] => format!("; cluster key {only} is in use"),
+            [first, others @ ..] => format!("; cluster key {first} is in use, also accepted: {}", others.join(", ")),
+            [] => String::new(),
+        };
+        let lost = match lost.as_slice() {
+            [] => String::new(),
+            some => format!("; unreachable until they get one of these keys: {}", some.join(", ")),
+        };
+        Ok(in_use + &lost)
+    }
+
+    /// Logs and reports the outcome of a reload, and sends it to the client that has requested the reload. A refusal stays
+    /// in the report until a reload succeeds.
+    pub(super) fn finish_reload(&self, answer: Option<ReloadAnswer>, outcome: Result<(String, ConfigReport), Refusal>) {
+        let outcome = match outcome {
+            Ok((done, report)) => {
+                info!("configuration read again: {done}");
+                self.files.send_replace(Arc::new(report));
+                Ok(done)
+            }
+            Err(Refusal { reason, blocks_start }) => {
+                warn!("{NOT_RELOADED}: {}", reason.replace('\n', "; "));
+                self.files.send_modify(|report| {
+                    let report = Arc::make_mut(report);
+                    report.refused_at = Some(SystemTime::now().into());
+                    (report.error, report.blocks_start) = (Some(reason.clone()), blocks_start);
+                });
+                Err(format!("{NOT_RELOADED}:\n{reason}"))
+            }
+        };
+        answer.map(|answer| answer.send(outcome));
+    }
+
+    /// Returns the names of active members that have none of these keys, at most 20.
+    fn lost_without(&self, keys: &[KeyId]) -> Vec<String> {
+        let (roster, report) = (self.gossip.roster.get(), self.gossip.keys.get());
+        let has_none = |member: &&Member| {
+            let known = report.members.get(&member.id).filter(|_| member.state.is_active());
+            known.is_some_and(|known| !known.opens.iter().any(|id| keys.contains(id)))
+        };
+        let name =
+            |member: &Member| member.name.as_ref().map_or_else(|| member.address.to_string(), ToString::to_string);
+        roster.members.iter().filter(has_none).take(20).map(name).collect()
+    }
+}
