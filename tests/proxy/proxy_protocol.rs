@@ -8,13 +8,13 @@ use std::num::NonZeroU64;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use scrimp_model::app::{PolicyName, ProxyProtocol};
+use scrimp_model::app::{App, Clients, PolicyName, ProxyProtocol};
 use scrimp_model::name::Port;
 use scrimp_proxy::Config;
 use support::http_proxy::without_timeouts;
 use support::{
     Node, Origin, SOON, TestProxy, Wire, free_port, http_app, is_ended, promise, read_all, read_exactly, require,
-    tcp_app, until, with_policy,
+    until, with_policy,
 };
 
 const V1: &str = "PROXY TCP4 192.0.2.1 192.0.2.2 4660 80\r\n";
@@ -38,6 +38,13 @@ fn proxy_that_expects_headers(change: impl FnOnce(&mut Config)) -> (TestProxy, P
     // The kernel would choose 127.0.0.1 as source of connections to 127.0.0.1, so the proxy must have another address.
     assert_ne!(proxy.ip, IpAddr::from([127, 0, 0, 1]));
     (proxy, port)
+}
+
+/// Returns a TCP application for all clients, because the headers name public addresses.
+fn tcp_app(port: Port, address: SocketAddr) -> App {
+    let mut app = support::tcp_app(port, address);
+    app.settings_mut().clients = Some(Clients::any());
+    app
 }
 
 fn connect_from(from: [u8; 4], to: SocketAddr) -> TcpStream {

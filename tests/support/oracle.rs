@@ -16,7 +16,8 @@ pub fn flaw(head: &[u8]) -> Option<String> {
         // A server may ignore the body of a GET request, but must not read it as a request if this is the last one.
         ClassificationReason::UndefinedContentLengthSemantics
         | ClassificationReason::UndefinedTransferEncodingSemantics => {
-            head.windows(21).any(|bytes| bytes.eq_ignore_ascii_case(b"\r\nconnection: close\r\n"))
+            let has = |line: &[u8]| head.windows(line.len()).any(|bytes| bytes.eq_ignore_ascii_case(line));
+            has(b"\r\nconnection: close\r\n") || has(b"\r\nconnection: upgrade, close\r\n")
         }
         _ => matches!(verdict.tier, RequestSafetyTier::Compliant | RequestSafetyTier::Acceptable),
     };

@@ -136,7 +136,9 @@ fn apps_prints_table_or_json() {
     let apps = view["apps"].as_array().unwrap();
     assert_eq!(apps.len(), 2);
     for app in apps {
-        assert_eq!(keys(app), BTreeSet::from(["name", "protocol", "listen", "https", "domains", "path", "backends"]));
+        let mut expected = BTreeSet::from(["name", "protocol", "listen", "https", "domains", "path", "backends"]);
+        expected.extend((app["protocol"] == "tcp").then_some("clients"));
+        assert_eq!(keys(app), expected);
         let backend = &app["backends"][0];
         let expected =
             "node address state reason since weight policy active requests failures recent_failures".split(' ');

@@ -174,6 +174,8 @@ const LOCATION: &[&str] = &[
     "gzip_comp_level",
     "gzip_types",
     "limit_rate",
+    "client_max_body_size",
+    "proxy_request_buffering",
     "proxy_buffering",
     "proxy_max_temp_file_size",
 ];

@@ -388,10 +388,9 @@ fn site_with_a_certificate_keeps_both_ports_in_any_order() {
                 let now = Instant::now();
                 let kept = next_at(&pools, &both[1..], &issued(), now);
                 assert_eq!(refused_apps(&kept), ["mail"]);
-                assert_eq!(
-                    tcp(&next_at(&kept, &both[1..], &issued(), now + Duration::from_secs(61)), listen),
-                    "mail 2"
-                );
+                let later = next_at(&kept, &both[1..], &issued(), now + Duration::from_secs(61));
+                let Some(PortRoutes::Tcp(routes)) = later.stream(port(listen)) else { panic!("no TCP on {listen}") };
+                assert_eq!(shown(routes.find(Some("mail.com")).unwrap()), "mail 2");
             }
         }
     }

@@ -43,7 +43,7 @@ fn redirect_is_followed_and_the_password_stays_with_its_server() {
     let lb =
         balancer(&cluster, listen, &format!("['http://me:se%40cret@{up}/old', 'http://me:secret@127.0.0.1:{down}/']"));
     await_answers(&lb, listen, &["a"]);
-    lb.wait_problem(&[&format!("http://127.0.0.1:{down}/"), "cannot connect"]);
+    lb.wait_problem(&[&format!("http://***@127.0.0.1:{down}/"), "cannot connect"]);
     let shown = format!("{} {} {}", lb.problems(), lb.log(), lb.json("/v1/apps"));
     assert!(!shown.contains("cret"), "{shown}");
 }
