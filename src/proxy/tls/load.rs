@@ -57,8 +57,8 @@ pub fn read_chain(path: &Path) -> Result<Chain, String> {
 
 fn no_certificate(path: &Path) -> String {
     format!(
-        "{} holds no certificates in PEM form: give the path of the full chain, the site's own certificate first \
-         (fullchain.pem)",
+        "{} holds no certificates in PEM form, or a damaged one: give the path of the full chain, the site's own \
+         certificate first (fullchain.pem)",
         path.display()
     )
 }
