@@ -109,6 +109,9 @@ fn summary(config: &Config, roles: &[Role], generator: Option<&Generator>) -> St
     for place in &config.obsolete {
         text += &format!("note: {place}: this setting has no effect any more: remove it\n");
     }
+    if let Some(caveat) = generator.and_then(Generator::caveat) {
+        text += &format!("caveat: {caveat}\n");
+    }
     if let (Mode::Generate, Some(generate)) = (config.lb.mode, &config.lb.generate) {
         let program = Program::of(generate).name();
         text += &format!("the template renders, and {program} accepts the new {}\n", generate.target.display());

@@ -290,6 +290,12 @@ impl Generator {
         }
     }
 
+    /// Returns what users of the template must know, whichever applications the backends offer.
+    #[must_use]
+    pub fn caveat(&self) -> Option<&'static str> {
+        omitted::caveat(&self.renderer.source)
+    }
+
     /// Checks an empty configuration together with nginx's current one. Changes nothing.
     ///
     /// # Errors

@@ -39,6 +39,21 @@ pub fn warnings(source: &TemplateSource, model: &Model, ignored: &BTreeSet<(&App
     all
 }
 
+/// Returns how a template can lose data or sessions although no setting is ignored.
+pub fn caveat(source: &TemplateSource) -> Option<&'static str> {
+    match source {
+        TemplateSource::Haproxy => Some(
+            "HAProxy passes on a chunked upload without a Content-Length, and some applications, such as Django, read it as \
+             empty: for those, use lb.mode = \"proxy\" or the template nginx",
+        ),
+        TemplateSource::Nginx | TemplateSource::NginxStream => Some(
+            "with the policy hash, nginx moves clients to other machines when a port changes: give applications with sticky \
+             sessions a fixed port",
+        ),
+        TemplateSource::File(_) => None,
+    }
+}
+
 fn ignored_key(source: &TemplateSource, app: &AppName, key: &str) -> String {
     if key == "clients" {
         return format!(

@@ -111,14 +111,28 @@ fn generate(cluster: &Cluster, template: &str) -> String {
     format!("[lb]\nmode = \"generate\"\ngenerate = {{ template = {template:?}, target = {target:?}, {commands} }}\n")
 }
 
-/// Runs `scrimp check`, and returns its notes.
-fn notes(cluster: &Cluster, config: &str) -> Vec<String> {
+/// Runs `scrimp check`, and returns its output.
+fn check(cluster: &Cluster, config: &str) -> String {
     let file = cluster.path("check.toml");
     fs::write(&file, config).unwrap();
     let (status, text) =
         node::run(&["check", "--key", cluster.key.to_str().unwrap(), "--config", file.to_str().unwrap()]);
     assert!(status.success(), "{text}");
-    text.lines().filter_map(|line| Some(line.strip_prefix("note: ")?.to_owned())).collect()
+    text
+}
+
+/// Runs `scrimp check`, and returns its notes.
+fn notes(cluster: &Cluster, config: &str) -> Vec<String> {
+    check(cluster, config).lines().filter_map(|line| Some(line.strip_prefix("note: ")?.to_owned())).collect()
+}
+
+#[test]
+fn check_tells_what_a_template_can_lose_without_any_setting() {
+    let cluster = Cluster::new();
+    for (template, expected) in [("haproxy", "chunked upload"), ("nginx", "fixed port"), ("nginx-stream", "fixed port")] {
+        let text = check(&cluster, &generate(&cluster, template));
+        assert!(text.lines().any(|line| line.starts_with("caveat: ") && line.contains(expected)), "{text}");
+    }
 }
 
 #[test]
