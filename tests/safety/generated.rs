@@ -129,7 +129,8 @@ fn notes(cluster: &Cluster, config: &str) -> Vec<String> {
 #[test]
 fn check_tells_what_a_template_can_lose_without_any_setting() {
     let cluster = Cluster::new();
-    for (template, expected) in [("haproxy", "chunked upload"), ("nginx", "fixed port"), ("nginx-stream", "fixed port")] {
+    for (template, expected) in [("haproxy", "chunked upload"), ("nginx", "fixed port"), ("nginx-stream", "fixed port")]
+    {
         let text = check(&cluster, &generate(&cluster, template));
         assert!(text.lines().any(|line| line.starts_with("caveat: ") && line.contains(expected)), "{text}");
     }

@@ -156,8 +156,8 @@ pub(crate) enum AttemptResult {
     Interrupted(AttemptError),
     /// The backend has switched to another protocol on this connection.
     Upgraded(Box<Upstream>),
-    /// A drain has ended a stream. The client's response must still be ended, with these trailers.
-    Drained { trailers: &'static [u8] },
+    /// A drain has ended a stream. The client's response must still be ended.
+    Drained(Box<stream::Farewell>),
 }
 
 /// An attempt to get a response from one backend.

@@ -98,10 +98,10 @@ pub(super) async fn until_answered<F: Downstream>(
                     log_entry: None,
                 })));
             }
-            Ok(AttemptResult::Drained { trailers }) => {
+            Ok(AttemptResult::Drained(farewell)) => {
                 drop(attempt);
                 lease.end();
-                return Ok(Box::pin(stream::finish(client, downstream, trailers)).await);
+                return Ok(Box::pin(stream::finish(client, downstream, &farewell)).await);
             }
             Err(AttemptError::ClientGone) => return Ok(Outcome::ClientGone),
             Err(AttemptError::Refused) => return Ok(Outcome::Refused),

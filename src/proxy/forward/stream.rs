@@ -1,7 +1,7 @@
 //! Responses without an end of their own: recognizes them, and ends them when a drain demands it.
 
 use std::future::poll_fn;
-use std::task::Context;
+use std::task::{Context, ready};
 
 use tokio::time::{Instant, timeout};
 
@@ -10,23 +10,41 @@ use crate::forward::attempt::{Attempt, AttemptError, AttemptResult};
 use crate::forward::client::Client;
 use crate::forward::downstream::Downstream;
 use crate::http::head::ResponseHead;
-use crate::io::boundary::{Boundaries, GRPC_UNAVAILABLE};
+use crate::io::boundary::{Boundaries, GRPC_UNAVAILABLE, Rpc};
 use crate::upstream::drain::{Demand, Usage};
+
+/// What tells a client that a drain has ended its stream. Both parts may be empty.
+pub(crate) struct Farewell {
+    /// The last bytes of the body.
+    frame: &'static [u8],
+    trailers: &'static [u8],
+}
 
 /// Recognizes a stream by the content type of a response without a length. Returns `None` for other responses.
 pub(crate) fn recognize(head: &ResponseHead<'_, '_>) -> Option<Box<Boundaries>> {
     let value = |name| head.fields.iter().find(|field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value);
     let content_type = value("content-type")?;
+    let is_encoded = || value("content-encoding").is_some();
     let boundaries = if is_type(content_type, b"text/event-stream") {
-        if value("content-encoding").is_some() { Boundaries::opaque() } else { Boundaries::events() }
+        if is_encoded() { Boundaries::opaque() } else { Boundaries::events() }
     } else if is_type(content_type, b"multipart/x-mixed-replace") {
         Boundaries::opaque()
-    } else if is_grpc(content_type) {
-        Boundaries::grpc()
     } else {
-        return None;
+        // Without its messages, a stream cannot be told from the answer to a unary call.
+        Boundaries::call(rpc(content_type).filter(|rpc| *rpc == Rpc::Grpc || !is_encoded())?)
     };
     Some(Box::new(boundaries))
+}
+
+/// Returns the protocol of calls for which this value of `Content-Type` stands.
+fn rpc(content_type: &[u8]) -> Option<Rpc> {
+    const TYPES: [(&[u8], Rpc); 4] = [
+        (b"application/grpc", Rpc::Grpc),
+        (b"application/grpc-web", Rpc::GrpcWeb),
+        (b"application/grpc-web-text", Rpc::GrpcWebText),
+        (b"application/connect", Rpc::Connect),
+    ];
+    TYPES.into_iter().find_map(|(name, rpc)| is_type(content_type, name).then_some(rpc))
 }
 
 /// Whether this value of `Content-Type` stands for gRPC.
@@ -61,12 +79,14 @@ impl Attempt<'_> {
     /// Returns the result of the attempt if a drain ends it now.
     pub(crate) fn poll_drain(&mut self, cx: &mut Context<'_>, usage: Usage) -> Option<AttemptResult> {
         let demand = self.drain.poll(cx, &self.client.worker, self.lease.backend(), usage)?;
-        let trailers = match &mut self.stream {
+        let (frame, trailers) = match &mut self.stream {
             _ if usage == Usage::Request => return None,
-            Some(stream) => (stream.end() || demand == Demand::EndNow).then(|| stream.farewell())?,
-            None => GRPC_UNAVAILABLE,
+            Some(stream) => {
+                (stream.end() || demand == Demand::EndNow).then(|| (stream.farewell(), stream.trailers()))?
+            }
+            None => (&[][..], GRPC_UNAVAILABLE),
         };
-        Some(AttemptResult::Drained { trailers })
+        Some(AttemptResult::Drained(Box::new(Farewell { frame, trailers })))
     }
 
     /// Returns the part of `bytes` that the client may get. It is empty if a drain ends the response here.
@@ -86,8 +106,15 @@ impl Attempt<'_> {
 }
 
 /// Ends the body of a response whose backend was drained.
-pub(super) async fn finish<F: Downstream>(client: &Client, downstream: &mut F, trailers: &[u8]) -> Outcome {
-    let finished = poll_fn(|cx| downstream.poll_finish(cx, trailers));
+pub(super) async fn finish<F: Downstream>(client: &Client, downstream: &mut F, farewell: &Farewell) -> Outcome {
+    let mut rest = farewell.frame;
+    let finished = poll_fn(|cx| {
+        while !rest.is_empty() {
+            let count = ready!(downstream.poll_send(cx, rest))?;
+            rest = rest.get(count..).unwrap_or_default();
+        }
+        downstream.poll_finish(cx, farewell.trailers)
+    });
     match timeout(client.config.timeouts.body_progress, finished).await {
         Ok(Ok(())) => Outcome::Complete,
         Ok(Err(_)) => Outcome::Interrupted(AttemptError::ClientGone),

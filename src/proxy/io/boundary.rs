@@ -3,12 +3,30 @@
 //! Nothing is validated or buffered. Malformed input only moves the point at which the stream ends. This module does no
 //! I/O.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use memchr::memchr2;
 
 /// A WebSocket close frame with status 1012, "service restart": the client may connect again (RFC 6455, 5.5.1).
 const WEBSOCKET_CLOSE: &[u8] = b"\x88\x02\x03\xf4";
 /// The trailers of a gRPC call with status 14, UNAVAILABLE: the client may call again.
 pub(crate) const GRPC_UNAVAILABLE: &[u8] = b"grpc-status: 14\r\ngrpc-message: the server is draining\r\n";
+/// The same status in the last frame of a gRPC-Web response, in binary and in base64, and in that of a Connect response.
+const GRPC_WEB_UNAVAILABLE: &[u8] = b"\x80\0\0\0\x11grpc-status: 14\r\n";
+const GRPC_WEB_TEXT_UNAVAILABLE: &[u8] = b"gAAAABFncnBjLXN0YXR1czogMTQNCg==";
+const CONNECT_UNAVAILABLE: &[u8] = b"\x02\0\0\0\x20{\"error\":{\"code\":\"unavailable\"}}";
+/// The flags that mark such a last frame: 0x80 in gRPC-Web, 0x02 in Connect.
+const LAST_FRAME: u8 = 0x82;
+
+/// A protocol for remote procedure calls. All of them have the frames of gRPC.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Rpc {
+    Grpc,
+    GrpcWeb,
+    /// gRPC-Web in base64.
+    GrpcWebText,
+    Connect,
+}
 
 /// The position in a stream of messages from a backend.
 #[derive(Debug, Clone)]
@@ -21,7 +39,7 @@ pub(crate) struct Boundaries {
 #[derive(Debug, Clone)]
 enum Format {
     Events(Events),
-    Grpc(Frames),
+    Call(Call),
     WebSocket {
         frames: Frames,
         is_in_message: bool,
@@ -37,9 +55,15 @@ impl Boundaries {
         Self::new(Format::Events(Events::default()))
     }
 
-    /// Follows the messages of a gRPC response.
-    pub(crate) fn grpc() -> Self {
-        Self::new(Format::Grpc(Frames::default()))
+    /// Follows the messages of the response to a call.
+    pub(crate) fn call(rpc: Rpc) -> Self {
+        Self::new(Format::Call(Call {
+            rpc,
+            frames: Frames::default(),
+            group: [0; 4],
+            group_bytes: 0,
+            has_status: false,
+        }))
     }
 
     /// Follows WebSocket messages.
@@ -64,13 +88,18 @@ impl Boundaries {
 
     /// Whether this is a gRPC response without a whole message so far. It may be the answer to a unary call.
     pub(crate) fn may_be_unary(&self) -> bool {
-        matches!(&self.format, Format::Grpc(frames) if !frames.has_passed_one)
+        matches!(&self.format, Format::Call(call) if !call.frames.has_passed_one)
     }
 
-    /// Returns the bytes that tell the client of the end: a frame for WebSocket, trailers for gRPC, else nothing.
+    /// Returns the trailers that tell the client of the end. Only gRPC has any.
+    pub(crate) fn trailers(&self) -> &'static [u8] {
+        if matches!(self.format, Format::Call(Call { rpc: Rpc::Grpc, .. })) { GRPC_UNAVAILABLE } else { &[] }
+    }
+
+    /// Returns the frame that tells the client of the end, or nothing.
     pub(crate) fn farewell(&self) -> &'static [u8] {
         match &self.format {
-            Format::Grpc(_) => GRPC_UNAVAILABLE,
+            Format::Call(call) => call.farewell(),
             Format::WebSocket { frames, is_closed: false, .. } if frames.is_between() => WEBSOCKET_CLOSE,
             Format::WebSocket { .. } | Format::Events(_) | Format::Opaque => &[],
         }
@@ -95,7 +124,7 @@ impl Boundaries {
     fn is_at_boundary(&self) -> bool {
         match &self.format {
             Format::Events(events) => !(events.is_in_event || events.is_in_line || events.is_after_return),
-            Format::Grpc(frames) => frames.is_between(),
+            Format::Call(call) => call.is_between(),
             Format::WebSocket { frames, is_in_message, .. } => frames.is_between() && !is_in_message,
             Format::Opaque => true,
         }
@@ -105,7 +134,7 @@ impl Boundaries {
     fn step(&mut self, bytes: &[u8]) -> usize {
         match &mut self.format {
             Format::Events(events) => events.step(bytes),
-            Format::Grpc(frames) => frames.step(bytes, grpc_length),
+            Format::Call(call) => call.step(bytes),
             Format::WebSocket { frames, is_in_message, is_closed } => {
                 if let (true, Some(first)) = (frames.is_between(), bytes.first()) {
                     match first & 0x0f {
@@ -144,6 +173,57 @@ impl Events {
             }
         }
         1
+    }
+}
+
+/// The position in the response to a call.
+#[derive(Debug, Clone)]
+struct Call {
+    rpc: Rpc,
+    frames: Frames,
+    /// The beginning of a group of base64. Its length is `group_bytes`. Any group may have padding.
+    group: [u8; 4],
+    group_bytes: usize,
+    /// Whether the frame with the backend's own status has begun.
+    has_status: bool,
+}
+
+impl Call {
+    fn is_between(&self) -> bool {
+        self.frames.is_between() && self.group_bytes == 0
+    }
+
+    fn farewell(&self) -> &'static [u8] {
+        match self.rpc {
+            _ if self.has_status || !self.is_between() => &[],
+            Rpc::Grpc => &[],
+            Rpc::GrpcWeb => GRPC_WEB_UNAVAILABLE,
+            Rpc::GrpcWebText => GRPC_WEB_TEXT_UNAVAILABLE,
+            Rpc::Connect => CONNECT_UNAVAILABLE,
+        }
+    }
+
+    fn step(&mut self, bytes: &[u8]) -> usize {
+        if self.rpc != Rpc::GrpcWebText {
+            return self.step_decoded(bytes);
+        }
+        if let (Some(slot), Some(byte)) = (self.group.get_mut(self.group_bytes), bytes.first()) {
+            *slot = *byte;
+        }
+        self.group_bytes = (self.group_bytes + 1) % self.group.len();
+        if self.group_bytes == 0 {
+            let mut decoded = [0; 3];
+            let count = STANDARD.decode_slice(self.group, &mut decoded).unwrap_or(0);
+            for byte in decoded.chunks(1).take(count) {
+                self.step_decoded(byte);
+            }
+        }
+        1
+    }
+
+    fn step_decoded(&mut self, bytes: &[u8]) -> usize {
+        self.has_status |= self.frames.is_between() && bytes.first().is_some_and(|flags| flags & LAST_FRAME != 0);
+        self.frames.step(bytes, grpc_length)
     }
 }
 
@@ -225,12 +305,32 @@ mod tests {
 
     #[test]
     fn grpc_ends_between_messages() {
-        check(&Boundaries::grpc(), &[b"\0\0\0\0\x02ab", b"\0\0\0\0\0", &[b"\x01\0\0\x01\0", &[0; 256][..]].concat()]);
-        let mut call = Boundaries::grpc();
+        check(
+            &Boundaries::call(Rpc::Grpc),
+            &[b"\0\0\0\0\x02ab", b"\0\0\0\0\0", &[b"\x01\0\0\x01\0", &[0; 256][..]].concat()],
+        );
+        let mut call = Boundaries::call(Rpc::Grpc);
         call.pass(b"\0\0\0\0\x02a");
         assert!(call.may_be_unary());
         call.pass(b"b\0");
         assert!(!call.may_be_unary());
+    }
+
+    #[test]
+    fn base64_ends_between_messages() {
+        // The second message has padding behind its header.
+        check(&Boundaries::call(Rpc::GrpcWebText), &[b"AAAAAAJhYg==", b"AAAAAAI=YWI=", b"AAAAAAFh"]);
+    }
+
+    #[test]
+    fn status_is_one_frame_and_follows_neither_a_status_nor_half_a_frame() {
+        assert_eq!(STANDARD.encode(GRPC_WEB_UNAVAILABLE).as_bytes(), GRPC_WEB_TEXT_UNAVAILABLE);
+        for rpc in [Rpc::GrpcWeb, Rpc::GrpcWebText, Rpc::Connect] {
+            let (mut ended, mut cut) = (Boundaries::call(rpc), Boundaries::call(rpc));
+            ended.pass(ended.farewell());
+            cut.pass(b"AA");
+            assert!(ended.end() && ended.farewell().is_empty() && cut.farewell().is_empty(), "{rpc:?}");
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! | use of the backend | ends |
 //! |---|---|
 //! | a request, an upload, a download | never: the drain waits for it |
-//! | an upgrade (status 101), an event stream, a gRPC stream | after the application's `drain-grace` |
+//! | an upgrade (status 101), an event stream, a stream of gRPC, gRPC-Web or Connect | after the application's `drain-grace` |
 //! | a TCP connection | when it is idle for `drain-grace`, or at the deadline of the backend's drain |
 //!
 //! The last backend of a route keeps its connections while it still serves, because their clients would only connect to it

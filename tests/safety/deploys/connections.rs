@@ -94,6 +94,43 @@ for call in endless, silent:
 }
 
 #[test]
+fn streams_of_grpc_web_and_connect_end_with_status_unavailable() {
+    /// Each content type with a message and the last frame.
+    const CALLS: [(&str, &str, &[u8]); 3] = [
+        ("grpc-web+proto", "\0\0\0\0\x02ab", b"\x80\0\0\0\x11grpc-status: 14\r\n"),
+        ("grpc-web-text", "AAAAAAJhYg==", b"gAAAABFncnBjLXN0YXR1czogMTQNCg=="),
+        ("connect+json", "\0\0\0\0\x02{}", b"\x02\0\0\0\x20{\"error\":{\"code\":\"unavailable\"}}"),
+    ];
+    let origin = Origin::start(|stream| {
+        let mut wire = Wire::new(stream);
+        while let Some(request) = wire.request() {
+            let answer = match CALLS.iter().find(|(name, ..)| request.line.contains(name)) {
+                Some((name, message, _)) => format!(
+                    "HTTP/1.1 200 OK\r\ncontent-type: application/{name}\r\ntransfer-encoding: chunked\r\n\r\nff\r\n{message}"
+                )
+                .into_bytes(),
+                None => ok("a"),
+            };
+            let _ = wire.stream.write_all(&answer);
+        }
+    });
+    let cluster = Cluster::new();
+    let (_lb, a, listen) = serve(&cluster, &format!("web:{},listen=LISTEN", origin.port()));
+    let mut http1 = CALLS.map(|(name, ..)| get(listen, &format!("/{name}")));
+    let mut responses = http1.each_mut().map(|client| client.head().unwrap());
+    let mut http2 = frames::Client::new(connect(listen));
+    http2.get(1, "/grpc-web+proto");
+    http2.until("a message arrives", |client| client.answers.get(&1).is_some_and(|answer| !answer.body.is_empty()));
+    succeed(&a, &["drain"]);
+    for ((client, response), (_, message, status)) in http1.iter_mut().zip(&mut responses).zip(CALLS) {
+        client.body(response);
+        assert!(!response.is_cut && response.body == [message.as_bytes(), status].concat(), "{response:?}");
+    }
+    let answer = http2.answer(1);
+    assert!(answer.is_complete && answer.body == responses[0].body, "{answer:?}");
+}
+
+#[test]
 #[ignore = "needs redis-server"]
 fn drain_of_one_application_leaves_the_database_alone() {
     let (cluster, site, port) = (Cluster::new(), Site::new("a"), free_port());
