@@ -1,5 +1,6 @@
 //! The memory that clients can make a balancer hold, and the other limits that clients share.
 
+mod backends;
 mod load;
 mod site;
 

@@ -274,7 +274,8 @@ impl<'a> Attempt<'a> {
         let (worker, backend) = (&self.client.worker, self.lease.backend());
         upstream.is_private |= self.request.authenticates_connection();
         if upstream.is_private {
-            self.client.private_connections.keep(&worker.shared.admission, self.request.client, backend, upstream);
+            let Client { private_connections, account, .. } = self.client;
+            private_connections.keep(&worker.shared.admission, account, self.request.client, backend, upstream);
         } else {
             worker.upstreams.keep(&worker.shared.admission, backend, upstream, since);
         }

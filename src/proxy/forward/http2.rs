@@ -28,12 +28,11 @@ use crate::http2::incoming_body::IncomingBody;
 use crate::io::buffer::consume;
 use crate::limit::memory::Charge;
 use crate::upstream::drain::Usage;
-use crate::upstream::http2_pool;
 use crate::upstream::http2_pool::StreamPermit;
 
-/// How many connections a request may be tried on before its backend counts as unreachable. All open ones may have been
-/// closed while they were idle, so there must be one more.
-const CONNECTIONS_MAX: usize = http2_pool::CONNECTIONS_PER_BACKEND + 1;
+/// How many connections a request may be tried on before its backend counts as unreachable. Several may have been
+/// closed while they were idle.
+const CONNECTIONS_MAX: usize = 5;
 
 /// Memory of an exchange and of its stream in `h2`, without heads and bodies.
 const STATE_BYTES: usize = 3 * 1024;

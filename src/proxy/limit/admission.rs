@@ -370,6 +370,12 @@ impl Drop for Waiting {
 pub(crate) struct BackendSlot(Arc<Admission>);
 
 impl BackendSlot {
+    /// Takes a slot at the lowest priority, that of a client with 100 open requests. It leaves about half of the slots to
+    /// requests that cannot do without one.
+    pub(crate) fn take_spare(admission: &Arc<Admission>) -> Option<Self> {
+        Self::take(admission, 100)
+    }
+
     /// Takes a slot for a request of a client with `others` other open requests.
     pub(crate) fn take(admission: &Arc<Admission>, others: usize) -> Option<Self> {
         enter(&admission.extra, admission.extra_limit(others)).then(|| Self(Arc::clone(admission)))

@@ -40,8 +40,6 @@ const FREE_PART: u64 = 10;
 const FREE_BYTES_MAX: u64 = 256 << 20;
 /// A tmpfs is memory, so the files take at most a quarter of it. By default, its size is half of the machine's memory.
 const TMPFS_PART: u64 = 4;
-/// The file of a response gets its file descriptor at a low priority: that of a client with 100 open requests.
-const RESPONSE_PRIORITY: usize = 100;
 
 /// The body that a file holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,7 +90,7 @@ impl Usage {
         let slot = match purpose {
             Purpose::Request => BackendSlot::take(admission, shares.held_by(address).files)
                 .or_else(|| shares.evict_for_file(address).map(Owner::notify)),
-            Purpose::Response => BackendSlot::take(admission, RESPONSE_PRIORITY),
+            Purpose::Response => BackendSlot::take_spare(admission),
         };
         let slot = slot.ok_or(FileError::NoDescriptor)?;
         let storage = Arc::new(Storage {

@@ -61,7 +61,7 @@ impl Upstream {
     /// Prepares the connection for an idle time. Returns false if the limit for connections to backends leaves no slot for
     /// it: its client may need another one.
     #[inline]
-    pub(super) fn become_idle(&mut self, admission: &Arc<Admission>) -> bool {
+    fn become_idle(&mut self, admission: &Arc<Admission>) -> bool {
         if self.slot.is_none() {
             self.slot = BackendSlot::take(admission, 0);
         }

@@ -1,4 +1,8 @@
-//! The pool of HTTP/2 connections to backends. Each worker has a few per backend, and multiplexes requests over them.
+//! The pool of HTTP/2 connections to backends. Each worker multiplexes requests over its own, and opens another one when
+//! they are full.
+//!
+//! A request never waits in `h2` for a free stream. It would wait for other clients, and `h2` would keep its head after it
+//! was cancelled, outside of the memory budget.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -23,8 +27,6 @@ use crate::http2::wire::{SMALL_FRAMES_BUDGET, Wire};
 use crate::limit::memory::Account;
 use crate::upstream::http1_pool::{IDLE_AGE_MAX_NO_RETRY, Upstream};
 
-/// Maximum number of connections of one worker to one backend.
-pub(crate) const CONNECTIONS_PER_BACKEND: usize = 4;
 /// Number of requests on a connection after which another one is opened. A backend may set a lower limit.
 const STREAMS_MAX: usize = 100;
 /// How many bytes a backend may send, on all streams of a connection together, before they were forwarded. Streams
@@ -84,7 +86,12 @@ impl Connection {
     }
 
     fn has_room(&self) -> bool {
-        self.is_usable() && self.open.get() < self.sender.current_max_send_streams().min(STREAMS_MAX)
+        self.open.get() < STREAMS_MAX && self.has_free_stream()
+    }
+
+    /// Whether the backend accepts another request on this connection.
+    fn has_free_stream(&self) -> bool {
+        self.is_usable() && self.open.get() < self.sender.current_max_send_streams()
     }
 }
 
@@ -133,12 +140,12 @@ impl BackendConnections {
             .map(|connection| StreamPermit::new(connection, false))
     }
 
-    /// Returns a permit for the connection with the fewest requests, if no other connection may be opened.
+    /// Returns a permit for the connection with the fewest requests that has a free stream. It is the last resort if no
+    /// other connection can be opened.
     fn least(&self) -> Option<StreamPermit> {
         let connections = self.connections.borrow();
-        let least = (connections.len() >= CONNECTIONS_PER_BACKEND)
-            .then(|| connections.iter().min_by_key(|connection| connection.open.get()));
-        least.flatten().map(|connection| StreamPermit::new(connection, false))
+        let free = connections.iter().filter(|connection| connection.has_free_stream());
+        free.min_by_key(|connection| connection.open.get()).map(|connection| StreamPermit::new(connection, false))
     }
 }
 
@@ -147,8 +154,8 @@ impl Connections {
         Self { backends: RefCell::default(), account: Rc::clone(account) }
     }
 
-    /// Returns a permit for a connection to this backend. Opens one with `connect` if necessary. Returns `None` if that
-    /// fails. A request that cannot be retried gets no connection that has been idle: the backend may be closing it.
+    /// Returns a permit for a connection to this backend. Opens one with `connect` if necessary. Returns `None` if no
+    /// stream is free. A request that cannot be retried gets no connection that has been idle: the backend may be closing it.
     pub(crate) async fn take<C>(&self, backend: &Backend, is_repeatable: bool, connect: C) -> Option<StreamPermit>
     where
         C: Future<Output = Option<Upstream>>,
@@ -162,12 +169,12 @@ impl Connections {
         }
         let failures = connections.failures.get();
         let _opening = connections.opening.lock().await;
-        if let Some(permit) = connections.find().or_else(|| connections.least()) {
+        if let Some(permit) = connections.find() {
             return Some(permit);
         }
         if connections.failures.get() != failures {
             // Another request has just failed to connect.
-            return None;
+            return connections.least();
         }
         let connection = match connect.await {
             Some(upstream) => open(upstream, &backend.load, &self.account).await,
@@ -175,7 +182,7 @@ impl Connections {
         };
         let Some(connection) = connection.map(Rc::new) else {
             connections.failures.set(failures + 1);
-            return None;
+            return connections.least();
         };
         connections.connections.borrow_mut().push(Rc::clone(&connection));
         Some(StreamPermit::new(&connection, true))

@@ -5,16 +5,21 @@
 
 use std::cell::RefCell;
 use std::net::IpAddr;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use scrimp_model::backend::{Backend, Lease};
 use scrimp_model::pool::Pool;
 
-use crate::limit::admission::Admission;
+use crate::io::tls_socket;
+use crate::limit::admission::{Admission, BackendSlot};
+use crate::limit::memory::{Account, Charge};
 use crate::upstream::http1_pool::Upstream;
 
 /// Maximum number of idle private connections of one client's connection. A browser opens as many to one host.
 const IDLE_MAX: usize = 6;
+/// Memory of an idle connection without TLS.
+const IDLE_BYTES: usize = 2 * 1024;
 
 /// The idle private connections of one client's connection, the most recently used one last.
 #[derive(Default)]
@@ -25,6 +30,7 @@ struct Idle {
     owner: IpAddr,
     backend: Arc<Backend>,
     upstream: Box<Upstream>,
+    _memory: Charge,
 }
 
 impl Idle {
@@ -55,20 +61,27 @@ impl PrivateConnections {
         Some(all.remove(at).upstream)
     }
 
-    /// Keeps a connection for later requests of `owner`. Closes it if the limit for connections to backends is reached.
+    /// Keeps a connection for later requests of `owner`. Closes it if file descriptors are short: any client can send
+    /// such credentials, and no other request can take the connection over.
     pub(crate) fn keep(
         &self,
         admission: &Arc<Admission>,
+        account: &Rc<Account>,
         owner: IpAddr,
         backend: &Arc<Backend>,
         mut upstream: Box<Upstream>,
     ) {
-        if upstream.become_idle(admission) {
+        upstream.slot = None;
+        upstream.slot = BackendSlot::take_spare(admission);
+        if upstream.slot.is_some() {
+            upstream.input.release();
+            let tls_bytes = if upstream.stream.is_tls() { tls_socket::BACKEND_BYTES } else { 0 };
+            let _memory = account.charge(IDLE_BYTES + tls_bytes);
             let mut all = self.0.borrow_mut();
             if all.len() >= IDLE_MAX {
                 all.remove(0);
             }
-            all.push(Idle { owner, backend: Arc::clone(backend), upstream });
+            all.push(Idle { owner, backend: Arc::clone(backend), upstream, _memory });
         }
     }
 }
