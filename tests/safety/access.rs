@@ -246,6 +246,31 @@ fn haproxy_checks_http_clients() {
 }
 
 #[test]
+#[ignore = "needs nginx and haproxy"]
+fn stranger_cannot_pass_for_the_trusted_proxy() {
+    let origin = Origin::named("web");
+    // Each mode has its own port, because the server of the last one may still be ending.
+    for (mode, port) in [(Mode::Proxy, 8001), (Mode::Nginx, 8002), (Mode::Haproxy, 8003)] {
+        let apps = app("intranet", "http", origin.port(), port, "clients = \"private\"");
+        let _site = Site::start(mode, &format!("trusted-proxies = [{PROXY:?}]"), &apps);
+        wait_status(NEIGHBOUR, port, "/", 200);
+        for (list, status) in [
+            (format!("\", {STRANGER}"), 403),
+            (format!("{NEIGHBOUR}, \"a\" \", {STRANGER}, {PROXY}"), 403),
+            (format!("[{STRANGER_V6}]:4711"), 403),
+            (format!("[{STRANGER_V6}]:4711, {PROXY}"), 403),
+            (format!("\", {NEIGHBOUR}"), 200),
+        ] {
+            assert_eq!(
+                get(PROXY, port, "/", &format!("X-Forwarded-For: {list}\r\n")).status(),
+                status,
+                "{mode:?}: {list}"
+            );
+        }
+    }
+}
+
+#[test]
 #[ignore = "needs namespaces"]
 fn shorter_list_ends_open_connections_of_other_clients() {
     let (origin, server) = (Origin::echo(), UdpSocket::bind("127.0.0.1:0").unwrap());
