@@ -13,8 +13,8 @@ use scrimp_model::name::{DomainPattern, Port};
 
 use super::json::Json;
 use super::notes::{SourceLine, UNKNOWN, shown};
-use super::plan::{HTTP, HTTPS, ONE_ADDRESS, Origin, Plan, Redirect, Route, Setting, Site};
-use super::protection::Guard;
+use super::plan::{HTTP, HTTPS, ONE_ADDRESS, Origin, Plan, Redirect, Route, Setting, Site, Upstream};
+use super::protection::{Extent, Guard};
 
 const BY_ITSELF: &str = "scrimp does this by itself";
 const NO_ANSWERS: &str = "scrimp serves no files and gives no answers of its own: these requests go to the application that \
@@ -289,22 +289,32 @@ impl<'j> Context<'j> {
         false
     }
 
-    fn reverse_proxy(&self, handler: &Json, matched: &Matched, site: &mut Site, plan: &mut Plan) {
+    /// Returns the backends of a `reverse_proxy`. Returns `None`, and adds a note, if it cannot become a route.
+    fn upstream(&self, handler: &Json, plan: &mut Plan) -> Option<Upstream> {
         if self.is_partial {
             let message = "scrimp chooses applications by host and by the beginning of the path, so this is left out";
-            return list(plan, handler, message);
+            list(plan, handler, message);
+            return None;
         }
         if let Some(rewrite) = self.rewrite {
             let message = "scrimp does not change paths, so the applications behind this are left out: let them serve the path \
                            that clients see, and add an [[app]] with `path`";
-            return list(plan, rewrite, message);
+            list(plan, rewrite, message);
+            return None;
         }
-        let Some(upstream) = proxy::upstream(handler, plan) else { return };
+        proxy::upstream(handler, plan)
+    }
+
+    fn reverse_proxy(&self, handler: &Json, matched: &Matched, site: &mut Site, plan: &mut Plan) {
+        let Some(upstream) = self.upstream(handler, plan) else {
+            return guards::leave_out(handler, &matched.paths, self.is_partial, site);
+        };
         if let Some(path) = self.inexact {
             list(plan, path, "scrimp uses this for the path itself and for all below it, and for no others");
         }
         for PathRule { prefix, is_exact } in &matched.paths {
-            if site.prefix_route(prefix).is_some() {
+            let takes_all = |earlier: &Guard| earlier.extent == Extent::Prefix && earlier.covers(prefix);
+            if site.prefix_route(prefix).is_some() || site.left_out.iter().any(takes_all) {
                 list(plan, handler, "an earlier route takes these requests");
                 continue;
             }

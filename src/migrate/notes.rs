@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use scrimp_model::redact;
+
 /// The note for a limit on the size of request bodies.
 pub(super) const UPLOAD_LIMIT: &str =
     "scrimp has one limit for all uploads: lb.temporary-files.max-size, 1GiB by default";
@@ -79,9 +81,14 @@ impl Notes {
     }
 }
 
-/// Truncates a text from the input to 100 characters, and replaces control characters, which could disturb a terminal.
+/// Hides the secrets of URLs in a text from the input. Truncates it to 100 characters, and replaces control characters,
+/// which could disturb a terminal.
 pub(super) fn shown(text: &str) -> String {
-    let plain = |char: char| if char.is_control() || char.is_whitespace() { ' ' } else { char };
+    // The address of a backend has no scheme: `user:password@host`.
+    let is_url = |word: &str| word.contains("://") || word.rsplit_once('@').is_some_and(|(user, _)| user.contains(':'));
+    let hidden = |word: &str| if is_url(word) { redact::url(word) } else { word.to_owned() };
+    let text = text.split(char::is_whitespace).map(hidden).collect::<Vec<_>>().join(" ");
+    let plain = |char: char| if char.is_control() { ' ' } else { char };
     let mut short: String = text.chars().take(SHOWN_CHARS_MAX).map(plain).collect();
     if text.chars().nth(SHOWN_CHARS_MAX).is_some() {
         short.push('…');

@@ -101,6 +101,8 @@ pub(super) struct Site {
     /// The clients that may connect. `None`: the default of scrimp.
     pub(super) clients: Option<Clients>,
     pub(super) guards: Vec<Guard>,
+    /// The locations with a backend that became no route, and do not count as protection.
+    pub(super) left_out: Vec<Guard>,
     /// Whether its guards also hold for the hosts of all other sites at its ports.
     pub(super) hides_all_hosts: bool,
 }
@@ -138,6 +140,8 @@ pub(super) struct Service {
     is_secure: bool,
     pub(super) health: Option<Health>,
     pub(super) backends: Vec<Backend>,
+    /// The locations that are left out, and whose requests it gets.
+    inherited: Vec<Guard>,
 }
 
 /// The translated configuration. `Display` prints it as a `scrimp.toml`.
@@ -276,7 +280,7 @@ impl Plan {
                 }
                 for (listen, is_secure) in &site.ports {
                     if protection.allows(site, route, *listen, &mut self.notes) {
-                        self.add_route(site, route, *listen, *is_secure);
+                        self.add_route(site, route, *listen, *is_secure, protection.inherited(site, route, *listen));
                     } else {
                         self.has_protected_routes = true;
                     }
@@ -302,7 +306,7 @@ impl Plan {
         is_kept
     }
 
-    fn add_route(&mut self, site: &Site, route: &Route, listen: Port, is_secure: bool) {
+    fn add_route(&mut self, site: &Site, route: &Route, listen: Port, is_secure: bool, inherited: Vec<Guard>) {
         let Upstream { name, protocol, policy, proxy_protocol, health, backends } = &route.upstream;
         let Some(first) = backends.first() else { return };
         let host = site.domains.first().map_or_else(|| "web".to_owned(), |domain| domain.to_string().replace("*.", ""));
@@ -327,7 +331,7 @@ impl Plan {
             self.notes.list(&place, &setting, message);
             backends.truncate(BACKENDS_MAX);
         }
-        self.services.push(Service { place, setting, app, is_secure, health: health.clone(), backends });
+        self.services.push(Service { place, setting, app, is_secure, health: health.clone(), backends, inherited });
     }
 
     /// Turns the sites into applications, and resolves conflicts between them.
@@ -345,6 +349,7 @@ impl Plan {
         self.join_domains();
         self.check_redirects();
         self.drop_beyond_limits();
+        self.note_inherited();
         if self.origin != Origin::ScrimplbBackend {
             // Without a setting, scrimp gets certificates and redirects sites that had no HTTPS before.
             let https = self.settings.entry("lb.https").or_default();
@@ -420,6 +425,7 @@ impl Plan {
                 Some(other) => {
                     other.app.domains.extend(service.app.domains);
                     other.app.normalize();
+                    other.inherited.extend(service.inherited);
                 }
                 None => joined.push(service),
             }
@@ -468,6 +474,17 @@ impl Plan {
                 setting,
                 "this is more than one balancer takes: divide the sites among two clusters",
             );
+        }
+    }
+
+    /// Names the applications that get the requests of locations that are left out.
+    fn note_inherited(&mut self) {
+        for Service { app, inherited, .. } in &self.services {
+            let message = format!(
+                "these requests now go to application {}. If their old backend checked a login, remove that [[app]]",
+                app.name
+            );
+            inherited.iter().for_each(|one| self.notes.list(&one.place, &one.setting, &message));
         }
     }
 

@@ -24,6 +24,10 @@ const HARMLESS_HEADERS: &str = "accept-encoding cache-control connection early-d
     x-forwarded-protocol x-forwarded-scheme x-forwarded-server x-forwarded-ssl x-frame-options x-host x-nginx-proxy \
     x-queue-start x-real-ip x-real-port x-request-id x-request-start x-scheme x-script-name x-url-scheme";
 
+/// Words in the address of a backend that suggest a login proxy. 4180 is the port of oauth2-proxy.
+const LOGIN_WORDS: &str = "4180 auth authelia authentik authproxy gatekeeper login oathkeeper oauth oauthproxy oidc \
+    pomerium saml sso vouch";
+
 /// A setting of the old server that may refuse requests, such as a password.
 #[derive(Debug, Clone)]
 pub(super) struct Guard {
@@ -59,6 +63,11 @@ impl Guard {
         self.extent != Extent::Exact && strip_prefix(path.as_str(), &self.path).is_some()
     }
 
+    /// Whether `path` is the guard's path, or below it by whole segments.
+    pub(super) fn covers(&self, path: &PathPrefix) -> bool {
+        self.path.parse::<PathPrefix>().is_ok_and(|own| own.covers(path.as_str()))
+    }
+
     /// Whether an application at `path` would get requests that this guard of `site` applies to.
     fn affects(&self, path: &PathPrefix, site: &Site) -> bool {
         let is_longer = |route: &Route| route.path.as_str().len() > self.path.len();
@@ -74,14 +83,15 @@ fn strip_prefix<'t>(text: &'t str, prefix: &str) -> Option<&'t str> {
 
 /// The protection of all sites of the old server.
 pub(super) struct Protection<'p> {
-    /// The sites that have guards.
+    /// The sites that have guards, or locations that are left out.
     sites: Vec<&'p Site>,
     redirects: &'p [Redirect],
 }
 
 impl<'p> Protection<'p> {
     pub(super) fn new(sites: &'p [Site], redirects: &'p [Redirect]) -> Self {
-        Self { sites: sites.iter().filter(|site| !site.guards.is_empty()).collect(), redirects }
+        let sites = sites.iter().filter(|site| !site.guards.is_empty() || !site.left_out.is_empty()).collect();
+        Self { sites, redirects }
     }
 
     /// Whether a route of `site` opens nothing at this port. If it does, the notes get the reason and the remedy.
@@ -89,16 +99,10 @@ impl<'p> Protection<'p> {
     /// The guards of `site` count, and those of sites with more specific hosts: requests for a host without an
     /// application go to a wildcard, or to the application for any host.
     pub(super) fn allows(&self, site: &Site, route: &Route, listen: Port, notes: &mut Notes) -> bool {
-        if route.upstream.protocol.transport() != Transport::Http {
-            return true;
-        }
-        for other in &self.sites {
-            let Some(host) = shared_host(site, other).filter(|_| self.shares_port(site, listen, other)) else {
-                continue;
-            };
+        for (other, host) in self.overlapping(site, route, listen) {
             let mut guards = other.guards.iter().filter(|guard| guard.affects(&route.path, other));
             let Some(first) = guards.next() else { continue };
-            notes.list(&route.place, &route.setting, reason(first, &host, std::ptr::eq(site, *other)));
+            notes.list(&route.place, &route.setting, reason(first, &host, std::ptr::eq(site, other)));
             for guard in guards.take(NAMED_GUARDS_MAX).filter(|guard| guard.place != first.place) {
                 let message = "this may refuse requests too: the application stays left out until it is removed";
                 notes.list(&guard.place, &guard.setting, message);
@@ -106,6 +110,26 @@ impl<'p> Protection<'p> {
             return false;
         }
         true
+    }
+
+    /// Returns the locations that are left out, and whose requests now go to a route of `site` at this port.
+    pub(super) fn inherited(&self, site: &Site, route: &Route, listen: Port) -> Vec<Guard> {
+        let mut all = Vec::new();
+        for (other, _) in self.overlapping(site, route, listen) {
+            let wins = |rival: &&Route| {
+                !rival.is_exact && (!std::ptr::eq(site, other) || rival.path.as_str().len() > route.path.as_str().len())
+            };
+            let has_rival = |one: &Guard| other.routes.iter().filter(wins).any(|rival| one.is_within(&rival.path));
+            all.extend(other.left_out.iter().filter(|one| one.affects(&route.path, other) && !has_rival(one)).cloned());
+        }
+        all
+    }
+
+    /// Returns the sites whose requests a route of `site` can get at this port, each with one of its hosts.
+    fn overlapping(&self, site: &Site, route: &Route, listen: Port) -> impl Iterator<Item = (&'p Site, String)> {
+        let is_http = route.upstream.protocol.transport() == Transport::Http;
+        let sites = self.sites.iter().filter(move |other| is_http && self.shares_port(site, listen, other));
+        sites.filter_map(move |other| Some((*other, shared_host(site, other)?)))
     }
 
     /// Whether an application of `site` at this port can get requests that the old server passed to `other`.
@@ -136,6 +160,12 @@ fn reason(guard: &Guard, host: &str, is_own: bool) -> String {
         guard.place.line,
         shown(&guard.setting)
     )
+}
+
+/// Whether the name or the port of a backend suggests a login proxy, as in `oauth2-proxy:4180`.
+pub(super) fn may_be_login_proxy(address: &str) -> bool {
+    let is_known = |word: &str| LOGIN_WORDS.split_whitespace().any(|known| known.eq_ignore_ascii_case(word));
+    address.split(|c: char| !c.is_ascii_alphabetic()).chain(address.split([':', '/'])).any(is_known)
 }
 
 /// Whether it is harmless that a client chooses this request header, which the old server set or removed. It is not for

@@ -302,6 +302,48 @@ fn paths_that_caddy_refuses_stay_closed() {
 }
 
 #[test]
+#[ignore = "needs namespaces and nginx"]
+fn login_proxy_that_is_left_out_stays_protection() {
+    let (text, protected) = sites(
+        server,
+        &[
+            ("pattern", "location ~ ^/admin { proxy_pass http://oauth2-proxy; }", "/admin"),
+            ("path", "location /admin/ { proxy_pass http://oauth2-proxy/; }", "/admin/"),
+            ("socket", "location /admin/ { proxy_pass http://unix:/run/sso.sock; }", "/admin/"),
+            ("files", "location /admin/ { root /srv; try_files $uri =403; }", "/admin/"),
+        ],
+    );
+    let mut machine = Machine::new();
+    let nginx = machine.nginx(&format!("upstream oauth2-proxy {{ server 127.0.0.1:8001; }}\n{text}"), "");
+    machine.compare(nginx, "nginx.conf", &[request(80, "open", "/")], &protected);
+}
+
+#[test]
+#[ignore = "needs namespaces and Caddy"]
+fn proxy_of_caddy_that_is_left_out_opens_nothing() {
+    let (mut text, mut protected) =
+        sites(site, &[("pattern", "@admin path_regexp ^/admin\nreverse_proxy @admin 127.0.0.1:4180", "/admin")]);
+    text += "http://order {\nroute {\nreverse_proxy /a/* unix//none\nreverse_proxy /a/b/* 127.0.0.1:8000\n}\n}\n";
+    text += &site("shop", "handle_path /api/* {\nreverse_proxy 127.0.0.1:8001\n}");
+    protected.push(request(80, "order", "/a/b/"));
+    let (mut machine, open) = (Machine::new(), [request(80, "open", "/"), request(80, "shop", "/")]);
+    let notes = machine.compare(machine.caddy(&text), "caddy.json", &open, &protected);
+    assert!(notes.contains("now go to application shop."), "{notes}");
+}
+
+#[test]
+fn notes_name_the_application_of_a_left_out_location_and_no_password() {
+    let lines = "location /a/ { proxy_pass http://me:secret@relay; }
+        location /b/ { proxy_pass https://10.0.0.6/hook?token=secret; }
+        location /c/ { proxy_pass http://me:secret/secret@relay; }";
+    let cluster = Cluster::new();
+    fs::write(cluster.path("site"), server("shop.test", lines)).unwrap();
+    let notes = String::from_utf8(scrimp().arg("migrate").arg(cluster.path("site")).output().unwrap().stderr).unwrap();
+    assert!(notes.contains("location /c/\n    these requests now go to application shop-test."), "{notes}");
+    assert!(!notes.contains("secret"), "{notes}");
+}
+
+#[test]
 fn port_that_scrimplb_refuses_is_left_out() {
     let output =
         scrimp().arg("migrate").arg(support::repository("tests/fixtures/migrate/scrimplb-backend-s3.json")).output();

@@ -59,25 +59,45 @@ impl<'d> Server<'_, 'd> {
     /// Adds the guards of a location and of those in it. `outer_path` is the prefix of the enclosing location.
     fn location(&mut self, location: &'d Directive, outer: &Restrictions<'d>, outer_path: &str) {
         let (block, matcher) = (location.inner(), matcher(location));
-        let (paths, extent) = match matcher {
-            Matcher::Prefix(path) => (vec![path.to_owned()], Extent::Prefix),
-            Matcher::Exact(path) => (vec![path.to_owned()], Extent::Exact),
-            Matcher::Pattern(pattern) => (beginnings(pattern, outer_path), Extent::Pattern),
-            Matcher::Named => return,
-        };
+        let Some((paths, extent)) = paths(&matcher, outer_path) else { return };
         let mut restrictions = outer.enter(block, self.domains);
         let is_public = is_public(&matcher, block);
         if is_public && !outer.0.contains_key("return") {
             restrictions.0.remove("return");
         }
+        if self.is_error_page(&matcher, block) {
+            restrictions.0.remove("internal");
+        }
         let mut lines: Vec<&Directive> = restrictions.0.values().copied().collect();
         lines.extend(self.fallbacks(block));
         if lines.is_empty() && !is_public {
-            lines.extend(hiding_line(location, &matcher));
+            lines.extend(hiding_line(location, &matcher).or_else(|| self.rewriting_pass(&matcher, block)));
         }
         paths.iter().for_each(|path| self.protect(lines.iter().copied(), path, extent));
         let path = if let Matcher::Prefix(path) = matcher { path } else { outer_path };
         locations(block).for_each(|inner| self.location(inner, &restrictions, path));
+    }
+
+    /// Whether a location only has the file of an `error_page` of this server, such as `/50x.html`.
+    fn is_error_page(&self, matcher: &Matcher<'_>, block: &[Directive]) -> bool {
+        let Matcher::Exact(path) = matcher else { return false };
+        let names_it = |one: &Directive| one.name == "error_page" && one.args.last().is_some_and(|last| last == path);
+        self.block.iter().any(names_it) && block.iter().all(|one| ["internal", "root", "alias"].contains(&&*one.name))
+    }
+
+    /// Returns the `proxy_pass` of a location that leads to another path of a backend which also serves other locations.
+    /// Like `rewrite`, it hides that path of the application.
+    fn rewriting_pass(&self, matcher: &Matcher<'_>, block: &'d [Directive]) -> Option<&'d Directive> {
+        let (Matcher::Prefix(path) | Matcher::Exact(path)) = matcher else { return None };
+        let pass = find(block, "proxy_pass")?;
+        let at = pass.arg(0).match_indices('/').nth(2)?.0;
+        let (backend, uri) = pass.arg(0).split_at(at);
+        let mut others = locations(self.block).filter_map(|location| find(location.inner(), "proxy_pass"));
+        Some(pass).filter(|_| {
+            uri != *path
+                && uri != "/"
+                && others.any(|other| other.arg(0).trim_end_matches('/') == backend && !std::ptr::eq(other, pass))
+        })
     }
 
     /// Returns the restrictions of the named locations to which `try_files` falls back. These inherit from the server.
@@ -102,6 +122,16 @@ impl<'d> Server<'_, 'd> {
         let guard =
             |line: &Directive| Guard { place: line.place.clone(), setting: line.text(), path: path.to_owned(), extent };
         self.guards.extend(lines.map(guard));
+    }
+}
+
+/// Returns the paths of a location, or their beginnings. `outer` is the prefix of the enclosing location.
+pub(super) fn paths(matcher: &Matcher<'_>, outer: &str) -> Option<(Vec<String>, Extent)> {
+    match *matcher {
+        Matcher::Prefix(path) => Some((vec![path.to_owned()], Extent::Prefix)),
+        Matcher::Exact(path) => Some((vec![path.to_owned()], Extent::Exact)),
+        Matcher::Pattern(pattern) => Some((beginnings(pattern, outer), Extent::Pattern)),
+        Matcher::Named => None,
     }
 }
 
@@ -141,7 +171,11 @@ pub(super) fn restricts(directive: &Directive, domains: &[DomainPattern]) -> boo
         }
         // A `map` or an `if` can choose another backend for strangers.
         "proxy_pass" | "grpc_pass" => directive.arg(0).contains('$'),
-        "try_files" => fallback(directive).is_none() && !directive.text().contains("$uri"),
+        "try_files" => {
+            let refuses = directive.args.last().is_some_and(|last| last == "=401" || last == "=403");
+            refuses || (fallback(directive).is_none() && !directive.text().contains("$uri"))
+        }
+        "proxy_pass_request_headers" | "proxy_pass_request_body" => directive.arg(0) != "on",
         _ => !directives::is_harmless(directive),
     }
 }

@@ -9,6 +9,7 @@ use super::upstream::{Upstreams, upstream};
 use super::{directives, guards};
 use crate::notes::SourceLine;
 use crate::plan::{Plan, Route, Setting, Site};
+use crate::protection::{Guard, may_be_login_proxy};
 
 /// Directives of a `location` that this file translates, so that `Scope` skips them.
 const OWN: [&str; 9] = ["location", "proxy_pass", "grpc_pass", "try_files", "return", "rewrite", "if", "set", "root"];
@@ -71,7 +72,11 @@ impl<'d> Locations<'_, 'd> {
                         self.plan.notes.list(&files.place, &files.text(), message);
                     }
                 }
+                let routes = site.routes.len();
                 self.route(location, &matcher, &target, &scope, site);
+                if site.routes.len() == routes {
+                    self.leave_out(location, &matcher, target.pass, site);
+                }
                 inner.into_iter().for_each(|inner| self.add(inner, &scope, site));
             }
             None => {
@@ -156,6 +161,23 @@ impl<'d> Locations<'_, 'd> {
         let (place, compress, is_exact) = (place.clone(), scope.compress, matches!(matcher, Matcher::Exact(_)));
         let streams_requests = scope.streams_requests;
         site.routes.push(Route { place, setting: text, path: prefix, is_exact, upstream, compress, streams_requests });
+    }
+
+    /// Records a location with a backend that became no route. It is protection if the backend may be a login proxy.
+    fn leave_out(&self, location: &Directive, matcher: &Matcher<'_>, pass: &Directive, site: &mut Site) {
+        let Some((paths, extent)) = guards::paths(matcher, "/") else { return };
+        let url = pass.arg(0);
+        let address = url.split_once("://").map_or(url, |(_, address)| address);
+        let host = if address.starts_with("unix:") { address } else { address.split('/').next().unwrap_or_default() };
+        let members = self.upstreams.get(host).into_iter().flat_map(|upstream| upstream.inner());
+        let is_login = members.map(|member| member.arg(0)).chain([host]).any(may_be_login_proxy);
+        let (line, list) = if is_login { (pass, &mut site.guards) } else { (location, &mut site.left_out) };
+        list.extend(paths.into_iter().map(|path| Guard {
+            place: line.place.clone(),
+            setting: line.text(),
+            path,
+            extent,
+        }));
     }
 
     /// Translates a location without `proxy_pass` or `grpc_pass`: it answers itself, serves files or denies access.

@@ -52,6 +52,13 @@ fn protected_site_is_left_out() {
         "location /a { try_files /none =404; }",
         "location /a { try_files $uri =404; proxy_pass http://10.0.0.5; }",
         "location /a { proxy_pass http://$by_address; }",
+        "location /a { root /srv; try_files $uri =403; }",
+        "location /a { proxy_pass http://10.0.0.5/denied; }",
+        "location /a { proxy_pass http://OAuth2-proxy; }",
+        "location ~ ^/a { proxy_pass http://10.0.0.6:4180; }",
+        "location /a { proxy_pass http://unix:/run/sso.sock; }",
+        "location /a { proxy_pass http://gate; } } upstream gate { server login.lan;",
+        "location = /a { internal; root /srv; }",
     ] {
         let (config, notes) = site(protection);
         assert!(!config.contains("[[app]]") && notes.contains("scrimp cannot protect /"), "{protection}\n{config}");
@@ -73,6 +80,8 @@ fn harmless_directives_leave_the_site() {
         "proxy_set_header X-Forwarded-Port 443; proxy_set_header Authorization $http_authorization;",
         "location /static/ { alias /srv/; } location ~* \\.(css|js)$ { expires 1y; }",
         "error_page 500 /50x.html; location = /50x.html { root /srv; }",
+        "error_page 500 /50x.html; location = /50x.html { internal; root /srv; } proxy_pass_request_headers on;",
+        "location /a/ { proxy_pass http://processor/auth/; } location /b/ { proxy_pass http://10.0.0.5/; }",
         "location = /favicon.ico { access_log off; } location = /robots.txt { return 200 x; }",
         "location ^~ /.well-known/acme-challenge/ { allow all; root /srv; }",
         "location /.well-known/carddav { return 301 /dav; } location = /app { return 301 /app/; }",
@@ -214,6 +223,23 @@ fn regular_expression_protects_the_applications_that_it_can_match() {
     assert!(paths("^/[a-z]+/x").is_empty());
     for anywhere in ["\\.sql$", "^/admin|/secret", "^/(a|b)/x|y", "^/(?!static)"] {
         assert!(paths(anywhere).is_empty(), "{anywhere}");
+    }
+}
+
+#[test]
+fn note_names_the_application_that_gets_a_left_out_location() {
+    let (api, lost) = ("location /a/ { proxy_pass http://10.0.0.6; }", "{ proxy_pass http://relay; }");
+    for (servers, apps) in [
+        (server("a.b", &format!("{api} location /b/ {lost}")), vec!["a-b"]),
+        (server("a.b", &format!("{api} location /a/b/ {lost}")), vec!["a-b-a"]),
+        (server("a.b", &format!("{api} location ~ x$ {lost}")), vec!["a-b-a", "a-b"]),
+        (server("*.c", "") + &format!("server {{ server_name x.c; location / {lost} }}"), vec!["c"]),
+        (server("*.c", "") + &server("x.c", &format!("location /b/ {lost}")), vec!["x-c"]),
+        (format!("server {{ location / {lost} {api} }}"), vec![]),
+    ] {
+        let notes = translated(&servers).1;
+        let named = notes.split("now go to application ").skip(1).filter_map(|rest| rest.split('.').next());
+        assert_eq!(named.collect::<Vec<_>>(), apps, "{servers}\n{notes}");
     }
 }
 
