@@ -1,7 +1,8 @@
 //! Request bodies behind nginx and HAProxy, and in `scrimp migrate`.
 
 use std::fmt::Write as _;
-use std::net::SocketAddr;
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
 
 use scrimp_generate::{Config, TemplateSource};
 use support::haproxy::Haproxy;
@@ -25,7 +26,9 @@ fn generated_site(template: &str, config: &Config, app: &str) -> Site {
     let backend = cluster.backend("web", &[&format!("web:{app},listen={}", address.port())]);
     backend.wait_ready();
     let balancer = cluster.start("lb", "lb", &lb, &[]);
-    eventually("the port is open", || std::net::TcpStream::connect(address).is_ok());
+    // An open port is not enough, because `nginx -t` listens for a moment too. No backend sees this malformed request.
+    let answers = |mut stream: TcpStream| stream.write_all(b"?\r\n\r\n").is_ok() && stream.read_exact(&mut [0]).is_ok();
+    eventually("the port answers", || TcpStream::connect(address).is_ok_and(answers));
     Site { address, balancer, _backend: backend, cluster }
 }
 
