@@ -74,6 +74,7 @@ impl Attack {
         // The allocator has an overhead, and workers keep some buffers. With 128 MiB and the 17 MB of an idle release
         // build, this is 195 MB.
         assert!(peak - before <= budget / 4 * 5 + 10 * MIB, "the attack has taken {} MiB", (peak - before) / MIB);
+        promise::at_most("resident memory at its peak", peak as f64 / 1e6, 200.0, "MB");
         println!("while the attack arrives, a visitor is served in {:?}", during.unwrap());
         promise::time("a visitor is served", after.expect("a visitor is served"), Duration::from_secs(1));
     }
@@ -297,5 +298,6 @@ fn unfinished_hellos_for_passthrough_are_bounded() {
 #[test]
 fn unfinished_proxy_headers_are_bounded() {
     let bytes = [&b"\r\n\r\n\0\r\nQUIT\n\x21\x11\x0f\xf0"[..], &[0; 4000]].concat();
-    Attack { source: Source::Proxy, ..Attack::new((2000, 8000), bytes) }.run();
+    // More would exceed 20,000 descriptors, and a trusted proxy's connections are not evicted for those.
+    Attack { source: Source::Proxy, ..Attack::new((2000, 6000), bytes) }.run();
 }
