@@ -50,7 +50,9 @@ impl<'t> RequestPath<'t> {
     /// Reads the path of a request's target. A target without one (`*`, `?query`) has the path `/`.
     #[must_use]
     pub fn read(target: &'t str) -> Self {
-        let written = target.split('?').next().filter(|path| path.starts_with('/')).unwrap_or("/");
+        // For short paths, a simple loop is faster than `split`.
+        let end = target.bytes().position(|byte| byte == b'?').unwrap_or(target.len());
+        let written = target.get(..end).filter(|path| path.starts_with('/')).unwrap_or("/");
         if is_plain(written) {
             return Self { written, resolved: Cow::Borrowed(written), is_plain: true, climbs: false };
         }

@@ -430,9 +430,12 @@ impl<'a> Attempt<'a> {
         self.notified.get_or_insert_with(|| Notified::new(changes)).register(cx);
         let notifications = changes.notifications();
         let seen = std::mem::replace(&mut self.changes_seen, notifications);
-        if seen == notifications {
-            return None;
-        }
+        if seen == notifications { None } else { self.judge_change(seen, can_retry) }
+    }
+
+    /// Checks the backend after a change of the pools. `seen` is the number of notifications at the last check.
+    #[cold]
+    fn judge_change(&self, seen: u64, can_retry: bool) -> Option<AttemptError> {
         if self.client.worker.is_revoked(self.lease.backend(), self.request.client, seen) {
             return Some(AttemptError::ClientForbidden);
         }

@@ -146,7 +146,9 @@ impl Scan {
     }
 
     fn advance(&mut self, bytes: &[u8], accepts_bare_feeds: bool) -> Result<Option<usize>, &'static str> {
-        while let Some(found) = bytes.get(self.at..).and_then(|rest| memchr2(b'\r', b'\n', rest)) {
+        // The empty last line needs no search.
+        let line_end = |rest: &[u8]| if rest.starts_with(b"\r") { Some(0) } else { memchr2(b'\r', b'\n', rest) };
+        while let Some(found) = bytes.get(self.at..).and_then(line_end) {
             self.at += found;
             let end_bytes = match bytes.get(self.at..) {
                 Some([b'\r', b'\n', ..]) => 2,

@@ -111,6 +111,7 @@ static NAMES: [&[Name]; 20] = [
 ];
 
 /// Returns how the header with this name must be treated. The name must be a valid token.
+#[inline(always)]
 pub(crate) fn field_kind(name: &str) -> FieldKind {
     let name = name.as_bytes();
     let key = key(name);
@@ -119,12 +120,22 @@ pub(crate) fn field_kind(name: &str) -> FieldKind {
             return other.kind;
         }
     }
+    // No header that the proxy sets or removes has punctuation and begins with one of these letters.
     match name.first().map_or(0, u8::to_ascii_lowercase) {
-        b'x' if is_forwarded(name) => FieldKind::Forwarded,
-        b'c' | b'k' | b'p' | b'x' if is_respelled(name) => FieldKind::Lookalike,
-        b'a' | b'b' | b'd'..=b's' | b'u'..=b'z' => FieldKind::Other,
-        _ if name.len() > 12 && is_lookalike(name) => FieldKind::Lookalike,
-        _ => FieldKind::Other,
+        b'a' | b'b' | b'd'..=b'j' | b'l'..=b'o' | b'q'..=b's' | b'u'..=b'w' | b'y' | b'z' => FieldKind::Other,
+        _ => kind_by_likeness(name),
+    }
+}
+
+/// Classifies a name that is not in [`NAMES`], but may resemble one. Inlined, it would slow down the search for all names.
+#[inline(never)]
+fn kind_by_likeness(name: &[u8]) -> FieldKind {
+    if is_forwarded(name) {
+        FieldKind::Forwarded
+    } else if is_respelled(name) || name.len() > 12 && is_lookalike(name) {
+        FieldKind::Lookalike
+    } else {
+        FieldKind::Other
     }
 }
 

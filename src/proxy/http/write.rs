@@ -339,6 +339,7 @@ impl<'o, 'b> FieldWriter<'o, 'b> {
         Self { text, out, run: 0..0 }
     }
 
+    #[inline(always)]
     fn put(&mut self, field: &Field<'_>) {
         match self.line_of(field) {
             Some(line) if line.start == self.run.end => self.run.end = line.end,

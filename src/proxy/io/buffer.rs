@@ -37,6 +37,7 @@ fn take(pool: &'static Pool) -> Option<Vec<u8>> {
     pool.with_borrow_mut(Vec::pop)
 }
 
+#[inline(always)]
 fn give_back(pool: &'static Pool, max: usize, bytes: Vec<u8>) {
     // The pool is gone if the thread is ending.
     let _ = pool.try_with(|kept| {

@@ -182,6 +182,7 @@ impl Connection {
     }
 
     /// Updates the charge for the buffers. Call it before the task waits with buffers that may have changed.
+    #[inline(always)]
     fn count_buffers(&self) {
         self.buffers.set(self.input.memory() + self.output.memory());
     }
