@@ -167,7 +167,7 @@ impl Hostname {
     /// Parses a name from the network, where only the ASCII form of an international name is valid.
     ///
     /// # Errors
-    /// If the text is no host name.
+    /// If the text is not a host name.
     pub fn from_ascii(text: &str) -> Result<Self, NameError> {
         let name = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
         let is_label = |label: &str| {

@@ -13,7 +13,7 @@ use crate::http::head::ResponseHead;
 use crate::io::boundary::{Boundaries, GRPC_UNAVAILABLE, Rpc};
 use crate::upstream::drain::{Demand, Usage};
 
-/// What tells a client that a drain has ended its stream. Both parts may be empty.
+/// The message that tells a client that a drain has ended its stream. Both parts may be empty.
 pub(crate) struct Farewell {
     /// The last bytes of the body.
     frame: &'static [u8],

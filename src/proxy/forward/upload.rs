@@ -24,7 +24,7 @@ use crate::forward::client::Client;
 use crate::forward::downstream::Downstream;
 use crate::forward::filter::Filtered;
 use crate::forward::route::Route;
-use crate::forward::{Outcome, body_failure};
+use crate::forward::{Outcome, body_failure, stream};
 use crate::http::body_timeout::BodyTimeout;
 use crate::http::head::Length;
 use crate::http::page::Page;
@@ -47,17 +47,12 @@ pub(super) fn takes_stream(backend: &Backend, request: &Request) -> bool {
     backend.settings.streams_requests() || backend.protocol == Protocol::H2c && is_grpc(request)
 }
 
-/// Whether a request is a gRPC call. An upgrade is none, because it reaches the backend over HTTP/1.1.
+/// Whether a request is a gRPC call. An upgrade is not, because it reaches the backend over HTTP/1.1. Nor is gRPC-Web,
+/// which has no client streams.
 fn is_grpc(request: &Request) -> bool {
     request.method() == Some(b"POST")
         && !request.is_upgrade()
-        && request.header_values("content-type").any(is_grpc_type)
-}
-
-/// Whether a content type is that of gRPC, with or without a format such as `+proto`. gRPC-Web has no client streams.
-fn is_grpc_type(value: &[u8]) -> bool {
-    let name = value.split(|byte| matches!(byte, b'+' | b';')).next().unwrap_or_default();
-    name.trim_ascii().eq_ignore_ascii_case(b"application/grpc")
+        && request.header_values("content-type").any(stream::is_grpc)
 }
 
 /// Why a body was not buffered.
@@ -218,10 +213,10 @@ mod tests {
     #[test]
     fn only_grpc_has_a_grpc_content_type() {
         for value in ["application/grpc", "application/grpc+proto", "Application/GRPC ; charset=utf-8"] {
-            assert!(is_grpc_type(value.as_bytes()), "{value}");
+            assert!(stream::is_grpc(value.as_bytes()), "{value}");
         }
         for value in ["", "application/grpc-web", "application/grpc-web+proto", "text/plain; application/grpc"] {
-            assert!(!is_grpc_type(value.as_bytes()), "{value}");
+            assert!(!stream::is_grpc(value.as_bytes()), "{value}");
         }
     }
 }

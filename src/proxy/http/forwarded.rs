@@ -10,7 +10,7 @@ use crate::http::names::{FieldKind, field_kind, tokens};
 /// Maximum length of a forwarded `X-Forwarded-For`: enough for about 30 proxies in a row.
 const FORWARDED_FOR_BYTES_MAX: usize = 1024;
 
-/// Returns the client of a request from `peer`: the first address from the right that is no trusted proxy. The list
+/// Returns the client of a request from `peer`: the first address from the right that is not a trusted proxy. The list
 /// consists of all lines of `X-Forwarded-For`, followed by `peer`.
 ///
 /// Each proxy appends the address that it sees, so a client can forge only entries to the left of its own. The search

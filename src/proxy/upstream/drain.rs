@@ -31,7 +31,7 @@ const NOTICE_DELAY: Duration = Duration::from_millis(250);
 /// Time for the rest of a message at the deadline of a drain.
 const LAST_MESSAGE: Duration = Duration::from_millis(250);
 
-/// What a client uses a backend for.
+/// The kind of a client's use of a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Usage {
     /// A request with an end of its own.
@@ -42,7 +42,7 @@ pub(crate) enum Usage {
     Unknown { idle_since: Option<Instant> },
 }
 
-/// What a drain demands of a connection.
+/// The action that a drain demands of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Demand {
     /// End after the current message.

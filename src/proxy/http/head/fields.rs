@@ -24,7 +24,7 @@ pub(super) struct MessageFields<'b> {
     pub(super) expectation: Expectation,
 }
 
-/// What a client asks for in `Expect`. Of several expectations, the greatest one counts.
+/// The value of `Expect`. Of several expectations, the greatest one counts.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Expectation {
     #[default]

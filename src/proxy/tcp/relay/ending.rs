@@ -20,7 +20,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long late bytes are read and dropped. They would cause a reset. An idle client may not see the FIN for hours.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// What a relay carries.
+/// The protocol that a relay carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Payload {
     /// The connection of a `tcp` or `tls` application.
