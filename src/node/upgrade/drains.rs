@@ -37,7 +37,7 @@ pub(super) fn write(pools: &Pools) -> String {
     Vec::from_iter(words.collect::<BTreeSet<_>>()).join(" ")
 }
 
-/// Sets the drains of all loads in `pools` to those in the result of [`write`].
+/// Sets the drains of all loads in `pools` to those in the result of [`write()`].
 pub(super) fn apply(text: &str, pools: &Pools, now: Instant) {
     let words: BTreeSet<&str> = text.split(' ').collect();
     for ((app, address), load) in pools.all_loads() {
