@@ -145,6 +145,7 @@ fn check_names_exactly_the_balancer_settings_without_effect() {
     let keys = [
         ("allow", "[{}]", "nsho"),
         ("https.mode", "\"off\"", "nsho"),
+        ("https.authority", "\"https://127.0.0.1:1/dir\"", "nh"),
         ("policy", "\"hash\"", "nsh"),
         ("trusted-proxies", "[\"private\"]", "nsh"),
         ("proxy-protocol", "[8000]", "nsh"),
