@@ -46,7 +46,7 @@ pub(crate) enum Presence {
     Staying,
     /// This is its last record.
     Leaving,
-    /// It still serves, but is about to stop.
+    /// The balancer still serves, but is about to stop.
     Stopping,
 }
 

@@ -13,8 +13,8 @@ use scrimp_model::name::Port;
 use scrimp_proxy::Config;
 use support::http_proxy::without_timeouts;
 use support::{
-    Node, Origin, SOON, TestProxy, Wire, free_port, http_app, is_ended, promise, read_all, read_exactly, require,
-    until, with_policy,
+    Node, Origin, TestProxy, Wire, connect_from, free_port, http_app, is_ended, promise, read_all, read_exactly,
+    require, until, with_policy,
 };
 
 const V1: &str = "PROXY TCP4 192.0.2.1 192.0.2.2 4660 80\r\n";
@@ -47,15 +47,6 @@ fn tcp_app(port: Port, address: SocketAddr) -> App {
     app
 }
 
-fn connect_from(from: [u8; 4], to: SocketAddr) -> TcpStream {
-    let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
-    socket.bind(&SocketAddr::from((from, 0)).into()).unwrap();
-    socket.connect(&to.into()).unwrap();
-    let stream: TcpStream = socket.into();
-    stream.set_read_timeout(Some(SOON)).unwrap();
-    stream
-}
-
 /// Address of the trusted proxy.
 const TRUSTED: [u8; 4] = [127, 0, 0, 1];
 /// Address of a client that the proxy does not trust.
@@ -83,7 +74,7 @@ fn only_trusted_proxies_set_the_client_address() {
     let (proxy, port) = proxy_that_expects_headers(|_| {});
     let origin = Origin::mirror();
     open(&proxy, &[Node::new(1, vec![http_app("web", port, origin.address, &[], "/")])], port);
-    let ask = |from, header: &[u8]| forwarded_for(connect_from(from, proxy.address(port)), header);
+    let ask = |from, header: &[u8]| forwarded_for(connect_from(from, proxy.address(port)).unwrap(), header);
     assert_eq!(ask(TRUSTED, V1.as_bytes()), "192.0.2.1");
     assert_eq!(ask(TRUSTED, &v2(0x21)), "192.0.2.1");
     assert_eq!(ask(TRUSTED, b"PROXY TCP6 2001:db8::1 ::1 1 2\r\n"), "2001:db8::1");
@@ -93,7 +84,7 @@ fn only_trusted_proxies_set_the_client_address() {
         assert_eq!(ask(TRUSTED, header), "203.0.113.5, 127.0.0.1");
     }
     assert_eq!(ask(UNTRUSTED, b""), "127.0.0.9");
-    let mut wire = Wire::new(connect_from(UNTRUSTED, proxy.address(port)));
+    let mut wire = Wire::new(connect_from(UNTRUSTED, proxy.address(port)).unwrap());
     wire.send(V1);
     assert_eq!(wire.response().status(), 400, "an untrusted header is an invalid request");
     assert_eq!(proxy.counters.proxy_header_failures.get(), 0);
@@ -108,7 +99,7 @@ fn clients_behind_a_trusted_proxy_share_the_bandwidth() {
     open(&proxy, &[Node::new(1, vec![limited])], port);
     // The second client has three connections.
     let streams = [1, 2, 2, 2].map(|client| {
-        let mut stream = connect_from(TRUSTED, proxy.address(port));
+        let mut stream = connect_from(TRUSTED, proxy.address(port)).unwrap();
         write!(stream, "PROXY TCP4 192.0.2.{client} 192.0.2.9 4660 80\r\n").unwrap();
         stream
     });
@@ -143,7 +134,7 @@ fn header_may_arrive_in_pieces() {
     open(&proxy, &[Node::new(1, vec![tcp_app(port, origin.address)])], port);
     for header in [V1.as_bytes(), &v2(0x21)] {
         for pieces in [1, 3, header.len()] {
-            let mut client = connect_from(TRUSTED, proxy.address(port));
+            let mut client = connect_from(TRUSTED, proxy.address(port)).unwrap();
             client.set_nodelay(true).unwrap();
             let bytes = [header, b"and more"].concat();
             for piece in bytes.chunks(bytes.len().div_ceil(pieces)) {
@@ -155,7 +146,7 @@ fn header_may_arrive_in_pieces() {
             assert_eq!(read_all(&client).unwrap(), b"");
         }
     }
-    let mut untrusted = connect_from(UNTRUSTED, proxy.address(port));
+    let mut untrusted = connect_from(UNTRUSTED, proxy.address(port)).unwrap();
     untrusted.write_all(V1.as_bytes()).unwrap();
     assert_eq!(read_exactly(&untrusted, V1.len()), V1.as_bytes(), "an untrusted header is passed on as data");
 }
@@ -167,7 +158,7 @@ fn hash_policy_uses_the_address_from_the_header() {
     let node = |id, origin: &Origin| Node::new(id, vec![with_policy(tcp_app(port, origin.address), PolicyName::Hash)]);
     open(&proxy, &(1..).zip(&origins).map(|(id, origin)| node(id, origin)).collect::<Vec<_>>(), port);
     let origin_of = |client: u8| {
-        let mut stream = connect_from(TRUSTED, proxy.address(port));
+        let mut stream = connect_from(TRUSTED, proxy.address(port)).unwrap();
         stream.write_all(format!("PROXY TCP4 192.0.2.{client} 192.0.2.2 1 2\r\n").as_bytes()).unwrap();
         read_exactly(&stream, 1)[0]
     };
@@ -184,14 +175,14 @@ fn connection_without_valid_header_is_closed() {
     let long = [SIGNATURE, &[0x20, 0, 0xff, 0xff]].concat();
     let invalid: [&[u8]; 5] = [b"GET / HTTP/1.1\r\n\r\n", b"PROXY TCP4 1.2.3.4\r\n", &long, &[b'P'; 200], &v2(0x31)];
     for (count, bytes) in (1..).zip(invalid) {
-        let mut client = connect_from(TRUSTED, proxy.address(port));
+        let mut client = connect_from(TRUSTED, proxy.address(port)).unwrap();
         client.write_all(bytes).unwrap();
         let sent = Instant::now();
         until("the connection is closed without a timeout", || is_ended(&client));
         promise::time("the close after an invalid header", sent.elapsed(), Duration::from_millis(400));
         until("the failure is counted", || proxy.counters.proxy_header_failures.get() == count);
     }
-    drop(connect_from(TRUSTED, proxy.address(port)));
+    drop(connect_from(TRUSTED, proxy.address(port)).unwrap());
     until("the missing header is counted", || proxy.counters.proxy_header_failures.get() == 6);
     proxy.until_all_closed();
 
@@ -200,7 +191,7 @@ fn connection_without_valid_header_is_closed() {
     open(&proxy, &[Node::new(1, vec![tcp_app(port, origin.address)])], port);
     for beginning in [&b""[..], b"PROXY ", &v2(0x21)[..20]] {
         let start = Instant::now();
-        let mut client = connect_from(TRUSTED, proxy.address(port));
+        let mut client = connect_from(TRUSTED, proxy.address(port)).unwrap();
         client.write_all(beginning).unwrap();
         until("the connection is closed after the timeout", || is_ended(&client));
         assert!(start.elapsed() >= TIMEOUT, "{:?}", start.elapsed());
@@ -216,7 +207,7 @@ fn header_at_another_port_is_passed_on_as_data() {
     let (proxy, _) = proxy_that_expects_headers(|_| {});
     let (port, origin) = (proxy.free_port(), Origin::echo());
     open(&proxy, &[Node::new(1, vec![tcp_app(port, origin.address)])], port);
-    let mut client = connect_from(TRUSTED, proxy.address(port));
+    let mut client = connect_from(TRUSTED, proxy.address(port)).unwrap();
     client.write_all(V1.as_bytes()).unwrap();
     assert_eq!(read_exactly(&client, V1.len()), V1.as_bytes());
 }
@@ -289,7 +280,7 @@ fn headers_of_haproxy_and_nginx_are_understood() {
     );
     for front in fronts {
         until("the proxy in front accepts connections", || TcpStream::connect(front).is_ok());
-        assert_eq!(forwarded_for(connect_from([127, 0, 0, 77], front), b""), "127.0.0.77", "{front}");
+        assert_eq!(forwarded_for(connect_from([127, 0, 0, 77], front).unwrap(), b""), "127.0.0.77", "{front}");
     }
 }
 
@@ -299,7 +290,7 @@ fn received_by_backend(proxy: &TestProxy, version: ProxyProtocol) -> (SocketAddr
     let mut app = tcp_app(port, origin.address);
     app.settings_mut().proxy_protocol = Some(version);
     open(proxy, &[Node::new(1, vec![app])], port);
-    let mut client = connect_from([127, 0, 0, 88], proxy.address(port));
+    let mut client = connect_from([127, 0, 0, 88], proxy.address(port)).unwrap();
     client.write_all(b"and more").unwrap();
     client.shutdown(Shutdown::Write).unwrap();
     let echoed = read_all(&client).unwrap();
@@ -341,7 +332,7 @@ fn nginx_and_haproxy_understand_our_header() {
             let mut app = tcp_app(port, at);
             app.settings_mut().proxy_protocol = Some(version);
             open(&proxy, &[Node::new(1, vec![app])], port);
-            let mut client = connect_from([127, 0, 0, 88], proxy.address(port));
+            let mut client = connect_from([127, 0, 0, 88], proxy.address(port)).unwrap();
             // This nginx answers without a request, and would reset the connection if it had not read one.
             if at == haproxy_at {
                 client.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();

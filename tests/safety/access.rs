@@ -1,4 +1,4 @@
-//! Who can reach an application, and which addresses a balancer connects to.
+//! Access control: the clients of an application, and the addresses that a balancer connects to.
 
 pub(crate) mod site;
 

@@ -11,7 +11,7 @@ use memchr::memchr2;
 const WEBSOCKET_CLOSE: &[u8] = b"\x88\x02\x03\xf4";
 /// The trailers of a gRPC call with status 14, UNAVAILABLE: the client may call again.
 pub(crate) const GRPC_UNAVAILABLE: &[u8] = b"grpc-status: 14\r\ngrpc-message: the server is draining\r\n";
-/// The same status in the last frame of a gRPC-Web response, in binary and in base64, and in that of a Connect response.
+/// Last frames with status UNAVAILABLE: for gRPC-Web in binary and in base64, and for Connect.
 const GRPC_WEB_UNAVAILABLE: &[u8] = b"\x80\0\0\0\x11grpc-status: 14\r\n";
 const GRPC_WEB_TEXT_UNAVAILABLE: &[u8] = b"gAAAABFncnBjLXN0YXR1czogMTQNCg==";
 const CONNECT_UNAVAILABLE: &[u8] = b"\x02\0\0\0\x20{\"error\":{\"code\":\"unavailable\"}}";

@@ -71,7 +71,7 @@ fn stopping_balancer_closes_websockets() {
 
 #[test]
 fn replaced_balancer_closes_websockets_when_their_backend_drains() {
-    /// Kills the new process, which is no child of the test.
+    /// Kills the new process, which is not a child of the test.
     struct Successor(Pid);
 
     impl Drop for Successor {
