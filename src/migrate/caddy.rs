@@ -12,9 +12,9 @@ use matcher::{Matched, PathRule, matched};
 use scrimp_model::name::{DomainPattern, Port};
 
 use super::json::Json;
-use super::notes::{SourceLine, UNKNOWN, shown};
+use super::notes::{UNKNOWN, shown};
 use super::plan::{HTTP, HTTPS, ONE_ADDRESS, Origin, Plan, Redirect, Route, Setting, Site, Upstream};
-use super::protection::{Extent, Guard};
+use super::protection::Guard;
 
 const BY_ITSELF: &str = "scrimp does this by itself";
 const NO_ANSWERS: &str = "scrimp serves no files and gives no answers of its own: these requests go to the application that \
@@ -307,14 +307,14 @@ impl<'j> Context<'j> {
 
     fn reverse_proxy(&self, handler: &Json, matched: &Matched, site: &mut Site, plan: &mut Plan) {
         let Some(upstream) = self.upstream(handler, plan) else {
-            return guards::leave_out(handler, &matched.paths, self.is_partial, site);
+            // Its backend may check a login.
+            return guards::protect(handler, &matched.paths, site);
         };
         if let Some(path) = self.inexact {
             list(plan, path, "scrimp uses this for the path itself and for all below it, and for no others");
         }
         for PathRule { prefix, is_exact } in &matched.paths {
-            let takes_all = |earlier: &Guard| earlier.extent == Extent::Prefix && earlier.covers(prefix);
-            if site.prefix_route(prefix).is_some() || site.left_out.iter().any(takes_all) {
+            if site.prefix_route(prefix).is_some() {
                 list(plan, handler, "an earlier route takes these requests");
                 continue;
             }
@@ -322,17 +322,8 @@ impl<'j> Context<'j> {
             if let Some(guard) = site.guards.iter().find(|guard| guard.is_around(prefix)).cloned() {
                 site.guards.push(Guard { path: prefix.to_string(), ..guard });
             }
-            let (place, setting): (SourceLine, String) = (handler.place.clone(), handler.path.clone());
-            let (path, upstream) = (prefix.clone(), upstream.clone());
-            site.routes.push(Route {
-                place,
-                setting,
-                path,
-                is_exact: *is_exact,
-                upstream,
-                compress: self.compress,
-                streams_requests: false,
-            });
+            let route = Route::new(handler.place.clone(), handler.path.clone(), upstream.clone());
+            site.routes.push(Route { path: prefix.clone(), is_exact: *is_exact, compress: self.compress, ..route });
         }
     }
 }

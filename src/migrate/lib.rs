@@ -10,6 +10,7 @@
 //! [`Plan::notes`]. Access control fails closed: a setting that is not known to be harmless counts as protection, and
 //! scrimp does not serve the paths behind it (see `protection.rs`).
 
+mod backend;
 mod caddy;
 mod json;
 mod nginx;

@@ -4,14 +4,14 @@
 //! applications, and leaves out what scrimp would refuse.
 
 use std::collections::{BTreeMap, HashSet};
-use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use scrimp_model::app::{App, AppState, Clients, Offer, PolicyName, Protocol, ProxyProtocol, Transport};
 use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port};
 
+use super::backend::Backend;
 use super::notes::{Notes, SourceLine};
-use super::protection::{Guard, Protection};
+use super::protection::{Extent, Guard, Protection};
 
 pub(super) const HTTP: Port = const { Port::new(80).unwrap() };
 pub(super) const HTTPS: Port = const { Port::new(443).unwrap() };
@@ -49,13 +49,6 @@ pub(super) enum Setting {
     Time(Duration),
 }
 
-/// A backend of an application, with its weight relative to the others.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Backend {
-    pub(super) address: SocketAddr,
-    pub(super) weight: u32,
-}
-
 /// The HTTP health check of an application.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Health {
@@ -90,6 +83,20 @@ pub(super) struct Route {
     pub(super) streams_requests: bool,
 }
 
+impl Route {
+    /// Returns a route for all paths, with the default settings.
+    pub(super) fn new(place: SourceLine, setting: String, upstream: Upstream) -> Self {
+        let path = PathPrefix::root();
+        Self { place, setting, path, is_exact: false, upstream, compress: false, streams_requests: false }
+    }
+
+    /// Returns the guard that stands for this route if it is left out.
+    fn into_guard(self) -> Guard {
+        let extent = if self.is_exact { Extent::Exact } else { Extent::Prefix };
+        Guard { place: self.place, setting: self.setting, path: self.path.to_string(), extent }
+    }
+}
+
 /// The hosts, ports and paths of one server block.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Site {
@@ -101,8 +108,6 @@ pub(super) struct Site {
     /// The clients that may connect. `None`: the default of scrimp.
     pub(super) clients: Option<Clients>,
     pub(super) guards: Vec<Guard>,
-    /// The locations with a backend that became no route, and do not count as protection.
-    pub(super) left_out: Vec<Guard>,
     /// Whether its guards also hold for the hosts of all other sites at its ports.
     pub(super) hides_all_hosts: bool,
 }
@@ -116,6 +121,33 @@ impl Site {
     pub(super) fn prefix_route(&self, path: &PathPrefix) -> Option<&Route> {
         let routes = self.routes.iter().filter(|route| !route.is_exact && route.path.covers(path.as_str()));
         routes.max_by_key(|route| route.path.as_str().len())
+    }
+
+    /// Keeps the routes that can become applications. The others become guards, unless their backends keep the requests.
+    fn choose_routes(&mut self, notes: &mut Notes) {
+        let mut kept: Vec<Route> = Vec::new();
+        for route in self.routes.clone() {
+            let has_same_path = |other: &Route| other.path.segments().eq(route.path.segments());
+            let outer = self.prefix_route(&route.path).filter(|_| route.is_exact);
+            if outer.is_some_and(|outer| outer.upstream == route.upstream) {
+                continue;
+            }
+            let message = if route.is_exact && outer.is_none_or(has_same_path) {
+                "scrimp would pass on the paths below this one too, so this is left out. If the application may get \
+                 them, make this a prefix and run this again"
+            } else if kept.iter().any(|other| has_same_path(other) && other.upstream != route.upstream) {
+                "scrimp has one application for a path with and without the last slash, so this is left out"
+            } else {
+                if route.is_exact {
+                    notes.list(&route.place, &route.setting, "scrimp uses this for the paths below it too");
+                }
+                kept.push(route);
+                continue;
+            };
+            notes.list(&route.place, &route.setting, message);
+            self.guards.push(route.into_guard());
+        }
+        self.routes = kept;
     }
 }
 
@@ -140,8 +172,6 @@ pub(super) struct Service {
     is_secure: bool,
     pub(super) health: Option<Health>,
     pub(super) backends: Vec<Backend>,
-    /// The locations that are left out, and whose requests it gets.
-    inherited: Vec<Guard>,
 }
 
 /// The translated configuration. `Display` prints it as a `scrimp.toml`.
@@ -242,45 +272,19 @@ impl Plan {
         }
     }
 
-    /// Returns the address of a backend, `HOST:PORT` or `HOST`. Reports addresses that scrimp cannot use.
-    pub(super) fn address(&mut self, place: &SourceLine, text: &str, default: Port) -> Option<SocketAddr> {
-        let text = text.trim();
-        if let Ok(address) = text.parse::<SocketAddr>() {
-            return Some(address).filter(|address| address.port() != 0);
-        }
-        if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
-            return Some(SocketAddr::new(ip, default.get()));
-        }
-        let (host, port) = text.rsplit_once(':').unwrap_or((text, ""));
-        let port = if port.is_empty() { Some(default) } else { port.parse::<Port>().ok() };
-        if let (true, Some(port)) = (host.eq_ignore_ascii_case("localhost"), port) {
-            return Some(SocketAddr::from(([127, 0, 0, 1], port.get())));
-        }
-        let message = if text.starts_with("unix") {
-            "scrimp uses no Unix sockets: let the application listen on a port, and add it to `backends`"
-        } else if text.contains(['$', '{']) {
-            "scrimp chooses backends by host and path, not by variables: add an [[app]] for each of them"
-        } else {
-            "`scrimp migrate` needs the IP address of a backend: put it here and run this again, or add an [[app]] with \
-             the name in `backends`"
-        };
-        self.notes.list(place, text, message);
-        None
-    }
-
     /// Turns the sites into applications. Leaves out those that would expose what the old server protected.
     fn add_services(&mut self) {
-        let sites = std::mem::take(&mut self.sites);
+        let mut sites = std::mem::take(&mut self.sites);
+        for site in &mut sites {
+            site.choose_routes(&mut self.notes);
+        }
         let redirects = self.redirects.clone();
         let protection = Protection::new(&sites, &redirects);
         for site in &sites {
             for route in &site.routes {
-                if route.is_exact && !self.widen(site, route) {
-                    continue;
-                }
                 for (listen, is_secure) in &site.ports {
                     if protection.allows(site, route, *listen, &mut self.notes) {
-                        self.add_route(site, route, *listen, *is_secure, protection.inherited(site, route, *listen));
+                        self.add_route(site, route, *listen, *is_secure);
                     } else {
                         self.has_protected_routes = true;
                     }
@@ -289,24 +293,7 @@ impl Plan {
         }
     }
 
-    /// Whether a route for one exact path becomes an application, which also gets the paths below it.
-    fn widen(&mut self, site: &Site, route: &Route) -> bool {
-        let (message, is_kept) = match site.prefix_route(&route.path) {
-            Some(outer) if outer.upstream == route.upstream => return false,
-            Some(outer) if !route.path.covers(outer.path.as_str()) => {
-                ("scrimp uses this for the paths below it too", true)
-            }
-            _ => (
-                "scrimp would pass on the paths below this one too, so this is left out. If the application may get \
-                 them, make this a prefix and run this again",
-                false,
-            ),
-        };
-        self.notes.list(&route.place, &route.setting, message);
-        is_kept
-    }
-
-    fn add_route(&mut self, site: &Site, route: &Route, listen: Port, is_secure: bool, inherited: Vec<Guard>) {
+    fn add_route(&mut self, site: &Site, route: &Route, listen: Port, is_secure: bool) {
         let Upstream { name, protocol, policy, proxy_protocol, health, backends } = &route.upstream;
         let Some(first) = backends.first() else { return };
         let host = site.domains.first().map_or_else(|| "web".to_owned(), |domain| domain.to_string().replace("*.", ""));
@@ -314,7 +301,7 @@ impl Plan {
         let mut app = App {
             domains: site.domains.clone(),
             path: route.path.clone(),
-            ..App::new(app_name(&name), *protocol, Port::new(first.address.port()).unwrap_or(listen), listen)
+            ..App::new(app_name(&name), *protocol, first.port, listen)
         };
         let settings = app.settings_mut();
         settings.policy = *policy;
@@ -331,7 +318,7 @@ impl Plan {
             self.notes.list(&place, &setting, message);
             backends.truncate(BACKENDS_MAX);
         }
-        self.services.push(Service { place, setting, app, is_secure, health: health.clone(), backends, inherited });
+        self.services.push(Service { place, setting, app, is_secure, health: health.clone(), backends });
     }
 
     /// Turns the sites into applications, and resolves conflicts between them.
@@ -349,7 +336,6 @@ impl Plan {
         self.join_domains();
         self.check_redirects();
         self.drop_beyond_limits();
-        self.note_inherited();
         if self.origin != Origin::ScrimplbBackend {
             // Without a setting, scrimp gets certificates and redirects sites that had no HTTPS before.
             let https = self.settings.entry("lb.https").or_default();
@@ -425,7 +411,6 @@ impl Plan {
                 Some(other) => {
                     other.app.domains.extend(service.app.domains);
                     other.app.normalize();
-                    other.inherited.extend(service.inherited);
                 }
                 None => joined.push(service),
             }
@@ -468,23 +453,18 @@ impl Plan {
         while offer(&self.services).check().is_err() {
             dropped.extend(self.services.pop());
         }
+        // The backend of a dropped application may check a login, so no other one may get its requests.
+        let mut at = 0;
+        while let Some(lost) = dropped.get(at).map(|lost| lost.app.clone()) {
+            dropped.extend(self.services.extract_if(.., |one| one.may_replace(&lost)));
+            at += 1;
+        }
         for Service { place, setting, .. } in &dropped {
             self.notes.list(
                 place,
                 setting,
                 "this is more than one balancer takes: divide the sites among two clusters",
             );
-        }
-    }
-
-    /// Names the applications that get the requests of locations that are left out.
-    fn note_inherited(&mut self) {
-        for Service { app, inherited, .. } in &self.services {
-            let message = format!(
-                "these requests now go to application {}. If their old backend checked a login, remove that [[app]]",
-                app.name
-            );
-            inherited.iter().for_each(|one| self.notes.list(&one.place, &one.setting, &message));
         }
     }
 
@@ -502,6 +482,14 @@ impl Plan {
 }
 
 impl Service {
+    /// Whether this application may get requests of `other`, if that is left out.
+    fn may_replace(&self, other: &App) -> bool {
+        let App { listen, domains, path, .. } = &self.app;
+        let has_port = *listen == other.listen || (*listen, other.listen) == (HTTP, HTTPS);
+        let is_mine = |host| domains.iter().any(|own| own.covers(host));
+        has_port && path.covers(other.path.as_str()) && (domains.is_empty() || other.domains.iter().any(is_mine))
+    }
+
     /// Returns everything but the listen port and the name, as text.
     fn key(&self) -> String {
         let App { protocol, domains, path, settings, .. } = &self.app;

@@ -5,9 +5,10 @@ use std::fmt::{self, Write as _};
 use std::net::IpAddr;
 
 use scrimp_model::app::{App, Clients, Protocol, Transport};
-use scrimp_model::name::{PathPrefix, Port, Weight};
+use scrimp_model::name::{PathPrefix, Weight};
 
-use super::plan::{Backend, Health, Origin, Plan, Service, Setting};
+use super::backend::{Backend, Host};
+use super::plan::{Health, Origin, Plan, Service, Setting};
 
 /// Weights of nginx and Caddy begin at 1, and scrimp's default weight is 100.
 const WEIGHT_UNIT: u32 = 100;
@@ -81,11 +82,12 @@ impl Plan {
         let is_allowed = |service: &&Service| matches!(service.app.listen.get(), 80 | 443 | 1024..);
         for Service { app, health, backends, .. } in self.services.iter().filter(is_allowed) {
             let weights = weights(backends);
-            for (Backend { address, .. }, weight) in backends.iter().zip(weights) {
-                let is_single = backends.iter().filter(|other| other.address.ip() == address.ip()).count() == 1;
-                if let (true, false, Some(port)) = (is_single, address.ip().is_loopback(), Port::new(address.port())) {
-                    let spec = spec(&App { port, weight, ..app.clone() }, health.as_ref());
-                    write!(machines.entry(address.ip()).or_default(), " --app {spec}").unwrap_or_default();
+            for (Backend { host, port, .. }, weight) in backends.iter().zip(weights) {
+                // A name may stand for several machines, or for a container.
+                let Host::Ip(ip) = host else { continue };
+                if !ip.is_loopback() && backends.iter().filter(|other| other.host == *host).count() == 1 {
+                    let spec = spec(&App { port: *port, weight, ..app.clone() }, health.as_ref());
+                    write!(machines.entry(*ip).or_default(), " --app {spec}").unwrap_or_default();
                 }
             }
         }
@@ -131,8 +133,7 @@ impl Plan {
             return Ok(());
         }
         let line = |(backend, weight): (&Backend, Weight)| {
-            let port = if backend.address.port() == app.port.get() { None } else { Some(backend.address) };
-            let address = port.map_or_else(|| backend.address.ip().to_string(), |address| address.to_string());
+            let address = backend.address(app.port);
             if weight == Weight::default() { address } else { format!("{address},weight={}", weight.get()) }
         };
         let lines = backends.iter().zip(weights(backends)).map(line).collect();

@@ -1,8 +1,10 @@
 //! Decides which applications are left out, because they would get requests that the old server refused.
 //!
 //! The translators do not look for access control. They know the settings that are harmless, and make a [`Guard`] of
-//! each other one. An application is left out if it would get a request below a guard: at its own path, at a longer
-//! one, or at a host that falls to its wildcard.
+//! each other one. A location with a backend that is left out is a guard too: that backend may check a login.
+//!
+//! An application is left out if it would get a request below a guard: at its own path, at a longer one, or at a host
+//! that falls to its wildcard.
 
 #[cfg(test)]
 mod tests;
@@ -23,10 +25,6 @@ const HARMLESS_HEADERS: &str = "accept-encoding cache-control connection early-d
     x-correlation-id x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-prefix x-forwarded-proto \
     x-forwarded-protocol x-forwarded-scheme x-forwarded-server x-forwarded-ssl x-frame-options x-host x-nginx-proxy \
     x-queue-start x-real-ip x-real-port x-request-id x-request-start x-scheme x-script-name x-url-scheme";
-
-/// Words in the address of a backend that suggest a login proxy. 4180 is the port of oauth2-proxy.
-const LOGIN_WORDS: &str = "4180 auth authelia authentik authproxy gatekeeper login oathkeeper oauth oauthproxy oidc \
-    pomerium saml sso vouch";
 
 /// A setting of the old server that may refuse requests, such as a password.
 #[derive(Debug, Clone)]
@@ -63,11 +61,6 @@ impl Guard {
         self.extent != Extent::Exact && strip_prefix(path.as_str(), &self.path).is_some()
     }
 
-    /// Whether `path` is the guard's path, or below it by whole segments.
-    pub(super) fn covers(&self, path: &PathPrefix) -> bool {
-        self.path.parse::<PathPrefix>().is_ok_and(|own| own.covers(path.as_str()))
-    }
-
     /// Whether an application at `path` would get requests that this guard of `site` applies to.
     fn affects(&self, path: &PathPrefix, site: &Site) -> bool {
         let is_longer = |route: &Route| route.path.as_str().len() > self.path.len();
@@ -83,14 +76,14 @@ fn strip_prefix<'t>(text: &'t str, prefix: &str) -> Option<&'t str> {
 
 /// The protection of all sites of the old server.
 pub(super) struct Protection<'p> {
-    /// The sites that have guards, or locations that are left out.
+    /// The sites that have guards.
     sites: Vec<&'p Site>,
     redirects: &'p [Redirect],
 }
 
 impl<'p> Protection<'p> {
     pub(super) fn new(sites: &'p [Site], redirects: &'p [Redirect]) -> Self {
-        let sites = sites.iter().filter(|site| !site.guards.is_empty() || !site.left_out.is_empty()).collect();
+        let sites = sites.iter().filter(|site| !site.guards.is_empty()).collect();
         Self { sites, redirects }
     }
 
@@ -110,19 +103,6 @@ impl<'p> Protection<'p> {
             return false;
         }
         true
-    }
-
-    /// Returns the locations that are left out, and whose requests now go to a route of `site` at this port.
-    pub(super) fn inherited(&self, site: &Site, route: &Route, listen: Port) -> Vec<Guard> {
-        let mut all = Vec::new();
-        for (other, _) in self.overlapping(site, route, listen) {
-            let wins = |rival: &&Route| {
-                !rival.is_exact && (!std::ptr::eq(site, other) || rival.path.as_str().len() > route.path.as_str().len())
-            };
-            let has_rival = |one: &Guard| other.routes.iter().filter(wins).any(|rival| one.is_within(&rival.path));
-            all.extend(other.left_out.iter().filter(|one| one.affects(&route.path, other) && !has_rival(one)).cloned());
-        }
-        all
     }
 
     /// Returns the sites whose requests a route of `site` can get at this port, each with one of its hosts.
@@ -160,12 +140,6 @@ fn reason(guard: &Guard, host: &str, is_own: bool) -> String {
         guard.place.line,
         shown(&guard.setting)
     )
-}
-
-/// Whether the name or the port of a backend suggests a login proxy, as in `oauth2-proxy:4180`.
-pub(super) fn may_be_login_proxy(address: &str) -> bool {
-    let is_known = |word: &str| LOGIN_WORDS.split_whitespace().any(|known| known.eq_ignore_ascii_case(word));
-    address.split(|c: char| !c.is_ascii_alphabetic()).chain(address.split([':', '/'])).any(is_known)
 }
 
 /// Whether it is harmless that a client chooses this request header, which the old server set or removed. It is not for

@@ -1,12 +1,13 @@
 //! Translates scrimplb's JSON configuration: that of a balancer or a backend, and the files with single applications.
 
 use scrimp_model::app::Protocol;
-use scrimp_model::name::{DomainPattern, PathPrefix, Port};
+use scrimp_model::name::{DomainPattern, Port};
 
 use super::MigrateError;
+use super::backend::{Backend, Host};
 use super::json::Json;
 use super::notes::{UNKNOWN, shown};
-use super::plan::{Backend, HTTP, Origin, Plan, Route, Setting, Site, Upstream};
+use super::plan::{HTTP, Origin, Plan, Route, Setting, Site, Upstream};
 
 /// The port of scrimplb's gossip.
 const GOSSIP_PORT: &str = "9999";
@@ -190,7 +191,7 @@ fn application(app: &Json, plan: &mut Plan) {
                        listen-port to 443 and run this again";
         return list(plan, app, message);
     }
-    let backend = Backend { address: ([127, 0, 0, 1], port.get()).into(), weight: 1 };
+    let backend = Backend { host: Host::LOOPBACK, port, weight: 1 };
     let upstream = Upstream {
         name: app.text_of("name").unwrap_or("app").to_owned(),
         protocol,
@@ -199,15 +200,6 @@ fn application(app: &Json, plan: &mut Plan) {
         health: None,
         backends: vec![backend],
     };
-    let (place, setting) = (app.place.clone(), app.path.clone());
-    let route = Route {
-        place,
-        setting,
-        path: PathPrefix::root(),
-        is_exact: false,
-        upstream,
-        compress: true,
-        streams_requests: false,
-    };
+    let route = Route { compress: true, ..Route::new(app.place.clone(), app.path.clone(), upstream) };
     plan.add_site(Site { ports: vec![(listen, true)], domains, routes: vec![route], ..Site::default() });
 }

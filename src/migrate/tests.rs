@@ -21,14 +21,15 @@ fn what_scrimp_cannot_do_is_left_out_and_listed() {
     for (line, message) in [
         ("location /old/ { proxy_pass http://10.0.0.6/; }", "does not change paths"),
         ("location ~ x { proxy_pass http://10.0.0.6; }", "by host and by the beginning of the path"),
-        ("location /a/ { proxy_pass http://app:80; }", "needs the IP address"),
+        ("location /a/ { proxy_pass http://10.0.0.300; }", "not the address of a backend"),
         ("location /a/ { fastcgi_pass 10.0.0.6:80; }", "passes on only HTTP"),
-        ("location /a/ { root /a; }", "serves no files"),
     ] {
         let (config, notes) = site(line);
-        assert!(config.matches("\n[[app]]\n").count() == 1 && !config.contains("10.0.0.6"), "{config}");
+        assert!(!config.contains("\n[[app]]\n"), "{config}");
         assert!(notes.contains("f:3: ") && notes.contains(message), "{notes}");
     }
+    let (config, notes) = site("location /a/ { root /a; }");
+    assert!(config.matches("\n[[app]]\n").count() == 1 && notes.contains("serves no files"), "{config}{notes}");
     let (config, notes) = site("} server { listen 127.0.0.1:81; location / { proxy_pass http://10.0.0.6; }");
     assert!(!config.contains("10.0.0.6") && notes.contains("open to other machines"), "{config}{notes}");
 }
@@ -100,6 +101,23 @@ fn upstream_keeps_weights_and_policy() {
     let command =
         "# On 10.0.0.6:\n#   scrimp backend --seed BALANCER:7377 --app u:82/http,domain=a.b,path=/x/,policy=hash\n";
     assert!(config.contains(command), "{config}");
+}
+
+#[test]
+fn host_names_of_backends_are_kept() {
+    let upstream = "upstream u { server Web_1:81 weight=2; server unix-box; server localhost:81; server [::1]:82; }";
+    let (config, notes) = translated(&format!("{upstream} server {{ location / {{ proxy_pass http://u; }} }}"));
+    assert!(config.contains(r#"["web_1,weight=200", "unix-box:80", "127.0.0.1", "[::1]:82"]"#), "{config}");
+    assert!(notes.contains("f:1: unix-box\n    the balancer must be able to resolve"), "{notes}");
+    let stream = translated("stream { server { listen 5432; proxy_pass db.lan:5433; } }").0;
+    assert!(stream.contains("port = 5433") && stream.contains(r#"backends = ["db.lan"]"#), "{stream}");
+    for (dial, host) in [("gate:9000", "gate"), (":9000", "127.0.0.1")] {
+        let config = caddy(&[&to_app("", dial)]).0;
+        assert!(config.contains("port = 9000") && config.contains(&format!("backends = [\"{host}\"]")), "{config}");
+    }
+    for dial in ["", "a:0", "a:80-89", "a,weight=5", "exec:sh", "srv:a.b", "file:///a", "-", "unix//a"] {
+        assert!(!caddy(&[&to_app("", dial)]).0.contains("\n[[app]]\n"), "{dial}");
+    }
 }
 
 #[test]

@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 
 use support::hosts::Lab;
 use support::node::{Cluster, scrimp};
+use support::pebble::write_hosts;
 use support::{Origin, Running, Wire, eventually, ok, require};
 
 /// The host of the old server, the balancer and the application.
@@ -309,11 +310,14 @@ fn login_proxy_that_is_left_out_stays_protection() {
         &[
             ("pattern", "location ~ ^/admin { proxy_pass http://oauth2-proxy; }", "/admin"),
             ("path", "location /admin/ { proxy_pass http://oauth2-proxy/; }", "/admin/"),
-            ("socket", "location /admin/ { proxy_pass http://unix:/run/sso.sock; }", "/admin/"),
+            ("gate", "location /admin/ { proxy_pass http://gate:9000/; }", "/admin/"),
+            ("socket", "location /admin/ { proxy_pass http://unix:/run/a.sock; }", "/admin/"),
+            ("fastcgi", "location /admin/ { fastcgi_pass unix:/run/a.sock; }", "/admin/"),
             ("files", "location /admin/ { root /srv; try_files $uri =403; }", "/admin/"),
         ],
     );
     let mut machine = Machine::new();
+    write_hosts(&["gate"], &["127.0.0.1"]);
     let nginx = machine.nginx(&format!("upstream oauth2-proxy {{ server 127.0.0.1:8001; }}\n{text}"), "");
     machine.compare(nginx, "nginx.conf", &[request(80, "open", "/")], &protected);
 }
@@ -322,24 +326,37 @@ fn login_proxy_that_is_left_out_stays_protection() {
 #[ignore = "needs namespaces and Caddy"]
 fn proxy_of_caddy_that_is_left_out_opens_nothing() {
     let (mut text, mut protected) =
-        sites(site, &[("pattern", "@admin path_regexp ^/admin\nreverse_proxy @admin 127.0.0.1:4180", "/admin")]);
+        sites(site, &[("pattern", "@admin path_regexp ^/admin\nreverse_proxy @admin gate:9000", "/admin")]);
     text += "http://order {\nroute {\nreverse_proxy /a/* unix//none\nreverse_proxy /a/b/* 127.0.0.1:8000\n}\n}\n";
     text += &site("shop", "handle_path /api/* {\nreverse_proxy 127.0.0.1:8001\n}");
-    protected.push(request(80, "order", "/a/b/"));
-    let (mut machine, open) = (Machine::new(), [request(80, "open", "/"), request(80, "shop", "/")]);
-    let notes = machine.compare(machine.caddy(&text), "caddy.json", &open, &protected);
-    assert!(notes.contains("now go to application shop."), "{notes}");
+    protected.extend([request(80, "order", "/a/b/"), request(80, "shop", "/api/")]);
+    let mut machine = Machine::new();
+    write_hosts(&["gate"], &["127.0.0.1"]);
+    let notes = machine.compare(machine.caddy(&text), "caddy.json", &[request(80, "open", "/")], &protected);
+    assert!(notes.contains("scrimp cannot protect shop/api/"), "{notes}");
 }
 
 #[test]
-fn notes_name_the_application_of_a_left_out_location_and_no_password() {
+#[ignore = "needs namespaces and nginx"]
+fn backend_with_a_host_name_keeps_its_requests() {
+    let mut machine = Machine::new();
+    write_hosts(&["gate"], &["127.0.0.1"]);
+    let nginx = machine.nginx(&server("shop", "location /admin/ { proxy_pass http://gate:8001; }"), "");
+    let notes = machine.compare(nginx, "nginx.conf", &[request(80, "shop", "/")], &[]);
+    let status = || machine.ask(&request(80, "shop", "/admin/")).map(|(status, _)| status);
+    eventually("the login service answers", || status() == Some(401));
+    assert!(notes.contains("gate:8001\n    the balancer must be able to resolve this name"), "{notes}");
+}
+
+#[test]
+fn notes_name_the_left_out_location_and_no_password() {
     let lines = "location /a/ { proxy_pass http://me:secret@relay; }
         location /b/ { proxy_pass https://10.0.0.6/hook?token=secret; }
         location /c/ { proxy_pass http://me:secret/secret@relay; }";
     let cluster = Cluster::new();
     fs::write(cluster.path("site"), server("shop.test", lines)).unwrap();
     let notes = String::from_utf8(scrimp().arg("migrate").arg(cluster.path("site")).output().unwrap().stderr).unwrap();
-    assert!(notes.contains("location /c/\n    these requests now go to application shop-test."), "{notes}");
+    assert!(notes.contains("scrimp cannot protect shop.test/a/") && notes.contains("location /c/"), "{notes}");
     assert!(!notes.contains("secret"), "{notes}");
 }
 

@@ -5,7 +5,7 @@ use scrimp_model::name::DomainPattern;
 use super::matcher::PathRule;
 use crate::json::Json;
 use crate::plan::Site;
-use crate::protection::{Extent, Guard, is_harmless_answer, is_harmless_header, is_same_site, may_be_login_proxy};
+use crate::protection::{Extent, Guard, is_harmless_answer, is_harmless_header, is_same_site};
 
 /// The harmless keys of a server.
 const SERVER: &str = "automatic_https client_ip_headers enable_full_duplex errors idle_timeout keepalive_count \
@@ -34,22 +34,6 @@ fn guard(line: &Json, path: &PathRule) -> Guard {
 /// Records that a setting may refuse requests for these paths.
 pub(super) fn protect(line: &Json, paths: &[PathRule], site: &mut Site) {
     site.guards.extend(paths.iter().map(|path| guard(line, path)));
-}
-
-/// Records a `reverse_proxy` that became no route. It is protection if a backend may be a login proxy. `is_partial` says
-/// whether it gets only some requests for these paths.
-pub(super) fn leave_out(handler: &Json, paths: &[PathRule], is_partial: bool, site: &mut Site) {
-    let upstreams = handler.get("upstreams").map(Json::elements).unwrap_or_default();
-    let is_login = upstreams.iter().filter_map(|one| one.text_of("dial")).any(may_be_login_proxy);
-    for path in paths {
-        let mut guard = guard(handler, path);
-        if is_login {
-            site.guards.push(guard);
-        } else {
-            guard.extent = if is_partial && !path.is_exact { Extent::Pattern } else { guard.extent };
-            site.left_out.push(guard);
-        }
-    }
 }
 
 /// Returns the guards that a server has before all routes of these hosts, such as client certificates (mTLS).

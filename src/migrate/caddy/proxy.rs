@@ -5,9 +5,10 @@ use std::time::Duration;
 use scrimp_model::app::{PolicyName, Protocol};
 
 use super::{BY_ITSELF, NO_CHANGES, list};
+use crate::backend::Backend;
 use crate::json::Json;
 use crate::notes::UNKNOWN;
-use crate::plan::{Backend, HTTP, Health, Plan, Setting, Upstream};
+use crate::plan::{HTTP, Health, Plan, Setting, Upstream};
 
 /// Longest path of a health check.
 const HEALTH_PATH_BYTES_MAX: usize = 256;
@@ -59,9 +60,10 @@ pub(super) fn upstream(handler: &Json, plan: &mut Plan) -> Option<Upstream> {
             list(plan, member, "set `connections` in the [[app]]: it limits the open requests of each backend");
         }
         member.note_unknown_keys(&["dial", "max_requests"], &mut plan.notes);
-        let address = plan.address(&member.place, member.text_of("dial").unwrap_or_default(), HTTP);
+        let dial = member.text_of("dial").unwrap_or_default();
+        let backend = Backend::read(&member.place, dial, HTTP, weight, &mut plan.notes);
         // With a weight of 0, Caddy does not use it.
-        upstream.backends.extend(address.filter(|_| weight > 0).map(|address| Backend { address, weight }));
+        upstream.backends.extend(backend.filter(|_| weight > 0));
     }
     if upstream.backends.is_empty() {
         list(plan, handler, "no address of a backend is left for this: add an [[app]] yourself, see settings.md");

@@ -71,7 +71,7 @@ impl<'d> Server<'_, 'd> {
         let mut lines: Vec<&Directive> = restrictions.0.values().copied().collect();
         lines.extend(self.fallbacks(block));
         if lines.is_empty() && !is_public {
-            lines.extend(hiding_line(location, &matcher).or_else(|| self.rewriting_pass(&matcher, block)));
+            lines.extend(hiding_line(location, &matcher));
         }
         paths.iter().for_each(|path| self.protect(lines.iter().copied(), path, extent));
         let path = if let Matcher::Prefix(path) = matcher { path } else { outer_path };
@@ -83,21 +83,6 @@ impl<'d> Server<'_, 'd> {
         let Matcher::Exact(path) = matcher else { return false };
         let names_it = |one: &Directive| one.name == "error_page" && one.args.last().is_some_and(|last| last == path);
         self.block.iter().any(names_it) && block.iter().all(|one| ["internal", "root", "alias"].contains(&&*one.name))
-    }
-
-    /// Returns the `proxy_pass` of a location that leads to another path of a backend which also serves other locations.
-    /// Like `rewrite`, it hides that path of the application.
-    fn rewriting_pass(&self, matcher: &Matcher<'_>, block: &'d [Directive]) -> Option<&'d Directive> {
-        let (Matcher::Prefix(path) | Matcher::Exact(path)) = matcher else { return None };
-        let pass = find(block, "proxy_pass")?;
-        let at = pass.arg(0).match_indices('/').nth(2)?.0;
-        let (backend, uri) = pass.arg(0).split_at(at);
-        let mut others = locations(self.block).filter_map(|location| find(location.inner(), "proxy_pass"));
-        Some(pass).filter(|_| {
-            uri != *path
-                && uri != "/"
-                && others.any(|other| other.arg(0).trim_end_matches('/') == backend && !std::ptr::eq(other, pass))
-        })
     }
 
     /// Returns the restrictions of the named locations to which `try_files` falls back. These inherit from the server.

@@ -9,7 +9,7 @@ use super::upstream::{Upstreams, upstream};
 use super::{directives, guards};
 use crate::notes::SourceLine;
 use crate::plan::{Plan, Route, Setting, Site};
-use crate::protection::{Guard, may_be_login_proxy};
+use crate::protection::Guard;
 
 /// Directives of a `location` that this file translates, so that `Scope` skips them.
 const OWN: [&str; 9] = ["location", "proxy_pass", "grpc_pass", "try_files", "return", "rewrite", "if", "set", "root"];
@@ -75,12 +75,15 @@ impl<'d> Locations<'_, 'd> {
                 let routes = site.routes.len();
                 self.route(location, &matcher, &target, &scope, site);
                 if site.routes.len() == routes {
-                    self.leave_out(location, &matcher, target.pass, site);
+                    leave_out(location, &matcher, site);
                 }
                 inner.into_iter().for_each(|inner| self.add(inner, &scope, site));
             }
             None => {
                 self.without_backend(location, &matcher, site);
+                if self.has_other_backend(block) {
+                    leave_out(location, &matcher, site);
+                }
                 if !inner.is_empty() {
                     let scope = self.enter(block, outer, site);
                     inner.into_iter().for_each(|inner| self.add(inner, &scope, site));
@@ -163,21 +166,15 @@ impl<'d> Locations<'_, 'd> {
         site.routes.push(Route { place, setting: text, path: prefix, is_exact, upstream, compress, streams_requests });
     }
 
-    /// Records a location with a backend that became no route. It is protection if the backend may be a login proxy.
-    fn leave_out(&self, location: &Directive, matcher: &Matcher<'_>, pass: &Directive, site: &mut Site) {
-        let Some((paths, extent)) = guards::paths(matcher, "/") else { return };
-        let url = pass.arg(0);
-        let address = url.split_once("://").map_or(url, |(_, address)| address);
-        let host = if address.starts_with("unix:") { address } else { address.split('/').next().unwrap_or_default() };
-        let members = self.upstreams.get(host).into_iter().flat_map(|upstream| upstream.inner());
-        let is_login = members.map(|member| member.arg(0)).chain([host]).any(may_be_login_proxy);
-        let (line, list) = if is_login { (pass, &mut site.guards) } else { (location, &mut site.left_out) };
-        list.extend(paths.into_iter().map(|path| Guard {
-            place: line.place.clone(),
-            setting: line.text(),
-            path,
-            extent,
-        }));
+    /// Whether a block without a [`Target`] may still lead to a backend: by a directive such as `fastcgi_pass`, or through
+    /// a named location.
+    fn has_other_backend(&self, block: &[Directive]) -> bool {
+        let is_pass = |one: &Directive| one.name.ends_with("_pass");
+        let is_jump = |one: &Directive| one.args.last().is_some_and(|last| last.starts_with('@'));
+        let is_used =
+            |named: &&&Directive| block.iter().any(|one| is_jump(one) && one.args.last() == named.args.first());
+        let mut next = self.named.iter().filter(is_used).flat_map(|named| named.inner());
+        block.iter().any(is_pass) || next.any(|one| is_pass(one) || is_jump(one))
     }
 
     /// Translates a location without `proxy_pass` or `grpc_pass`: it answers itself, serves files or denies access.
@@ -206,6 +203,13 @@ impl<'d> Locations<'_, 'd> {
         };
         self.plan.notes.list(place, &text, message);
     }
+}
+
+/// Records a location with a backend that became no route. It is protection: the backend may check a login.
+fn leave_out(location: &Directive, matcher: &Matcher<'_>, site: &mut Site) {
+    let Some((paths, extent)) = guards::paths(matcher, "/") else { return };
+    let guard = |path| Guard { place: location.place.clone(), setting: location.text(), path, extent };
+    site.guards.extend(paths.into_iter().map(guard));
 }
 
 /// Splits the argument of `proxy_pass` into protocol, host and path.

@@ -1,7 +1,6 @@
 //! Translates nginx's `stream` block: TCP and UDP proxying.
 
 use scrimp_model::app::{ClientRange, Clients, Protocol, ProxyProtocol};
-use scrimp_model::name::PathPrefix;
 
 use super::listen::{Addresses, Listen};
 use super::parse::Directive;
@@ -71,16 +70,7 @@ pub(super) fn read(block: &[Directive], addresses: &Addresses, plan: &mut Plan) 
             if upstream.name.is_empty() {
                 upstream.name = format!("{protocol}-{}", port.port);
             }
-            let (place, setting) = (pass.place.clone(), pass.text());
-            let route = Route {
-                place,
-                setting,
-                path: PathPrefix::root(),
-                is_exact: false,
-                upstream,
-                compress: false,
-                streams_requests: false,
-            };
+            let route = Route::new(pass.place.clone(), pass.text(), upstream);
             if clients.is_any() {
                 let message = "nginx let all clients use this port, so it gets clients = \"any\": remove that if only \
                                private networks and members need it";

@@ -6,8 +6,9 @@ use scrimp_model::app::{PolicyName, Protocol};
 use scrimp_model::name::Port;
 
 use super::parse::Directive;
+use crate::backend::Backend;
 use crate::notes::shown;
-use crate::plan::{Backend, HTTP, HTTPS, Plan, Upstream};
+use crate::plan::{HTTP, HTTPS, Plan, Upstream};
 
 /// The `upstream` blocks, by name.
 pub(super) type Upstreams<'d> = HashMap<&'d str, &'d Directive>;
@@ -38,10 +39,7 @@ pub(super) fn upstream(
     };
     match all.get(target) {
         Some(block) => members(block, port, &mut upstream, plan),
-        None => {
-            let address = plan.address(&pass.place, target, port);
-            upstream.backends.extend(address.map(|address| Backend { address, weight: 1 }));
-        }
+        None => upstream.backends.extend(Backend::read(&pass.place, target, port, 1, &mut plan.notes)),
     }
     if upstream.backends.is_empty() {
         let message = "no address of a backend is left for this: add an [[app]] yourself, see settings.md";
@@ -105,5 +103,5 @@ fn server(directive: &Directive, port: Port, plan: &mut Plan) -> Option<Backend>
             _ => plan.notes.list(place, &text, format!("scrimp has nothing like {}", shown(argument))),
         }
     }
-    plan.address(place, directive.arg(0), port).map(|address| Backend { address, weight })
+    Backend::read(place, directive.arg(0), port, weight, &mut plan.notes)
 }

@@ -54,10 +54,19 @@ fn protected_site_is_left_out() {
         "location /a { proxy_pass http://$by_address; }",
         "location /a { root /srv; try_files $uri =403; }",
         "location /a { proxy_pass http://10.0.0.5/denied; }",
-        "location /a { proxy_pass http://OAuth2-proxy; }",
-        "location ~ ^/a { proxy_pass http://10.0.0.6:4180; }",
-        "location /a { proxy_pass http://unix:/run/sso.sock; }",
-        "location /a { proxy_pass http://gate; } } upstream gate { server login.lan;",
+        "location /a/ { proxy_pass http://gate:9000/; }",
+        "location /a/ { proxy_pass http://10.0.0.5/; }",
+        "location ~ ^/a { proxy_pass http://gate:9000; }",
+        "location /a { proxy_pass http://unix:/run/a.sock; }",
+        "location /a { grpc_pass grpcs://gate; }",
+        "location /a { proxy_pass http://gate; } } upstream gate { server 10.0.0.6 down;",
+        "location = / { proxy_pass http://gate; }",
+        "location = /a { proxy_pass http://gate; } location /a { proxy_pass http://10.0.0.5; }",
+        "location /a { proxy_pass http://10.0.0.5; } location /a/ { proxy_pass http://gate; }",
+        "location ~ \\.php$ { fastcgi_pass unix:/php; }",
+        "location /a { try_files $uri @b; } location @b { uwsgi_pass gate:9000; }",
+        "location /a { root /srv; error_page 404 = @b; } location @b { proxy_pass http://gate; }",
+        "location /a { try_files $uri @b; } location @b { try_files $uri @c; } location @c { proxy_pass http://gate; }",
         "location = /a { internal; root /srv; }",
     ] {
         let (config, notes) = site(protection);
@@ -81,12 +90,11 @@ fn harmless_directives_leave_the_site() {
         "location /static/ { alias /srv/; } location ~* \\.(css|js)$ { expires 1y; }",
         "error_page 500 /50x.html; location = /50x.html { root /srv; }",
         "error_page 500 /50x.html; location = /50x.html { internal; root /srv; } proxy_pass_request_headers on;",
-        "location /a/ { proxy_pass http://processor/auth/; } location /b/ { proxy_pass http://10.0.0.5/; }",
+        "location /a/ { proxy_pass http://oauth2-proxy:4180; } location = /b { proxy_pass http://10.0.0.5; }",
         "location = /favicon.ico { access_log off; } location = /robots.txt { return 200 x; }",
         "location ^~ /.well-known/acme-challenge/ { allow all; root /srv; }",
         "location /.well-known/carddav { return 301 /dav; } location = /app { return 301 /app/; }",
         "location /a/ { try_files $uri @app; } location @app { proxy_pass http://10.0.0.5; }",
-        "location ~ \\.php$ { fastcgi_pass unix:/php; fastcgi_read_timeout 9; }",
         "if ($request_method = OPTIONS) { add_header A b; return 204; } if ($arg_a) { set $b c; }",
         "server_name a.b www.a.b; if ($host = www.a.b) { return 301 $scheme://a.b$request_uri; }",
         "} server { server_name www.a.b; return 301 https://a.b$request_uri;",
@@ -197,7 +205,9 @@ fn caddy_route_is_protection_unless_it_is_known_to_be_harmless() {
         (stranger, r#""headers", "response": {"delete": ["Server"]}"#, true),
         (r#""path": ["*.css"]"#, r#""file_server""#, true),
         (r#""path": ["/robots.txt"]"#, r#""static_response""#, true),
-        (r#""header": {"Upgrade": ["websocket"]}"#, proxy, true),
+        (r#""header": {"Upgrade": ["websocket"]}"#, proxy, false),
+        (admin, r#""reverse_proxy", "upstreams": [{"dial": "unix//a"}]"#, false),
+        (admin, r#""reverse_proxy", "upstreams": [{"dial": "gate:9000"}]"#, true),
     ] {
         let route = format!(r#"{{"match": [{{{matcher}}}], "handle": [{{"handler": {handler}}}]}}"#);
         let (config, notes) = caddy(&[&subroute(r#""a.b""#, &[&route, &to_app("", "10.0.0.5:80")])]);
@@ -227,20 +237,29 @@ fn regular_expression_protects_the_applications_that_it_can_match() {
 }
 
 #[test]
-fn note_names_the_application_that_gets_a_left_out_location() {
-    let (api, lost) = ("location /a/ { proxy_pass http://10.0.0.6; }", "{ proxy_pass http://relay; }");
-    for (servers, apps) in [
-        (server("a.b", &format!("{api} location /b/ {lost}")), vec!["a-b"]),
-        (server("a.b", &format!("{api} location /a/b/ {lost}")), vec!["a-b-a"]),
-        (server("a.b", &format!("{api} location ~ x$ {lost}")), vec!["a-b-a", "a-b"]),
-        (server("*.c", "") + &format!("server {{ server_name x.c; location / {lost} }}"), vec!["c"]),
-        (server("*.c", "") + &server("x.c", &format!("location /b/ {lost}")), vec!["x-c"]),
-        (format!("server {{ location / {lost} {api} }}"), vec![]),
+fn no_application_gets_the_requests_of_a_left_out_location() {
+    let (api, lost) = ("location /a/ { proxy_pass http://10.0.0.6; }", "{ proxy_pass http://gate:9000/x; }");
+    for (servers, expected) in [
+        (server("a.b", &format!("{api} location /b/ {lost}")), vec!["a-b-a"]),
+        (server("a.b", &format!("{api} location /a/b/ {lost}")), vec![]),
+        (server("a.b", &format!("{api} location ~ x$ {lost}")), vec![]),
+        (server("*.c", "") + &format!("server {{ server_name x.c; location / {lost} }}"), vec![]),
+        (server("*.c", "") + "server { server_name x.c; location = /b { proxy_pass http://gate; } }", vec![]),
+        (server("a.b", "") + &server("x.c", &format!("location /b/ {lost}")), vec!["a-b"]),
+        (format!("server {{ location / {lost} {api} }}"), vec!["web-a"]),
     ] {
-        let notes = translated(&servers).1;
-        let named = notes.split("now go to application ").skip(1).filter_map(|rest| rest.split('.').next());
-        assert_eq!(named.collect::<Vec<_>>(), apps, "{servers}\n{notes}");
+        let (config, notes) = translated(&servers);
+        let names = config.lines().filter_map(|line| Some(line.strip_prefix("name = ")?.trim_matches('"')));
+        assert_eq!(names.collect::<Vec<_>>(), expected, "{servers}\n{notes}");
     }
+}
+
+#[test]
+fn application_beyond_the_limit_leaves_its_requests_to_no_other() {
+    let location = |number| format!("location /p{number}/ {{ proxy_pass http://gate:9000; }}");
+    let more: String = (0..scrimp_model::app::APPS_MAX).map(location).collect();
+    let config = site(&more).0;
+    assert!(config.contains("path = \"/p0/\"") && !config.contains("10.0.0.5"), "{config}");
 }
 
 /// Returns a server of nginx with a name and an application at `/`.
