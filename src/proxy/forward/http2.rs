@@ -43,10 +43,10 @@ pub(crate) async fn run<F: Downstream + ?Sized>(
     downstream: &mut F,
 ) -> Result<AttemptResult, AttemptError> {
     for _ in 0..CONNECTIONS_MAX {
-        let (worker, lease) = (&attempt.client.worker, attempt.lease);
+        let (worker, account, lease) = (&attempt.client.worker, &attempt.client.account, attempt.lease);
         let mut permit = worker
             .http2_connections
-            .take(lease.backend(), attempt.request.is_repeatable, Box::pin(attempt.connect_shared()))
+            .take(lease.backend(), account, attempt.request.is_repeatable, Box::pin(attempt.connect_shared()))
             .await
             .ok_or(AttemptError::NotSent)?;
         if poll_fn(|cx| permit.sender.poll_ready(cx)).await.is_err() {
@@ -414,7 +414,7 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         match error {
             _ if !self.connection_ended => false,
             AttemptError::NotSent => true,
-            _ => !self.permit.is_fresh && retry::take(error, self.attempt.lease, self.attempt.request),
+            _ => !self.permit.is_fresh() && retry::take(error, self.attempt.lease, self.attempt.request),
         }
     }
 }

@@ -3,6 +3,10 @@
 //!
 //! A request never waits in `h2` for a free stream. It would wait for other clients, and `h2` would keep its head after it
 //! was cancelled, outside of the memory budget.
+//!
+//! Clients can make the pool grow, by one connection for each request if the backend allows only one stream. So each
+//! connection counts in the memory budget: for the client whose request has opened it, and after that request for the worker.
+//! Evictions do not reach the worker's memory, so the pool closes idle connections itself when the budget is crowded.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -24,7 +28,7 @@ use tokio::time::Instant;
 use crate::http2::frames::FRAME_BYTES_MAX;
 use crate::http2::receive_window::{ReceiveWindow, STREAM_BYTES_MIN};
 use crate::http2::wire::{SMALL_FRAMES_BUDGET, Wire};
-use crate::limit::memory::Account;
+use crate::limit::memory::{Account, Charge};
 use crate::upstream::http1_pool::{IDLE_AGE_MAX_NO_RETRY, Upstream};
 
 /// Number of requests on a connection after which another one is opened. A backend may set a lower limit.
@@ -39,6 +43,8 @@ const LARGE_STREAMS_MAX: u32 = 2;
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum length of a response head, as for HTTP/1.1.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
+/// Memory of a connection without its streams, mostly the buffers of `h2`.
+const CONNECTION_BYTES: usize = 56 * 1024;
 /// Idle timeout of a pooled connection.
 const IDLE_AGE_MAX: Duration = Duration::from_secs(60);
 /// How long sent bytes may remain without a TCP acknowledgement (`TCP_USER_TIMEOUT`). After that the connection is
@@ -48,7 +54,7 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(20);
 /// All connections of a worker, by backend.
 pub(crate) struct Connections {
     backends: RefCell<HashMap<SocketAddr, Rc<BackendConnections>>>,
-    /// Counts large windows.
+    /// Counts connections and their large windows.
     account: Rc<Account>,
 }
 
@@ -73,6 +79,8 @@ pub(crate) struct Connection {
     is_over: Rc<Cell<bool>>,
     idle_since: Cell<Instant>,
     load: Arc<Load>,
+    /// The worker's charge. It is 0 while the client that has opened the connection is charged.
+    charge: Charge,
 }
 
 impl Connection {
@@ -99,29 +107,49 @@ impl Connection {
 pub(crate) struct StreamPermit {
     pub(crate) connection: Rc<Connection>,
     pub(crate) sender: SendRequest<Bytes>,
-    /// Whether the connection was opened for this request.
-    pub(crate) is_fresh: bool,
+    pool: Rc<BackendConnections>,
+    /// The client's charge for the connection, if that was opened for this request.
+    opener: Option<Charge>,
 }
 
 impl StreamPermit {
-    fn new(connection: &Rc<Connection>, is_fresh: bool) -> Self {
+    fn new(pool: &Rc<BackendConnections>, connection: &Rc<Connection>, opener: Option<Charge>) -> Self {
         connection.open.set(connection.open.get() + 1);
-        Self { connection: Rc::clone(connection), sender: connection.sender.clone(), is_fresh }
+        Self { connection: Rc::clone(connection), sender: connection.sender.clone(), pool: Rc::clone(pool), opener }
+    }
+
+    /// Whether the connection was opened for this request.
+    pub(crate) fn is_fresh(&self) -> bool {
+        self.opener.is_some()
     }
 }
 
 impl Drop for StreamPermit {
     fn drop(&mut self) {
-        let Connection { open, idle_since, window, .. } = &*self.connection;
+        let Connection { open, idle_since, window, charge, .. } = &*self.connection;
+        if let Some(opener) = self.opener.take() {
+            drop(opener);
+            charge.set(CONNECTION_BYTES);
+        }
         open.set(open.get() - 1);
         idle_since.set(Instant::now());
         if open.get() == 0 {
             window.reset();
+            self.pool.shrink_if_crowded(charge.account());
         }
     }
 }
 
 impl BackendConnections {
+    /// Drops idle connections if the budget of `account` is crowded. The first connection stays, so that a backend with
+    /// little traffic needs no handshake for each request.
+    fn shrink_if_crowded(&self, account: &Account) {
+        let mut connections = self.connections.borrow_mut();
+        if connections.len() > 1 && account.is_budget_crowded() {
+            connections.extract_if(1.., |connection| connection.open.get() == 0).for_each(drop);
+        }
+    }
+
     /// Keeps new requests off the connections that have been idle for [`IDLE_AGE_MAX_NO_RETRY`].
     fn retire_idle(&self) {
         let connections = self.connections.borrow();
@@ -131,21 +159,21 @@ impl BackendConnections {
     }
 
     /// Returns a permit for a connection that has room for another request.
-    fn find(&self) -> Option<StreamPermit> {
+    fn find(self: &Rc<Self>) -> Option<StreamPermit> {
         let mut connections = self.connections.borrow_mut();
         connections.retain(|connection| connection.is_usable());
         connections
             .iter()
             .find(|connection| connection.has_room())
-            .map(|connection| StreamPermit::new(connection, false))
+            .map(|connection| StreamPermit::new(self, connection, None))
     }
 
     /// Returns a permit for the connection with the fewest requests that has a free stream. It is the last resort if no
     /// other connection can be opened.
-    fn least(&self) -> Option<StreamPermit> {
+    fn least(self: &Rc<Self>) -> Option<StreamPermit> {
         let connections = self.connections.borrow();
         let free = connections.iter().filter(|connection| connection.has_free_stream());
-        free.min_by_key(|connection| connection.open.get()).map(|connection| StreamPermit::new(connection, false))
+        free.min_by_key(|connection| connection.open.get()).map(|connection| StreamPermit::new(self, connection, None))
     }
 }
 
@@ -156,7 +184,14 @@ impl Connections {
 
     /// Returns a permit for a connection to this backend. Opens one with `connect` if necessary. Returns `None` if no
     /// stream is free. A request that cannot be retried gets no connection that has been idle: the backend may be closing it.
-    pub(crate) async fn take<C>(&self, backend: &Backend, is_repeatable: bool, connect: C) -> Option<StreamPermit>
+    /// `client` is charged for a new connection until the permit is dropped.
+    pub(crate) async fn take<C>(
+        &self,
+        backend: &Backend,
+        client: &Rc<Account>,
+        is_repeatable: bool,
+        connect: C,
+    ) -> Option<StreamPermit>
     where
         C: Future<Output = Option<Upstream>>,
     {
@@ -185,7 +220,7 @@ impl Connections {
             return connections.least();
         };
         connections.connections.borrow_mut().push(Rc::clone(&connection));
-        Some(StreamPermit::new(&connection, true))
+        Some(StreamPermit::new(&connections, &connection, Some(client.charge(CONNECTION_BYTES))))
     }
 
     /// Drops connections that are closed or have been idle for long, or whose backend was removed.
@@ -195,6 +230,7 @@ impl Connections {
                 && (connection.open.get() > 0 || connection.idle_since.get().elapsed() < IDLE_AGE_MAX)
         };
         self.backends.borrow_mut().retain(|_, backend| {
+            backend.shrink_if_crowded(&self.account);
             let mut connections = backend.connections.borrow_mut();
             connections.retain(is_wanted);
             // A request may be about to open one.
@@ -251,5 +287,6 @@ async fn open(upstream: Upstream, load: &Arc<Load>, account: &Rc<Account>) -> Op
         is_over,
         idle_since: Cell::new(Instant::now()),
         load: Arc::clone(load),
+        charge: account.charge(0),
     })
 }

@@ -1,36 +1,17 @@
 //! Connections to backends, which one client must not be able to take from the others.
 
-use std::io::Read as _;
 use std::net::{SocketAddr, TcpStream};
 
-use support::frames::{self, ACK, Client, END_HEADERS, END_STREAM, HEADERS, SETTINGS, request, setting};
+use support::frames::{Client, END_HEADERS, END_STREAM, HEADERS, request};
 use support::node::Cluster;
-use support::{Origin, Wire, connect_from, ok};
+use support::{Origin, Wire, connect_from, eventually, ok};
 
-use super::site::{ATTACKER, VISITOR};
-
-/// The field `:status: 200` of HPACK's static table.
-const STATUS_200: u8 = 0x88;
+use super::MIB;
+use super::site::{ATTACKER, STATUS_200, Site, VISITOR, serve_h2c};
 
 /// Serves an h2c connection with at most two streams. Each response begins at once and never ends.
-fn serve_endless_responses(mut stream: TcpStream) {
-    if stream.read_exact(&mut [0; frames::PREFACE.len()]).is_err() {
-        return;
-    }
-    let mut peer = Client::without_preface(stream);
-    peer.send(SETTINGS, 0, 0, setting(3, 2));
-    let (mut input, mut buffer) = (Vec::new(), [0; 4096]);
-    while let Ok(count @ 1..) = peer.stream.read(&mut buffer) {
-        input.extend_from_slice(&buffer[..count]);
-        while let Some(frame) = frames::next(&input) {
-            input.drain(..9 + frame.payload.len());
-            match frame.kind {
-                SETTINGS if !frame.is(ACK) => peer.send(SETTINGS, ACK, 0, []),
-                HEADERS => peer.send(HEADERS, END_HEADERS, frame.stream, [STATUS_200]),
-                _ => {}
-            }
-        }
-    }
+fn serve_endless_responses(stream: TcpStream) {
+    serve_h2c(stream, 2, |peer, head| peer.send(HEADERS, END_HEADERS, head.stream, [STATUS_200]));
 }
 
 #[test]
@@ -46,6 +27,27 @@ fn open_streams_of_an_h2c_application_block_no_further_request() {
         wire
     };
     let _streams: Vec<Wire> = (0..20).map(open).collect();
+}
+
+#[test]
+fn idle_h2c_connections_count_and_are_closed_when_memory_is_short() {
+    let (site, origin) = (Site::start(false, "workers = 1", ""), Origin::start(serve_endless_responses));
+    let (listen, _node) = site.add("h2c", origin.port(), "h2c");
+    site.set_budget(128 * MIB);
+    let open = |_| {
+        let mut client = Client::new(connect_from(ATTACKER, listen).unwrap());
+        for stream in (1..100).step_by(2) {
+            client.get(stream, "/");
+            client.until("a response begins", |client| client.answers.contains_key(&stream));
+        }
+        client
+    };
+    // 500 requests leave 250 connections, which take 13.7 MiB.
+    drop((0..10).map(open).collect::<Vec<Client>>());
+    let used = || site.lb.json("/v1/status")["memory"]["used_bytes"].as_u64().unwrap();
+    eventually("only the connections count", || (13 * MIB..14 * MIB).contains(&used()));
+    site.set_budget(16 * MIB);
+    eventually("the connections are closed", || used() < MIB);
 }
 
 /// Leaves a connection with credentials to each of six applications.

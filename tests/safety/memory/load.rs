@@ -4,15 +4,16 @@
 //! The budget is 16 MiB. With `SCRIMP_TEST_FULL` it is that of a machine with 512 MB, and there are more clients.
 
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
 use support::frames::{DATA, END_HEADERS, END_STREAM, Frame, HEADERS, block, put_text, request};
-use support::{PATIENCE, connect_from, promise, short_or_full, tls};
+use support::{Origin, PATIENCE, connect_from, promise, short_or_full, tls, until_within};
 
 use super::MIB;
-use super::site::{ATTACKER, PROXY, Site, VISITOR, http2_start, on_each_stream};
+use super::site::{ATTACKER, PROXY, Site, VISITOR, h2c_origin, http2_start, on_each_stream, udp_origin};
 
 /// Where the connections of an attack come from.
 #[derive(Clone, Copy)]
@@ -22,6 +23,17 @@ enum Source {
     ManyAddresses,
     /// A trusted proxy.
     Proxy,
+}
+
+impl Source {
+    /// Returns the address of client `number`.
+    fn address(self, number: u32) -> Ipv4Addr {
+        match self {
+            Self::OneAddress => ATTACKER,
+            Self::ManyAddresses => Ipv4Addr::from(0x7f01_0001 + number),
+            Self::Proxy => PROXY,
+        }
+    }
 }
 
 /// The use of TLS.
@@ -44,6 +56,34 @@ struct Attack {
     source: Source,
     tls: Tls,
     port: fn(&Site) -> SocketAddr,
+    /// Whether each connection waits for the first byte of its response before the next one sends.
+    is_paced: bool,
+}
+
+/// Returns the memory budget in bytes.
+fn budget() -> u64 {
+    short_or_full(16, 128) * MIB
+}
+
+/// Runs `attack` and keeps what it returns. Checks the peak of the resident memory, and that `visit` succeeds.
+fn withstand<T>(site: &Site, attack: impl FnOnce() -> T, visit: impl Fn() -> std::io::Result<()>) {
+    let visit = || {
+        let began = Instant::now();
+        visit().map(|()| began.elapsed())
+    };
+    site.set_budget(budget());
+    visit().unwrap();
+    let before = site.peak_bytes();
+    let _clients = attack();
+    let during = visit();
+    let (peak, after) = (site.final_peak_bytes(), visit());
+    println!("resident: {before} bytes at first, {peak} at most; {}", site.lb.json("/v1/status")["memory"]);
+    // The allocator has an overhead, and workers keep some buffers. With 128 MiB and the 17 MB of an idle release
+    // build, this is 195 MB.
+    assert!(peak - before <= budget() / 4 * 5 + 10 * MIB, "the attack has taken {} MiB", (peak - before) / MIB);
+    promise::at_most("resident memory at its peak", peak as f64 / 1e6, 200.0, "MB");
+    println!("while the attack arrives, a visitor is served in {:?}", during.unwrap());
+    promise::time("a visitor is served", after.expect("a visitor is served"), Duration::from_secs(1));
 }
 
 trait Stream: Read + Write {}
@@ -52,46 +92,53 @@ impl<T: Read + Write> Stream for T {}
 
 impl Attack {
     fn new(connections: (u32, u32), bytes: impl Into<Vec<u8>>) -> Self {
-        Self { connections, bytes: bytes.into(), source: Source::OneAddress, tls: Tls::Off, port: |site| site.web }
+        Self {
+            connections,
+            bytes: bytes.into(),
+            source: Source::OneAddress,
+            tls: Tls::Off,
+            port: |site| site.web,
+            is_paced: false,
+        }
     }
 
-    /// Runs the attack, and checks the peak of the resident memory and the visitor's answers.
+    /// Runs the attack against a new site.
     fn run(&self) {
-        let (site, budget) = (Site::start(self.tls != Tls::Off, "workers = 2", ""), short_or_full(16, 128) * MIB);
-        site.set_budget(budget);
-        self.visit(&site).unwrap();
-        let before = site.peak_bytes();
+        let site = Site::start(self.tls != Tls::Off, "workers = 2", "");
+        withstand(&site, || self.send((self.port)(&site)), || self.visit(site.web));
+    }
+
+    /// Runs the attack against an h2c application, which the visitor asks too.
+    fn run_against_h2c(&self, origin: &Origin) {
+        let site = Site::start(false, "workers = 2", "");
+        let (listen, _node) = site.add("h2c", origin.port(), "h2c");
+        withstand(&site, || self.send(listen), || self.visit(listen));
+    }
+
+    /// Sends the attack to `target`, and returns its connections.
+    fn send(&self, target: SocketAddr) -> Vec<Box<dyn Stream>> {
         // All connections are open before the first one sends, so that the balancer gets everything at once.
         let count = short_or_full(self.connections.0, self.connections.1);
-        let mut all: Vec<_> = (0..count).filter_map(|number| self.connect(&site, number)).collect();
+        let mut all: Vec<_> = (0..count).filter_map(|number| self.connect(target, number)).collect();
         for stream in &mut all {
             // An error means that the balancer has closed the connection, or reads no more.
             let _ = stream.write_all(&self.bytes).and_then(|()| stream.flush());
+            if self.is_paced {
+                let _ = stream.read(&mut [0]);
+            }
         }
-        let during = self.visit(&site);
-        let (peak, after) = (site.final_peak_bytes(), self.visit(&site));
-        println!("resident: {before} bytes at first, {peak} at most; {}", site.lb.json("/v1/status")["memory"]);
-        // The allocator has an overhead, and workers keep some buffers. With 128 MiB and the 17 MB of an idle release
-        // build, this is 195 MB.
-        assert!(peak - before <= budget / 4 * 5 + 10 * MIB, "the attack has taken {} MiB", (peak - before) / MIB);
-        promise::at_most("resident memory at its peak", peak as f64 / 1e6, 200.0, "MB");
-        println!("while the attack arrives, a visitor is served in {:?}", during.unwrap());
-        promise::time("a visitor is served", after.expect("a visitor is served"), Duration::from_secs(1));
+        all
     }
 
     /// Opens connection `number`. Returns `None` if the balancer has closed it during the handshake.
-    fn connect(&self, site: &Site, number: u32) -> Option<Box<dyn Stream>> {
-        let source = match self.source {
-            Source::OneAddress => ATTACKER,
-            Source::ManyAddresses => Ipv4Addr::from(0x7f01_0001 + number),
-            Source::Proxy => PROXY,
-        };
+    fn connect(&self, target: SocketAddr, number: u32) -> Option<Box<dyn Stream>> {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
         // With these, the kernel buffers only kilobytes of a response.
         socket.set_recv_buffer_size(4096).and_then(|()| socket.set_tcp_mss(1000)).unwrap();
-        socket.bind(&SocketAddr::from((source, 0)).into()).unwrap();
-        socket.connect(&(self.port)(site).into()).unwrap();
+        socket.bind(&SocketAddr::from((self.source.address(number), 0)).into()).unwrap();
+        socket.connect(&target.into()).unwrap();
         socket.set_write_timeout(Some(Duration::from_secs(1))).unwrap();
+        socket.set_read_timeout(Some(6 * PATIENCE)).unwrap();
         let stream = TcpStream::from(socket);
         if matches!(self.tls, Tls::Off | Tls::Raw) {
             return Some(Box::new(stream));
@@ -100,9 +147,9 @@ impl Attack {
         Some(if self.tls == Tls::Inside { Box::new(stream) } else { Box::new(stream.sock) })
     }
 
-    /// Gets a page as a visitor, and returns how long that took.
-    fn visit(&self, site: &Site) -> std::io::Result<Duration> {
-        let (began, stream) = (Instant::now(), connect_from(VISITOR, site.web)?);
+    /// Gets a page as a visitor.
+    fn visit(&self, target: SocketAddr) -> std::io::Result<()> {
+        let stream = connect_from(VISITOR, target)?;
         // A debug build on a busy machine needs long for an attack.
         stream.set_read_timeout(Some(6 * PATIENCE))?;
         let mut stream: Box<dyn Stream> = match self.tls {
@@ -110,7 +157,7 @@ impl Attack {
             _ => Box::new(tls::handshake(stream, &tls::any_client(), Some("a.example"))?),
         };
         assert_eq!(tls::get(&mut stream, "a.example", "/")?.1, "welcome");
-        Ok(began.elapsed())
+        Ok(())
     }
 }
 
@@ -300,4 +347,74 @@ fn unfinished_proxy_headers_are_bounded() {
     let bytes = [&b"\r\n\r\n\0\r\nQUIT\n\x21\x11\x0f\xf0"[..], &[0; 4000]].concat();
     // More would exceed 20,000 descriptors, and a trusted proxy's connections are not evicted for those.
     Attack { source: Source::Proxy, ..Attack::new((2000, 6000), bytes) }.run();
+}
+
+/// 100 gRPC calls on each connection. Their uploads stall, and the client's window admits no response.
+fn stalled_calls() -> Attack {
+    let heads = on_each_stream(HEADERS, END_HEADERS, &request("POST", "/", &[("content-type", "application/grpc")]));
+    Attack::new((12, 100), [http2_start(0), heads, on_each_stream(DATA, 0, &[0; 5000])].concat())
+}
+
+#[test]
+fn stalled_h2c_uploads_are_bounded() {
+    Attack { connections: (60, 500), ..stalled_calls() }.run_against_h2c(&h2c_origin(100, 0));
+}
+
+#[test]
+fn unread_h2c_responses_are_bounded() {
+    stalled_calls().run_against_h2c(&h2c_origin(100, 3));
+}
+
+#[test]
+fn h2c_connections_of_many_addresses_are_bounded() {
+    // Each call needs its own connection to the application.
+    let bytes = head("POST /", "content-type: application/grpc\r\ncontent-length: 1000") + "\r\nx";
+    let attack = Attack { source: Source::ManyAddresses, is_paced: true, ..Attack::new((900, 4000), bytes) };
+    attack.run_against_h2c(&h2c_origin(1, 0));
+}
+
+/// Sends large datagrams, each from a new socket, until the balancer has seen more clients than it has room for.
+fn flood(site: &Site, target: SocketAddr, source: Source) {
+    let metric = |name| site.lb.metric(name).unwrap_or_default();
+    let (datagram, mut numbers) = (vec![0; 30_000], 0..);
+    until_within("the flows are at their limit", 6 * PATIENCE, || {
+        for number in numbers.by_ref().take(500) {
+            UdpSocket::bind((source.address(number), 0)).unwrap().send_to(&datagram, target).unwrap();
+            // The balancer's socket has room for only a few of these.
+            thread::sleep(Duration::from_micros(50));
+        }
+        let clients = metric("scrimp_udp_flows_total") + metric(r#"scrimp_udp_dropped_total{reason="full"}"#);
+        clients >= short_or_full(3000.0, 15_000.0)
+    });
+    let used = site.lb.json("/v1/status")["memory"]["used_bytes"].as_u64().unwrap();
+    assert!((MIB..budget() / 4 + MIB).contains(&used), "flows count, up to a quarter of the budget: {used} bytes");
+}
+
+/// Asks a UDP application as a new visitor, who repeats a question that gets no answer.
+fn visit_over_udp(target: SocketAddr) -> std::io::Result<()> {
+    let (socket, mut answer) = (UdpSocket::bind((VISITOR, 0))?, [0; 7]);
+    socket.set_read_timeout(Some(Duration::from_millis(100)))?;
+    until_within("a visitor is served", 6 * PATIENCE, || {
+        socket.send_to(b"hello", target).and_then(|_| socket.recv(&mut answer)).is_ok()
+    });
+    assert_eq!(&answer, b"welcome");
+    Ok(())
+}
+
+/// Floods a UDP application that never answers. The visitor asks another one, which shares the limit of flows.
+fn run_udp_flood(source: Source) {
+    let (site, silent) = (Site::start(false, "workers = 2", ""), UdpSocket::bind("127.0.0.1:0").unwrap());
+    let (attacked, _node) = site.add("silent", silent.local_addr().unwrap().port(), "udp");
+    let (visited, _other_node) = site.add("greeter", udp_origin(), "udp");
+    withstand(&site, || flood(&site, attacked, source), || visit_over_udp(visited));
+}
+
+#[test]
+fn unanswered_udp_flows_are_bounded() {
+    run_udp_flood(Source::OneAddress);
+}
+
+#[test]
+fn unanswered_udp_flows_of_many_addresses_are_bounded() {
+    run_udp_flood(Source::ManyAddresses);
 }

@@ -1,12 +1,14 @@
 //! A balancer with applications of all kinds, whose clients can stall at any stage.
 
 use std::io::{self, Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 use std::{fs, thread};
 
 use socket2::SockRef;
-use support::frames::{ACK, Frame, PREFACE, SETTINGS, WINDOW_UPDATE, setting};
+use support::frames::{
+    self, ACK, Client, DATA, END_HEADERS, END_STREAM, Frame, HEADERS, PREFACE, SETTINGS, WINDOW_UPDATE, setting,
+};
 use support::node::{Cluster, Node, run};
 use support::tls::Authority;
 use support::{Origin, PATIENCE, Wire, ok, poll_slowly};
@@ -15,6 +17,9 @@ pub(super) const ATTACKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 66);
 pub(super) const VISITOR: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 7);
 /// A trusted proxy.
 pub(super) const PROXY: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
+
+/// The field `:status: 200` of HPACK's static table.
+pub(super) const STATUS_200: u8 = 0x88;
 
 pub(super) struct Site {
     pub(super) lb: Node,
@@ -28,7 +33,8 @@ pub(super) struct Site {
     pub(super) by_name: SocketAddr,
     /// The balancer's configuration, which ends in `[lb.limits]`.
     config: String,
-    _parts: (Node, Origin, Authority, Cluster),
+    _parts: (Node, Origin, Authority),
+    cluster: Cluster,
 }
 
 impl Site {
@@ -55,7 +61,15 @@ impl Site {
         let backend = cluster.backend("one", &apps.each_ref().map(String::as_str));
         ["web", "narrow", "plain", "named"].into_iter().for_each(|app| lb.wait_ready_backends(app, 1));
         let config = fs::read_to_string(&lb.config).unwrap();
-        Self { lb, web, narrow, tcp, by_name, config, _parts: (backend, origin, authority, cluster) }
+        Self { lb, web, narrow, tcp, by_name, config, _parts: (backend, origin, authority), cluster }
+    }
+
+    /// Adds an application of the kind `protocol` on a node of its own. Returns its listen address and that node.
+    pub(super) fn add(&self, name: &str, port: u16, protocol: &str) -> (SocketAddr, Node) {
+        let listen = self.cluster.listen();
+        let node = self.cluster.backend(name, &[&format!("{name}:{port}/{protocol},listen={}", listen.port())]);
+        self.lb.wait_ready_backends(name, 1);
+        (listen, node)
     }
 
     /// Reloads the balancer with a memory budget of `bytes`.
@@ -104,6 +118,54 @@ fn serve(mut stream: TcpStream) {
     let body = if head.contains("html") { &BODY[..5000] } else { &BODY };
     let _ = stream.write_all(format!("HTTP/1.1 {head}\r\n\r\n").as_bytes()).and_then(|()| stream.write_all(body));
     let _ = stream.read(&mut [0]);
+}
+
+/// Serves an h2c connection that allows `streams` requests at a time. `answer` gets the HEADERS frame of each.
+pub(super) fn serve_h2c(mut stream: TcpStream, streams: u32, answer: impl Fn(&mut Client, &Frame)) {
+    if stream.read_exact(&mut [0; PREFACE.len()]).is_err() {
+        return;
+    }
+    let mut peer = Client::without_preface(stream);
+    peer.send(SETTINGS, 0, 0, setting(3, streams));
+    let (mut input, mut buffer) = (Vec::new(), [0; 4096]);
+    while let Ok(count @ 1..) = peer.stream.read(&mut buffer) {
+        input.extend_from_slice(&buffer[..count]);
+        while let Some(frame) = frames::next(&input) {
+            input.drain(..9 + frame.payload.len());
+            match frame.kind {
+                SETTINGS if !frame.is(ACK) => peer.send(SETTINGS, ACK, 0, []),
+                HEADERS => answer(&mut peer, &frame),
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Starts an h2c application that allows `streams` requests on a connection, and welcomes those without a body. An upload
+/// gets no more than its first window, and a response that stalls after `pieces` frames of 16,000 bytes.
+pub(super) fn h2c_origin(streams: u32, pieces: usize) -> Origin {
+    let answer = move |peer: &mut Client, head: &Frame| {
+        if head.is(END_STREAM) {
+            peer.send(HEADERS, END_HEADERS, head.stream, frames::block(&[(":status", "200"), ("content-length", "7")]));
+            peer.send(DATA, END_STREAM, head.stream, "welcome");
+        } else {
+            peer.send(HEADERS, END_HEADERS, head.stream, [STATUS_200]);
+            (0..pieces).for_each(|_| peer.send(DATA, 0, head.stream, [0; 16_000]));
+        }
+    };
+    Origin::start(move |stream| serve_h2c(stream, streams, answer))
+}
+
+/// Starts a UDP application that welcomes each datagram, and returns its port.
+pub(super) fn udp_origin() -> u16 {
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let port = socket.local_addr().unwrap().port();
+    thread::spawn(move || {
+        while let Ok((_, client)) = socket.recv_from(&mut [0; 16]) {
+            let _ = socket.send_to(b"welcome", client);
+        }
+    });
+    port
 }
 
 /// Returns the first bytes of an HTTP/2 client whose streams have this window.

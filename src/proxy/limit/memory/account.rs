@@ -122,6 +122,11 @@ impl Account {
         self.spare() < self.ledger.budget.allowance() / 4
     }
 
+    /// See [`Budget::is_crowded`].
+    pub(crate) fn is_budget_crowded(&self) -> bool {
+        self.ledger.budget.is_crowded()
+    }
+
     /// Waits until a request or connection of `app` has ended, and it is this client's turn. Each address has only a
     /// few places in the queue, so addresses take turns however many requests one of them has sent.
     pub(crate) async fn wait_for_room(&self, app: &AppLoad) {
