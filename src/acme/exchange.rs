@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use scrimp_model::certificate::CertificateName;
-use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents, Indexes, digest_of};
+use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents};
 use scrimp_model::member::NodeId;
 use scrimp_report::Remark;
 use scrimp_sys::watch::Watched as _;
@@ -62,8 +62,7 @@ pub(super) fn documents(chains: &Chains, challenges: &Challenges, mut index: Ind
         index.entries.truncate(index.entries.len() * 9 / 10);
         bytes = encode(&index);
     }
-    documents.index = digest_of(&bytes);
-    documents.all.insert(documents.index, bytes.into());
+    documents.set_index(bytes);
     documents
 }
 
@@ -81,21 +80,6 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    /// Forgets the balancers that are not in `indexes`. Returns those whose newest index is not known yet.
-    pub fn outdated(&self, indexes: &Indexes) -> Vec<(NodeId, DocumentDigest)> {
-        self.others.send_if_modified(|others| {
-            let is_gone = others.keys().any(|node| !indexes.contains_key(node));
-            if is_gone {
-                Arc::make_mut(others).retain(|node, _| indexes.contains_key(node));
-            }
-            is_gone
-        });
-        let others = self.others.get();
-        let is_known =
-            |node: &NodeId, digest: &DocumentDigest| others.get(node).is_some_and(|(known, _)| known == digest);
-        indexes.iter().filter(|(node, digest)| !is_known(node, digest)).map(|(node, digest)| (*node, *digest)).collect()
-    }
-
     /// Parses an index from another balancer, and returns it with the documents that this balancer needs from it.
     ///
     /// # Errors

@@ -30,7 +30,7 @@ mod finding;
 mod keys;
 mod names;
 mod order;
-pub mod peers;
+mod peers;
 pub mod port_443;
 mod quota;
 mod redirects;

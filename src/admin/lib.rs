@@ -12,6 +12,7 @@ mod invitations;
 mod metrics;
 mod page;
 pub mod problems;
+mod readiness;
 mod request_totals;
 mod routes;
 mod seeds;
@@ -33,6 +34,7 @@ use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Role, Roster};
 use scrimp_model::name::{AppName, DomainPattern, NodeName};
 use scrimp_model::pool::Pools;
+use scrimp_report::balancers::Balancers;
 use scrimp_report::problem::Board;
 use scrimp_report::{
     CertificateReport, ConfigReport, GenerateCounters, GenerateReport, GossipCounters, HttpsCounters, JoinReport,
@@ -117,6 +119,8 @@ pub struct Sources {
     pub lifecycle: watch::Receiver<Lifecycle>,
     /// The members of the cluster.
     pub roster: watch::Receiver<Arc<Roster>>,
+    /// The states of this balancer and of the others. `None` on a backend.
+    pub balancers: Option<Balancers>,
     /// The pools, `None` on a backend.
     pub pools: Option<watch::Receiver<Arc<Pools>>>,
     /// The certificates that this balancer gets by itself. Only their [`Managed::summary`] is shown.

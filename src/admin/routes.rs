@@ -248,8 +248,7 @@ async fn status(State(shared): Node) -> Response {
 }
 
 async fn members(State(shared): Node) -> Response {
-    let (roster, keys) = (shared.sources.roster.get(), shared.sources.keys.get());
-    Json(show::members(&roster, &keys)).into_response()
+    Json(show::members(&shared.sources)).into_response()
 }
 
 async fn apps(State(shared): Node) -> Response {

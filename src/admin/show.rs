@@ -19,9 +19,9 @@ use super::seeds::seed_stores;
 use super::service::{Service, ready, served};
 use super::view::{
     AppView, AppsView, BackendView, EmptyRouteView, KeyView, LocalAppView, MemberCountsView, MemberView, MembersView,
-    MemoryView, NodeView, OverviewView, RefusedView, StatusView, TrafficView,
+    MemoryView, NodeView, OverviewView, ReadinessView, RefusedView, StatusView, TrafficView,
 };
-use super::{Lifecycle, Sources, problems};
+use super::{Lifecycle, Sources, problems, readiness};
 
 /// Why an application of another machine is not ready.
 const FAILS_CHECK: &str = "its application fails its health check: `scrimp status` on its machine says why";
@@ -53,6 +53,7 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
         state: sources.lifecycle.get().as_str().to_owned(),
         alone: JoinReport::clone(&join),
         members: member_counts(&roster),
+        balancers: readiness::balancers(sources),
         keys: keys(sources),
         seeds: seed_stores(&sources.seeds.get(), &join, &roster),
         lists: sources.lists.as_ref().map_or_else(Vec::new, |lists| lists.get().to_vec()),
@@ -96,7 +97,7 @@ pub(super) fn overview(
         problems,
         problem_count,
         apps: apps(sources).apps,
-        members: members(&roster, &sources.keys.get()).members,
+        members: members(sources).members,
         machines: active.map(|member| member.address.ip()).collect::<BTreeSet<_>>().len(),
         step_seconds,
         traffic,
@@ -105,8 +106,13 @@ pub(super) fn overview(
 }
 
 /// Creates the answer to `GET /v1/members`.
-pub(super) fn members(roster: &Roster, keys: &KeyReport) -> MembersView {
-    let members = roster.members.iter().map(|one| MemberView { key: key_of(one, roster, keys), ..member(one) });
+pub(super) fn members(sources: &Sources) -> MembersView {
+    let (roster, keys) = (sources.roster.get(), sources.keys.get());
+    let members = roster.members.iter().map(|one| MemberView {
+        key: key_of(one, &roster, &keys),
+        readiness: readiness::of_member(sources, one.id),
+        ..member(one)
+    });
     MembersView { cluster: roster.cluster.to_string(), members: members.collect() }
 }
 
@@ -365,6 +371,7 @@ fn member(member: &Member) -> MemberView {
         state: member.state.as_str().to_owned(),
         reach: member.reach.as_str().to_owned(),
         since: member.since.into(),
+        readiness: ReadinessView::default(),
         key: None,
         apps: member.offer.iter().flat_map(|offer| &offer.apps).map(|(app, _)| app.name.to_string()).collect(),
     }

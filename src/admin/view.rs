@@ -33,6 +33,9 @@ pub struct StatusView {
     pub alone: JoinReport,
     /// Numbers of members.
     pub members: MemberCountsView,
+    /// This balancer and then the others that have not left. Empty on a backend.
+    #[serde(default)]
+    pub balancers: Vec<BalancerView>,
     /// The cluster keys of this node, the preferred one first. Empty if it runs without a key.
     #[serde(default)]
     pub keys: Vec<KeyView>,
@@ -85,6 +88,27 @@ pub struct StatusView {
     /// The problems as objects, at most 10 of each kind.
     #[serde(default)]
     pub problem_details: Vec<ProblemView>,
+}
+
+/// A balancer in the status.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BalancerView {
+    /// Its name.
+    pub name: String,
+    /// Whether it is ready for clients.
+    #[serde(flatten)]
+    pub readiness: ReadinessView,
+}
+
+/// Whether a balancer is ready for clients. Fields without a value are left out of the JSON.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadinessView {
+    /// `None` if this node does not know it. Only balancers know it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ready: Option<bool>,
+    /// Why it is not ready, such as "it reaches no ready backend".
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub not_ready_reason: Option<String>,
 }
 
 /// The memory budget of a proxy (`lb.limits.memory`).
@@ -207,6 +231,9 @@ pub struct MemberView {
     /// Result of this node's own probes: `answers`, `silent`, or `unknown` if the member is not probed.
     #[serde(default)]
     pub reach: String,
+    /// Whether it is ready for clients, if it is a balancer.
+    #[serde(flatten)]
+    pub readiness: ReadinessView,
     /// Time of the last change of `state`.
     pub since: Time,
     /// The cluster key with which it encrypts for this node; `None` if that is not known.

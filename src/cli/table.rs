@@ -14,7 +14,7 @@ use std::time::SystemTime;
 use comfy_table::CellAlignment;
 use comfy_table::presets::NOTHING;
 pub use overview::{Choice, event, explain, period, top};
-use scrimp_admin::view::{AppView, AppsView, BackendView, KeyView, MemberView, MembersView, StatusView};
+use scrimp_admin::view::{AppView, AppsView, BackendView, BalancerView, KeyView, MemberView, MembersView, StatusView};
 use scrimp_report::{CertificateReport, ListReport, ListenReport, StoreReport};
 use scrimp_sys::time::Time;
 use textwrap::{WordSeparator, WordSplitter, WrapAlgorithm};
@@ -32,6 +32,9 @@ pub fn status(view: &StatusView, now: SystemTime, width: usize) -> String {
     fact("id", &node.id);
     fact("version", &format!("{}, up for {}", view.version, span(view.uptime_seconds)));
     fact("members", &members_line(view));
+    for (at, balancer) in view.balancers.iter().enumerate() {
+        fact(if at == 0 { "balancers" } else { "" }, &balancer_line(balancer));
+    }
     for (at, key) in view.keys.iter().enumerate() {
         fact(if at == 0 { "keys" } else { "" }, &key_line(key, at == 0, view.keys.len(), width));
     }
@@ -96,7 +99,29 @@ pub fn members(view: &MembersView, now: SystemTime, width: usize) -> String {
         row[5] = shorten(&member.apps, room, "-");
     }
     let text = if view.members.is_empty() { "no members\n".to_owned() } else { table.to_text(&[], width) };
-    clean(&(text + &keys_in_use(view, width)))
+    clean(&(text + &unready_balancers(view, width) + &keys_in_use(view, width)))
+}
+
+/// Returns a line with the reason for each balancer that is shown as not ready.
+fn unready_balancers(view: &MembersView, width: usize) -> String {
+    let line = |member: &MemberView| {
+        let (name, reason) = (member.name.as_ref()?, member.readiness.not_ready_reason.as_ref()?);
+        Some(wrap("", &format!("{name} is not ready: {reason}"), width))
+    };
+    view.members.iter().filter(|member| shows_readiness(member)).filter_map(line).collect()
+}
+
+/// Whether the readiness of a member says more than its state and the probes.
+fn shows_readiness(member: &MemberView) -> bool {
+    matches!(member.state.as_str(), "alive" | "suspect") && member.reach != "silent"
+}
+
+fn balancer_line(BalancerView { name, readiness }: &BalancerView) -> String {
+    match (readiness.ready, &readiness.not_ready_reason) {
+        (Some(true), _) => format!("{name} is ready"),
+        (_, Some(reason)) => format!("{name} is not ready: {reason}"),
+        _ => format!("{name} has not said yet whether it is ready"),
+    }
 }
 
 /// Returns a line for each cluster key with the members that encrypt with it, or nothing if all use the same key.
@@ -152,12 +177,17 @@ fn key_line(key: &KeyView, is_first: bool, count: usize, width: usize) -> String
 }
 
 /// Returns the member's state from the gossip, together with the result of this node's probes if the two disagree.
+/// A balancer that answers has its readiness instead.
 fn state(member: &MemberView) -> String {
     match (member.state.as_str(), member.reach.as_str()) {
         (state @ ("alive" | "suspect"), reach @ "silent") | (state @ "down", reach @ "answers") => {
             format!("{state}, {reach}")
         }
-        (state, _) => state.to_owned(),
+        (state, _) => match member.readiness.ready.filter(|_| shows_readiness(member)) {
+            Some(true) => format!("{state}, ready"),
+            Some(false) => format!("{state}, not ready"),
+            None => state.to_owned(),
+        },
     }
 }
 
@@ -495,6 +525,7 @@ mod tests {
             address: "10.0.0.2:7377".into(),
             state: "alive".into(),
             reach: "answers".into(),
+            readiness: scrimp_admin::view::ReadinessView::default(),
             since: (now() - Duration::from_secs(7500)).into(),
             key: None,
             apps: (0..apps).map(|i| format!("app-{i}")).collect(),

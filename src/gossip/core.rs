@@ -11,11 +11,11 @@
 //!   Every message names the record version of its sender, so a member that missed a change requests the record.
 //! - `limits`: sends the limits of applications, in a message of their own.
 //! - `address`: the advertised address changes only after another member has confirmed the new one.
-//! - `echo`: fast failure detection: balancers ping the backends twice a second.
+//! - `echo`: fast failure detection: balancers ping the backends and each other twice a second.
 //! - `clock`: detects clock skew between this machine and other members.
 //! - `firewall`: reports firewalls that block UDP between this node and another.
 //! - `feedback`: balancers tell a backend which problems they have with its applications.
-//! - `index`: balancers tell each other which certificates they have.
+//! - `index`: balancers tell each other which documents they have.
 //! - `guard`: a node that was paused, short of CPU time or unable to receive does not mark others as down. The number
 //!   of members that one node can introduce is limited.
 //! - `leave`: graceful shutdown. After its leave message the node ignores all messages, because one of them could make
@@ -51,7 +51,7 @@ use foca::{AccumulatingRuntime, Codec as _, Foca, NoCustomBroadcast, OwnedNotifi
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use scrimp_model::app::{App, Offer};
-use scrimp_model::document::{DocumentDigest, Indexes};
+use scrimp_model::document::{DocumentDigest, Indexes, Topic};
 use scrimp_model::member::{MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_report::{JoinReport, OfferFeedback};
@@ -108,8 +108,8 @@ pub(crate) enum Input<'a> {
     Stopping(bool),
     /// This balancer has computed its pools from this roster, and has this feedback for each backend.
     OfferFeedback { roster: Arc<Roster>, feedback: HashMap<NodeId, OfferFeedback> },
-    /// The index of this balancer's documents changed to this digest.
-    Index(DocumentDigest),
+    /// The index of this balancer's documents about a topic changed to this digest.
+    Index(Topic, DocumentDigest),
     /// This machine has these addresses that others may reach, the preferred one first.
     LocalAddresses(Vec<IpAddr>),
     /// The interface whose address this node advertises has this address now.
@@ -144,7 +144,7 @@ pub(crate) enum Effect {
     /// Publish the changed report on joining: whether this node is alone, and why.
     Join(Arc<JoinReport>),
     /// Publish the changed indexes of the other balancers.
-    Indexes(Arc<Indexes>),
+    Indexes(Arc<BTreeMap<Topic, Indexes>>),
     /// All members have acknowledged the newest record of this node, or did not answer several attempts.
     RecordDelivered,
     /// Count that this node took a newer epoch at the same address: others had marked it as down, knew another run at
@@ -222,8 +222,8 @@ struct Peer {
     is_record_unreadable: bool,
     echo: Option<Echo>,
     feedback: PeerFeedback,
-    /// The newest index of documents that it has named.
-    index: Option<DocumentDigest>,
+    /// The newest index of documents that it has named for each topic.
+    indexes: BTreeMap<Topic, DocumentDigest>,
 }
 
 /// The membership state machine of one node.
@@ -413,7 +413,7 @@ impl Core {
             Input::Stopping(is_stopping) => self.set_stopping(now, is_stopping),
             Input::Offer(offer) => self.set_offer(now, offer),
             Input::OfferFeedback { roster, feedback } => self.set_offer_feedback(&roster, feedback),
-            Input::Index(digest) => self.set_index(now, digest),
+            Input::Index(topic, digest) => self.set_index(now, topic, digest),
             Input::LocalAddresses(addresses) => self.set_local_addresses(now, addresses),
             Input::Advertise(addr) => self.change_address(now, addr),
             Input::Pulled { node, digest, result } => self.handle_pulled_apps(now, node, digest, result),
@@ -514,7 +514,7 @@ impl Core {
             Message::TimeRequest => self.answer_time_request(now, &stamp),
             Message::Time(seconds) => self.handle_time(now, stamp.node, seconds),
             Message::Feedback(bytes) => self.handle_feedback(now, stamp.node, bytes)?,
-            Message::Index(digest) => self.handle_index(now, stamp.node, digest),
+            Message::Index(topic, digest) => self.handle_index(now, stamp.node, topic, digest),
         }
         self.note_sender(now, &stamp);
         Ok(())
@@ -643,7 +643,7 @@ impl Core {
             is_record_unreadable: false,
             echo: None,
             feedback: PeerFeedback::default(),
-            index: None,
+            indexes: BTreeMap::new(),
         })
     }
 

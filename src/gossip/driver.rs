@@ -1,12 +1,13 @@
 //! The event loop of the gossip thread: all its I/O. It owns the sockets, passes each event to the core and carries out
 //! the core's effects. All decisions are in `core.rs`.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use scrimp_model::app::App;
-use scrimp_model::document::{DocumentDigest, Indexes};
+use scrimp_model::document::{DocumentDigest, Indexes, Topic};
 use scrimp_model::member::{NodeId, Roster};
 use scrimp_model::name::ClusterName;
 use scrimp_report::log::Limiter;
@@ -47,7 +48,7 @@ pub(super) struct Outputs {
     roster: watch::Sender<Arc<Roster>>,
     join: watch::Sender<Arc<JoinReport>>,
     keys: watch::Sender<Arc<KeyReport>>,
-    indexes: watch::Sender<Arc<Indexes>>,
+    indexes: watch::Sender<Arc<BTreeMap<Topic, Indexes>>>,
     counters: Arc<GossipCounters>,
 }
 
@@ -56,7 +57,7 @@ pub(super) struct Published {
     pub(super) roster: watch::Receiver<Arc<Roster>>,
     pub(super) join: watch::Receiver<Arc<JoinReport>>,
     pub(super) keys: watch::Receiver<Arc<KeyReport>>,
-    pub(super) indexes: watch::Receiver<Arc<Indexes>>,
+    pub(super) indexes: watch::Receiver<Arc<BTreeMap<Topic, Indexes>>>,
 }
 
 impl Outputs {
@@ -229,12 +230,14 @@ impl Loop {
                 Event::Command(Command::OfferFeedback(roster, feedback)) => {
                     self.decide(Input::OfferFeedback { roster, feedback });
                 }
-                Event::Command(Command::Documents(documents)) => {
+                Event::Command(Command::Documents(topic, documents)) => {
                     let index = documents.index;
-                    self.served.send_modify(|served| served.documents = documents);
-                    self.decide(Input::Index(index));
+                    self.served.send_modify(|served| drop(served.documents.insert(topic, documents)));
+                    self.decide(Input::Index(topic, index));
                 }
-                Event::Command(Command::Fetch(node, digest, done)) => self.fetch_document(node, digest, done),
+                Event::Command(Command::Fetch(node, topic, digest, done)) => {
+                    self.fetch_document(node, topic, digest, done)
+                }
                 Event::Command(Command::WaitForFeedback(done)) => self.feedback_waiters.push(done),
                 Event::Command(Command::LocalAddresses(all)) => self.decide(Input::LocalAddresses(all)),
                 Event::Command(Command::Advertise(address)) => self.decide(Input::Advertise(address)),
@@ -553,6 +556,7 @@ impl Loop {
     fn fetch_document(
         &self,
         node: NodeId,
+        topic: Topic,
         digest: Option<DocumentDigest>,
         done: oneshot::Sender<Result<Vec<u8>, String>>,
     ) {
@@ -562,7 +566,7 @@ impl Loop {
         };
         let (keys, accepted) = (self.keys.get(), self.peers.accepted_keys(from).copied());
         tokio::spawn(async move {
-            let _ = done.send(stream::fetch(from, digest, &keys, accepted.as_ref()).await);
+            let _ = done.send(stream::fetch(from, topic, digest, &keys, accepted.as_ref()).await);
         });
     }
 

@@ -6,7 +6,8 @@
 //! - `seal.rs` encrypts ("seals") and decrypts ("opens") messages with a cluster key (`cluster_key.rs`), and drops
 //!   replays (`replay.rs`). `peer_keys.rs` tracks which keys each member accepts, for key rotation.
 //! - `message.rs`, `record.rs`, `codec.rs` and `identity.rs` are the wire format.
-//! - `stream.rs` uses TCP to transfer offers and certificates, and to find out why a seed does not answer.
+//! - `stream.rs` uses TCP to transfer offers and documents, and to find out why a seed does not answer.
+//! - `exchange.rs` keeps the documents of balancers in step. `states.rs` uses it for the state that they share.
 //! - `invitation.rs` gives the cluster key to a new machine through a Noise handshake (`noise.rs`).
 //!
 //! The rest of the program uses [`Gossip`]. The benchmark `gossip` measures the failure detection in a simulated
@@ -22,6 +23,7 @@ mod cluster_key;
 mod codec;
 mod core;
 mod driver;
+mod exchange;
 mod identity;
 mod invitation;
 mod message;
@@ -32,19 +34,21 @@ mod replay;
 mod seal;
 #[cfg(any(test, feature = "testing"))]
 pub mod simulation;
+mod states;
 mod stream;
 #[cfg(feature = "testing")]
 pub mod testing;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+pub use exchange::{Reader, exchange};
 pub use invitation::{Invitation, Welcome};
 use scrimp_model::app::Offer;
-use scrimp_model::document::{DocumentDigest, Documents, Indexes};
+use scrimp_model::document::{DocumentDigest, Documents, Indexes, Topic};
 use scrimp_model::member::{NodeId, Role, Roster};
 use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_report::{GossipCounters, InvitationReport, JoinReport, KeyReport, OfferFeedback};
@@ -54,6 +58,7 @@ use scrimp_sys::inherited::PassedSocket;
 pub use seal::sealing;
 pub use seal::{ClusterKey, KEYS_MAX};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
+pub use states::exchange_states;
 pub use stream::accept;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -95,10 +100,10 @@ pub struct Gossip {
     pub join: watch::Receiver<Arc<JoinReport>>,
     /// The cluster keys of this node and of the other members.
     pub keys: watch::Receiver<Arc<KeyReport>>,
-    /// The digest of each other balancer's certificate index.
-    pub indexes: watch::Receiver<Arc<Indexes>>,
     /// The counters for the metrics.
     pub counters: Arc<GossipCounters>,
+    /// The digest of each other balancer's index, by topic.
+    indexes: watch::Receiver<Arc<BTreeMap<Topic, Indexes>>>,
     has_keys: bool,
     commands: mpsc::Sender<Command>,
 }
@@ -112,8 +117,8 @@ enum Command {
     Stopping(bool),
     OfferFeedback(Arc<Roster>, HashMap<NodeId, OfferFeedback>),
     WaitForFeedback(oneshot::Sender<JoinReport>),
-    Documents(Arc<Documents>),
-    Fetch(NodeId, Option<DocumentDigest>, oneshot::Sender<Result<Vec<u8>, String>>),
+    Documents(Topic, Arc<Documents>),
+    Fetch(NodeId, Topic, Option<DocumentDigest>, oneshot::Sender<Result<Vec<u8>, String>>),
     LocalAddresses(Vec<IpAddr>),
     Advertise(SocketAddr),
     Rekey(Vec<ClusterKey>, oneshot::Sender<()>),
@@ -207,7 +212,7 @@ impl Bound {
             .spawn(move || driver.run())
             .context("cannot start the gossip thread")?;
         let driver::Published { roster, join, keys, indexes } = published;
-        Ok(Gossip { id, roster, join, keys, indexes, counters, has_keys, commands })
+        Ok(Gossip { id, roster, join, keys, counters, indexes, has_keys, commands })
     }
 
     fn check_advertise(&self, advertise: SocketAddr) -> anyhow::Result<()> {
@@ -308,20 +313,18 @@ impl Gossip {
         self.command(Command::OfferFeedback(roster, feedback)).await;
     }
 
-    /// Replaces the documents (certificates and their index) that other balancers can fetch from this one, and tells
-    /// them the new index.
-    pub async fn offer_documents(&self, documents: Arc<Documents>) {
-        self.command(Command::Documents(documents)).await;
+    /// Replaces the documents about a topic that other balancers can fetch from this one, and tells them the new index.
+    async fn offer_documents(&self, topic: Topic, documents: Arc<Documents>) {
+        self.command(Command::Documents(topic, documents)).await;
     }
 
-    /// Fetches a document from another balancer. Without a digest, fetches its newest index, which may be newer than the
-    /// one in `indexes`.
+    /// Fetches a document from another balancer. Without a digest, fetches its newest index about the topic.
     ///
     /// # Errors
     /// If the balancer does not answer, or no longer has the document.
-    pub async fn fetch(&self, node: NodeId, digest: Option<DocumentDigest>) -> Result<Vec<u8>, String> {
+    pub async fn fetch(&self, node: NodeId, topic: Topic, digest: Option<DocumentDigest>) -> Result<Vec<u8>, String> {
         let (done, fetched) = oneshot::channel();
-        self.command(Command::Fetch(node, digest, done)).await;
+        self.command(Command::Fetch(node, topic, digest, done)).await;
         fetched.await.unwrap_or_else(|_| Err("the node is not a member".to_owned()))
     }
 

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use bytes::{Buf, BufMut};
-use scrimp_model::document::DocumentDigest;
+use scrimp_model::document::{DocumentDigest, Topic};
 use scrimp_model::member::NodeId;
 
 use super::codec::{get_address, put_address};
@@ -65,8 +65,8 @@ pub(crate) enum Message<'a> {
     TimeRequest,
     /// The time of the sender's clock in Unix seconds.
     Time(u64),
-    /// Tells a balancer the digest of the sender's newest index of documents.
-    Index(DocumentDigest),
+    /// Tells a balancer the digest of the sender's newest index of documents about a topic.
+    Index(Topic, DocumentDigest),
 }
 
 /// Encodes a header and a message.
@@ -85,7 +85,7 @@ pub(crate) fn encode(stamp: &Stamp, message: Message<'_>) -> Vec<u8> {
         Message::Feedback(_) => 9,
         Message::TimeRequest => 10,
         Message::Time(_) => 11,
-        Message::Index(_) => 12,
+        Message::Index(..) => 12,
     });
     bytes.put_u64(stamp.node.0);
     bytes.put_u32(stamp.to.0);
@@ -96,7 +96,10 @@ pub(crate) fn encode(stamp: &Stamp, message: Message<'_>) -> Vec<u8> {
         Message::RecordAck(number) | Message::EchoRequest(number) | Message::EchoReply(number) => bytes.put_u32(number),
         Message::NewerEpoch(number) | Message::Time(number) => bytes.put_u64(number),
         Message::ObservedAddress(addr) => put_address(&mut bytes, addr),
-        Message::Index(digest) => bytes.put_slice(&digest),
+        Message::Index(topic, digest) => {
+            bytes.put_u8(topic as u8);
+            bytes.put_slice(&digest);
+        }
         Message::RecordRequest | Message::JoinReply | Message::TimeRequest => {}
     }
     bytes
@@ -124,7 +127,7 @@ pub(crate) fn decode(mut bytes: &[u8]) -> Option<(Stamp, Message<'_>)> {
         9 => Message::Feedback(bytes),
         10 if bytes.is_empty() => Message::TimeRequest,
         11 if bytes.len() == 8 => Message::Time(bytes.get_u64()),
-        12 => Message::Index(bytes.try_into().ok()?),
+        12 => Message::Index(Topic::from_byte(*bytes.first()?)?, bytes.get(1..)?.try_into().ok()?),
         _ => return None,
     };
     Some((stamp, message))
@@ -153,7 +156,7 @@ mod tests {
             Message::Feedback(b"ghi"),
             Message::TimeRequest,
             Message::Time(10),
-            Message::Index([11; 16]),
+            Message::Index(Topic::Certificates, [11; 16]),
         ] {
             assert_eq!(decode(&encode(&stamp, message)), Some((stamp, message)));
         }

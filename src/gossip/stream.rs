@@ -1,4 +1,4 @@
-//! The TCP side of the gossip. It transfers documents (certificates) and offers that do not fit into a datagram, and
+//! The TCP side of the gossip. It transfers documents and offers that do not fit into a datagram, and
 //! finds out why a seed does not answer over UDP.
 //!
 //! A connection carries one request and one response. Each is a frame: a length of 4 bytes in big-endian order, then an
@@ -7,14 +7,14 @@
 //!
 //! New machines with an invitation use the same frames, but have their own kind of messages (`invitation`).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use scrimp_model::app::{App, OFFER_BYTES_MAX};
-use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents};
+use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents, Topic};
 use scrimp_report::{GossipCounters, KeyId};
 use scrimp_sys::watch::Watched as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
@@ -52,7 +52,15 @@ const NOT_FOUND: u8 = 1;
 pub(super) struct Served {
     pub(super) digest: AppsDigest,
     pub(super) apps: Arc<[u8]>,
-    pub(super) documents: Arc<Documents>,
+    pub(super) documents: BTreeMap<Topic, Arc<Documents>>,
+}
+
+impl Served {
+    /// Returns the document that a request names by a topic and a digest. A topic alone names its index.
+    fn document(&self, about: &[u8]) -> Option<&Arc<[u8]>> {
+        let (topic, digest) = about.split_first()?;
+        self.documents.get(&Topic::from_byte(*topic)?)?.get(digest)
+    }
 }
 
 /// The keys in use. A change replaces both fields.
@@ -184,7 +192,7 @@ fn respond(mut frame: Vec<u8>, requests: &Mutex<Opener>, served: &Served) -> Opt
     let (outcome, body): (u8, &[u8]) = match *kind {
         HELLO => (FOUND, &[]),
         PULL if about == served.digest => (FOUND, &served.apps),
-        DOCUMENT if let Some(document) = served.documents.get(about) => (FOUND, document),
+        DOCUMENT if let Some(document) = served.document(about) => (FOUND, document),
         _ => (NOT_FOUND, &[]),
     };
     Some((request.key, *kind, [challenge, &[outcome][..], body].concat()))
@@ -213,12 +221,14 @@ pub(super) async fn pull(
 /// Fetches a document from another balancer. Without a digest, fetches its newest index.
 pub(super) async fn fetch(
     from: SocketAddr,
+    topic: Topic,
     digest: Option<DocumentDigest>,
     keys: &Keys,
     accepted: Option<&KeySet>,
 ) -> Result<Vec<u8>, String> {
     let is_wanted = |bytes: &[u8]| digest.is_none_or(|digest| digest_of(bytes) == digest);
-    match request(from, DOCUMENT, digest.as_ref().map_or(&[], |digest| &digest[..]), keys, accepted).await {
+    let about: Vec<u8> = std::iter::once(topic as u8).chain(digest.into_iter().flatten()).collect();
+    match request(from, DOCUMENT, &about, keys, accepted).await {
         Response::Valid(FOUND, bytes) if bytes.len() <= DOCUMENT_BYTES_MAX && is_wanted(&bytes) => Ok(bytes),
         Response::Valid(FOUND, _) => Err("the document does not match its digest".to_owned()),
         Response::Valid(..) => Err("the document has changed meanwhile".to_owned()),

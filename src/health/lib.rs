@@ -1,5 +1,5 @@
 //! Active health checks: a node probes its own applications (this file and `udp.rs`), and a balancer probes the
-//! backends ([`connect_probes`]).
+//! backends ([`connect_probes`]). A balancer also judges itself ([`readiness`]) and the other balancers ([`silence`]).
 //!
 //! [`Health`] decides whether an application is up, and when to probe it again. It does no I/O. [`run`] sends the
 //! probes. An application is up (healthy) after the first successful probe, and down after two failures in a row, so
@@ -10,6 +10,8 @@
 //! as 127.0.0.1, is therefore not up.
 
 pub mod connect_probes;
+pub mod readiness;
+pub mod silence;
 mod udp;
 
 use std::collections::HashMap;

@@ -1,5 +1,5 @@
 //! Content-addressed documents that balancers fetch from each other, such as ACME certificates. The gossip carries them
-//! as opaque bytes.
+//! as opaque bytes. A balancer has one set of them for each [`Topic`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -11,7 +11,24 @@ use crate::member::NodeId;
 /// Identifies a document by its content: the first half of its SHA-256 digest.
 pub type DocumentDigest = [u8; 16];
 
-/// The digest of the index document of each other active balancer.
+/// The subject of a set of documents. Its number is part of the wire format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Topic {
+    /// The state that a balancer shares with the others, such as its readiness.
+    State = 0,
+    /// The certificates from ACME.
+    Certificates = 1,
+}
+
+impl Topic {
+    /// Returns the topic with this number, or `None` if there is none.
+    #[must_use]
+    pub fn from_byte(byte: u8) -> Option<Self> {
+        [Self::State, Self::Certificates].into_iter().find(|topic| *topic as u8 == byte)
+    }
+}
+
+/// The digest of the index document of each other active balancer, for one topic.
 pub type Indexes = BTreeMap<NodeId, DocumentDigest>;
 
 /// Maximum length of a document in bytes.
@@ -27,6 +44,12 @@ pub struct Documents {
 }
 
 impl Documents {
+    /// Adds a document and makes it the index.
+    pub fn set_index(&mut self, bytes: Vec<u8>) {
+        self.index = digest_of(&bytes);
+        self.all.insert(self.index, bytes.into());
+    }
+
     /// Returns the document with this digest, or the index if `digest` is empty.
     #[must_use]
     pub fn get(&self, digest: &[u8]) -> Option<&Arc<[u8]>> {

@@ -80,7 +80,7 @@ impl MemberState {
     }
 }
 
-/// Result of this node's own probes of a member. Only balancers probe, and only members that offer applications.
+/// Result of this node's own probes of a member. Only balancers probe: each other, and members with applications.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Reach {

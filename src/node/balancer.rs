@@ -4,6 +4,7 @@ pub(crate) mod acme;
 pub(crate) mod invitations;
 mod output;
 mod pools;
+mod readiness;
 
 use std::collections::HashMap;
 use std::io;
@@ -165,6 +166,10 @@ impl Balancer {
             let files = certificate_reports.clone();
             acme::start(https, &mut node, &mut sources, pools.clone(), files, output.visited(), settings);
         }
+        let (roster, files) = (node.gossip.roster.clone(), certificate_reports.clone());
+        let facts = readiness::Inputs { roster, pools: pools.clone(), managed: sources.managed.clone(), files };
+        node.spawn_until_closed(readiness::publish(node.balancers.clone(), facts));
+        node.spawn_until_closed(readiness::report_silences(node.balancers.clone()));
         sources.certificates = Some(certificate_reports);
         node.watch(output.name(), output.stopped());
         if let Some((mut old, _)) = node.old.take() {
@@ -234,8 +239,7 @@ impl Balancer {
         sockets.extend(node.gossip.sockets().await?);
         sockets.extend(self.output.sockets()?);
         sockets.extend(inherited::copy_unused()?);
-        let mut new =
-            Successor::start(program, &sockets, &node.gossip, node.first_started, self.offering.select(true)).await?;
+        let mut new = Successor::start(program, &sockets, node, self.offering.select(true)).await?;
         let process = new.process();
         notify_systemd(&[sd_notify::NotifyState::MainPid(process)]);
         new.finish().await?;

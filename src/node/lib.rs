@@ -39,6 +39,7 @@ use scrimp_model::member::Role;
 use scrimp_model::name::Port;
 use scrimp_offer::offering::{Offering, OpenHere};
 use scrimp_offer::{DRAIN_TIMEOUT, notices};
+use scrimp_report::balancers::Balancers;
 use scrimp_report::events::EventLog;
 use scrimp_report::{ConfigReport, GossipCounters, NoticeReport, SeedCounters, SeedReport, changes, problem};
 use scrimp_sys::address::resolve;
@@ -70,6 +71,8 @@ const ABORT_DELAY: Duration = Duration::from_millis(100);
 struct Node {
     config: Config,
     gossip: Arc<Gossip>,
+    /// The state that this node shares with other balancers, and theirs. A backend does not use it.
+    balancers: Balancers,
     lifecycle: watch::Sender<Lifecycle>,
     seeds: watch::Receiver<Arc<SeedReport>>,
     seed_counters: Arc<SeedCounters>,
@@ -135,7 +138,9 @@ impl Node {
             None => None,
         };
         let gossip = Arc::new(bound.start(advertise, counters)?);
+        let balancers = Balancers::default();
         if let Some((_, node)) = &old {
+            balancers.publish(|state| state.clone_from(&node.state));
             gossip.seeds(node.members.clone()).await;
         }
         info!(
@@ -155,6 +160,7 @@ impl Node {
             notices: watch::Sender::default(),
             events: Arc::clone(problem::board().events()),
             gossip,
+            balancers,
             lifecycle: watch::Sender::new(Lifecycle::Starting),
             seeds,
             seed_counters: Arc::default(),
@@ -190,6 +196,7 @@ impl Node {
         if role == Role::Balancer {
             let (gossip, report) = (Arc::clone(&node.gossip), node.notices.subscribe());
             node.spawn(notices::announce(gossip, report, node.stopping.clone(), node.closed.clone()));
+            node.spawn_until_closed(scrimp_gossip::exchange_states(Arc::clone(&node.gossip), node.balancers.clone()));
         }
         Ok(node)
     }
@@ -230,6 +237,7 @@ impl Node {
             node: NodeInfo { name: self.config.node.name.clone(), role, started: self.started },
             lifecycle: self.lifecycle.subscribe(),
             roster: self.gossip.roster.clone(),
+            balancers: (role == Role::Balancer).then(|| self.balancers.clone()),
             pools: None,
             managed: Managed::none(),
             join: self.gossip.join.clone(),

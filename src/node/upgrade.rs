@@ -16,7 +16,7 @@ use std::{env, fs};
 
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
-use scrimp_gossip::{Gossip, Pause};
+use scrimp_gossip::Pause;
 use scrimp_model::member::{Role, Roster};
 use scrimp_model::name::AppName;
 use scrimp_model::pool::Pools;
@@ -28,6 +28,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use crate::Node;
 use crate::upgrade::link::{Link, VARIABLE};
 use crate::upgrade::takeover::ATTACHED;
 
@@ -92,8 +93,7 @@ impl Successor {
     pub(super) async fn start(
         program: &Executable,
         sockets: &[PassedSocket],
-        gossip: &Gossip,
-        first_started: SystemTime,
+        old: &Node,
         drained: Option<Vec<AppName>>,
     ) -> anyhow::Result<Self> {
         anyhow::ensure!(
@@ -115,10 +115,11 @@ impl Successor {
             .context("it cannot be started")?;
         let mut new = Self { link: Link::new(ours)?, child, process: None, pause: None };
         new.wait_for("prepared").await?;
-        let started = first_started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
+        let started = old.first_started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
         let drained = drains::write_own(drained.as_deref());
-        let node = format!("{started} {} {drained}", known_members(&gossip.roster.get()));
-        new.pause = Some(gossip.pause().await);
+        let state = old.balancers.own().get().to_json();
+        let node = format!("{started} {} {drained}\t{state}", known_members(&old.gossip.roster.get()));
+        new.pause = Some(old.gossip.pause().await);
         new.link.send("begin", &node).await?;
         new.wait_for("ready").await?;
         Ok(new)

@@ -3,6 +3,7 @@
 //! This module depends on none of them, so that `admin` can show all of them without depending on them either. Reports
 //! that can be serialized are part of the JSON of the admin API. This module does no I/O.
 
+pub mod balancers;
 pub mod changes;
 pub mod events;
 pub mod log;

@@ -45,6 +45,8 @@ mod https {
     mod tls;
 }
 
+mod monitoring;
+
 /// Each protocol through a balancer, and the balancer's limits.
 mod traffic {
     mod http;

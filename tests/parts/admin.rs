@@ -126,6 +126,7 @@ fn balancer() -> (Sources, Reports) {
         },
         lifecycle,
         roster,
+        balancers: None,
         pools: Some(pools),
         managed: Managed::none(),
         join,

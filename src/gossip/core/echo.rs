@@ -1,4 +1,4 @@
-//! Fast failure detection: balancers send echo requests (pings) to the backends.
+//! Fast failure detection: balancers send echo requests (pings) to the backends, and in the same way to each other.
 //!
 //! Gossip needs seconds to mark a member as down, because all members act on it. A balancer's own check affects only
 //! that balancer, which can correct a false positive at once, so it may be faster. The balancer sends each backend an
@@ -57,13 +57,13 @@ impl Echo {
 }
 
 impl Core {
-    /// Starts to send echo requests to a backend if this node is a balancer.
+    /// Starts to send echo requests to a backend or a balancer if this node is a balancer.
     pub(super) fn start_echo(&mut self, now: Instant, node: NodeId) {
         let is_enabled = self.settings.role == Role::Balancer && self.has(Extension::EchoRequests);
         let Some(peer) = self.peers.get_mut(&node).filter(|peer| is_enabled && peer.echo.is_none()) else {
             return;
         };
-        if peer.is_routable() {
+        if peer.is_probed() {
             peer.echo = Some(Echo { reach: Reach::Unknown, number: 0, began: now, unanswered_since: None });
             self.schedule(now, Duration::ZERO, Timer::Echo(node));
         }
@@ -77,7 +77,7 @@ impl Core {
             return;
         };
         let (addr, is_down) = (peer.addr, !peer.state.0.is_active());
-        if !peer.is_routable() {
+        if !peer.is_probed() {
             peer.echo = None;
             return;
         }
@@ -133,17 +133,18 @@ impl Core {
         let was_verified = std::mem::replace(&mut peer.is_address_verified, true);
         if echo.reach != Reach::Answers || !was_verified {
             echo.reach = Reach::Answers;
+            self.send_index(node);
             self.schedule_publish(now);
         }
     }
 }
 
 impl super::Peer {
-    /// Returns whether a balancer would send requests to this node: it has applications and has not left. A node that is
-    /// down counts too, until it is forgotten.
-    fn is_routable(&self) -> bool {
+    /// Returns whether balancers send echo requests to this node: it has not left, and has applications or is a
+    /// balancer. A node that is down counts too, until it is forgotten.
+    fn is_probed(&self) -> bool {
         self.record.as_ref().is_some_and(|record| record.presence != Presence::Leaving)
             && self.state.0 != MemberState::Left
-            && self.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty())
+            && (self.is_balancer() || self.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty()))
     }
 }

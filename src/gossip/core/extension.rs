@@ -7,7 +7,7 @@ use super::Core;
 /// An extension of foca's protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Extension {
-    /// Balancers send echo requests to the backends.
+    /// Balancers send echo requests to the backends and to each other.
     EchoRequests,
     /// foca's "you are dead" message (`TurnUndead`) is not sent to a member that refuted the suspicion in time.
     TurnUndeadFilter,

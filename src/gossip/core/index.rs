@@ -1,53 +1,58 @@
-//! Announces which documents (certificates) a balancer has. Each balancer tells the others the digest of its newest
+//! Announces which documents a balancer has. For each topic, each balancer tells the others the digest of its newest
 //! index. They fetch the index and the documents in it over TCP.
 //!
-//! A change is sent at once, and repeated after 0.2 s and every 5 s, because datagrams may get lost. Nodes of an earlier
-//! version ignore the message.
+//! A change is sent at once, three more times within a second, and every 5 s, because datagrams may get lost. A balancer
+//! that begins to answer echo requests is told too, because it may have missed a change.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use scrimp_model::document::{DocumentDigest, Indexes};
+use scrimp_model::document::{DocumentDigest, Indexes, Topic};
 
-use super::{Core, Effect, Message, NodeId, Timer};
+use super::{Core, Effect, Message, NodeId, Peer, Reach, Timer};
 
-/// Time from a change until it is sent again.
-const FIRST_REPEAT: Duration = Duration::from_millis(200);
+/// Times from a change until it is sent again. At 10 % loss, all four messages are lost once in 10,000 changes.
+const REPEATS: [Duration; 3] = [Duration::from_millis(200), Duration::from_millis(500), Duration::from_millis(900)];
 
 /// The indexes of this node and of the others.
 #[derive(Debug, Default)]
 pub(super) struct Index {
-    /// The digest of this node's index. `None` if it has no documents.
-    own: Option<DocumentDigest>,
-    published: Arc<Indexes>,
+    /// The digest of this node's index for each topic about which it has documents.
+    own: BTreeMap<Topic, DocumentDigest>,
+    published: Arc<BTreeMap<Topic, Indexes>>,
 }
 
 impl Core {
-    /// Changes the index of this node and tells the other balancers.
-    pub(super) fn set_index(&mut self, now: Instant, digest: DocumentDigest) {
-        if self.index.own.replace(digest) != Some(digest) {
+    /// Changes an index of this node and tells the other balancers.
+    pub(super) fn set_index(&mut self, now: Instant, topic: Topic, digest: DocumentDigest) {
+        if self.index.own.insert(topic, digest) != Some(digest) {
             self.repeat_index();
-            self.schedule(now, FIRST_REPEAT, Timer::RepeatIndex);
+            self.timers.retain(|Reverse((_, _, slot))| slot.0 != Timer::RepeatIndex);
+            REPEATS.into_iter().for_each(|after| self.schedule(now, after, Timer::RepeatIndex));
         }
     }
 
-    /// Tells all other balancers the index of this node.
+    /// Tells all other balancers the indexes of this node.
     pub(super) fn repeat_index(&mut self) {
         let nodes: Vec<NodeId> = self.peers.keys().copied().collect();
         nodes.into_iter().for_each(|node| self.send_index(node));
     }
 
-    /// Tells one node the index of this node, if that node is an active balancer.
+    /// Tells one node the indexes of this node, if that node is a balancer that is active or answers.
     pub(super) fn send_index(&mut self, node: NodeId) {
-        let addr = self.peers.get(&node).filter(|peer| peer.is_active_balancer()).map(|peer| peer.addr);
-        if let (Some(addr), Some(digest)) = (addr, self.index.own) {
-            self.send(addr, node, Message::Index(digest));
+        let answers = |peer: &Peer| peer.echo.as_ref().is_some_and(|echo| echo.reach == Reach::Answers);
+        let listens = |peer: &&Peer| peer.is_balancer() && (peer.state.0.is_active() || answers(peer));
+        let Some(addr) = self.peers.get(&node).filter(listens).map(|peer| peer.addr) else { return };
+        for (topic, digest) in self.index.own.clone() {
+            self.send(addr, node, Message::Index(topic, digest));
         }
     }
 
-    pub(super) fn handle_index(&mut self, now: Instant, node: NodeId, digest: DocumentDigest) {
+    pub(super) fn handle_index(&mut self, now: Instant, node: NodeId, topic: Topic, digest: DocumentDigest) {
         if let Some(peer) = self.peers.get_mut(&node)
-            && peer.index.replace(digest) != Some(digest)
+            && peer.indexes.insert(topic, digest) != Some(digest)
         {
             self.schedule_publish(now);
         }
@@ -55,10 +60,14 @@ impl Core {
 
     /// Publishes the indexes of the active balancers if they have changed.
     pub(super) fn publish_indexes(&mut self) {
-        let balancers = self.peers.iter().filter(|(_, peer)| peer.is_active_balancer());
-        let indexes: Indexes = balancers.filter_map(|(node, peer)| Some((*node, peer.index?))).collect();
-        if *self.index.published != indexes {
-            self.index.published = Arc::new(indexes);
+        let mut all: BTreeMap<Topic, Indexes> = BTreeMap::new();
+        for (node, peer) in self.peers.iter().filter(|(_, peer)| peer.is_active_balancer()) {
+            for (topic, digest) in &peer.indexes {
+                all.entry(*topic).or_default().insert(*node, *digest);
+            }
+        }
+        if *self.index.published != all {
+            self.index.published = Arc::new(all);
             self.effects.push_back(Effect::Indexes(Arc::clone(&self.index.published)));
         }
     }

@@ -476,15 +476,31 @@ fn new_index_reaches_other_balancers_although_a_datagram_is_lost() {
     introduce(&mut core, now, other, &[]).unwrap();
     let record = Record { role: Role::Balancer, ..record_of(other, 1, &offer(0, 0, 0)) };
     receive(&mut core, now, other, Message::Record(&record.encode())).unwrap();
-    core.handle(now, Input::Index([1; 16])).unwrap();
+    core.handle(now, Input::Index(Topic::State, [1; 16])).unwrap();
     let is_told = |core: &mut Core| {
         let sent = sent_messages(core);
         sent.iter().any(|(to, message)| {
             *to == other.addr
-                && matches!(message::decode(message), Some((_, Message::Index(digest))) if digest == [1; 16])
+                && matches!(message::decode(message), Some((_, Message::Index(Topic::State, digest))) if digest == [1; 16])
         })
     };
     assert!(is_told(&mut core));
     core.handle(now + Duration::from_millis(300), Input::Wake).unwrap();
     assert!(is_told(&mut core), "the first message may be lost");
+}
+
+#[test]
+fn balancer_without_applications_is_silent_within_2_seconds() {
+    let (start, other) = (Instant::now(), identity(1, 1));
+    let mut core = balancer(start);
+    introduce(&mut core, start, other, &[]).unwrap();
+    let record = Record { role: Role::Balancer, ..record_of(other, 1, &Offer { apps: Vec::new() }) };
+    receive(&mut core, start, other, Message::Record(&record.encode())).unwrap();
+    let end = start + Duration::from_secs(2);
+    while let Some(now) = core.next_deadline().filter(|deadline| *deadline < end) {
+        core.handle(now, Input::Wake).unwrap();
+    }
+    let roster = core.published.0.unwrap();
+    let seen = roster.members.iter().find(|member| member.id == other.node).unwrap();
+    assert!(seen.reach == Reach::Silent && seen.state.is_active(), "{seen:?}");
 }

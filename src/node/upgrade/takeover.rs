@@ -16,6 +16,7 @@ use anyhow::Context as _;
 use scrimp_model::name::AppName;
 use scrimp_model::pool::Pools;
 use scrimp_offer::feedback::{COUNT_INTERVAL, OpenInOldProcesses};
+use scrimp_report::balancers::BalancerState;
 use scrimp_report::log;
 use scrimp_sys::inherited;
 use scrimp_sys::watch::Watched as _;
@@ -86,6 +87,8 @@ pub(crate) struct OldNode {
     pub(crate) members: Vec<SocketAddr>,
     /// The applications of this machine that are drained until `scrimp undrain`, if any. Empty means all.
     pub(crate) drained: Option<Vec<AppName>>,
+    /// The state that it has shared with the other balancers.
+    pub(crate) state: BalancerState,
 }
 
 /// A replacement in progress.
@@ -109,12 +112,14 @@ impl Takeover {
     pub(crate) async fn begin(&mut self) -> anyhow::Result<OldNode> {
         self.0.send("prepared", "").await.context(GONE)?;
         let text = self.wait_for("begin").await?;
-        let (started, members) = text.split_once(' ').unwrap_or((&text, ""));
+        let (text, state) = text.split_once('\t').unwrap_or((&text, ""));
+        let (started, members) = text.split_once(' ').unwrap_or((text, ""));
         let started = started.parse().context("the old process does not say when it was started")?;
         Ok(OldNode {
             started: SystemTime::UNIX_EPOCH + Duration::from_millis(started),
             members: members.split(' ').filter_map(|address| address.parse().ok()).collect(),
             drained: drains::read_own(members),
+            state: BalancerState::from_json(state.as_bytes()).unwrap_or_default(),
         })
     }
 

@@ -90,6 +90,7 @@ fn member_line(member: &Member, last: Option<Status>, now: Status) -> Line {
         (None, Status::Suspect) => "joined, but does not answer another member",
         (Some(Status::Silent), Status::Suspect) => "answers this node again, but not another member",
         (Some(_), Status::Suspect) => "does not answer another member",
+        (_, Status::Silent) if member.role == Some(Role::Balancer) => "does not answer this node's probes",
         (_, Status::Silent) => "does not answer this node's probes: new requests go to other backends if there are any",
         (_, Status::DownButAnswers) => {
             "is down according to the gossip, but answers this node's probes: it stays in use"

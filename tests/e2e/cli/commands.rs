@@ -99,8 +99,11 @@ fn members_prints_table_or_json() {
         let members = view["members"].as_array().unwrap();
         assert_eq!(members.len(), 2);
         for (member, (name, role)) in members.iter().zip([("a", "backend"), ("lb", "balancer")]) {
+            // Only a balancer knows the readiness of balancers.
+            let readiness = BTreeSet::from(["ready", "not_ready_reason"]);
+            assert_eq!(member.get("ready").is_some(), name == "lb" && node.name == "lb");
             assert_eq!(
-                keys(member),
+                &keys(member) - &readiness,
                 BTreeSet::from(["id", "name", "role", "address", "state", "reach", "since", "key", "apps"])
             );
             assert_eq!(

@@ -1,0 +1,34 @@
+//! Shows which balancers are ready. Only balancers know that, because only they exchange their states.
+
+use scrimp_model::member::{MemberState, NodeId};
+use scrimp_report::balancers::{OtherBalancer, Readiness};
+use scrimp_sys::watch::Watched as _;
+
+use super::Sources;
+use super::view::{BalancerView, ReadinessView};
+
+/// Returns this balancer and then the others, without those that have left or have been started again.
+pub(super) fn balancers(sources: &Sources) -> Vec<BalancerView> {
+    let Some(balancers) = &sources.balancers else { return Vec::new() };
+    let (own, others) = (balancers.own().get(), balancers.others().get());
+    let me = BalancerView { name: sources.node.name.to_string(), readiness: view(Some(&own.readiness)) };
+    let runs_again = |old: &OtherBalancer| others.iter().any(|other| other.name == old.name && other.is_present());
+    let shown = others.iter().filter(|one| one.is_present() || one.membership != MemberState::Left && !runs_again(one));
+    let shown = shown.map(|one| BalancerView { name: one.name.to_string(), readiness: view(one.readiness().as_ref()) });
+    std::iter::once(me).chain(shown).collect()
+}
+
+/// Returns the readiness of a member. It is empty for a backend, and if this node does not know it.
+pub(super) fn of_member(sources: &Sources, member: NodeId) -> ReadinessView {
+    let Some(balancers) = &sources.balancers else { return ReadinessView::default() };
+    if member == sources.roster.get().me {
+        return view(Some(&balancers.own().get().readiness));
+    }
+    let others = balancers.others().get();
+    view(others.iter().find(|other| other.id == member).and_then(OtherBalancer::readiness).as_ref())
+}
+
+fn view(readiness: Option<&Readiness>) -> ReadinessView {
+    let not_ready_reason = readiness.and_then(Readiness::reason).map(ToString::to_string);
+    ReadinessView { ready: readiness.map(Readiness::is_ready), not_ready_reason }
+}

@@ -1,0 +1,135 @@
+//! Exchanges the [`BalancerState`] with the other balancers. The state is the only document of its topic.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents, Indexes, Topic, digest_of};
+use scrimp_model::member::{NodeId, Reach, Roster};
+use scrimp_report::balancers::{BalancerState, Balancers, OtherBalancer};
+use scrimp_report::problem::{Kind, Problem};
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+
+use crate::{Gossip, Reader, exchange};
+
+/// A balancer answers over UDP, but its state cannot be fetched over TCP. Or the state of this one is too long.
+const STATE_EXCHANGE: Kind = Kind::new("balancer-state").logged_after(Duration::from_secs(5));
+/// Number of failed fetches in a row that make a problem. A dead balancer is silent before the third.
+const FAILURES_MIN: u32 = 3;
+
+/// The results of fetching the state of one balancer.
+#[derive(Debug, Clone, Default)]
+struct Fetched {
+    /// The last good state, and its digest.
+    state: Option<(DocumentDigest, Arc<BalancerState>)>,
+    /// The number of fetches that have failed since, while the balancer answered echo requests.
+    failures: u32,
+    /// The error of the last fetch that failed.
+    error: String,
+}
+
+/// The copies of the other balancers' states.
+#[derive(Debug, Clone, Default)]
+struct Copies(watch::Sender<BTreeMap<NodeId, Fetched>>);
+
+impl Reader for Copies {
+    const TOPIC: Topic = Topic::State;
+
+    fn outdated(&self, announced: &Indexes) -> Vec<(NodeId, DocumentDigest)> {
+        let copies = self.0.get();
+        let held = |node: &NodeId| Some(copies.get(node)?.state.as_ref()?.0);
+        announced.iter().map(|(node, digest)| (*node, *digest)).filter(|(node, new)| held(node) != Some(*new)).collect()
+    }
+
+    async fn accept(&self, _: &Gossip, node: NodeId, index: &[u8]) -> Result<(), String> {
+        let state = Some((digest_of(index), Arc::new(BalancerState::from_json(index)?)));
+        self.0.send_modify(|copies| drop(copies.insert(node, Fetched { state, ..Fetched::default() })));
+        Ok(())
+    }
+
+    fn note_failure(&self, node: NodeId, error: String) {
+        self.0.send_modify(|copies| {
+            let fetched = copies.entry(node).or_default();
+            (fetched.failures, fetched.error) = (fetched.failures.saturating_add(1), error);
+        });
+    }
+}
+
+impl Copies {
+    /// Forgets the nodes that are not in the roster, and the failures that silence explains.
+    fn prune(&self, roster: &Roster) {
+        self.0.send_if_modified(|copies| {
+            copies.retain(|node, fetched| {
+                let member = roster.members.iter().find(|member| member.id == *node);
+                if !member.is_some_and(|member| member.state.is_active() && member.reach == Reach::Answers) {
+                    fetched.failures = 0;
+                }
+                member.is_some()
+            });
+            false
+        });
+    }
+}
+
+/// Offers the state of this balancer to the others, and keeps [`Balancers::others`] up to date. Returns when the gossip
+/// has stopped.
+pub async fn exchange_states(gossip: Arc<Gossip>, balancers: Balancers) {
+    let (copies, documents) = (Copies::default(), watch::Sender::default());
+    let offered = documents.subscribe();
+    tokio::select! {
+        // The first state is encoded before the exchange offers it.
+        biased;
+        () = follow(gossip.roster.clone(), &balancers, &copies, &documents) => {}
+        () = exchange(Arc::clone(&gossip), offered, copies.clone()) => {}
+    }
+}
+
+/// Encodes each new state of this balancer, and combines the copies with the roster.
+async fn follow(
+    mut roster: watch::Receiver<Arc<Roster>>,
+    balancers: &Balancers,
+    copies: &Copies,
+    documents: &watch::Sender<Arc<Documents>>,
+) {
+    let (mut own, mut fetched) = (balancers.own(), copies.0.subscribe());
+    let mut too_long = offer(&own.get_and_update(), documents);
+    loop {
+        let members = roster.get_and_update();
+        copies.prune(&members);
+        let all = fetched.get_and_update();
+        let state = |node: NodeId| Some(Arc::clone(&all.get(&node)?.state.as_ref()?.1));
+        let others = members.members.iter().filter(|member| member.id != members.me);
+        let others: Vec<_> = others.filter_map(|member| OtherBalancer::new(member, state(member.id))).collect();
+        let failing = others.iter().filter_map(|other| fetch_problem(other, all.get(&other.id)?));
+        STATE_EXCHANGE.set(failing.chain(too_long.clone()));
+        balancers.set_others(others);
+        tokio::select! {
+            changed = roster.changed() => if changed.is_err() { return },
+            Ok(()) = fetched.changed() => {}
+            Ok(()) = own.changed() => too_long = offer(&own.get_and_update(), documents),
+        }
+    }
+}
+
+/// Offers a state. Returns a problem if it is too long; the last one stays on offer then.
+fn offer(state: &BalancerState, documents: &watch::Sender<Arc<Documents>>) -> Option<Problem> {
+    let json = state.to_json();
+    if json.len() > DOCUMENT_BYTES_MAX {
+        let text =
+            format!("the other balancers get no news from this one: its state exceeds {DOCUMENT_BYTES_MAX} bytes");
+        return Some(Problem::new("this balancer", text).with_remedy("please report this defect of scrimp"));
+    }
+    let mut next = Documents::default();
+    next.set_index(json.into_bytes());
+    documents.send_replace(Arc::new(next));
+    None
+}
+
+fn fetch_problem(OtherBalancer { name, address, .. }: &OtherBalancer, fetched: &Fetched) -> Option<Problem> {
+    (fetched.failures >= FAILURES_MIN).then(|| {
+        let text = format!("cannot fetch the state of balancer {name} at {address}: {}", fetched.error);
+        let remedy = format!("allow TCP port {} between the balancers, and run the same version", address.port());
+        Problem::new(name, text).with_remedy(remedy)
+    })
+}

@@ -1,0 +1,339 @@
+//! Decides whether this balancer is ready for clients. It is ready after all of this has held for 3 s, and stops being
+//! ready at once:
+//!
+//! - It is not leaving.
+//! - It reaches a ready backend.
+//! - It serves every certificate that another balancer serves. So the first balancer needs none.
+//!
+//! A balancer tells the others about a new certificate only after 2 s. By then they have fetched it, so that a new
+//! domain does not make them all unready. This module does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use scrimp_model::app::AppState;
+use scrimp_model::backend::BackendHealth;
+use scrimp_model::backoff::Backoff;
+use scrimp_model::certificate::{CertificateName, Managed, covers};
+use scrimp_model::name::{DomainPattern, NodeName};
+use scrimp_model::pool::Pools;
+use scrimp_report::CertificateReport;
+use scrimp_report::balancers::{BalancerState, OtherBalancer, Readiness};
+
+/// Time for which all conditions must hold.
+const WAIT: Duration = Duration::from_secs(3);
+/// The wait after the balancer has lost its place. It doubles with each loss within [`LOSS_MEMORY`].
+const WAIT_AFTER_LOSS: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
+const LOSS_MEMORY: Duration = Duration::from_secs(3600);
+/// Number of losses that are remembered. The seventh leads to the longest wait.
+const LOSSES_MAX: usize = 7;
+/// Time that a new process has after an upgrade to learn the backends and certificates. It waits up to 3 s for offers.
+const UPGRADE_GRACE: Duration = Duration::from_secs(5);
+/// Time after which the others are told about a new certificate. It is shorter than [`WAIT`], so that a balancer that
+/// starts at the same time without the certificate is never ready.
+const ANNOUNCE_DELAY: Duration = Duration::from_secs(2);
+/// Maximum length of the announced names in JSON. Further names are left out.
+const ANNOUNCED_BYTES_MAX: usize = 16 * 1024;
+
+/// The facts on which readiness depends.
+#[derive(Debug, Clone, Copy)]
+pub struct Facts<'a> {
+    /// Whether this balancer is about to stop, because of a signal or a termination notice.
+    pub is_leaving: bool,
+    /// See [`reaches_backend`].
+    pub reaches_backend: bool,
+    /// The certificates that this balancer serves.
+    pub certificates: &'a ServedNames,
+    /// The other balancers.
+    pub others: &'a [OtherBalancer],
+}
+
+/// Returns whether a route has a backend that is ready and answers this balancer.
+#[must_use]
+pub fn reaches_backend(pools: &Pools) -> bool {
+    let backends = pools.routes.iter().flat_map(|route| route.pool.all_backends());
+    let mut endpoints = backends.filter_map(|backend| pools.endpoints.get(&(backend.app.clone(), backend.address)));
+    endpoints.any(|one| one.condition.app_state == AppState::Ready && one.condition.health() == BackendHealth::Healthy)
+}
+
+/// The names in the certificates that a balancer serves.
+#[derive(Debug, Clone, Default)]
+pub struct ServedNames {
+    names: BTreeSet<DomainPattern>,
+    /// Whether only nginx or HAProxy may read one of the files. That certificate may have any name.
+    has_unknown: bool,
+}
+
+impl ServedNames {
+    /// Collects the names from ACME and from files. A certificate for an IP address does not count, because clients of
+    /// that address reach only one balancer.
+    #[must_use]
+    pub fn new(managed: &Managed, files: &[CertificateReport]) -> Self {
+        let issued = managed.certificates.iter().filter_map(|certificate| match &certificate.name {
+            CertificateName::Host(name) => Some(name.clone()),
+            CertificateName::Address(_) => None,
+        });
+        let in_files = files.iter().flat_map(|file| &file.names).filter_map(|name| name.parse().ok());
+        let has_unknown = files.iter().any(|file| file.expires.is_none() && file.problem.is_none());
+        Self { names: issued.chain(in_files).collect(), has_unknown }
+    }
+
+    fn covers(&self, name: &DomainPattern) -> bool {
+        let mut wildcards = self.names.iter().filter(|own| matches!(own, DomainPattern::Wildcard(_)));
+        self.has_unknown
+            || self.names.contains(name)
+            || wildcards.any(|own| covers(&own.to_string(), &name.to_string()))
+    }
+}
+
+/// The reason why a balancer is not ready.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Obstacle {
+    /// It is about to stop.
+    Leaving,
+    /// It reaches no ready backend.
+    NoBackend,
+    /// Another balancer serves a certificate for this name, and this one does not.
+    NoCertificate(DomainPattern, NodeName),
+    /// All conditions hold, but not yet for this long.
+    Waiting(Duration),
+}
+
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Leaving => f.write_str("it is leaving"),
+            Self::NoBackend => f.write_str("it reaches no ready backend"),
+            Self::NoCertificate(name, other) => write!(f, "it has no certificate for {name}, but {other} has one"),
+            Self::Waiting(wait) => write!(f, "it has been able to serve for less than {} s", wait.as_secs()),
+        }
+    }
+}
+
+impl Facts<'_> {
+    fn obstacle(&self) -> Option<Obstacle> {
+        if self.is_leaving {
+            return Some(Obstacle::Leaving);
+        }
+        if !self.reaches_backend {
+            return Some(Obstacle::NoBackend);
+        }
+        self.others.iter().filter(|other| other.is_present()).find_map(|other| {
+            let missing = other.state.as_ref()?.certificates.iter().find(|name| !self.certificates.covers(name))?;
+            Some(Obstacle::NoCertificate(missing.clone(), other.name.clone()))
+        })
+    }
+}
+
+/// The readiness of this balancer over time.
+#[derive(Debug)]
+pub struct ReadinessCheck {
+    /// Since when all conditions hold, and how long they must. `None` while one does not.
+    wait: Option<(Instant, Duration)>,
+    /// The end of [`UPGRADE_GRACE`], until all conditions have held once.
+    grace_ends: Option<Instant>,
+    /// When this balancer has lost its place, the newest first.
+    losses: Vec<Instant>,
+    /// The served names, each with the time from which it is announced.
+    names: BTreeMap<DomainPattern, Instant>,
+}
+
+impl ReadinessCheck {
+    /// Starts the check. `last` is the state of the process that this one has replaced, or the default. A balancer
+    /// that was ready stays ready through an upgrade.
+    #[must_use]
+    pub fn new(last: &BalancerState, now: Instant) -> Self {
+        let grace_ends = last.readiness.is_ready().then(|| now + UPGRADE_GRACE);
+        let names = last.certificates.iter().map(|name| (name.clone(), now)).collect();
+        Self { wait: None, grace_ends, losses: Vec::new(), names }
+    }
+
+    /// Decides whether this balancer is ready. Call it after each change of the facts, and at [`ReadinessCheck::due`].
+    ///
+    /// # Errors
+    /// If it is not ready.
+    pub fn update(&mut self, facts: &Facts<'_>, now: Instant) -> Result<(), Obstacle> {
+        let from = |name| self.names.get(name).copied().unwrap_or(now + ANNOUNCE_DELAY);
+        self.names = facts.certificates.names.iter().map(|name| (name.clone(), from(name))).collect();
+        self.grace_ends = self.grace_ends.filter(|end| now < *end && !facts.is_leaving);
+        if let Some(obstacle) = facts.obstacle() {
+            self.wait = None;
+            return if self.grace_ends.is_some() { Ok(()) } else { Err(obstacle) };
+        }
+        let wait = if self.grace_ends.take().is_some() { Duration::ZERO } else { self.next_wait(now) };
+        let (since, wait) = *self.wait.get_or_insert((now, wait));
+        if now >= since + wait { Ok(()) } else { Err(Obstacle::Waiting(wait)) }
+    }
+
+    /// Notes that this balancer has lost its place without planning to: its address or its DNS record was taken away.
+    /// It is not ready then, and waits longer after each such loss, so that the place does not move back and forth.
+    pub fn lose_place(&mut self, now: Instant) {
+        self.losses.insert(0, now);
+        self.losses.truncate(LOSSES_MAX);
+        (self.wait, self.grace_ends) = (None, None);
+    }
+
+    /// Returns the names that the other balancers must serve too.
+    #[must_use]
+    pub fn announced(&self, now: Instant) -> BTreeSet<DomainPattern> {
+        let mut bytes = 0;
+        let fits = |name: &&DomainPattern| {
+            bytes += name.to_string().len() + r#""","#.len();
+            bytes <= ANNOUNCED_BYTES_MAX
+        };
+        self.names.iter().filter(|(_, from)| now >= **from).map(|(name, _)| name).take_while(fits).cloned().collect()
+    }
+
+    /// Returns when a result changes although the facts do not, or `None` if none does.
+    #[must_use]
+    pub fn due(&self, now: Instant) -> Option<Instant> {
+        let ready_at = self.wait.map(|(since, wait)| since + wait);
+        self.names.values().copied().chain(ready_at).chain(self.grace_ends).filter(|at| *at > now).min()
+    }
+
+    fn next_wait(&self, now: Instant) -> Duration {
+        let recent = self.losses.iter().filter(|loss| now < **loss + LOSS_MEMORY);
+        (0..).zip(recent).last().map_or(WAIT, |(earlier, _)| WAIT_AFTER_LOSS.delay(earlier))
+    }
+}
+
+impl From<Obstacle> for Readiness {
+    fn from(obstacle: Obstacle) -> Self {
+        Self::not_ready(obstacle.to_string())
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::sync::{Arc, LazyLock};
+
+    use scrimp_model::app::Protocol;
+    use scrimp_model::member::{MemberState, NodeId, Reach, Roster};
+    use scrimp_model::name::Port;
+    use scrimp_model::pool::PoolInputs;
+
+    use super::*;
+
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    static NO_NAMES: ServedNames = ServedNames { names: BTreeSet::new(), has_unknown: false };
+    static FINE: Facts<'static> =
+        Facts { is_leaving: false, reaches_backend: true, certificates: &NO_NAMES, others: &[] };
+
+    fn at(seconds: u64) -> Instant {
+        *START + Duration::from_secs(seconds)
+    }
+
+    fn fresh() -> ReadinessCheck {
+        ReadinessCheck::new(&BalancerState::default(), at(0))
+    }
+
+    fn served(names: &[&str]) -> ServedNames {
+        ServedNames { names: names.iter().map(|name| name.parse().unwrap()).collect(), has_unknown: false }
+    }
+
+    /// Returns a balancer that answers and is ready.
+    pub(crate) fn other(id: u64, name: &str) -> OtherBalancer {
+        OtherBalancer {
+            id: NodeId(id),
+            name: name.parse().unwrap(),
+            address: ([10, 0, 0, 2], 7377).into(),
+            membership: MemberState::Alive,
+            reach: Reach::Answers,
+            is_stopping: false,
+            state: Some(Arc::new(BalancerState { readiness: Readiness::Ready, ..BalancerState::default() })),
+        }
+    }
+
+    #[test]
+    fn balancer_is_ready_after_3_seconds_and_unready_at_once() {
+        let broken = [
+            (Facts { is_leaving: true, ..FINE }, Obstacle::Leaving),
+            (Facts { reaches_backend: false, ..FINE }, Obstacle::NoBackend),
+        ];
+        for (facts, obstacle) in broken {
+            let mut check = fresh();
+            assert_eq!((check.update(&FINE, at(0)), check.due(at(0))), (Err(Obstacle::Waiting(WAIT)), Some(at(3))));
+            assert!(check.update(&FINE, at(2)).is_err());
+            assert_eq!((check.update(&FINE, at(3)), check.due(at(3))), (Ok(()), None));
+            assert_eq!(check.update(&facts, at(4)), Err(obstacle));
+            assert_eq!([5, 7, 8].map(|second| check.update(&FINE, at(second)).is_ok()), [false, false, true]);
+        }
+    }
+
+    #[test]
+    fn certificates_of_present_balancers_are_required() {
+        let state = BalancerState { certificates: served(&["a.shop.de"]).names, ..BalancerState::default() };
+        let present = OtherBalancer { state: Some(Arc::new(state)), ..other(2, "lb-2") };
+        let obstacle = |own: ServedNames, other: &OtherBalancer| {
+            let facts = Facts { certificates: &own, others: std::slice::from_ref(other), ..FINE };
+            facts.obstacle().map(|obstacle| obstacle.to_string())
+        };
+        for own in [&[][..], &["shop.de"], &["*.de"]] {
+            assert_eq!(
+                obstacle(served(own), &present).unwrap(),
+                "it has no certificate for a.shop.de, but lb-2 has one"
+            );
+        }
+        let unreadable = ServedNames::new(&Managed::default(), &[CertificateReport::default()]);
+        for own in [served(&["a.shop.de"]), served(&["*.shop.de"]), unreadable] {
+            assert_eq!(obstacle(own, &present), None);
+        }
+        assert_eq!(obstacle(served(&[]), &OtherBalancer { reach: Reach::Silent, ..present.clone() }), None);
+        assert_eq!(obstacle(served(&[]), &OtherBalancer { membership: MemberState::Left, ..present }), None);
+    }
+
+    #[test]
+    fn new_certificate_is_announced_after_2_seconds() {
+        let (mut check, certificates) = (fresh(), served(&["shop.de"]));
+        let _ = check.update(&Facts { certificates: &certificates, ..FINE }, at(0));
+        assert_eq!((check.announced(at(1)).len(), check.due(at(0))), (0, Some(at(2))));
+        assert_eq!(check.announced(at(2)), certificates.names);
+        let _ = check.update(&FINE, at(3));
+        assert!(check.announced(at(3)).is_empty());
+    }
+
+    #[test]
+    fn announced_names_are_limited() {
+        let names = (0..5000).map(|number| format!("shop-{number}.example.com").parse().unwrap()).collect();
+        let mut check = fresh();
+        let _ = check.update(&Facts { certificates: &ServedNames { names, has_unknown: false }, ..FINE }, at(0));
+        let state = BalancerState { certificates: check.announced(at(2)), ..BalancerState::default() };
+        assert!((16_000..18_000).contains(&state.to_json().len()));
+    }
+
+    #[test]
+    fn wait_doubles_with_each_lost_place_within_an_hour() {
+        let mut check = fresh();
+        let mut wait_after_loss = |second| {
+            check.lose_place(at(second));
+            let _ = check.update(&FINE, at(second));
+            (check.due(at(second)).unwrap() - at(second)).as_secs()
+        };
+        assert_eq!([0, 1, 2, 3, 4, 5, 6, 7].map(&mut wait_after_loss), [10, 20, 40, 80, 160, 320, 600, 600]);
+        assert_eq!(wait_after_loss(4000), 10);
+        let _ = check.update(&Facts { reaches_backend: false, ..FINE }, at(8000));
+        assert_eq!(check.update(&FINE, at(8000)), Err(Obstacle::Waiting(WAIT)));
+    }
+
+    #[test]
+    fn upgrade_keeps_readiness_while_the_new_process_learns_the_backends() {
+        let last = BalancerState { readiness: Readiness::Ready, ..BalancerState::default() };
+        let (upgraded, unknown) = (|| ReadinessCheck::new(&last, at(0)), Facts { reaches_backend: false, ..FINE });
+        let mut check = upgraded();
+        assert_eq!((check.update(&unknown, at(0)), check.update(&FINE, at(1))), (Ok(()), Ok(())));
+        assert_eq!((check.update(&FINE, at(2)), check.update(&unknown, at(2))), (Ok(()), Err(Obstacle::NoBackend)));
+        assert_eq!(upgraded().due(at(0)), Some(at(5)));
+        assert_eq!(upgraded().update(&unknown, at(5)), Err(Obstacle::NoBackend));
+        assert_eq!(upgraded().update(&Facts { is_leaving: true, ..FINE }, at(0)), Err(Obstacle::Leaving));
+    }
+
+    #[test]
+    fn backend_of_last_resort_is_not_reached() {
+        let reaches = |reach| {
+            let roster = Roster::of_one(([10, 0, 0, 1], 8080).into(), Protocol::Http, Port::new(80).unwrap(), reach);
+            reaches_backend(&Pools::default().next(&roster, &PoolInputs::default(), at(0)))
+        };
+        assert!(reaches(Reach::Answers) && !reaches(Reach::Silent) && !reaches_backend(&Pools::default()));
+    }
+}

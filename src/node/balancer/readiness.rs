@@ -1,0 +1,73 @@
+//! Publishes whether this balancer is ready, and reports other balancers that fell silent.
+
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
+
+use scrimp_health::readiness::{Facts, ReadinessCheck, ServedNames, reaches_backend};
+use scrimp_health::silence::{Ending, SilenceCheck};
+use scrimp_model::certificate::Managed;
+use scrimp_model::member::Roster;
+use scrimp_model::pool::Pools;
+use scrimp_report::CertificateReport;
+use scrimp_report::balancers::{Balancers, Readiness, SILENT_BALANCER};
+use scrimp_report::problem::{self, Problem};
+use scrimp_sys::time::sleep_until;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+
+/// The channels with the facts on which readiness depends.
+pub(super) struct Inputs {
+    pub(super) roster: watch::Receiver<Arc<Roster>>,
+    pub(super) pools: watch::Receiver<Arc<Pools>>,
+    /// The certificates from ACME.
+    pub(super) managed: watch::Receiver<Arc<Managed>>,
+    /// The certificates in files.
+    pub(super) files: watch::Receiver<Arc<Vec<CertificateReport>>>,
+}
+
+/// Keeps the readiness and the certificates in this balancer's state up to date. Never returns.
+pub(super) async fn publish(balancers: Balancers, Inputs { mut roster, mut pools, mut managed, mut files }: Inputs) {
+    let mut others = balancers.others();
+    let mut check = ReadinessCheck::new(&balancers.own().get(), Instant::now());
+    loop {
+        let now = Instant::now();
+        let facts = Facts {
+            is_leaving: roster.get_and_update().this_node().is_some_and(|me| me.is_stopping || !me.state.is_active()),
+            reaches_backend: reaches_backend(&pools.get_and_update()),
+            certificates: &ServedNames::new(&managed.get_and_update(), &files.get_and_update()),
+            others: &others.get_and_update(),
+        };
+        let readiness = check.update(&facts, now).map_or_else(Readiness::from, |()| Readiness::Ready);
+        balancers.publish(|state| (state.readiness, state.certificates) = (readiness, check.announced(now)));
+        tokio::select! {
+            // A channel without a sender disables its branch.
+            Ok(()) = roster.changed() => {}
+            Ok(()) = pools.changed() => {}
+            Ok(()) = managed.changed() => {}
+            Ok(()) = files.changed() => {}
+            Ok(()) = others.changed() => {}
+            () = sleep_until(check.due(now)) => {}
+        }
+    }
+}
+
+/// Keeps the problems about silent balancers up to date. Never returns.
+pub(super) async fn report_silences(balancers: Balancers) {
+    let mut changes = balancers.others();
+    let mut check = SilenceCheck::new(balancers.own().get().silences.clone());
+    loop {
+        let (others, now, wall) = (changes.get_and_update(), Instant::now(), SystemTime::now());
+        let ended = check.update(&others, now, wall);
+        let line = |problem: &Problem| match ended.iter().find(|(name, _)| name.as_str() == problem.subject())? {
+            (name, Ending::Returned) => Some(format!("balancer {name} is ready again")),
+            (name, Ending::Replaced(new)) => Some(format!("the new balancer {new} is ready in place of {name}")),
+            (_, Ending::Expired) => None,
+        };
+        problem::board().set_with_endings(SILENT_BALANCER, check.problems(&others), line);
+        balancers.publish(|state| state.silences.clone_from(check.silences()));
+        tokio::select! {
+            Ok(()) = changes.changed() => {}
+            () = sleep_until(check.due(now, wall)) => {}
+        }
+    }
+}

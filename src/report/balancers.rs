@@ -1,0 +1,247 @@
+//! The state that the balancers of a cluster share. Each balancer publishes one [`BalancerState`], and has a copy of
+//! the state of each other balancer. A change reaches the others within about a second.
+//!
+//! A part adds a field to [`BalancerState`], and is the only one that writes it:
+//!
+//! ```text
+//! balancers.publish(|state| state.readiness = Readiness::Ready);
+//!
+//! let mut others = balancers.others();
+//! for other in others.get_and_update().iter().filter(|other| other.is_present()) { … }
+//! ```
+//!
+//! The state travels as JSON, so versions may differ: a missing field gets its default, and an unknown one is skipped.
+//! The others may also see the default before a part has set its field. All fields together must fit into 64 KiB, so
+//! each part limits its own. An upgrade passes the state on to the new process. This module does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role};
+use scrimp_model::name::{DomainPattern, NodeName};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::Remark;
+use crate::problem::Kind;
+
+/// A balancer is silent and has not left. The subject is its name.
+pub const SILENT_BALANCER: Kind = Kind::new("silent-balancer");
+/// Time after [`Silence::since`] at which a [`SILENT_BALANCER`] problem ends by itself. That is no recovery.
+pub const SILENCE_KEPT: Duration = Duration::from_secs(3600);
+
+/// The state that a balancer shares with the other balancers. It holds no secret.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BalancerState {
+    /// Whether it is ready for clients.
+    pub readiness: Readiness,
+    /// The names of the certificates that it serves, at most 16 KiB of them.
+    pub certificates: BTreeSet<DomainPattern>,
+    /// The balancers that it misses.
+    pub silences: Silences,
+}
+
+impl BalancerState {
+    /// Encodes the state as one line of JSON.
+    #[must_use]
+    pub fn to_json(&self) -> String {
+        serde_json::to_string(self).unwrap_or_default()
+    }
+
+    /// Decodes the result of [`BalancerState::to_json`].
+    ///
+    /// # Errors
+    /// If it is malformed.
+    pub fn from_json(json: &[u8]) -> Result<Self, Remark> {
+        serde_json::from_slice(json).map_err(|error| format!("its state is malformed: {error}").into())
+    }
+}
+
+/// Whether a balancer is ready for clients.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Readiness {
+    /// It can serve its clients.
+    Ready,
+    /// It cannot, for a reason such as "it reaches no ready backend".
+    NotReady(Remark),
+}
+
+impl Readiness {
+    /// Creates the readiness of a balancer that is not ready.
+    #[must_use]
+    pub fn not_ready(reason: impl Into<String>) -> Self {
+        Self::NotReady(reason.into().into())
+    }
+
+    /// Whether the balancer is ready.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        *self == Self::Ready
+    }
+
+    /// Returns why the balancer is not ready, or `None` if it is.
+    #[must_use]
+    pub fn reason(&self) -> Option<&Remark> {
+        match self {
+            Self::Ready => None,
+            Self::NotReady(reason) => Some(reason),
+        }
+    }
+}
+
+impl Default for Readiness {
+    fn default() -> Self {
+        Self::not_ready("it is starting")
+    }
+}
+
+/// The memory of a balancer about others that fell silent. It goes by names, because a restart changes the id.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Silences {
+    /// The balancers that fell silent without leaving, and that nothing has replaced.
+    pub silent: BTreeMap<NodeName, Silence>,
+    /// When each other balancer was first seen. This tells a new balancer from one that has only restarted.
+    pub joined: BTreeMap<NodeName, SystemTime>,
+}
+
+/// A balancer that fell silent without leaving.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Silence {
+    /// Its address for gossip.
+    pub address: SocketAddr,
+    /// When its silence was noticed.
+    pub since: SystemTime,
+}
+
+/// One run of another balancer, as this one sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OtherBalancer {
+    /// Identifies the run.
+    pub id: NodeId,
+    /// Its name. After a restart, the old run may still be listed with the same name.
+    pub name: NodeName,
+    /// Its address for gossip.
+    pub address: SocketAddr,
+    /// Its state in the gossip.
+    pub membership: MemberState,
+    /// Whether it answers the echo requests of this balancer.
+    pub reach: Reach,
+    /// Whether it has announced that it is about to stop.
+    pub is_stopping: bool,
+    /// Its newest state that has arrived, or `None` before the first. The last one stays after it is gone.
+    pub state: Option<Arc<BalancerState>>,
+}
+
+impl OtherBalancer {
+    /// Combines a member with its state. Returns `None` if the member is not known to be a balancer.
+    #[must_use]
+    pub fn new(member: &Member, state: Option<Arc<BalancerState>>) -> Option<Self> {
+        let name = member.name.clone().filter(|_| member.role == Some(Role::Balancer))?;
+        let Member { id, address, state: membership, reach, is_stopping, .. } = *member;
+        Some(Self { id, name, address, membership, reach, is_stopping, state })
+    }
+
+    /// Whether it runs: it has not left and is not silent. Echo replies outweigh the verdict of the gossip.
+    #[must_use]
+    pub fn is_present(&self) -> bool {
+        match (self.membership, self.reach) {
+            (MemberState::Left, _) | (_, Reach::Silent) => false,
+            (_, Reach::Answers) => true,
+            (membership, Reach::Unknown) => membership.is_active(),
+        }
+    }
+
+    /// Returns whether it is ready, or `None` if it is present but its state has not arrived.
+    #[must_use]
+    pub fn readiness(&self) -> Option<Readiness> {
+        match self.membership {
+            MemberState::Left => Some(Readiness::not_ready("it has left")),
+            _ if !self.is_present() => Some(Readiness::not_ready("it is silent")),
+            _ => self.state.as_ref().map(|state| state.readiness.clone()),
+        }
+    }
+
+    /// Whether it is present, and has said that it is ready.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.readiness() == Some(Readiness::Ready)
+    }
+}
+
+/// A handle to the state of this balancer and to the copies of the others' states.
+#[derive(Debug, Clone, Default)]
+pub struct Balancers {
+    own: watch::Sender<Arc<BalancerState>>,
+    others: watch::Sender<Arc<Vec<OtherBalancer>>>,
+}
+
+impl Balancers {
+    /// Changes the state of this balancer. If it is the same as before, nothing is sent. Each other balancer fetches
+    /// each change over TCP, so keep counters and clocks out of it. `change` must not use this handle.
+    pub fn publish(&self, change: impl FnOnce(&mut BalancerState)) {
+        self.own.send_if_modified(|last| {
+            let mut next = BalancerState::clone(last);
+            change(&mut next);
+            replace(last, next)
+        });
+    }
+
+    /// Returns the state of this balancer.
+    #[must_use]
+    pub fn own(&self) -> watch::Receiver<Arc<BalancerState>> {
+        self.own.subscribe()
+    }
+
+    /// Returns the other balancers in the roster, sorted by name. Those that are silent or have left stay for an hour.
+    #[must_use]
+    pub fn others(&self) -> watch::Receiver<Arc<Vec<OtherBalancer>>> {
+        self.others.subscribe()
+    }
+
+    /// Replaces the other balancers. The exchange of states calls this.
+    pub fn set_others(&self, others: Vec<OtherBalancer>) {
+        self.others.send_if_modified(|last| replace(last, others));
+    }
+}
+
+/// Stores `next` if it differs from `last`, and returns whether it does.
+fn replace<T: PartialEq>(last: &mut Arc<T>, next: T) -> bool {
+    let is_new = **last != next;
+    if is_new {
+        *last = Arc::new(next);
+    }
+    is_new
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_of_another_version_is_read() {
+        let state = BalancerState::from_json(br#"{"readiness": "ready", "later": [1]}"#).unwrap();
+        assert_eq!(state, BalancerState { readiness: Readiness::Ready, ..BalancerState::default() });
+        assert_eq!(BalancerState::from_json(state.to_json().as_bytes()), Ok(state));
+    }
+
+    #[test]
+    fn state_brings_no_control_character_and_no_invalid_name() {
+        let state = BalancerState::from_json(br#"{"readiness": {"not_ready": "a\u001bb"}}"#).unwrap();
+        assert_eq!(state.readiness.reason().unwrap().to_string(), "a b");
+        assert!(BalancerState::from_json(br#"{"certificates": ["a;b"]}"#).is_err());
+    }
+
+    #[test]
+    fn unchanged_state_is_not_sent() {
+        let balancers = Balancers::default();
+        let own = balancers.own();
+        balancers.publish(|state| state.readiness = Readiness::default());
+        assert!(!own.has_changed().unwrap());
+        balancers.publish(|state| state.readiness = Readiness::Ready);
+        assert!(own.has_changed().unwrap());
+    }
+}

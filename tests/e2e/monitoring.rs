@@ -1,0 +1,3 @@
+//! Status, problems and alerts: how a cluster reports its own health.
+
+mod ready;
