@@ -5,6 +5,7 @@
 //! - [`pool`]: turns the roster into routes and backend pools, and finds the pool for a request.
 //! - [`backend`]: one backend, with its health, load counters, retry budget and bandwidth limits.
 //! - [`balance`]: the load balancing policies, which pick one backend of a pool.
+//! - [`deploy`]: what a backend tells the cluster about `scrimp restart`.
 //! - [`name`] and [`mod@path`]: validated names, and the normalization of request paths.
 //! - [`certificate`] and [`document`]: TLS certificates, and the documents in which balancers exchange them.
 //! - [`redact`]: hides the secrets in a URL that is shown.
@@ -16,6 +17,7 @@ pub mod backend;
 pub mod backoff;
 pub mod balance;
 pub mod certificate;
+pub mod deploy;
 pub mod document;
 pub mod member;
 pub mod name;

@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use scrimp_model::deploy::DeployOutcome;
+use scrimp_model::name::AppName;
 use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +31,18 @@ pub struct EventView {
     pub node: Option<String>,
     /// A sentence, as in the log.
     pub text: String,
+    /// The deploy whose end it reports. `None` for all other events.
+    #[serde(default)]
+    pub deploy: Option<DeployView>,
+}
+
+/// The end of a deploy of one application.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeployView {
+    /// The application.
+    pub app: AppName,
+    /// How the deploy has ended.
+    pub outcome: DeployOutcome,
 }
 
 /// How long events are kept.
@@ -59,21 +73,32 @@ struct Event {
     is_bad: bool,
     node: Option<Box<str>>,
     text: Box<str>,
+    deploy: Option<Box<DeployView>>,
 }
 
 impl Event {
     fn bytes(&self) -> usize {
-        size_of::<Self>() + self.text.len() + self.node.as_ref().map_or(0, |node| node.len())
+        let deploy = self.deploy.as_ref().map_or(0, |deploy| size_of::<DeployView>() + deploy.app.as_str().len());
+        size_of::<Self>() + self.text.len() + self.node.as_ref().map_or(0, |node| node.len()) + deploy
     }
 }
 
 impl EventLog {
     /// Adds an event. `node` is the name of the member that it is about.
     pub fn add(&self, at: SystemTime, is_bad: bool, node: Option<&str>, text: &str) {
+        self.push(at, is_bad, node, text, None);
+    }
+
+    /// Adds the event for the end of a deploy on the member `node`.
+    pub fn add_deploy(&self, at: SystemTime, node: &str, text: &str, deploy: DeployView) {
+        self.push(at, deploy.outcome != DeployOutcome::Succeeded, Some(node), text, Some(Box::new(deploy)));
+    }
+
+    fn push(&self, at: SystemTime, is_bad: bool, node: Option<&str>, text: &str, deploy: Option<Box<DeployView>>) {
         let text = text.get(..text.floor_char_boundary(TEXT_BYTES_MAX)).unwrap_or(text);
         let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         events.count += 1;
-        let event = Event { number: events.count, at, is_bad, node: node.map(Into::into), text: text.into() };
+        let event = Event { number: events.count, at, is_bad, node: node.map(Into::into), text: text.into(), deploy };
         events.bytes += event.bytes();
         events.kept.push_back(event);
         events.drop_old(at);
@@ -92,6 +117,7 @@ impl EventLog {
             bad: event.is_bad,
             node: event.node.as_deref().map(str::to_owned),
             text: event.text.to_string(),
+            deploy: event.deploy.as_deref().cloned(),
         };
         let wanted = events.kept.iter().filter(|event| event.number > after);
         EventsView { since: since.into(), events: wanted.map(view).collect() }

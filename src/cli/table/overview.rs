@@ -236,7 +236,8 @@ mod tests {
 
     #[test]
     fn events_cannot_control_the_terminal() {
-        let one = EventView { number: 1, at: view().now, bad: true, node: None, text: "a\n\u{1b}[2Jb".into() };
+        let one =
+            EventView { number: 1, at: view().now, bad: true, node: None, text: "a\n\u{1b}[2Jb".into(), deploy: None };
         assert_eq!(event(&one), "2027-01-15T08:00:00Z ! a ?[2Jb\n");
     }
 }
