@@ -8,7 +8,7 @@ use scrimp_model::certificate;
 use scrimp_model::certificate::{Certificate, Chain};
 use scrimp_proxy::tls;
 use scrimp_report::CertificateReport;
-use scrimp_report::problem::{Kind, Problem};
+use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A certificate expires soon or has expired, or its file cannot be read.
-const CERTIFICATE_FILE: Kind = Kind::new("certificate-file");
+const CERTIFICATE_FILE: Kind = Kind::new("certificate-file", Alerting::Shared("certificate"));
 
 /// Reports the state of the `configured` certificates until `closed`. `configured` must change whenever the balancer has
 /// loaded its certificates, even if it has the same files. `is_generating` says that nginx or HAProxy serves them.

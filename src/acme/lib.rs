@@ -66,7 +66,7 @@ use scrimp_model::member::Roster;
 use scrimp_model::name::ClusterName;
 use scrimp_model::pool::Pools;
 use scrimp_model::redact;
-use scrimp_report::problem::{Kind, Problem};
+use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_report::{CertificateReport, HttpsCounters, ListenReport};
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched;
@@ -552,7 +552,7 @@ impl Https {
 /// Sets the problems of the certificates. If a renewal is overdue, each new text is logged.
 fn set_problems(reports: &[CertificateReport], now: SystemTime) {
     /// A name has no certificate from the CA, or its certificate is not renewed or not served.
-    const AUTOMATIC_HTTPS: Kind = Kind::new("automatic-https");
+    const AUTOMATIC_HTTPS: Kind = Kind::new("automatic-https", Alerting::Shared("certificate"));
     AUTOMATIC_HTTPS.set(reports.iter().filter_map(|report| {
         let problem = Problem::new(report.names.join(", "), report.problem.as_ref()?);
         let is_overdue = report.renews.is_some_and(|at| at.get() < now);

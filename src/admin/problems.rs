@@ -12,7 +12,7 @@ use scrimp_model::certificate::covers;
 use scrimp_model::member::{Role, Roster};
 use scrimp_model::name::{DomainPattern, NodeName};
 use scrimp_model::pool::{AutoHttps, Endpoint, Pools, Refused, Route};
-use scrimp_report::problem::{Board, Impact, Kind, Problem, Summary};
+use scrimp_report::problem::{Alerting, Board, Impact, Kind, Problem, Summary};
 use scrimp_report::{
     CertificateReport, GenerateReport, JoinReport, ListReport, ListenReport, LocalAppReport, OfferProblem, StoreReport,
     log,
@@ -71,7 +71,7 @@ async fn changed<T>(report: Option<&mut watch::Receiver<T>>) {
 /// Updates the board and returns its content, so that an answer is never older than the reports.
 pub(super) fn summary(sources: &Sources, now: SystemTime) -> Summary {
     /// Not logged: a refused reload has its own line, and files change before every reload.
-    const CONFIG_FILES: Kind = Kind::new("config-files").not_logged();
+    const CONFIG_FILES: Kind = Kind::new("config-files", Alerting::Never).not_logged();
     update(sources, now);
     // This reads the files, so it is done only on request.
     sources.problems.set(CONFIG_FILES, config_files::file_problem(&sources.files.get()));
@@ -79,10 +79,10 @@ pub(super) fn summary(sources: &Sources, now: SystemTime) -> Summary {
 }
 
 fn update(sources: &Sources, now: SystemTime) {
-    const IGNORED_APP: Kind = Kind::new("ignored-app").logged_after(START_DELAY);
-    const DUPLICATE_NAME: Kind = Kind::new("duplicate-name").logged_after(START_DELAY);
-    const NO_CERTIFICATE: Kind = Kind::new("no-certificate").logged_after(START_DELAY);
-    const FAILING_APP: Kind = Kind::new("failing-app");
+    const IGNORED_APP: Kind = Kind::new("ignored-app", Alerting::Never).logged_after(START_DELAY);
+    const DUPLICATE_NAME: Kind = Kind::new("duplicate-name", Alerting::Never).logged_after(START_DELAY);
+    const NO_CERTIFICATE: Kind = Kind::new("no-certificate", Alerting::Shared("certificate")).logged_after(START_DELAY);
+    const FAILING_APP: Kind = Kind::new("failing-app", Alerting::Application);
     let board = &*sources.problems;
     let (roster, join) = (sources.roster.get(), sources.join.get());
     let stores = seed_stores(&sources.seeds.get(), &join, &roster);
@@ -128,9 +128,9 @@ fn update(sources: &Sources, now: SystemTime) {
 
 /// Sets the problems of this process and its program. The log has a line for each stop and each failure of the program.
 fn set_process(board: &Board, sources: &Sources, now: SystemTime) {
-    const STOPPING: Kind = Kind::new("stopping").not_logged();
-    const PROGRAM: Kind = Kind::new("program").not_logged();
-    const LOG: Kind = Kind::new("log").not_logged();
+    const STOPPING: Kind = Kind::new("stopping", Alerting::Never).not_logged();
+    const PROGRAM: Kind = Kind::new("program", Alerting::Never).not_logged();
+    const LOG: Kind = Kind::new("log", Alerting::Local("log")).not_logged();
     let text = "this node is stopping: it finishes open requests, and gets no new ones";
     let is_stopping = sources.lifecycle.get() == Lifecycle::Draining;
     board.set(STOPPING, is_stopping.then(|| Problem::new(&sources.node.name, text)));
@@ -146,9 +146,9 @@ fn set_process(board: &Board, sources: &Sources, now: SystemTime) {
 }
 
 /// Not logged: the gossip logs why a seed does not let this node in, and the first balancer of a cluster is alone too.
-const ALONE: Kind = Kind::new("alone").not_logged();
+const ALONE: Kind = Kind::new("alone", Alerting::Never).not_logged();
 /// A backend that finds no balancer to ask. It has a minute from its start before the log says so.
-const NO_BALANCER: Kind = Kind::new("no-balancer").logged_after(Duration::from_secs(55));
+const NO_BALANCER: Kind = Kind::new("no-balancer", Alerting::Never).logged_after(Duration::from_secs(55));
 
 fn set_alone(board: &Board, role: Role, uptime: Duration, roster: &Roster, join: &JoinReport, stores: &[StoreReport]) {
     if uptime < JOIN_TIME {
@@ -169,7 +169,7 @@ fn set_alone(board: &Board, role: Role, uptime: Duration, roster: &Roster, join:
 }
 
 fn set_stores(board: &Board, stores: &[StoreReport]) {
-    const SEED_STORE: Kind = Kind::new("seed-store");
+    const SEED_STORE: Kind = Kind::new("seed-store", Alerting::Shared("seed store"));
     let problem = |store: &StoreReport| {
         let error = store.error.as_ref()?;
         let last = store.last_ok.map_or_else(|| "it has never answered".to_owned(), |at| format!("last answer {at}"));
@@ -181,7 +181,7 @@ fn set_stores(board: &Board, stores: &[StoreReport]) {
 }
 
 fn set_lists(board: &Board, lists: &[ListReport]) {
-    const LIST: Kind = Kind::new("list");
+    const LIST: Kind = Kind::new("list", Alerting::Shared("list of"));
     let subject = |list: &ListReport| format!("{}: {}", list.subject(), list.source);
     let problem = |list: &ListReport| {
         let problem = list.problem.as_ref()?;
@@ -195,7 +195,8 @@ fn set_lists(board: &Board, lists: &[ListReport]) {
 
 fn set_ports(board: &Board, listeners: &[ListenReport]) {
     /// A port may be busy for a moment, until its last user has closed it.
-    const LISTEN_PORT: Kind = Kind::new("listen-port").logged_after(Duration::from_millis(500));
+    const LISTEN_PORT: Kind =
+        Kind::new("listen-port", Alerting::Local("ports")).logged_after(Duration::from_millis(500));
     let subject = |listener: &ListenReport| format!("{}/{}", listener.port, listener.transport);
     let problem = |listener: &ListenReport| {
         // The certificates say that another program has an optional port.
@@ -212,9 +213,9 @@ fn set_ports(board: &Board, listeners: &[ListenReport]) {
 }
 
 fn set_generate(board: &Board, report: &GenerateReport) {
-    const FAILED: Kind = Kind::new("generate");
-    const PENDING: Kind = Kind::new("generate-pending").not_logged();
-    const WARNING: Kind = Kind::new("generate-warning");
+    const FAILED: Kind = Kind::new("generate", Alerting::Local("generated configuration"));
+    const PENDING: Kind = Kind::new("generate-pending", Alerting::Never).not_logged();
+    const WARNING: Kind = Kind::new("generate-warning", Alerting::Local("template"));
     let target = &report.target;
     let problem =
         |reason: &str| Problem::new(target, format!("the new configuration is not in use in {target}: {reason}"));
@@ -229,14 +230,16 @@ fn set_generate(board: &Board, report: &GenerateReport) {
 /// Sets the problems of a balancer with the offers in `pools`. The feedback calls this before it answers an offer.
 pub fn set_offers(board: &Board, roster: &Roster, pools: &Pools) {
     /// Claims may conflict for a moment while an application moves.
-    const REFUSED: Kind = Kind::new("refused-offer").logged_after(Duration::from_secs(2));
-    const UNREACHABLE: Kind = Kind::new("unreachable-app");
+    const REFUSED: Kind =
+        Kind::new("refused-offer", Alerting::Shared("offer of application")).logged_after(Duration::from_secs(2));
+    const UNREACHABLE: Kind = Kind::new("unreachable-app", Alerting::Never);
     let name = show::node_names(roster, pools);
     let refused = |Refused { node, app, reason, remedy }: &Refused| {
         let subject = format!("{app} of {}", name(*node));
         let feedback = OfferProblem::Refused(app.clone(), format!("{reason}: {remedy}").into());
         Problem::new(&subject, format!("application {subject} is not served in full: {reason}"))
             .with_remedy(*remedy)
+            .alerts_as(app)
             .with_impact(Impact::Offer(*node, feedback))
     };
     board.set(REFUSED, pools.refused.iter().map(refused));
@@ -265,10 +268,11 @@ pub fn set_offers(board: &Board, roster: &Roster, pools: &Pools) {
 
 /// Sets the problems of routes. [`scrimp_report::changes::routes`] logs each state of a route, with its backends.
 fn set_routes(board: &Board, empty: &[EmptyRouteView], last_resort: &[EmptyRouteView]) {
-    const NO_BACKEND: Kind = Kind::new("no-backend").not_logged();
-    const LAST_RESORT: Kind = Kind::new("last-resort").not_logged();
+    const NO_BACKEND: Kind = Kind::new("no-backend", Alerting::Application).not_logged();
+    const LAST_RESORT: Kind = Kind::new("last-resort", Alerting::Application).not_logged();
     let problem = |EmptyRouteView { app, listen }: &EmptyRouteView, text: &str| {
         Problem::new(format_args!("{app} on port {listen}"), format!("application {app} on port {listen} {text}"))
+            .alerts_as(app)
     };
     board.set(NO_BACKEND, empty.iter().map(|route| problem(route, "has no ready backend")));
     let text = "has no backend that answers this balancer: the remaining backends get requests as a last resort";
@@ -278,8 +282,8 @@ fn set_routes(board: &Board, empty: &[EmptyRouteView], last_resort: &[EmptyRoute
 /// Sets the problems of this node's applications. [`scrimp_report::changes::apps`] logs each result of their health
 /// checks, and a drain logs its steps.
 fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool) {
-    const NOT_READY: Kind = Kind::new("app-not-ready").not_logged();
-    const DRAINED: Kind = Kind::new("app-drained").not_logged();
+    const NOT_READY: Kind = Kind::new("app-not-ready", Alerting::Never).not_logged();
+    const DRAINED: Kind = Kind::new("app-drained", Alerting::Never).not_logged();
     let not_ready = |LocalAppReport { app, state, reason, .. }: &LocalAppReport| {
         // Without a reason, its health was not checked yet.
         let reason = reason.as_ref().filter(|_| matches!(state, AppState::Starting | AppState::Busy))?;
@@ -296,7 +300,7 @@ fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool)
 
 /// Sets the problems that balancers have with the applications of this node.
 fn set_feedback(board: &Board, join: &JoinReport) {
-    const FEEDBACK: Kind = Kind::new("balancer-feedback");
+    const FEEDBACK: Kind = Kind::new("balancer-feedback", Alerting::Never);
     let problems = join.offer_problems().map(|(balancer, problem)| {
         let subject = problem.app().map_or_else(|| balancer.to_string(), |app| format!("{app} at {balancer}"));
         Problem::new(subject, format!("balancer {balancer} {problem}")).reported_by(balancer).logged_again_with_text()
@@ -317,7 +321,7 @@ fn failing(pools: &Pools, now: Instant) -> Vec<Problem> {
     let failed: BTreeMap<_, _> = pools.endpoints.iter().filter(|(_, endpoint)| has_failed(endpoint)).collect();
     let problems = failed.into_iter().map(|((app, address), endpoint)| {
         let subject = format!("{app} of {} at {address}", endpoint.node_name);
-        Problem::new(&subject, format!("{subject} has failed all requests of the last minute")).with_remedy(
+        Problem::new(&subject, format!("{subject} has failed all requests of the last minute")).alerts_as(app).with_remedy(
             "does the application speak the protocol of its [[app]]? The log has the reason of each request that no other \
              backend could answer",
         )

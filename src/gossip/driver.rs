@@ -11,7 +11,7 @@ use scrimp_model::document::{DocumentDigest, Indexes, Topic};
 use scrimp_model::member::{NodeId, Roster};
 use scrimp_model::name::ClusterName;
 use scrimp_report::log::Limiter;
-use scrimp_report::problem::Kind;
+use scrimp_report::problem::{Alerting, Kind};
 use scrimp_report::{GossipCounters, JoinReport, KeyId, KeyReport};
 use scrimp_sys::heartbeat;
 use scrimp_sys::inherited::PassedSocket;
@@ -366,7 +366,8 @@ impl Loop {
                 Effect::Indexes(indexes) => drop(self.outputs.indexes.send_replace(indexes)),
                 Effect::Join(join) => {
                     /// Problems between this node and others. Lost datagrams cause some of them for a few seconds.
-                    const GOSSIP: Kind = Kind::new("gossip").logged_after(Duration::from_secs(15));
+                    const GOSSIP: Kind =
+                        Kind::new("gossip", Alerting::Local("gossip")).logged_after(Duration::from_secs(15));
                     GOSSIP.set(join.problems.iter().cloned());
                     self.outputs.join.send_replace(join);
                 }

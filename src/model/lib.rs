@@ -8,10 +8,12 @@
 //! - [`deploy`]: what a backend tells the cluster about `scrimp restart`.
 //! - [`name`] and [`mod@path`]: validated names, and the normalization of request paths.
 //! - [`certificate`] and [`document`]: TLS certificates, and the documents in which balancers exchange them.
+//! - [`alert`]: the record of alerts that balancers share.
 //! - [`redact`]: hides the secrets in a URL that is shown.
 //!
 //! This crate does no I/O. The current time is an argument.
 
+pub mod alert;
 pub mod app;
 pub mod backend;
 pub mod backoff;

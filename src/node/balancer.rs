@@ -26,7 +26,7 @@ use scrimp_model::pool::{ListedApp, PoolSettings, Pools, SecureHosts};
 use scrimp_offer::feedback::{Feedback, OpenInOldProcesses};
 use scrimp_offer::offering::{Offering, OpenHere};
 use scrimp_offer::{DRAIN_TIMEOUT, listed};
-use scrimp_report::problem::{Kind, Problem};
+use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_report::{ConfigReport, ListReport, changes, problem};
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
@@ -42,7 +42,7 @@ use crate::upgrade::sockets;
 const DRAIN_MIN: Duration = Duration::from_secs(5);
 
 /// A new binary could not replace this process. The next successful reload ends the problem.
-const UPGRADE_FAILED: Kind = Kind::new("upgrade");
+const UPGRADE_FAILED: Kind = Kind::new("upgrade", Alerting::Local("upgrade"));
 
 /// Runs a balancer until a stop signal, or until a new process replaces it.
 ///

@@ -7,7 +7,7 @@ use rustix::time::{ClockId, clock_gettime};
 use scrimp_gossip::Gossip;
 use scrimp_model::member::{Role, Roster};
 use scrimp_notice::{Heard, Notice, Planner, Source, has_stand_in};
-use scrimp_report::problem::{Kind, Problem};
+use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_report::{NoticeReport, Reaction};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
@@ -20,9 +20,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const SEED_REMOVAL: Duration = Duration::from_secs(20);
 
 /// The machine is about to stop or pause.
-const NOTICE: Kind = Kind::new("stop-notice");
+const NOTICE: Kind = Kind::new("stop-notice", Alerting::Never);
 /// The source of notices does not answer.
-const SOURCE_FAILS: Kind = Kind::new("notice-source");
+const SOURCE_FAILS: Kind = Kind::new("notice-source", Alerting::Local("termination notices"));
 
 /// Watches a source and reports what to do about its notices, until `closed`.
 pub async fn run(

@@ -4,13 +4,15 @@
 //! A part declares a [`Kind`] in the file that finds the problem, and sets all present problems of that kind:
 //!
 //! ```text
-//! const DISK_FULL: Kind = Kind::new("disk-full");
+//! const DISK_FULL: Kind = Kind::new("disk-full", Alerting::Local("disk"));
 //!
 //! DISK_FULL.set(is_full.then(|| Problem::new(path, format!("{path} is full")).with_remedy("free some space")));
 //! ```
 //!
 //! The log has one line when a problem appears and one when it ends, within the limits of [`changes`]. Like the log,
 //! the board belongs to the process, because a process runs one node.
+
+mod alerting;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
@@ -24,6 +26,7 @@ use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+pub use self::alerting::{Alerting, Finding};
 use crate::OfferProblem;
 use crate::changes::{self, ChangeLog, Line};
 use crate::events::EventLog;
@@ -46,16 +49,17 @@ pub fn board() -> &'static Arc<Board> {
 #[derive(Debug, Clone, Copy)]
 pub struct Kind {
     name: &'static str,
+    alerting: Alerting,
     /// How long a problem must last before it is logged. `None` if it is never logged.
     log_delay: Option<Duration>,
 }
 
 impl Kind {
     /// Declares a kind whose problems are logged at once. `name` is the `kind` in JSON and in the metric. It must be
-    /// unique.
+    /// unique. `alerting` says whether a lasting problem is sent to the user.
     #[must_use]
-    pub const fn new(name: &'static str) -> Self {
-        Self { name, log_delay: Some(Duration::ZERO) }
+    pub const fn new(name: &'static str, alerting: Alerting) -> Self {
+        Self { name, alerting, log_delay: Some(Duration::ZERO) }
     }
 
     /// Logs only problems that last for `delay`. The status shows them at once.
@@ -91,6 +95,8 @@ pub struct Problem {
     revision: u64,
     impact: Option<Impact>,
     reporter: Option<NodeName>,
+    /// The name in the subject of its alert, if that is not `subject`.
+    alert_name: Option<String>,
 }
 
 impl Problem {
@@ -105,6 +111,7 @@ impl Problem {
             revision: 0,
             impact: None,
             reporter: None,
+            alert_name: None,
         }
     }
 
@@ -118,6 +125,13 @@ impl Problem {
     #[must_use]
     pub fn with_impact(self, impact: Impact) -> Self {
         Self { impact: Some(impact), ..self }
+    }
+
+    /// Gives the name for the subject of its alert, if that is only a part of the problem's subject: `web` for
+    /// `web on port 80`. See [`Alerting`].
+    #[must_use]
+    pub fn alerts_as(self, name: impl fmt::Display) -> Self {
+        Self { alert_name: Some(cut(name.to_string())), ..self }
     }
 
     /// Names the other node that has reported the problem.
@@ -447,7 +461,7 @@ mod tests {
     use crate::changes::{LINES_MAX, WINDOW};
 
     const SECOND: Duration = Duration::from_secs(1);
-    const DISK: Kind = Kind::new("disk");
+    const DISK: Kind = Kind::new("disk", Alerting::Never);
 
     fn logged(board: &Board) -> Vec<String> {
         let events = board.events.view(0, SystemTime::UNIX_EPOCH, SystemTime::now()).events;
@@ -551,7 +565,7 @@ mod tests {
 
     #[test]
     fn oldest_kind_comes_first() {
-        let (board, other) = (Board::default(), Kind::new("other"));
+        let (board, other) = (Board::default(), Kind::new("other", Alerting::Never));
         board.set(DISK, None);
         board.set(other, [Problem::new("a", "first")]);
         board.set(DISK, [Problem::new("a", "second")]);

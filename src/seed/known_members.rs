@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use scrimp_model::backoff::Backoff;
 use scrimp_model::member::{Role, Roster};
-use scrimp_report::problem::{Kind, Problem};
+use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_sys::state_file::{StateDirectory, StateFile};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
@@ -31,7 +31,7 @@ const WRITE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration:
 /// Time without a write after which the backoff starts again.
 const QUIET: Duration = Duration::from_secs(30);
 
-const STATE_DIRECTORY: Kind = Kind::new("state-directory");
+const STATE_DIRECTORY: Kind = Kind::new("state-directory", Alerting::Local("state directory"));
 
 /// A node that is or was a member. As a line of the file, it looks like `balancer 10.0.0.1:7377`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,16 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_report::ProxyCounters;
-use scrimp_report::problem::{Kind, Problem};
+use scrimp_report::problem::{Alerting, Kind, Problem};
 use tokio::time::{Instant, sleep};
 
 use crate::limit::memory::Budget;
 use crate::shared::Shared;
 
 /// Clients want more memory than the budget has.
-const MEMORY_SHORT: Kind = Kind::new("memory-short");
+const MEMORY_SHORT: Kind = Kind::new("memory-short", Alerting::Local("memory"));
 /// Clients want more connections or TLS handshakes than the limits allow.
-const CONNECTIONS_SHORT: Kind = Kind::new("connections-short");
+const CONNECTIONS_SHORT: Kind = Kind::new("connections-short", Alerting::Local("connections"));
 
 /// How often the limits are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

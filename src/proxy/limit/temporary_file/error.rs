@@ -4,12 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fmt, io};
 
-use scrimp_report::problem::{Kind, Problem};
+use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-const TEMPORARY_FILES: Kind = Kind::new("temporary-files");
+const TEMPORARY_FILES: Kind = Kind::new("temporary-files", Alerting::Local("temporary files"));
 /// How long the problem stays after the last failure.
 const PROBLEM_TIME: Duration = Duration::from_secs(60);
 /// Minimum time between two updates of the problem.

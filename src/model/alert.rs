@@ -1,0 +1,357 @@
+//! The record of alerts that balancers share, so that the cluster sends each message once.
+//!
+//! Each balancer has a [`Ledger`], and merges those of the others into it. Order and repetition of merges do not matter,
+//! and no clock decides between two ledgers. The crate `scrimp-alert` decides when an alert begins and ends.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::name::{AppName, NodeName};
+
+/// Maximum number of alerts in a ledger. With the other limits, a ledger fits into one document.
+pub const ALERTS_MAX: usize = 32;
+/// Maximum number of messages in an hour. ntfy.sh allows 250 a day.
+pub const MESSAGES_PER_HOUR: usize = 10;
+/// Maximum number of episodes of one alert. Balancers that raise it at the same time add one each.
+const EPISODES_MAX: usize = 8;
+/// Number of closed episodes that a ledger remembers. A balancer that has missed more may repeat a recovery.
+const CLOSED_MAX: usize = 256;
+/// Maximum number of names in [`Alert::ready`].
+const READY_MAX: usize = 8;
+/// How far the clock of another balancer may be ahead, for its messages to count against the limit.
+const CLOCK_SKEW: Duration = Duration::from_mins(1);
+
+/// One line of at most `BYTES` bytes that is safe in any chat.
+///
+/// Slack and Discord need `@` or `<` for a mention, so similar signs replace both. No character needs an escape in JSON.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "String")]
+pub struct Line<const BYTES: usize>(String);
+
+impl<const BYTES: usize> From<String> for Line<BYTES> {
+    fn from(text: String) -> Self {
+        let safe = |sign: char| match sign {
+            '@' => '＠',
+            '<' => '‹',
+            '"' => '\'',
+            '\\' => '/',
+            _ if sign.is_control() => ' ',
+            _ => sign,
+        };
+        Self(shorten(text.chars().map(safe).collect(), BYTES))
+    }
+}
+
+impl<const BYTES: usize> fmt::Display for Line<BYTES> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// Cuts a text to at most `bytes_max` bytes, which must be 3 or more. A cut text ends with `…`.
+#[must_use]
+pub fn shorten(mut text: String, bytes_max: usize) -> String {
+    if text.len() > bytes_max {
+        text.truncate(text.floor_char_boundary(bytes_max.saturating_sub('…'.len_utf8())));
+        text.push('…');
+    }
+    text
+}
+
+/// The description of a problem in an alert.
+pub type Text = Line<400>;
+
+/// The thing that an alert is about. All problems of one subject are one alert, whichever balancer finds them.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Subject {
+    /// An application whose clients get errors.
+    Application(AppName),
+    /// A balancer that is silent.
+    Balancer(NodeName),
+    /// A part of one balancer, such as its `ports`.
+    Part(Line<30>, NodeName),
+    /// Something else that balancers share, such as `certificate example.com`.
+    Shared(Line<100>),
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Application(name) => write!(f, "application {name}"),
+            Self::Balancer(name) => write!(f, "balancer {name}"),
+            Self::Part(part, balancer) => write!(f, "{part} of balancer {balancer}"),
+            Self::Shared(name) => name.fmt(f),
+        }
+    }
+}
+
+/// Identifies an episode in the whole cluster. It is random.
+pub type EpisodeId = u32;
+
+/// One balancer's note that a subject has a lasting problem. Its flags are set and never cleared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Episode {
+    /// Whether the webhook has accepted a message about the problem.
+    is_announced: bool,
+    /// Whether the problem has ended.
+    is_over: bool,
+}
+
+/// What a message says about its subjects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum News {
+    /// They have a lasting problem.
+    Problem,
+    /// They have recovered.
+    Resolved,
+}
+
+/// A subject with a lasting problem, until its recovery is sent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Alert {
+    /// The subject.
+    pub subject: Subject,
+    /// Its problems at the time when the alert was raised.
+    pub text: Text,
+    /// For a silent balancer: the balancers that were ready at that time. Any other one is its replacement.
+    pub ready: BTreeSet<NodeName>,
+    episodes: BTreeMap<EpisodeId, Episode>,
+}
+
+impl Alert {
+    /// Whether the problem has ended.
+    #[must_use]
+    pub fn is_over(&self) -> bool {
+        self.episodes.values().all(|episode| episode.is_over)
+    }
+
+    /// Returns the message that the user has not got yet. A problem that ended unannounced needs both messages.
+    #[must_use]
+    pub fn due(&self) -> Option<News> {
+        let is_over = self.is_over();
+        let is_announced = self.episodes.values().any(|episode| episode.is_announced && episode.is_over == is_over);
+        if is_announced { is_over.then_some(News::Resolved) } else { Some(News::Problem) }
+    }
+}
+
+/// The alerts of a cluster, as one balancer knows them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ledger {
+    alerts: Vec<Alert>,
+    /// The episodes that need no further message, numbered in the order of closing. An old ledger cannot revive them.
+    closed: BTreeMap<EpisodeId, u32>,
+    /// The times of the last messages, since 1970.
+    messages: BTreeSet<Duration>,
+}
+
+impl Ledger {
+    /// Returns the alerts.
+    #[must_use]
+    pub fn alerts(&self) -> &[Alert] {
+        &self.alerts
+    }
+
+    /// Returns the alert of a subject, or `None` if it has none.
+    #[must_use]
+    pub fn get(&self, subject: &Subject) -> Option<&Alert> {
+        self.alerts.iter().find(|alert| alert.subject == *subject)
+    }
+
+    /// Whether this ledger has heard of all episodes of an alert in another ledger.
+    #[must_use]
+    pub fn knows(&self, alert: &Alert) -> bool {
+        let own = self.get(&alert.subject);
+        let knows = |id| self.closed.contains_key(id) || own.is_some_and(|own| own.episodes.contains_key(id));
+        alert.episodes.keys().all(knows)
+    }
+
+    /// Returns how many messages the cluster has sent in the hour before `clock`, which counts from 1970.
+    #[must_use]
+    pub fn messages_in_last_hour(&self, clock: Duration) -> usize {
+        self.messages.range(clock.saturating_sub(Duration::from_hours(1))..).count()
+    }
+
+    /// Begins an alert. It replaces an earlier alert of the subject, whose recovery is no longer true.
+    pub fn raise(&mut self, subject: Subject, text: Text, ready: BTreeSet<NodeName>, id: EpisodeId) {
+        self.forget(&subject);
+        let episodes = BTreeMap::from([(id, Episode { is_announced: false, is_over: false })]);
+        self.add(&Alert { subject, text, ready, episodes });
+    }
+
+    /// Notes that the problem of a subject has ended.
+    pub fn end(&mut self, subject: &Subject) {
+        let alerts = self.alerts.iter_mut().filter(|alert| alert.subject == *subject);
+        alerts.flat_map(|alert| alert.episodes.values_mut()).for_each(|episode| episode.is_over = true);
+    }
+
+    /// Removes the alert of a subject without a message.
+    pub fn forget(&mut self, subject: &Subject) {
+        if let Some(alert) = self.get(subject).cloned() {
+            self.close(&alert);
+        }
+    }
+
+    /// Notes that the webhook has accepted a message about `alerts` at `clock`. They are copies from the time when the
+    /// message was written.
+    pub fn delivered(&mut self, news: News, alerts: &[Alert], clock: Duration, mut new_id: impl FnMut() -> EpisodeId) {
+        for alert in alerts {
+            let is_over = alert.is_over() || self.get(&alert.subject).is_some_and(Alert::is_over);
+            self.close(alert);
+            // The message gets an episode of its own. Across a partition, another balancer may have closed the old ones,
+            // and this message still needs its recovery.
+            if news == News::Problem {
+                let episodes = BTreeMap::from([(new_id(), Episode { is_announced: true, is_over })]);
+                self.add(&Alert { episodes, ..alert.clone() });
+            }
+        }
+        self.messages.insert(clock);
+        self.trim_messages(clock);
+    }
+
+    /// Adds what another ledger knows. `clock` is the time since 1970.
+    pub fn merge(&mut self, other: &Self, clock: Duration) {
+        for (id, order) in &other.closed {
+            let own = self.closed.entry(*id).or_default();
+            *own = (*own).max(*order);
+        }
+        self.remove_closed();
+        other.alerts.iter().for_each(|alert| self.add(alert));
+        self.messages.extend(&other.messages);
+        self.trim_messages(clock);
+    }
+
+    fn add(&mut self, alert: &Alert) {
+        let episodes: Vec<_> = alert.episodes.iter().filter(|(id, _)| !self.closed.contains_key(*id)).collect();
+        let known = self.alerts.iter().position(|own| own.subject == alert.subject);
+        if episodes.is_empty() || known.is_none() && self.alerts.len() >= ALERTS_MAX {
+            return;
+        }
+        let index = known.unwrap_or(self.alerts.len());
+        if known.is_none() {
+            let ready = alert.ready.iter().take(READY_MAX).cloned().collect();
+            self.alerts.push(Alert { ready, episodes: BTreeMap::new(), ..alert.clone() });
+        }
+        let own = &mut self.alerts[index].episodes;
+        for (id, episode) in episodes {
+            let own_episode = own.get(id).unwrap_or(episode);
+            let merged = Episode {
+                is_announced: episode.is_announced || own_episode.is_announced,
+                is_over: episode.is_over || own_episode.is_over,
+            };
+            own.insert(*id, merged);
+        }
+        // Of too many episodes, all ledgers keep the same ones: the announced ones, then those with low ids.
+        while own.len() > EPISODES_MAX {
+            let last = own.iter().map(|(id, episode)| (!episode.is_announced, *id)).max();
+            own.retain(|id, _| Some(*id) != last.map(|(_, id)| id));
+        }
+    }
+
+    fn close(&mut self, alert: &Alert) {
+        let order = self.closed.values().max().map_or(0, |last| last.saturating_add(1));
+        self.closed.extend(alert.episodes.keys().map(|id| (*id, order)));
+        self.remove_closed();
+    }
+
+    fn remove_closed(&mut self) {
+        for alert in &mut self.alerts {
+            alert.episodes.retain(|id, _| !self.closed.contains_key(id));
+        }
+        self.alerts.retain(|alert| !alert.episodes.is_empty());
+        if self.closed.len() > CLOSED_MAX {
+            let by_order: BTreeSet<_> = self.closed.iter().map(|(id, order)| (*order, *id)).collect();
+            self.closed = by_order.into_iter().rev().take(CLOSED_MAX).map(|(order, id)| (id, order)).collect();
+        }
+    }
+
+    fn trim_messages(&mut self, clock: Duration) {
+        let past = self.messages.range(..=clock + CLOCK_SKEW);
+        self.messages = past.rev().take(MESSAGES_PER_HOUR).copied().collect();
+    }
+}
+
+/// What a balancer tells the others about alerts. It contains nothing of the webhook's URL.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AlertState {
+    /// Its ledger.
+    pub ledger: Ledger,
+    /// The subjects in the ledger with which it has a problem now.
+    pub present: BTreeSet<Subject>,
+    /// Its place in the choice of the sender, before its name counts. The rank grows while its posts fail. `None` if it
+    /// cannot send: it has no webhook, or it is stopping.
+    pub rank: Option<u32>,
+    /// Whether it acts as the sender. A successor waits until this is `false`.
+    pub is_sender: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLOCK: Duration = Duration::from_hours(100);
+
+    fn subject(number: u32) -> Subject {
+        Subject::Shared(number.to_string().into())
+    }
+
+    fn raised(id: EpisodeId) -> Ledger {
+        let mut ledger = Ledger::default();
+        ledger.raise(subject(0), String::new().into(), BTreeSet::new(), id);
+        ledger
+    }
+
+    fn deliver(ledger: &mut Ledger, id: EpisodeId) -> News {
+        let alerts = ledger.alerts.clone();
+        let news = alerts[0].due().unwrap();
+        ledger.delivered(news, &alerts, CLOCK, || id);
+        news
+    }
+
+    #[test]
+    fn line_cannot_mention_anyone() {
+        let line = Text::from("@everyone <!channel> <@U1>\n\"a\\b\"".to_owned());
+        assert_eq!(line.to_string(), "＠everyone ‹!channel> ‹＠U1> 'a/b'");
+        assert_eq!(Line::<8>::from("äääää".to_owned()).to_string(), "ää…");
+    }
+
+    #[test]
+    fn old_ledger_revives_nothing() {
+        let (old, mut ledger) = (raised(1), raised(1));
+        assert_eq!(deliver(&mut ledger, 2), News::Problem);
+        ledger.end(&subject(0));
+        assert_eq!(deliver(&mut ledger, 3), News::Resolved);
+        ledger.merge(&old, CLOCK);
+        assert_eq!(ledger.alerts(), []);
+    }
+
+    #[test]
+    fn late_message_in_a_partition_gets_its_recovery() {
+        let (mut early, mut late) = (raised(1), raised(1));
+        deliver(&mut early, 2);
+        early.end(&subject(0));
+        deliver(&mut early, 3);
+        deliver(&mut late, 4);
+        early.merge(&late, CLOCK);
+        early.end(&subject(0));
+        assert_eq!(early.alerts()[0].due(), Some(News::Resolved));
+    }
+
+    #[test]
+    fn ledger_is_bounded() {
+        let (mut ledger, mut hostile) = (Ledger::default(), Ledger::default());
+        for number in 0..1000 {
+            ledger.merge(&raised(number), CLOCK);
+            let episodes = raised(1000 + number).alerts.remove(0).episodes;
+            hostile.alerts.push(Alert { subject: subject(number), episodes, ..ledger.alerts[0].clone() });
+            hostile.closed.insert(2000 + number, u32::MAX);
+            hostile.messages.insert(Duration::from_hours(number.into()));
+        }
+        ledger.merge(&hostile, CLOCK);
+        let sizes = [ledger.alerts.len(), ledger.alerts[0].episodes.len(), ledger.closed.len(), ledger.messages.len()];
+        assert_eq!(sizes, [ALERTS_MAX, EPISODES_MAX, CLOSED_MAX, MESSAGES_PER_HOUR]);
+        assert_eq!(ledger.messages_in_last_hour(CLOCK), 2, "messages from the future do not count");
+    }
+}

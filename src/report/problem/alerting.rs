@@ -1,0 +1,88 @@
+//! Says which problems cause an alert, and under which subject.
+
+use std::time::Instant;
+
+use scrimp_model::alert::Subject;
+use scrimp_model::name::NodeName;
+
+use super::{Board, Problem};
+
+/// Whether a lasting problem is sent to the user, and with which others it shares one alert. Only balancers send.
+///
+/// The *name* of a problem is its subject, or the value given to [`Problem::alerts_as`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Alerting {
+    /// No alert. The problem is part of a planned step, or the cluster makes up for it, or another kind reports its harm.
+    Never,
+    /// The clients of the application with this name get errors. A lesser problem must not use this: its alert would
+    /// hide an outage that follows.
+    Application,
+    /// The balancer with this name is silent.
+    Balancer,
+    /// Each balancer may find the same problem. With `certificate`, the subject is `certificate NAME`.
+    Shared(&'static str),
+    /// The problem concerns only this balancer. With `ports`, the subject is `ports of balancer NODE`.
+    Local(&'static str),
+}
+
+/// A present problem that causes an alert if it lasts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    /// The subject of the alert.
+    pub subject: Subject,
+    /// The text and the remedy.
+    pub sentence: String,
+    /// Whether it is too young for the log. Such problems are normal for a moment, however short `after` is.
+    pub is_tentative: bool,
+}
+
+impl Alerting {
+    fn subject(self, problem: &Problem, node: &NodeName) -> Option<Subject> {
+        let name = problem.alert_name.as_ref().unwrap_or(&problem.subject);
+        let shared = |what: &str| Subject::Shared(format!("{what} {name}").into());
+        Some(match self {
+            Self::Never => return None,
+            Self::Application => name.parse().map_or_else(|_| shared("application"), Subject::Application),
+            Self::Balancer => name.parse().map_or_else(|_| shared("balancer"), Subject::Balancer),
+            Self::Shared(what) => shared(what),
+            Self::Local(part) => Subject::Part(part.to_owned().into(), node.clone()),
+        })
+    }
+}
+
+impl Board {
+    /// Returns the present problems that cause alerts. `node` is the name of this node.
+    #[must_use]
+    pub fn findings(&self, node: &NodeName, now: Instant) -> Vec<Finding> {
+        let sections = self.lock();
+        let entries = sections.iter().flat_map(|section| section.entries.iter().map(|entry| (section.kind, entry)));
+        let findings = entries.filter_map(|(kind, entry)| {
+            Some(Finding {
+                subject: kind.alerting.subject(&entry.problem, node)?,
+                sentence: entry.problem.to_string(),
+                is_tentative: kind.log_delay.is_some_and(|delay| now < entry.began + delay),
+            })
+        });
+        findings.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::problem::Kind;
+
+    #[test]
+    fn kind_and_name_make_the_subject() {
+        let (board, web) = (Board::default(), Problem::new("web on port 80", "down").alerts_as("web"));
+        board.set(Kind::new("a", Alerting::Never), [web.clone()]);
+        board.set(Kind::new("b", Alerting::Application), [web.clone()]);
+        board.set(Kind::new("c", Alerting::Shared("offer of")), [web.clone()]);
+        board.set(Kind::new("d", Alerting::Local("ports")).logged_after(Duration::from_hours(1)), [web]);
+        let findings = board.findings(&"lb".parse().unwrap(), Instant::now());
+        let found: Vec<_> = findings.iter().map(|one| format!("{} {}", one.subject, one.is_tentative)).collect();
+        assert_eq!(found, ["application web false", "offer of web false", "ports of balancer lb true"]);
+    }
+}
