@@ -7,14 +7,15 @@ use std::time::Duration;
 use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents, Indexes, Topic, digest_of};
 use scrimp_model::member::{NodeId, Reach, Roster};
 use scrimp_report::balancers::{BalancerState, Balancers, OtherBalancer};
-use scrimp_report::problem::{Kind, Problem};
+use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
 use crate::{Gossip, Reader, exchange};
 
 /// A balancer answers over UDP, but its state cannot be fetched over TCP. Or the state of this one is too long.
-const STATE_EXCHANGE: Kind = Kind::new("balancer-state").logged_after(Duration::from_secs(5));
+const STATE_EXCHANGE: Kind =
+    Kind::new("balancer-state", Alerting::Local("gossip")).logged_after(Duration::from_secs(5));
 /// Number of failed fetches in a row that make a problem. A dead balancer is silent before the third.
 const FAILURES_MIN: u32 = 3;
 

@@ -25,10 +25,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::Remark;
-use crate::problem::Kind;
+use crate::problem::{Alerting, Kind};
 
 /// A balancer is silent and has not left. The subject is its name.
-pub const SILENT_BALANCER: Kind = Kind::new("silent-balancer");
+pub const SILENT_BALANCER: Kind = Kind::new("silent-balancer", Alerting::Balancer);
 /// Time after [`Silence::since`] at which a [`SILENT_BALANCER`] problem ends by itself. That is no recovery.
 pub const SILENCE_KEPT: Duration = Duration::from_secs(3600);
 
