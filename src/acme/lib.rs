@@ -469,6 +469,7 @@ impl Https {
             Done::Looked(name, finding) => core.looked(&name, finding, now),
             Done::Asked(name, window) => core.asked(&name, window, now),
             Done::Ordered(name, Ok(issued)) => {
+                let is_first = self.chains.get().leaf(&name).is_none();
                 let mut added = Ok(false);
                 self.chains.send_if_modified(|chains| {
                     added = Arc::make_mut(chains).add(&issued);
@@ -477,7 +478,12 @@ impl Https {
                 match added {
                     Ok(_) => {
                         self.counters.issued.inc();
-                        info!("{name} has a new certificate");
+                        let text = format!("{name} has a new certificate");
+                        info!("{text}");
+                        // Each balancer adds renewals to its events when it begins to use them.
+                        if is_first {
+                            scrimp_report::problem::board().events().add(SystemTime::now(), false, None, &text);
+                        }
                     }
                     Err(error) => {
                         warn!("{name} has no certificate: {error}");

@@ -28,7 +28,8 @@ pub async fn watch(
             let (managed, files) = (managed.get_and_update(), files.get_and_update());
             (secure_hosts(&managed, &files), ends(&managed, &files))
         };
-        for (name, end) in ends.iter().filter(|(name, end)| known.get(*name) != Some(*end)) {
+        // The first certificate of a name is not news: at each start, it comes from a store or from another balancer.
+        for (name, end) in ends.iter().filter(|(name, end)| known.get(*name).is_some_and(|known| known != *end)) {
             let text = format!("{name} has a new certificate, valid until {:.10}", end.to_string());
             events.add(SystemTime::now(), false, None, &text);
         }

@@ -13,6 +13,7 @@ mod metrics;
 mod page;
 pub mod problems;
 mod readiness;
+mod recorder;
 mod request_totals;
 mod routes;
 mod seeds;
@@ -22,13 +23,15 @@ mod show;
 pub mod view;
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 pub use address::{AdminAddr, AdminAddrError};
 pub use bind::AdminError;
 pub use config_files::read_regular;
+pub use history::History;
 pub use invitations::InvitationRequest;
+pub use recorder::Recorder;
 pub use routes::is_this_machine;
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Role, Roster};
@@ -147,6 +150,8 @@ pub struct Sources {
     pub https_counters: Option<Arc<HttpsCounters>>,
     /// The problems of this node, and its events of the last day.
     pub problems: Arc<Board>,
+    /// The traffic of the last day. Empty unless this node has a proxy.
+    pub history: Arc<Mutex<History>>,
     /// The applications of this machine that the node offers.
     pub local_apps: Option<watch::Receiver<Arc<Vec<LocalAppReport>>>>,
     /// The program that this node runs, if it is a backend with one.

@@ -16,7 +16,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use scrimp_model::app::AppState;
-use scrimp_model::backend::{BOUNDS_MS, ResponseCounts};
+use scrimp_model::backend::{BOUNDS_MICROS, ResponseCounts};
 use scrimp_model::member::{MemberState, Reach, Role};
 use scrimp_report::{CertificateReport, Counter, GenerateCounters, GossipCounters, ProxyCounters, SeedCounters, log};
 use scrimp_sys::procfs;
@@ -92,7 +92,7 @@ struct Times(ResponseCounts);
 
 impl EncodeMetric for Times {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        let bounds = BOUNDS_MS.iter().map(|bound| *bound as f64 / 1000.0).chain([f64::INFINITY]);
+        let bounds = BOUNDS_MICROS.iter().map(|bound| *bound as f64 / 1e6).chain([f64::INFINITY]);
         let counts = self.0.by_time();
         let buckets: Vec<(f64, u64)> = bounds.zip(counts).collect();
         encoder.encode_histogram::<NoLabelSet>(self.0.total_time().as_secs_f64(), counts.iter().sum(), &buckets, None)
@@ -411,7 +411,7 @@ fn traffic(totals: &mut RequestTotals, counters: Option<&ProxyCounters>) -> Vec<
         },
         Family {
             name: "scrimp_app_request_duration_seconds",
-            help: "Time from sending a request to the beginning of the response",
+            help: "Time from a complete request to the head of the response, with queue, connecting and retries",
             samples: Samples::Times(times),
         },
         gauges("scrimp_app_active", "Requests and connections open to backends now", active),

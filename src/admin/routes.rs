@@ -21,7 +21,7 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::history::{History, Range};
+use super::history::Range;
 use super::metrics::{self, Format};
 use super::request_totals::RequestTotals;
 use super::view::{DoneView, ErrorView, RoutingView};
@@ -65,7 +65,6 @@ impl Via {
 pub(super) struct Shared {
     pub(super) sources: Sources,
     pub(super) totals: Arc<Mutex<RequestTotals>>,
-    pub(super) history: Arc<Mutex<History>>,
     pub(super) token: Option<Arc<str>>,
     pub(super) names: Names,
     pub(super) via: Via,
@@ -268,14 +267,15 @@ async fn routing(State(shared): Node) -> Json<Option<RoutingView>> {
     }))
 }
 
-/// Returns the state of the cluster. The histories are those of the last 5 minutes, or with `history=day` of the last day.
+/// Returns the state of the cluster. The history is that of the last 5 minutes, or with `history=hour` or `history=day` a
+/// longer one.
 async fn overview(State(shared): Node, RawQuery(query): RawQuery) -> Response {
-    let range = if parameter(query.as_deref(), "history") == Some("day") { Range::Day } else { Range::Recent };
-    let traffic = match shared.sources.proxy_counters {
-        Some(_) => shared.history.lock().unwrap_or_else(PoisonError::into_inner).traffic(range),
-        None => Vec::new(),
+    let range = match parameter(query.as_deref(), "history").map_or(Ok(Range::Recent), str::parse) {
+        Ok(range) => range,
+        Err(error) => return failure(StatusCode::BAD_REQUEST, error),
     };
-    Json(show::overview(&shared.sources, traffic, range.step_seconds(), SystemTime::now())).into_response()
+    let history = shared.sources.history.lock().unwrap_or_else(PoisonError::into_inner).view(range);
+    Json(show::overview(&shared.sources, history, SystemTime::now())).into_response()
 }
 
 /// Returns the events of the last day, or with `after=N` only those with a higher number than N.

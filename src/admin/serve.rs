@@ -15,11 +15,10 @@ use scrimp_sys::watch::Watched as _;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::bind::{Listener, SocketFile};
-use super::history::{History, STEP};
 use super::request_totals::RequestTotals;
 use super::routes::{Names, Shared, Via, router};
 use super::{Admin, Sources};
@@ -40,14 +39,13 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) async fn run(admin: Admin, sources: Sources, shutdown: CancellationToken) {
     let totals = Arc::new(Mutex::new(RequestTotals::default()));
-    let history = Arc::new(Mutex::new(History::default()));
     let names = Names::new(&sources.node.name, admin.hosts);
     let mut listeners = JoinSet::new();
     for listener in admin.listeners {
         let via = via(&listener);
-        let (totals, history) = (Arc::clone(&totals), Arc::clone(&history));
+        let totals = Arc::clone(&totals);
         let (sources, token, names) = (sources.clone(), admin.token.clone(), names.clone());
-        let shared = Shared { sources, totals, history, token, names, via };
+        let shared = Shared { sources, totals, token, names, via };
         listeners.spawn(listen(listener, router(shared), shutdown.clone()));
     }
     tokio::select! {
@@ -55,7 +53,6 @@ pub(super) async fn run(admin: Admin, sources: Sources, shutdown: CancellationTo
         biased;
         () = shutdown.cancelled() => {}
         () = follow_pools(&sources, &totals) => {}
-        () = keep_history(&sources, &history) => {}
         // A listener has panicked, or its address cannot be served.
         Some(_) = listeners.join_next() => return,
     }
@@ -82,19 +79,6 @@ async fn follow_pools(sources: &Sources, totals: &Mutex<RequestTotals>) {
         }
     }
     std::future::pending::<()>().await;
-}
-
-/// Reads the counters of all backends every 2 s, if this node forwards requests itself. Never returns.
-async fn keep_history(sources: &Sources, history: &Mutex<History>) {
-    let Some(pools) = sources.pools.clone().filter(|_| sources.proxy_counters.is_some()) else {
-        return std::future::pending().await;
-    };
-    let mut ticks = interval(STEP);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    loop {
-        let now = ticks.tick().await;
-        history.lock().unwrap_or_else(PoisonError::into_inner).sample(&pools.get(), now.into());
-    }
 }
 
 /// A listener for TCP or for a unix socket.

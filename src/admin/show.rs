@@ -18,8 +18,8 @@ use scrimp_sys::watch::Watched;
 use super::seeds::seed_stores;
 use super::service::{Service, ready, served};
 use super::view::{
-    AppView, AppsView, BackendView, EmptyRouteView, KeyView, LocalAppView, MemberCountsView, MemberView, MembersView,
-    MemoryView, NodeView, OverviewView, ReadinessView, RefusedView, StatusView, TrafficView,
+    AppView, AppsView, BackendView, EmptyRouteView, HistoryView, KeyView, LocalAppView, MemberCountsView, MemberView,
+    MembersView, MemoryView, NodeView, OverviewView, ReadinessView, RefusedView, StatusView,
 };
 use super::{Lifecycle, Sources, problems, readiness};
 
@@ -79,12 +79,7 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
 }
 
 /// Creates the answer to `GET /v1/overview`.
-pub(super) fn overview(
-    sources: &Sources,
-    traffic: Vec<TrafficView>,
-    step_seconds: u64,
-    now: SystemTime,
-) -> OverviewView {
+pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime) -> OverviewView {
     let StatusView { node, cluster, version, uptime_seconds, problems, problem_count, .. } = status(sources, now);
     let roster = sources.roster.get();
     let active = roster.members.iter().filter(|member| member.state.is_active());
@@ -99,8 +94,7 @@ pub(super) fn overview(
         apps: apps(sources).apps,
         members: members(sources).members,
         machines: active.map(|member| member.address.ip()).collect::<BTreeSet<_>>().len(),
-        step_seconds,
-        traffic,
+        history,
         events: sources.problems.events().view(0, sources.node.started, now),
     }
 }

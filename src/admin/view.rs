@@ -351,16 +351,35 @@ pub struct OverviewView {
     /// The number of machines with active members. A balancer and a backend can run on one.
     #[serde(default)]
     pub machines: usize,
-    /// Seconds between two entries of the histories in `traffic`.
-    pub step_seconds: u64,
-    /// Requests and response times. Empty if this node counts none: on a backend, or if nginx serves them.
-    pub traffic: Vec<TrafficView>,
+    /// Requests, errors and response times. In JSON, its fields are fields of the overview.
+    #[serde(flatten)]
+    pub history: HistoryView,
     /// The events of the last day.
     pub events: EventsView,
 }
 
-/// The traffic of an application, or of one of its backends. Each history ends with the newest entry.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+/// The traffic of the last 5 minutes, hour or day, on one time axis. The lists are empty if this node counts no requests:
+/// on a backend, or if nginx serves them.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HistoryView {
+    /// The length of a step: 2 s for 5 minutes, 30 s for an hour, and 300 s for a day.
+    pub step_seconds: u64,
+    /// The beginning of each step in seconds since 1970, the oldest first.
+    pub times: Vec<u64>,
+    /// The seconds for which the balancer has counted in each step. Divide a count by it to get a rate. It is 0 while the
+    /// balancer did not run, and less than `step_seconds` for a step that is not over.
+    pub seconds: Vec<f64>,
+    /// At most 100 applications and backends, sorted. An application stays for a day after its last request.
+    pub traffic: Vec<TrafficView>,
+}
+
+/// The traffic of an application, or of one of its backends. Each list has an entry for each of [`HistoryView::times`].
+///
+/// A response time begins when the balancer has the whole request, and ends when the head of the response arrives. It
+/// includes the queue, connecting and retries. Quantiles are within 3.2 % of the exact value.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct TrafficView {
     /// The application.
     pub app: String,
@@ -368,16 +387,20 @@ pub struct TrafficView {
     pub address: Option<String>,
     /// Requests a second in the last 10 s.
     pub rate: f64,
-    /// Half of the responses of the last minute began within this time, in milliseconds. `None` without a response.
+    /// The median response time of the last minute, in milliseconds. `None` without a response from a backend.
     pub p50_ms: Option<f64>,
-    /// 99 % of the responses of the last minute began within this time.
+    /// The 99th percentile of the same times.
     pub p99_ms: Option<f64>,
-    /// History of the number of requests.
+    /// The responses of an HTTP application, including the 5xx of the balancer. For a backend, and for TCP and UDP: the
+    /// requests, connections or flows that were begun.
     pub requests: Vec<u32>,
-    /// History of the failures that the backend caused.
-    pub failures: Vec<u16>,
-    /// History of `p99_ms`.
-    pub p99: Vec<Option<u32>>,
+    /// The responses 5xx of an HTTP application, from its backends or from the balancer. For a backend, and for TCP and UDP:
+    /// the responses 5xx and the failures, even if a retry has succeeded.
+    pub errors: Vec<u32>,
+    /// The median response time in milliseconds. `None` without a response from a backend.
+    pub p50: Vec<Option<f64>>,
+    /// The 99th percentile of the same times.
+    pub p99: Vec<Option<f64>>,
 }
 
 /// `GET /v1/explain?url=URL`.

@@ -18,7 +18,7 @@ pub use app_load::AppLoad;
 pub use bandwidth::{Pace, Transfer, Way, piece_bytes};
 pub use condition::{BackendHealth, CONNECT_PROBE_TIMEOUT, Condition, ConnectFailure, Drain, HealthReason};
 pub use refusals::Refusals;
-pub use responses::{BOUNDS_MS, ResponseCounts, Responses};
+pub use responses::{BOUNDS_MICROS, ResponseCounts, ResponseTimes, Responses};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
@@ -162,7 +162,7 @@ impl Load {
 
     /// Records an HTTP response that began at `now`, `wait` after the request was sent.
     pub fn record_response(&self, status: u16, now: Instant, wait: Duration) {
-        self.responses.record(status, wait);
+        self.responses.record(status);
         let now = clock_ms(now);
         self.succeeded_ms.store(now, Ordering::Relaxed);
         if wait < QUICK {

@@ -240,6 +240,7 @@ impl Balancer {
         sockets.extend(self.output.sockets()?);
         sockets.extend(inherited::copy_unused()?);
         let mut new = Successor::start(program, &sockets, node, self.offering.select(true)).await?;
+        node.save_history();
         let process = new.process();
         notify_systemd(&[sd_notify::NotifyState::MainPid(process)]);
         new.finish().await?;

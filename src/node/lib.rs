@@ -30,7 +30,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::Context as _;
 pub use backend::run as run_backend;
 pub use balancer::run as run_balancer;
-use scrimp_admin::{Admin, Lifecycle, NodeInfo, ReloadAnswer, Sources};
+use scrimp_admin::{Admin, Lifecycle, NodeInfo, Recorder, ReloadAnswer, Sources};
 use scrimp_config::{AppConfig, Config, ConfigErrors};
 use scrimp_gossip::Gossip;
 use scrimp_model::app::IpProtocol;
@@ -82,6 +82,8 @@ struct Node {
     notices: watch::Sender<Arc<NoticeReport>>,
     /// The events of the last day.
     events: Arc<EventLog>,
+    /// Saves the history and the events for the next process. `None` until the node has started.
+    recorder: Option<Arc<Recorder>>,
     reload: mpsc::Sender<ReloadAnswer>,
     reload_requests: mpsc::Receiver<ReloadAnswer>,
     signals: Signals,
@@ -159,6 +161,7 @@ impl Node {
             files: watch::Sender::new(Arc::new(files_in_use(&config, role))),
             notices: watch::Sender::default(),
             events: Arc::clone(problem::board().events()),
+            recorder: None,
             gossip,
             balancers,
             lifecycle: watch::Sender::new(Lifecycle::Starting),
@@ -246,6 +249,7 @@ impl Node {
             files: self.files.subscribe(),
             notices: self.notices.subscribe(),
             problems: Arc::clone(problem::board()),
+            history: Arc::default(),
             listeners: None,
             generate: None,
             certificates: None,
@@ -266,6 +270,7 @@ impl Node {
 
     /// Starts the admin API, and the search for problems in the reports. The log needs that even without the API.
     fn serve_admin(&mut self, sources: Sources) {
+        self.start_recorder(sources.clone());
         self.spawn_until_closed(scrimp_admin::problems::follow(sources.clone()));
         if let Some(admin) = self.admin.take() {
             for address in admin.addresses() {
@@ -274,6 +279,20 @@ impl Node {
             let closed = self.closed.clone();
             self.spawn(async move { admin.serve(sources, closed).await });
         }
+    }
+
+    /// Restores the history and the events of the last process, and continues them. In an upgrade, the old process must
+    /// have handed over, because it saves them just before.
+    fn start_recorder(&mut self, sources: Sources) {
+        let is_upgrade = self.first_started != self.started;
+        let recorder = Arc::new(Recorder::restore(sources, &self.config.state, is_upgrade));
+        self.recorder = Some(Arc::clone(&recorder));
+        self.spawn_until_closed(async move { recorder.run().await });
+    }
+
+    /// Saves the history and the events for the next process.
+    fn save_history(&self) {
+        self.recorder.iter().for_each(|recorder| recorder.save());
     }
 
     /// Reports to the admin API and to systemd that the node is ready.
@@ -320,6 +339,7 @@ impl Node {
     /// Leaves the cluster and waits until all tasks have ended.
     async fn finish_shutdown(self) {
         self.gossip.leave().await;
+        self.save_history();
         self.closed.cancel();
         self.parts.join().await;
         info!("left the cluster, exiting");

@@ -21,7 +21,7 @@ pub struct EventsView {
 /// A change in the cluster or of this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventView {
-    /// Counts the events of this run of the node.
+    /// Counts the events of this node, also across upgrades and restarts.
     pub number: u64,
     /// When it was noticed.
     pub at: Time,
@@ -64,6 +64,8 @@ struct Events {
     bytes: usize,
     /// The time of the newest event that was dropped for want of room.
     dropped: Option<SystemTime>,
+    /// The beginning of the events that were restored from an earlier process.
+    restored_since: Option<SystemTime>,
 }
 
 #[derive(Debug)]
@@ -83,6 +85,17 @@ impl Event {
     }
 }
 
+impl From<EventView> for Event {
+    fn from(EventView { number, at, bad, node, text, deploy }: EventView) -> Self {
+        let (node, deploy) = (node.as_deref().map(cut), deploy.map(Box::new));
+        Self { number, at: at.get(), is_bad: bad, node, text: cut(&text), deploy }
+    }
+}
+
+fn cut(text: &str) -> Box<str> {
+    text.get(..text.floor_char_boundary(TEXT_BYTES_MAX)).unwrap_or(text).into()
+}
+
 impl EventLog {
     /// Adds an event. `node` is the name of the member that it is about.
     pub fn add(&self, at: SystemTime, is_bad: bool, node: Option<&str>, text: &str) {
@@ -95,13 +108,19 @@ impl EventLog {
     }
 
     fn push(&self, at: SystemTime, is_bad: bool, node: Option<&str>, text: &str, deploy: Option<Box<DeployView>>) {
-        let text = text.get(..text.floor_char_boundary(TEXT_BYTES_MAX)).unwrap_or(text);
+        let event = Event { number: 0, at, is_bad, node: node.map(Into::into), text: cut(text), deploy };
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(event);
+    }
+
+    /// Puts the events of an earlier process before those of this one, whose numbers then continue theirs. After an
+    /// upgrade, this process's good events so far are dropped: they only repeat which members and routes there are.
+    pub fn restore(&self, saved: EventsView, is_upgrade: bool) {
         let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        events.count += 1;
-        let event = Event { number: events.count, at, is_bad, node: node.map(Into::into), text: text.into(), deploy };
-        events.bytes += event.bytes();
-        events.kept.push_back(event);
-        events.drop_old(at);
+        let first = saved.events.first().and_then(|event| u32::try_from(event.number).ok()).unwrap_or(0);
+        let (count, restored_since) = (first.saturating_sub(1).into(), Some(saved.since.get()));
+        let own = std::mem::replace(&mut *events, Events { count, restored_since, ..Events::default() }).kept;
+        let own = own.into_iter().filter(|event| event.is_bad || !is_upgrade);
+        saved.events.into_iter().map(Event::from).chain(own).for_each(|event| events.push(event));
     }
 
     /// Returns the events after the one with the number `after`, the oldest first. `started` is the start of the node.
@@ -110,6 +129,7 @@ impl EventLog {
         events.drop_old(now);
         // A higher number comes from an older process of this node, whose events had their own numbers.
         let after = if after > events.count { 0 } else { after };
+        let started = events.restored_since.map_or(started, |since| since.min(started));
         let since = [now.checked_sub(KEPT), events.dropped].into_iter().flatten().fold(started, SystemTime::max);
         let view = |event: &Event| EventView {
             number: event.number,
@@ -125,6 +145,15 @@ impl EventLog {
 }
 
 impl Events {
+    /// Adds an event, and gives it the next number.
+    fn push(&mut self, event: Event) {
+        let at = event.at;
+        self.count += 1;
+        self.bytes += event.bytes();
+        self.kept.push_back(Event { number: self.count, ..event });
+        self.drop_old(at);
+    }
+
     fn drop_old(&mut self, now: SystemTime) {
         while let Some(first) = self.kept.front() {
             let is_full = self.bytes > BYTES_MAX;
@@ -164,6 +193,24 @@ mod tests {
             23,
             "the number is from an older process"
         );
+    }
+
+    #[test]
+    fn restored_events_keep_their_numbers() {
+        let (old, start) = (EventLog::default(), SystemTime::UNIX_EPOCH + 1000 * HOUR);
+        (0..30).for_each(|hour| old.add(start + hour * HOUR, hour == 20, Some("web-1"), "old"));
+        let now = start + 30 * HOUR;
+        old.add_deploy(now, "web-1", "old", DeployView { app: "web".parse().unwrap(), outcome: DeployOutcome::Failed });
+        let saved = old.view(0, start, now);
+        for (is_upgrade, expected) in [(false, &[(32, false), (33, true)][..]), (true, &[(32, true)])] {
+            let new = EventLog::default();
+            [false, true].into_iter().for_each(|is_bad| new.add(now, is_bad, None, "new"));
+            new.restore(serde_json::from_str(&serde_json::to_string(&saved).unwrap()).unwrap(), is_upgrade);
+            let view = new.view(0, now, now);
+            let (restored, own) = view.events.split_at(saved.events.len());
+            assert_eq!((view.since, restored), (saved.since, &saved.events[..]));
+            assert_eq!(own.iter().map(|event| (event.number, event.bad)).collect::<Vec<_>>(), expected);
+        }
     }
 
     #[test]

@@ -1,3 +1,4 @@
 //! Status, problems and alerts: how a cluster reports its own health.
 
+mod history;
 mod ready;

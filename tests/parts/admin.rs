@@ -140,6 +140,7 @@ fn balancer() -> (Sources, Reports) {
         https_counters: Some(Arc::default()),
         generate: Some(generate),
         problems: Arc::default(),
+        history: Arc::default(),
         local_apps: Some(local_apps),
         program: None,
         lists: None,

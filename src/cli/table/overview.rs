@@ -36,11 +36,11 @@ impl Choice {
 /// Formats the screen of `scrimp top`: at most `height` lines. The marked row is one of them.
 #[must_use]
 pub fn top(view: &OverviewView, choice: &Choice, width: usize, height: usize) -> String {
-    let totals = || view.traffic.iter().filter(|traffic| traffic.address.is_none());
+    let totals = || view.history.traffic.iter().filter(|traffic| traffic.address.is_none());
     let rate: f64 = totals().map(|traffic| traffic.rate).sum();
     let slowest = totals().filter_map(|traffic| traffic.p99_ms).reduce(f64::max);
     let mut head = format!("{}  {}  {}", view.cluster, view.node.name, number(view.machines, "machine"));
-    if !view.traffic.is_empty() {
+    if !view.history.traffic.is_empty() {
         let _ = write!(head, "  {rate:.0} req/s  p99 {}", millis(slowest));
     }
     let _ = write!(head, "  {}  {}", number(view.problem_count, "problem"), view.now);
@@ -67,7 +67,7 @@ fn rows(view: &OverviewView, backends: &[(&AppView, &BackendView)]) -> Table {
     let mut last: Option<&AppView> = None;
     for (app, backend) in backends.iter().copied() {
         let is_it = |one: &&TrafficView| one.app == app.name && one.address.as_ref() == Some(&backend.address);
-        let traffic = view.traffic.iter().find(is_it);
+        let traffic = view.history.traffic.iter().find(is_it);
         let number = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
         let is_first = last.replace(app).is_none_or(|last| !std::ptr::eq(last, app));
         table.row([
@@ -85,14 +85,12 @@ fn rows(view: &OverviewView, backends: &[(&AppView, &BackendView)]) -> Table {
     table
 }
 
-/// Formats a time in milliseconds.
+/// Formats a time in milliseconds. Rounding changes it by at most 2 %.
 fn millis(time: Option<f64>) -> String {
-    match time {
-        None => "-".to_owned(),
-        Some(time) if time < 10.0 => format!("{time:.1} ms"),
-        Some(time) if time < 1000.0 => format!("{time:.0} ms"),
-        Some(time) => format!("{:.1} s", time / 1000.0),
-    }
+    let Some(time) = time else { return "-".to_owned() };
+    let (value, unit) = if time < 1000.0 { (time, "ms") } else { (time / 1000.0, "s") };
+    let decimals = usize::from(value < 30.0) + usize::from(value < 3.0);
+    format!("{value:.decimals$} {unit}")
 }
 
 /// Draws a sparkline of the last minute of a history, whose entries are 2 s apart. Each bar has two entries.
@@ -135,7 +133,7 @@ pub fn event(event: &EventView) -> String {
 mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
-    use scrimp_admin::view::NodeView;
+    use scrimp_admin::view::{HistoryView, NodeView};
 
     use super::*;
 
@@ -160,10 +158,9 @@ mod tests {
             address: address.map(Into::into),
             rate: f64::from(most) / 2.0,
             p50_ms: Some(3.25),
-            p99_ms: Some(2_040.0),
+            p99_ms: Some(4_040.0),
             requests: (0..60).map(|at| at * most / 59).collect(),
-            failures: vec![0; 60],
-            p99: vec![None; 60],
+            ..TrafficView::default()
         };
         let now = (UNIX_EPOCH + Duration::from_secs(1_800_000_000)).into();
         OverviewView {
@@ -186,8 +183,10 @@ mod tests {
             }],
             members: Vec::new(),
             machines: 0,
-            step_seconds: 2,
-            traffic: vec![traffic(None, 60), traffic(Some("10.0.0.2:1"), 60)],
+            history: HistoryView {
+                traffic: vec![traffic(None, 60), traffic(Some("10.0.0.2:1"), 60)],
+                ..HistoryView::default()
+            },
             events: EventsView { since: now, events: Vec::new() },
         }
     }
@@ -197,12 +196,18 @@ mod tests {
         let text = top(&view(), &Choice::default(), 200, 40);
         assert!(!text.ends_with('\n'), "{text}");
         insta::assert_snapshot!(text, @"
-        shop  lb-1  0 machines  30 req/s  p99 2.0 s  1 problem  2027-01-15T08:00:00Z
+        shop  lb-1  0 machines  30 req/s  p99 4.0 s  1 problem  2027-01-15T08:00:00Z
         ! web-3 does not answer this balancer's probes
         APP  NODE   STATE  REQ/S  ACTIVE     P50    P99  FAIL/MIN  LAST MINUTE
-        web  web-1  ready     30       2  3.2 ms  2.0 s         0  ▅▅▅▅▆▆▆▇▇▇▇████
+        web  web-1  ready     30       2  3.2 ms  4.0 s         0  ▅▅▅▅▆▆▆▇▇▇▇████
              web-2  ready      -       2       -      -         0
         ");
+    }
+
+    #[test]
+    fn times_are_rounded_by_at_most_2_percent() {
+        let shown = [1.049, 10.49, 322.4, 1_049.0, 10_490.0].map(|time| millis(Some(time)));
+        assert_eq!(shown, ["1.05 ms", "10.5 ms", "322 ms", "1.05 s", "10.5 s"]);
     }
 
     #[test]

@@ -225,11 +225,12 @@ impl<'a> Attempt<'a> {
             // The backend has joined the pool since the request arrived.
             return Err(AttemptError::NotSent);
         }
+        let now = Instant::now();
+        self.request.waits_since.get_or_insert(now);
         // Only HTTP/1.1 has upgrades.
         if self.lease.backend().protocol == Protocol::H2c && !self.request.is_upgrade() {
             return Box::pin(http2::run(self, downstream)).await;
         }
-        let now = Instant::now();
         let server_name = self.server_name();
         while let Some(upstream) = self.take_idle(server_name.as_deref(), now) {
             match self.send(upstream, downstream, now).await {

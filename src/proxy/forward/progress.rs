@@ -73,6 +73,9 @@ impl Progress {
     #[inline]
     pub(crate) fn response_began(&mut self, attempt: &mut Attempt<'_>, status: u16) {
         let now = Instant::now();
+        // The time of a streamed body is the client's, so the response time then counts from the last progress.
+        let began = attempt.request.waits_since.filter(|_| !attempt.request.is_streamed).unwrap_or(self.since);
+        attempt.lease.backend().load.responses.record_time(now - began);
         attempt.lease.backend().load.record_response(status, now.into(), now - self.since);
         attempt.request.log(|entry| entry.begin_response(status, now));
         self.since = now;

@@ -51,7 +51,9 @@ impl Hold {
         request.shrink();
         let shared = Arc::clone(&client.worker.shared);
         shared.held_requests.fetch_add(1, Ordering::Relaxed);
-        Some(Self { shared, until: Instant::now() + client.config.hold })
+        let now = Instant::now();
+        request.waits_since.get_or_insert(now);
+        Some(Self { shared, until: now + client.config.hold })
     }
 
     /// Waits until a backend may be able to take the request.

@@ -8,6 +8,8 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use tokio::time::Instant;
+
 use crate::http::head::{Length, RequestHead, lower_case, raw_bytes};
 use crate::http::header_index;
 use crate::http::names::tokens;
@@ -48,6 +50,9 @@ pub(crate) struct Request {
     pub(crate) is_repeatable: bool,
     /// Whether a backend that had received the request was given up because it was suspected.
     pub(crate) has_moved: bool,
+    /// When the request began to wait for a backend, at its first attempt or in the queue. The response time counts from
+    /// here.
+    pub(crate) waits_since: Option<Instant>,
     /// Whether `bytes` has a part of the body that arrived after the head.
     has_upload: bool,
     /// Counts the memory of the request.
@@ -90,6 +95,7 @@ impl Request {
             is_safe,
             is_repeatable: is_idempotent && !head.length.has_body(),
             has_moved: false,
+            waits_since: None,
             has_upload: false,
             charge: account.charge(0),
             is_streamed: false,

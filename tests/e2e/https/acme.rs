@@ -219,6 +219,9 @@ fn certificates_survive_a_wrong_clock_and_restarts_without_the_authority() {
     lb.wait_ready();
     eventually("the same certificate", || shown().as_ref() == Some(&first));
     lb.wait_no_problem();
+    let events = lb.json("/v1/events").to_string();
+    assert_eq!(events.matches("shop.test has a new certificate").count(), 1, "only the order is news: {events}");
+    assert!(events.find("has a new certificate") < events.find("has started again"), "{events}");
     lb.end();
     cluster.env.extend(node::wrong_clock(46 * 86_400));
     let lb = cluster.balancer("lb", &settings);

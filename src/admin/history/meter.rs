@@ -1,0 +1,131 @@
+//! Reads the proxy's counters, which only grow, and returns the differences. This module does no I/O.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use scrimp_model::app::Transport;
+use scrimp_model::backend::{Load, ResponseTimes};
+use scrimp_model::name::AppName;
+use scrimp_model::pool::Pools;
+
+/// An application, or one of its backends.
+pub(super) type Key = (AppName, Option<SocketAddr>);
+
+/// The traffic between two readings.
+#[derive(Debug, Default)]
+pub(super) struct Traffic {
+    pub(super) requests: u64,
+    pub(super) errors: u64,
+    pub(super) times: ResponseTimes,
+}
+
+/// Remembers the counters of the last reading.
+#[derive(Debug, Default)]
+pub(super) struct Meter {
+    /// The backends, by the address of their load in memory. A backend that comes back has a new load.
+    backends: HashMap<usize, Backend>,
+    unanswered: BTreeMap<AppName, u64>,
+}
+
+#[derive(Debug)]
+struct Backend {
+    app: AppName,
+    address: SocketAddr,
+    is_http: bool,
+    load: Arc<Load>,
+    is_in_pools: bool,
+    last: Counters,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Counters {
+    /// Requests and connections that were begun, also those that were then retried on another backend.
+    attempts: u64,
+    failures: u64,
+    responses: u64,
+    /// Responses with a status of 500 or more.
+    server_errors: u64,
+}
+
+impl Meter {
+    /// Returns the traffic since the last call. Applications and backends without traffic are left out. `unanswered`
+    /// counts the responses 5xx of the balancer itself.
+    pub(super) fn read(&mut self, pools: &Pools, unanswered: BTreeMap<AppName, u64>) -> HashMap<Key, Traffic> {
+        for ((app, address), endpoint) in &pools.endpoints {
+            let is_http = endpoint.protocol.transport() == Transport::Http;
+            let new = || Backend {
+                app: app.clone(),
+                address: *address,
+                is_http,
+                load: Arc::clone(&endpoint.load),
+                is_in_pools: true,
+                last: Counters::default(),
+            };
+            let backend = self.backends.entry(Arc::as_ptr(&endpoint.load).addr()).or_insert_with(new);
+            (backend.is_in_pools, backend.is_http) = (true, is_http);
+        }
+        let mut traffic = HashMap::new();
+        self.backends.retain(|_, backend| {
+            // A backend that has left the pools is read until its last request has ended.
+            let stays = std::mem::take(&mut backend.is_in_pools) || backend.load.active.load(Ordering::Relaxed) > 0;
+            backend.read(&mut traffic);
+            stays
+        });
+        for (app, count) in &unanswered {
+            if let new @ 1.. = count.saturating_sub(self.unanswered.get(app).copied().unwrap_or(0)) {
+                traffic.entry((app.clone(), None)).or_default().add(new, new, &ResponseTimes::default());
+            }
+        }
+        self.unanswered = unanswered;
+        traffic
+    }
+}
+
+impl Backend {
+    /// Adds the new traffic of this backend to its own entry and to that of its application.
+    fn read(&mut self, traffic: &mut HashMap<Key, Traffic>) {
+        let now = Counters::of(&self.load);
+        let new = now.since(std::mem::replace(&mut self.last, now));
+        if new.attempts + new.failures + new.responses == 0 {
+            return;
+        }
+        let times = self.load.responses.take_times();
+        let own = traffic.entry((self.app.clone(), Some(self.address))).or_default();
+        own.add(new.attempts, new.failures + new.server_errors, &times);
+        // An HTTP application counts what its clients get, so a failure is no error if a retry succeeds.
+        let (requests, errors) =
+            if self.is_http { (new.responses, new.server_errors) } else { (new.attempts, new.failures) };
+        traffic.entry((self.app.clone(), None)).or_default().add(requests, errors, &times);
+    }
+}
+
+impl Traffic {
+    fn add(&mut self, requests: u64, errors: u64, times: &ResponseTimes) {
+        self.requests += requests;
+        self.errors += errors;
+        self.times.add(times);
+    }
+}
+
+impl Counters {
+    fn of(load: &Load) -> Self {
+        let classes @ [.., server_errors] = load.responses.by_class();
+        Self {
+            attempts: load.requests.load(Ordering::Relaxed),
+            failures: load.failures.load(Ordering::Relaxed),
+            responses: classes.iter().sum(),
+            server_errors,
+        }
+    }
+
+    fn since(self, before: Self) -> Self {
+        Self {
+            attempts: self.attempts - before.attempts,
+            failures: self.failures - before.failures,
+            responses: self.responses - before.responses,
+            server_errors: self.server_errors - before.server_errors,
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! The history of one application or backend. This module does no I/O.
+
+use std::time::{Duration, SystemTime};
+
+use scrimp_model::backend::ResponseTimes;
+use scrimp_model::name::NodeName;
+use serde::{Deserialize, Serialize};
+
+use super::Range;
+use super::meter::{Key, Traffic};
+use super::steps::{Axis, Steps};
+use crate::view::TrafficView;
+
+/// The period of the present p50 and p99: the last 50 to 60 s.
+const MINUTE: Axis = Axis { step_seconds: 10, steps: 6 };
+/// The period of the present rate of requests: the last 10 s of [`Range::Recent`].
+pub(super) const RATE: Axis = Axis { steps: 5, ..Range::Recent.axis() };
+
+/// The history of an application or a backend.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Series {
+    pub(super) key: Key,
+    /// The node of a backend. `None` for an application.
+    pub(super) node: Option<NodeName>,
+    /// Whether the pools had the application or backend at the last sample.
+    #[serde(skip)]
+    pub(super) is_present: bool,
+    /// One track for each of [`Range::ALL`].
+    tracks: [Track; 3],
+    minute: Steps<ResponseTimes>,
+}
+
+/// The history in one [`Range`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct Track {
+    points: Steps<Point>,
+    /// The response times of the step in progress. Its quantiles cannot be computed from those of its samples.
+    times: Steps<ResponseTimes>,
+}
+
+/// One step of a chart. In JSON it is a list of 4 numbers.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(from = "[u32; 4]", into = "[u32; 4]")]
+struct Point {
+    requests: u32,
+    errors: u32,
+    /// The median of the response times in microseconds, or 0 without a response.
+    p50: u32,
+    p99: u32,
+}
+
+impl Series {
+    pub(super) fn new(key: Key, node: Option<NodeName>) -> Self {
+        Self { key, node, is_present: true, tracks: Default::default(), minute: Steps::default() }
+    }
+
+    /// Whether there was no traffic in the last day.
+    pub(super) fn is_empty(&self) -> bool {
+        self.tracks.iter().all(|track| track.points.is_empty())
+    }
+
+    /// Adds traffic to the steps that contain `time`.
+    pub(super) fn add(&mut self, traffic: &Traffic, time: SystemTime) {
+        let count = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
+        for (track, range) in self.tracks.iter_mut().zip(Range::ALL) {
+            let step = range.axis().step(time);
+            let (point, times) = (track.points.entry(step), track.times.entry(step));
+            times.add(&traffic.times);
+            let micros = |share| times.quantile(share).map_or(0, |time| count(time.as_micros() as u64));
+            *point = Point {
+                requests: point.requests.saturating_add(count(traffic.requests)),
+                errors: point.errors.saturating_add(count(traffic.errors)),
+                p50: micros(0.5),
+                p99: micros(0.99),
+            };
+        }
+        self.minute.entry(MINUTE.step(time)).add(&traffic.times);
+    }
+
+    /// Adds the history of a backend that this one has replaced.
+    pub(super) fn merge(&mut self, other: &Self) {
+        for (track, other) in self.tracks.iter_mut().zip(&other.tracks) {
+            track.points.merge(&other.points, Point::merge);
+            track.times.merge(&other.times, ResponseTimes::add);
+        }
+        self.minute.merge(&other.minute, ResponseTimes::add);
+    }
+
+    /// Drops all that the axes which end at `end` do not show.
+    pub(super) fn prune(&mut self, end: SystemTime) {
+        for (track, range) in self.tracks.iter_mut().zip(Range::ALL) {
+            track.points.prune(range.axis(), end);
+            track.times.prune(Axis { steps: 1, ..range.axis() }, end);
+        }
+        self.minute.prune(MINUTE, end);
+    }
+
+    /// Returns the history on an axis that ends at `end`. `rate_period` is the time that was counted within [`RATE`].
+    pub(super) fn view(&self, range: Range, end: SystemTime, rate_period: Duration) -> TrafficView {
+        let point = |range: Range, step| self.tracks[range as usize].points.get(step).copied().unwrap_or_default();
+        let points = || range.axis().until(end).map(|step| point(range, step));
+        let newest: f64 = RATE.until(end).map(|step| f64::from(point(Range::Recent, step).requests)).sum();
+        let mut minute = ResponseTimes::default();
+        MINUTE.until(end).filter_map(|step| self.minute.get(step)).for_each(|times| minute.add(times));
+        let millis = |micros: u32| (micros > 0).then(|| f64::from(micros) / 1000.0);
+        let present = |share| minute.quantile(share).map(|time| time.as_micros() as f64 / 1000.0);
+        TrafficView {
+            app: self.key.0.to_string(),
+            address: self.key.1.map(|address| address.to_string()),
+            rate: newest / rate_period.as_secs_f64(),
+            p50_ms: present(0.5),
+            p99_ms: present(0.99),
+            requests: points().map(|point| point.requests).collect(),
+            errors: points().map(|point| point.errors).collect(),
+            p50: points().map(|point| millis(point.p50)).collect(),
+            p99: points().map(|point| millis(point.p99)).collect(),
+        }
+    }
+}
+
+impl Point {
+    /// Adds the counts of `other`. Quantiles cannot be added, so those of the point with more requests stay.
+    fn merge(&mut self, other: &Self) {
+        let larger = if other.requests > self.requests { *other } else { *self };
+        *self = Self {
+            requests: self.requests.saturating_add(other.requests),
+            errors: self.errors.saturating_add(other.errors),
+            ..larger
+        };
+    }
+}
+
+impl From<[u32; 4]> for Point {
+    fn from([requests, errors, p50, p99]: [u32; 4]) -> Self {
+        Self { requests, errors, p50, p99 }
+    }
+}
+
+impl From<Point> for [u32; 4] {
+    fn from(Point { requests, errors, p50, p99 }: Point) -> Self {
+        [requests, errors, p50, p99]
+    }
+}

@@ -1,0 +1,91 @@
+//! Values on a time axis with steps of equal length. This module does no I/O.
+//!
+//! Steps are counted from 1970. So all series share their axis, also with those of other processes and balancers.
+
+use std::ops::RangeInclusive;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+
+/// Number of entries by which [`Steps`] grows. Doubling would leave up to half of its memory unused.
+const GROWTH: usize = 8;
+
+/// A time axis.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Axis {
+    /// The length of a step.
+    pub(super) step_seconds: u32,
+    /// The number of steps, at least 1.
+    pub(super) steps: u32,
+}
+
+impl Axis {
+    /// Returns the number of the step that contains `time`.
+    pub(super) fn step(self, time: SystemTime) -> u32 {
+        let seconds = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        u32::try_from(seconds / u64::from(self.step_seconds)).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the numbers of all steps, if the last one contains `end`.
+    pub(super) fn until(self, end: SystemTime) -> RangeInclusive<u32> {
+        let last = self.step(end);
+        last.saturating_sub(self.steps - 1)..=last
+    }
+}
+
+/// A value for each step in which something has happened, sorted by step. Other steps take no memory.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(try_from = "Vec<(u32, T)>")]
+pub(super) struct Steps<T>(Vec<(u32, T)>);
+
+impl<T: Default> Steps<T> {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the value of a step, if it has one.
+    pub(super) fn get(&self, step: u32) -> Option<&T> {
+        self.find(step).ok().map(|index| &self.0[index].1)
+    }
+
+    /// Returns the value of a step. A step without one gets the default.
+    pub(super) fn entry(&mut self, step: u32) -> &mut T {
+        let index = self.find(step).unwrap_or_else(|index| {
+            if self.0.len() == self.0.capacity() {
+                self.0.reserve_exact(GROWTH.min(self.0.len() + 1));
+            }
+            self.0.insert(index, (step, T::default()));
+            index
+        });
+        &mut self.0[index].1
+    }
+
+    /// Adds each value of `other` to the value of the same step.
+    pub(super) fn merge(&mut self, other: &Self, add: impl Fn(&mut T, &T)) {
+        for (step, value) in &other.0 {
+            add(self.entry(*step), value);
+        }
+    }
+
+    /// Drops the steps before the axis that ends at `end`. Later steps stay while there is room, because the clock may
+    /// be wrong for a moment, as after a boot. There is always room for the step after `end`.
+    pub(super) fn prune(&mut self, axis: Axis, end: SystemTime) {
+        let (first, room) = (*axis.until(end).start(), axis.steps as usize + 1);
+        self.0.drain(..self.0.partition_point(|(step, _)| *step < first));
+        self.0.truncate(room);
+        self.0.shrink_to(self.0.len() + GROWTH);
+    }
+
+    fn find(&self, step: u32) -> Result<usize, usize> {
+        self.0.binary_search_by_key(&step, |(step, _)| *step)
+    }
+}
+
+impl<T> TryFrom<Vec<(u32, T)>> for Steps<T> {
+    type Error = &'static str;
+
+    fn try_from(steps: Vec<(u32, T)>) -> Result<Self, Self::Error> {
+        let is_sorted = steps.is_sorted_by(|(one, _), (next, _)| one < next);
+        is_sorted.then_some(Self(steps)).ok_or("the steps are not sorted")
+    }
+}

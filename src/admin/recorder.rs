@@ -1,0 +1,124 @@
+//! Fills the history, and keeps it and the events in a state file for the next process of this node.
+//!
+//! One file serves upgrades, restarts and reboots. A node writes it before another process replaces it, when it stops,
+//! and once a minute if something has happened. It reads the file once, before its admin API answers.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use scrimp_report::events::EventsView;
+use scrimp_sys::state_file::{StateDirectory, StateFile};
+use scrimp_sys::watch::Watched as _;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use super::Sources;
+use super::history::{History, Record, STEP};
+
+/// Minimum time between two regular writes of the file. A crash loses at most this much.
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+/// The version of the file's format. A file with another one is ignored.
+const FORMAT: u32 = 1;
+
+/// The content of the state file, as JSON.
+#[derive(Serialize, Deserialize)]
+struct Saved {
+    format: u32,
+    /// The [`StateDirectory::prefix`] of the node that has written the file.
+    owner: String,
+    events: EventsView,
+    history: Record,
+}
+
+/// Records the traffic and the events of a node.
+#[derive(Debug)]
+pub struct Recorder {
+    sources: Sources,
+    file: StateFile,
+    owner: String,
+    has_unsaved_traffic: AtomicBool,
+}
+
+impl Recorder {
+    /// Restores the history and the events of this node's last process. A missing, damaged or foreign file changes
+    /// nothing. `is_upgrade` says that this process has just replaced a running one.
+    #[must_use]
+    pub fn restore(sources: Sources, state: &StateDirectory, is_upgrade: bool) -> Self {
+        let (file, owner) = (state.file("history"), state.prefix.clone());
+        let recorder = Self { sources, file, owner, has_unsaved_traffic: AtomicBool::new(false) };
+        if let Some(saved) = recorder.read() {
+            let (now, version) = (SystemTime::now(), env!("CARGO_PKG_VERSION"));
+            recorder.history().restore(saved.history, now);
+            let (events, node) = (recorder.sources.problems.events(), &recorder.sources.node);
+            let change = if is_upgrade { "was upgraded to" } else { "has started again with" };
+            events.restore(saved.events, is_upgrade);
+            events.add(now, false, Some(node.name.as_str()), &format!("{} {change} scrimp {version}", node.name));
+        }
+        recorder.sample();
+        recorder
+    }
+
+    /// Takes a sample at the beginning of each step, and writes the file regularly. Never returns.
+    pub async fn run(&self) {
+        let (mut checked_at, mut saved_event) = (Instant::now(), None);
+        loop {
+            let has_proxy = self.sources.proxy_counters.is_some();
+            sleep(if has_proxy { until_next_step(SystemTime::now()) } else { SAVE_INTERVAL }).await;
+            self.sample();
+            if checked_at.elapsed() >= SAVE_INTERVAL {
+                let last_event = self.events().events.last().map(|event| event.number);
+                if self.has_unsaved_traffic.swap(false, Ordering::Relaxed) || last_event != saved_event {
+                    self.write();
+                }
+                (checked_at, saved_event) = (Instant::now(), last_event);
+            }
+        }
+    }
+
+    /// Takes a last sample and writes the file. Ignores errors, and does not wait for the disk.
+    pub fn save(&self) {
+        self.sample();
+        self.write();
+    }
+
+    /// Reads the counters, if this node forwards requests itself.
+    fn sample(&self) {
+        if let (Some(pools), Some(counters)) = (&self.sources.pools, &self.sources.proxy_counters) {
+            let has_traffic = self.history().sample(&pools.get(), counters.unanswered.get(), SystemTime::now());
+            self.has_unsaved_traffic.fetch_or(has_traffic, Ordering::Relaxed);
+        }
+    }
+
+    fn read(&self) -> Option<Saved> {
+        let text = Some(self.file.read()).filter(|text| !text.is_empty())?;
+        let saved = serde_json::from_str::<Saved>(&text).ok();
+        let saved = saved.filter(|saved| saved.format == FORMAT && saved.owner == self.owner);
+        if saved.is_none() {
+            let path = self.file.path().display();
+            tracing::info!("{path} is damaged, or from another node or version: history and events start empty");
+        }
+        saved
+    }
+
+    fn write(&self) {
+        let (events, history) = (self.events(), self.history().record());
+        if let Ok(text) = serde_json::to_string(&Saved { format: FORMAT, owner: self.owner.clone(), events, history }) {
+            self.file.write(&text);
+        }
+    }
+
+    fn events(&self) -> EventsView {
+        self.sources.problems.events().view(0, self.sources.node.started, SystemTime::now())
+    }
+
+    fn history(&self) -> MutexGuard<'_, History> {
+        self.sources.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the time from `now` to the beginning of the next step.
+fn until_next_step(now: SystemTime) -> Duration {
+    let passed = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() % STEP.as_nanos();
+    STEP - Duration::from_nanos(passed as u64)
+}
