@@ -10,6 +10,7 @@ pub mod explain;
 mod history;
 mod invitations;
 mod metrics;
+mod outliers;
 mod page;
 pub mod problems;
 mod readiness;

@@ -2,7 +2,7 @@
 //!
 //! Each part of the node has its own counters. A scrape reads them into [`Family`]s, which `prometheus-client` formats.
 //! The number of labels is limited: they come from fixed lists, from the configured seed stores, keys, certificates and lists,
-//! and from the first thousand applications ([`super::request_totals`]).
+//! and from the first thousand backends and applications ([`super::request_totals`]).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,13 +23,15 @@ use scrimp_sys::procfs;
 use scrimp_sys::watch::Watched;
 
 use super::request_totals::RequestTotals;
-use super::view::{AppsView, KeyView};
+use super::view::{AppsView, BackendView, KeyView};
 use super::{Lifecycle, Sources, show};
 
 /// Maximum number of seed stores with their own label.
 const STORES_MAX: usize = 32;
 /// Maximum number of certificates with their own label.
 const CERTIFICATES_MAX: usize = 100;
+/// Maximum number of backends with their own labels.
+const BACKENDS_MAX: usize = 1000;
 /// Maximum number of lists of backends with their own label.
 const LISTS_MAX: usize = 100;
 
@@ -355,12 +357,36 @@ fn pools(sources: &Sources) -> Vec<Family> {
     };
     let empty = pools.routes.iter().filter(|route| route.pool.backends.is_empty()).count();
     let last_resort = pools.routes.iter().filter(|route| route.pool.is_last_resort).count();
-    vec![
-        gauges("scrimp_backends", "Applications of backends, by state", backends(&show::apps(sources))),
+    let apps = show::apps(sources);
+    let mut all = vec![
+        gauges("scrimp_backends", "Applications of backends, by state", backends(&apps)),
         gauge("scrimp_routes", "Routes served", count(pools.routes.len())),
         gauge("scrimp_empty_routes", "Routes without a ready backend", count(empty)),
         gauge("scrimp_last_resort_routes", "Routes whose backends are all suspected or down", count(last_resort)),
         gauge("scrimp_refused_offers", "Offers that are not served in full", count(pools.refused.len())),
+    ];
+    all.extend(backend_errors(&apps));
+    all
+}
+
+/// The errors of each backend whose HTTP responses this balancer sees.
+fn backend_errors(apps: &AppsView) -> [Family; 2] {
+    let all = apps.apps.iter().flat_map(|app| app.backends.iter().map(move |backend| (app, backend)));
+    // A backend with several routes has several entries.
+    let mut counted: BTreeMap<Labels, &BackendView> = BTreeMap::new();
+    for (app, backend) in all.filter(|(_, backend)| backend.recent_errors.is_some()).take(BACKENDS_MAX) {
+        let labels = [("app", &app.name), ("node", &backend.node), ("address", &backend.address)];
+        counted.insert(labels.map(|(name, value)| (name, value.clone())).into(), backend);
+    }
+    let errors = counted.iter().map(|(labels, backend)| (labels.clone(), backend.errors)).collect();
+    let ejected = counted.iter().map(|(labels, backend)| (labels.clone(), yes(backend.state == "ejected")));
+    [
+        Family {
+            name: "scrimp_backend_errors",
+            help: "Requests that a backend has answered with 5xx, or failed with 502 or 504",
+            samples: Samples::Counters(errors),
+        },
+        gauges("scrimp_backend_ejected", "1 while a backend is ejected because of its errors", ejected),
     ]
 }
 

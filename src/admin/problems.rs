@@ -24,7 +24,7 @@ use tokio::time::sleep;
 
 use super::seeds::{alone, seed_stores};
 use super::view::EmptyRouteView;
-use super::{Lifecycle, Sources, config_files, show};
+use super::{Lifecycle, Sources, config_files, outliers, show};
 
 /// Time that a new node has to find others. Until then, missing members are not a problem.
 const JOIN_TIME: Duration = Duration::from_secs(5);
@@ -113,6 +113,7 @@ fn update(sources: &Sources, now: SystemTime) {
         let empty = show::routes(&pools, |pool| pool.backends.is_empty());
         set_routes(board, &empty, &show::routes(&pools, |pool| pool.is_last_resort));
         board.set(FAILING_APP, failing(&pools, Instant::now()));
+        outliers::set_problems(board, &pools);
         let certificates = show::certificates(sources);
         board.set(NO_CERTIFICATE, certificates.iter().flat_map(|all| without_certificate(&pools, all)));
     }

@@ -19,6 +19,8 @@ pub(super) struct Service {
     pub(super) is_new: bool,
     /// The backend gets only requests that no backend with a smaller priority number takes.
     pub(super) is_spare: bool,
+    /// The backend is an outlier, and gets only the requests of its trials.
+    pub(super) is_ejected: bool,
 }
 
 /// Returns state and reason of a backend whose application is ready. `unreachable` is set if this node cannot connect to
@@ -49,7 +51,7 @@ pub(super) fn ready(
 /// Returns the backends of all pools.
 pub(super) fn served(routes: &[Route]) -> HashMap<(NodeId, &AppName, SocketAddr), Service> {
     let mut seen: HashSet<*const Pool> = HashSet::new();
-    let mut served = HashMap::new();
+    let mut served: HashMap<_, Service> = HashMap::new();
     // Many routes can share one pool.
     for pool in routes.iter().map(|route| &route.pool).filter(|pool| seen.insert(Arc::as_ptr(pool))) {
         for (at, backend) in pool.all_backends().enumerate() {
@@ -57,6 +59,9 @@ pub(super) fn served(routes: &[Route]) -> HashMap<(NodeId, &AppName, SocketAddr)
             service.is_last_resort |= pool.is_last_resort;
             service.is_spare |= at >= pool.backends.len();
             service.is_new |= backend.tenths < FULL_SHARE;
+        }
+        for backend in &pool.ejection.ejected {
+            served.entry((backend.node, &pool.app, backend.address)).or_default().is_ejected = true;
         }
     }
     served

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::{Instant, SystemTime};
 
-use scrimp_model::app::{App, AppState, Clients};
+use scrimp_model::app::{App, AppState, Clients, Transport};
 use scrimp_model::backend::{BackendHealth, HealthReason, Load};
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::{AppName, DomainPattern, Port};
@@ -21,7 +21,7 @@ use super::view::{
     AppView, AppsView, BackendView, EmptyRouteView, HistoryView, KeyView, LocalAppView, MemberCountsView, MemberView,
     MembersView, MemoryView, NodeView, OverviewView, ReadinessView, RefusedView, StatusView,
 };
-use super::{Lifecycle, Sources, problems, readiness};
+use super::{Lifecycle, Sources, outliers, problems, readiness};
 
 /// Why an application of another machine is not ready.
 const FAILS_CHECK: &str = "its application fails its health check: `scrimp status` on its machine says why";
@@ -191,6 +191,8 @@ impl Context<'_> {
         let is_own = |report: &&LocalAppReport| (&report.app.name, report.app.port) == (&app.name, app.port);
         let own = own.and_then(|reports| reports.iter().find(is_own));
         let load = |read: fn(&Load) -> u64| endpoint.map_or(0, |endpoint| read(&endpoint.load));
+        let outlier = self.pools.and_then(|pools| pools.findings.outliers.get(&(app.name.clone(), address)));
+        let is_ejected = service.is_some_and(|service| service.is_ejected);
         let (state, reason) = match (self.refused.get(&(member.id, &app.name)), state) {
             (Some(reason), _) => (state.as_str(), Some(format!("not all of it is served here: {reason}").into())),
             (None, AppState::Ready) if member.id == self.roster.me && self.pools.is_none() => {
@@ -218,12 +220,18 @@ impl Context<'_> {
                 ("draining", Some("it gets no new requests, and finishes those that are open".into()))
             }
         };
+        let (state, reason) = match outlier.filter(|_| state == "ready") {
+            Some(outlier) => outliers::state(outlier, is_ejected),
+            None => (state, reason.map(Cow::into_owned)),
+        };
+        let since = outlier.filter(|_| is_ejected).map(|outlier| outlier.since).or_else(|| Some(condition?.since));
+        let has_responses = self.is_counting && app.protocol.transport() == Transport::Http;
         Some(BackendView {
             node: member_name(member),
             address: address.to_string(),
             state: state.to_owned(),
-            reason: reason.map(Cow::into_owned),
-            since: condition.map_or_else(|| own?.since, |condition| time_of(condition.since)),
+            reason,
+            since: since.map_or_else(|| own?.since, time_of),
             weight: app.weight.get(),
             priority: 0,
             policy: app.settings.policy.map(|policy| policy.as_str().to_owned()),
@@ -232,6 +240,8 @@ impl Context<'_> {
             requests: load(|load| load.requests.load(Ordering::Relaxed)),
             failures: load(|load| load.failures.load(Ordering::Relaxed)),
             recent_failures: self.is_counting.then(|| load(|load| load.recent_failures(Instant::now()))),
+            errors: load(|load| load.errors.load(Ordering::Relaxed)),
+            recent_errors: has_responses.then(|| load(|load| load.recent_errors(Instant::now()))),
         })
     }
 

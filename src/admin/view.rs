@@ -280,7 +280,8 @@ pub struct BackendView {
     pub node: String,
     /// The address of the application.
     pub address: String,
-    /// `ready`, `starting`, `draining`, `suspected` (gets requests only as a last resort) or `ejected`.
+    /// `ready`, `starting`, `draining`, `suspected` (gets requests only as a last resort) or `ejected` (fails requests that the
+    /// others serve, and gets only a few as trials).
     pub state: String,
     /// The reason for the state, or why not all of the offer is served.
     pub reason: Option<String>,
@@ -307,6 +308,12 @@ pub struct BackendView {
     /// Failures of the last minute. `None` if this node counts no requests: on a backend, or if nginx serves them.
     #[serde(default)]
     pub recent_failures: Option<u64>,
+    /// HTTP requests that ended with 5xx: the backend's own, the same in gRPC, and each 502 or 504 that it caused.
+    #[serde(default)]
+    pub errors: u64,
+    /// Errors of the last minute. `None` if `recent_failures` is, and for TCP and UDP.
+    #[serde(default)]
+    pub recent_errors: Option<u64>,
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]

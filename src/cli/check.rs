@@ -114,6 +114,10 @@ fn summary(config: &Config, roles: &[Role], generator: Option<&Generator>) -> St
     }
     if let (Mode::Generate, Some(generate)) = (config.lb.mode, &config.lb.generate) {
         let program = Program::of(generate).name();
+        text += &format!(
+            "caveat: {program} gets the responses, so a backend that answers with 5xx is neither ejected nor named while \
+             its health check passes: let `health` name a page that fails with the application, or use lb.mode = \"proxy\"\n"
+        );
         text += &format!("the template renders, and {program} accepts the new {}\n", generate.target.display());
     }
     text

@@ -224,7 +224,7 @@ fn app(app: &AppView, now: SystemTime, width: usize) -> String {
 /// Formats a table of backends, with the reasons for their states.
 fn backends(all: &[BackendView], now: SystemTime, width: usize) -> String {
     let mut table = Table::indented("  ");
-    table.row(["NODE", "ADDRESS", "STATE", "FOR", "WEIGHT", "ACTIVE", "REQUESTS", "FAIL/MIN"]);
+    table.row(["NODE", "ADDRESS", "STATE", "FOR", "WEIGHT", "ACTIVE", "REQUESTS", "5XX/MIN", "FAIL/MIN"]);
     for backend in all {
         let is_counted = backend.recent_failures.is_some();
         let count = |count: u64| if is_counted { count.to_string() } else { "-".to_owned() };
@@ -236,6 +236,7 @@ fn backends(all: &[BackendView], now: SystemTime, width: usize) -> String {
             &backend.weight.to_string(),
             &count(backend.active.into()),
             &count(backend.requests),
+            &backend.recent_errors.map_or_else(|| "-".to_owned(), |errors| errors.to_string()),
             &count(backend.recent_failures.unwrap_or_default()),
         ]);
     }
@@ -244,7 +245,7 @@ fn backends(all: &[BackendView], now: SystemTime, width: usize) -> String {
         table.rows.iter_mut().for_each(|row| drop(row.remove(4)));
     }
     table.shorten_names(width);
-    table.to_text(&[4, 5, 6, 7], width) + &reasons(all, width)
+    table.to_text(&[4, 5, 6, 7, 8], width) + &reasons(all, width)
 }
 
 /// Returns the reasons for the states of the backends, as lines below the table. A reason that several backends have is
@@ -547,6 +548,8 @@ mod tests {
             requests: 12_034,
             failures: 2,
             recent_failures: Some(1),
+            errors: 9,
+            recent_errors: Some(7),
         }
     }
 
@@ -596,11 +599,11 @@ mod tests {
         assert!(text.ends_with("requests\n"), "{text}");
         insta::assert_snapshot!(text, @"
         web: http on ports 80 and 443 for d0.example.com, d1.example.com, d2.example.com +27 more, path /api
-          NODE  ADDRESS        STATE     FOR   ACTIVE  REQUESTS  FAIL/MIN
-          a     10.0.0.2:8080  ready     12 s       3     12034         1
-          b     10.0.0.2:8080  ready     12 s       3     12034         1
-          c     10.0.0.2:8080  ready     12 s       3     12034         1
-          d     10.0.0.2:8080  draining  2 h        3     12034         1
+          NODE  ADDRESS        STATE     FOR   ACTIVE  REQUESTS  5XX/MIN  FAIL/MIN
+          a     10.0.0.2:8080  ready     12 s       3     12034        7         1
+          b     10.0.0.2:8080  ready     12 s       3     12034        7         1
+          c     10.0.0.2:8080  ready     12 s       3     12034        7         1
+          d     10.0.0.2:8080  draining  2 h        3     12034        7         1
           - a, c: another member did not hear from its node; it still gets requests
           - d: it gets no new requests
         ");
@@ -639,14 +642,22 @@ mod tests {
             path: "/".into(),
             backends,
         };
-        let uncounted =
-            BackendView { recent_failures: None, since: None, weight: 50, ..backend("web.example", "10.0.12.2:8080") };
+        let uncounted = BackendView {
+            recent_failures: None,
+            recent_errors: None,
+            since: None,
+            weight: 50,
+            ..backend("web.example", "10.0.12.2:8080")
+        };
         let view = AppsView { apps: vec![app(vec![backend(&name(1), "10.0.12.1:8080"), uncounted])] };
         insta::assert_snapshot!(apps(&view, now(), 80), @"
         web: http on port 80 for any host
-          NODE          ADDRESS         STATE  FOR   WEIGHT  ACTIVE  REQUESTS  FAIL/MIN
-          ip-10-0-12-1  10.0.12.1:8080  ready  12 s     100       3     12034         1
-          web           10.0.12.2:8080  ready  -         50       -         -         -
+          NODE          ADDRESS         STATE  FOR   WEIGHT  ACTIVE  REQUESTS  5XX/MIN
+              FAIL/MIN
+          ip-10-0-12-1  10.0.12.1:8080  ready  12 s     100       3     12034        7
+                     1
+          web           10.0.12.2:8080  ready  -         50       -         -        -
+                     -
         ");
         let view = AppsView { apps: vec![app(vec![backend(&name(1), long)])] };
         let text = apps(&view, now(), 80);

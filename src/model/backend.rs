@@ -3,12 +3,14 @@
 mod app_load;
 mod bandwidth;
 mod condition;
+mod last_minute;
+mod outcomes;
 mod refusals;
 mod responses;
 
 use std::cell::Cell;
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -17,6 +19,8 @@ use std::time::{Duration, Instant};
 pub use app_load::AppLoad;
 pub use bandwidth::{Pace, Transfer, Way, piece_bytes};
 pub use condition::{BackendHealth, CONNECT_PROBE_TIMEOUT, Condition, ConnectFailure, Drain, HealthReason};
+use last_minute::LastMinute;
+pub(crate) use outcomes::{ClientSet, Counts, Outcomes, Tally};
 pub use refusals::Refusals;
 pub use responses::{BOUNDS_MICROS, ResponseCounts, ResponseTimes, Responses};
 use serde::{Deserialize, Serialize};
@@ -40,8 +44,12 @@ pub struct Load {
     pub requests: AtomicU64,
     /// Requests and connections that failed because of the backend.
     pub failures: AtomicU64,
-    /// Failures by period of 10 s. Each number has the period in its upper 32 bits, and the count in the lower ones.
-    recent_failures: [AtomicU64; 6],
+    recent_failures: LastMinute,
+    /// HTTP requests that ended with an error: see [`Lease::record_outcome`].
+    pub errors: AtomicU64,
+    recent_errors: LastMinute,
+    /// The responses that outlier detection has not read yet.
+    pub(crate) outcomes: Tally,
     /// Cancelled by [`Load::mark_removed`]: no member offers the application at this address any more, or its node went
     /// down.
     pub removed: CancellationToken,
@@ -179,18 +187,19 @@ impl Load {
     /// Counts a failure.
     pub fn record_failure(&self, now: Instant) {
         self.failures.fetch_add(1, Ordering::Relaxed);
-        let period = clock_ms(now) / 10_000;
-        let add = |old| Some(if old >> 32 == period { old + 1 } else { period << 32 | 1 });
-        let count = self.recent_failures.get((period % 6) as usize);
-        let _ = count.map(|count| count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add));
+        self.recent_failures.add(now);
     }
 
     /// Returns the number of failures in the last minute: in this period of 10 s and the 5 before it.
     #[must_use]
     pub fn recent_failures(&self, now: Instant) -> u64 {
-        let period = clock_ms(now) / 10_000;
-        let counts = self.recent_failures.iter().map(|count| count.load(Ordering::Relaxed));
-        counts.filter(|count| (count >> 32) + 6 > period).map(|count| count & u64::from(u32::MAX)).sum()
+        self.recent_failures.get(now)
+    }
+
+    /// Returns the number of [`Load::errors`] in the last minute.
+    #[must_use]
+    pub fn recent_errors(&self, now: Instant) -> u64 {
+        self.recent_errors.get(now)
     }
 
     /// Returns the time since the last [`Load::record_success`], or `None` if there was none.
@@ -292,10 +301,17 @@ impl PartialEq for Backend {
 }
 
 /// One use of a backend by a request or connection. Counts as open until dropped.
-#[derive(Debug)]
 pub struct Lease {
     backend: Arc<Backend>,
     is_ended: Cell<bool>,
+    /// The tally of the experiment in which the request takes part, until its outcome is counted.
+    experiment: Cell<Option<Arc<Tally>>>,
+}
+
+impl fmt::Debug for Lease {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Lease").field("backend", &self.backend).finish_non_exhaustive()
+    }
 }
 
 impl Lease {
@@ -318,7 +334,28 @@ impl Lease {
     fn begin(backend: Arc<Backend>) -> Self {
         backend.load.app.begin();
         backend.load.requests.fetch_add(1, Ordering::Relaxed);
-        Self { backend, is_ended: Cell::new(false) }
+        Self { backend, is_ended: Cell::new(false), experiment: Cell::new(None) }
+    }
+
+    /// Makes the outcome of the request count in the tally of an experiment too.
+    pub(crate) fn counted_in(self, experiment: Arc<Tally>) -> Self {
+        self.experiment.set(Some(experiment));
+        self
+    }
+
+    /// Counts the outcome of an HTTP request of `client`. An error is a status of 500 or more from the backend, its
+    /// equivalent in gRPC, or a 502 or 504 that the backend has caused.
+    #[inline]
+    pub fn record_outcome(&self, client: IpAddr, is_error: bool, now: Instant) {
+        let load = &self.backend.load;
+        load.outcomes.record(client, is_error);
+        if let Some(experiment) = self.experiment.take() {
+            experiment.record(client, is_error);
+        }
+        if is_error {
+            load.errors.fetch_add(1, Ordering::Relaxed);
+            load.recent_errors.add(now);
+        }
     }
 
     /// Ends the use before the lease is dropped, because the backend has done its part.

@@ -6,6 +6,7 @@
 //! - [`backend`]: one backend, with its health, load counters, retry budget and bandwidth limits.
 //! - [`balance`]: the load balancing policies, which pick one backend of a pool.
 //! - [`deploy`]: what a backend tells the cluster about `scrimp restart`.
+//! - [`outlier`]: finds the backends and applications that answer with errors.
 //! - [`name`] and [`mod@path`]: validated names, and the normalization of request paths.
 //! - [`certificate`] and [`document`]: TLS certificates, and the documents in which balancers exchange them.
 //! - [`alert`]: the record of alerts that balancers share.
@@ -23,6 +24,7 @@ pub mod deploy;
 pub mod document;
 pub mod member;
 pub mod name;
+pub mod outlier;
 pub mod path;
 pub mod pool;
 pub mod redact;

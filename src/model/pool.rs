@@ -20,6 +20,8 @@
 //! Among these, the backends with the smallest priority number serve. The others are backups: a request fails over to
 //! one of them if it cannot be sent to any of the first. Only service discovery lists set priorities.
 //!
+//! A backend that fails requests which the others serve is ejected ([`Ejection`]).
+//!
 //! A backend that joins others gets its full share of requests only after 10 s (`slow_start`).
 //!
 //! An application whose backends run no scrimp is served like the others ([`ListedApp`]).
@@ -42,6 +44,7 @@ mod access;
 mod allow;
 mod claims;
 mod destination;
+mod ejection;
 mod endpoint;
 mod https;
 mod local_ports;
@@ -60,6 +63,7 @@ pub use allow::{Allow, AllowRule};
 use claims::Assignment;
 use destination::ClusterMap;
 pub use destination::{Machine, forbidden, plain};
+pub use ejection::Ejection;
 use endpoint::Endpoints;
 pub use endpoint::{ConnectFailures, EVIDENCE, Endpoint, EndpointKey, Unreachable};
 pub use https::{AutoHttps, SecureHosts};
@@ -73,6 +77,7 @@ use crate::backend::{AppLoad, Backend, BackendHealth, Drain, HealthReason, Lease
 use crate::balance::Balancer;
 use crate::member::{Member, NodeId, Role, Roster};
 use crate::name::{AppName, Port};
+use crate::outlier::Findings;
 
 /// The settings in `[lb]` that decide how offers become pools. A reload replaces them as a whole.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -104,6 +109,8 @@ pub struct PoolInputs {
     pub machine: Machine,
     /// The endpoints to which this balancer cannot connect. They get requests only as a last resort.
     pub connect_failures: Arc<ConnectFailures>,
+    /// The result of outlier detection.
+    pub findings: Arc<Findings>,
     /// The hosts that get automatic HTTPS on port 443.
     pub secure_hosts: SecureHosts,
     /// The applications from service discovery, whose backends run no scrimp.
@@ -142,6 +149,8 @@ pub struct Pool {
     pub spares: Vec<Arc<Backend>>,
     /// Whether `backends` are busy, suspected or down, and used only because the route has no healthy one.
     pub is_last_resort: bool,
+    /// The backends that are ejected from `backends`, and the experiments of outlier detection.
+    pub ejection: Ejection,
     /// The load balancing policy and its state.
     pub balancer: Balancer,
 }
@@ -156,6 +165,12 @@ impl Pool {
     /// Chooses a backend that is not in `tried`. Returns `None` if no such backend is left, or if all have as many
     /// connections as their limits allow. The policy `hash` hashes `client`.
     pub fn pick(&self, client: IpAddr, tried: &[SocketAddr]) -> Option<Lease> {
+        if self.ejection.has_experiments()
+            && tried.is_empty()
+            && let Some(lease) = self.pick_for_experiment(client)
+        {
+            return Some(lease);
+        }
         let backend = self.choose(client, tried)?;
         match backend.limits.connections {
             None => Some(Lease::new(Arc::clone(backend))),
@@ -247,6 +262,8 @@ pub struct Pools {
     pub former_loads: HashMap<EndpointKey, Vec<Arc<Load>>>,
     /// The applications from service discovery, whose backends run no scrimp.
     pub listed: Arc<Vec<ListedApp>>,
+    /// The result of outlier detection that these pools follow.
+    pub findings: Arc<Findings>,
     /// See [`PoolSettings::https_redirect`].
     pub https_redirect: bool,
     /// Time at which the pools must be computed again even if the roster does not change: an endpoint that is healthy
@@ -306,7 +323,7 @@ impl Pools {
         };
         offers.add_all(roster);
         offers.add_listed(&inputs.listed, roster.me);
-        let mut assignment = Assignment::new(self, &offers.claims, inputs.settings.policy, offers.refused, now);
+        let mut assignment = Assignment::new(self, &offers.claims, inputs, offers.refused, now);
         let (hosts, https_redirect) = (&inputs.secure_hosts, inputs.settings.https_redirect);
         hosts.refuse_rivals(self, &mut assignment, &mut offers.claims, &mut local_ports, https_redirect);
         assignment.add_routes(offers.claims, &local_ports);
@@ -335,6 +352,7 @@ impl Pools {
             endpoints,
             former_loads,
             listed,
+            findings: Arc::clone(&inputs.findings),
             https_redirect,
             recheck_at,
         }

@@ -18,7 +18,7 @@ use scrimp_admin::ReloadAnswer;
 use scrimp_config::{AppConfig, Config, Mode};
 use scrimp_discovery::saved_lists::SavedLists;
 use scrimp_generate::workers::Program;
-use scrimp_health::connect_probes;
+use scrimp_health::{connect_probes, outliers};
 use scrimp_model::app::AppState;
 use scrimp_model::certificate::{Certificate, Managed};
 use scrimp_model::member::Role;
@@ -122,11 +122,13 @@ impl Balancer {
         let is_successor = node.old.is_some();
         let pool_settings = watch::Sender::new(node.config.lb.pools.clone());
         let connect_failures = watch::Sender::new(Arc::default());
+        let findings = watch::Sender::new(Arc::default());
         let hosts = watch::Sender::new(SecureHosts::default());
         let listed_backends = watch::Sender::new(Arc::default());
         let inputs = InputChannels {
             settings: pool_settings.subscribe(),
             connect_failures: connect_failures.subscribe(),
+            findings: findings.subscribe(),
             secure_hosts: hosts.subscribe(),
             listed: listed_backends.subscribe(),
         };
@@ -138,6 +140,9 @@ impl Balancer {
         let pools = start_pools(&mut node, inputs, feedback, lists.clone(), offering.clone(), open_here);
         let is_generating = node.config.lb.mode == Mode::Generate;
         node.spawn(connect_probes::run(pools.clone(), connect_failures, is_generating, node.closed.clone()));
+        if !is_generating {
+            node.spawn(outliers::run(pools.clone(), findings, node.closed.clone()));
+        }
         let events = Arc::clone(&node.events);
         let mut sources = node.sources(Role::Balancer);
         sources.lists = Some(lists);

@@ -1,4 +1,5 @@
 //! Status, problems and alerts: how a cluster reports its own health.
 
 mod history;
+mod outliers;
 mod ready;

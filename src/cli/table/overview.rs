@@ -47,7 +47,7 @@ pub fn top(view: &OverviewView, choice: &Choice, width: usize, height: usize) ->
     let mut lines = vec![head];
     let problems: String = view.problems.iter().map(|problem| wrap("! ", problem, width)).collect();
     lines.extend(problems.lines().take(height / 3).map(str::to_owned));
-    let table = rows(view, &choice.backends(view)).to_text(&[3, 4, 5, 6, 7], FULL);
+    let table = rows(view, &choice.backends(view)).to_text(&[3, 4, 5, 6, 7, 8], FULL);
     let row_after_head = choice.row.map(|row| row + 1);
     let mut rows = table.lines().enumerate().map(|(at, line)| match row_after_head {
         None => line.to_owned(),
@@ -63,7 +63,7 @@ pub fn top(view: &OverviewView, choice: &Choice, width: usize, height: usize) ->
 
 fn rows(view: &OverviewView, backends: &[(&AppView, &BackendView)]) -> Table {
     let mut table = Table::default();
-    table.row(["APP", "NODE", "STATE", "REQ/S", "ACTIVE", "P50", "P99", "FAIL/MIN", "LAST MINUTE"]);
+    table.row(["APP", "NODE", "STATE", "REQ/S", "ACTIVE", "P50", "P99", "5XX/MIN", "FAIL/MIN", "LAST MINUTE"]);
     let mut last: Option<&AppView> = None;
     for (app, backend) in backends.iter().copied() {
         let is_it = |one: &&TrafficView| one.app == app.name && one.address.as_ref() == Some(&backend.address);
@@ -78,6 +78,7 @@ fn rows(view: &OverviewView, backends: &[(&AppView, &BackendView)]) -> Table {
             &backend.active.to_string(),
             &number(traffic.map(|traffic| millis(traffic.p50_ms))),
             &number(traffic.map(|traffic| millis(traffic.p99_ms))),
+            &number(backend.recent_errors.map(|errors| errors.to_string())),
             &number(backend.recent_failures.map(|failures| failures.to_string())),
             &traffic.map(|traffic| bars(&traffic.requests)).unwrap_or_default(),
         ]);
@@ -152,6 +153,8 @@ mod tests {
             requests: 100,
             failures: 0,
             recent_failures: Some(0),
+            errors: 9,
+            recent_errors: Some(7),
         };
         let traffic = |address: Option<&str>, most: u32| TrafficView {
             app: "web".into(),
@@ -198,9 +201,9 @@ mod tests {
         insta::assert_snapshot!(text, @"
         shop  lb-1  0 machines  30 req/s  p99 4.0 s  1 problem  2027-01-15T08:00:00Z
         ! web-3 does not answer this balancer's probes
-        APP  NODE   STATE  REQ/S  ACTIVE     P50    P99  FAIL/MIN  LAST MINUTE
-        web  web-1  ready     30       2  3.2 ms  4.0 s         0  ▅▅▅▅▆▆▆▇▇▇▇████
-             web-2  ready      -       2       -      -         0
+        APP  NODE   STATE  REQ/S  ACTIVE     P50    P99  5XX/MIN  FAIL/MIN  LAST MINUTE
+        web  web-1  ready     30       2  3.2 ms  4.0 s        7         0  ▅▅▅▅▆▆▆▇▇▇▇████
+             web-2  ready      -       2       -      -        7         0
         ");
     }
 

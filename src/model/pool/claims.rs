@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 
 use super::destination::{CHOOSE_PORT, Refusal};
 use super::local_ports::LocalPorts;
-use super::{AutoHttps, Pool, Pools, PortRoutes, Refused, Route, slow_start};
+use super::{AutoHttps, Ejection, Pool, PoolInputs, Pools, PortRoutes, Refused, Route, slow_start};
 use crate::app::{AppSettings, IpProtocol, PolicyName, Transport};
 use crate::backend::{Backend, BackendHealth};
 use crate::balance::Balancer;
 use crate::member::NodeId;
 use crate::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
+use crate::outlier::Findings;
 
 /// How long an HTTP route stays without any member that offers it.
 const ROUTE_KEPT: Duration = Duration::from_secs(60);
@@ -68,6 +69,7 @@ pub(super) struct Assignment<'a> {
     last: &'a Pools,
     /// The policy of applications that name none.
     policy: PolicyName,
+    findings: &'a Findings,
     now: Instant,
     /// The pools of `last`, each once, by application.
     last_pools: HashMap<&'a AppName, Vec<&'a Arc<Pool>>>,
@@ -85,7 +87,7 @@ impl<'a> Assignment<'a> {
     pub(super) fn new(
         last: &'a Pools,
         claims: &BTreeMap<RouteKey, Claims>,
-        policy: PolicyName,
+        inputs: &'a PoolInputs,
         refused: Vec<Refused>,
         now: Instant,
     ) -> Self {
@@ -100,7 +102,8 @@ impl<'a> Assignment<'a> {
         for (app, claim) in claims.values().flatten() {
             claimants.extend(claim.names.iter().map(|node| (app.clone(), node.clone())));
         }
-        Self { last, policy, now, last_pools, pools, claimants, routes, refused, recheck_at: None }
+        let (policy, findings) = (inputs.settings.policy, &*inputs.findings);
+        Self { last, policy, findings, now, last_pools, pools, claimants, routes, refused, recheck_at: None }
     }
 
     /// Adds a route for each claim that this balancer can serve, and refuses the others.
@@ -244,6 +247,8 @@ impl<'a> Assignment<'a> {
         let serving: Vec<&AppSettings> = ready.iter().map(|ready| &*ready.backend.settings).collect();
         let settings = AppSettings::of_pool(&claim.offered, &serving, self.policy);
         let policy = settings.policy.unwrap_or(self.policy);
+        let ejection =
+            if is_last_resort { Ejection::default() } else { Ejection::apply(self.findings, policy, &mut ready) };
         // With `hash`, slow start would move the clients of a restarted program to other machines and back.
         if !is_last_resort && policy != PolicyName::Hash {
             self.slow_start(&mut ready);
@@ -252,7 +257,7 @@ impl<'a> Assignment<'a> {
         let is_same = |pool: &Pool| {
             *pool.settings == settings
                 && pool.is_last_resort == is_last_resort
-                && (&pool.backends, &pool.spares) == (&backends, &spares)
+                && (&pool.backends, &pool.spares, &pool.ejection) == (&backends, &spares, &ejection)
         };
         let pools = self.pools.entry(app.clone()).or_default();
         if let Some(same) = pools.iter().find(|pool| is_same(pool)) {
@@ -267,7 +272,15 @@ impl<'a> Assignment<'a> {
                     Some(last) => last.balancer.next(policy, &last.backends, &backends),
                     None => Balancer::new(policy, &backends),
                 };
-                Arc::new(Pool { app, settings: Arc::new(settings), backends, spares, is_last_resort, balancer })
+                Arc::new(Pool {
+                    app,
+                    settings: Arc::new(settings),
+                    backends,
+                    spares,
+                    is_last_resort,
+                    ejection,
+                    balancer,
+                })
             }
         };
         pools.push(Arc::clone(&pool));

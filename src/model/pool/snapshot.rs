@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AutoHttps, LocalApp, Pool, Pools, Route, routes};
+use super::{AutoHttps, Ejection, LocalApp, Pool, Pools, Route, routes};
 use crate::app::{AppSettings, IpProtocol, Transport};
 use crate::backend::Backend;
 use crate::balance::Balancer;
@@ -91,7 +91,7 @@ impl Snapshot {
 
 impl SavedPool {
     fn of(pool: &Pool) -> Self {
-        let Pool { app, settings, backends, spares, is_last_resort, balancer: _ } = pool;
+        let Pool { app, settings, backends, spares, is_last_resort, ejection: _, balancer: _ } = pool;
         let copy = |backends: &[Arc<Backend>]| backends.iter().map(|backend| Backend::clone(backend)).collect();
         Self {
             app: app.clone(),
@@ -106,6 +106,14 @@ impl SavedPool {
         let Self { app, settings, backends, spares, is_last_resort } = self;
         let [backends, spares] = [backends, spares].map(|all| all.into_iter().map(Arc::new).collect::<Vec<_>>());
         let balancer = Balancer::new(settings.policy.unwrap_or_default(), &backends);
-        Pool { app, settings: Arc::new(settings), backends, spares, is_last_resort, balancer }
+        Pool {
+            app,
+            settings: Arc::new(settings),
+            backends,
+            spares,
+            is_last_resort,
+            ejection: Ejection::default(),
+            balancer,
+        }
     }
 }

@@ -2,6 +2,7 @@
 
 mod access;
 mod endpoints;
+mod outliers;
 mod refusals;
 mod routes;
 

@@ -6,6 +6,7 @@ use std::time::Instant;
 use scrimp_gossip::Gossip;
 use scrimp_model::app::IpProtocol;
 use scrimp_model::name::Port;
+use scrimp_model::outlier::Findings;
 use scrimp_model::pool::{ConnectFailures, ListedApp, Machine, PoolInputs, PoolSettings, Pools, SecureHosts};
 use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback};
 use scrimp_offer::offering::OpenHere;
@@ -21,6 +22,8 @@ pub(super) struct InputChannels {
     pub(super) settings: watch::Receiver<PoolSettings>,
     /// Written by the probes of backends.
     pub(super) connect_failures: watch::Receiver<Arc<ConnectFailures>>,
+    /// Written by outlier detection.
+    pub(super) findings: watch::Receiver<Arc<Findings>>,
     /// Written by the task that watches certificates.
     pub(super) secure_hosts: watch::Receiver<SecureHosts>,
     /// Written by service discovery.
@@ -34,6 +37,7 @@ impl InputChannels {
             settings: self.settings.get_and_update(),
             machine,
             connect_failures: self.connect_failures.get_and_update(),
+            findings: self.findings.get_and_update(),
             secure_hosts: self.secure_hosts.get_and_update(),
             listed: self.listed.get_and_update(),
         }
@@ -45,6 +49,7 @@ impl InputChannels {
         tokio::select! {
             Ok(()) = self.settings.changed() => true,
             Ok(()) = self.connect_failures.changed() => true,
+            Ok(()) = self.findings.changed() => true,
             Ok(()) = self.secure_hosts.changed() => true,
             Ok(()) = self.listed.changed() => true,
             else => false,
@@ -125,6 +130,7 @@ mod tests {
         let inputs = InputChannels {
             settings,
             connect_failures: watch::channel(Arc::default()).1,
+            findings: watch::channel(Arc::default()).1,
             secure_hosts: watch::channel(SecureHosts::default()).1,
             listed: watch::channel(Arc::default()).1,
         };

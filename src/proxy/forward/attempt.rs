@@ -335,6 +335,12 @@ impl<'a> Attempt<'a> {
         downstream.begin_response(&head, length)
     }
 
+    /// Counts the outcome of the request for outlier detection. Call it once.
+    #[inline]
+    pub(crate) fn record_outcome(&self, is_error: bool, now: Instant) {
+        self.lease.record_outcome(self.request.client, is_error, now.into());
+    }
+
     /// Frees the backend before the attempt ends, because it has sent the whole response.
     pub(crate) fn free_backend(&mut self) {
         self.lease.end();

@@ -531,6 +531,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                     }
                     self.down = down;
                     self.progress.response_began(self.attempt, status);
+                    self.attempt.record_outcome(status >= 500, self.progress.since);
                 }
                 return Poll::Ready(Ok(()));
             }

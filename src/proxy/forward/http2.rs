@@ -80,6 +80,7 @@ pub(crate) async fn run<F: Downstream + ?Sized>(
             response_bytes: 0,
             began: now,
             is_grpc,
+            awaits_status: false,
             connection_ended: false,
         };
         match poll_fn(|cx| exchange.poll(cx)).await {
@@ -104,6 +105,8 @@ struct Exchange<'x, 'a, F: ?Sized> {
     progress: Progress,
     began: Instant,
     is_grpc: bool,
+    /// Whether a gRPC response has begun whose outcome follows in its trailers.
+    awaits_status: bool,
     /// Whether the connection ended before a response began.
     connection_ended: bool,
 }
@@ -339,6 +342,9 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
                         Poll::Ready(Err(_)) => return Poll::Ready(Err(AttemptError::ConnectionLost)),
                         Poll::Ready(Ok(None)) => {
                             if let Some(fields) = body.take_trailers() {
+                                if self.awaits_status {
+                                    self.attempt.record_outcome(has_grpc_server_error(&fields), self.progress.since);
+                                }
                                 self.response_bytes += field_bytes(&fields);
                                 put_lines(&fields, trailers);
                             }
@@ -386,6 +392,11 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         let body = IncomingBody::new(body, &self.permit.connection.window, &self.attempt.client.account);
         self.down = Down::Body { body, piece: Bytes::new(), trailers: Vec::new(), is_read: has_no_body };
         self.progress.response_began(self.attempt, status);
+        let is_error = status >= 500 || self.is_grpc && has_grpc_server_error(response.headers());
+        self.awaits_status = self.is_grpc && may_trail && !is_error;
+        if !self.awaits_status {
+            self.attempt.record_outcome(is_error, self.progress.since);
+        }
         Ok(())
     }
 
@@ -417,6 +428,13 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
             _ => !self.permit.is_fresh() && retry::take(error, self.attempt.lease, self.attempt.request),
         }
     }
+}
+
+/// Whether `fields` have a gRPC status that stands for a 5xx in `google.rpc.Code`: UNKNOWN, DEADLINE_EXCEEDED,
+/// UNIMPLEMENTED, INTERNAL, UNAVAILABLE or DATA_LOSS.
+fn has_grpc_server_error(fields: &HeaderMap) -> bool {
+    let status = fields.get("grpc-status").map(HeaderValue::as_bytes);
+    matches!(status, Some(b"2" | b"4" | b"12" | b"13" | b"14" | b"15"))
 }
 
 /// Converts a request target. Clients of HTTP/1.1 send some characters that `http` does not accept; they are escaped.

@@ -164,7 +164,7 @@ pub(super) fn take(error: AttemptError, lease: &Lease, request: &Request) -> boo
 fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &Request) -> Result<(), Page> {
     // An `h2c` backend need not speak HTTP/1.1. Otherwise any client could get it suspected with upgrades.
     let may_fail = request.is_upgrade() && lease.backend().protocol == Protocol::H2c;
-    if !may_fail
+    let is_failure = !may_fail
         && matches!(
             error,
             AttemptError::ConnectionLost
@@ -172,11 +172,11 @@ fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &
                 | AttemptError::InvalidResponse(_)
                 | AttemptError::BackendSuspected
                 | AttemptError::BackendTimeout
-        )
-    {
+        );
+    if is_failure {
         lease.record_failure(Instant::now().into());
     }
-    match error {
+    let result = match error {
         AttemptError::NotSent => Ok(()),
         _ if take(error, lease, request) => Ok(()),
         AttemptError::ConnectionLost
@@ -194,7 +194,11 @@ fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &
             client.worker.shared.counters.killed.inc();
             Err(Page::BadGateway)
         }
+    };
+    if is_failure && result.is_err() {
+        lease.record_outcome(request.client, true, Instant::now().into());
     }
+    result
 }
 
 /// Counts and logs an incomplete response, unless that is the client's own fault.

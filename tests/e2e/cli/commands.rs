@@ -130,7 +130,10 @@ fn apps_prints_table_or_json() {
     assert!(text.contains(&format!("db: tcp on port {db}\n")), "{text}");
     assert!(text.contains(&format!("web: http on port {web} for example.com, *.example.com, path /shop\n")), "{text}");
     let table = rows(&text);
-    assert!(table.contains(&vec!["NODE", "ADDRESS", "STATE", "FOR", "ACTIVE", "REQUESTS", "FAIL/MIN"]), "{text}");
+    assert!(
+        table.contains(&vec!["NODE", "ADDRESS", "STATE", "FOR", "ACTIVE", "REQUESTS", "5XX/MIN", "FAIL/MIN"]),
+        "{text}"
+    );
     let at = format!("127.0.0.1:{}", setup.origins[0].port());
     assert!(table.iter().any(|row| row.starts_with(&["a", &at, "ready"]) && row[6] == "3"), "{text}");
 
@@ -144,7 +147,7 @@ fn apps_prints_table_or_json() {
         assert_eq!(keys(app), expected);
         let backend = &app["backends"][0];
         let expected =
-            "node address state reason since weight policy active requests failures recent_failures".split(' ');
+            "node address state reason since weight policy active requests failures recent_failures errors recent_errors".split(' ');
         assert_eq!(keys(backend), expected.collect());
         assert_eq!(
             (&backend["node"], &backend["state"], &backend["reason"]),

@@ -1,0 +1,52 @@
+//! The findings of outlier detection ([`scrimp_model::outlier`]) as problems, and as the state of a backend.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use scrimp_model::name::AppName;
+use scrimp_model::outlier::Outlier;
+use scrimp_model::pool::Pools;
+use scrimp_report::problem::{Alerting, Board, Kind, Problem};
+
+/// A backend fails requests that the others serve.
+const BACKEND_ERRORS: Kind = Kind::new("backend-errors", Alerting::Shared("backend"));
+/// An application fails on most of its backends.
+const APP_ERRORS: Kind = Kind::new("app-errors", Alerting::Application);
+
+/// Sets the problems of the backends and applications that answer with errors.
+pub(super) fn set_problems(board: &Board, pools: &Pools) {
+    let ejected = pools.routes.iter().flat_map(|route| &route.pool.ejection.ejected);
+    let ejected: BTreeSet<(&AppName, SocketAddr)> = ejected.map(|backend| (&backend.app, backend.address)).collect();
+    let backends = pools.findings.outliers.iter().filter_map(|(key @ (app, address), outlier)| {
+        let node = &pools.endpoints.get(key)?.node_name;
+        let subject = format!("{app} of {node} at {address}");
+        let text = match ejected.contains(&(app, *address)) {
+            true => format!("{subject} is ejected: {}", errors(outlier)),
+            false => format!("{subject} is broken: {}; {STAYS}", errors(outlier)),
+        };
+        let remedy =
+            format!("read the application's log on {node}; the balancer notices by itself when it works again");
+        Some(Problem::new(&subject, text).with_remedy(remedy).alerts_as(format_args!("{app} of {node}")))
+    });
+    board.set(BACKEND_ERRORS, backends);
+    let apps = pools.findings.failing_apps.iter().map(|(app, percent)| {
+        Problem::new(app, format!("application {app} is failing: {percent} % of its requests got 5xx"))
+            .with_remedy("read the application's log, and check its last deployment and the services that it needs")
+    });
+    board.set(APP_ERRORS, apps);
+}
+
+/// The outlook for an ejected backend.
+const TRIED: &str = "a few requests try it again, at least every 20 s";
+/// Why an outlier is not ejected.
+const STAYS: &str = "it still gets requests, because at most half of the backends are ejected";
+
+/// Returns the state of an outlier, and the reason.
+pub(super) fn state(outlier: &Outlier, is_ejected: bool) -> (&'static str, Option<String>) {
+    let (state, outlook) = if is_ejected { ("ejected", TRIED) } else { ("ready", STAYS) };
+    (state, Some(format!("{}; {outlook}", errors(outlier))))
+}
+
+fn errors(Outlier { percent, others_percent, .. }: &Outlier) -> String {
+    format!("it answered {percent} % of requests with 5xx, the other backends {others_percent} %")
+}

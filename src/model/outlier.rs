@@ -1,0 +1,167 @@
+//! Outlier detection: finds the backends, and the applications, that pass their health checks but answer with errors.
+//!
+//! Envoy ejects a backend whose share of errors is far above that of the others. On the open internet that is not
+//! enough, because clients choose both the requests and, in part, the backend. A client that asks for a broken page with
+//! every third request makes one of three backends look broken. With the policy `hash`, any client can. So here the
+//! shares only raise a suspicion, and an [`Experiment`] decides:
+//!
+//! ```text
+//!            its share of errors is far          it fails requests that
+//!            above that of the others            the others serve
+//!   normal ───────────────────────────► compared ──────────────────────► outlier ◄─┐ an error: the
+//!     ▲ ▲                                  │                               │       │ pause doubles
+//!     │ └─────── the others fail them too ─┘                 after a pause ▼       │
+//!     └──────────────────────── 20 good responses ─────────────────────── trial ───┘
+//! ```
+//!
+//! - A suspicion needs errors for most clients of the backend (`window`). Each client has one vote, at any rate.
+//! - In a comparison, a coin sends each of a few requests to the suspect or to another backend (`experiment`). No client
+//!   can predict the coin, so a broken page fails equally often on both sides.
+//! - The pools eject outliers, but at most half of their backends.
+//! - If all backends fail alike, none is an outlier. If most fail, the application is named (`alarm`).
+//!
+//! A backend that is replaced, restarted or unhealthy for a moment begins as a normal one. Each balancer decides alone.
+
+mod alarm;
+mod experiment;
+mod record;
+mod window;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use alarm::Alarm;
+pub use experiment::Experiment;
+pub(crate) use experiment::Side;
+use record::Record;
+
+use crate::app::{AppState, Transport};
+use crate::backend::{BackendHealth, Outcomes};
+use crate::name::AppName;
+use crate::pool::{Endpoint, EndpointKey, Pools};
+
+/// Interval at which [`Detector::update`] must be called.
+pub const INTERVAL: Duration = Duration::from_millis(500);
+
+/// Maximum number of comparisons at a time in one application.
+const COMPARISONS_MAX: usize = 4;
+/// Outliers return at once if the other backends have this share of errors: an ejection helps no client then.
+const ALL_FAIL_SHARE: f64 = 0.9;
+
+/// The result of outlier detection. It is an input of the pools.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Findings {
+    /// The backends that fail requests which the others serve.
+    pub outliers: BTreeMap<EndpointKey, Outlier>,
+    /// The applications that fail on most backends, with their share of errors in percent when that was found.
+    pub failing_apps: BTreeMap<AppName, u8>,
+    /// The comparisons and trials in progress.
+    pub experiments: BTreeMap<EndpointKey, Arc<Experiment>>,
+}
+
+/// A backend that fails requests which the others serve.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Outlier {
+    /// When its comparison ended.
+    pub since: Instant,
+    /// Its share of errors in the comparison, in percent.
+    pub percent: u8,
+    /// The share of errors of the other backends in the comparison, in percent.
+    pub others_percent: u8,
+}
+
+/// The state of outlier detection for all applications.
+#[derive(Debug)]
+pub struct Detector {
+    apps: BTreeMap<AppName, AppRecords>,
+    random: fastrand::Rng,
+}
+
+/// The backends of one application that are ready and healthy.
+#[derive(Debug, Default)]
+struct AppRecords {
+    backends: BTreeMap<SocketAddr, Record>,
+    alarm: Alarm,
+}
+
+impl Detector {
+    /// Creates a detector. `seed` decides the coins of comparisons, so clients must not be able to guess it.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
+        Self { apps: BTreeMap::new(), random: fastrand::Rng::with_seed(seed) }
+    }
+
+    /// Takes the responses that the backends of `pools` have counted since the last call, and judges them.
+    pub fn update(&mut self, pools: &Pools, now: Instant) -> Findings {
+        self.collect(pools, now);
+        let mut findings = Findings::default();
+        for (name, app) in &mut self.apps {
+            app.judge(&mut self.random, now);
+            for (address, record) in &app.backends {
+                let key = || (name.clone(), *address);
+                findings.outliers.extend(record.outlier().map(|outlier| (key(), outlier)));
+                findings.experiments.extend(record.experiment().map(|experiment| (key(), Arc::clone(experiment))));
+            }
+            findings.failing_apps.extend(app.alarm.percent().map(|percent| (name.clone(), percent)));
+        }
+        findings
+    }
+
+    /// Keeps a record for each endpoint that is judged, and adds its new responses.
+    fn collect(&mut self, pools: &Pools, now: Instant) {
+        for (name, app) in &mut self.apps {
+            app.backends.retain(|address, record| {
+                let endpoint = pools.endpoints.get(&(name.clone(), *address));
+                let stays = endpoint.is_some_and(|endpoint| record.is_of(endpoint));
+                // The last errors of an old program must not count for the new one.
+                if let Some(endpoint) = endpoint.filter(|_| !stays) {
+                    endpoint.load.outcomes.take();
+                }
+                stays
+            });
+        }
+        for ((name, address), endpoint) in &pools.endpoints {
+            let new = endpoint.load.outcomes.take();
+            if is_judged(endpoint) {
+                let backends = &mut self.apps.entry(name.clone()).or_default().backends;
+                backends.entry(*address).or_insert_with(|| Record::new(endpoint, now)).window.add(new, now);
+            }
+        }
+        self.apps.retain(|_, app| !app.backends.is_empty());
+    }
+}
+
+/// Whether an endpoint answers HTTP requests, as far as health checks and probes can tell.
+fn is_judged(Endpoint { protocol, condition, .. }: &Endpoint) -> bool {
+    protocol.transport() == Transport::Http
+        && condition.app_state == AppState::Ready
+        && condition.health() == BackendHealth::Healthy
+}
+
+impl AppRecords {
+    fn judge(&mut self, random: &mut fastrand::Rng, now: Instant) {
+        let usual = self.usual().fold(Outcomes::default(), |sum, record| sum + record.window.sum());
+        let all_fail = usual.counts.error_share() >= ALL_FAIL_SHARE && window::affects_most_clients(&usual);
+        let usual_count = self.usual().count();
+        let mut comparisons = self.usual().filter(|record| record.experiment().is_some()).count();
+        for record in self.backends.values_mut() {
+            if record.outlier().is_some() && (all_fail || usual_count == 0) {
+                record.readmit(now);
+            }
+            if usual_count > 1 && comparisons < COMPARISONS_MAX && record.is_suspect(usual.counts, now) {
+                record.begin_comparison(now);
+                comparisons += 1;
+            }
+            record.advance(&usual, random, now);
+        }
+        let usual = self.backends.values().filter(|record| record.outlier().is_none());
+        self.alarm.update(usual.map(|record| &record.window), now);
+    }
+
+    /// Returns the backends that are no outliers.
+    fn usual(&self) -> impl Iterator<Item = &Record> {
+        self.backends.values().filter(|record| record.outlier().is_none())
+    }
+}

@@ -1,0 +1,91 @@
+//! Applies the findings of outlier detection to a pool: ejects outliers, and assigns requests to experiments.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use super::Pool;
+use super::claims::ReadyBackend;
+use crate::app::PolicyName;
+use crate::backend::{Backend, Lease};
+use crate::balance::Balancer;
+use crate::outlier::{Experiment, Findings, Side};
+
+/// The part that outlier detection has in one pool.
+#[derive(Debug, Default)]
+pub struct Ejection {
+    /// The outliers that get only the requests of their trials. They are at most half of the healthy backends with the
+    /// smallest priority number, so the last one always stays.
+    pub ejected: Vec<Arc<Backend>>,
+    experiments: Vec<(Arc<Backend>, Arc<Experiment>)>,
+    /// With the policy `hash`, while there are experiments: the choice among all backends, also the ejected ones.
+    homes: Option<Box<Homes>>,
+}
+
+/// Finds the backend to which a client with sticky sessions belongs.
+#[derive(Debug)]
+struct Homes {
+    backends: Vec<Arc<Backend>>,
+    balancer: Balancer,
+}
+
+impl Homes {
+    fn new(backends: Vec<Arc<Backend>>) -> Self {
+        Self { balancer: Balancer::new(PolicyName::Hash, &backends), backends }
+    }
+
+    fn of(&self, client: IpAddr) -> Option<SocketAddr> {
+        Some(self.backends.get(self.balancer.pick(&self.backends, client, &[])?)?.address)
+    }
+}
+
+/// `homes` follows from the backends and the policy of the pool.
+impl PartialEq for Ejection {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.ejected, &self.experiments) == (&other.ejected, &other.experiments)
+    }
+}
+
+impl Ejection {
+    /// Takes the outliers out of `ready`. If there are too many, those that were found first are ejected.
+    pub(super) fn apply(findings: &Findings, policy: PolicyName, ready: &mut Vec<ReadyBackend>) -> Self {
+        if ready.len() < 2 || findings.outliers.is_empty() && findings.experiments.is_empty() {
+            return Self::default();
+        }
+        let (mut outliers, mut experiments) = (Vec::new(), Vec::new());
+        for ReadyBackend { backend, .. } in ready.iter() {
+            let key = (backend.app.clone(), backend.address);
+            outliers.extend(findings.outliers.get(&key).map(|outlier| (outlier.since, Arc::clone(backend))));
+            experiments.extend(findings.experiments.get(&key).map(|one| (Arc::clone(backend), Arc::clone(one))));
+        }
+        let homes = (policy == PolicyName::Hash && !experiments.is_empty())
+            .then(|| Box::new(Homes::new(ready.iter().map(|ready| Arc::clone(&ready.backend)).collect())));
+        outliers.sort_by_key(|(since, _)| *since);
+        let ejected: Vec<_> = outliers.into_iter().take(ready.len() / 2).map(|(_, backend)| backend).collect();
+        ready.retain(|ready| !ejected.iter().any(|backend| Arc::ptr_eq(backend, &ready.backend)));
+        Self { ejected, experiments, homes }
+    }
+
+    #[inline]
+    pub(super) fn has_experiments(&self) -> bool {
+        !self.experiments.is_empty()
+    }
+}
+
+impl Pool {
+    /// Chooses the backend for a request that an experiment takes. Returns `None` if none takes it. A client with sticky
+    /// sessions takes part only in the experiment of its own backend.
+    #[cold]
+    pub(super) fn pick_for_experiment(&self, client: IpAddr) -> Option<Lease> {
+        let Ejection { experiments, homes, .. } = &self.ejection;
+        let (backend, experiment) = experiments.iter().find(|(backend, experiment)| {
+            experiment.wants(client, homes.is_some())
+                && homes.as_ref().is_none_or(|homes| homes.of(client) == Some(backend.address))
+        })?;
+        let (side, tally) = experiment.toss()?;
+        let lease = match side {
+            Side::Tested => Lease::within_limit(backend),
+            Side::Control => self.pick(client, &[backend.address]),
+        };
+        lease.map(|lease| lease.counted_in(tally))
+    }
+}

@@ -1,0 +1,406 @@
+//! A seeded simulation of outlier detection, with real pools and policies and a simulated clock.
+
+use std::collections::VecDeque;
+
+use super::*;
+use crate::outlier::{Detector, INTERVAL};
+
+const POLICIES: [PolicyName; 5] = [
+    PolicyName::RoundRobin,
+    PolicyName::Random,
+    PolicyName::LeastConnections,
+    PolicyName::TwoChoices,
+    PolicyName::Hash,
+];
+/// The client that asks for the broken page. The other clients have the numbers from 1.
+const STRANGER: u32 = 0;
+
+/// The client of a request, and whether it asks for a page that fails on every backend.
+type Visit = (u32, bool);
+
+/// A balancer with its backends and clients. Backends are numbered from 0.
+struct Site {
+    nodes: Vec<Node>,
+    inputs: PoolInputs,
+    pools: Pools,
+    detector: Detector,
+    now: Instant,
+    /// Requests a second.
+    rate: u32,
+    /// Returns the visit with a number.
+    visit: Box<dyn Fn(u32) -> Visit>,
+    sent: u32,
+    /// The share of other requests that each backend fails.
+    failing: Vec<f64>,
+    /// How long an error takes, and the requests that wait for one.
+    error_delay: Duration,
+    waiting: VecDeque<(Instant, Lease, IpAddr)>,
+    seen: Seen,
+}
+
+/// The results of a run.
+#[derive(Debug, Default)]
+struct Seen {
+    /// The requests of each backend.
+    requests: Vec<u32>,
+    /// The errors for pages that are not broken.
+    errors: u32,
+    /// The backends that each client but the stranger has used.
+    homes: BTreeMap<u32, BTreeSet<usize>>,
+    ejected_max: usize,
+    had_outlier: bool,
+    had_alarm: bool,
+}
+
+impl Seen {
+    fn error_share(&self) -> f64 {
+        f64::from(self.errors) / f64::from(self.requests.iter().sum::<u32>())
+    }
+}
+
+fn address_of(client: u32) -> IpAddr {
+    IpAddr::from((0x0909_0000 + client).to_be_bytes())
+}
+
+fn index_of(backend: &Backend) -> usize {
+    backend.node.0 as usize - 1
+}
+
+impl Site {
+    /// Creates a site with 12 clients that ask for good pages.
+    fn new(backends: u8, policy: PolicyName, rate: u32, seed: u64) -> Self {
+        println!("{backends} backends, {policy:?}, {rate} requests a second, seed {seed}");
+        fastrand::seed(seed);
+        let mut site = Self {
+            nodes: (1..=backends).map(|id| node(id, &[app("a", &[], "/")])).collect(),
+            inputs: PoolInputs {
+                settings: PoolSettings { policy, ..PoolSettings::default() },
+                ..PoolInputs::default()
+            },
+            pools: Pools::default(),
+            detector: Detector::new(fastrand::u64(..)),
+            now: Instant::now(),
+            rate,
+            visit: Box::new(|_| (fastrand::u32(1..=12), false)),
+            sent: 0,
+            failing: vec![0.0; backends.into()],
+            error_delay: Duration::ZERO,
+            waiting: VecDeque::new(),
+            seen: Seen { requests: vec![0; backends.into()], ..Seen::default() },
+        };
+        site.compute_pools();
+        site
+    }
+
+    fn compute_pools(&mut self) {
+        self.pools = next_at(&self.pools, &self.nodes, &self.inputs, self.now);
+    }
+
+    fn pool(&self) -> &Pool {
+        &self.pools.routes[0].pool
+    }
+
+    fn ejected(&self) -> Vec<usize> {
+        self.pool().ejection.ejected.iter().map(|backend| index_of(backend)).collect()
+    }
+
+    fn is_named(&self) -> bool {
+        !self.pools.findings.failing_apps.is_empty()
+    }
+
+    /// Returns the backend of a client with the policy `hash`.
+    fn home(&self, client: u32) -> usize {
+        index_of(self.pool().pick(address_of(client), &[]).unwrap().backend())
+    }
+
+    fn request(&mut self) {
+        let (client, is_page_broken) = (self.visit)(self.sent);
+        self.sent += 1;
+        let lease = self.pool().pick(address_of(client), &[]).unwrap();
+        let at = index_of(lease.backend());
+        let fails = !is_page_broken && fastrand::f64() < self.failing[at];
+        self.seen.requests[at] += 1;
+        self.seen.errors += u32::from(fails);
+        if client != STRANGER && self.rate < 1000 {
+            self.seen.homes.entry(client).or_default().insert(at);
+        }
+        if fails && !self.error_delay.is_zero() {
+            self.waiting.push_back((self.now + self.error_delay, lease, address_of(client)));
+        } else {
+            lease.record_outcome(address_of(client), fails || is_page_broken, self.now);
+        }
+    }
+
+    /// Simulates one interval of the detector.
+    fn step(&mut self) {
+        (0..self.rate / 2).for_each(|_| self.request());
+        self.now += INTERVAL;
+        while self.waiting.front().is_some_and(|(due, ..)| *due <= self.now) {
+            let (_, lease, client) = self.waiting.pop_front().unwrap();
+            lease.record_outcome(client, true, self.now);
+        }
+        let findings = Arc::new(self.detector.update(&self.pools, self.now));
+        if findings != self.inputs.findings || self.pools.recheck_at.is_some_and(|at| at <= self.now) {
+            self.inputs.findings = findings;
+            self.compute_pools();
+        }
+        self.seen.ejected_max = self.seen.ejected_max.max(self.ejected().len());
+        self.seen.had_outlier |= !self.pools.findings.outliers.is_empty();
+        self.seen.had_alarm |= self.is_named();
+    }
+
+    fn run(&mut self, seconds: u32) -> &Seen {
+        self.seen = Seen { requests: vec![0; self.nodes.len()], ..Seen::default() };
+        (0..seconds * 2).for_each(|_| self.step());
+        &self.seen
+    }
+
+    /// Runs until `condition` holds, which must happen within `seconds`.
+    #[track_caller]
+    fn until(&mut self, seconds: u32, condition: impl Fn(&Self) -> bool) {
+        let start = self.now;
+        while !condition(self) {
+            assert!(self.now - start < Duration::from_secs(seconds.into()), "too late: {:?}", self.pools.findings);
+            self.step();
+        }
+        println!("  after {:?}", self.now - start);
+    }
+}
+
+/// Returns a site for each number of backends and each seed.
+fn sites(policy: PolicyName, rate: u32, seeds: u64) -> impl Iterator<Item = Site> {
+    [2, 3, 10].into_iter().flat_map(move |count| (0..seeds).map(move |seed| Site::new(count, policy, rate, seed)))
+}
+
+#[test]
+fn broken_backend_is_ejected_tried_and_readmitted() {
+    for (policy, rate) in POLICIES.into_iter().flat_map(|policy| [(policy, 10), (policy, 100)]) {
+        for mut site in sites(policy, rate, 3) {
+            site.run(10);
+            let broken = if policy == PolicyName::Hash { site.home(1) } else { 1 };
+            site.failing[broken] = 1.0;
+            // With `hash`, only the backend's own clients take part: at least one in 12.
+            let seconds = if policy == PolicyName::Hash && rate == 10 { 60 } else { 10 };
+            site.until(seconds, |site| site.ejected() == [broken]);
+            assert!(!site.seen.had_alarm, "the application works elsewhere");
+            for _ in 0..6 {
+                assert!(site.run(10).error_share() <= 0.02 && site.ejected() == [broken], "{:?}", site.seen);
+            }
+            site.failing[broken] = 0.0;
+            site.until(45, |site| site.ejected().is_empty());
+            assert!(!site.run(20).had_outlier);
+        }
+    }
+}
+
+#[test]
+fn rule_holds_at_ten_thousand_requests_a_second() {
+    for backends in [2, 10] {
+        let mut site = Site::new(backends, PolicyName::RoundRobin, 10_000, 1);
+        site.run(2);
+        site.failing[1] = 1.0;
+        site.until(3, |site| site.ejected() == [1]);
+        assert_eq!(site.run(6).errors, 1, "a trial costs one request");
+        site.failing[1] = 0.0;
+        site.until(15, |site| site.ejected().is_empty());
+        let count = u32::from(backends);
+        site.visit = Box::new(move |number| (1, number.is_multiple_of(count)));
+        assert!(!site.run(8).had_outlier);
+    }
+}
+
+#[test]
+fn one_client_or_countless_clients_suffice() {
+    let visits: [fn(u32) -> Visit; 2] = [|_| (1, false), |_| (fastrand::u32(1..1 << 20), false)];
+    for visit in visits {
+        for (mut site, seconds) in sites(PolicyName::RoundRobin, 10, 5)
+            .map(|site| (site, 10))
+            .chain(sites(PolicyName::Hash, 100, 3).map(|site| (site, 15)))
+        {
+            site.visit = Box::new(visit);
+            site.run(10);
+            let broken = site.home(1);
+            site.failing[broken] = 1.0;
+            site.until(seconds, |site| site.ejected() == [broken]);
+        }
+    }
+}
+
+#[test]
+fn backend_that_fails_a_part_is_ejected() {
+    for (share, seconds) in [(0.3, 40), (0.5, 20)] {
+        for mut site in sites(PolicyName::RoundRobin, 100, 3) {
+            site.failing[0] = share;
+            site.until(seconds, |site| site.ejected() == [0]);
+            assert!(site.run(120).error_share() <= 0.01, "{:?}", site.seen);
+        }
+    }
+}
+
+#[test]
+fn backend_whose_errors_are_slow_is_ejected() {
+    for mut site in sites(PolicyName::RoundRobin, 20, 3) {
+        (site.failing[0], site.error_delay) = (1.0, Duration::from_secs(30));
+        site.until(100, |site| site.ejected() == [0]);
+        assert!(site.run(120).error_share() <= 0.01, "{:?}", site.seen);
+    }
+}
+
+#[test]
+fn rare_errors_are_no_finding() {
+    for mut site in POLICIES.into_iter().flat_map(|policy| sites(policy, 20, 1)) {
+        site.failing.fill(0.03);
+        let seen = site.run(300);
+        assert!(!seen.had_outlier && !seen.had_alarm);
+    }
+}
+
+#[test]
+fn page_that_fails_everywhere_leaves_the_shares_equal() {
+    let visits: [fn(u32) -> Visit; 3] = [
+        |_| (1, fastrand::u8(..5) > 0),
+        |number| (1, !number.is_multiple_of(5)),
+        |_| if fastrand::u8(..5) > 0 { (STRANGER, true) } else { (fastrand::u32(1..=12), false) },
+    ];
+    for (visit, rate) in visits.into_iter().flat_map(|visit| [(visit, 10), (visit, 100)]) {
+        for mut site in sites(PolicyName::RoundRobin, rate, 2) {
+            site.visit = Box::new(visit);
+            let even = f64::from(rate * 120) / site.nodes.len() as f64;
+            let seen = site.run(120);
+            let is_even = |count: &u32| (f64::from(*count) - even).abs() <= even * 0.1;
+            assert!(!seen.had_outlier && seen.requests.iter().all(is_even), "{:?}", seen.requests);
+        }
+    }
+}
+
+#[test]
+fn pattern_that_resonates_with_round_robin_ejects_nothing() {
+    for rate in [10, 100] {
+        for mut site in sites(PolicyName::RoundRobin, rate, 5) {
+            // The client is alone, so that it has all votes and knows each turn.
+            let count = site.nodes.len() as u32;
+            site.visit = Box::new(move |number| (STRANGER, number.is_multiple_of(count)));
+            assert!(!site.run(200).had_outlier);
+        }
+    }
+}
+
+#[test]
+fn stranger_moves_no_sticky_session() {
+    for (rate, strangers_in_10) in [(10, 5), (10, 9), (200, 9), (200, 10)] {
+        for mut site in sites(PolicyName::Hash, rate, 2) {
+            site.visit = Box::new(move |_| match fastrand::u8(..10) < strangers_in_10 {
+                true => (STRANGER, true),
+                false => (fastrand::u32(1..=12), false),
+            });
+            let seen = site.run(60);
+            assert!(!seen.had_outlier && seen.homes.values().all(|homes| homes.len() == 1), "{seen:?}");
+        }
+    }
+}
+
+#[test]
+fn stranger_neither_hides_a_broken_backend_nor_keeps_it_out() {
+    for mut site in sites(PolicyName::RoundRobin, 100, 3) {
+        site.visit = Box::new(|_| if fastrand::bool() { (STRANGER, true) } else { (fastrand::u32(1..=12), false) });
+        site.failing[0] = 1.0;
+        site.until(30, |site| site.ejected() == [0]);
+        assert!(site.run(60).error_share() <= 0.01 && site.ejected() == [0], "{:?}", site.seen);
+        site.failing[0] = 0.0;
+        site.until(30, |site| site.ejected().is_empty());
+    }
+}
+
+#[test]
+fn stranger_raises_no_alarm_on_a_site_with_visitors() {
+    for backends in [1, 3] {
+        let mut site = Site::new(backends, PolicyName::RoundRobin, 10, 1);
+        site.run(1);
+        // One visitor comes every 20 minutes.
+        site.visit = Box::new(|number| if number.is_multiple_of(12_000) { (1, false) } else { (STRANGER, true) });
+        let seen = site.run(2 * 3600);
+        assert!(!seen.had_alarm && !seen.had_outlier);
+    }
+}
+
+#[test]
+fn application_is_named_if_all_backends_fail() {
+    for (policy, clients) in [(PolicyName::RoundRobin, 1), (PolicyName::RoundRobin, 50), (PolicyName::Hash, 1)] {
+        for mut site in [1, 2, 3, 10].map(|backends| Site::new(backends, policy, 10, 1)) {
+            site.visit = Box::new(move |_| (fastrand::u32(1..=clients), false));
+            site.run(10);
+            site.failing.fill(1.0);
+            site.until(8, Site::is_named);
+            for _ in 0..30 {
+                assert!(!site.run(2).had_outlier && site.is_named());
+            }
+            site.failing.fill(0.0);
+            site.until(20, |site| !site.is_named());
+        }
+    }
+}
+
+#[test]
+fn application_is_named_if_most_backends_fail() {
+    for rate in [10, 100] {
+        let mut site = Site::new(10, PolicyName::RoundRobin, rate, 1);
+        site.run(10);
+        site.failing[1..].fill(1.0);
+        site.until(8, Site::is_named);
+    }
+}
+
+#[test]
+fn broken_deployment_is_named_with_one_client() {
+    let mut site = Site::new(1, PolicyName::RoundRobin, 10, 1);
+    site.run(10);
+    site.nodes[0].apps[0].0.port = port(8081);
+    site.compute_pools();
+    (site.visit, site.failing[0]) = (Box::new(|_| (1, false)), 1.0);
+    site.until(4, Site::is_named);
+}
+
+#[test]
+fn at_most_half_of_the_backends_are_ejected() {
+    for mut site in sites(PolicyName::RoundRobin, 100, 2) {
+        let count = site.nodes.len();
+        let broken = count * 2 / 3;
+        site.failing[..broken].fill(1.0);
+        site.until(60, |site| site.pools.findings.outliers.len() == broken);
+        assert_eq!(site.run(30).ejected_max, count / 2);
+        site.failing.fill(1.0);
+        site.until(10, |site| site.is_named() && site.pools.findings.outliers.is_empty());
+    }
+}
+
+#[test]
+fn ejected_backend_serves_when_it_is_the_last() {
+    let mut site = Site::new(2, PolicyName::RoundRobin, 100, 1);
+    site.failing[0] = 1.0;
+    site.until(10, |site| site.ejected() == [0]);
+    site.nodes[1].reach = Reach::Silent;
+    site.compute_pools();
+    assert_eq!(shown(site.pool()), "a 1");
+}
+
+#[test]
+fn new_deployment_gets_a_fresh_start() {
+    let deployments: [fn(&mut Site); 3] = [
+        |site| site.nodes[0].apps[0].0.port = port(8081),
+        |site| site.nodes[0].id = 77,
+        |site| {
+            site.nodes[0].apps[0].1 = AppState::Starting;
+            site.compute_pools();
+            site.nodes[0].apps[0].1 = AppState::Ready;
+        },
+    ];
+    for deploy in deployments {
+        let mut site = Site::new(3, PolicyName::RoundRobin, 100, 1);
+        site.failing[0] = 1.0;
+        site.until(10, |site| site.ejected() == [0]);
+        deploy(&mut site);
+        site.compute_pools();
+        site.rate = 0;
+        site.until(1, |site| site.pool().backends.len() == 3 && site.pools.findings.outliers.is_empty());
+    }
+}
