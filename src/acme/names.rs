@@ -137,6 +137,7 @@ mod tests {
             since: SystemTime::UNIX_EPOCH,
             reach: Reach::Answers,
             is_stopping: false,
+            deploys: Default::default(),
             offer: Some(Arc::new(Offer { apps })),
         };
         let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members: vec![member] };

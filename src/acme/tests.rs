@@ -128,6 +128,7 @@ fn roster(me: NodeId, count: usize) -> Roster {
         since: UNIX_EPOCH,
         reach: Reach::Unknown,
         is_stopping: false,
+        deploys: Default::default(),
         offer: None,
     };
     Roster { cluster: "test".parse().unwrap(), me, members: (0..count).map(member).collect() }

@@ -366,6 +366,7 @@ mod tests {
             since: SystemTime::UNIX_EPOCH,
             reach: Reach::Unknown,
             is_stopping: false,
+            deploys: Default::default(),
             offer: Some(Arc::new(Offer { apps: apps.into_iter().map(|app| (app, AppState::Ready)).collect() })),
         };
         let roster = Roster { cluster: "c".parse().unwrap(), me: NodeId(1), members: vec![backend] };

@@ -83,6 +83,8 @@ pub struct BackendRequest {
     pub apps: Vec<AppName>,
     /// How long to wait for the balancers or the applications.
     pub limit: Duration,
+    /// For a restart: how long to judge the responses of the new program.
+    pub watch: Option<Duration>,
     /// Receives a sentence about the result.
     pub answer: BackendAnswer,
 }

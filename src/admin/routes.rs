@@ -332,7 +332,8 @@ async fn reload(State(shared): Node, _: Bytes) -> Response {
 }
 
 /// Drains or restarts this backend, or offers its applications again. Answers when that is done, or after the time in the
-/// query: `deadline=30s`. `apps=web,api` limits a drain and its end to these applications.
+/// query: `deadline=30s`. `apps=web,api` limits a drain and its end to these applications. `watch=30s` makes a restart judge
+/// the responses of the new program.
 async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(query): RawQuery) -> Response {
     let Some(requests) = &shared.sources.backend else {
         return failure(StatusCode::UNPROCESSABLE_ENTITY, "this node has no applications");
@@ -342,6 +343,13 @@ async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(que
     let Ok(limit) = deadline.map_or(Ok(default), humantime::parse_duration) else {
         return failure(StatusCode::BAD_REQUEST, "deadline is not a duration such as 30s or 5m");
     };
+    let watch = match parameter(query.as_deref(), "watch").map(humantime::parse_duration) {
+        None => None,
+        Some(Ok(watch)) if !watch.is_zero() && watch <= max => Some(watch),
+        Some(_) => {
+            return failure(StatusCode::BAD_REQUEST, "watch is not a duration above 0 and up to 24h, such as 30s");
+        }
+    };
     let names = query.iter().flat_map(|query| query.split('&')).filter_map(|part| part.strip_prefix("apps="));
     let Ok(apps) = names.flat_map(|names| names.split(',')).map(str::parse).collect() else {
         return failure(StatusCode::BAD_REQUEST, "apps is not a list of application names such as web,api");
@@ -349,7 +357,7 @@ async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(que
     let is_pause = action == BackendAction::Drain && parameter(query.as_deref(), "for") == Some("restart");
     let action = if is_pause { BackendAction::Pause } else { action };
     let (answer, answered) = oneshot::channel();
-    let _ = requests.send(BackendRequest { action, apps, limit: limit.min(max), answer }).await;
+    let _ = requests.send(BackendRequest { action, apps, limit: limit.min(max), watch, answer }).await;
     match answered.await {
         Ok(Ok(message)) => Json(DoneView { message }).into_response(),
         Ok(Err(BackendError::Failed(error))) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),

@@ -73,6 +73,7 @@ mod tests {
             since: SystemTime::UNIX_EPOCH,
             reach: Reach::Unknown,
             is_stopping: false,
+            deploys: Default::default(),
             offer: None,
         }
     }

@@ -1,6 +1,7 @@
 //! `scrimp drain`, `undrain` and `restart`: take the applications of this machine out of rotation and back, and restart
 //! its program gracefully.
 
+use std::convert::Infallible;
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
@@ -21,6 +22,8 @@ use crate::client::{Client, ClientError};
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a program to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(40);
+/// Time between two requests for the progress of a restart.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How long `undrain` waits for the applications.
 const UNDRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -100,7 +103,26 @@ pub(super) async fn restart(args: args::Restart) -> Result<(), End> {
     let node = backend(&args.client).await?;
     // First the new program may take that long to answer, then the balancers to finish with the old one.
     let limit = args.deadline.saturating_mul(2).saturating_add(EXIT_TIMEOUT);
-    print(&post_within(&node, "restart?", args.deadline, limit).await.map_err(anyhow::Error::new)?)
+    let limit = limit.saturating_add(args.watch.unwrap_or_default());
+    let action =
+        args.watch.map_or_else(|| "restart?".to_owned(), |watch| format!("restart?watch={}ms&", watch.as_millis()));
+    tokio::select! {
+        answer = post_within(&node, &action, args.deadline, limit) => print(&answer.map_err(anyhow::Error::new)?),
+        never = show_progress(&node) => match never {},
+    }
+}
+
+/// Prints each step of the restart in progress to standard error.
+async fn show_progress(node: &Client) -> Infallible {
+    let mut shown = String::new();
+    loop {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        let progress = node.status().await.ok().and_then(|status| status.program?.progress);
+        if let Some(progress) = progress.filter(|progress| *progress != shown) {
+            log::complain(&progress);
+            shown = progress;
+        }
+    }
 }
 
 /// Returns the client for the node that offers the applications of this machine: the backend, or else the balancer.

@@ -68,6 +68,7 @@ pub fn status(view: &StatusView, now: SystemTime, width: usize) -> String {
     if let Some(program) = &view.program {
         let state = program.pid.map_or_else(|| "not running".to_owned(), |pid| format!("process {pid}"));
         fact("program", &format!("{}, {state}", program.name));
+        program.progress.iter().for_each(|progress| fact("restart", progress));
     }
     for (at, app) in view.local_apps.iter().flatten().enumerate() {
         fact(if at == 0 { "apps" } else { "" }, &format!("{} on port {}, {}", app.name, app.port, app.state));

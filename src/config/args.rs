@@ -160,17 +160,21 @@ The applications stay drained until `scrimp undrain`, or until the backend is st
     #[command(after_help = "\
 Examples:
   scrimp restart                             after `scrimp backend --app web:auto -- ./server`
+  scrimp restart --watch 30s                 goes back to the old program if the new one answers with errors
   scrimp restart --deadline 2m               for a program that starts slowly, or for long downloads
 
 With port auto, a new program is started beside the old one. When it answers its health check, it gets all new
 requests. The old one gets the signal TERM when its last request has ended, or at the deadline. If the new program
-does not answer, nothing has changed. If it ends within 4 s, or if a balancer cannot connect to it, the old one takes
-over again. WebSockets and other streams are closed as by `scrimp drain`.
+does not answer, nothing has changed. The old one takes over again if, within 4 s, the new one ends, fails its health
+check, or a balancer cannot connect to it. WebSockets and other streams are closed as by `scrimp drain`.
+
+With --watch, that trial lasts as long as you say, and all balancers count the new program's 5xx responses and failed
+connections. The rollback happens if there are at least 5, and their share is above twice the old program's plus 5 %.
 
 With a fixed port, both cannot run at the same time. The old program is drained and ended first. Meanwhile, other
 machines serve its requests. If there are none, the requests wait for up to 5 s.
 
-Exit status: 0 if the new program serves, 1 if not.")]
+Exit status: 0 if the new program serves and has passed its trial, 1 if not.")]
     Restart(Restart),
     /// Print the configuration that generate mode would write, without writing it
     #[command(after_help = "\
@@ -327,6 +331,9 @@ pub struct Undrain {
 /// Arguments of `restart`.
 #[derive(Debug, Clone, Args)]
 pub struct Restart {
+    /// Watch the new program's responses for this long, and roll back if too many fail. Needs port auto
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub watch: Option<Duration>,
     /// How long the new program may take to answer, and then the balancers to finish open requests
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
     pub deadline: Duration,
@@ -634,6 +641,7 @@ mod tests {
             "scrimp undrain",
             "scrimp undrain web",
             "scrimp restart --deadline 2m",
+            "scrimp restart --watch 30s",
             "scrimp render --roster f",
             "scrimp migrate -",
             "scrimp seeds --prune",

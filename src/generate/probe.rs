@@ -125,6 +125,7 @@ pub(crate) fn sample_pools(offers: &[Vec<App>], now: Instant) -> Pools {
         since: SystemTime::UNIX_EPOCH,
         reach: Reach::Unknown,
         is_stopping: false,
+        deploys: Default::default(),
         offer: Some(Arc::new(Offer { apps: apps.iter().map(|app| (app.clone(), AppState::Ready)).collect() })),
     };
     let Ok(cluster) = "sample".parse() else { return Pools::default() };

@@ -51,6 +51,7 @@ use foca::{AccumulatingRuntime, Codec as _, Foca, NoCustomBroadcast, OwnedNotifi
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use scrimp_model::app::{App, Offer};
+use scrimp_model::deploy::Deploys;
 use scrimp_model::document::{DocumentDigest, Indexes, Topic};
 use scrimp_model::member::{MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::{ClusterName, NodeName};
@@ -106,6 +107,8 @@ pub(crate) enum Input<'a> {
     Offer(Offer),
     /// This balancer is about to stop, or no longer.
     Stopping(bool),
+    /// A deploy of this backend began to be watched, or has ended.
+    Deploys(Deploys),
     /// This balancer has computed its pools from this roster, and has this feedback for each backend.
     OfferFeedback { roster: Arc<Roster>, feedback: HashMap<NodeId, OfferFeedback> },
     /// The index of this balancer's documents about a topic changed to this digest.
@@ -330,6 +333,7 @@ impl Core {
             name: settings.name.clone(),
             role: settings.role,
             presence: Presence::Staying,
+            deploys: Deploys::default(),
             states: Vec::new(),
             apps: Apps::Inline(Vec::new()),
         };
@@ -411,6 +415,7 @@ impl Core {
             Input::Seeds(found) => self.set_seeds(now, &found),
             Input::RequestJoin(addresses) => self.request_join(&addresses),
             Input::Stopping(is_stopping) => self.set_stopping(now, is_stopping),
+            Input::Deploys(deploys) => self.set_deploys(now, deploys),
             Input::Offer(offer) => self.set_offer(now, offer),
             Input::OfferFeedback { roster, feedback } => self.set_offer_feedback(&roster, feedback),
             Input::Index(topic, digest) => self.set_index(now, topic, digest),

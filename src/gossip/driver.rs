@@ -226,6 +226,7 @@ impl Loop {
                 Event::Command(Command::Seeds(found)) => self.decide(Input::Seeds(found)),
                 Event::Command(Command::RequestJoin(addresses)) => self.decide(Input::RequestJoin(addresses)),
                 Event::Command(Command::Stopping(is_stopping)) => self.decide(Input::Stopping(is_stopping)),
+                Event::Command(Command::Deploys(deploys)) => self.decide(Input::Deploys(deploys)),
                 Event::Command(Command::Offer(offer)) => self.decide(Input::Offer(offer)),
                 Event::Command(Command::OfferFeedback(roster, feedback)) => {
                     self.decide(Input::OfferFeedback { roster, feedback });

@@ -48,6 +48,7 @@ use anyhow::Context as _;
 pub use exchange::{Reader, exchange};
 pub use invitation::{Invitation, Welcome};
 use scrimp_model::app::Offer;
+use scrimp_model::deploy::Deploys;
 use scrimp_model::document::{DocumentDigest, Documents, Indexes, Topic};
 use scrimp_model::member::{NodeId, Role, Roster};
 use scrimp_model::name::{ClusterName, NodeName};
@@ -115,6 +116,7 @@ enum Command {
     RequestJoin(Vec<SocketAddr>),
     Offer(Offer),
     Stopping(bool),
+    Deploys(Deploys),
     OfferFeedback(Arc<Roster>, HashMap<NodeId, OfferFeedback>),
     WaitForFeedback(oneshot::Sender<JoinReport>),
     Documents(Topic, Arc<Documents>),
@@ -249,6 +251,11 @@ impl Gossip {
     /// Tells the members whether this balancer is about to stop, so that they do not count on it.
     pub async fn set_stopping(&self, is_stopping: bool) {
         self.command(Command::Stopping(is_stopping)).await;
+    }
+
+    /// Tells the members about the deploys of this node. They refuse a value that is not [`Deploys::is_within_limits`].
+    pub async fn set_deploys(&self, deploys: Deploys) {
+        self.command(Command::Deploys(deploys)).await;
     }
 
     /// Rotates the cluster keys, and returns when the new ones are in use. The first one encrypts messages. No message

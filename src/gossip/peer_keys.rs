@@ -107,6 +107,7 @@ mod tests {
             since: std::time::UNIX_EPOCH,
             reach: scrimp_model::member::Reach::Unknown,
             is_stopping: false,
+            deploys: Default::default(),
             offer: None,
         };
         Roster { cluster: "a".parse().unwrap(), me: NodeId(0), members: members.iter().map(member).collect() }

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 
 use scrimp_model::app::{App, AppState, OFFER_BYTES_MAX, Offer};
+use scrimp_model::deploy::Deploys;
 pub(crate) use scrimp_model::document::digest_of;
 use scrimp_model::member::{NodeId, Role};
 use scrimp_model::name::NodeName;
@@ -34,6 +35,8 @@ pub(crate) struct Record {
     pub(crate) role: Role,
     /// Whether the node stays in the cluster.
     pub(crate) presence: Presence,
+    /// The deploys of its program.
+    pub(crate) deploys: Deploys,
     /// The state of each application, in the order of the applications.
     pub(crate) states: Vec<AppState>,
     /// The applications.
@@ -73,7 +76,7 @@ impl Record {
     /// Decodes a received record. Returns `None` if it is malformed or breaks a limit.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (mut record, rest): (Self, _) = postcard::take_from_bytes(bytes).ok()?;
-        if !rest.is_empty() {
+        if !rest.is_empty() || !record.deploys.is_within_limits() {
             return None;
         }
         if let Apps::Inline(apps) = &mut record.apps {
@@ -129,6 +132,7 @@ pub(super) fn postcard_bytes(value: &impl Serialize) -> Vec<u8> {
 mod tests {
     use proptest::prelude::*;
     use scrimp_model::app::Protocol;
+    use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, DeployOutcome, Takeover};
     use scrimp_model::name::Port;
 
     use super::*;
@@ -149,6 +153,7 @@ mod tests {
             name: "web-1".parse().unwrap(),
             role: Role::Backend,
             presence: Presence::Staying,
+            deploys: Deploys::default(),
             states: vec![AppState::Ready; apps.len()],
             apps: Apps::Inline(apps),
         }
@@ -189,6 +194,20 @@ mod tests {
         assert_eq!(build_offer(&apps, &decoded.states).unwrap().apps.len(), 256);
         assert!(decode_apps(&bytes[1..], &digest).is_err());
         assert!(decode_apps(&bytes, &[0; 16]).is_err());
+    }
+
+    #[test]
+    fn largest_deploys_fit_a_datagram_and_larger_ones_are_refused() {
+        let name = |at: usize| format!("a{at:062}");
+        let mut record = record((0..256).map(|at| app(&name(at), 0)).collect());
+        record.name = name(0).parse().unwrap();
+        let (port, apps) = (Port::new(u16::MAX).unwrap(), vec![name(0).parse().unwrap(); DEPLOY_APPS_MAX]);
+        record.deploys.watched = vec![Takeover { old: port, new: port }; DEPLOY_APPS_MAX];
+        record.deploys.last = Some(Deploy { number: u32::MAX, apps, outcome: DeployOutcome::Failed });
+        assert!(record.encode().len() <= RECORD_BYTES_MAX, "{} bytes", record.encode().len());
+        assert_eq!(Record::decode(&record.encode()).unwrap().deploys, record.deploys);
+        record.deploys.watched.push(Takeover { old: port, new: port });
+        assert_eq!(Record::decode(&record.encode()), None);
     }
 
     #[test]

@@ -431,6 +431,7 @@ impl Live {
                     name: node_name(script.byte()),
                     role: if script.byte().is_multiple_of(2) { Role::Backend } else { Role::Balancer },
                     presence: if script.byte() == 1 { Presence::Leaving } else { Presence::Staying },
+                    deploys: Default::default(),
                     states,
                     apps,
                 };
@@ -511,7 +512,7 @@ impl Live {
 fn refusals(member: &scrimp_model::member::Member) -> OfferFeedback {
     let apps = member.offer.iter().flat_map(|offer| &offer.apps);
     let refused = |app: &App| OfferProblem::Refused(app.name.clone(), app.path.to_string().into());
-    OfferFeedback { problems: apps.map(|(app, _)| refused(app)).collect(), open: None }
+    OfferFeedback { problems: apps.map(|(app, _)| refused(app)).collect(), ..OfferFeedback::default() }
 }
 
 /// Returns an address. The node's own has the number 0.

@@ -8,6 +8,7 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use crate::app::Offer;
+use crate::deploy::Deploys;
 use crate::name::{ClusterName, NodeName};
 
 /// Identifies one run of a node. Random, and new at each start.
@@ -124,6 +125,8 @@ pub struct Member {
     pub reach: Reach,
     /// Whether it is a balancer that still serves, but is about to stop.
     pub is_stopping: bool,
+    /// The deploys of its program.
+    pub deploys: Deploys,
     /// The applications that it offers, or `None` until the offer has arrived.
     pub offer: Option<Arc<Offer>>,
 }
@@ -177,6 +180,7 @@ mod testing {
                 since: SystemTime::UNIX_EPOCH,
                 reach,
                 is_stopping: false,
+                deploys: Deploys::default(),
                 offer: Some(Arc::new(Offer { apps: vec![(app, AppState::Ready)] })),
             };
             let beside = if backend.ip().is_loopback() { [127, 0, 0, 99] } else { [10, 0, 0, 99] };

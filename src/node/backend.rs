@@ -31,7 +31,8 @@ pub async fn run(config: Config, program: &[OsString], read_config: ReadConfig) 
     let mut node = Node::start(config, Role::Backend).await?;
     let apps = choose_ports(std::mem::take(&mut node.config.apps), |_| None)?;
     let offering = node.start_offering(apps, None);
-    let keeper = ProgramSupervisor::start(program, node.config.node.restarts_program, offering.clone())?;
+    let events = Arc::clone(&node.events);
+    let keeper = ProgramSupervisor::start(program, node.config.node.restarts_program, offering.clone(), events)?;
     node.spawn(offering.clone().follow(node.stopping.clone()));
     let (applications, has_program) = (offering.offered(), !program.is_empty());
     node.spawn(changes::apps::run(applications, has_program, Arc::clone(&node.events), node.stopping.clone()));

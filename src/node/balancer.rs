@@ -158,6 +158,7 @@ impl Balancer {
         let output = output.start(&node.config, pools.clone(), managed.clone(), &mut sources)?;
         let listeners = sources.listeners.clone();
         node.spawn(changes::routes::run(pools.clone(), listeners, Arc::clone(&events), node.stopping.clone()));
+        node.spawn(changes::deploys::run(node.gossip.roster.clone(), Arc::clone(&events), node.closed.clone()));
         let (certificates, loaded) = watch::channel(node.config.lb.certificates.clone());
         let (reports, mut certificate_reports) = watch::channel(Arc::default());
         let is_generating = node.config.lb.mode == Mode::Generate;

@@ -1,4 +1,7 @@
-//! Feedback from balancers to backends: problems with their offers, and the number of open requests while they drain.
+//! Feedback from balancers to backends: problems with their offers, the number of open requests while they drain, and the
+//! traffic of a deploy that they watch.
+
+mod traffic;
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -10,12 +13,15 @@ use scrimp_generate::workers::Program;
 use scrimp_gossip::Gossip;
 use scrimp_model::app::{App, AppState, Offer, Protocol};
 use scrimp_model::backend::{Drain, Load};
+use scrimp_model::deploy::TrafficReport;
 use scrimp_model::member::{Member, NodeId, Roster};
 use scrimp_model::pool::{AutoHttps, Endpoint, EndpointKey, Pools, Route};
 use scrimp_report::problem::{Board, Impact};
 use scrimp_report::{OfferFeedback, OfferProblem};
+use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
+use traffic::{RecentTraffic, SAMPLE_INTERVAL};
 
 /// Timeout for the balancers to accept or refuse a changed offer.
 const FEEDBACK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -40,24 +46,43 @@ pub struct Feedback {
     elsewhere: watch::Receiver<OpenInOldProcesses>,
     board: Arc<Board>,
     impacts: watch::Receiver<Arc<Vec<Impact>>>,
+    traffic: RecentTraffic,
+    next_sample: Instant,
 }
 
 impl Feedback {
     /// Creates the feedback of a balancer about the problems on `board`. `program` is the one that serves clients, or
     /// `None` in proxy mode.
     pub fn new(program: Option<Program>, elsewhere: watch::Receiver<OpenInOldProcesses>, board: Arc<Board>) -> Self {
-        Self { program, in_effect_since: HashMap::new(), elsewhere, impacts: board.impacts(), board }
+        let (traffic, next_sample) = (RecentTraffic::default(), Instant::now());
+        Self {
+            program,
+            in_effect_since: HashMap::new(),
+            elsewhere,
+            impacts: board.impacts(),
+            board,
+            traffic,
+            next_sample,
+        }
     }
 
-    /// Waits until a problem that affects backends appears or ends.
-    pub async fn problems_changed(&mut self) {
-        if self.impacts.changed().await.is_err() {
-            std::future::pending::<()>().await;
+    /// Waits until a problem that affects backends appears or ends. Meanwhile, follows the traffic of `pools`.
+    pub async fn problems_changed(&mut self, pools: &Pools) {
+        let has_traffic = self.program.is_none() && !pools.endpoints.is_empty();
+        loop {
+            tokio::select! {
+                Ok(()) = self.impacts.changed() => return,
+                () = sleep_until(has_traffic.then_some(self.next_sample)) => {
+                    let now = Instant::now();
+                    self.traffic.sample(pools, now);
+                    self.next_sample = now + SAMPLE_INTERVAL;
+                }
+            }
         }
     }
 
     /// Returns the feedback for each backend. Also returns whether it must be computed again soon, because a backend that
-    /// drains still has open requests.
+    /// drains still has open requests, or one watches a deploy.
     pub fn compute(&mut self, roster: &Roster, pools: &Pools, now: Instant) -> (HashMap<NodeId, OfferFeedback>, bool) {
         scrimp_admin::problems::set_offers(&self.board, roster, pools);
         let mut all: HashMap<NodeId, OfferFeedback> = HashMap::new();
@@ -67,6 +92,13 @@ impl Feedback {
         let last = std::mem::take(&mut self.in_effect_since);
         let mut is_waiting = false;
         for member in roster.members.iter().filter(|member| member.state.is_active()) {
+            if !member.deploys.watched.is_empty() {
+                all.entry(member.id).or_default().traffic = match self.program {
+                    Some(_) => TrafficReport::Unseen,
+                    None => TrafficReport::Counted(self.traffic.report(member, pools)),
+                };
+                is_waiting |= self.program.is_none();
+            }
             let apps = member.offer.iter().flat_map(|offer| &offer.apps);
             let draining: Vec<&App> = apps.filter(|(_, state)| state.is_draining()).map(|(app, _)| app).collect();
             let Some(offer) = member.offer.as_ref().filter(|_| !draining.is_empty()) else { continue };

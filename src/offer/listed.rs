@@ -183,6 +183,7 @@ fn member(app: &App, ip: IpAddr, check: Option<&LocalAppReport>) -> Member {
         since: UNIX_EPOCH,
         reach,
         is_stopping: false,
+        deploys: Default::default(),
         offer: Some(Arc::new(Offer { apps: vec![(app.clone(), state)] })),
     }
 }

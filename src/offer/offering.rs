@@ -5,6 +5,7 @@
 //! A balancer can offer applications of its own machine too. If a backend runs on the same machine and offers them, the
 //! balancer leaves them to it.
 
+mod deploy;
 mod drain;
 mod overrides;
 
@@ -19,6 +20,7 @@ use scrimp_config::AppConfig;
 use scrimp_gossip::Gossip;
 use scrimp_health::Target;
 use scrimp_model::app::{App, AppState, Offer};
+use scrimp_model::deploy::Deploys;
 use scrimp_model::member::{Member, Role, Roster};
 use scrimp_model::name::{AppName, NodeName, Port};
 use scrimp_report::{LocalAppReport, NoticeReport, OfferProblem, Reaction};
@@ -49,6 +51,8 @@ pub struct Offering {
     notices: watch::Receiver<Arc<NoticeReport>>,
     /// The applications with the states that are offered.
     offered: watch::Sender<Arc<Vec<LocalAppReport>>>,
+    /// The deploys that the cluster is told about.
+    deploys: watch::Sender<Deploys>,
     /// This node's own use of its applications. `None` if it serves no clients.
     open_here: Option<watch::Receiver<OpenHere>>,
 }
@@ -116,6 +120,7 @@ impl Offering {
             overrides: watch::Sender::default(),
             notices,
             offered: watch::Sender::default(),
+            deploys: watch::Sender::default(),
             open_here,
         };
         offering.set_apps(apps);

@@ -3,11 +3,12 @@
 //! The program runs in its own process group, for two reasons. Ctrl-C on a terminal then reaches only scrimp, which
 //! drains before it stops the program. And signals to the group also reach the program's child processes.
 //!
-//! The program inherits scrimp's output. It also inherits its input, unless that is a terminal: the kernel would
-//! suspend a program outside the terminal's foreground group at its first read.
+//! The program inherits scrimp's output, or writes to it through an [`Output`]. It also inherits its input, unless that
+//! is a terminal: the kernel would suspend a program outside the terminal's foreground group at its first read.
 //!
 //! If scrimp is killed with SIGKILL, the program keeps running. Under systemd, the service's control group ends it.
 
+mod output;
 mod port;
 
 use std::ffi::OsString;
@@ -17,6 +18,7 @@ use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+pub use output::Output;
 pub use port::{FREE_PORTS, free_port, is_free};
 use rustix::process::{Pid, Signal, kill_process_group};
 use scrimp_model::name::Port;
@@ -75,6 +77,7 @@ pub struct Program {
     child: Child,
     /// Its process group.
     group: Option<Pid>,
+    output: Output,
 }
 
 impl Program {
@@ -84,14 +87,41 @@ impl Program {
     /// # Errors
     /// If `words` is empty, or the program cannot be started.
     pub fn start(words: &[OsString], variables: &[(String, String)]) -> Result<Self, CommandError> {
+        Self::spawn(words, variables, false)
+    }
+
+    /// Like [`Program::start`], but keeps the end of the program's output: see [`Program::output`].
+    ///
+    /// # Errors
+    /// If `words` is empty, or the program cannot be started.
+    pub fn start_captured(words: &[OsString], variables: &[(String, String)]) -> Result<Self, CommandError> {
+        Self::spawn(words, variables, true)
+    }
+
+    fn spawn(words: &[OsString], variables: &[(String, String)], is_captured: bool) -> Result<Self, CommandError> {
         let (name, arguments) = words.split_first().ok_or(CommandError::Empty)?;
         let input = if io::stdin().is_terminal() { Stdio::null() } else { Stdio::inherit() };
         let mut command = Command::new(name);
         let variables = variables.iter().map(|(name, value)| (name, value));
         command.args(arguments).envs(variables).stdin(input).process_group(0).kill_on_drop(true);
+        let output = Output::default();
+        if is_captured {
+            output.capture(&mut command).map_err(|error| explain(Path::new(name), error))?;
+        }
         let child = command.spawn().map_err(|error| explain(Path::new(name), error))?;
         let group = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
-        Ok(Self { child, group })
+        Ok(Self { child, group, output })
+    }
+
+    /// Returns the end of the program's output. It is empty unless it is captured.
+    #[must_use]
+    pub fn output(&self) -> &Output {
+        &self.output
+    }
+
+    /// Returns whether the program has ended. Like [`Program::wait`], this frees its process id.
+    pub fn has_ended(&mut self) -> bool {
+        !matches!(self.child.try_wait(), Ok(None))
     }
 
     /// Returns the process id, or `None` if the program has ended.

@@ -1,25 +1,25 @@
 //! Supervises the program of a backend (`scrimp backend -- COMMAND`): gives it free ports, restarts it with backoff,
 //! and replaces it without downtime.
-//!
-//! `scrimp restart` starts a new program beside the old one if they can have different ports. When the new one passes
-//! its health checks, the balancers get its ports. The old program ends when its last request has ended. If the new one
-//! fails soon, the restart is rolled back to the old one.
+
+mod restart;
+mod verdict;
 
 use std::ffi::OsString;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
-use scrimp_admin::{BackendAnswer, BackendError, BackendRequest};
+use scrimp_admin::BackendRequest;
 use scrimp_config::AppConfig;
-use scrimp_model::app::AppState;
 use scrimp_model::backoff::Backoff;
-use scrimp_model::name::{NodeName, Port};
+use scrimp_model::name::Port;
 use scrimp_report::ProgramReport;
+use scrimp_report::events::EventLog;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -33,12 +33,6 @@ const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::
 /// Time after which a program runs well. Its next failure is then followed by the shortest pause again.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 
-/// Trial period in which a failure of a new program causes a rollback. A balancer needs up to 3 s to find that it
-/// cannot connect to it.
-const TRIAL: Duration = Duration::from_secs(4);
-/// Timeout for an unused new program to exit after SIGTERM.
-const UNUSED_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Supervises the program of a backend.
 pub struct ProgramSupervisor {
     /// The program and its arguments. Empty if there is none.
@@ -51,6 +45,8 @@ pub struct ProgramSupervisor {
     /// When the program is started again. If it runs: when it counts as stable.
     due: Option<Instant>,
     report: watch::Sender<ProgramReport>,
+    /// Gets an event for each deploy.
+    events: Arc<EventLog>,
     /// The old program while the new one is on trial.
     previous: Option<Program>,
     /// The old programs, which end when no balancer uses them any more.
@@ -64,7 +60,12 @@ impl ProgramSupervisor {
     ///
     /// # Errors
     /// If the program cannot be started.
-    pub fn start(words: &[OsString], restarts: bool, offering: Offering) -> Result<Self, CommandError> {
+    pub fn start(
+        words: &[OsString],
+        restarts: bool,
+        offering: Offering,
+        events: Arc<EventLog>,
+    ) -> Result<Self, CommandError> {
         let name = words.first().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         let mut keeper = Self {
             words: words.to_vec(),
@@ -73,6 +74,7 @@ impl ProgramSupervisor {
             program: None,
             due: None,
             report: watch::Sender::new(ProgramReport { name, ..ProgramReport::default() }),
+            events,
             previous: None,
             old: JoinSet::new(),
             end_old: CancellationToken::new(),
@@ -111,7 +113,7 @@ impl ProgramSupervisor {
                 }
                 () = sleep_until(self.due) => self.handle_due(),
                 Some(request) = requests.recv(), if !stopping.is_cancelled() => {
-                    let _ = stopping.run_until_cancelled(self.restart(request)).await;
+                    self.restart(request, &mut requests, &stopping).await;
                 }
                 () = stopping.cancelled(), if self.program.is_none() => break last_status,
                 () = end.cancelled() => break match &mut self.program {
@@ -126,9 +128,12 @@ impl ProgramSupervisor {
         }
         self.end_old.cancel();
         if let Some(previous) = self.previous.take() {
-            self.retire(previous, Vec::new(), Duration::ZERO, |_| ());
+            drop(self.retire(previous, Vec::new(), Duration::ZERO));
         }
         while self.old.join_next().await.is_some() {}
+        if let Some(program) = &self.program {
+            program.output().flush().await;
+        }
         status
     }
 
@@ -195,170 +200,6 @@ impl ProgramSupervisor {
             self.offering.set_apps(new);
         }
     }
-
-    /// Replaces the program by a new one, and answers the request when the old one has ended.
-    async fn restart(&mut self, request: BackendRequest) {
-        let BackendRequest { limit, answer, .. } = request;
-        if self.can_run_twice() {
-            self.replace(limit, answer).await;
-        } else {
-            report_restart(self.restart_in_place(limit).await, answer);
-        }
-    }
-
-    /// Returns whether a new program can run beside the old one: there is a port `auto`, and the program has none of the
-    /// fixed ports. Those may belong to other programs.
-    fn can_run_twice(&self) -> bool {
-        let (auto, fixed): (Vec<_>, Vec<_>) = self.offering.apps().into_iter().partition(|app| app.has_auto_port);
-        let has_port = |app: &AppConfig| self.program.as_ref().is_some_and(|program| program.has_port(app.app.port));
-        !auto.is_empty() && !fixed.iter().any(has_port)
-    }
-
-    /// Lets a new program at other ports take over. If it fails within [`TRIAL`], rolls back to the old one.
-    async fn replace(&mut self, limit: Duration, mut answer: BackendAnswer) {
-        let started = self.start_next(limit, answer.closed()).await;
-        let (new, new_apps) = match started {
-            Ok(started) => started,
-            Err(reason) => {
-                let _ = self.offering.check_next(Vec::new());
-                return report_restart(Err(format!("nothing has changed: {reason}")), answer);
-            }
-        };
-        let new_pid = new.id().unwrap_or_default();
-        let old_pid = self.report.get().pid;
-        let cut_off = self.offering.cut_off();
-        let old_apps = self.offering.switch(&new_apps).await;
-        self.previous = self.set_program(new);
-        self.forget_failures();
-        let text = format!("restarted: process {new_pid} serves now");
-        let Some(old_pid) = old_pid else {
-            self.offering.remove_old(&old_apps).await;
-            return report_restart(Ok(text), answer);
-        };
-        info!("restart: process {new_pid} takes over from process {old_pid}");
-        let failure = self.try_program(&new_apps, &cut_off).await;
-        let Some(old) = self.previous.take() else { return };
-        if let Some(reason) = failure {
-            let new_apps = self.offering.switch(&old_apps).await;
-            if let Some(new) = self.set_program(old) {
-                self.retire(new, new_apps, limit, |_| ());
-            }
-            return report_restart(Err(format!("process {old_pid} serves again: {reason}")), answer);
-        }
-        self.retire(old, old_apps, limit, move |users| {
-            let late = |users| format!("; process {old_pid} was told to end after {limit:?}, although {users}");
-            report_restart(Ok(text + &users.map_or_else(String::new, late)), answer);
-        });
-    }
-
-    /// Watches a new program for the time [`TRIAL`]. Returns why it cannot stay. `apps` are its applications, and the
-    /// balancers in `cut_off` could not connect to the old ones either.
-    async fn try_program(&mut self, apps: &[AppConfig], cut_off: &[NodeName]) -> Option<String> {
-        tokio::select! {
-            status = exit_status(&mut self.program) => Some(self.exit_text(status)),
-            report = self.offering.wait_for_unreachable(apps, cut_off) => {
-                let (first, last) = (process::FREE_PORTS.start(), process::FREE_PORTS.end());
-                Some(format!("{report} (port auto needs all ports from {first} to {last})"))
-            }
-            () = sleep(TRIAL) => None,
-        }
-    }
-
-    /// Ends a program when no balancer uses it any more, or after `limit`. `apps` are its drained applications. Then calls
-    /// `done`, with the names of the balancers that still used it.
-    fn retire(
-        &mut self,
-        mut program: Program,
-        apps: Vec<AppConfig>,
-        limit: Duration,
-        done: impl FnOnce(Option<String>) + Send + 'static,
-    ) {
-        let (offering, end) = (self.offering.clone(), self.end_old.clone());
-        self.old.spawn(async move {
-            let unused = end.run_until_cancelled(offering.drain_old(&apps, limit)).await;
-            program.stop(DRAIN_TIMEOUT).await;
-            program.kill_rest();
-            offering.remove_old(&apps).await;
-            done(unused.and_then(Result::err));
-        });
-    }
-
-    fn exit_text(&self, status: u8) -> String {
-        format!("the new {} exited with {}; its output is in the log of this node", self.name(), describe(status))
-    }
-
-    /// Starts a new program beside the running one, and waits until it is healthy. Returns it with its applications.
-    /// Stops it if `cancelled` is done before.
-    async fn start_next(
-        &self,
-        limit: Duration,
-        cancelled: impl Future<Output = ()>,
-    ) -> Result<(Program, Vec<AppConfig>), String> {
-        let apps = choose_ports(self.offering.apps(), |_| None).map_err(|error| error.to_string())?;
-        let variables = variables(&apps);
-        let apps: Vec<AppConfig> = apps.into_iter().filter(|app| app.has_auto_port).collect();
-        self.offering.check_next(apps.clone())?;
-        let mut next = Program::start(&self.words, &variables).map_err(|error| error.to_string())?;
-        info!("restart: a new {} is starting as process {}", self.name(), next.id().unwrap_or_default());
-        let reason = tokio::select! {
-            answers = self.offering.wait_for_next(limit) => match answers {
-                Ok(()) => return Ok((next, apps)),
-                Err(reason) => reason,
-            },
-            status = next.wait() => self.exit_text(status),
-            () = cancelled => "the client has ended the restart".to_owned(),
-        };
-        next.stop(UNUSED_TIMEOUT).await;
-        next.kill_rest();
-        Err(reason)
-    }
-
-    /// Ends the program and starts it again at the same ports. Its applications are drained in the meantime.
-    async fn restart_in_place(&mut self, limit: Duration) -> Result<String, String> {
-        let in_use = self.offering.select(false);
-        if let Some(names) = &in_use {
-            tokio::select! {
-                drained = self.offering.drain(names, AppState::Pausing, limit) => if let Err(error) = drained { warn!("{error}") },
-                _ = exit_status(&mut self.program) => {}
-            }
-        }
-        if let Some(program) = &mut self.program {
-            program.stop(DRAIN_TIMEOUT).await;
-        }
-        if let Some(program) = self.program.take() {
-            program.kill_rest();
-        }
-        if let Err(error) = self.start_program() {
-            self.fail(error.to_string());
-            if let Some(names) = &in_use {
-                self.offering.set(names, None).await;
-            }
-            return Err(error.to_string());
-        }
-        self.forget_failures();
-        let pid = self.report.get().pid.unwrap_or_default();
-        let Some(names) = in_use else {
-            return Ok(format!("restarted: process {pid} runs now; it is drained until `scrimp undrain`"));
-        };
-        tokio::select! {
-            offered = self.offering.undrain(&names, limit) => offered.map(|text| format!("restarted as process {pid}: {text}")),
-            status = exit_status(&mut self.program) => {
-                self.offering.set(&names, None).await;
-                let reason = format!("the new {} exited with {}", self.name(), describe(status));
-                Err(format!("{reason}. The old one had ended before, because its port is fixed: with port auto, both run \
-                             at the same time, and a failure changes nothing"))
-            }
-        }
-    }
-}
-
-/// Logs the result of a restart, and sends it to the client.
-fn report_restart(outcome: Result<String, String>, answer: BackendAnswer) {
-    match &outcome {
-        Ok(text) => info!("{text}"),
-        Err(text) => warn!("restart: {text}"),
-    }
-    let _ = answer.send(outcome.map_err(BackendError::Failed));
 }
 
 /// Waits until the program exits. Without a program, this never returns.

@@ -1,6 +1,7 @@
 //! Decides which changes of members, applications, routes and problems are logged, and limits their rate.
 
 pub mod apps;
+pub mod deploys;
 pub mod members;
 pub mod routes;
 

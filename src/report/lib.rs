@@ -18,6 +18,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
 use scrimp_model::app::{App, AppState};
+use scrimp_model::deploy::TrafficReport;
 use scrimp_model::member::NodeId;
 use scrimp_model::name::{AppName, NodeName, Port};
 use scrimp_sys::time::Time;
@@ -318,6 +319,10 @@ pub struct JoinReport {
     /// The feedback of each active balancer about the applications of this node.
     #[serde(skip)]
     pub feedback: BTreeMap<NodeName, OfferFeedback>,
+    /// The name and the [`OfferFeedback::traffic`] of each active balancer. It is kept by id and is not in `feedback`,
+    /// because a balancer counts from zero after an upgrade.
+    #[serde(skip)]
+    pub traffic: BTreeMap<NodeId, (NodeName, TrafficReport)>,
 }
 
 impl JoinReport {
@@ -337,6 +342,8 @@ pub struct OfferFeedback {
     /// requests, connections and UDP flows are still open there. In generate mode, how many nginx workers may still
     /// have some. While the last backend of a route still serves, only those count that would not end soon.
     pub open: Option<u32>,
+    /// The traffic of the applications that the backend watches during a deploy.
+    pub traffic: TrafficReport,
 }
 
 /// A problem of a balancer with the applications that a backend offers. Balancers send these to the backend.
@@ -591,6 +598,9 @@ pub struct ProgramReport {
     pub restarts: u32,
     /// When it is started again, if it waits for that.
     pub next_start: Option<Time>,
+    /// The step of `scrimp restart`, as a sentence. `None` if no restart is in progress.
+    #[serde(default)]
+    pub progress: Option<String>,
 }
 
 impl ProgramReport {

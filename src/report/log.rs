@@ -274,9 +274,18 @@ fn fields() -> impl for<'a> FormatFields<'a> + Send + Sync + 'static {
 }
 
 /// A writer that escapes control characters and Unicode's direction marks in Rust's notation (`\n`, `\u{1b}`).
-struct Escaping<'a, 'w>(&'a mut Writer<'w>);
+struct Escaping<'a, W>(&'a mut W);
 
-impl fmt::Write for Escaping<'_, '_> {
+/// Returns `text` as the log would write it, so that it is safe to show on a terminal.
+#[must_use]
+pub fn escape(text: &str) -> String {
+    let mut escaped = String::new();
+    // A write to a string cannot fail.
+    let _ = Escaping(&mut escaped).write_str(text);
+    escaped
+}
+
+impl<W: fmt::Write> fmt::Write for Escaping<'_, W> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         for c in text.chars() {
             let must_escape = c.is_control()

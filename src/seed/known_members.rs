@@ -192,6 +192,7 @@ mod tests {
             since: SystemTime::UNIX_EPOCH,
             reach: Reach::Unknown,
             is_stopping: false,
+            deploys: Default::default(),
             offer: None,
         };
         let members = ports.into_iter().chain([999]).map(member).collect();

@@ -929,6 +929,7 @@ fn pools(backends: u16, policy: PolicyName) -> anyhow::Result<Pools> {
             since: SystemTime::UNIX_EPOCH,
             reach: Reach::Unknown,
             is_stopping: false,
+            deploys: Default::default(),
             offer: Some(std::sync::Arc::new(Offer { apps: vec![(app.clone(), AppState::Ready)] })),
         })
     };

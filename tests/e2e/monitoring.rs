@@ -3,3 +3,4 @@
 mod history;
 mod outliers;
 mod ready;
+mod watch;

@@ -66,6 +66,7 @@ fn member(id: u64, role: Role, state: MemberState, apps: Vec<(App, AppState)>) -
         since: SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000),
         reach: Reach::Unknown,
         is_stopping: false,
+        deploys: Default::default(),
         offer: (role == Role::Backend).then(|| Arc::new(Offer { apps })),
     }
 }

@@ -20,6 +20,10 @@ use crate::{Wire, eventually, free_port, ok};
 const PORT: &str = "PORT";
 const LOG: &str = "TEST_APPLICATION_LOG";
 const IDLE: &str = "TEST_APPLICATION_IDLE_MS";
+/// The application answers 500 to each request whose id is a multiple of the number in this variable.
+pub const FAIL_EVERY: &str = "TEST_APPLICATION_FAIL_EVERY";
+/// The application closes the connection at each request whose id is a multiple of the number in this variable.
+pub const CLOSE_EVERY: &str = "TEST_APPLICATION_CLOSE_EVERY";
 
 /// An application, running or not.
 pub struct Application {
@@ -125,6 +129,8 @@ pub fn serve() {
         unwell: unwell_marker(Path::new(&log)),
         log: fs::File::options().create(true).append(true).open(log).unwrap(),
         idle,
+        fail_every: variable(FAIL_EVERY).map(|every| every.parse().unwrap()),
+        close_every: variable(CLOSE_EVERY).map(|every| every.parse().unwrap()),
     });
     let listener = TcpListener::bind(("127.0.0.1", port.parse().unwrap())).unwrap();
     for stream in listener.incoming().flatten() {
@@ -142,6 +148,8 @@ struct Service {
     log: fs::File,
     unwell: PathBuf,
     idle: Duration,
+    fail_every: Option<u64>,
+    close_every: Option<u64>,
 }
 
 impl Service {
@@ -153,7 +161,13 @@ impl Service {
         let mut wire = Wire::new(stream);
         while let Some(request) = wire.request().filter(|request| !request.is_cut) {
             let path = request.line.split(' ').nth(1).unwrap_or_default();
+            let is_hit =
+                |id: &str, every: Option<u64>| every.is_some_and(|n| id.parse::<u64>().unwrap().is_multiple_of(n));
             let response = match path.trim_start_matches('/').split_once('/') {
+                Some((id, _)) if is_hit(id, self.close_every) => return,
+                Some((id, _)) if is_hit(id, self.fail_every) => {
+                    b"HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n".to_vec()
+                }
                 Some((id, milliseconds)) => {
                     // One write, so that the lines of several threads do not mix, and nothing is lost when the process is
                     // killed.

@@ -54,6 +54,7 @@ pub fn member(number: u64, ip: &str, apps: Vec<App>) -> Member {
         since: SystemTime::UNIX_EPOCH,
         reach: Reach::Unknown,
         is_stopping: false,
+        deploys: Default::default(),
         offer: Some(Arc::new(Offer { apps })),
     }
 }

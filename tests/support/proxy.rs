@@ -57,6 +57,7 @@ impl Node {
             since: SystemTime::UNIX_EPOCH,
             reach: self.reach,
             is_stopping: false,
+            deploys: Default::default(),
             offer: Some(Arc::new(Offer { apps: self.apps.clone() })),
         }
     }

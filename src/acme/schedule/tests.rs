@@ -53,6 +53,7 @@ fn roster(balancers: &[u64]) -> Roster {
         since: SystemTime::UNIX_EPOCH,
         reach: Reach::Unknown,
         is_stopping: false,
+        deploys: Default::default(),
         offer: None,
     };
     Roster {

@@ -1,5 +1,6 @@
 //! Feedback from balancers to backends: the problems that a balancer has with the applications of a backend, and how
-//! many requests and connections are still open at a backend that drains.
+//! many requests and connections are still open at a backend that drains. During a watched deploy, it also has the
+//! traffic of the old and the new program.
 //!
 //! A balancer sends its feedback when it has evaluated a new offer, also if there are no problems, and when it changes.
 //! It repeats problems and open requests every 5 s. A backend forgets them if they are not repeated for 15 s, or if the
@@ -9,6 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use scrimp_model::deploy::TrafficReport;
 use scrimp_model::name::NodeName;
 use scrimp_report::{OfferFeedback, OfferProblem};
 use serde::{Deserialize, Serialize};
@@ -19,7 +21,7 @@ use crate::record::{RECORD_BYTES_MAX, postcard_bytes};
 /// Time after which a backend forgets problems that the balancer has not repeated.
 const FORGET_AFTER: Duration = Duration::from_secs(15);
 
-/// Maximum length of a feedback message without its problems but with [`OfferProblem::More`].
+/// Maximum length of a feedback message without its problems and its traffic, but with [`OfferProblem::More`].
 const FRAME_BYTES_MAX: usize = 24;
 
 /// The body of a feedback message.
@@ -31,9 +33,9 @@ struct Feedback {
 }
 
 /// Replaces the problems that do not fit into a message by their number.
-fn shorten(mut problems: Vec<OfferProblem>) -> Vec<OfferProblem> {
-    let (mut bytes, mut count) = (FRAME_BYTES_MAX, 0);
-    for problem in &problems {
+fn shorten(OfferFeedback { problems, traffic, .. }: &mut OfferFeedback) {
+    let (mut bytes, mut count) = (FRAME_BYTES_MAX + postcard_bytes(traffic).len(), 0);
+    for problem in &*problems {
         bytes += postcard_bytes(problem).len();
         if bytes > RECORD_BYTES_MAX {
             break;
@@ -45,7 +47,6 @@ fn shorten(mut problems: Vec<OfferProblem>) -> Vec<OfferProblem> {
         problems.truncate(count);
         problems.push(OfferProblem::More(left_out));
     }
-    problems
 }
 
 /// The feedback between this node and another. A balancer uses the first two fields, a backend the last one.
@@ -65,8 +66,8 @@ impl Core {
     pub(super) fn set_offer_feedback(&mut self, roster: &Roster, mut all: HashMap<NodeId, OfferFeedback>) {
         for member in &roster.members {
             if let (Some(peer), Some(offer)) = (self.peers.get_mut(&member.id), &member.offer) {
-                let OfferFeedback { problems, open } = all.remove(&member.id).unwrap_or_default();
-                let feedback = OfferFeedback { problems: shorten(problems), open };
+                let mut feedback = all.remove(&member.id).unwrap_or_default();
+                shorten(&mut feedback);
                 peer.feedback.judged = Some((Arc::clone(offer), feedback));
                 self.send_feedback(member.id, false);
             }
@@ -129,11 +130,20 @@ impl Core {
             let entry = all
                 .entry(record.name.clone())
                 .and_modify(|other| other.open = other.open.zip(open).map(|(a, b)| a.saturating_add(b)))
-                .or_insert_with(|| OfferFeedback { problems: Vec::new(), open });
+                .or_insert_with(|| OfferFeedback { open, ..OfferFeedback::default() });
             entry.problems.extend(received.into_iter().flat_map(|last| last.offer.problems.iter().cloned()));
         }
         all.values_mut().for_each(|feedback| feedback.problems.sort());
         all
+    }
+
+    /// Returns the name and the last report about traffic of each active balancer.
+    pub(super) fn traffic(&self) -> BTreeMap<NodeId, (NodeName, TrafficReport)> {
+        let report = |(node, peer): (&NodeId, &Peer)| {
+            let traffic = peer.feedback.received.as_ref().map(|(_, last)| last.offer.traffic.clone());
+            Some((*node, (peer.record.as_ref()?.name.clone(), traffic.unwrap_or_default())))
+        };
+        self.peers.iter().filter(|(_, peer)| peer.is_active_balancer()).filter_map(report).collect()
     }
 
     /// Returns whether all active balancers have evaluated the newest offer of this node. Ignores balancers of earlier
@@ -156,7 +166,7 @@ impl Peer {
             let problems = vec![OfferProblem::NotFetched(error.clone().into())];
             // Without any offer, this balancer sends nothing there.
             let open = self.offer.is_none().then_some(0);
-            return Some(Feedback { version, offer: OfferFeedback { problems, open } });
+            return Some(Feedback { version, offer: OfferFeedback { problems, open, ..OfferFeedback::default() } });
         }
         let (offer, feedback) = self.feedback.judged.as_ref()?;
         let is_present = self.missing_apps().is_none() && self.offer.as_ref() == Some(offer);

@@ -390,6 +390,6 @@ impl Core {
         problems.extend(self.peers.values().filter_map(Peer::fetch_problem).chain(self.firewall_problems()));
         problems.sort_by_cached_key(ToString::to_string);
         let answered = self.joining.answered.iter().copied().collect();
-        JoinReport { alone, contacts, answered, problems, feedback: self.feedback() }
+        JoinReport { alone, contacts, answered, problems, feedback: self.feedback(), traffic: self.traffic() }
     }
 }

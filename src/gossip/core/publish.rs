@@ -137,6 +137,7 @@ impl Core {
             since: self.started.1,
             reach: Reach::Unknown,
             is_stopping: self.record.presence == Presence::Stopping,
+            deploys: self.record.deploys.clone(),
             offer: build_offer(apps, &self.record.states),
         }
     }
@@ -162,6 +163,7 @@ impl Peer {
             since: self.state.1,
             reach: reach.unwrap_or_default(),
             is_stopping: self.record.as_ref().is_some_and(|record| record.presence == Presence::Stopping),
+            deploys: self.record.as_ref().map(|record| record.deploys.clone()).unwrap_or_default(),
             offer,
         }
     }

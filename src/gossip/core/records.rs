@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use scrimp_model::backoff::Backoff;
+use scrimp_model::deploy::Deploys;
 use scrimp_report::problem::Problem;
 
 use super::{
@@ -204,6 +205,14 @@ impl Core {
         self.record.apps = apps;
         self.record.states = states;
         self.distribute_record(now);
+    }
+
+    /// Changes the deploys of this node and tells all members. The last record of a node that leaves stays as it is.
+    pub(super) fn set_deploys(&mut self, now: Instant, deploys: Deploys) {
+        if self.leaving.is_none() && self.record.deploys != deploys {
+            self.record.deploys = deploys;
+            self.distribute_record(now);
+        }
     }
 
     /// Sends this node's record to all members under a new version.

@@ -3,6 +3,7 @@
 use bytes::{BufMut as _, BytesMut};
 use foca::{Header, Member, State};
 use scrimp_model::app::{APPS_MAX, AppState, DOMAINS_MAX};
+use scrimp_model::deploy::{DEPLOY_APPS_MAX, RequestCounts, TakeoverTraffic, TrafficReport};
 use scrimp_report::OfferProblem;
 
 use super::guard::UNHEARD_MEMBERS_MAX;
@@ -60,6 +61,7 @@ fn record_of(id: Identity, version: u32, apps: &Offer) -> Record {
         name,
         role: Role::Backend,
         presence: Presence::Staying,
+        deploys: Deploys::default(),
         states,
         apps: Apps::Inline(apps),
     }
@@ -430,7 +432,10 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
     let backend = members.members.iter_mut().find(|member| member.id == other.node).unwrap();
     backend.offer.clone_from(&lb.peers[&other.node].offer);
     let problem = OfferProblem::Refused("shop".parse().unwrap(), "é\n".repeat(1000).into());
-    let feedback = OfferFeedback { problems: vec![problem; 100], open: Some(u32::MAX) };
+    let most = RequestCounts { requests: u64::MAX, responses: u64::MAX, errors: u64::MAX };
+    let traffic = TakeoverTraffic { port: "65535".parse().unwrap(), old: most, new: most, is_outlier: true };
+    let traffic = TrafficReport::Counted(vec![traffic; DEPLOY_APPS_MAX]);
+    let feedback = OfferFeedback { problems: vec![problem; 100], open: Some(u32::MAX), traffic: traffic.clone() };
     let feedback = HashMap::from([(other.node, feedback)]);
     sent_messages(&mut lb);
     lb.handle(now, Input::OfferFeedback { roster: Arc::new(members), feedback }).unwrap();
@@ -445,7 +450,8 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
     let [feedback] = &core.feedback().into_values().collect::<Vec<_>>()[..] else { panic!("expected one balancer") };
     let problems = &feedback.problems;
     assert_eq!(feedback.open, Some(u32::MAX));
-    assert_eq!(problems.last(), Some(&OfferProblem::More(98)), "{problems:?}");
+    assert_eq!(core.traffic()[&other.node].1, traffic);
+    assert_eq!(problems.last(), Some(&OfferProblem::More(99)), "{problems:?}");
     assert!(problems[0].to_string().starts_with("refuses application shop: é é é"), "{problems:?}");
     for garbage in [&message[..], &[], &[1, 1, 9]] {
         assert_eq!(receive(&mut core, now, other, Message::Feedback(garbage)), Err(Dropped::Invalid));

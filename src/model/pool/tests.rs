@@ -52,6 +52,7 @@ impl Node {
             since: SystemTime::UNIX_EPOCH + Duration::from_secs(self.since),
             reach: self.reach,
             is_stopping: false,
+            deploys: Default::default(),
             offer: Some(Arc::new(Offer { apps: self.apps.clone() })),
         }
     }

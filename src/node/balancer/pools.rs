@@ -90,7 +90,7 @@ pub(super) async fn update_pools(
                 has_changed = inputs.changed() => if has_changed { break } else { return },
                 () = sleep_until(next.recheck_at) => break,
                 () = sleep_until(recount_at) => {}
-                () = feedback.problems_changed() => {}
+                () = feedback.problems_changed(&next) => {}
                 () = closed.cancelled() => return,
             }
         }

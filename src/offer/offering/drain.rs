@@ -233,8 +233,13 @@ impl Offering {
         let is_starting = |report: &LocalAppReport| report.state == AppState::Starting && is_named(&report.app.name);
         let mut offered = self.offered();
         let _ = timeout_at(deadline, offered.wait_for(|reports| !reports.iter().any(is_starting))).await;
-        let _ = self.gossip.wait_for_feedback(CONFIRM_TIMEOUT).await;
+        self.wait_until_confirmed().await;
         Ok(text)
+    }
+
+    /// Waits until all balancers act on the newest offer, for at most 2 s.
+    pub async fn wait_until_confirmed(&self) {
+        let _ = self.gossip.wait_for_feedback(CONFIRM_TIMEOUT).await;
     }
 }
 

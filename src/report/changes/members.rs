@@ -122,6 +122,7 @@ mod tests {
             since: SystemTime::UNIX_EPOCH,
             reach: *reach,
             is_stopping: false,
+            deploys: Default::default(),
             offer: None,
         };
         Roster { cluster: "c".parse().unwrap(), me: NodeId(0), members: members.iter().map(member).collect() }

@@ -1,11 +1,12 @@
 //! Logs what a balancer serves: its routes, and the applications of its backends.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Instant;
 
 use scrimp_model::app::{AppState, Transport};
 use scrimp_model::name::{DomainPattern, PathPrefix, Port};
-use scrimp_model::pool::{AutoHttps, EndpointKey, Pool, Pools, Route};
+use scrimp_model::pool::{AutoHttps, Endpoint, EndpointKey, Pool, Pools, Route};
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched;
 use tokio::sync::watch;
@@ -119,7 +120,14 @@ type OfferLog = ChangeLog<EndpointKey, AppState>;
 
 /// Returns the lines about applications of backends to log now, and when to call this again at the latest.
 fn update_offers(log: &mut OfferLog, pools: &Pools, now: Instant) -> (Vec<Line>, Option<Instant>) {
-    let states = pools.endpoints.iter().map(|(key, endpoint)| (key.clone(), endpoint.condition.app_state.shown()));
+    let is_draining = |endpoint: &Endpoint| endpoint.condition.app_state.is_draining();
+    let in_use = pools.endpoints.iter().filter(|(_, endpoint)| !is_draining(endpoint));
+    let in_use: HashSet<_> = in_use.map(|((app, address), endpoint)| (app, address.ip(), endpoint.node)).collect();
+    // A port that drains while another one takes over is part of a deploy, which has its own event.
+    let shown = pools.endpoints.iter().filter(|((app, address), endpoint)| {
+        !is_draining(endpoint) || !in_use.contains(&(app, address.ip(), endpoint.node))
+    });
+    let states = shown.map(|(key, endpoint)| (key.clone(), endpoint.condition.app_state.shown()));
     log.update(states.collect(), now, |key, change| {
         let (app, node) = (&key.0, &pools.endpoints.get(key)?.node_name);
         let line = match (change.last, change.now?) {

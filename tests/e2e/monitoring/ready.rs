@@ -56,10 +56,10 @@ fn wait_log(node: &Node, text: &str) {
 }
 
 /// A process that an upgrade has started. It is killed on drop.
-struct Successor(Pid);
+pub(super) struct Successor(Pid);
 
 impl Successor {
-    fn of(node: &mut Node) -> Self {
+    pub(super) fn of(node: &mut Node) -> Self {
         node.signal(Signal::USR2);
         wait_log(node, " has replaced this one");
         let log = node.log();

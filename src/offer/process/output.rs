@@ -1,0 +1,136 @@
+//! Passes the output of a program on to scrimp's own, and keeps its end for the report about a failed restart.
+//!
+//! Threads copy it, so a reader that hangs blocks the program, as it would without scrimp, and does not block the node.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, IsTerminal as _, PipeReader, PipeWriter, Read as _, Write as _};
+use std::os::fd::AsFd;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::fstat;
+use scrimp_report::log;
+use tokio::process::Command;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+/// Number of bytes that are kept.
+const BYTES_MAX: usize = 4096;
+/// Number of lines that are shown.
+const LINES_MAX: usize = 20;
+/// The default capacity of a pipe on Linux. A read of this size splits no write of the program.
+const PIPE_BYTES: usize = 64 * 1024;
+/// Timeout for the end of the output. A program that still runs, or its child, keeps the pipe open.
+const END_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// The end of the output of a program.
+#[derive(Debug, Clone, Default)]
+pub struct Output {
+    tail: Arc<Mutex<VecDeque<u8>>>,
+    /// Each thread that still copies has a receiver.
+    copiers: watch::Sender<()>,
+}
+
+impl Output {
+    /// Leads the standard error of `command` through this value, and its standard output unless that is a terminal. On
+    /// a pipe, most programs would hold their lines back.
+    pub(super) fn capture(&self, command: &mut Command) -> io::Result<()> {
+        let errors = self.pipe_to(io::stderr())?;
+        if !io::stdout().is_terminal() {
+            // With one pipe for both, the lines keep their order.
+            let is_same = identity(io::stdout()) == identity(io::stderr());
+            command.stdout(if is_same { errors.try_clone()? } else { self.pipe_to(io::stdout())? });
+        }
+        command.stderr(errors);
+        Ok(())
+    }
+
+    fn pipe_to(&self, destination: impl AsFd) -> io::Result<PipeWriter> {
+        // A copy of the descriptor needs no lock that the log also takes.
+        let destination = File::from(destination.as_fd().try_clone_to_owned()?);
+        let (reader, writer) = io::pipe()?;
+        let (output, copying) = (self.clone(), self.copiers.subscribe());
+        std::thread::Builder::new().name("output".to_owned()).spawn(move || {
+            output.copy(reader, &destination);
+            drop(copying);
+        })?;
+        Ok(writer)
+    }
+
+    fn copy(&self, mut from: PipeReader, to: &File) {
+        let mut buffer = vec![0; PIPE_BYTES];
+        loop {
+            match from.read(&mut buffer) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Ok(0) | Err(_) => return,
+                Ok(count) => {
+                    self.keep(&buffer[..count]);
+                    pass_on(&buffer[..count], to);
+                }
+            }
+        }
+    }
+
+    fn keep(&self, bytes: &[u8]) {
+        let mut tail = self.tail.lock().unwrap_or_else(PoisonError::into_inner);
+        tail.extend(&bytes[bytes.len().saturating_sub(BYTES_MAX)..]);
+        let excess = tail.len().saturating_sub(BYTES_MAX);
+        tail.drain(..excess);
+    }
+
+    /// Waits until all output of a program that has ended is passed on, for at most 300 ms.
+    pub async fn flush(&self) {
+        let _ = timeout(END_TIMEOUT, self.copiers.closed()).await;
+    }
+
+    /// Returns the last 20 lines within the last 4 KiB. Their control characters are escaped.
+    #[must_use]
+    pub fn last_lines(&self) -> Vec<String> {
+        let mut tail = self.tail.lock().unwrap_or_else(PoisonError::into_inner);
+        let text = String::from_utf8_lossy(tail.make_contiguous());
+        let lines = text.trim_end().lines().rev().take(LINES_MAX);
+        let mut lines: Vec<String> = lines.map(|line| log::escape(&line.replace('\t', "    "))).collect();
+        lines.reverse();
+        lines
+    }
+}
+
+/// Returns the device and the inode of a file.
+fn identity(file: impl AsFd) -> Option<(u64, u64)> {
+    fstat(file).ok().map(|stat| (stat.st_dev, stat.st_ino))
+}
+
+/// Writes `bytes`, or drops them if that is not possible. A full disk must not stop the program.
+fn pass_on(mut bytes: &[u8], mut to: &File) {
+    while !bytes.is_empty() {
+        match to.write(bytes) {
+            Ok(count @ 1..) => bytes = &bytes[count..],
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            // Another program that shares the descriptor can make it non-blocking.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                let _ = poll(&mut [PollFd::new(to, PollFlags::OUT)], None);
+            }
+            Ok(0) | Err(_) => return,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_lines_are_bounded_and_escaped() {
+        let output = Output::default();
+        assert_eq!(output.last_lines(), [""; 0]);
+        (0..10_000).for_each(|number| output.keep(format!("line {number}\r\n").as_bytes()));
+        output.keep(b"\x1b[2J\ra\tb\xff\xc2\x9b\n\n");
+        let lines = output.last_lines();
+        assert_eq!((lines.len(), &*lines[0]), (LINES_MAX, "line 9981"));
+        assert_eq!(lines[LINES_MAX - 1], "\\u{1b}[2J\\ra    b\u{fffd}\\u{9b}");
+        output.keep(&[b'x'; PIPE_BYTES]);
+        assert_eq!(output.last_lines(), ["x".repeat(BYTES_MAX)]);
+    }
+}

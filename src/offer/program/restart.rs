@@ -1,0 +1,398 @@
+//! `scrimp restart`: replaces the program of a backend without downtime.
+//!
+//! A new program starts beside the old one if they can have different ports. When it passes its health checks, the
+//! balancers get its ports, and its trial begins. If it fails in that time, the old program takes over again. Otherwise
+//! the old one ends when its last request has ended. With `--watch`, the trial also judges the responses.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use scrimp_admin::{BackendAnswer, BackendError, BackendRequest};
+use scrimp_config::AppConfig;
+use scrimp_model::app::AppState;
+use scrimp_model::deploy::{DEPLOY_APPS_MAX, DeployOutcome, Takeover};
+use scrimp_model::name::{AppName, NodeName};
+use scrimp_report::ProgramReport;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use super::verdict::Watch;
+use super::{ProgramSupervisor, choose_ports, describe, exit_status, variables};
+use crate::DRAIN_TIMEOUT;
+use crate::feedback::COUNT_INTERVAL;
+use crate::offering::Offering;
+use crate::process::{self, Output, Program};
+
+/// Length of the trial without `--watch`. A balancer needs up to 3 s to find that it cannot connect to a program.
+const TRIAL: Duration = Duration::from_secs(4);
+/// Timeout for an unused new program to exit after SIGTERM.
+const UNUSED_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of times that a watch shows its figures, at most once a second.
+const PROGRESS_STEPS: u32 = 10;
+
+const WATCH_NEEDS_AUTO: &str = "nothing has changed: --watch needs port auto for all ports of the program. With a \
+    fixed port, the old program cannot keep running beside the new one. Use port auto, or restart without --watch";
+const WATCH_IN_PROGRESS: &str = "nothing has changed: another restart is watching its new program. `scrimp status` \
+    shows its progress: try again when it has ended";
+const STOPPING: &str = "this node began to shut down before the restart had ended";
+const FILES_ARE_NEW: &str = "The files are still the new ones: put the old ones back, or the next start runs them.";
+
+/// One restart in progress.
+struct Restart {
+    /// How long to wait for the new program, and then for the balancers.
+    limit: Duration,
+    /// The length of the trial, if it judges the responses.
+    watch: Option<Duration>,
+    answer: BackendAnswer,
+    /// The output of the new program, if one was started.
+    output: Option<Output>,
+}
+
+/// The end of a restart.
+struct Ending {
+    outcome: DeployOutcome,
+    text: String,
+    /// Receives the rest of the text when the old program has ended.
+    retired: Option<oneshot::Receiver<String>>,
+}
+
+impl Ending {
+    fn new(outcome: DeployOutcome, text: String) -> Self {
+        Self { outcome, text, retired: None }
+    }
+
+    fn of(result: Result<String, String>) -> Self {
+        match result {
+            Ok(text) => Self::new(DeployOutcome::Succeeded, text),
+            Err(text) => Self::new(DeployOutcome::Failed, text),
+        }
+    }
+}
+
+impl ProgramSupervisor {
+    /// Replaces the program by a new one, and answers the request when the old one has ended. Further `requests` wait
+    /// for that, but a watch refuses them: after its rollback, they would deploy the same files again.
+    pub(super) async fn restart(
+        &mut self,
+        request: BackendRequest,
+        requests: &mut mpsc::Receiver<BackendRequest>,
+        stopping: &CancellationToken,
+    ) {
+        let BackendRequest { limit, watch, answer, .. } = request;
+        let is_beside = self.can_run_twice();
+        let apps = self.offering.apps().into_iter().filter(|app| app.has_auto_port || !is_beside);
+        let apps: Vec<AppName> = apps.map(|app| app.app.name).collect();
+        match watch {
+            Some(_) if !is_beside => return refuse(answer, WATCH_NEEDS_AUTO),
+            Some(_) if apps.len() > DEPLOY_APPS_MAX => {
+                let limit = format!("--watch works for at most {DEPLOY_APPS_MAX} applications with port auto");
+                return refuse(answer, &format!("nothing has changed: {limit}. Restart without --watch"));
+            }
+            _ => {}
+        }
+        let mut restart = Restart { limit, watch, answer, output: None };
+        let work = async {
+            if is_beside {
+                self.replace(&mut restart).await
+            } else {
+                Ending::of(self.restart_in_place(&mut restart).await)
+            }
+        };
+        let ending = tokio::select! {
+            ending = work => ending,
+            never = refuse_all(requests), if watch.is_some() => match never {},
+            () = stopping.cancelled() => Ending::new(DeployOutcome::Failed, STOPPING.to_owned()),
+        };
+        self.offering.end_deploy(apps, ending.outcome, &ending.text, &self.events).await;
+        self.answer(restart, ending).await;
+    }
+
+    /// Answers the client: at once after a failure, and otherwise when the old program has ended.
+    async fn answer(&mut self, restart: Restart, Ending { outcome, mut text, retired }: Ending) {
+        self.report.send_modify(|report| report.progress = None);
+        if outcome != DeployOutcome::Succeeded {
+            if outcome == DeployOutcome::RolledBack {
+                text += &format!("\n{FILES_ARE_NEW}");
+            }
+            if let Some(output) = restart.output {
+                output.flush().await;
+                text += &quote(&output.last_lines());
+            }
+            return refuse(restart.answer, &text);
+        }
+        let Some(retired) = retired else { return drop(restart.answer.send(Ok(text))) };
+        let progress = "waiting until the old program has finished its requests";
+        show(&self.report, progress);
+        let report = self.report.clone();
+        self.old.spawn(async move {
+            text += &retired.await.unwrap_or_default();
+            // The next restart may have begun.
+            report.send_modify(|report| drop(report.progress.take_if(|shown| shown == progress)));
+            let _ = restart.answer.send(Ok(text));
+        });
+    }
+
+    /// Returns whether a new program can run beside the old one: there is a port `auto`, and the program has none of the
+    /// fixed ports. Those may belong to other programs.
+    fn can_run_twice(&self) -> bool {
+        let (auto, fixed): (Vec<_>, Vec<_>) = self.offering.apps().into_iter().partition(|app| app.has_auto_port);
+        let has_port = |app: &AppConfig| self.program.as_ref().is_some_and(|program| program.has_port(app.app.port));
+        !auto.is_empty() && !fixed.iter().any(has_port)
+    }
+
+    /// Lets a new program at other ports take over. If it fails its trial, rolls back to the old one.
+    async fn replace(&mut self, restart: &mut Restart) -> Ending {
+        let (new, new_apps) = match self.start_next(restart).await {
+            Ok(started) => started,
+            Err(reason) => {
+                let _ = self.offering.check_next(Vec::new());
+                return Ending::of(Err(format!("nothing has changed: {reason}")));
+            }
+        };
+        let new_pid = new.id().unwrap_or_default();
+        let cut_off = self.offering.cut_off();
+        let old_apps = self.offering.switch(&new_apps).await;
+        self.previous = self.set_program(new);
+        self.forget_failures();
+        if let Some(old_pid) = self.previous.as_ref().and_then(Program::id) {
+            info!("restart: process {new_pid} takes over from process {old_pid}");
+        }
+        let verdict = match restart.watch {
+            None if self.previous.is_none() => Ok(None),
+            watch => self.try_program(watch, &old_apps, &new_apps, &cut_off).await,
+        };
+        if let Some(old) = self.previous.take_if(|old| old.has_ended()) {
+            old.kill_rest();
+        }
+        let mut ending = match (verdict, self.obstacle_to_rollback(&old_apps)) {
+            (Ok(seen), _) => {
+                let seen = seen.map_or_else(String::new, |seen| format!("; {seen}"));
+                Ending::of(Ok(format!("restarted: process {new_pid} serves now{seen}")))
+            }
+            (Err(reason), None) => return self.roll_back(&old_apps, restart.limit, &reason).await,
+            (Err(reason), Some(obstacle)) => Ending::of(Err(format!("{reason}. There is no rollback: {obstacle}"))),
+        };
+        match self.previous.take() {
+            Some(old) => ending.retired = Some(self.retire(old, old_apps, restart.limit)),
+            None => self.offering.remove_old(&old_apps).await,
+        }
+        ending
+    }
+
+    /// Returns why the old program, which has `old_apps`, would serve no better than a new one that failed its trial.
+    fn obstacle_to_rollback(&mut self, old_apps: &[AppConfig]) -> Option<String> {
+        if self.previous.is_none() {
+            return Some("the old program does not run".to_owned());
+        }
+        if self.program.as_mut().is_none_or(Program::has_ended) {
+            return None;
+        }
+        self.offering.health_failure(old_apps).map(|failure| format!("in the old program, {failure}"))
+    }
+
+    /// Lets the old program take over again, and ends the new one when it has finished its requests.
+    async fn roll_back(&mut self, old_apps: &[AppConfig], limit: Duration, reason: &str) -> Ending {
+        let new_apps = self.offering.switch(old_apps).await;
+        let old = self.previous.take();
+        let old_pid = old.as_ref().and_then(Program::id).unwrap_or_default();
+        if let Some(new) = old.and_then(|old| self.set_program(old)) {
+            drop(self.retire(new, new_apps, limit));
+        }
+        self.offering.wait_until_confirmed().await;
+        Ending::new(DeployOutcome::RolledBack, format!("process {old_pid} serves again: {reason}"))
+    }
+
+    /// Runs the trial of a new program, which has `new_apps`. The balancers in `cut_off` could not connect to `old_apps`
+    /// either. Returns what a `watch` has seen, or as an error why the program cannot stay.
+    async fn try_program(
+        &mut self,
+        watch: Option<Duration>,
+        old_apps: &[AppConfig],
+        new_apps: &[AppConfig],
+        cut_off: &[NodeName],
+    ) -> Result<Option<String>, String> {
+        let length = watch.unwrap_or(TRIAL);
+        let goes_on = "The trial goes on if this command is interrupted";
+        show(&self.report, &format!("the new program gets the requests, and is on trial for {length:?}. {goes_on}"));
+        let passed = async {
+            if watch.is_none() {
+                sleep(TRIAL).await;
+                return Ok(None);
+            }
+            self.offering.watch_traffic(takeovers(old_apps, new_apps)).await;
+            watch_responses(&self.offering, &self.report, new_apps, length).await.map(Some)
+        };
+        tokio::select! {
+            biased;
+            status = exit_status(&mut self.program) => Err(self.exit_text(status)),
+            report = self.offering.wait_for_unreachable(new_apps, cut_off) => {
+                let (first, last) = (process::FREE_PORTS.start(), process::FREE_PORTS.end());
+                Err(format!("{report} (port auto needs all ports from {first} to {last})"))
+            }
+            failure = self.offering.wait_for_health_failure(new_apps) => Err(format!("in the new program, {failure}")),
+            verdict = passed => verdict,
+        }
+    }
+
+    /// Ends a program when no balancer uses it any more, or after `limit`. `apps` are its drained applications. The
+    /// receiver then gets a remark about the balancers that still used it, or an empty text.
+    pub(super) fn retire(
+        &mut self,
+        mut program: Program,
+        apps: Vec<AppConfig>,
+        limit: Duration,
+    ) -> oneshot::Receiver<String> {
+        let (offering, end) = (self.offering.clone(), self.end_old.clone());
+        let (done, retired) = oneshot::channel();
+        self.old.spawn(async move {
+            let (pid, output) = (program.id().unwrap_or_default(), program.output().clone());
+            let users = end.run_until_cancelled(offering.drain_old(&apps, limit)).await.and_then(Result::err);
+            let late = users.map(|users| format!("process {pid} was told to end after {limit:?}, although {users}"));
+            late.iter().for_each(|late| warn!("restart: {late}"));
+            program.stop(DRAIN_TIMEOUT).await;
+            program.kill_rest();
+            offering.remove_old(&apps).await;
+            output.flush().await;
+            let _ = done.send(late.map_or_else(String::new, |late| format!("; {late}")));
+        });
+        retired
+    }
+
+    fn exit_text(&self, status: u8) -> String {
+        format!("the new {} exited with {}", self.name(), describe(status))
+    }
+
+    /// Starts a program with these applications, and keeps the end of its output in `restart`.
+    fn start_new(&self, apps: &[AppConfig], restart: &mut Restart) -> Result<Program, String> {
+        let program = Program::start_captured(&self.words, &variables(apps)).map_err(|error| error.to_string())?;
+        let (name, pid) = (self.name(), program.id().unwrap_or_default());
+        info!("restart: a new {name} is starting as process {pid}");
+        show(&self.report, &format!("waiting up to {:?} for the new {name} (process {pid}) to answer", restart.limit));
+        restart.output = Some(program.output().clone());
+        Ok(program)
+    }
+
+    /// Starts a new program beside the running one, and waits until it is healthy. Returns it with its applications.
+    /// Stops it if the client leaves before.
+    async fn start_next(&self, restart: &mut Restart) -> Result<(Program, Vec<AppConfig>), String> {
+        let mut apps = choose_ports(self.offering.apps(), |_| None).map_err(|error| error.to_string())?;
+        apps.retain(|app| app.has_auto_port);
+        self.offering.check_next(apps.clone())?;
+        let mut next = self.start_new(&apps, restart)?;
+        let reason = tokio::select! {
+            answers = self.offering.wait_for_next(restart.limit) => match answers {
+                Ok(()) => return Ok((next, apps)),
+                Err(reason) => reason,
+            },
+            status = next.wait() => self.exit_text(status),
+            () = restart.answer.closed() => "the client has ended the restart".to_owned(),
+        };
+        next.stop(UNUSED_TIMEOUT).await;
+        next.kill_rest();
+        Err(reason)
+    }
+
+    /// Ends the program and starts it again at the same ports. Its applications are drained in the meantime.
+    async fn restart_in_place(&mut self, restart: &mut Restart) -> Result<String, String> {
+        let (in_use, limit) = (self.offering.select(false), restart.limit);
+        show(&self.report, "waiting until the old program has finished its requests and has ended");
+        if let Some(names) = &in_use {
+            tokio::select! {
+                drained = self.offering.drain(names, AppState::Pausing, limit) => if let Err(error) = drained { warn!("{error}") },
+                _ = exit_status(&mut self.program) => {}
+            }
+        }
+        if let Some(program) = &mut self.program {
+            program.stop(DRAIN_TIMEOUT).await;
+        }
+        if let Some(program) = self.program.take() {
+            program.kill_rest();
+        }
+        let program = match self.start_new(&self.offering.apps(), restart) {
+            Ok(program) => program,
+            Err(error) => {
+                self.fail(error.clone());
+                if let Some(names) = &in_use {
+                    self.offering.set(names, None).await;
+                }
+                return Err(error);
+            }
+        };
+        let pid = program.id().unwrap_or_default();
+        self.set_program(program);
+        self.forget_failures();
+        let Some(names) = in_use else {
+            return Ok(format!("restarted: process {pid} runs now; it is drained until `scrimp undrain`"));
+        };
+        tokio::select! {
+            offered = self.offering.undrain(&names, limit) => offered.map(|text| format!("restarted as process {pid}: {text}")),
+            status = exit_status(&mut self.program) => {
+                self.offering.set(&names, None).await;
+                Err(format!("{}. The old one had ended before, because its port is fixed: with port auto, both run \
+                             at the same time, and a failure changes nothing", self.exit_text(status)))
+            }
+        }
+    }
+}
+
+/// Judges the responses of `apps` for the time `length`. Returns the figures, or as an error why their program
+/// cannot stay.
+async fn watch_responses(
+    offering: &Offering,
+    report: &watch::Sender<ProgramReport>,
+    apps: &[AppConfig],
+    length: Duration,
+) -> Result<String, String> {
+    let mut watch = Watch::new(apps.iter().map(|app| app.app.clone()));
+    let (began, step) = (Instant::now(), (length / PROGRESS_STEPS).max(Duration::from_secs(1)));
+    let mut next_progress = step;
+    loop {
+        if let Some(reason) = watch.update(&offering.join_report().traffic, Instant::now().into_std()) {
+            return Err(reason);
+        }
+        let elapsed = began.elapsed();
+        if elapsed >= length {
+            return watch.finish();
+        }
+        if elapsed >= next_progress {
+            show(report, &format!("watched for {} s of {length:?}: {}", elapsed.as_secs(), watch.progress()));
+            next_progress += step;
+        }
+        sleep(COUNT_INTERVAL).await;
+    }
+}
+
+/// Pairs the ports of the applications with the same name.
+fn takeovers(old_apps: &[AppConfig], new_apps: &[AppConfig]) -> Vec<Takeover> {
+    let takeover = |new: &AppConfig| {
+        let old = old_apps.iter().find(|old| old.app.name == new.app.name)?;
+        Some(Takeover { old: old.app.port, new: new.app.port })
+    };
+    new_apps.iter().filter_map(takeover).collect()
+}
+
+/// Shows what the restart waits for, in the status and to its client.
+fn show(report: &watch::Sender<ProgramReport>, progress: &str) {
+    report.send_modify(|report| report.progress = Some(progress.to_owned()));
+}
+
+fn refuse(answer: BackendAnswer, text: &str) {
+    let _ = answer.send(Err(BackendError::Failed(text.to_owned())));
+}
+
+async fn refuse_all(requests: &mut mpsc::Receiver<BackendRequest>) -> Infallible {
+    while let Some(request) = requests.recv().await {
+        refuse(request.answer, WATCH_IN_PROGRESS);
+    }
+    std::future::pending().await
+}
+
+/// Formats the last output of a new program for the end of a message.
+fn quote(lines: &[String]) -> String {
+    if lines.is_empty() {
+        return "\nThe new program has printed nothing.".to_owned();
+    }
+    lines.iter().fold("\nThe last output of the new program:".to_owned(), |text, line| text + "\n  | " + line)
+}

@@ -1,0 +1,325 @@
+//! `scrimp restart --watch`, which takes a bad version back, and the progress, output and events of each deploy.
+
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use support::application::{Application, CLOSE_EVERY, FAIL_EVERY};
+use support::node::{self, Cluster, Node, http_get};
+use support::traffic::{Load, Traffic};
+use support::{PATIENCE, Running, eventually, eventually_within, promise};
+
+use super::ready::Successor;
+
+/// A watch that only a failure ends, in the time of a test.
+const LONG: &[&str] = &["--watch", "50s"];
+/// A page that fails with each [`FAIL_EVERY`].
+const BROKEN_PAGE: &str = "/0/0";
+
+/// Balancers, and one backend that runs the application `web`.
+struct Site {
+    balancers: Vec<Node>,
+    /// The address of `web` at each balancer.
+    listen: Vec<SocketAddr>,
+    backend: Node,
+    application: Application,
+    /// Dropped last, so that the nodes of a failed test can print their logs.
+    cluster: Cluster,
+}
+
+impl Site {
+    fn new(balancers: usize) -> Self {
+        Self::start(Cluster::new(), &vec![""; balancers], "auto", "")
+    }
+
+    /// Starts a balancer with each of the settings in `balancers`, at most two. `port` is the part of `--app` after the
+    /// name; empty: a fixed port. `script` is the first version: see [`Site::install`].
+    fn start(cluster: Cluster, balancers: &[&str], port: &str, script: &str) -> Self {
+        let (first, [a, b, c, _]) = (cluster.listen(), cluster.ip.octets());
+        let listen = [first, ([a, b, c, 255], first.port()).into()][..balancers.len()].to_vec();
+        let start = |at: usize| {
+            let config = format!("[lb]\nbind = [\"{}\"]\n{}", listen[at].ip(), balancers[at]);
+            cluster.start("lb", &format!("lb{at}"), &config, &[])
+        };
+        let balancers: Vec<Node> = (0..balancers.len()).map(start).collect();
+        let application = Application::new(cluster.directory.path());
+        let (port, command) = match port {
+            "" => (application.port.to_string(), application.command()),
+            port => (port.to_owned(), application.command_without_port()),
+        };
+        fs::write(cluster.path("version"), script).unwrap();
+        let app = format!("web:{port},listen={}", first.port());
+        let script = format!(". {}; exec \"$@\"", cluster.path("version").display());
+        let words = ["--app", &app, "--", "sh", "-c", &script, "sh"];
+        let words: Vec<&str> = words.into_iter().chain(command.iter().map(String::as_str)).collect();
+        let backend = cluster.start("backend", "a", "", &words);
+        balancers.iter().for_each(|lb| lb.wait_ready_backends("web", 1));
+        Self { balancers, listen, backend, application, cluster }
+    }
+
+    /// Makes the program run this shell script before the application, from its next start on.
+    fn install(&self, script: &str) {
+        fs::write(self.cluster.path("version"), script).unwrap();
+    }
+
+    fn traffic(&self) -> Traffic {
+        let traffic = Traffic::start(&self.listen, Load { slow_every: 0, ..Load::light() });
+        traffic.wait_for(200);
+        traffic
+    }
+
+    fn run(&self, words: &[&str]) -> (Option<i32>, String) {
+        let admin = format!("unix:{}", self.backend.socket.display());
+        let (status, text) = node::run(&[words, &["--admin", &admin]].concat());
+        println!("{text}");
+        (status.code(), text)
+    }
+
+    /// Runs `scrimp restart`, which must end with `status` and print all `fragments`. Returns its output.
+    #[track_caller]
+    fn restart(&self, arguments: &[&str], status: i32, fragments: &[&str]) -> String {
+        let (ended, text) = self.run(&[&["restart"], arguments].concat());
+        assert!(ended == Some(status) && fragments.iter().all(|part| text.contains(part)), "{ended:?} {text}");
+        text
+    }
+
+    /// Starts a long watch, and waits until each balancer sends the requests to the new program.
+    fn begin_watch(&self) -> Running {
+        let (admin, file) = (format!("unix:{}", self.backend.socket.display()), self.cluster.path("client"));
+        let mut command = node::scrimp();
+        command.args(["restart", "--admin", &admin]).args(LONG);
+        let client = Running(command.stdout(Stdio::null()).stderr(File::create(file).unwrap()).spawn().unwrap());
+        for lb in &self.balancers {
+            lb.wait_json("/v1/apps", "the old port drains", |apps| apps.to_string().contains(r#""state":"draining""#));
+        }
+        client
+    }
+
+    fn wait_printed(&self, text: &str) {
+        let printed = || fs::read_to_string(self.cluster.path("client")).unwrap();
+        eventually_within(PATIENCE, text, printed, || printed().contains(text).then_some(()));
+    }
+
+    fn pid(&self) -> Pid {
+        let status =
+            self.backend.wait_json("/v1/status", "the program runs", |status| status["program"]["pid"].is_i64());
+        Pid::from_raw(status["program"]["pid"].as_i64().unwrap().try_into().unwrap()).unwrap()
+    }
+
+    /// Asks the balancer `at` for [`BROKEN_PAGE`] until it has answered `count` times with this status. A request right
+    /// after a takeover may still reach the other program.
+    fn ask(&self, at: usize, count: usize, status: u16) {
+        let has_status = || http_get(self.listen[at], "x", BROKEN_PAGE).unwrap().0 == status;
+        (0..count).for_each(|_| eventually(&format!("a response with status {status}"), has_status));
+    }
+
+    /// Waits until the backend and each balancer have exactly these deploys among their events.
+    fn wait_deploys(&self, outcomes: &[&str]) {
+        self.balancers.iter().chain([&self.backend]).for_each(|node| wait_deploys(node, outcomes));
+    }
+}
+
+fn wait_deploys(node: &Node, outcomes: &[&str]) {
+    node.wait_json("/v1/events", &format!("the deploys {outcomes:?}"), |view| {
+        let deploys = view["events"].as_array().into_iter().flatten().filter(|event| event["deploy"]["app"] == "web");
+        let is = |event: &Value, outcome: &str| {
+            event["deploy"]["outcome"] == outcome && event["node"] == "a" && event["bad"] == (outcome != "succeeded")
+        };
+        deploys.clone().count() == outcomes.len() && deploys.zip(outcomes).all(|(event, outcome)| is(event, outcome))
+    });
+}
+
+/// Returns a version that answers one of `every` requests with 500.
+fn failing(every: u64) -> String {
+    format!("export {FAIL_EVERY}={every}")
+}
+
+#[test]
+fn version_that_answers_500_is_taken_back_within_4_s() {
+    let site = Site::new(2);
+    let (traffic, old) = (site.traffic(), site.pid());
+    site.install(&format!("echo the database is gone; {}", failing(1)));
+    let fragments =
+        ["serves again: ", "requests to web failed", "files are still the new ones", "| the database is gone"];
+    site.restart(LONG, 1, &fragments);
+    assert_eq!(site.pid(), old);
+    traffic.wait_for(200);
+    let account = traffic.stop([&site.application]);
+    account.check_executions();
+    let failed = account.failed();
+    assert!(failed.iter().all(|request| request.outcome == Ok(500)), "a request was lost: {account}");
+    let (first, last) = (failed.iter().map(|one| one.began).min(), failed.iter().map(|one| one.ended).max());
+    promise::time("the bad version served", last.unwrap() - first.unwrap(), Duration::from_secs(4));
+    site.ask(0, 1, 200);
+    site.wait_deploys(&["rolled-back"]);
+    let events = site.balancers[0].json("/v1/events").to_string();
+    assert!(!events.contains("drains web") && !events.contains("offers web again"), "{events}");
+}
+
+/// Outlier detection takes the requests away from the new port, so the watch must not wait for more of them.
+#[test]
+fn bad_version_beside_good_backends_is_taken_back() {
+    let site = Site::new(1);
+    let mut others = ["b", "c"].map(|name| {
+        let application = Application::new(site.cluster.directory.path());
+        (
+            site.cluster.backend(name, &[&format!("web:{},listen={}", application.port, site.listen[0].port())]),
+            application,
+        )
+    });
+    others.iter_mut().for_each(|(_, application)| application.start());
+    site.balancers[0].wait_ready_backends("web", 3);
+    let _traffic = site.traffic();
+    site.install(&failing(1));
+    site.restart(LONG, 1, &["serves again: ", "requests to web failed"]);
+    site.balancers[0].wait_ready_backends("web", 3);
+}
+
+#[test]
+fn good_version_stays_although_a_page_fails_in_both() {
+    let site = Site::start(Cluster::new(), &["", ""], "auto", &failing(5));
+    let (traffic, old, began) = (site.traffic(), site.pid(), Instant::now());
+    site.restart(&["--watch", "5s"], 0, &["serves now", "with the old program it was ", "is on trial for 5s"]);
+    assert!(began.elapsed() >= Duration::from_secs(5) && site.pid() != old);
+    let account = traffic.stop([&site.application]);
+    assert!(account.failed().iter().all(|one| one.id % 5 == 0 && one.outcome == Ok(500)), "{account}");
+    site.wait_deploys(&["succeeded"]);
+}
+
+#[test]
+#[ignore = "slow: waits until errors are 10 s old"]
+fn old_program_is_measured_by_its_recent_requests() {
+    let site = Site::start(Cluster::new(), &[""], "auto", &failing(u64::MAX));
+    site.ask(0, 200, 500);
+    let _traffic = site.traffic();
+    site.install(&failing(1));
+    // Only a restart shows the figure. Between two of them, the balancer needs time to take its notes.
+    let is_forgotten = |_| {
+        std::thread::sleep(Duration::from_secs(11));
+        site.run(&["restart", "--watch", "3s"]).1.contains("with the old program it was 0 of ")
+    };
+    assert!((0..4).any(is_forgotten));
+}
+
+#[test]
+fn closed_connections_and_a_crash_cause_a_rollback() {
+    let site = Site::new(1);
+    let (traffic, old) = (site.traffic(), site.pid());
+    site.install(&format!("export {CLOSE_EVERY}=2"));
+    site.restart(LONG, 1, &["serves again: ", "requests to web failed"]);
+    drop(traffic);
+    site.install("");
+    site.balancers[0].wait_json("/v1/apps", "the bad port is gone", |apps| !apps.to_string().contains("\"draining\""));
+    let mut client = site.begin_watch();
+    // A trial without --watch would have ended by then.
+    site.wait_printed("s of 50s: 0 of 0 requests failed");
+    kill_process(site.pid(), Signal::KILL).unwrap();
+    site.wait_printed("serves again: the new sh exited with status 137");
+    assert_eq!((client.0.wait().unwrap().code(), site.pid()), (Some(1), old));
+}
+
+#[test]
+fn watch_outlasts_its_client_a_reload_and_the_balancers() {
+    let mut site = Site::new(2);
+    let old = site.pid();
+    site.install(&failing(1));
+    let client = site.begin_watch();
+    site.ask(0, 2, 500);
+    site.ask(1, 2, 500);
+    site.restart(&[], 1, &["another restart is watching"]);
+    assert_eq!(site.run(&["reload"]).0, Some(0));
+    site.wait_printed("4 of 4 requests failed");
+    drop(client);
+    site.balancers[1].kill();
+    let _successor = Successor::of(&mut site.balancers[0]);
+    site.balancers[0].wait_ready_backends("web", 1);
+    assert_ne!(site.pid(), old, "four errors are too few");
+    site.ask(0, 1, 500);
+    wait_deploys(&site.backend, &["rolled-back"]);
+    wait_deploys(&site.balancers[0], &["rolled-back"]);
+    assert!(site.pid() == old && site.backend.log().contains("5 of 5 requests to web failed"));
+}
+
+#[test]
+fn stop_signal_ends_the_watch_and_both_programs() {
+    let mut site = Site::new(1);
+    let old = site.pid();
+    let mut client = site.begin_watch();
+    let new = site.pid();
+    site.backend.end();
+    site.wait_printed("began to shut down");
+    assert_eq!(client.0.wait().unwrap().code(), Some(1));
+    assert!([old, new].into_iter().all(|pid| rustix::process::test_kill_process(pid).is_err()));
+    wait_deploys(&site.balancers[0], &["failed"]);
+}
+
+#[test]
+fn bad_version_stays_if_the_old_program_has_died() {
+    let site = Site::new(1);
+    let old = site.pid();
+    site.ask(0, 50, 200);
+    site.install(&failing(1));
+    let _client = site.begin_watch();
+    kill_process(old, Signal::KILL).unwrap();
+    site.ask(0, 5, 500);
+    site.wait_printed("There is no rollback: the old program does not run");
+    site.ask(0, 1, 500);
+    site.wait_deploys(&["failed"]);
+}
+
+#[test]
+fn program_that_fails_its_health_check_is_taken_back() {
+    let site = Site::start(Cluster::new(), &[""], "auto,health=/up", "");
+    let old = site.pid();
+    let second = Application::new(site.cluster.directory.path());
+    site.install(&format!("exec {}", second.command_without_port().join(" ")));
+    let _client = site.begin_watch();
+    second.set_well(false);
+    site.wait_printed("serves again: in the new program, web fails its health check");
+    assert_eq!(site.pid(), old);
+}
+
+#[test]
+fn watch_says_what_it_could_not_check() {
+    let cluster = Cluster::new();
+    let target = cluster.path("nginx.conf");
+    let generate =
+        format!("mode = \"generate\"\n[lb.generate]\ntarget = {target:?}\ncheck = [\"true\"]\nreload = [\"true\"]");
+    let site = Site::start(cluster, &["", &generate], "auto", "");
+    site.restart(&["--watch", "3s"], 0, &["web got no requests", "balancer lb1 is in generate mode"]);
+    site.wait_deploys(&["succeeded"]);
+}
+
+#[test]
+fn watch_of_tcp_says_that_it_sees_no_responses() {
+    let site = Site::start(Cluster::new(), &[""], "auto/tcp", "");
+    site.restart(&["--watch", "3s"], 0, &["see no responses of a tcp application"]);
+}
+
+#[test]
+fn fixed_port_refuses_a_watch_but_has_output_and_events() {
+    let site = Site::start(Cluster::new(), &[""], "", "");
+    let old = site.pid();
+    site.restart(LONG, 1, &["nothing has changed: --watch needs port auto"]);
+    site.restart(&["--watch", "0s"], 1, &["watch is not a duration above 0"]);
+    assert_eq!(site.pid(), old);
+    site.restart(&[], 0, &[]);
+    site.wait_deploys(&["succeeded"]);
+    site.install("echo no such module >&2; exit 3");
+    site.restart(&[], 1, &["exited with status 3", "| no such module"]);
+    wait_deploys(&site.balancers[0], &["succeeded", "failed"]);
+}
+
+#[test]
+fn failed_restart_shows_the_last_output_safely() {
+    let site = Site::new(1);
+    site.install(r"seq 100000; printf 'a secret \033[2J\n' >&2; exit 3");
+    let text = site.restart(&[], 1, &["nothing has changed", "| 100000\n", r"| a secret \u{1b}[2J"]);
+    assert!(text.lines().count() < 30 && !text.contains('\x1b'), "{text}");
+    eventually("the log has all of the output", || site.backend.log().contains("\n100000\na secret \x1b[2J\n"));
+    site.wait_deploys(&["failed"]);
+    assert!(!site.backend.json("/v1/events").to_string().contains("secret"));
+}
