@@ -358,6 +358,7 @@ impl Https {
             let everywhere = core.everywhere(now);
             self.check_tls(everywhere.clone(), &mut serving, &sources, &mut tasks);
             self.publish(&core, &serving, everywhere, &challenges.get_and_update());
+            self.publish_report(&core, &serving, &sources);
             let due = core.due(self.now()).into_iter().chain(serving.due(Instant::now())).min();
             tokio::select! {
                 Some(done) = tasks.join_next() => {
@@ -541,7 +542,15 @@ impl Https {
             }
             is_new
         });
+    }
+
+    fn publish_report(&self, core: &Core, serving: &Serving, sources: &Sources) {
         let mut report = core.report(self.now());
+        let (pools, files, needs_public) = (sources.pools.get(), sources.files.get(), self.authority.is_public());
+        for unwanted in report.iter_mut().filter(|one| one.expires.is_some() && one.renews.is_none()) {
+            let reason = |name: &String| names::why_unwanted(name, &pools, &files, needs_public).to_owned();
+            unwanted.not_renewed = unwanted.names.first().map(reason);
+        }
         report.iter_mut().for_each(|report| report.needs_old_key &= self.uses_cluster_key);
         serving.explain(&mut report, Instant::now());
         self.report.send_if_modified(|old| {

@@ -72,17 +72,39 @@ pub(super) fn wanted(
 }
 
 fn domains(pools: &Pools, files: &[CertificateReport], needs_public: bool) -> Names {
-    let is_in_file = |name: &str| files.iter().flat_map(|file| &file.names).any(|own| covers(own, name));
     let mut names = Names::new();
-    for route in &pools.routes {
-        let (Some(domain), Some(backend)) = (&route.domain, route.pool.backends.first()) else { continue };
-        let (DomainPattern::Exact(name) | DomainPattern::Wildcard(name)) = domain;
-        let is_web = route.transport == Transport::Http && WEB_PORTS.contains(&route.listen.get());
-        if is_web && (!needs_public || is_public(name)) && !is_in_file(&domain.to_string()) {
+    for (domain, route) in sites(pools) {
+        if let Some(backend) = route.pool.backends.first()
+            && obstacle(domain, files, needs_public).is_none()
+        {
             names.entry(CertificateName::Host(domain.clone())).or_insert(backend.node);
         }
     }
     names
+}
+
+/// Returns why a name that has a certificate is not among the [`wanted`] ones.
+pub(super) fn why_unwanted(name: &str, pools: &Pools, files: &[CertificateReport], needs_public: bool) -> &'static str {
+    match sites(pools).find(|(domain, _)| domain.to_string() == name) {
+        Some((domain, _)) => obstacle(domain, files, needs_public).unwrap_or("its application has no ready backend"),
+        None => "this balancer serves no application with this domain",
+    }
+}
+
+/// Returns the routes that browsers reach by a domain, each with that domain.
+fn sites(pools: &Pools) -> impl Iterator<Item = (&DomainPattern, &Route)> {
+    let is_web = |route: &&Route| route.transport == Transport::Http && WEB_PORTS.contains(&route.listen.get());
+    pools.routes.iter().filter(is_web).filter_map(|route| Some((route.domain.as_ref()?, route)))
+}
+
+/// Returns why this balancer orders no certificate for a domain, or `None` if it does.
+fn obstacle(domain: &DomainPattern, files: &[CertificateReport], needs_public: bool) -> Option<&'static str> {
+    let (DomainPattern::Exact(name) | DomainPattern::Wildcard(name)) = domain;
+    if files.iter().flat_map(|file| &file.names).any(|own| covers(own, &domain.to_string())) {
+        return Some("a certificate in a file covers this domain");
+    }
+    (needs_public && !is_public(name))
+        .then_some("this balancer's CA (lb.https.authority) issues no certificates for private names")
 }
 
 /// Whether an address is valid only together with an interface, so that no certificate can name it.
@@ -175,6 +197,21 @@ mod tests {
         assert_eq!(domains(&pools, &[], true), Names::from([("shop.de".parse().unwrap(), NodeId(1))]));
         let file = CertificateReport { names: vec!["shop.de".to_owned()], ..CertificateReport::default() };
         assert_eq!(domains(&pools, &[file], true), Names::new(), "it has a certificate in a file");
+    }
+
+    #[test]
+    fn name_that_is_not_renewed_has_its_true_reason() {
+        let apps = [("shop.test", AppState::Ready), ("new.de", AppState::Starting), ("bank.de", AppState::Ready)];
+        let pools = pools(apps.map(|(domain, state)| app(domain, state)).to_vec(), Allow::default());
+        let files = [CertificateReport { names: vec!["bank.de".to_owned()], ..CertificateReport::default() }];
+        for (name, reason) in [
+            ("shop.test", "lb.https.authority"),
+            ("new.de", "no ready backend"),
+            ("bank.de", "in a file"),
+            ("old.de", "no application"),
+        ] {
+            assert!(why_unwanted(name, &pools, &files, true).contains(reason), "{name}");
+        }
     }
 
     #[test]

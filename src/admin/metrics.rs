@@ -392,7 +392,7 @@ fn backend_errors(apps: &AppsView) -> [Family; 2] {
 
 fn backends(apps: &AppsView) -> Vec<(Labels, f64)> {
     let mut states: BTreeMap<&str, usize> =
-        ["ready", "starting", "draining", "suspected", "ejected"].map(|state| (state, 0)).into();
+        ["ready", "starting", "draining", "suspected", "ejected", "down"].map(|state| (state, 0)).into();
     for backend in apps.apps.iter().flat_map(|app| &app.backends) {
         *states.entry(&backend.state).or_default() += 1;
     }

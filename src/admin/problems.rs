@@ -2,6 +2,8 @@
 //!
 //! A part that knows a problem by itself sets it in its own file instead. See [`scrimp_report::problem`].
 
+mod vanished;
+
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::time::{Duration, Instant, SystemTime};
@@ -124,6 +126,7 @@ fn update(sources: &Sources, now: SystemTime) {
         board.set(IGNORED_APP, config_files::ignored_apps(&sources.files.get(), &roster));
     }
     set_feedback(board, &join);
+    vanished::set(board, sources.node.role, &roster);
     board.set(DUPLICATE_NAME, duplicate_names(&roster));
 }
 

@@ -1,7 +1,7 @@
 //! Creates the answers of the admin API from the published state of all parts of the node ([`Sources`]).
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::{Instant, SystemTime};
@@ -69,6 +69,7 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
         routes: pools.as_ref().map(|pools| pools.routes.len()),
         empty_routes: pools.as_ref().map_or_else(Vec::new, |pools| routes(pools, |pool| pool.backends.is_empty())),
         last_resort_routes: pools.as_ref().map_or_else(Vec::new, |pools| routes(pools, |pool| pool.is_last_resort)),
+        all_backends_fail: pools.as_ref().is_some_and(|pools| pools.all_backends_fail()),
         local_apps: sources.local_apps.as_ref().map(|apps| apps.get().iter().map(local_app).collect()),
         notice: notices.text.clone(),
         program: sources.program.as_ref().map(Watched::get),
@@ -126,6 +127,7 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
         refused,
         unreachable: pools.as_ref().map(|pools| pools.unreachable()).unwrap_or_default(),
         served,
+        vanished: roster.vanished().iter().map(|member| member.id).collect(),
         is_counting: sources.proxy_counters.is_some(),
     };
     let mut entries: BTreeMap<_, (Vec<BackendView>, Vec<Clients>)> = BTreeMap::new();
@@ -171,17 +173,19 @@ struct Context<'a> {
     unreachable: Vec<Unreachable>,
     /// The backends of all pools.
     served: HashMap<(NodeId, &'a AppName, SocketAddr), Service>,
+    /// The members that are down and have not returned.
+    vanished: HashSet<NodeId>,
     /// Whether this node forwards requests, and so counts them.
     is_counting: bool,
 }
 
 impl Context<'_> {
-    /// Describes one backend. Returns `None` if its node is down and it gets no requests: its routes stay, but the
-    /// backend is not shown.
+    /// Describes one backend. Returns `None` if it gets no requests and another run of its node has replaced it.
     fn backend(&self, member: &Member, app: &App, state: AppState) -> Option<BackendView> {
         let address = SocketAddr::new(member.address.ip(), app.port.get());
         let service = self.served.get(&(member.id, &app.name, address)).copied();
-        if HealthReason::of(member).health() == BackendHealth::Down && service.is_none() {
+        let is_down = HealthReason::of(member).health() == BackendHealth::Down && service.is_none();
+        if is_down && !self.vanished.contains(&member.id) {
             return None;
         }
         let endpoint = self.pools.and_then(|pools| pools.endpoints.get(&(app.name.clone(), address)));
@@ -194,6 +198,7 @@ impl Context<'_> {
         let outlier = self.pools.and_then(|pools| pools.findings.outliers.get(&(app.name.clone(), address)));
         let is_ejected = service.is_some_and(|service| service.is_ejected);
         let (state, reason) = match (self.refused.get(&(member.id, &app.name)), state) {
+            _ if is_down => ("down", HealthReason::NodeDown.explanation().map(Into::into)),
             (Some(reason), _) => (state.as_str(), Some(format!("not all of it is served here: {reason}").into())),
             (None, AppState::Ready) if member.id == self.roster.me && self.pools.is_none() => {
                 ("ready", self.balancer_reason(app))

@@ -68,6 +68,9 @@ pub struct StatusView {
     /// Routes whose backends are all suspected or down. Requests still go to them as a last resort.
     #[serde(default)]
     pub last_resort_routes: Vec<EmptyRouteView>,
+    /// Whether this is a balancer that knows backends, and each of them is gone or fails its health check.
+    #[serde(default)]
+    pub all_backends_fail: bool,
     /// This node's own applications; `None` on a balancer.
     #[serde(default)]
     pub local_apps: Option<Vec<LocalAppView>>,
@@ -282,6 +285,7 @@ pub struct BackendView {
     pub address: String,
     /// `ready`, `starting`, `draining`, `suspected` (gets requests only as a last resort) or `ejected` (fails requests that the
     /// others serve, and gets only a few as trials).
+    /// A backend that gets no requests because its node has vanished is `down`, for an hour.
     pub state: String,
     /// The reason for the state, or why not all of the offer is served.
     pub reason: Option<String>,

@@ -7,22 +7,25 @@ use scrimp_admin::view::{AppView, RoutingView};
 use scrimp_config::{Sources, args};
 use serde::{Deserialize, Serialize};
 
-use super::{End, environment, print};
+use super::{End, environment, print, print_table};
 use crate::client::Client;
 use crate::table;
 
+/// Prints the status of the nodes. Ends with [`args::EXIT_PROBLEMS`] if one of them has a problem.
 pub(super) async fn status(args: &args::Show) -> Result<(), End> {
     let nodes = nodes(&args.client).await?;
     if args.json && nodes.len() > 1 {
         let message = "two nodes run on this machine: choose one with --role lb or --role backend";
         return Err(anyhow::anyhow!(message).into());
     }
+    let mut has_problems = false;
     for (at, node) in nodes.iter().enumerate() {
         let view = node.status().await.map_err(anyhow::Error::new)?;
         let gap = if at > 0 { "\n" } else { "" };
         show(args, &view, |view| gap.to_owned() + &table::status(view, SystemTime::now(), columns()))?;
+        has_problems |= !view.problems.is_empty();
     }
-    Ok(())
+    if has_problems { Err(End::Status(args::EXIT_PROBLEMS)) } else { Ok(()) }
 }
 
 pub(super) async fn members(args: &args::Show) -> Result<(), End> {
@@ -43,7 +46,7 @@ pub(super) async fn apps(args: &args::Show) -> Result<(), End> {
     let node = client(&args.client).await?;
     let view = node.apps().await.map_err(anyhow::Error::new)?;
     if !args.json {
-        return print(&table::apps(&view, SystemTime::now(), columns()));
+        return print_table(&table::apps(&view, SystemTime::now(), columns()));
     }
     let all = AppsWithRouting { apps: view.apps, routing: node.routing().await.map_err(anyhow::Error::new)? };
     print(&serde_json::to_string_pretty(&all).map_err(anyhow::Error::new)?)
@@ -62,10 +65,14 @@ pub(super) async fn reload(args: &args::Client) -> Result<(), End> {
     if errors.is_empty() { Ok(()) } else { Err(anyhow::anyhow!(errors.join("\n")).into()) }
 }
 
-/// Fails if a node on this machine is not ready. Containers use the exit status of this command.
+/// Fails if a node on this machine is not ready, or is a balancer whose backends all fail. Containers use the exit
+/// status of this command.
 pub(super) async fn healthcheck(args: &args::Client) -> Result<(), End> {
     for node in nodes(args).await? {
         node.ready().await.map_err(anyhow::Error::new)?;
+        if node.status().await.map_err(anyhow::Error::new)?.all_backends_fail {
+            return Err(anyhow::anyhow!("no backend of this balancer works: `scrimp apps` says why").into());
+        }
     }
     Ok(())
 }
@@ -82,7 +89,7 @@ fn show<T: Serialize>(args: &args::Show, view: &T, table: impl FnOnce(&T) -> Str
     if args.json {
         print(&serde_json::to_string_pretty(view).map_err(anyhow::Error::new)?)
     } else {
-        print(&table(view))
+        print_table(&table(view))
     }
 }
 

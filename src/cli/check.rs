@@ -86,11 +86,11 @@ fn summary(config: &Config, roles: &[Role], generator: Option<&Generator>) -> St
     for one @ AppConfig { app, backends, has_auto_port, .. } in &config.apps {
         let is_ignored = roles == [Role::Balancer] && backends.is_empty() && *has_auto_port;
         let ignored = if is_ignored { "; a balancer ignores it" } else { "" };
+        let port = if *has_auto_port { "auto".to_owned() } else { app.port.to_string() };
         text += &format!(
-            "application {}: {} on port {}, served on port {}{ignored}; clients: {}\n",
+            "application {}: {} on port {port}, served on port {}{ignored}; clients: {}\n",
             app.name,
             app.protocol,
-            app.port,
             app.listen,
             app.clients()
         );

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use scrimp_admin::view::{ExplainView, MembersView};
+use scrimp_admin::view::{ExplainView, MemberView, MembersView};
 use scrimp_config::args;
 use scrimp_model::member::Role;
 use scrimp_report::events::EventsView;
@@ -13,7 +13,7 @@ use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
 use super::ask::{client, columns};
-use super::{End, print, write_out};
+use super::{End, colour, print, print_table, write_out};
 use crate::client::{Client, ClientError};
 use crate::table;
 
@@ -28,7 +28,7 @@ pub(super) async fn explain(args: &args::Explain) -> Result<(), End> {
     if args.show.json {
         return print(&serde_json::to_string_pretty(&view).map_err(anyhow::Error::new)?);
     }
-    print(&table::explain(&view, SystemTime::now(), columns()))
+    print_table(&table::explain(&view, SystemTime::now(), columns()))
 }
 
 /// Explains how a request for a URL is routed, and whether its DNS records point to this cluster.
@@ -58,14 +58,8 @@ async fn resolve(view: &ExplainView, members: &MembersView) -> Option<String> {
     };
     let own: Vec<IpAddr> =
         address::local_addresses().unwrap_or_default().into_iter().map(|local| local.ip.to_canonical()).collect();
-    let balancers = members.members.iter().filter(|member| member.role.as_deref() == Some(Role::Balancer.as_str()));
-    let balancers: Vec<(IpAddr, &str)> = balancers
-        .filter_map(|one| {
-            Some((one.address.parse::<SocketAddr>().ok()?.ip().to_canonical(), one.name.as_deref().unwrap_or(&one.id)))
-        })
-        .collect();
-    let describe = |ip: &IpAddr| match balancers.iter().find(|(address, _)| address == ip) {
-        Some((_, name)) => format!("{ip} ({name})"),
+    let describe = |ip: &IpAddr| match balancer_at(*ip, members) {
+        Some(balancer) => format!("{ip} ({balancer})"),
         None if own.contains(ip) => format!("{ip} (this machine)"),
         None => {
             format!("{ip}, which no balancer has: that is right only if a router or a CDN in front passes on requests")
@@ -74,6 +68,28 @@ async fn resolve(view: &ExplainView, members: &MembersView) -> Option<String> {
     let mut places: Vec<String> = found.iter().map(describe).collect();
     places.dedup();
     Some(format!("{host} resolves to {}", places.join(", ")))
+}
+
+/// Names the balancer with this address, and says so if it serves no clients. Returns `None` if there is none.
+fn balancer_at(ip: IpAddr, members: &MembersView) -> Option<String> {
+    let is_at = |one: &&MemberView| {
+        one.role.as_deref() == Some(Role::Balancer.as_str())
+            && one.address.parse::<SocketAddr>().is_ok_and(|address| address.ip().to_canonical() == ip)
+    };
+    let failure = |one: &MemberView| match (one.state.as_str(), one.reach.as_str()) {
+        ("left", _) => Some("has left the cluster"),
+        (_, "answers") => None,
+        ("down", _) => Some("is down"),
+        (_, "silent") => Some("does not answer"),
+        _ => None,
+    };
+    // Earlier runs of a balancer may have the same address.
+    let balancer = members.members.iter().filter(is_at).max_by_key(|one| (failure(one).is_none(), one.since))?;
+    let name = balancer.name.as_deref().unwrap_or(&balancer.id);
+    Some(match failure(balancer) {
+        Some(failure) => format!("{name}, which {failure}: start it again, or remove this address from the DNS"),
+        None => name.to_owned(),
+    })
 }
 
 pub(super) async fn events(args: &args::Events) -> Result<(), End> {
@@ -95,7 +111,7 @@ pub(super) async fn events(args: &args::Events) -> Result<(), End> {
             let line = if args.show.json {
                 serde_json::to_string(event).map_err(anyhow::Error::new)?
             } else {
-                table::event(event)
+                colour::for_stdout(&table::event(event))
             };
             // The reader may have closed the pipe, as `head` does.
             if write_out(&line).is_err() {

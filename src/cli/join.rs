@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, anyhow};
 use rustix::fs::{Access, access};
-use scrimp_config::args;
+use scrimp_config::{Purpose, Sources, args};
 use scrimp_gossip::{Invitation, Welcome};
 use scrimp_model::member::Role;
 use scrimp_report::{InvitationReport, log};
@@ -18,7 +18,7 @@ use tokio::process::Command;
 use tokio::time::sleep;
 
 use super::service::Unit;
-use super::{End, ask, keygen, print, read_seed};
+use super::{End, ask, environment, keygen, print, read_seed};
 use crate::client::Client;
 
 /// Timeout for a started service to join. It finds out why no balancer answers within 2 s.
@@ -69,7 +69,7 @@ async fn create(node: &Client, valid_for: Duration) -> Result<(), End> {
     // Standard output has only the line, so that scripts can use it.
     log::complain(format_args!(
         "Run this line as root on the new machine, within {}. It works once. Add --app NAME:PORT,domain=DOMAIN if an \
-         application runs there, or --lb to make it a balancer. Keep the line secret: it gives access to the whole cluster. \
+         application runs there, and --lb to make it a balancer. Keep the line secret: it gives access to the whole cluster. \
          `scrimp invite --revoke {}` revokes it.",
         humantime::format_duration(valid_for),
         invitation.id()
@@ -81,7 +81,7 @@ pub(super) async fn join(args: &args::Join) -> Result<(), End> {
     let invitation = read_invitation(&args.invitation)?;
     let role = if args.lb { Role::Balancer } else { Role::Backend };
     // Find all problems of this machine first, because an invitation works only once.
-    scrimp_config::compose(role, &"default".parse().map_err(anyhow::Error::new)?, &[], &args.apps)?;
+    scrimp_config::compose(role, &"default".parse().map_err(anyhow::Error::new)?, &[], &[], &args.apps)?;
     check_directory(Path::new(scrimp_config::ETC), role)?;
     if Client::new(scrimp_config::admin_socket(role), None).is_running().await {
         return Err(anyhow!("a {} runs on this machine already: stop it first", role.as_str()).into());
@@ -91,7 +91,27 @@ pub(super) async fn join(args: &args::Join) -> Result<(), End> {
         log::complain(problem);
     }
     write(Path::new(scrimp_config::ETC), role, &welcome, &args.apps)?;
+    if role == Role::Balancer {
+        name_missing_settings(&scrimp_config::not_copied(&welcome.settings))?;
+    }
     start(role).await
+}
+
+/// Names the settings that the user must copy by hand. Fails if the balancer cannot start without them.
+fn name_missing_settings(keys: &[&str]) -> Result<(), End> {
+    if keys.is_empty() {
+        return Ok(());
+    }
+    log::complain(format_args!(
+        "An invitation carries no secrets and no long lists. Copy these settings from the other balancer: {}",
+        keys.join(", ")
+    ));
+    let flags = args::Common::default();
+    let sources = Sources { read_seed, ..Sources::new(&flags, &environment) };
+    let checked = scrimp_config::load(&sources, Purpose::Check(Some(Role::Balancer)));
+    checked
+        .map(drop)
+        .map_err(|errors| End::Invalid(format!("correct this, then start the service scrimp-lb:\n{errors}")))
 }
 
 /// Reads the invitation from the argument, or from standard input if that is `-`. The beginning of the line from `scrimp
@@ -152,7 +172,7 @@ fn clock_problem(theirs: u64, ours: SystemTime) -> Option<String> {
 fn write(directory: &Path, role: Role, welcome: &Welcome, apps: &[String]) -> Result<(), End> {
     let is_plain = |seed: &String| !seed.contains(|c: char| c.is_whitespace() || c.is_control());
     let seeds: Vec<String> = welcome.seeds.iter().filter_map(|seed| read_seed(seed).ok()).filter(is_plain).collect();
-    let text = scrimp_config::compose(role, &welcome.cluster, &seeds, apps)?;
+    let text = scrimp_config::compose(role, &welcome.cluster, &seeds, &welcome.settings, apps)?;
     let keys: Vec<String> = welcome.keys.iter().map(scrimp_config::key_line).collect();
     let (key, main) = (directory.join("cluster.key"), directory.join("scrimp.toml"));
     if !directory.exists() {

@@ -6,6 +6,7 @@
 mod ask;
 mod check;
 pub mod client;
+mod colour;
 pub mod demo;
 mod drain;
 mod explain;
@@ -42,7 +43,7 @@ pub enum End {
     Invalid(String),
     /// The command has already printed the reason.
     Silent,
-    /// A program that the command has run ended with this status.
+    /// The command has printed its result and ends with this status, such as that of a program that it has run.
     Status(u8),
 }
 
@@ -130,6 +131,11 @@ fn print(text: &str) -> Result<(), End> {
         }
         _ => Ok(()),
     }
+}
+
+/// Like [`print()`], for a text of [`table`]. A terminal gets it in colour.
+fn print_table(text: &str) -> Result<(), End> {
+    print(&colour::for_stdout(text))
 }
 
 async fn addresses() -> Result<(), End> {

@@ -321,8 +321,10 @@ fn certificate_line(certificate: &CertificateReport, now: SystemTime, width: usi
                 None => renews,
             }
         }
-        None if certificate.file.is_empty() => format!("{end}, not renewed: no application has this domain"),
-        None => format!("{end}, {}", certificate.file),
+        None => match &certificate.not_renewed {
+            Some(reason) => format!("{end}, not renewed: {reason}"),
+            None => format!("{end}, {}", certificate.file),
+        },
     }
 }
 

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::time::interval;
 
 use super::ask::client;
-use super::{End, print};
+use super::{End, colour, print, print_table};
 use crate::explain::explain_url;
 use crate::table;
 use crate::table::Choice;
@@ -160,7 +160,7 @@ pub(super) async fn run(args: &args::Show) -> Result<(), End> {
         return print(&serde_json::to_string_pretty(&view).map_err(anyhow::Error::new)?);
     }
     if !stdin().is_terminal() || !stdout().is_terminal() {
-        return print(&table::top(&view, &Choice::default(), table::FULL, usize::MAX));
+        return print_table(&table::top(&view, &Choice::default(), table::FULL, usize::MAX));
     }
     let mut terminal = Terminal::open()?;
     let (mut keys, mut updates) = (read_keys(), interval(PAUSE));
@@ -171,7 +171,7 @@ pub(super) async fn run(args: &args::Show) -> Result<(), End> {
     let mut screen = Screen { choice, ..Screen::default() };
     loop {
         let (width, height) = terminal.size();
-        terminal.draw(&screen.text(&view, width, height)).context(CANNOT_WRITE)?;
+        terminal.draw(&colour::for_stdout(&screen.text(&view, width, height))).context(CANNOT_WRITE)?;
         let key = tokio::select! {
             _ = updates.tick() => {
                 view = ask().await?;

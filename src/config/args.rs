@@ -16,6 +16,8 @@ use scrimp_model::name::AppName;
 
 /// The exit status for a wrong configuration (`EX_CONFIG` in sysexits.h). For wrong usage, clap exits with 2.
 pub const EXIT_CONFIG: u8 = 78;
+/// The exit status of `scrimp status` while a node has a problem.
+pub const EXIT_PROBLEMS: u8 = 3;
 
 /// A load balancer that finds its backends by itself.
 #[derive(Debug, Clone, Parser)]
@@ -39,7 +41,8 @@ And on each machine that runs the application, with that line:
   scrimp join scrimp1-... --app web:8080,domain=example.com
   scrimp status                                members, applications and problems
 
-Exit status: 0 success, 1 error at run time, 2 wrong usage, 78 wrong configuration.";
+Exit status: 0 success, 1 error at run time, 2 wrong usage, 3 `scrimp status` shows a problem,
+78 wrong configuration.";
 
 /// The commands.
 #[derive(Debug, Clone, Subcommand)]
@@ -59,45 +62,64 @@ Examples:
   scrimp lb                                    all settings from /etc/scrimp/scrimp.toml
   scrimp lb --app web:8080,backend=10.0.0.5,backend=10.0.0.6       for backends that run no scrimp
 
-The balancer opens a port when a backend offers an application for it, and closes it after the last one.
-On INT and TERM it finishes open requests and leaves the cluster. On HUP it reads the configuration again.")]
+The balancer opens a port when a backend offers an application for it, and closes it after the last
+one. On INT and TERM it finishes open requests and leaves the cluster. On HUP it reads the
+configuration again.")]
     Lb(Balancer),
     /// Run a backend: offer applications to the balancers
     #[command(after_help = "\
 SPEC is NAME:PORT[/PROTOCOL][,key=value]...
-  PORT       where the application runs on this machine, or auto if scrimp starts its program
-  PROTOCOL   http (default), https (TLS to the backend), h2c, tcp, tls (TCP, TLS to the backend) or udp
-  listen     port at which the balancers serve it (default: 80; for tcp and udp the same as PORT)
-  domain     host name of the requests, such as example.com or *.example.com; repeatable (default: any host);
-             a tcp application with a domain gets only clients that begin with TLS
+  PORT       where the application runs on this machine, or auto if scrimp
+             starts its program
+  PROTOCOL   http (default), https (TLS to the backend), h2c, tcp,
+             tls (TCP, TLS to the backend) or udp
+  listen     port at which the balancers serve it
+             (default: 80; for tcp and udp the same as PORT)
+  domain     host name of the requests, such as example.com or *.example.com;
+             repeatable (default: any host); a tcp application with a domain
+             gets only clients that begin with TLS
   path       path of the requests, including all paths below it (default: /)
-  client     who may connect: an address, a network, private, members, any or none; repeatable
-             (default: any; for tcp, tls and udp without a domain: private and members)
+  client     who may connect: an address, a network, private, members, any or
+             none; repeatable (default: any; for tcp, tls and udp without a
+             domain: private and members)
   weight     share of the requests, 1 to 1000 (default: 100)
-  health     health check: a path for GET requests, or tcp to only connect (default: tcp);
-             for udp: dns to send a query, or none (default: a program has the port)
-  address    address for the health checks (default: 127.0.0.1)
+  health     health check: a path for GET requests, or tcp to only connect
+             (default: tcp); for udp: dns to send a query, or none
+             (default: a program has the port)
+  address    address for the health checks (default: the one that balancers use)
   proxy-protocol
              v1 or v2: sends the client's address to a tcp application
-  policy     how balancers choose: round-robin, random, least-connections, two-choices or hash
+  policy     how balancers choose: round-robin, random, least-connections,
+             two-choices or hash
   drain-grace
-             how long a drain leaves WebSockets, other streams and idle connections open (default: 3s)
+             how long a drain leaves WebSockets, other streams and idle
+             connections open (default: 3s)
   compress   true: balancers compress text for clients that accept it
   buffer-requests
-             false: balancers pass on request bodies as they arrive (default: true)
+             false: balancers pass on request bodies as they arrive
+             (default: true)
+  connections
+             requests and connections that this backend has open at once
+             (default: no limit)
+  connection-bandwidth
+             bytes per second for each connection of a client, such as 1MB
+             (default: no limit)
+  bandwidth  bytes per second for all clients together (default: no limit)
+  backend    only with `scrimp lb`: a backend that runs no scrimp; repeatable
 
 Examples:
   scrimp backend --seed s3://bucket/prefix --app web:8080
-  scrimp backend --app web:8080,domain=example.com,domain=www.example.com,health=/up
+  scrimp backend --app web:8080,domain=example.com,health=/up
   scrimp backend --app db:5432/tcp --app dns:5353/udp,listen=53
-  scrimp backend --app docker:       offers the containers on this machine that have a label, such as
-                                     scrimp.app=web:8080,domain=example.com
+  scrimp backend --app docker:
+      offers the containers on this machine that have a label, such as
+      scrimp.app=web:8080,domain=example.com
   scrimp backend --app web:8080 -- ./server --port 8080
-                     starts ./server and offers it while it accepts connections;
-                     drains it before stopping it, and exits with its status
+      starts ./server and offers it while it accepts connections;
+      drains it before stopping it, and exits with its status
   scrimp backend --restart on-failure --app web:auto -- ./server
-                     chooses a free port, which ./server finds in the variable PORT
-                     (with several such applications also PORT_WEB, PORT_API, ...)")]
+      chooses a free port, which ./server finds in the variable PORT
+      (with several such applications also PORT_WEB, PORT_API, ...)")]
     Backend(Backend),
     /// Check the configuration and list all errors
     #[command(after_help = "\
@@ -108,6 +130,9 @@ Examples:
 Exit status: 0 if the configuration is valid, 78 if not.")]
     Check(Check),
     /// Show the state and the problems of the running node
+    #[command(after_help = "\
+Exit status: 0 without problems, 3 while there is a problem (also with --json), 1 if no node
+answers. A terminal gets colours, unless the variable NO_COLOR is set.")]
     Status(Show),
     /// List the members of the cluster as the running node sees them
     Members(Show),
@@ -141,17 +166,18 @@ Examples:
     /// Make the balancers send nothing new to this machine, and wait until they have finished what is open
     #[command(after_help = "\
 Examples:
-  scrimp drain && sudo poweroff              when it succeeds, no balancer uses this machine any more
-  scrimp drain --deadline 5m                 for long downloads
-  scrimp drain web -- systemctl restart web  restarts one application without a failed request: drains it, runs the
-                                             command, waits until the application answers, and offers it again
+  scrimp drain && sudo poweroff    when it succeeds, no balancer uses this machine any more
+  scrimp drain --deadline 5m       for long downloads
+  scrimp drain web -- systemctl restart web
+      restarts one application without a failed request: drains it, runs the command, waits until
+      the application answers, and offers it again
 
-Requests and downloads may finish until the deadline. WebSockets, event streams, gRPC streams and idle TCP connections
-are closed gracefully after 3 s (the application's drain-grace), and busy TCP connections at the deadline. The last
-backend of an application keeps serving while the drain waits.
+Requests and downloads may finish until the deadline. WebSockets, event streams, gRPC streams and
+idle TCP connections are closed gracefully after 3 s (the application's drain-grace), and busy TCP
+connections at the deadline. The last backend of an application keeps serving while the drain waits.
 
-Exit status: 0 if no balancer uses the applications any more, 1 if a request is still open at the deadline. With a
-COMMAND, its status; it runs at the deadline at the latest.
+Exit status: 0 if no balancer uses the applications any more, 1 if a request is still open at the
+deadline. With a COMMAND, its status; it runs at the deadline at the latest.
 The applications stay drained until `scrimp undrain`, or until the backend is started again.")]
     Drain(Drain),
     /// Offer the applications of this machine again, as soon as they answer
@@ -189,8 +215,8 @@ Examples:
   caddy adapt --config /etc/caddy/Caddyfile | scrimp migrate - > scrimp.toml
   scrimp migrate scrimp-backend.json applications/*.json > scrimp.toml
 
-The comments in the result say what to run on which machine. What could not be taken over is listed on standard error,
-each line with its place and what to do. Nothing is changed.
+The comments in the result say what to run on which machine. What could not be taken over is listed
+on standard error, each line with its place and what to do. Nothing is changed.
 
 Exit status: 0 if an application or a setting was found, 1 if not.")]
     Migrate(Migrate),
@@ -202,8 +228,8 @@ Examples:
   scrimp keygen /etc/scrimp/cluster.key        a new file that other users cannot read
   scrimp keygen >> /etc/scrimp/cluster.key     adds a key, to replace the old one
 
-Every node of the cluster needs the same file. To replace the key, add the new one as second line on all
-nodes, then make it the first line on all nodes, then remove the old one.")]
+Every node of the cluster needs the same file. To replace the key, add the new one as second line on
+all nodes, then make it the first line on all nodes, then remove the old one.")]
     Keygen(Keygen),
     /// Print the line with which one new machine joins the cluster
     #[command(after_help = "\
@@ -222,11 +248,18 @@ Examples:
 Examples:
   scrimp join scrimp1-... --app web:8080,domain=example.com,health=/up
   scrimp join scrimp1-... --lb
-  scrimp join - --lb < line          keeps the invitation out of the process list and the shell's history
+  scrimp join scrimp1-... --lb --app web:8080     a balancer that also runs an application
+  scrimp join - --lb < line
+      keeps the invitation out of the process list and the shell's history
 
-SPEC is described in `scrimp backend --help`. Allow UDP and TCP port 7377 between the machines before.")]
+A balancer gets the settings in which all balancers must agree, but no secret among them.
+SPEC is described in `scrimp backend --help`.
+Allow UDP and TCP port 7377 between the machines before.")]
     Join(Join),
     /// Exit with 0 if all nodes on this machine are ready, and with 1 otherwise
+    #[command(after_help = "\
+A balancer also fails the check if it knows backends, and each of them is gone or fails its health
+check. A balancer without any backend passes it.")]
     Healthcheck(Client),
     /// List this machine's addresses, and the one that `advertise = "auto"` would choose
     Addresses,
@@ -402,7 +435,7 @@ pub struct Invite {
 
 /// Arguments of `join`.
 #[derive(Clone, Args)]
-#[command(group(ArgGroup::new("role").required(true).args(["apps", "lb"])))]
+#[command(group(ArgGroup::new("role").required(true).multiple(true).args(["apps", "lb"])))]
 pub struct Join {
     /// The invitation, or - to read it from standard input
     #[arg(value_name = "INVITATION", value_hint = ValueHint::Other)]
@@ -601,7 +634,6 @@ mod tests {
             ("scrimp demo --backends 0", 2),
             ("scrimp demo --for 10", 2),
             ("scrimp join scrimp1-a", 2),
-            ("scrimp join scrimp1-a --lb --app web:8080", 2),
             ("scrimp --help", 0),
             ("scrimp -V", 0),
             ("scrimp --version", 0),
@@ -650,6 +682,7 @@ mod tests {
             "scrimp invite --for 10m",
             "scrimp join scrimp1-a --app web:8080 --app db:5432/tcp",
             "scrimp join - --lb",
+            "scrimp join - --lb --app web:8080",
             "scrimp healthcheck",
             "scrimp addresses",
             "scrimp completions bash",

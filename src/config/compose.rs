@@ -6,18 +6,26 @@ use scrimp_discovery::Engine;
 use scrimp_model::member::Role;
 use scrimp_model::name::ClusterName;
 use scrimp_model::redact;
+use scrimp_model::shared_settings::SharedSetting;
 
-use super::app;
 use super::error::{ConfigErrors, ErrorCollector, SourcePosition};
 use super::section::Section;
 use super::tree::{Entry, Node, Value};
+use super::{app, shared};
 
 /// Returns the text of a configuration file. `apps` are applications in the format of `--app`. Reading the file gives the
-/// same settings as these arguments.
+/// same settings as these arguments. Only a balancer gets `settings`, except for those that are
+/// [not copied](crate::not_copied).
 ///
 /// # Errors
 /// If an application has errors.
-pub fn compose(role: Role, cluster: &ClusterName, seeds: &[String], apps: &[String]) -> Result<String, ConfigErrors> {
+pub fn compose(
+    role: Role,
+    cluster: &ClusterName,
+    seeds: &[String],
+    settings: &[SharedSetting],
+    apps: &[String],
+) -> Result<String, ConfigErrors> {
     let config_errors = ErrorCollector::default();
     let seeds: Vec<String> = seeds.iter().map(|seed| quote(seed)).collect();
     let mut text = format!(
@@ -27,11 +35,15 @@ pub fn compose(role: Role, cluster: &ClusterName, seeds: &[String], apps: &[Stri
         seeds.join(", ")
     );
     if role == Role::Balancer {
-        text += "\n[lb]\n";
+        text += &shared::tables(settings);
     }
     let mut read = Vec::new();
     for spec in apps {
         if spec.parse::<Engine>().is_ok() {
+            if role == Role::Balancer {
+                let message = "only a backend offers the applications in containers: join without --lb";
+                config_errors.add(SourcePosition::flag("--app"), message);
+            }
             let _ = write!(text, "\n[[app]]\nbackends = {}\n", quote(spec));
             continue;
         }
@@ -70,7 +82,7 @@ fn value(key: &str, node: &Node) -> String {
 }
 
 /// Quotes a string without control characters. For that, JSON and TOML have the same rules.
-fn quote(text: &str) -> String {
+pub(super) fn quote(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
@@ -89,7 +101,7 @@ mod tests {
         ]
         .map(str::to_owned);
         let seeds = ["10.0.0.1:7377".to_owned(), "s3://bucket/a?region=\"x\"".to_owned()];
-        let text = compose(Role::Backend, &"shop".parse().unwrap(), &seeds, &specs).unwrap();
+        let text = compose(Role::Backend, &"shop".parse().unwrap(), &seeds, &[], &specs).unwrap();
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("scrimp.toml"), text).unwrap();
         let none = |_: &str| None;
@@ -111,7 +123,8 @@ mod tests {
             ("web:auto", "scrimp starts no program here"),
             ("web:80\n80", "port"),
         ] {
-            let error = compose(Role::Backend, &"a".parse().unwrap(), &[], &[spec.to_owned()]).unwrap_err().to_string();
+            let error =
+                compose(Role::Backend, &"a".parse().unwrap(), &[], &[], &[spec.to_owned()]).unwrap_err().to_string();
             assert!(error.contains(config_error), "{spec}: {error}");
         }
     }

@@ -338,7 +338,7 @@ fn network(given: &str) -> Result<IpNet, String> {
 }
 
 /// Cloudflare's networks, from <https://www.cloudflare.com/ips/>. They have not changed since 2021.
-const CLOUDFLARE: [&str; 22] = [
+pub(super) const CLOUDFLARE: [&str; 22] = [
     "173.245.48.0/20",
     "103.21.244.0/22",
     "103.22.200.0/22",

@@ -24,6 +24,7 @@ mod log;
 mod node;
 mod reload;
 mod section;
+mod shared;
 mod source;
 mod state;
 mod tree;
@@ -48,6 +49,7 @@ use scrimp_discovery::Engine;
 use scrimp_model::member::Role;
 use scrimp_sys::state_file::StateDirectory;
 use section::Section;
+pub use shared::not_copied;
 use source::specs_from_flag_or_env;
 use tree::Parsed;
 

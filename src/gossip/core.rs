@@ -53,7 +53,7 @@ use rand::rngs::StdRng;
 use scrimp_model::app::{App, Offer};
 use scrimp_model::deploy::Deploys;
 use scrimp_model::document::{DocumentDigest, Indexes, Topic};
-use scrimp_model::member::{MemberState, NodeId, Reach, Role, Roster};
+use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_report::{JoinReport, OfferFeedback};
 
@@ -103,6 +103,8 @@ pub(crate) enum Input<'a> {
     Seeds(Vec<SocketAddr>),
     /// Members have had these addresses, and may be back.
     RequestJoin(Vec<SocketAddr>),
+    /// An earlier process of this node has seen these members going down.
+    Remember(Vec<Member>),
     /// The applications of this node, or their states, changed.
     Offer(Offer),
     /// This balancer is about to stop, or no longer.
@@ -414,6 +416,7 @@ impl Core {
             Input::Message { from, bytes } => return self.receive(now, from, bytes),
             Input::Seeds(found) => self.set_seeds(now, &found),
             Input::RequestJoin(addresses) => self.request_join(&addresses),
+            Input::Remember(vanished) => self.remember(now, vanished),
             Input::Stopping(is_stopping) => self.set_stopping(now, is_stopping),
             Input::Deploys(deploys) => self.set_deploys(now, deploys),
             Input::Offer(offer) => self.set_offer(now, offer),

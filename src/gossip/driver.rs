@@ -10,6 +10,7 @@ use scrimp_model::app::App;
 use scrimp_model::document::{DocumentDigest, Indexes, Topic};
 use scrimp_model::member::{NodeId, Roster};
 use scrimp_model::name::ClusterName;
+use scrimp_model::shared_settings::SharedSetting;
 use scrimp_report::log::Limiter;
 use scrimp_report::problem::{Alerting, Kind};
 use scrimp_report::{GossipCounters, JoinReport, KeyId, KeyReport};
@@ -225,6 +226,7 @@ impl Loop {
                 Event::Readable => {}
                 Event::Command(Command::Seeds(found)) => self.decide(Input::Seeds(found)),
                 Event::Command(Command::RequestJoin(addresses)) => self.decide(Input::RequestJoin(addresses)),
+                Event::Command(Command::Remember(vanished)) => self.decide(Input::Remember(vanished)),
                 Event::Command(Command::Stopping(is_stopping)) => self.decide(Input::Stopping(is_stopping)),
                 Event::Command(Command::Deploys(deploys)) => self.decide(Input::Deploys(deploys)),
                 Event::Command(Command::Offer(offer)) => self.decide(Input::Offer(offer)),
@@ -246,8 +248,8 @@ impl Loop {
                     self.rekey(&keys);
                     let _ = done.send(());
                 }
-                Event::Command(Command::Invite(seeds, valid_for, done)) => {
-                    let _ = done.send(self.invite(seeds, valid_for));
+                Event::Command(Command::Invite(seeds, settings, valid_for, done)) => {
+                    let _ = done.send(self.invite(seeds, settings, valid_for));
                 }
                 Event::Command(Command::ListInvitations(done)) => {
                     let _ = done.send(stream::lock(&self.invitations).list(began));
@@ -298,12 +300,17 @@ impl Loop {
         self.leaver.take().map(|done| done.send(()));
     }
 
-    fn invite(&self, seeds: Vec<String>, valid_for: Duration) -> Result<Invitation, String> {
+    fn invite(
+        &self,
+        seeds: Vec<String>,
+        settings: Vec<SharedSetting>,
+        valid_for: Duration,
+    ) -> Result<Invitation, String> {
         let (now, wall) = (Instant::now(), SystemTime::now());
         let ends = now.checked_add(valid_for).zip(wall.checked_add(valid_for));
         let (until, wall_until) = ends.ok_or("this time is too long")?;
         let invitation = Invitation::new(self.core.identity().addr, wall_until, rand::random());
-        stream::lock(&self.invitations).add(&invitation, seeds, now, until)?;
+        stream::lock(&self.invitations).add(&invitation, seeds, settings, now, until)?;
         info!("invitation {} was created: one machine can use it until {}", invitation.id(), Time::from(wall_until));
         Ok(invitation)
     }

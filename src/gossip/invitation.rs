@@ -22,6 +22,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use scrimp_model::name::ClusterName;
+use scrimp_model::shared_settings::SharedSetting;
 use scrimp_report::InvitationReport;
 use serde::{Deserialize, Serialize};
 
@@ -41,7 +42,9 @@ const OPEN_MAX: usize = 64;
 /// Maximum number of seeds in a [`Welcome`], and of bytes in each. The largest welcome must fit into one Noise
 /// message of 65,535 bytes.
 const SEEDS_MAX: usize = 64;
-const SEED_BYTES_MAX: usize = 1000;
+const SEED_BYTES_MAX: usize = 500;
+/// Maximum size of the encoded settings in a [`Welcome`].
+const SETTINGS_BYTES_MAX: usize = 32_000;
 
 /// A one-time token for joining a cluster. Its text form is `scrimp1-` followed by base64url, and is a secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -160,24 +163,26 @@ pub struct Welcome {
     pub keys: Vec<ClusterKey>,
     /// The addresses of seeds. They are not validated yet.
     pub seeds: Vec<String>,
+    /// The settings in which balancers must agree. They are not validated yet.
+    pub settings: Vec<SharedSetting>,
     /// The balancer's time in Unix seconds.
     pub time: u64,
 }
 
-type EncodedWelcome = (ClusterName, Vec<[u8; 32]>, Vec<String>, u64);
+type EncodedWelcome = (ClusterName, Vec<[u8; 32]>, Vec<String>, Vec<SharedSetting>, u64);
 
 impl Welcome {
     pub(super) fn encode(self) -> Vec<u8> {
         let keys = self.keys.into_iter().map(|key| key.0).collect();
-        let welcome: EncodedWelcome = (self.cluster, keys, self.seeds, self.time);
+        let welcome: EncodedWelcome = (self.cluster, keys, self.seeds, self.settings, self.time);
         postcard::to_allocvec(&welcome).expect("a welcome can be encoded")
     }
 
     /// Reads the payload of a response. Returns `None` if it is malformed or has too many parts.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let ((cluster, keys, seeds, time), rest) = postcard::take_from_bytes::<EncodedWelcome>(bytes).ok()?;
+        let ((cluster, keys, seeds, settings, time), rest) = postcard::take_from_bytes::<EncodedWelcome>(bytes).ok()?;
         let is_valid = rest.is_empty() && (1..=KEYS_MAX).contains(&keys.len()) && seeds.len() <= SEEDS_MAX;
-        is_valid.then(|| Self { cluster, keys: keys.into_iter().map(ClusterKey).collect(), seeds, time })
+        is_valid.then(|| Self { cluster, keys: keys.into_iter().map(ClusterKey).collect(), seeds, settings, time })
     }
 }
 
@@ -189,15 +194,17 @@ struct Open {
     keys: Keys,
     until: Instant,
     seeds: Vec<String>,
+    settings: Vec<SharedSetting>,
     report: InvitationReport,
 }
 
 impl Invitations {
-    /// Adds an invitation. Returns an error if too many are open.
+    /// Adds an invitation. Returns an error if too many are open, or if the settings are too long.
     pub(super) fn add(
         &mut self,
         invitation: &Invitation,
         seeds: Vec<String>,
+        settings: Vec<SharedSetting>,
         now: Instant,
         until: Instant,
     ) -> Result<(), String> {
@@ -207,10 +214,13 @@ impl Invitations {
                 "{OPEN_MAX} invitations were not used yet: use one of them, or run `scrimp invite --revoke all`"
             ));
         }
+        if !postcard::to_allocvec(&settings).is_ok_and(|bytes| bytes.len() <= SETTINGS_BYTES_MAX) {
+            return Err("the settings of [lb] are too long for an invitation: copy the files by hand".to_owned());
+        }
         let seeds = seeds.into_iter().filter(|seed| seed.len() <= SEED_BYTES_MAX).take(SEEDS_MAX).collect();
         let expires = (UNIX_EPOCH + Duration::from_secs(invitation.until)).into();
         let report = InvitationReport { id: invitation.id(), expires };
-        self.0.push(Open { keys: invitation.keys(), until, seeds, report });
+        self.0.push(Open { keys: invitation.keys(), until, seeds, settings, report });
         Ok(())
     }
 
@@ -225,19 +235,19 @@ impl Invitations {
         revoked.filter(|open| open.until > now).map(|open| open.report.id).collect()
     }
 
-    /// Answers a request, and forgets its invitation. `welcome` gets the invitation's seeds. Returns `None` if the request
-    /// is invalid.
+    /// Answers a request, and forgets its invitation. `welcome` gets the invitation's seeds and settings. Returns `None`
+    /// if the request is invalid.
     pub(super) fn answer(
         &mut self,
         request: &[u8],
         now: Instant,
-        welcome: impl FnOnce(Vec<String>) -> Welcome,
+        welcome: impl FnOnce(Vec<String>, Vec<SharedSetting>) -> Welcome,
     ) -> Option<Vec<u8>> {
         self.0.retain(|open| open.until > now);
         let (prologue, message) = request.split_first_chunk::<{ 1 + ID_BYTES }>()?;
         let at = self.0.iter().position(|open| open.keys.prologue == *prologue)?;
-        let Open { keys, seeds, .. } = &self.0[at];
-        let payload = || welcome(seeds.clone()).encode();
+        let Open { keys, seeds, settings, .. } = &self.0[at];
+        let payload = || welcome(seeds.clone(), settings.clone()).encode();
         let response = noise::Handshake::new(&keys.secret, prologue).respond(message, payload)?;
         self.0.remove(at);
         Some(response)
@@ -246,6 +256,8 @@ impl Invitations {
 
 #[cfg(test)]
 mod tests {
+    use scrimp_model::shared_settings::SharedValue;
+
     use super::*;
 
     const HOUR: Duration = Duration::from_secs(3600);
@@ -254,13 +266,13 @@ mod tests {
         Invitation::new("10.0.0.1:7377".parse().unwrap(), UNIX_EPOCH + 500_000 * HOUR, [secret; 16])
     }
 
-    fn welcome(seeds: Vec<String>) -> Welcome {
-        Welcome { cluster: "shop".parse().unwrap(), keys: vec![ClusterKey([7; 32])], seeds, time: 5 }
+    fn welcome(seeds: Vec<String>, settings: Vec<SharedSetting>) -> Welcome {
+        Welcome { cluster: "shop".parse().unwrap(), keys: vec![ClusterKey([7; 32])], seeds, settings, time: 5 }
     }
 
     fn open(now: Instant) -> Invitations {
         let mut open = Invitations::default();
-        open.add(&invitation(1), vec!["10.0.0.1:7377".to_owned()], now, now + HOUR).unwrap();
+        open.add(&invitation(1), vec!["10.0.0.1:7377".to_owned()], Vec::new(), now, now + HOUR).unwrap();
         open
     }
 
@@ -275,7 +287,7 @@ mod tests {
         assert_eq!(open.answer(&another, now, welcome), None, "a new request for a used invitation");
         assert_eq!(second.open(&response), None, "another holder of the invitation cannot read the response");
         let payload = initiator.open(&response).unwrap();
-        assert_eq!(Welcome::decode(&payload), Some(welcome(vec!["10.0.0.1:7377".to_owned()])));
+        assert_eq!(Welcome::decode(&payload), Some(welcome(vec!["10.0.0.1:7377".to_owned()], Vec::new())));
     }
 
     #[test]
@@ -319,17 +331,21 @@ mod tests {
         let now = Instant::now();
         let mut open = Invitations::default();
         for _ in 0..OPEN_MAX {
-            open.add(&invitation(1), Vec::new(), now, now + HOUR).unwrap();
+            open.add(&invitation(1), Vec::new(), Vec::new(), now, now + HOUR).unwrap();
         }
-        assert!(open.add(&invitation(1), Vec::new(), now, now + HOUR).is_err());
-        assert!(open.add(&invitation(1), Vec::new(), now + HOUR, now + 2 * HOUR).is_ok());
+        assert!(open.add(&invitation(1), Vec::new(), Vec::new(), now, now + HOUR).is_err());
+        assert!(open.add(&invitation(1), Vec::new(), Vec::new(), now + HOUR, now + 2 * HOUR).is_ok());
     }
 
     #[test]
     fn largest_welcome_fits_into_a_response() {
         let (now, mut open) = (Instant::now(), Invitations::default());
-        open.add(&invitation(1), vec!["s".repeat(SEED_BYTES_MAX); SEEDS_MAX + 1], now, now + HOUR).unwrap();
-        let largest = |seeds| Welcome { keys: vec![ClusterKey([7; 32]); KEYS_MAX], time: u64::MAX, ..welcome(seeds) };
+        let settings = |bytes| vec![SharedSetting { key: "k".repeat(bytes), value: SharedValue::Unset }];
+        assert!(open.add(&invitation(1), Vec::new(), settings(SETTINGS_BYTES_MAX), now, now + HOUR).is_err());
+        let seeds = vec!["s".repeat(SEED_BYTES_MAX); SEEDS_MAX + 1];
+        open.add(&invitation(1), seeds, settings(SETTINGS_BYTES_MAX - 5), now, now + HOUR).unwrap();
+        let keys = vec![ClusterKey([7; 32]); KEYS_MAX];
+        let largest = |seeds, settings| Welcome { keys, time: u64::MAX, ..welcome(seeds, settings) };
         let (initiator, request) = invitation(1).request();
         let payload = initiator.open(&open.answer(&request, now, largest).unwrap()).unwrap();
         assert_eq!(Welcome::decode(&payload).unwrap().seeds.len(), SEEDS_MAX);

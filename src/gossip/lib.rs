@@ -50,8 +50,9 @@ pub use invitation::{Invitation, Welcome};
 use scrimp_model::app::Offer;
 use scrimp_model::deploy::Deploys;
 use scrimp_model::document::{DocumentDigest, Documents, Indexes, Topic};
-use scrimp_model::member::{NodeId, Role, Roster};
+use scrimp_model::member::{Member, NodeId, Role, Roster};
 use scrimp_model::name::{ClusterName, NodeName};
+use scrimp_model::shared_settings::SharedSetting;
 use scrimp_report::{GossipCounters, InvitationReport, JoinReport, KeyReport, OfferFeedback};
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
@@ -114,6 +115,7 @@ pub struct Gossip {
 enum Command {
     Seeds(Vec<SocketAddr>),
     RequestJoin(Vec<SocketAddr>),
+    Remember(Vec<Member>),
     Offer(Offer),
     Stopping(bool),
     Deploys(Deploys),
@@ -124,7 +126,7 @@ enum Command {
     LocalAddresses(Vec<IpAddr>),
     Advertise(SocketAddr),
     Rekey(Vec<ClusterKey>, oneshot::Sender<()>),
-    Invite(Vec<String>, Duration, oneshot::Sender<Result<Invitation, String>>),
+    Invite(Vec<String>, Vec<SharedSetting>, Duration, oneshot::Sender<Result<Invitation, String>>),
     ListInvitations(oneshot::Sender<Vec<InvitationReport>>),
     RevokeInvitations(Option<String>, oneshot::Sender<usize>),
     WaitForDelivery(oneshot::Sender<()>),
@@ -243,6 +245,12 @@ impl Gossip {
         self.command(Command::RequestJoin(addresses)).await;
     }
 
+    /// Adds members that an earlier process of this node has seen going down. The roster lists them without their
+    /// applications, until they return or have been down for an hour.
+    pub async fn remember(&self, vanished: Vec<Member>) {
+        self.command(Command::Remember(vanished)).await;
+    }
+
     /// Replaces the offer of this node. The caller must have checked it with [`Offer::check`].
     pub async fn offer(&self, offer: Offer) {
         self.command(Command::Offer(offer)).await;
@@ -279,16 +287,22 @@ impl Gossip {
         Ok(())
     }
 
-    /// Creates an invitation that one new machine can use within `valid_for`. It will get the cluster keys and these seeds.
+    /// Creates an invitation that one new machine can use within `valid_for`. It will get the cluster keys, these
+    /// seeds and these settings.
     ///
     /// # Errors
     /// If this node has no cluster key, or if too many invitations are unused and not yet expired.
-    pub async fn invite(&self, seeds: Vec<String>, valid_for: Duration) -> Result<Invitation, String> {
+    pub async fn invite(
+        &self,
+        seeds: Vec<String>,
+        settings: Vec<SharedSetting>,
+        valid_for: Duration,
+    ) -> Result<Invitation, String> {
         if !self.has_keys {
             return Err(NO_KEY_TO_GIVE.to_owned());
         }
         let (done, invitation) = oneshot::channel();
-        self.command(Command::Invite(seeds, valid_for, done)).await;
+        self.command(Command::Invite(seeds, settings, valid_for, done)).await;
         invitation.await.unwrap_or_else(|_| Err("the node is shutting down".to_owned()))
     }
 

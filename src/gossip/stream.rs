@@ -175,7 +175,7 @@ impl Server {
         let keyring = self.keys.get().keyring;
         let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let keys = keyring.secrets().cloned().collect();
-        let welcome = |seeds| Welcome { cluster: keyring.cluster().clone(), keys, seeds, time };
+        let welcome = |seeds, settings| Welcome { cluster: keyring.cluster().clone(), keys, seeds, settings, time };
         let response = lock(&self.invitations).answer(request, Instant::now(), welcome)?;
         info!("{from} has used invitation {} and has the cluster key now", invitation::id_of(request));
         Some(response)
@@ -271,7 +271,7 @@ pub(super) async fn diagnose_seed(addr: SocketAddr, keys: &Keys) -> String {
     }
 }
 
-/// Redeems an invitation: connects to the balancer over TCP, and returns the cluster's name, keys and seeds.
+/// Redeems an invitation: connects to the balancer over TCP, and returns the cluster's name, keys, seeds and settings.
 ///
 /// # Errors
 /// If the balancer cannot be reached or refuses the invitation. The error says what to do.

@@ -111,11 +111,12 @@ pub fn invite(bytes: &[u8]) {
     aws_lc_rs::rand::fill(&mut secret).expect("the system has random bytes");
     let invitation = Invitation::new(address(1), SystemTime::UNIX_EPOCH + hour, secret);
     let mut open = Invitations::default();
-    open.add(&invitation, Vec::new(), now, now + hour).expect("no other invitation is open");
-    let welcome = |seeds| Welcome {
+    open.add(&invitation, Vec::new(), Vec::new(), now, now + hour).expect("no other invitation is open");
+    let welcome = |seeds, settings| Welcome {
         cluster: "fuzz".parse().expect("a valid name"),
         keys: vec![ClusterKey([1; 32])],
         seeds,
+        settings,
         time: 1,
     };
     let (initiator, request) = invitation.request();

@@ -28,4 +28,5 @@ pub mod outlier;
 pub mod path;
 pub mod pool;
 pub mod redact;
+pub mod shared_settings;
 pub mod timeouts;

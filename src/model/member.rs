@@ -1,5 +1,6 @@
 //! Cluster membership: the roster of all members with their roles and states, as one immutable snapshot.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -154,6 +155,23 @@ impl Roster {
     pub fn active(&self, role: Role) -> usize {
         self.members.iter().filter(|member| member.state.is_active() && member.role == Some(role)).count()
     }
+
+    /// Returns the members that are down without having left, and do not answer this node. A node has returned if a
+    /// member with its name and role is there or has left since, whatever its id and address are.
+    #[must_use]
+    pub fn vanished(&self) -> Vec<&Member> {
+        let is_there =
+            |run: &Member| run.state.is_active() || run.state == MemberState::Down && run.reach == Reach::Answers;
+        let rank = |run: &Member| (is_there(run), run.since, run.state);
+        let mut last_runs = BTreeMap::new();
+        for run in self.members.iter().filter(|member| member.name.is_some()) {
+            let last = last_runs.entry((&run.name, run.role)).or_insert(run);
+            if rank(run) > rank(last) {
+                *last = run;
+            }
+        }
+        last_runs.into_values().filter(|run| run.state == MemberState::Down && !is_there(run)).collect()
+    }
 }
 
 #[cfg(any(test, feature = "testing"))]
@@ -195,6 +213,44 @@ mod testing {
                 ..member.clone()
             };
             Self { cluster: "test".parse().unwrap(), me: me.id, members: vec![me, member] }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::app::Protocol;
+    use crate::name::Port;
+
+    #[test]
+    fn last_run_of_a_name_decides_whether_it_has_vanished() {
+        use MemberState::{Alive, Down, Left, Suspect};
+        let mut roster =
+            Roster::of_one(([10, 0, 0, 1], 80).into(), Protocol::Http, Port::new(80).unwrap(), Reach::Unknown);
+        let template = roster.members[1].clone();
+        let run = |state, second| Member {
+            id: NodeId(second),
+            state,
+            since: SystemTime::UNIX_EPOCH + Duration::from_secs(second),
+            ..template.clone()
+        };
+        for (runs, expected) in [
+            (vec![run(Down, 1)], Some(1)),
+            (vec![run(Left, 1)], None),
+            (vec![run(Suspect, 1)], None),
+            (vec![Member { reach: Reach::Answers, ..run(Down, 1) }], None),
+            (vec![run(Down, 2), run(Alive, 1)], None),
+            (vec![run(Down, 1), run(Left, 2)], None),
+            (vec![run(Down, 2), Member { reach: Reach::Answers, ..run(Left, 1) }], Some(2)),
+            (vec![run(Down, 1), run(Down, 2)], Some(2)),
+            (vec![run(Down, 1), Member { role: Some(Role::Balancer), ..run(Alive, 2) }], Some(1)),
+        ] {
+            roster.members = runs;
+            let vanished: Vec<u64> = roster.vanished().iter().map(|member| member.id.0).collect();
+            assert_eq!(vanished, Vec::from_iter(expected), "{:?}", roster.members);
         }
     }
 }

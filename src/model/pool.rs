@@ -290,6 +290,19 @@ impl Pools {
         endpoint.is_some_and(|endpoint| endpoint.condition.health() == BackendHealth::Busy)
     }
 
+    /// Whether a backend is suspected or down.
+    #[must_use]
+    pub fn seems_gone(&self, backend: &Backend) -> bool {
+        self.endpoints.get(&(backend.app.clone(), backend.address)).is_some_and(Endpoint::seems_gone)
+    }
+
+    /// Whether there are backends, and each of them seems to be gone or fails its health check.
+    #[must_use]
+    pub fn all_backends_fail(&self) -> bool {
+        let fails = |endpoint: &Endpoint| endpoint.seems_gone() || endpoint.condition.app_state == AppState::Starting;
+        !self.endpoints.is_empty() && self.endpoints.values().all(fails)
+    }
+
     /// Whether another backend of the same application is healthy and gets requests.
     #[must_use]
     pub fn has_healthy_besides(&self, backend: &Backend) -> bool {

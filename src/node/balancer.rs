@@ -23,6 +23,7 @@ use scrimp_model::app::AppState;
 use scrimp_model::certificate::{Certificate, Managed};
 use scrimp_model::member::Role;
 use scrimp_model::pool::{ListedApp, PoolSettings, Pools, SecureHosts};
+use scrimp_model::shared_settings::SharedSetting;
 use scrimp_offer::feedback::{Feedback, OpenInOldProcesses};
 use scrimp_offer::offering::{Offering, OpenHere};
 use scrimp_offer::{DRAIN_TIMEOUT, listed};
@@ -100,6 +101,8 @@ struct Balancer {
     /// The open connections of older processes.
     elsewhere: watch::Receiver<OpenInOldProcesses>,
     pool_settings: watch::Sender<PoolSettings>,
+    /// The settings in use in which all balancers must agree.
+    shared_settings: watch::Sender<Vec<SharedSetting>>,
     /// The applications whose backends run no scrimp.
     listed: watch::Sender<Arc<Vec<AppConfig>>>,
     /// The applications of this machine.
@@ -121,6 +124,7 @@ impl Balancer {
         let mut node = Node::start(config, Role::Balancer).await?;
         let is_successor = node.old.is_some();
         let pool_settings = watch::Sender::new(node.config.lb.pools.clone());
+        let shared_settings = watch::Sender::new(node.config.lb.shared());
         let connect_failures = watch::Sender::new(Arc::default());
         let findings = watch::Sender::new(Arc::default());
         let hosts = watch::Sender::new(SecureHosts::default());
@@ -147,7 +151,7 @@ impl Balancer {
         let mut sources = node.sources(Role::Balancer);
         sources.lists = Some(lists);
         sources.pools = Some(pools.clone());
-        sources.invitations = Some(invitations::serve(&mut node));
+        sources.invitations = Some(invitations::serve(&mut node, shared_settings.subscribe()));
         sources.local_apps = Some(offering.offered());
         let (requests, answer) = offering.answer_requests(node.closed.clone());
         node.spawn(answer);
@@ -191,6 +195,7 @@ impl Balancer {
             pools,
             elsewhere,
             pool_settings,
+            shared_settings,
             listed,
             offering,
             is_successor,
@@ -211,6 +216,7 @@ impl Balancer {
         self.offering.replace_apps(of_this_machine(&self.node.config)).await;
         let lb = &mut self.node.config.lb;
         lb.reload(new.lb);
+        self.shared_settings.send_replace(lb.shared());
         self.certificates.send_replace(lb.certificates.clone());
         self.generate.send_replace(lb.generate.clone());
         self.inbox.iter().for_each(|inbox| inbox.rekey(&acme::secrets(&self.node.config)));

@@ -143,6 +143,7 @@ impl Node {
         let balancers = Balancers::default();
         if let Some((_, node)) = &old {
             balancers.publish(|state| state.clone_from(&node.state));
+            gossip.remember(node.vanished.clone()).await;
             gossip.seeds(node.members.clone()).await;
         }
         info!(

@@ -5,6 +5,7 @@ mod drains;
 pub(crate) mod link;
 pub(crate) mod sockets;
 pub(crate) mod takeover;
+mod vanished;
 
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt as _;
@@ -117,8 +118,8 @@ impl Successor {
         new.wait_for("prepared").await?;
         let started = old.first_started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
         let drained = drains::write_own(drained.as_deref());
-        let state = old.balancers.own().get().to_json();
-        let node = format!("{started} {} {drained}\t{state}", known_members(&old.gossip.roster.get()));
+        let (state, roster) = (old.balancers.own().get().to_json(), old.gossip.roster.get());
+        let node = format!("{started} {} {drained} {}\t{state}", known_members(&roster), vanished::write(&roster));
         new.pause = Some(old.gossip.pause().await);
         new.link.send("begin", &node).await?;
         new.wait_for("ready").await?;

@@ -148,7 +148,8 @@ fn connect(
                 shared.counters.retries.inc();
             }
             let connected = {
-                let connecting = pin!(connect::backend(&worker, &lease, None, config.timeouts.connect));
+                let timeout = attempts.connect_timeout(&worker, &config, &pool, lease.backend());
+                let connecting = pin!(connect::backend(&worker, &lease, None, timeout));
                 tokio::select! {
                     biased;
                     connected = run_until_removed(shared, &lease, connecting) => connected,

@@ -529,9 +529,12 @@ pub struct CertificateReport {
     pub names: Vec<String>,
     /// The last moment at which it is valid. `None` if this process may not read the file, but nginx may.
     pub expires: Option<Time>,
-    /// When this balancer will renew it by itself. `None` if no backend offers its name any more.
+    /// When this balancer will renew it by itself. `None` if it does not.
     #[serde(default)]
     pub renews: Option<Time>,
+    /// Why this balancer does not renew a certificate that it or another balancer has got by itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub not_renewed: Option<String>,
     /// The reason why the certificate is still missing, if this balancer gets it by itself.
     #[serde(default)]
     pub waits: Option<String>,

@@ -3,4 +3,5 @@
 mod history;
 mod outliers;
 mod ready;
+mod status;
 mod watch;

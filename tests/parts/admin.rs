@@ -415,11 +415,12 @@ async fn each_backend_state_has_its_reason() {
             "node-3 ready: another member did not hear from its node; it still gets requests",
             "node-4 ready: the gossip takes its node for down, but it answers: it still gets requests",
             "node-5 suspected: it does not answer this balancer's probes",
+            "node-6 down: its node is down",
         ]
     );
     let seen = show(&[(Alive, Reach::Silent), (Down, Reach::Silent)], false).await;
     let last = "node-2 suspected: it does not answer this balancer's probes; last resort, no other is left";
-    assert_eq!(seen, [last]);
+    assert_eq!(seen, [last, "node-3 down: its node is down"]);
     assert_eq!(server.number("scrimp_last_resort_routes").await, Some(1.0));
     let problems = server.client().status().await.unwrap().problems;
     assert!(problems.iter().any(|text| text.contains("web on port 80 has no backend that answers")), "{problems:?}");
@@ -447,7 +448,7 @@ async fn different_offers_of_one_name_are_separate_entries() {
 }
 
 #[tokio::test]
-async fn status_of_a_healthy_node_lists_only_routes_without_backend() {
+async fn status_of_a_healthy_node_lists_only_missing_backends() {
     let server = serve();
     let status = server.client().status().await.unwrap();
     assert_eq!((status.node.id.as_str(), status.node.address.as_deref()), ("0000000000000001", Some("10.0.0.1:7377")));
@@ -455,7 +456,8 @@ async fn status_of_a_healthy_node_lists_only_routes_without_backend() {
     assert_eq!((counts.balancers, counts.backends, counts.suspect, counts.down, counts.silent), (1, 2, 1, 1, 1));
     let lost = "application lost on port 80 has no backend that answers this balancer: the remaining backends get \
                 requests as a last resort";
-    assert_eq!(status.problems, ["application new on port 80 has no ready backend", lost]);
+    assert_eq!(status.problems[..2], ["application new on port 80 has no ready backend", lost]);
+    assert!(status.problems[2].starts_with("backend node-4 (10.0.0.4) has vanished") && status.problem_count == 3);
     let text = table::status(&status, SystemTime::now(), 100);
     assert!(text.starts_with("node-1: balancer of cluster default, ready\n"), "{text}");
     assert!(text.lines().all(|line| line.len() <= 120), "{text}");
@@ -503,9 +505,9 @@ async fn status_lists_all_problems() {
     ] {
         assert!(status.problems.iter().any(|problem| problem.contains(words)), "{words}: {:?}", status.problems);
     }
-    assert!(text.contains("6 problems:"), "{text}");
+    assert!(text.contains("7 problems:"), "{text}");
     let kinds: Vec<&str> = status.problem_details.iter().map(|problem| problem.kind.as_str()).collect();
-    assert_eq!(kinds, ["alone", "seed-store", "listen-port", "generate", "refused-offer", "app-not-ready"]);
+    assert_eq!(kinds, ["alone", "seed-store", "listen-port", "generate", "refused-offer", "app-not-ready", "vanished"]);
     assert!(status.problem_details[4].subject == "smtp of node-2" && status.problem_details[4].remedy.is_some());
     assert_eq!(server.number("scrimp_problems{kind=\"listen-port\"}").await, Some(1.0));
 

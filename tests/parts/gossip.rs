@@ -221,7 +221,7 @@ async fn recorded_invitation_gives_nothing_away() {
     let middle = TcpListener::bind("127.0.0.1:0").unwrap();
     let lb = bound.start(middle.local_addr().unwrap(), Arc::default()).unwrap();
     let (seeds, hour) = (vec!["10.0.0.1:7377".to_owned()], Duration::from_secs(3600));
-    let invitation = lb.invite(seeds.clone(), hour).await.unwrap();
+    let invitation = lb.invite(seeds.clone(), Vec::new(), hour).await.unwrap();
     let recorder = std::thread::spawn(move || {
         let mut stream = middle.accept().unwrap().0;
         // A length of 4 bytes, and as many bytes as that says.
@@ -246,7 +246,7 @@ async fn recorded_invitation_gives_nothing_away() {
         assert!(![&request[..], &response].concat().windows(secret.len()).any(|part| part == secret), "{secret:?}");
     }
     assert_eq!(tell(lb_address, &request), b"", "the balancer answers a repeated request");
-    let unused = lb.invite(Vec::new(), hour).await.unwrap();
+    let unused = lb.invite(Vec::new(), Vec::new(), hour).await.unwrap();
     assert_eq!(tell(lb_address, &request), b"", "a request for another invitation is answered");
     assert_ne!(unused, invitation);
     assert!(lb.counters.questions_refused.get() >= 2);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use scrimp_model::member::Member;
 
 use super::{Apps, Core, Effect, Extension, Identity, MemberState, NodeId, Peer, Presence, Reach, Role, Roster, Timer};
-use crate::record::build_offer;
+use crate::record::{Record, build_offer};
 
 /// Debounce time: changes are batched before a new roster is published.
 const PUBLISH_DELAY: Duration = Duration::from_millis(20);
@@ -40,6 +40,18 @@ impl Core {
             self.published.1 = Some(join);
         }
         self.publish_indexes();
+    }
+
+    /// Adds members that are down. Their records have version 0, so the real record of one that returns is newer.
+    pub(super) fn remember(&mut self, now: Instant, vanished: Vec<Member>) {
+        for Member { id: node, name, role, address, since, .. } in vanished {
+            let (Some(name), Some(role), false) = (name, role, self.peers.contains_key(&node)) else { continue };
+            let (presence, apps) = (Presence::Staying, Apps::Inline(Vec::new()));
+            let peer = self.peer_entry(now, node, address);
+            peer.record = Some(Record { node, version: 0, name, role, presence, states: Vec::new(), apps });
+            (peer.state, peer.was_in_roster) = ((MemberState::Down, since), true);
+        }
+        self.schedule_publish(now);
     }
 
     fn roster(&mut self, now: Instant) -> Roster {

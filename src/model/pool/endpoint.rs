@@ -43,6 +43,13 @@ pub struct Endpoint {
     is_load_renewed: bool,
 }
 
+impl Endpoint {
+    /// Whether it is suspected or down. A busy backend is still there.
+    pub(super) fn seems_gone(&self) -> bool {
+        matches!(self.condition.health(), BackendHealth::Suspected | BackendHealth::Down)
+    }
+}
+
 /// An application to which this balancer cannot connect.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Unreachable {

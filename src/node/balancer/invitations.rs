@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use scrimp_admin::InvitationRequest;
 use scrimp_model::member::{Member, Role, Roster};
+use scrimp_model::shared_settings::SharedSetting;
 use scrimp_sys::watch::Watched as _;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use crate::Node;
 
@@ -14,8 +15,8 @@ const REQUESTS_MAX: usize = 4;
 /// Maximum number of balancers whose addresses a new machine gets.
 const ADDRESSES_MAX: usize = 8;
 
-/// Starts to answer requests for invitations. Returns the channel for them.
-pub(crate) fn serve(node: &mut Node) -> mpsc::Sender<InvitationRequest> {
+/// Starts to answer requests for invitations, which carry the newest `settings`. Returns the channel for them.
+pub(crate) fn serve(node: &mut Node, settings: watch::Receiver<Vec<SharedSetting>>) -> mpsc::Sender<InvitationRequest> {
     let (requests, mut received) = mpsc::channel::<InvitationRequest>(REQUESTS_MAX);
     let (gossip, closed) = (Arc::clone(&node.gossip), node.closed.clone());
     let configured: Vec<String> = node.config.cluster.seed_urls().map(str::to_owned).collect();
@@ -23,7 +24,8 @@ pub(crate) fn serve(node: &mut Node) -> mpsc::Sender<InvitationRequest> {
         while let Some(Some(request)) = closed.run_until_cancelled(received.recv()).await {
             match request {
                 InvitationRequest::Create(valid_for, answer) => {
-                    let invitation = gossip.invite(seeds(&gossip.roster.get(), &configured), valid_for).await;
+                    let seeds = seeds(&gossip.roster.get(), &configured);
+                    let invitation = gossip.invite(seeds, settings.get(), valid_for).await;
                     let _ = answer.send(invitation.map(|invitation| invitation.to_string()));
                 }
                 InvitationRequest::List(answer) => drop(answer.send(gossip.invitations().await)),

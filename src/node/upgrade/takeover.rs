@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
+use scrimp_model::member::Member;
 use scrimp_model::name::AppName;
 use scrimp_model::pool::Pools;
 use scrimp_offer::feedback::{COUNT_INTERVAL, OpenInOldProcesses};
@@ -22,8 +23,8 @@ use scrimp_sys::inherited;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
-use super::drains;
 use super::link::{Link, VARIABLE};
+use super::{drains, vanished};
 
 /// The first value of [`VARIABLE`]: the process must detach itself from the old one.
 pub(crate) const ATTACHED: &str = "attached";
@@ -85,6 +86,8 @@ pub(crate) struct OldNode {
     pub(crate) started: SystemTime,
     /// The addresses of the members whose applications it knows.
     pub(crate) members: Vec<SocketAddr>,
+    /// The members that have vanished within the last hour.
+    pub(crate) vanished: Vec<Member>,
     /// The applications of this machine that are drained until `scrimp undrain`, if any. Empty means all.
     pub(crate) drained: Option<Vec<AppName>>,
     /// The state that it has shared with the other balancers.
@@ -118,6 +121,7 @@ impl Takeover {
         Ok(OldNode {
             started: SystemTime::UNIX_EPOCH + Duration::from_millis(started),
             members: members.split(' ').filter_map(|address| address.parse().ok()).collect(),
+            vanished: vanished::read(members),
             drained: drains::read_own(members),
             state: BalancerState::from_json(state.as_bytes()).unwrap_or_default(),
         })

@@ -180,6 +180,7 @@ pub(crate) struct Attempt<'a> {
     /// The position in the response, if that is a stream.
     pub(super) stream: Option<Box<Boundaries>>,
     pub(super) drain: DrainWatch,
+    connect_timeout: Duration,
     /// Why the last connect failed.
     pub(crate) connect_error: Option<io::Error>,
 }
@@ -193,6 +194,7 @@ impl<'a> Attempt<'a> {
         lease: &'a Lease,
         tried: &'a [SocketAddr],
         Route { pool, changes_seen }: Route,
+        connect_timeout: Duration,
     ) -> Self {
         request.log(|entry| entry.attempt(lease.backend()));
         let pool = Some(pool);
@@ -208,6 +210,7 @@ impl<'a> Attempt<'a> {
             turn: None,
             stream: None,
             drain: DrainWatch::default(),
+            connect_timeout,
             connect_error: None,
         }
     }
@@ -413,7 +416,7 @@ impl<'a> Attempt<'a> {
 
     /// Connects to the backend. Returns `None` if the attempt was given up.
     async fn dial(&mut self) -> Option<io::Result<Stream>> {
-        let (lease, deadline) = (self.lease, self.client.config.timeouts.connect);
+        let (lease, deadline) = (self.lease, self.connect_timeout);
         let server_name = self.server_name();
         let mut connecting = pin!(connect::backend(&self.client.worker, lease, server_name.as_deref(), deadline));
         poll_fn(|cx| match self.watch_backend(cx, true) {

@@ -43,8 +43,8 @@ pub(crate) enum HoldEnd {
 }
 
 impl Hold {
-    /// Begins to hold a request for `lb.hold`. Returns `None` if that is 0.
-    pub(crate) fn begin(client: &Client, request: &mut Request) -> Option<Self> {
+    /// Begins to hold a request for `lb.hold`, at most until `deadline`. Returns `None` if `lb.hold` is 0.
+    pub(crate) fn begin(client: &Client, request: &mut Request, deadline: Option<Instant>) -> Option<Self> {
         if client.config.hold.is_zero() {
             return None;
         }
@@ -53,7 +53,8 @@ impl Hold {
         shared.held_requests.fetch_add(1, Ordering::Relaxed);
         let now = Instant::now();
         request.waits_since.get_or_insert(now);
-        Some(Self { shared, until: now + client.config.hold })
+        let until = now + client.config.hold;
+        Some(Self { shared, until: deadline.map_or(until, |deadline| deadline.min(until)) })
     }
 
     /// Waits until a backend may be able to take the request.

@@ -52,7 +52,7 @@ pub(super) async fn until_answered<F: Downstream>(
             }
             // No backend is left.
             Ok(None) => {
-                hold = hold.or_else(|| Hold::begin(client, request));
+                hold = hold.or_else(|| Hold::begin(client, request, attempts.deadline()));
                 let Some(hold) = &hold else {
                     break if attempts.is_empty() { Page::NoBackend } else { Page::BadGateway };
                 };
@@ -72,7 +72,8 @@ pub(super) async fn until_answered<F: Downstream>(
             client.worker.shared.counters.retries.inc();
         }
         let has_filters = lease.backend().settings.compress || lease.backend().limits.has_bandwidth();
-        let mut attempt = Attempt::new(client, others, request, &lease, attempts.addresses(), route);
+        let timeout = attempts.connect_timeout(&client.worker, &client.config, &route.pool, lease.backend());
+        let mut attempt = Attempt::new(client, others, request, &lease, attempts.addresses(), route, timeout);
         let result = match has_filters {
             // In a box, so that other requests need no memory for it.
             true => Box::pin(attempt.run_with_filters(downstream)).await,

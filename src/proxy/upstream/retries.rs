@@ -3,7 +3,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use scrimp_model::backend::Backend;
+use scrimp_model::pool::Pool;
 use tokio::time::Instant;
+
+use crate::Config;
+use crate::worker::Worker;
 
 /// Maximum number of failed backends; more than most pools have.
 const BACKENDS_MAX: usize = 10;
@@ -11,6 +16,8 @@ const BACKENDS_MAX: usize = 10;
 const SLOW_MAX: usize = 3;
 /// Maximum number of failed backends that received the request: perhaps the request itself makes them fail.
 const RECEIVED_MAX: usize = 3;
+/// Minimum timeout of the last connect before a deadline. Most round trips are shorter.
+const CONNECT_MIN: Duration = Duration::from_millis(200);
 
 /// The backends on which one request or connection has failed. Backends that refuse a connection do so at once, so that
 /// up to 10 can be tried. Of backends that do not answer at all, only 3 are tried.
@@ -22,6 +29,9 @@ pub(crate) struct Attempts {
     /// One connect timeout after the first failure.
     slow_at: Option<Instant>,
     is_slow: bool,
+    /// The end of the time for backends that seem to be gone. `None` until such a backend is tried.
+    deadline: Option<Instant>,
+    is_late: bool,
 }
 
 impl Attempts {
@@ -41,7 +51,32 @@ impl Attempts {
     /// Whether another backend may be tried.
     pub(crate) fn allows_another(&self) -> bool {
         let most = if self.is_slow { SLOW_MAX } else { BACKENDS_MAX };
-        self.addresses.len() < most && self.received < RECEIVED_MAX
+        self.addresses.len() < most && self.received < RECEIVED_MAX && !self.is_late
+    }
+
+    /// Returns the timeout for a connect to `backend` of `pool`. Backends that seem to be gone are a last resort.
+    /// Trying them counts as waiting, so together they get `lb.hold`, or one connect timeout if that is longer.
+    pub(crate) fn connect_timeout(
+        &mut self,
+        worker: &Worker,
+        config: &Config,
+        pool: &Pool,
+        backend: &Backend,
+    ) -> Duration {
+        if pool.is_last_resort && worker.with_pools(|pools| pools.seems_gone(backend)) {
+            return self.time_for_last_resort(config.hold, config.timeouts.connect, Instant::now());
+        }
+        config.timeouts.connect
+    }
+
+    fn time_for_last_resort(&mut self, hold: Duration, connect: Duration, now: Instant) -> Duration {
+        let deadline = *self.deadline.get_or_insert_with(|| now + hold.max(connect));
+        deadline.saturating_duration_since(now).max(CONNECT_MIN).min(connect)
+    }
+
+    /// Returns when the request must stop waiting, if it has tried a backend that seems to be gone.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.deadline
     }
 
     /// Whether the request may wait until its backends can take it. It may not if several have failed after they received
@@ -52,13 +87,16 @@ impl Attempts {
 
     /// Allows all backends again, after the request has waited for them.
     pub(crate) fn begin_again(&mut self) {
-        *self = Self { received: self.received, ..Self::default() };
+        *self = Self { received: self.received, deadline: self.deadline, ..Self::default() };
     }
 
     /// Records a failure. `was_given` tells whether the backend received the request, `connect` is the connect timeout.
     pub(crate) fn record_failure(&mut self, address: SocketAddr, was_given: bool, connect: Duration, now: Instant) {
         let slow_at = *self.slow_at.get_or_insert(now + connect);
         self.is_slow = now >= slow_at;
+        // A backend that has taken the request was not gone.
+        self.deadline = self.deadline.filter(|_| !was_given);
+        self.is_late = self.deadline.is_some_and(|deadline| now >= deadline);
         self.received += usize::from(was_given);
         self.addresses.push(address);
     }
@@ -81,6 +119,21 @@ mod tests {
             tried.record_failure(SocketAddr::from(([127, 0, 0, 1], port)), was_given, CONNECT, now);
         }
         tried.addresses().len()
+    }
+
+    #[test]
+    fn backends_that_seem_gone_share_the_time_to_wait() {
+        for (hold, expected) in [(5, vec![2, 2, 1]), (4, vec![2, 2]), (0, vec![2])] {
+            let (mut attempts, mut now, mut timeouts) = (Attempts::default(), Instant::now(), Vec::new());
+            while attempts.allows_another() {
+                attempts.begin_again();
+                let timeout = attempts.time_for_last_resort(Duration::from_secs(hold), CONNECT, now);
+                now += timeout;
+                attempts.record_failure(SocketAddr::from(([127, 0, 0, 1], 80)), false, CONNECT, now);
+                timeouts.push(timeout.as_secs());
+            }
+            assert_eq!(timeouts, expected, "hold = {hold} s");
+        }
     }
 
     #[test]

@@ -32,6 +32,14 @@ fn answer(node: &Node, command: &str) -> String {
     text
 }
 
+/// Runs `scrimp status` for a node that has a problem or may have one, and returns the output.
+#[track_caller]
+fn status_text(node: &Node) -> String {
+    let (status, text) = ask(node, "status");
+    assert_eq!(status, if text.ends_with("no problems\n") { 0 } else { 3 }, "{text}");
+    text
+}
+
 #[track_caller]
 fn json(node: &Node, command: &str) -> Value {
     let text = answer(node, command);
@@ -186,7 +194,7 @@ fn status_describes_both_roles() {
     assert_eq!(view["alone"]["alone"], false);
 
     setup.lb.kill();
-    let text = || answer(&setup.backend, "status");
+    let text = || status_text(&setup.backend);
     let context = || format!("{}\n{}", text(), setup.backend.log());
     eventually_within(PATIENCE, "the backend's status says that it is alone", context, || {
         text().contains("this node is alone").then_some(())
@@ -224,7 +232,7 @@ fn status_names_a_seed_at_which_no_node_answers() {
     let (right, wrong) = (lb.json("/v1/status")["node"]["address"].as_str().unwrap().to_owned(), "127.0.0.99:7377");
     let backend = cluster.start("backend", "a", "", &["--app", "web:1", "--seed", &right, "--seed", wrong]);
     backend.wait_alive(&["a", "lb"]);
-    let status = || answer(&backend, "status");
+    let status = || status_text(&backend);
     let text = eventually_within(PATIENCE, "the right seed has answered", status, || {
         Some(status()).filter(|text| text.contains(&format!("{right}, 1 seed, has answered")))
     });
@@ -266,15 +274,16 @@ fn admin_address_comes_from_flag_file_or_environment() {
     eventually("the node is ready", || run_scrimp(&format!("healthcheck --admin {admin}")).0 == 0);
     for command in ["status", "members", "apps", "healthcheck", "reload"] {
         let (status, text) = run_scrimp(&format!("{command} --admin {admin}"));
-        assert_eq!(status, 0, "scrimp {command}\n{text}");
+        // After 5 s, the status says that this node is alone.
+        assert!(status == 0 || (command, status) == ("status", 3), "scrimp {command}\n{text}");
     }
     let file = cluster.path("client.toml");
     // Mistakes in other parts of the file do not matter for these commands.
     fs::write(&file, format!("[admin]\nlisten = [\"{admin}\"]\n[lb]\nbnd = 1\n")).unwrap();
     let (status, text) = run_scrimp(&format!("status --config {}", file.display()));
-    assert!(status == 0 && text.contains("lb: balancer"), "{text}");
+    assert!(matches!(status, 0 | 3) && text.contains("lb: balancer"), "{text}");
     let output = scrimp().arg("status").env("SCRIMP_ADMIN", &admin).output().unwrap();
-    assert!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains("lb: balancer"));
+    assert!(String::from_utf8_lossy(&output.stdout).contains("lb: balancer"), "{output:?}");
     // A web page in a browser must not be able to use the API: its requests have a foreign Host or Origin.
     let answer = http(&admin, "POST /v1/reload HTTP/1.1\r\nhost: evil.example\r\n");
     assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");

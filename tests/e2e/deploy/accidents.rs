@@ -334,7 +334,7 @@ systemctl start scrimp-backend
 systemctl reload scrimp-backend
 useradd alice
 usermod --append --groups scrimp alice
-runuser -u alice -- scrimp status
+runuser -u alice -- scrimp status || [ $? = 3 ]
 # The backend saves the balancer's address, and its user cannot signal the balancer.
 until grep balancer /var/lib/scrimp-backend/default.backend.members; do sleep 0.1; done
 runuser -u scrimp-backend -- sh -c "kill -0 $(systemctl show --property MainPID --value scrimp-lb)" && exit 1
@@ -342,7 +342,7 @@ cp /etc/scrimp/scrimp.toml /tmp/right
 echo 'colour = "red"' >> /etc/scrimp/scrimp.toml
 systemctl reload scrimp-lb && exit 1
 systemctl reload scrimp-backend && exit 1
-scrimp status
+scrimp status || [ $? = 3 ]
 cp /tmp/right /etc/scrimp/scrimp.toml
 systemctl reload scrimp-lb scrimp-backend
 systemctl restart scrimp-lb
@@ -378,7 +378,7 @@ mv /usr/bin/scrimp.new /usr/bin/scrimp
 systemctl reload scrimp-lb
 new=$(systemctl show --property MainPID --value scrimp-lb)
 [ "$old" != "$new" ]
-scrimp status --role lb
+scrimp status --role lb || [ $? = 3 ]
 kill -9 "$new"
 until [ "$(systemctl show --property NRestarts --value scrimp-lb)" = 1 ]; do sleep 0.1; done
 until scrimp healthcheck --role lb; do sleep 0.1; done
@@ -558,12 +558,12 @@ impl Machine {
         (status.code().unwrap_or(-1), String::from_utf8([stdout, stderr].concat()).unwrap())
     }
 
-    /// Runs `scrimp` until it succeeds and its output contains all `fragments`. Returns the output.
+    /// Runs `scrimp` until it gets an answer that contains all `fragments`, with or without problems. Returns the output.
     fn wait_for_output(&self, words: &str, fragments: &[&str]) -> String {
         let context = || self.scrimp(words).1;
         eventually_within(PATIENCE, &format!("scrimp {words}: {fragments:?}"), context, || {
             let (status, text) = self.scrimp(words);
-            (status == 0 && fragments.iter().all(|fragment| text.contains(fragment))).then_some(text)
+            (matches!(status, 0 | 3) && fragments.iter().all(|fragment| text.contains(fragment))).then_some(text)
         })
     }
 }

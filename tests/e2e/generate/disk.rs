@@ -32,12 +32,12 @@ fn full_or_read_only_disk_leaves_the_last_good_file() {
     };
     let (text, rest) = (place.text(), directory.join("rest"));
     assert!(fs::write(&rest, [0; 64 * 1024]).is_err(), "the disk is not full");
-    let b = place.backend("b", &["site.example"]);
+    let mut b = place.backend("b", &["site.example"]);
     check_kept(&text, "No space left on device", "free some space on the disk of");
     fs::remove_file(&rest).unwrap();
     place.await_served(&lb, "site.example", &["a", "b"]);
     await_problem(&lb, &["no problems"]);
-    drop(b);
+    b.node.end();
     place.await_served(&lb, "site.example", &["a"]);
 
     // The file for `a` alone stays while the disk is read-only.

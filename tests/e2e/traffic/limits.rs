@@ -101,7 +101,8 @@ fn http2_crowd_leaves_descriptors_for_others() {
     let admin = format!("unix:{}", lb.socket.display());
     for command in ["status", "healthcheck"] {
         let (status, text) = run(&[command, "--admin", &admin]);
-        assert!(status.success(), "{command}: {text}");
+        // The status may name the crowd as a problem.
+        assert!(status.success() || (command, status.code()) == ("status", Some(3)), "{command}: {text}");
     }
     assert_eq!(count("seed_read_failures"), 0.0);
     drop(crowd);

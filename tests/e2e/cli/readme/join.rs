@@ -119,3 +119,44 @@ fn join_names_what_is_in_the_way() {
     start_balancer(&mut machines);
     refuse(&machines, LB_2, &format!("{second} --lb"), "or the balancer was restarted");
 }
+
+#[test]
+#[ignore = "needs namespaces and curl"]
+fn second_balancer_gets_the_settings_but_no_secret() {
+    const ALLOW: &str = "allow = [{domains = [\"example.com\"]}]";
+    let mut machines = cluster();
+    let file = |machine: &str| machines.directory.join(machine).join("etc/scrimp/scrimp.toml");
+    let (first, second, third) = (file(LB), file(LB_2), file(WEB));
+    let restart = |machines: &mut Machines, settings: &str| {
+        machines.running.clear();
+        fs::write(&first, settings).unwrap();
+        start_balancer(machines);
+    };
+    machines.run(LB, "scrimp keygen /etc/scrimp/balancers.key").unwrap();
+    let https = "[lb.https]\nauthority = \"https://10.0.0.1:1/acme\"\nkey = \"/etc/scrimp/balancers.key\"\n";
+    restart(&mut machines, https);
+    // The invitation has the settings of the last reload.
+    fs::write(&first, format!("[lb]\n{ALLOW}\nhsts = \"1m\"\nworkers = 1\n{https}")).unwrap();
+    machines.run(LB, "scrimp reload").unwrap();
+    machines.start(LB_2, "scrimp demo-app --listen 0.0.0.0:8080 --name the-app");
+    machines.start(LB_2, &format!("{} --lb --app web:8080,domain=example.com", invite(&machines, "")));
+    wait_answer(&machines, LB);
+    wait_answer(&machines, LB_2);
+    let written = fs::read_to_string(second).unwrap();
+    for line in [ALLOW, "hsts = \"max-age=60\"", "authority = \"https://10.0.0.1:1/acme\""] {
+        assert!(written.contains(line), "{written}");
+    }
+    assert!(!written.contains("workers") && !written.contains("balancers.key"), "{written}");
+    let log = fs::read_to_string(machines.log(LB_2)).unwrap();
+    assert!(log.contains("Copy these settings from the other balancer: lb.https.key\n"), "{log}");
+
+    // A balancer that cannot start without a secret says so.
+    machines
+        .run(LB, "umask 077 && printf 'customer\\nc2NyaW1wIHNjcmltcCBzY3JpbXAgc2NyaW1w\\n' > /etc/scrimp/eab")
+        .unwrap();
+    restart(&mut machines, "[lb.https]\nauthority = \"zerossl\"\neab = \"/etc/scrimp/eab\"\n");
+    let line = invite(&machines, "");
+    refuse(&machines, WEB, &format!("{line} --lb --app docker:"), "only a backend offers the applications");
+    refuse(&machines, WEB, &format!("{line} --lb"), "correct this, then start the service scrimp-lb");
+    assert!(fs::read_to_string(third).unwrap().contains("# Copy lb.https.eab from another balancer."));
+}

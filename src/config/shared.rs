@@ -1,0 +1,184 @@
+//! The list of the settings in which all balancers must agree. Otherwise a client's answer would depend on the balancer
+//! that it reaches. Balancers compare these settings, and `scrimp join --lb` copies them. This module does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+
+use scrimp_acme::{Authority, Mode};
+use scrimp_model::app::PRIVATE_NETWORKS;
+use scrimp_model::pool::AllowRule;
+use scrimp_model::redact;
+use scrimp_model::shared_settings::{SharedSetting, SharedValue};
+
+use super::compose::quote;
+use super::error::{ErrorCollector, SourcePosition};
+use super::lb::{CLOUDFLARE, LbConfig};
+use super::section::Section;
+use super::tree::Node;
+
+/// Returns the value of a setting, or `None` if another setting turns it off.
+type Get = fn(&LbConfig) -> Option<SharedValue>;
+
+const SHARED: &[(&str, Get)] = &[
+    ("lb.allow", |lb| Some(SharedValue::public(list(lb.pools.allow.rules.iter().map(allow_rule))))),
+    ("lb.policy", |lb| Some(text(lb.pools.policy.as_str()))),
+    ("lb.https-redirect", |lb| Some(SharedValue::public(lb.proxy.https.redirect.to_string()))),
+    ("lb.hsts", |lb| Some(lb.proxy.https.hsts.as_deref().map_or(SharedValue::Unset, text))),
+    ("lb.trusted-proxies", |lb| Some(trusted_proxies(lb))),
+    ("lb.proxy-protocol", |lb| Some(SharedValue::public(list(&lb.proxy.proxy_protocol)))),
+    ("lb.https.mode", |lb| Some(https_mode(lb))),
+    ("lb.https.authority", |lb| Some(authority(&lb.https.as_ref()?.authority))),
+    ("lb.https.eab", |lb| Some(SharedValue::secret(lb.https.as_ref()?.binding.is_some()))),
+    ("lb.https.key", |lb| Some(SharedValue::secret(!lb.https.as_ref()?.keys.is_empty()))),
+];
+
+impl LbConfig {
+    /// Returns the settings in which all balancers must agree.
+    #[must_use]
+    pub fn shared(&self) -> Vec<SharedSetting> {
+        let setting = |(key, get): &(&str, Get)| Some(SharedSetting { key: (*key).to_owned(), value: get(self)? });
+        SHARED.iter().filter_map(setting).collect()
+    }
+}
+
+/// Returns the keys among another balancer's settings that the user must copy by hand, such as secrets.
+#[must_use]
+pub fn not_copied(settings: &[SharedSetting]) -> Vec<&'static str> {
+    changed(settings).into_iter().filter(|(_, toml)| toml.is_none()).map(|(key, _)| key).collect()
+}
+
+/// Writes `[lb]` and the tables below it, with another balancer's settings.
+pub(super) fn tables(settings: &[SharedSetting]) -> String {
+    let mut tables = BTreeMap::from([("lb", String::new())]);
+    for (key, toml) in changed(settings) {
+        let (table, name) = key.rsplit_once('.').unwrap_or_default();
+        let _ = match toml {
+            Some(toml) => writeln!(tables.entry(table).or_default(), "{name} = {toml}"),
+            None => writeln!(tables.entry("lb").or_default(), "# Copy {key} from another balancer."),
+        };
+    }
+    tables.iter().map(|(table, lines)| format!("\n[{table}]\n{lines}")).collect()
+}
+
+/// Returns the known settings that do not have their default, each with its TOML if that can be copied. A value with a
+/// line break cannot: it could set other keys.
+fn changed(settings: &[SharedSetting]) -> Vec<(&'static str, Option<&str>)> {
+    let errors = ErrorCollector::default();
+    let default = LbConfig::read(Section::new(Node::empty(SourcePosition::nowhere()), &errors), false);
+    let change = |(key, get): &(&'static str, Get)| {
+        let value = &settings.iter().find(|setting| setting.key == *key)?.value;
+        match value {
+            _ if get(&default).as_ref().unwrap_or(&SharedValue::Unset) == value => None,
+            SharedValue::Toml(toml) if !toml.contains(char::is_control) => Some((*key, Some(toml.as_str()))),
+            _ => Some((*key, None)),
+        }
+    };
+    SHARED.iter().filter_map(change).collect()
+}
+
+fn text(text: &str) -> SharedValue {
+    SharedValue::public(quote(text))
+}
+
+/// Formats a list whose order has no meaning.
+fn list(values: impl IntoIterator<Item = impl ToString>) -> String {
+    let sorted: BTreeSet<String> = values.into_iter().map(|value| value.to_string()).collect();
+    format!("[{}]", Vec::from_iter(sorted).join(", "))
+}
+
+fn texts(values: impl IntoIterator<Item = impl ToString>) -> String {
+    list(values.into_iter().map(|value| quote(&value.to_string())))
+}
+
+fn allow_rule(AllowRule { domains, ports, networks }: &AllowRule) -> String {
+    let lists = [("domains", texts(domains)), ("ports", list(ports)), ("networks", texts(networks))];
+    let given = lists.iter().filter(|(_, list)| list != "[]").map(|(key, list)| format!("{key} = {list}"));
+    format!("{{{}}}", given.collect::<Vec<_>>().join(", "))
+}
+
+/// Lists the trusted proxies. The name of a preset replaces its networks.
+fn trusted_proxies(lb: &LbConfig) -> SharedValue {
+    let mut words: BTreeSet<String> = lb.proxy.trusted_proxies.iter().map(ToString::to_string).collect();
+    let private: BTreeSet<String> = PRIVATE_NETWORKS.iter().map(ToString::to_string).collect();
+    for (name, networks) in [("private", private), ("cloudflare", CLOUDFLARE.map(str::to_owned).into())] {
+        if networks.is_subset(&words) {
+            words = &words - &networks;
+            words.insert(name.to_owned());
+        }
+    }
+    SharedValue::public(texts(words))
+}
+
+fn https_mode(lb: &LbConfig) -> SharedValue {
+    text(match lb.https.as_ref().map(|https| https.mode) {
+        Some(Mode::Auto) => "auto",
+        Some(Mode::On) => "on",
+        None => "off",
+    })
+}
+
+fn authority(authority: &Authority) -> SharedValue {
+    match authority {
+        Authority::LetsEncrypt => text("letsencrypt"),
+        Authority::LetsEncryptStaging => text("letsencrypt-staging"),
+        Authority::ZeroSsl => text("zerossl"),
+        Authority::Google => text("google"),
+        Authority::Directory(url) if redact::url(url) == **url => text(url),
+        Authority::Directory(_) => SharedValue::Secret,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use super::*;
+
+    fn shared(toml: &str) -> Vec<SharedSetting> {
+        let errors = ErrorCollector::default();
+        let parsed = crate::tree::parse(&Arc::from(Path::new("scrimp.toml")), toml, &errors);
+        let lb = LbConfig::read(Section::new(parsed.root, &errors).section("lb"), false);
+        errors.into_result(lb).unwrap_or_else(|errors| panic!("{errors}\n{toml}")).shared()
+    }
+
+    #[test]
+    fn copy_has_the_same_settings() {
+        for toml in [
+            "[lb]\nallow = []\n[lb.https]\nmode = 'off'",
+            "[lb]\nallow = [{ domains = ['*.b.de', 'a.de'], ports = [80], networks = ['10.0.0.1', '::1'] }, {}]",
+            "[lb]\npolicy = 'hash'\nhttps-redirect = false\nhsts = 'max-age=5; a=\"b\"'",
+            "[lb]\ntrusted-proxies = ['cloudflare', '192.0.2.1', 'private']\nproxy-protocol = [443, 80]",
+            "[lb.https]\nmode = 'on'\nauthority = 'https://ca.example/directory'",
+            "[lb.https]\nauthority = 'letsencrypt-staging'",
+            "[lb.https]\nauthority = 'zerossl'",
+            "[lb.https]\nauthority = 'google'",
+        ] {
+            assert_ne!(shared(toml), shared(""), "{toml}");
+            assert_eq!(shared(&tables(&shared(toml))), shared(toml), "{toml}");
+        }
+    }
+
+    #[test]
+    fn defaults_and_settings_of_one_machine_are_not_copied() {
+        assert_eq!(tables(&shared("[lb]\nallow = [{}]\nworkers = 3\nbind = '10.0.0.1'\nhold = '1s'")), "\n[lb]\n");
+    }
+
+    #[test]
+    fn spelling_and_order_make_no_difference() {
+        assert_eq!(
+            shared("[lb]\nhsts = '1m'\nallow = [{ ports = [443, 80] }, { domains = 'A.de' }]"),
+            shared("[lb]\nhsts = 'max-age=60'\nallow = [{ domains = ['a.de'] }, { ports = [80, 443, 80] }]")
+        );
+    }
+
+    #[test]
+    fn secrets_and_foreign_keys_are_not_copied() {
+        let mut settings = shared("[lb.https]\nauthority = 'https://ca.example/directory?token=hidden'");
+        assert!(!format!("{settings:?}").contains("hidden"));
+        settings[0].value = SharedValue::Toml("[]\nmode = 'generate'".into());
+        settings.push(SharedSetting { key: "lb.generate.reload".into(), value: text("reboot") });
+        assert_eq!(not_copied(&settings), ["lb.allow", "lb.https.authority"]);
+        assert_eq!(shared(&tables(&settings)), shared(""));
+    }
+}

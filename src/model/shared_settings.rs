@@ -1,0 +1,45 @@
+//! The settings in which all balancers must agree, as they travel between machines. The configuration has the list of
+//! them. No secret can be read from these types.
+
+use serde::{Deserialize, Serialize};
+
+use crate::document::{DocumentDigest, digest_of};
+
+/// Maximum length of a [`SharedValue::Toml`]. That is enough for about 300 domains in `lb.allow`.
+const TOML_BYTES_MAX: usize = 8000;
+
+/// One setting of a balancer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedSetting {
+    /// Its full name, such as `lb.https.authority`.
+    pub key: String,
+    /// The value in use.
+    pub value: SharedValue,
+}
+
+/// The value of a shared setting. Values with the same meaning are equal, however the files spell them.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum SharedValue {
+    /// The setting is not set, and has no default.
+    Unset,
+    /// The value as one line of TOML.
+    Toml(String),
+    /// The digest of a value that is no secret, but too long to send.
+    Long(DocumentDigest),
+    /// The setting is set, and its value is a secret.
+    Secret,
+}
+
+impl SharedValue {
+    /// Creates a value that is no secret from one line of TOML.
+    #[must_use]
+    pub fn public(toml: String) -> Self {
+        if toml.len() > TOML_BYTES_MAX { Self::Long(digest_of(toml.as_bytes())) } else { Self::Toml(toml) }
+    }
+
+    /// Creates the value of a secret setting.
+    #[must_use]
+    pub fn secret(is_set: bool) -> Self {
+        if is_set { Self::Secret } else { Self::Unset }
+    }
+}

@@ -1,0 +1,248 @@
+//! `scrimp status` and its neighbours tell what is wrong: vanished machines, balancers that disagree, exit statuses and
+//! colours.
+
+use std::io::Read as _;
+use std::net::TcpStream;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use support::hosts::Lab;
+use support::node::{Cluster, Node, http_get, run};
+use support::pebble::{Pebble, write_hosts};
+use support::{Origin, PATIENCE, eventually, eventually_within, poll_slowly, promise, require};
+
+/// Runs a command that asks a running node. Returns its exit status and its output.
+fn ask(node: &Node, command: &str) -> (i32, String) {
+    let admin = format!("unix:{}", node.socket.display());
+    let (status, text) = run(&command.split(' ').chain(["--admin", &admin]).collect::<Vec<_>>());
+    (status.code().unwrap_or(-1), text)
+}
+
+/// Waits until the output of a command contains `fragment`, and returns the output.
+#[track_caller]
+fn wait_output(node: &Node, command: &str, fragment: &str) -> String {
+    let output = || ask(node, command).1;
+    eventually_within(PATIENCE, fragment, output, || Some(output()).filter(|text| text.contains(fragment)))
+}
+
+/// Returns the subjects of the problems of one kind in a status.
+fn subjects<'a>(status: &'a Value, kind: &str) -> Vec<&'a str> {
+    let problems = status["problem_details"].as_array().into_iter().flatten();
+    problems.filter(|problem| problem["kind"] == kind).filter_map(|problem| problem["subject"].as_str()).collect()
+}
+
+/// Returns the rows of the first application, as in `a ready`.
+fn rows(lb: &Node) -> Vec<String> {
+    let apps = lb.json("/v1/apps");
+    let backends = apps["apps"][0]["backends"].as_array().into_iter().flatten();
+    backends.map(|one| format!("{} {}", one["node"], one["state"]).replace('"', "")).collect()
+}
+
+/// A balancer, and the applications of up to three backends.
+struct Site {
+    lb: Node,
+    listen: u16,
+    origins: [(&'static str, Origin); 3],
+    cluster: Cluster,
+}
+
+impl Site {
+    fn new() -> Self {
+        let (cluster, origins) = (Cluster::new(), ["a", "b", "c"].map(|name| (name, Origin::http_line(name))));
+        Self { lb: cluster.balancer("lb", ""), listen: cluster.listen().port(), origins, cluster }
+    }
+
+    fn backend(&self, name: &str) -> Node {
+        let (_, origin) = self.origins.iter().find(|(known, _)| *known == name).unwrap();
+        let backend = self.cluster.backend(name, &[&format!("web:{},listen={}", origin.port(), self.listen)]);
+        eventually(&format!("{name} is ready"), || rows(&self.lb).contains(&format!("{name} ready")));
+        backend
+    }
+}
+
+#[test]
+fn vanished_backend_is_named_until_it_returns() {
+    let site = Site::new();
+    let [stays, mut leaves, mut dies] = ["a", "b", "c"].map(|name| site.backend(name));
+    stays.wait_alive(&["a", "b", "c", "lb"]);
+    assert!(leaves.end().success());
+    site.lb.wait_no_problem();
+    assert_eq!(ask(&site.lb, "status").0, 0);
+
+    dies.kill();
+    for node in [&site.lb, &stays] {
+        node.wait_problem(&["backend c (127.0.0.1) has vanished"]);
+        assert_eq!(subjects(&node.json("/v1/status"), "vanished"), ["c"]);
+        assert_eq!(ask(node, "status").0, 3);
+    }
+    let (status, text) = ask(&site.lb, "status --json");
+    assert_eq!((status, &serde_json::from_str::<Value>(&text).unwrap()["problem_count"]), (3, &1.into()));
+    assert_eq!(rows(&site.lb), ["a ready", "c down"]);
+    assert_eq!([ask(&site.lb, "apps").0, ask(&site.lb, "healthcheck").0], [0, 0]);
+
+    // It returns with another id, at another address.
+    let mut returned = site.backend("c");
+    site.lb.wait_no_problem();
+    stays.wait_no_problem();
+    assert_eq!(rows(&site.lb), ["a ready", "c ready"]);
+    assert!(returned.end().success());
+    eventually("c has left", || rows(&site.lb) == ["a ready"]);
+    assert_eq!(ask(&site.lb, "status --json").0, 0);
+}
+
+/// Kills the process that has replaced a balancer, which is not a child of the test.
+struct Successor(Pid);
+
+impl Drop for Successor {
+    fn drop(&mut self) {
+        let _ = kill_process(self.0, Signal::KILL);
+    }
+}
+
+#[test]
+fn vanished_backend_is_still_named_after_an_upgrade() {
+    let mut site = Site::new();
+    let [_stays, paused] = ["a", "b"].map(|name| site.backend(name));
+    paused.signal(Signal::STOP);
+    let before = site.lb.wait_problem(&["backend b", "has vanished"]);
+    site.lb.signal(Signal::USR2);
+    let process = || {
+        let log = site.lb.log();
+        Pid::from_raw(log.split_once(" has replaced this one")?.0.rsplit(' ').next()?.parse().ok()?)
+    };
+    let _successor = Successor(eventually_within(PATIENCE, "a new process", || site.lb.log(), process));
+    site.lb.wait_end();
+    assert_eq!(site.lb.wait_problem(&["has vanished"]), before);
+    // The same run returns.
+    paused.signal(Signal::CONT);
+    eventually("b is ready", || rows(&site.lb) == ["a ready", "b ready"]);
+    site.lb.wait_no_problem();
+}
+
+#[test]
+fn dead_balancer_is_named_by_backends_and_by_explain() {
+    let cluster = Cluster::new();
+    let lb = cluster.start("lb", "lb", "", &["--bind", &format!("{}:0", cluster.ip)]);
+    let mut second = cluster.start("lb", "lb-2", "", &[]);
+    let backend = cluster.backend("a", &[&format!("web:1,listen={}", cluster.listen().port())]);
+    backend.wait_alive(&["a", "lb", "lb-2"]);
+    wait_output(&lb, "explain localhost", "127.0.0.1 (lb-2)");
+    second.kill();
+    wait_output(&lb, "explain localhost", "(lb-2, which is down: start it again, or remove this address from the DNS)");
+    backend.wait_problem(&["balancer lb-2 (127.0.0.1) has vanished"]);
+    let _returned = cluster.start("lb", "lb-2", "", &[]);
+    wait_output(&lb, "explain localhost", "127.0.0.1 (lb-2)");
+}
+
+#[test]
+#[ignore = "needs namespaces and nft"]
+fn dead_backends_fail_the_healthcheck_and_hold_a_request_only_once() {
+    const HOLD: Duration = Duration::from_secs(3);
+    let backends = ["a", "b", "c"];
+    let mut lab = Lab::new(&["lb", "a", "b", "c"], false);
+    lab.start_with("lb", "lb", "[lb]\nhold = \"3s\"\n", &[]);
+    assert_eq!(ask(lab.node("lb").wait_ready(), "healthcheck").0, 0, "a new balancer has no backends yet");
+    for host in backends {
+        lab.start_backend(host, &["web"], &["--app", "db:8000/tcp,listen=5000"]);
+    }
+    let lb = lab.node("lb");
+    lb.wait_ready_backends("web", 3);
+    lb.wait_ready_backends("db", 3);
+    for host in backends {
+        lab.filter(host, &["meta l4proto { tcp, udp } drop".to_owned()]);
+    }
+    wait_output(lb, "healthcheck", "no backend of this balancer works");
+    assert_eq!([ask(lb, "healthcheck").0, ask(lb, "status").0], [1, 3]);
+    lb.wait_json("/v1/status", "all have vanished", |status| subjects(status, "vanished") == backends);
+
+    let (web, db, began) = (lab.at("lb", 80), lab.at("lb", 5000), Instant::now());
+    let tcp = lab.spawn("lb", move || {
+        let mut stream = TcpStream::connect(db).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        assert!(!matches!(stream.read(&mut [0]), Ok(1..)));
+        began.elapsed()
+    });
+    assert_eq!(lab.inside("lb", || http_get(web, "localhost", "/")).unwrap().0, 503);
+    let limit = HOLD + Duration::from_millis(500);
+    promise::time("until the 503", began.elapsed(), limit);
+    promise::time("until the TCP connection ends", tcp.join().unwrap(), limit);
+    // The connects take 2 s and 1 s. A slow machine can only make fewer of them.
+    let connects = lb.metric("scrimp_connect_failures_total").unwrap();
+    assert!(connects <= 4.0, "{connects} connects for two clients");
+
+    lab.filter("a", &[]);
+    eventually("the healthcheck passes", || ask(lb, "healthcheck").0 == 0);
+}
+
+#[test]
+#[ignore = "needs script"]
+fn only_a_terminal_gets_colour() {
+    const GREEN: &str = "\x1b[32m";
+    const RED: &str = "\x1b[31m";
+    let site = Site::new();
+    let backend = site.backend("a");
+    let on_terminal = |variables: &str, command: &str| {
+        let line = format!("{variables} {} {command} --admin unix:{}", support::program(), site.lb.socket.display());
+        let mut script = require::command("script");
+        script.args(["--quiet", "--command", &line, "/dev/null"]).stdin(Stdio::null()).env("TERM", "xterm");
+        for name in ["NO_COLOR", "CLICOLOR", "CLICOLOR_FORCE", "CI"] {
+            script.env_remove(name);
+        }
+        String::from_utf8(script.output().unwrap().stdout).unwrap()
+    };
+    site.lb.wait_no_problem();
+    for (command, word) in [("status", "no problems"), ("apps", "ready"), ("members", "alive")] {
+        let text = on_terminal("", command);
+        assert!(text.contains(&format!("{GREEN}{word}")), "{text:?}");
+        for plain in [
+            on_terminal("NO_COLOR=1", command),
+            on_terminal("TERM=dumb", command),
+            on_terminal("", &format!("{command} --json")),
+            ask(&site.lb, command).1,
+        ] {
+            assert!(plain.contains("lb") || plain.contains("web"), "{plain:?}");
+            assert!(!plain.contains('\x1b'), "{plain:?}");
+        }
+    }
+    assert_eq!(ask(&backend, "drain").0, 0);
+    site.lb.wait_problem(&["has no ready backend"]);
+    let text = on_terminal("", "status");
+    assert!(text.contains(&format!("{RED}  - application web")) && !text.contains(GREEN), "{text:?}");
+}
+
+#[test]
+fn check_prints_port_auto() {
+    let (status, text) = run(&["check", "--bind", "127.0.0.1:0", "--role", "backend", "--app", "web:auto"]);
+    assert!(status.success() && text.contains("web: http on port auto, served on port 80"), "{text}");
+}
+
+#[test]
+fn help_of_backend_has_each_key_of_an_application() {
+    let error = run(&["check", "--bind", "127.0.0.1:0", "--app", "web:80,qqqq=1"]).1;
+    let keys = error.split_once("is not known here: use ").unwrap().1.lines().next().unwrap();
+    let help = run(&["backend", "--help"]).1;
+    let described: Vec<&str> = help.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).collect();
+    for key in keys.split([',', ' ']).filter(|word| !["", "or"].contains(word)) {
+        assert!(described.contains(&key), "{key} is not in:\n{help}");
+    }
+    assert!(help.split_once("SPEC is ").unwrap().1.lines().all(|line| line.len() <= 80), "{help}");
+}
+
+#[test]
+#[ignore = "needs pebble"]
+fn balancer_with_another_authority_says_why_it_does_not_renew() {
+    let mut cluster = Cluster::new();
+    let pebble = Pebble::start(cluster.ip, &[]);
+    write_hosts(&["shop.test"], &[cluster.ip]);
+    cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
+    let lb = cluster.balancer("lb", &format!("[lb.https]\nmode = \"on\"\nauthority = {:?}\n", pebble.directory()));
+    let origin = Origin::http_line("origin");
+    let _backend = cluster.backend("a", &[&format!("web:{},domain=shop.test", origin.port())]);
+    let is_issued = || ask(&lb, "status").1.contains(", renews ").then_some(());
+    poll_slowly(Duration::from_secs(60), "a certificate", || lb.log(), is_issued);
+    let [a, b, c, _] = cluster.ip.octets();
+    let second = cluster.start("lb", "lb-2", &format!("[lb]\nbind = \"{a}.{b}.{c}.255\"\nhttps.mode = \"on\"\n"), &[]);
+    wait_output(&second, "status", "not renewed: this balancer's CA (lb.https.authority) issues no certificates");
+}
