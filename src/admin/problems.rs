@@ -2,6 +2,7 @@
 //!
 //! A part that knows a problem by itself sets it in its own file instead. See [`scrimp_report::problem`].
 
+mod settings;
 mod vanished;
 
 use std::collections::BTreeMap;
@@ -127,6 +128,9 @@ fn update(sources: &Sources, now: SystemTime) {
     }
     set_feedback(board, &join);
     vanished::set(board, sources.node.role, &roster);
+    if let Some(balancers) = &sources.balancers {
+        settings::set(board, &sources.node.name, balancers);
+    }
     board.set(DUPLICATE_NAME, duplicate_names(&roster));
 }
 

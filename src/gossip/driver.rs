@@ -239,7 +239,7 @@ impl Loop {
                     self.decide(Input::Index(topic, index));
                 }
                 Event::Command(Command::Fetch(node, topic, digest, done)) => {
-                    self.fetch_document(node, topic, digest, done)
+                    self.fetch_document(node, topic, digest, done);
                 }
                 Event::Command(Command::WaitForFeedback(done)) => self.feedback_waiters.push(done),
                 Event::Command(Command::LocalAddresses(all)) => self.decide(Input::LocalAddresses(all)),

@@ -1,12 +1,16 @@
 //! The settings in which all balancers must agree, as they travel between machines. The configuration has the list of
 //! them. No secret can be read from these types.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use crate::document::{DocumentDigest, digest_of};
 
 /// Maximum length of a [`SharedValue::Toml`]. That is enough for about 300 domains in `lb.allow`.
 const TOML_BYTES_MAX: usize = 8000;
+/// Its maximum length in the result of [`SharedSetting::brief`].
+const BRIEF_BYTES_MAX: usize = 300;
 
 /// One setting of a balancer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,6 +19,18 @@ pub struct SharedSetting {
     pub key: String,
     /// The value in use.
     pub value: SharedValue,
+}
+
+impl SharedSetting {
+    /// Returns a form that is enough for a comparison: a digest replaces a value that would not fit into a message.
+    #[must_use]
+    pub fn brief(&self) -> Self {
+        let value = match &self.value {
+            SharedValue::Toml(toml) if toml.len() > BRIEF_BYTES_MAX => SharedValue::Long(digest_of(toml.as_bytes())),
+            other => other.clone(),
+        };
+        Self { key: self.key.clone(), value }
+    }
 }
 
 /// The value of a shared setting. Values with the same meaning are equal, however the files spell them.
@@ -41,5 +57,19 @@ impl SharedValue {
     #[must_use]
     pub fn secret(is_set: bool) -> Self {
         if is_set { Self::Secret } else { Self::Unset }
+    }
+}
+
+/// Describes the value for a message. Text from the network is cut, and its control characters are replaced.
+impl fmt::Display for SharedValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unset => f.write_str("not set"),
+            Self::Toml(toml) => write!(f, "{:.BRIEF_BYTES_MAX$}", toml.replace(char::is_control, " ")),
+            Self::Long([a, b, c, d, ..]) => {
+                write!(f, "a long value (digest {:08x})", u32::from_be_bytes([*a, *b, *c, *d]))
+            }
+            Self::Secret => f.write_str("set"),
+        }
     }
 }

@@ -124,7 +124,8 @@ impl Balancer {
         let mut node = Node::start(config, Role::Balancer).await?;
         let is_successor = node.old.is_some();
         let pool_settings = watch::Sender::new(node.config.lb.pools.clone());
-        let shared_settings = watch::Sender::new(node.config.lb.shared());
+        let shared_settings = watch::Sender::default();
+        share_settings(&node, &shared_settings);
         let connect_failures = watch::Sender::new(Arc::default());
         let findings = watch::Sender::new(Arc::default());
         let hosts = watch::Sender::new(SecureHosts::default());
@@ -216,10 +217,10 @@ impl Balancer {
         self.offering.replace_apps(of_this_machine(&self.node.config)).await;
         let lb = &mut self.node.config.lb;
         lb.reload(new.lb);
-        self.shared_settings.send_replace(lb.shared());
         self.certificates.send_replace(lb.certificates.clone());
         self.generate.send_replace(lb.generate.clone());
         self.inbox.iter().for_each(|inbox| inbox.rekey(&acme::secrets(&self.node.config)));
+        share_settings(&self.node, &self.shared_settings);
         Ok((format!("rules and limits are in use{keys}{note}"), report))
     }
 
@@ -275,6 +276,13 @@ impl Balancer {
         }
         Ok(())
     }
+}
+
+/// Gives the settings in which balancers must agree to the other balancers, and to the invitations.
+fn share_settings(node: &Node, invitations: &watch::Sender<Vec<SharedSetting>>) {
+    let settings = node.config.lb.shared();
+    node.balancers.publish(|state| state.settings = settings.iter().map(SharedSetting::brief).collect());
+    invitations.send_replace(settings);
 }
 
 /// Returns the applications whose backends run no scrimp.

@@ -21,6 +21,7 @@ use std::time::{Duration, SystemTime};
 
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role};
 use scrimp_model::name::{DomainPattern, NodeName};
+use scrimp_model::shared_settings::SharedSetting;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -40,6 +41,8 @@ pub struct BalancerState {
     pub readiness: Readiness,
     /// The names of the certificates that it serves, at most 16 KiB of them.
     pub certificates: BTreeSet<DomainPattern>,
+    /// Its settings in which all balancers must agree, in their [brief](SharedSetting::brief) form.
+    pub settings: Vec<SharedSetting>,
     /// The balancers that it misses.
     pub silences: Silences,
 }
