@@ -44,11 +44,11 @@ impl Core {
 
     /// Adds members that are down. Their records have version 0, so the real record of one that returns is newer.
     pub(super) fn remember(&mut self, now: Instant, vanished: Vec<Member>) {
-        for Member { id: node, name, role, address, since, .. } in vanished {
+        for Member { id: node, name, role, address, since, deploys, .. } in vanished {
             let (Some(name), Some(role), false) = (name, role, self.peers.contains_key(&node)) else { continue };
             let (presence, apps) = (Presence::Staying, Apps::Inline(Vec::new()));
             let peer = self.peer_entry(now, node, address);
-            peer.record = Some(Record { node, version: 0, name, role, presence, states: Vec::new(), apps });
+            peer.record = Some(Record { node, version: 0, name, role, presence, deploys, states: Vec::new(), apps });
             (peer.state, peer.was_in_roster) = ((MemberState::Down, since), true);
         }
         self.schedule_publish(now);

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use scrimp_model::deploy::Deploys;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 
 /// The beginning of each word, as in `vanished,17,backend,web-1,10.0.0.11:7377,1800000000`. The last field is the Unix
@@ -35,6 +36,7 @@ pub(super) fn read(text: &str) -> Vec<Member> {
             reach: Reach::Unknown,
             is_stopping: false,
             offer: None,
+            deploys: Deploys::default(),
         })
     };
     text.split(' ').filter_map(member).collect()
