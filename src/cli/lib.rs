@@ -3,6 +3,7 @@
 //! Most commands have a module of their name. `ask` holds `status`, `members`, `apps`, `reload` and `healthcheck`.
 //! [`client`] calls the admin API, and [`table`] formats its responses. The flags are defined in `scrimp_config::args`.
 
+mod alert;
 mod ask;
 mod check;
 pub mod client;
@@ -73,6 +74,7 @@ pub async fn run(command: Command) -> Result<(), End> {
         Command::Top(args) => top::run(&args).await,
         Command::Explain(args) => explain::explain(&args).await,
         Command::Events(args) => explain::events(&args).await,
+        Command::Alert(args) => alert::run(&args).await,
         Command::Reload(args) => ask::reload(&args).await,
         Command::Drain(args) => drain::drain(args).await,
         Command::Undrain(args) => drain::undrain(&args).await,

@@ -160,6 +160,15 @@ Examples:
     Explain(Explain),
     /// List what happened in the last day: members that came and went, applications, ports, certificates
     Events(Events),
+    /// Send a test message to the webhook in [lb.alerts]
+    #[command(after_help = "\
+Examples:
+  scrimp alert --test
+
+It reads the configuration file, so the balancer need not run. After a change, run `scrimp reload`.
+
+Exit status: 0 if the webhook has accepted the message, 1 if not.")]
+    Alert(Alert),
     /// Make the running node read its configuration again; if it is wrong, nothing changes
     #[command(after_help = "If a balancer and a backend run on this machine, both reload.")]
     Reload(Client),
@@ -461,6 +470,17 @@ pub struct Seeds {
     /// Remove the objects of dead balancers
     #[arg(long)]
     pub prune: bool,
+    /// The arguments that all nodes have.
+    #[command(flatten)]
+    pub common: Common,
+}
+
+/// Arguments of `alert`.
+#[derive(Debug, Clone, Args)]
+pub struct Alert {
+    /// Send a test message
+    #[arg(long, required = true)]
+    pub test: bool,
     /// The arguments that all nodes have.
     #[command(flatten)]
     pub common: Common,

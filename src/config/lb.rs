@@ -38,6 +38,8 @@ pub struct LbConfig {
     pub certificates: Vec<Certificate>,
     /// The ACME settings. `None` if automatic HTTPS is off.
     pub https: Option<scrimp_acme::Settings>,
+    /// The webhook for alerts, and the heartbeat.
+    pub alerts: scrimp_alert::Settings,
     /// The source position of each key that the file has.
     pub(crate) given: Vec<SourcePosition>,
 }
@@ -68,9 +70,19 @@ impl LbConfig {
         let generate = section.section("generate");
         let generate = read_generate(generate, mode, needs_files, &proxy);
         let https = super::https::read(section.section("https"), needs_files);
+        let alerts = super::alerts::read(section.section("alerts"), needs_files);
         section.finish();
         let pools = PoolSettings { allow, policy, https_redirect: proxy.https.redirect, can_hold: mode == Mode::Proxy };
-        Self { mode, proxy, pools, generate: generate.filter(|_| mode == Mode::Generate), certificates, https, given }
+        Self {
+            mode,
+            proxy,
+            pools,
+            generate: generate.filter(|_| mode == Mode::Generate),
+            certificates,
+            https,
+            alerts,
+            given,
+        }
     }
 
     /// Returns a sentence for each key that is set and has no effect in this mode. `generator` is `None` in proxy mode.

@@ -12,6 +12,7 @@
 //! `log` and `node` read one section each. `key` reads key files, and `compose` writes the file for `scrimp join`.
 
 mod admin;
+mod alerts;
 mod app;
 pub mod args;
 mod cluster;
@@ -214,6 +215,18 @@ pub fn admin(sources: &Sources<'_>) -> Result<AdminConfig, ConfigErrors> {
     let section = root.section("admin").with_collector(&config_errors);
     let admin = admin::read(section, sources.flags, sources.env, None, false);
     if is_empty { elsewhere.into_result(admin) } else { config_errors.into_result(admin) }
+}
+
+/// Reads only the settings of `[lb.alerts]`, and the files that they name. Errors in other sections do not matter.
+///
+/// # Errors
+/// If `[lb.alerts]` has errors.
+pub fn alerts(sources: &Sources<'_>) -> Result<scrimp_alert::Settings, ConfigErrors> {
+    let (config_errors, elsewhere) = (ErrorCollector::default(), ErrorCollector::default());
+    let files = source::locate(sources.named().as_ref().map(|(_, path)| path.as_path()), sources.etc, &elsewhere);
+    let mut root = Section::new(source::read_main(files.main.as_deref(), None, &elsewhere).root, &elsewhere);
+    let settings = alerts::read(root.section("lb").section("alerts").with_collector(&config_errors), true);
+    config_errors.into_result(settings)
 }
 
 impl Config {

@@ -9,18 +9,19 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::document::digest_of;
 use crate::name::{AppName, NodeName};
 
-/// Maximum number of alerts in a ledger. With the other limits, a ledger fits into one document.
-pub const ALERTS_MAX: usize = 32;
+/// Maximum number of alerts in a ledger. With the other limits, an [`AlertState`] has less than 30 KiB of JSON.
+pub const ALERTS_MAX: usize = 24;
 /// Maximum number of messages in an hour. ntfy.sh allows 250 a day.
 pub const MESSAGES_PER_HOUR: usize = 10;
 /// Maximum number of episodes of one alert. Balancers that raise it at the same time add one each.
-const EPISODES_MAX: usize = 8;
+const EPISODES_MAX: usize = 5;
 /// Number of closed episodes that a ledger remembers. A balancer that has missed more may repeat a recovery.
 const CLOSED_MAX: usize = 256;
-/// Maximum number of names in [`Alert::ready`].
-const READY_MAX: usize = 8;
+/// Maximum number of ready balancers that an alert remembers.
+const READY_MAX: usize = 12;
 /// How far the clock of another balancer may be ahead, for its messages to count against the limit.
 const CLOCK_SKEW: Duration = Duration::from_mins(1);
 
@@ -116,12 +117,24 @@ pub struct Alert {
     pub subject: Subject,
     /// Its problems at the time when the alert was raised.
     pub text: Text,
-    /// For a silent balancer: the balancers that were ready at that time. Any other one is its replacement.
-    pub ready: BTreeSet<NodeName>,
+    /// For a silent balancer: the [`short_hash`] of each balancer that was ready at that time.
+    ready: BTreeSet<u32>,
     episodes: BTreeMap<EpisodeId, Episode>,
 }
 
+/// Returns a hash of a name that is the same on each balancer.
+fn short_hash(name: &NodeName) -> u32 {
+    let [a, b, c, d, ..] = digest_of(name.as_str().as_bytes());
+    u32::from_be_bytes([a, b, c, d])
+}
+
 impl Alert {
+    /// Whether a balancer was ready when this alert about a silent balancer was raised. Any other one may replace that.
+    #[must_use]
+    pub fn was_ready(&self, balancer: &NodeName) -> bool {
+        self.ready.contains(&short_hash(balancer))
+    }
+
     /// Whether the problem has ended.
     #[must_use]
     pub fn is_over(&self) -> bool {
@@ -168,14 +181,24 @@ impl Ledger {
         alert.episodes.keys().all(knows)
     }
 
+    /// Whether another ledger has no news about any alert for this one.
+    #[must_use]
+    pub fn covers(&self, other: &Self) -> bool {
+        let mut merged = self.clone();
+        merged.merge(other, Duration::ZERO);
+        merged.alerts == self.alerts
+    }
+
     /// Returns how many messages the cluster has sent in the hour before `clock`, which counts from 1970.
     #[must_use]
     pub fn messages_in_last_hour(&self, clock: Duration) -> usize {
         self.messages.range(clock.saturating_sub(Duration::from_hours(1))..).count()
     }
 
-    /// Begins an alert. It replaces an earlier alert of the subject, whose recovery is no longer true.
-    pub fn raise(&mut self, subject: Subject, text: Text, ready: BTreeSet<NodeName>, id: EpisodeId) {
+    /// Begins an alert. It replaces an earlier alert of the subject, whose recovery is no longer true. `ready`
+    /// names the ready balancers.
+    pub fn raise(&mut self, subject: Subject, text: Text, ready: &[&NodeName], id: EpisodeId) {
+        let ready = ready.iter().copied().filter(|_| matches!(subject, Subject::Balancer(_))).map(short_hash).collect();
         self.forget(&subject);
         let episodes = BTreeMap::from([(id, Episode { is_announced: false, is_over: false })]);
         self.add(&Alert { subject, text, ready, episodes });
@@ -231,7 +254,7 @@ impl Ledger {
         }
         let index = known.unwrap_or(self.alerts.len());
         if known.is_none() {
-            let ready = alert.ready.iter().take(READY_MAX).cloned().collect();
+            let ready = alert.ready.iter().take(READY_MAX).copied().collect();
             self.alerts.push(Alert { ready, episodes: BTreeMap::new(), ..alert.clone() });
         }
         let own = &mut self.alerts[index].episodes;
@@ -299,7 +322,7 @@ mod tests {
 
     fn raised(id: EpisodeId) -> Ledger {
         let mut ledger = Ledger::default();
-        ledger.raise(subject(0), String::new().into(), BTreeSet::new(), id);
+        ledger.raise(subject(0), String::new().into(), &[], id);
         ledger
     }
 

@@ -1,6 +1,7 @@
 //! Runs a balancer: computes the pools from the roster, and serves them with the proxy or through nginx.
 
 pub(crate) mod acme;
+mod alerts;
 pub(crate) mod invitations;
 mod output;
 mod pools;
@@ -89,6 +90,7 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
             warn!("{error}");
         }
     }
+    scrimp_alert::hand_over(&node.balancers).await;
     node.finish_shutdown().await;
     Ok(())
 }
@@ -115,6 +117,8 @@ struct Balancer {
     generate: watch::Sender<Option<scrimp_generate::Config>>,
     /// Passes new keys to the ACME client. `None` if automatic HTTPS is off.
     inbox: Option<Inbox>,
+    /// The settings of the alerts and the heartbeat.
+    alerts: watch::Sender<scrimp_alert::Settings>,
 }
 
 impl Balancer {
@@ -188,6 +192,7 @@ impl Balancer {
             old.finish().await?;
             tokio::spawn(old.follow(open, pools.clone()));
         }
+        let alerts = alerts::start(&mut node, pools.clone());
         node.serve_admin(sources);
         node.ready();
         Ok(Self {
@@ -203,6 +208,7 @@ impl Balancer {
             certificates,
             generate,
             inbox,
+            alerts,
         })
     }
 
@@ -219,6 +225,7 @@ impl Balancer {
         lb.reload(new.lb);
         self.certificates.send_replace(lb.certificates.clone());
         self.generate.send_replace(lb.generate.clone());
+        self.alerts.send_replace(lb.alerts.clone());
         self.inbox.iter().for_each(|inbox| inbox.rekey(&acme::secrets(&self.node.config)));
         share_settings(&self.node, &self.shared_settings);
         Ok((format!("rules and limits are in use{keys}{note}"), report))

@@ -19,6 +19,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use scrimp_model::alert::AlertState;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role};
 use scrimp_model::name::{DomainPattern, NodeName};
 use scrimp_model::shared_settings::SharedSetting;
@@ -45,6 +46,8 @@ pub struct BalancerState {
     pub settings: Vec<SharedSetting>,
     /// The balancers that it misses.
     pub silences: Silences,
+    /// Its alerts. `None` while it knows no balancer with a webhook.
+    pub alerts: Option<AlertState>,
 }
 
 impl BalancerState {

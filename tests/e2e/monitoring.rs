@@ -1,5 +1,6 @@
 //! Status, problems and alerts: how a cluster reports its own health.
 
+mod alerts;
 mod history;
 mod outliers;
 mod ready;

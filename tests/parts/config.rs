@@ -221,6 +221,9 @@ fn all_settings_are_read() {
     assert_eq!((config.log.format, config.log.filter.as_str()), (LogFormat::Json, "warn,scrimp::seed=debug"));
 
     let lb = config.lb;
+    let alerts = "Settings { webhook: Some(Webhook { url: https://chat.example.com/***, format: Slack }), after: 120s, \
+                  heartbeat: Some(https://hc-ping.com/***), heartbeat_every: 30s }";
+    assert_eq!(format!("{:?}", lb.alerts), alerts);
     assert_eq!((lb.proxy.workers, lb.proxy.on_removal), (2, OnRemoval::Kill));
     assert_eq!(lb.proxy.proxy_protocol, [port(443), port(5432)]);
     let page: std::sync::Arc<str> = "<p>{message}".into();

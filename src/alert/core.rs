@@ -1,0 +1,391 @@
+//! Decides when an alert begins and ends, which balancer sends, and when. This module does no I/O.
+//!
+//! - Any balancer raises an alert when a subject has had a problem for `after`. Any balancer ends it when no balancer
+//!   has had that problem for `after`. Both steps are in the shared [`Ledger`], so they survive the sender.
+//! - The sender is the balancer with the lowest name that is not silent. It posts what is due, and notes that in the
+//!   ledger afterwards. So a sender that dies in between causes a repeat, and never a loss.
+
+#[cfg(test)]
+mod simulation;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use scrimp_model::alert::{ALERTS_MAX, Alert, AlertState, Ledger, MESSAGES_PER_HOUR, News, Subject};
+use scrimp_model::backoff::Backoff;
+use scrimp_model::member::NodeId;
+use scrimp_model::name::{AppName, NodeName};
+use scrimp_report::problem::Finding;
+
+use crate::message::Message;
+
+/// Timeout of a post.
+pub(crate) const POST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time that a process needs to find its problems and the other balancers again. The process that it has replaced
+/// finishes its last post within this time. Until then, alerts from before the start neither end nor are sent.
+const SETTLE: Duration = POST_TIMEOUT.saturating_add(Duration::from_secs(1));
+/// Delay of a message. It lets the other balancers hear of the alert first, and collects alerts with one cause.
+const GATHER: Duration = Duration::from_secs(1);
+/// Longest wait for a balancer that answers, but whose state does not arrive or does not change.
+const PEER_TIMEOUT: Duration = Duration::from_secs(30);
+/// A longer time between two updates means that this process was suspended, and that its view is stale.
+const UPDATE_GAP_MAX: Duration = Duration::from_secs(10);
+/// A route, and so its problem, ends 60 s after its last backend has left. An application that vanishes after a problem
+/// of this length is still down. One that vanishes sooner was removed or renamed.
+const ROUTE_LOST_AFTER: Duration = Duration::from_secs(50);
+/// Delays of the retries of a post.
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(5));
+/// Number of failed posts after which the next balancer takes a turn. The first 5 take 15 s.
+const FAILURES_PER_TURN: u32 = 5;
+/// Number of alerts from which further subjects share one. The rest of the ledger is for those of other balancers.
+const RAISED_MAX: usize = ALERTS_MAX * 3 / 4;
+
+/// The present time.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Now {
+    /// The time since the start of this process, by a monotonic clock.
+    pub(crate) uptime: Duration,
+    /// The time since 1970. Only the limit of messages uses it.
+    pub(crate) clock: Duration,
+}
+
+/// Another balancer that is not silent.
+#[derive(Debug)]
+pub(crate) struct Peer {
+    pub(crate) name: NodeName,
+    pub(crate) id: NodeId,
+    pub(crate) is_ready: bool,
+    /// `None` until its state has arrived.
+    pub(crate) state: Option<AlertState>,
+}
+
+/// What this balancer sees now.
+#[derive(Debug)]
+pub(crate) struct View {
+    pub(crate) now: Now,
+    /// The setting `after`.
+    pub(crate) after: Duration,
+    /// Whether it has a webhook and is not stopping.
+    pub(crate) can_send: bool,
+    pub(crate) is_ready: bool,
+    /// Its problems that cause alerts.
+    pub(crate) findings: Vec<Finding>,
+    /// The applications for which it has a backend.
+    pub(crate) served: BTreeSet<AppName>,
+    pub(crate) peers: Vec<Peer>,
+}
+
+/// The problems that a subject has on this balancer.
+#[derive(Debug)]
+struct Standing {
+    /// The uptime since which it has had problems without a break.
+    since: Duration,
+    /// The problems that are not tentative.
+    sentences: Vec<String>,
+}
+
+/// The last times at which things were true of an open alert, as uptimes.
+#[derive(Debug, Clone, Copy)]
+struct LastSeen {
+    /// A balancer had the problem.
+    present: Duration,
+    /// The subject existed.
+    existing: Duration,
+    /// The subject did not exist.
+    missing: Duration,
+}
+
+/// The messages that wait, and since when.
+#[derive(Debug, Default)]
+struct Waiting {
+    due: Vec<(Subject, News)>,
+    since: Duration,
+    changed: Duration,
+}
+
+/// The alerts of one balancer.
+#[derive(Debug)]
+pub(crate) struct Core {
+    name: NodeName,
+    id: NodeId,
+    random: fastrand::Rng,
+    state: AlertState,
+    standing: BTreeMap<Subject, Standing>,
+    open: BTreeMap<Subject, LastSeen>,
+    waiting: Waiting,
+    /// The subjects whose alerts are older than the start or the last suspension, until `settled`.
+    restored: BTreeSet<Subject>,
+    settled: Duration,
+    updated: Duration,
+    is_posting: bool,
+    last_news: Option<News>,
+    /// Number of posts that have failed in a row.
+    failures: u32,
+    retry_at: Duration,
+}
+
+impl Core {
+    /// Starts at uptime 0, with the ledger that the last process has saved. `seed` must be random.
+    pub(crate) fn new(name: NodeName, id: NodeId, saved: &Ledger, clock: Duration, seed: u64) -> Self {
+        let mut core = Self {
+            name,
+            id,
+            random: fastrand::Rng::with_seed(seed),
+            state: AlertState::default(),
+            standing: BTreeMap::new(),
+            open: BTreeMap::new(),
+            waiting: Waiting::default(),
+            restored: BTreeSet::new(),
+            settled: Duration::ZERO,
+            updated: Duration::ZERO,
+            is_posting: false,
+            last_news: None,
+            failures: 0,
+            retry_at: Duration::ZERO,
+        };
+        core.merge(saved, clock);
+        core.settle(Duration::ZERO);
+        core
+    }
+
+    /// Returns the state for the other balancers. Its ledger must be saved whenever it changes.
+    pub(crate) fn state(&self) -> &AlertState {
+        &self.state
+    }
+
+    /// Adds a ledger that another process has saved.
+    pub(crate) fn merge(&mut self, saved: &Ledger, clock: Duration) {
+        self.state.ledger.merge(saved, clock);
+    }
+
+    /// Whether alerts from before the start wait. The process that this one has replaced may still save their ledger.
+    pub(crate) fn is_settling(&self) -> bool {
+        !self.restored.is_empty()
+    }
+
+    /// Whether there is neither a problem nor an alert.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.standing.is_empty() && self.state.ledger.alerts().is_empty()
+    }
+
+    /// Whether the last post has failed, and a message still waits.
+    pub(crate) fn is_failing(&self) -> bool {
+        self.failures > 0
+    }
+
+    /// Forgets the failed posts, so that the next one is made at once.
+    pub(crate) fn reset_backoff(&mut self) {
+        (self.failures, self.retry_at) = (0, Duration::ZERO);
+    }
+
+    /// Takes the present view. Call this at least once a second. Returns a message to post, whose outcome must be
+    /// passed to [`Core::posted`].
+    pub(crate) fn update(&mut self, view: &View) -> Option<Message> {
+        let uptime = view.now.uptime;
+        if uptime.saturating_sub(self.updated) > UPDATE_GAP_MAX {
+            self.settle(uptime);
+        } else if uptime >= self.settled {
+            self.restored.clear();
+        }
+        self.updated = uptime;
+        for state in view.peers.iter().filter_map(|peer| peer.state.as_ref()) {
+            self.state.ledger.merge(&state.ledger, view.now.clock);
+        }
+        self.note_standing(view);
+        let has_overflow = self.raise_alerts(view);
+        let is_present = |subject: &&Subject| {
+            self.standing.contains_key(*subject)
+                || self.restored.contains(*subject)
+                || has_overflow && **subject == overflow()
+        };
+        let subjects = self.state.ledger.alerts().iter().map(|alert| &alert.subject);
+        self.state.present = subjects.filter(is_present).cloned().collect();
+        self.end_alerts(view);
+        self.note_waiting(uptime);
+        self.state.rank = view.can_send.then_some(self.failures / FAILURES_PER_TURN);
+        let is_chosen = self.is_chosen(view);
+        self.state.is_sender = is_chosen || self.is_posting;
+        let message = (is_chosen && self.may_post(view)).then(|| self.next_message(view.now)).flatten();
+        self.is_posting |= message.is_some();
+        message
+    }
+
+    /// Takes the outcome of a post.
+    pub(crate) fn posted(&mut self, message: &Message, is_accepted: bool, now: Now) {
+        self.is_posting = false;
+        if is_accepted {
+            self.state.ledger.delivered(message.news, &message.alerts, now.clock, || self.random.u32(..));
+            self.last_news = Some(message.news);
+            self.reset_backoff();
+        } else {
+            self.retry_at = now.uptime + RETRY.delay(self.failures);
+            self.failures = self.failures.saturating_add(1);
+        }
+    }
+
+    /// Distrusts all that this process has seen before `uptime`.
+    fn settle(&mut self, uptime: Duration) {
+        self.standing.clear();
+        self.open.clear();
+        self.waiting = Waiting::default();
+        self.restored = self.state.ledger.alerts().iter().map(|alert| alert.subject.clone()).collect();
+        self.settled = uptime + SETTLE;
+    }
+
+    fn note_standing(&mut self, view: &View) {
+        let uptime = view.now.uptime;
+        let mut last = std::mem::take(&mut self.standing);
+        for Finding { subject, sentence, is_tentative } in &view.findings {
+            let since = last.remove(subject).map_or(uptime, |standing| standing.since);
+            let standing = self.standing.entry(subject.clone()).or_insert(Standing { since, sentences: Vec::new() });
+            standing.sentences.extend((!is_tentative).then(|| sentence.clone()));
+        }
+        let has_lost_its_route = |(subject, standing): &(Subject, Standing)| {
+            matches!(subject, Subject::Application(name) if !view.served.contains(name))
+                && uptime >= standing.since + ROUTE_LOST_AFTER
+                && self.state.ledger.get(subject).is_none_or(Alert::is_over)
+        };
+        self.standing.extend(last.into_iter().filter(has_lost_its_route));
+    }
+
+    /// Raises an alert for each subject whose problem has lasted. Returns whether some found no room in the ledger.
+    fn raise_alerts(&mut self, view: &View) -> bool {
+        let is_new = |(subject, standing): &(&Subject, &Standing)| {
+            view.now.uptime >= standing.since + view.after
+                && !standing.sentences.is_empty()
+                && self.state.ledger.get(subject).is_none_or(Alert::is_over)
+        };
+        let new = self.standing.iter().filter(is_new);
+        let new: Vec<_> = new.map(|(subject, standing)| (subject.clone(), standing.sentences.join("; "))).collect();
+        let mut left_out = Vec::new();
+        for (subject, text) in new {
+            if self.state.ledger.get(&subject).is_none() && self.state.ledger.alerts().len() >= RAISED_MAX {
+                left_out.push(subject.to_string());
+            } else {
+                self.raise(subject, &text, view);
+            }
+        }
+        if !left_out.is_empty() && self.state.ledger.get(&overflow()).is_none_or(Alert::is_over) {
+            self.raise(overflow(), &left_out.join(", "), view);
+        }
+        !left_out.is_empty()
+    }
+
+    fn raise(&mut self, subject: Subject, text: &str, view: &View) {
+        let ready = view.ready(&self.name);
+        let text = format!("{text} (seen by {})", self.name).into();
+        self.state.ledger.raise(subject, text, &ready, self.random.u32(..));
+    }
+
+    /// Whether the subject of an alert exists. The problems of a dead machine vanish when the cluster forgets it, or
+    /// when this balancer restarts. That is no recovery.
+    fn exists(&self, alert: &Alert, view: &View) -> bool {
+        let answers = |name: &NodeName| *name == self.name || view.peers.iter().any(|peer| peer.name == *name);
+        match &alert.subject {
+            Subject::Application(name) => view.served.contains(name),
+            Subject::Balancer(name) => {
+                answers(name) || view.ready(&self.name).iter().any(|name| !alert.was_ready(name))
+            }
+            Subject::Part(_, name) => answers(name),
+            Subject::Shared(_) => true,
+        }
+    }
+
+    /// Ends the alerts whose subjects have recovered, and forgets those whose subjects stay away.
+    fn end_alerts(&mut self, view: &View) {
+        let uptime = view.now.uptime;
+        let mut last_seen = std::mem::take(&mut self.open);
+        let open: Vec<Alert> = self.state.ledger.alerts().iter().filter(|alert| !alert.is_over()).cloned().collect();
+        for alert in open {
+            let subject = &alert.subject;
+            let first = LastSeen { present: uptime, existing: uptime, missing: uptime };
+            let mut last = last_seen.remove(subject).unwrap_or(first);
+            let mut states = view.peers.iter().filter_map(|peer| peer.state.as_ref());
+            if self.state.present.contains(subject) || states.any(|state| state.present.contains(subject)) {
+                last.present = uptime;
+            }
+            *(if self.exists(&alert, view) { &mut last.existing } else { &mut last.missing }) = uptime;
+            // A balancer says that it has the problem only after it has heard of the alert.
+            let is_overdue = uptime >= last.present + view.after + PEER_TIMEOUT;
+            let is_gone = is_overdue || view.peers.iter().all(|peer| peer.knows(&alert));
+            if is_gone && uptime >= last.present.max(last.missing) + view.after {
+                self.state.ledger.end(subject);
+            } else if is_overdue && alert.due().is_none() && uptime >= last.existing + kept_while_missing(subject) {
+                self.state.ledger.forget(subject);
+            } else {
+                self.open.insert(alert.subject, last);
+            }
+        }
+    }
+
+    fn due(&self) -> impl Iterator<Item = (&Alert, News)> {
+        self.state.ledger.alerts().iter().filter_map(|alert| Some((alert, alert.due()?)))
+    }
+
+    fn note_waiting(&mut self, uptime: Duration) {
+        let due: Vec<_> = self.due().map(|(alert, news)| (alert.subject.clone(), news)).collect();
+        if due.is_empty() {
+            self.reset_backoff();
+        }
+        if due != self.waiting.due {
+            let has_old = due.iter().any(|one| self.waiting.due.contains(one));
+            self.waiting = Waiting { due, since: if has_old { self.waiting.since } else { uptime }, changed: uptime };
+        }
+    }
+
+    /// Whether the same messages have waited for [`PEER_TIMEOUT`].
+    fn is_stuck(&self, view: &View) -> bool {
+        !self.waiting.due.is_empty() && view.now.uptime >= self.waiting.changed + PEER_TIMEOUT
+    }
+
+    /// Whether this balancer is the sender. A balancer that does not hear of the due alerts cannot send them.
+    fn is_chosen(&self, view: &View) -> bool {
+        let Some(rank) = self.state.rank else { return false };
+        let comes_first = |peer: &&Peer| {
+            let other = peer.state.as_ref().and_then(|state| state.rank);
+            other.is_some_and(|other| (other, &peer.name, peer.id) < (rank, &self.name, self.id))
+        };
+        let is_deaf = |peer: &Peer| self.is_stuck(view) && !self.due().all(|(alert, _)| peer.knows(alert));
+        view.peers.iter().filter(comes_first).all(is_deaf)
+    }
+
+    fn may_post(&self, view: &View) -> bool {
+        let may_be_posting = |peer: &Peer| peer.state.as_ref().is_none_or(|state| state.is_sender);
+        !self.is_posting
+            && !self.is_settling()
+            && view.now.uptime >= self.retry_at.max(self.waiting.since + GATHER)
+            && (self.is_stuck(view) || !view.peers.iter().any(may_be_posting))
+    }
+
+    /// Returns the next message, or `None` if none is due or the limit is reached. Problems and recoveries take turns.
+    fn next_message(&self, now: Now) -> Option<Message> {
+        let left = MESSAGES_PER_HOUR.checked_sub(self.state.ledger.messages_in_last_hour(now.clock) + 1)?;
+        let news = self.due().map(|(_, news)| news).min_by_key(|news| (Some(*news) == self.last_news, *news as u8))?;
+        let alerts = self.due().filter(|(_, due)| *due == news).map(|(alert, _)| alert.clone()).collect();
+        Some(Message { news, alerts, reaches_limit: left == 0 })
+    }
+}
+
+impl View {
+    /// Returns the names of the ready balancers. `own` is the name of this one.
+    fn ready<'a>(&'a self, own: &'a NodeName) -> Vec<&'a NodeName> {
+        let others = self.peers.iter().filter(|peer| peer.is_ready).map(|peer| &peer.name);
+        others.chain(self.is_ready.then_some(own)).collect()
+    }
+}
+
+impl Peer {
+    fn knows(&self, alert: &Alert) -> bool {
+        self.state.as_ref().is_some_and(|state| state.ledger.knows(alert))
+    }
+}
+
+/// Returns the subject that stands for those beyond [`RAISED_MAX`].
+fn overflow() -> Subject {
+    Subject::Shared("further problems".to_owned().into())
+}
+
+/// Returns how long an alert waits for a subject that does not exist. Then it ends without a message.
+fn kept_while_missing(subject: &Subject) -> Duration {
+    Duration::from_hours(if matches!(subject, Subject::Application(_)) { 7 * 24 } else { 1 })
+}

@@ -1,0 +1,483 @@
+//! Simulates balancers, their network and a webhook. A failure prints its seed.
+
+use std::ops::Range;
+
+use super::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_mins(1);
+const HOUR: Duration = Duration::from_hours(1);
+const STEP: Duration = Duration::from_millis(250);
+/// Time after which the gossip calls a balancer silent.
+const SILENCE: Duration = Duration::from_millis(1500);
+const BOTH: [News; 2] = [News::Problem, News::Resolved];
+
+fn app(name: &str) -> Subject {
+    Subject::Application(name.parse().unwrap())
+}
+
+fn name(index: usize) -> NodeName {
+    format!("lb{index}").parse().unwrap()
+}
+
+struct Process {
+    core: Core,
+    started: Duration,
+    /// The message in flight, and when its post began.
+    post: Option<(Message, Duration)>,
+    /// When it last heard each other balancer, and the last state from there.
+    heard: BTreeMap<usize, (Duration, Option<AlertState>)>,
+}
+
+#[derive(Default)]
+struct Machine {
+    process: Option<Process>,
+    /// The process before an upgrade, which only finishes its post.
+    replaced: Option<Process>,
+    file: Ledger,
+    has_no_webhook: bool,
+    is_stopping: bool,
+    /// Whether its posts fail.
+    is_offline: bool,
+    /// Whether the states of others do not reach it, although it hears them.
+    is_deaf: bool,
+    /// Machines on different sides of a partition do not hear each other.
+    side: u8,
+    /// Problems that only this balancer has.
+    problems: BTreeSet<Subject>,
+}
+
+struct World {
+    random: fastrand::Rng,
+    time: Duration,
+    step: Duration,
+    after: Duration,
+    /// The duration of a post. The webhook gets the message in the middle.
+    post_time: Duration,
+    machines: Vec<Machine>,
+    /// Problems that all balancers have.
+    problems: BTreeSet<Subject>,
+    served: BTreeSet<AppName>,
+    attempts: Vec<Duration>,
+    /// The time, the sender and the content of each message that has arrived.
+    received: Vec<(Duration, usize, Message)>,
+}
+
+impl World {
+    fn new(seed: u64, balancers: usize) -> Self {
+        println!("seed {seed}");
+        let mut world = Self {
+            random: fastrand::Rng::with_seed(seed),
+            time: HOUR * 1000,
+            step: STEP,
+            after: SECOND * 5,
+            post_time: SECOND,
+            machines: (0..balancers).map(|_| Machine::default()).collect(),
+            problems: BTreeSet::new(),
+            served: BTreeSet::from(["web".parse().unwrap()]),
+            attempts: Vec::new(),
+            received: Vec::new(),
+        };
+        (0..balancers).for_each(|index| world.start(index));
+        world
+    }
+
+    fn start(&mut self, index: usize) {
+        let machine = &mut self.machines[index];
+        let core = Core::new(name(index), NodeId(index as u64), &machine.file, self.time, self.random.u64(..));
+        machine.process = Some(Process { core, started: self.time, post: None, heard: BTreeMap::new() });
+        machine.is_stopping = false;
+    }
+
+    fn kill(&mut self, index: usize) {
+        self.machines[index].process = None;
+    }
+
+    fn upgrade(&mut self, index: usize) {
+        let machine = &mut self.machines[index];
+        machine.replaced = machine.process.take().filter(|old| old.post.is_some()).or_else(|| machine.replaced.take());
+        self.start(index);
+    }
+
+    /// Stops a balancer gracefully.
+    fn stop(&mut self, index: usize) {
+        self.machines[index].is_stopping = true;
+        self.run(self.post_time + SECOND);
+        self.kill(index);
+    }
+
+    fn set_outage(&mut self, is_down: bool) {
+        self.problems = is_down.then(|| app("web")).into_iter().collect();
+    }
+
+    fn seconds(&mut self, range: Range<u32>) -> Duration {
+        SECOND * self.random.u32(range)
+    }
+
+    fn run(&mut self, duration: Duration) {
+        let end = self.time + duration;
+        while self.time < end {
+            self.time += self.step;
+            for index in 0..self.machines.len() {
+                if let Some(mut old) = self.machines[index].replaced.take() {
+                    self.advance_post(index, &mut old);
+                    self.machines[index].replaced = old.post.is_some().then_some(old);
+                }
+                if let Some(mut process) = self.machines[index].process.take() {
+                    self.listen(index, &mut process);
+                    self.update(index, &mut process);
+                    self.advance_post(index, &mut process);
+                    self.machines[index].process = Some(process);
+                }
+            }
+        }
+    }
+
+    /// Lets a balancer hear the others. A state is up to two steps late.
+    fn listen(&mut self, index: usize, process: &mut Process) {
+        let own = &self.machines[index];
+        let is_due = (self.time.as_millis() / self.step.as_millis()).is_multiple_of(2);
+        for (other, machine) in self.machines.iter().enumerate().filter(|(_, machine)| machine.side == own.side) {
+            let Some(peer) = &machine.process else { continue };
+            let (at, state) = process.heard.entry(other).or_default();
+            if self.time > *at + SILENCE.max(self.step) {
+                *state = None;
+            }
+            *at = self.time;
+            if !own.is_deaf && (is_due || self.random.bool()) {
+                *state = Some(peer.core.state().clone());
+            }
+        }
+    }
+
+    fn update(&mut self, index: usize, process: &mut Process) {
+        let machine = &self.machines[index];
+        let heard = process.heard.iter().filter(|(_, (at, _))| self.time <= *at + SILENCE);
+        let peers = heard.map(|(other, (_, state))| Peer {
+            name: name(*other),
+            id: NodeId(*other as u64),
+            is_ready: true,
+            state: state.clone(),
+        });
+        // A new process needs some time to find its problems.
+        let uptime = self.time - process.started;
+        let problems = self.problems.union(&machine.problems).filter(|_| uptime > SECOND * 2);
+        let finding =
+            |subject: &Subject| Finding { subject: subject.clone(), sentence: "x".into(), is_tentative: false };
+        let view = View {
+            now: Now { uptime, clock: self.time },
+            after: self.after,
+            can_send: !machine.has_no_webhook && !machine.is_stopping,
+            is_ready: true,
+            findings: problems.map(finding).collect(),
+            served: self.served.clone(),
+            peers: peers.collect(),
+        };
+        if process.core.is_settling() {
+            process.core.merge(&machine.file, self.time);
+        }
+        if let Some(message) = process.core.update(&view) {
+            self.attempts.push(self.time);
+            assert!(process.post.replace((message, self.time)).is_none());
+        }
+    }
+
+    fn advance_post(&mut self, index: usize, process: &mut Process) {
+        let machine = &mut self.machines[index];
+        if let Some((message, began)) = process.post.take() {
+            let now = Now { uptime: self.time - process.started, clock: self.time };
+            let arrival = began + self.post_time / 2;
+            if !machine.is_offline && (arrival..arrival + self.step).contains(&self.time) {
+                self.received.push((self.time, index, message.clone()));
+            }
+            if machine.is_offline || self.time >= began + self.post_time {
+                process.core.posted(&message, !machine.is_offline, now);
+            } else {
+                process.post = Some((message, began));
+            }
+        }
+        machine.file.merge(&process.core.state().ledger, self.time);
+    }
+
+    /// Returns what the user has been told about a subject.
+    fn told(&self, subject: &Subject) -> Vec<News> {
+        let messages = self.received.iter().map(|(_, _, message)| message);
+        let is_about = |message: &&Message| message.alerts.iter().any(|alert| alert.subject == *subject);
+        messages.filter(is_about).map(|message| message.news).collect()
+    }
+
+    /// Runs an outage of 20 s, and calls `event` after `steps` steps. Returns the messages.
+    fn outage_with(&mut self, steps: u32, event: impl FnOnce(&mut Self)) -> Vec<News> {
+        let mut event = Some(event);
+        self.run(SECOND * 3);
+        for step in 0..OUTAGE_STEPS {
+            self.set_outage(step < 80);
+            if let Some(event) = event.take_if(|_| step == steps) {
+                event(self);
+            }
+            self.run(STEP);
+        }
+        self.run(SECOND * 25);
+        self.told(&app("web"))
+    }
+}
+
+/// The steps from the beginning of an outage until after its recovery has been sent.
+const OUTAGE_STEPS: u32 = 120;
+
+#[test]
+fn lowest_name_sends_one_message_and_one_recovery() {
+    for balancers in 1..=4 {
+        let mut world = World::new(balancers as u64, balancers);
+        let began = world.time + SECOND * 3;
+        assert_eq!(world.outage_with(0, |_| {}), BOTH);
+        let [(problem, 0, _), (resolved, 0, _)] = world.received[..] else { panic!("{:?}", world.received) };
+        for delay in [problem - began, resolved - began - SECOND * 20] {
+            assert!((world.after..world.after + SECOND * 3).contains(&delay), "{delay:?}");
+        }
+    }
+}
+
+#[test]
+fn kill_of_the_sender_at_any_moment_loses_nothing() {
+    for (balancers, pause) in [(1, Some(1)), (2, None), (2, Some(0)), (2, Some(8)), (3, Some(20))] {
+        for steps in 0..OUTAGE_STEPS {
+            let (mut world, mut killed) = (World::new(steps.into(), balancers), Duration::ZERO);
+            let mut told = world.outage_with(steps, |world| {
+                killed = world.time;
+                world.kill(0);
+                if let Some(seconds) = pause {
+                    world.run(SECOND * seconds);
+                    world.start(0);
+                }
+            });
+            // The delivery lasts until the other balancers have heard of it.
+            let is_delivering = |(at, _, _): &(Duration, usize, Message)| (*at..=*at + SECOND).contains(&killed);
+            if world.received.iter().any(is_delivering) {
+                told.dedup();
+            }
+            assert_eq!(told, BOTH, "{balancers} balancers, pause {pause:?}");
+        }
+    }
+}
+
+#[test]
+fn restart_or_upgrade_at_any_moment_repeats_nothing() {
+    for (balancers, is_upgrade) in [(1, false), (1, true), (2, false), (2, true)] {
+        for steps in 0..OUTAGE_STEPS {
+            let mut world = World::new(steps.into(), balancers);
+            world.post_time = SECOND * world.random.u32(1..=4);
+            let told = world.outage_with(steps, |world| {
+                if is_upgrade {
+                    return world.upgrade(0);
+                }
+                world.stop(0);
+                world.start(0);
+            });
+            assert_eq!(told, BOTH, "{balancers} balancers, upgrade: {is_upgrade}");
+        }
+    }
+}
+
+#[test]
+fn newcomer_with_a_lower_name_repeats_nothing() {
+    for steps in 0..OUTAGE_STEPS {
+        let mut world = World::new(steps.into(), 3);
+        world.post_time = SECOND * 8;
+        world.kill(0);
+        assert_eq!(world.outage_with(steps, |world| world.start(0)), BOTH);
+    }
+}
+
+#[test]
+fn last_message_is_true_after_partitions_and_kills() {
+    for seed in 0..40 {
+        let mut world = World::new(seed, 3);
+        world.run(SECOND * 3);
+        for _ in 0..12 {
+            let index = world.random.usize(..3);
+            match world.random.u8(..6) {
+                0 => world.machines[index].side = world.random.u8(..2),
+                1 if world.machines[index].process.as_ref().is_some_and(|process| process.post.is_none()) => {
+                    world.kill(index);
+                }
+                2 => world.upgrade(index),
+                3 => world.machines[index].is_offline ^= true,
+                _ => world.set_outage(world.problems.is_empty()),
+            }
+            let pause = world.seconds(0..25);
+            world.run(pause);
+        }
+        for index in 0..3 {
+            (world.machines[index].side, world.machines[index].is_offline) = (0, false);
+            world.upgrade(index);
+        }
+        world.set_outage(true);
+        world.run(MINUTE);
+        world.set_outage(false);
+        world.run(MINUTE);
+        if world.received.len() >= MESSAGES_PER_HOUR {
+            (world.step, world.post_time) = (SECOND * 5, Duration::ZERO);
+            world.run(HOUR);
+        }
+        let told = world.told(&app("web"));
+        assert_eq!((told.first(), told.last()), (Some(&News::Problem), Some(&News::Resolved)));
+        assert!(world.machines.iter().all(|machine| machine.file.alerts().is_empty()));
+    }
+}
+
+#[test]
+fn week_of_deploys_drains_and_notices_sends_nothing() {
+    let mut world = World::new(fastrand::u64(..), 3);
+    (world.step, world.after) = (SECOND * 5, MINUTE);
+    let end = world.time + HOUR * 24 * 7;
+    while world.time < end {
+        let (index, pause) = (world.random.usize(..3), world.seconds(5..50));
+        match world.random.u8(..4) {
+            // The only backend of an application restarts.
+            0 => world.set_outage(true),
+            // A balancer reboots, and is silent meanwhile.
+            1 => {
+                world.kill(index);
+                world.problems.insert(Subject::Balancer(name(index)));
+            }
+            // A spot instance gets its notice. Its replacement has an empty disk.
+            2 => {
+                world.stop(index);
+                world.machines[index].file = Ledger::default();
+            }
+            _ => world.upgrade(index),
+        }
+        world.run(pause);
+        world.problems.clear();
+        if world.machines[index].process.is_none() {
+            world.start(index);
+        }
+        let pause = world.seconds(5..1800);
+        world.run(pause);
+    }
+    assert_eq!(world.attempts.len(), 0);
+}
+
+#[test]
+fn problem_of_one_balancer_is_sent_by_another() {
+    let (mut world, ports) = (World::new(0, 3), Subject::Part("ports".to_owned().into(), name(2)));
+    world.machines[0].has_no_webhook = true;
+    world.machines[2].problems.insert(ports.clone());
+    world.run(MINUTE);
+    world.kill(2);
+    world.run(MINUTE);
+    assert_eq!(world.told(&ports), [News::Problem], "a dead balancer has solved nothing");
+    world.machines[2].problems.clear();
+    world.start(2);
+    world.run(MINUTE);
+    assert_eq!(world.told(&ports), BOTH);
+    assert!(world.received.iter().all(|(_, sender, _)| *sender == 1));
+}
+
+#[test]
+fn next_balancer_sends_if_the_first_cannot() {
+    for is_deaf in [false, true] {
+        let mut world = World::new(0, 2);
+        (world.machines[0].is_deaf, world.machines[0].is_offline) = (is_deaf, !is_deaf);
+        world.machines[1].problems.insert(app("web"));
+        world.run(MINUTE);
+        world.machines[1].problems.clear();
+        world.run(MINUTE * 2);
+        assert_eq!(world.told(&app("web")), BOTH);
+    }
+}
+
+#[test]
+fn failed_post_is_retried_with_backoff_and_outlives_its_problem() {
+    let mut world = World::new(0, 1);
+    world.machines[0].is_offline = true;
+    world.outage_with(0, |_| {});
+    world.run(MINUTE * 20);
+    let pauses: Vec<u64> = world.attempts.windows(2).map(|pair| (pair[1] - pair[0]).as_secs()).collect();
+    assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]);
+    world.machines[0].is_offline = false;
+    world.run(MINUTE * 6);
+    assert_eq!(world.told(&app("web")), BOTH);
+}
+
+#[test]
+fn messages_beyond_the_limit_are_collected() {
+    let mut world = World::new(0, 2);
+    let subjects: Vec<Subject> = (0..20).map(|number| Subject::Shared(number.to_string().into())).collect();
+    for (number, subject) in subjects.iter().enumerate() {
+        world.problems = BTreeSet::from([subject.clone()]);
+        world.run(SECOND * 30);
+        if number == 10 {
+            world.kill(0);
+        }
+    }
+    world.problems.clear();
+    assert_eq!(world.received.len(), MESSAGES_PER_HOUR, "the limit holds for the successor too");
+    assert!(world.received[MESSAGES_PER_HOUR - 1].2.reaches_limit);
+    world.step = SECOND;
+    world.run(HOUR);
+    assert!(subjects.iter().all(|subject| world.told(subject) == BOTH));
+    assert!(world.received.len() <= MESSAGES_PER_HOUR + 3, "{}", world.received.len());
+}
+
+#[test]
+fn hundred_problems_share_one_message() {
+    let mut world = World::new(0, 3);
+    world.problems = (0..100).map(|number| Subject::Shared(number.to_string().into())).collect();
+    world.run(SECOND * 20);
+    world.problems.clear();
+    world.run(SECOND * 20);
+    assert_eq!((world.received.len(), world.told(&overflow())), (2, BOTH.into()));
+}
+
+#[test]
+fn application_that_vanishes_is_down_until_it_returns() {
+    for (seconds, expected) in [(10, &[][..]), (59, &BOTH)] {
+        let mut world = World::new(0, 2);
+        (world.step, world.after) = (SECOND, MINUTE * 2);
+        world.set_outage(true);
+        world.run(SECOND * seconds);
+        world.set_outage(false);
+        let served = std::mem::take(&mut world.served);
+        world.run(HOUR * 2);
+        assert_eq!(world.told(&app("web")), expected[..expected.len() / 2]);
+        world.served = served;
+        world.run(MINUTE * 3);
+        assert_eq!(world.told(&app("web")), expected);
+    }
+}
+
+#[test]
+fn silent_balancer_recovers_by_return_or_replacement_only() {
+    for (returning, expected) in [(Some(0), &BOTH[..]), (Some(2), &BOTH), (None, &[News::Problem])] {
+        let (mut world, silent) = (World::new(0, 3), Subject::Balancer(name(0)));
+        world.step = SECOND;
+        [0, 2].into_iter().for_each(|index| world.kill(index));
+        world.problems.insert(silent.clone());
+        world.run(MINUTE);
+        // The survivor restarts, and has never heard of the silent one.
+        world.upgrade(1);
+        world.problems.clear();
+        world.run(MINUTE);
+        assert_eq!(world.told(&silent), [News::Problem]);
+        returning.into_iter().for_each(|index| world.start(index));
+        world.run(HOUR);
+        assert_eq!((&world.told(&silent)[..], world.machines[1].file.alerts()), (expected, &[][..]));
+    }
+}
+
+#[test]
+fn suspended_sender_repeats_nothing() {
+    let mut world = World::new(0, 2);
+    let told = world.outage_with(22, |world| {
+        let suspended = world.machines[0].process.take();
+        world.run(SECOND * 20);
+        world.machines[0].process = suspended;
+        // The gossip needs a moment to find the other balancer again.
+        world.machines[0].side = 1;
+        world.run(SECOND * 3);
+        world.machines[0].side = 0;
+    });
+    assert_eq!(told, BOTH);
+}

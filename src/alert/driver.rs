@@ -1,0 +1,214 @@
+//! Runs the core: shows it the problems and the other balancers, shares and saves its ledger, and posts its messages.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use scrimp_model::alert::{AlertState, Ledger};
+use scrimp_model::member::NodeId;
+use scrimp_model::name::{ClusterName, NodeName};
+use scrimp_model::pool::Pools;
+use scrimp_report::balancers::{Balancers, OtherBalancer};
+use scrimp_report::problem::{self, Alerting, Kind, Problem};
+use scrimp_sys::state_file::StateFile;
+use scrimp_sys::time::sleep_until;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+
+use crate::core::{Core, Now, Peer, View};
+use crate::message::Message;
+use crate::settings::{Settings, Webhook};
+use crate::webhook;
+
+/// The webhook has not accepted a message that still waits.
+const WEBHOOK: Kind = Kind::new("alert-webhook", Alerting::Never);
+/// Interval of updates while there is a problem or an alert.
+const BUSY_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval of updates at other times.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest wait of a stopping balancer until the others know what it has sent.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a stopping balancer checks that.
+const HAND_OVER_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The parts of a balancer that alerts need.
+#[derive(Debug)]
+pub struct Inputs {
+    /// The name of the cluster.
+    pub cluster: ClusterName,
+    /// The name of this balancer.
+    pub name: NodeName,
+    /// The id of this balancer.
+    pub id: NodeId,
+    /// The settings, which a reload replaces.
+    pub settings: watch::Receiver<Settings>,
+    /// The states of all balancers.
+    pub balancers: Balancers,
+    /// The pools of this balancer.
+    pub pools: watch::Receiver<Arc<Pools>>,
+    /// Keeps the ledger for the next process.
+    pub file: StateFile,
+    /// Cancelled when the graceful shutdown begins. Another balancer sends from then on.
+    pub stopping: CancellationToken,
+}
+
+/// Sends alerts until `closed` is cancelled. Then it finishes the post in flight, which takes at most 10 s. While no
+/// balancer has a webhook, it does nothing.
+pub async fn run(inputs: Inputs, closed: CancellationToken) {
+    let (mut settings, mut others) = (inputs.settings.clone(), inputs.balancers.others());
+    let (stopping, mut driver) = (inputs.stopping.clone(), Driver::new(inputs));
+    loop {
+        let is_stopping = stopping.is_cancelled();
+        let next = driver.update(&others.get_and_update());
+        tokio::select! {
+            biased;
+            () = closed.cancelled() => break,
+            Ok(()) = settings.changed() => driver.core.reset_backoff(),
+            () = driver.finish_post() => {}
+            () = stopping.cancelled(), if !is_stopping => {}
+            Ok(()) = others.changed() => {}
+            () = sleep_until(next) => {}
+        }
+    }
+    if driver.post.is_some() {
+        driver.finish_post().await;
+        driver.save();
+    }
+}
+
+/// Waits until this balancer has stopped sending, and the others know what it has sent, for at most 5 s. Call this
+/// during a graceful shutdown, before leaving the cluster.
+pub async fn hand_over(balancers: &Balancers) {
+    let is_done = || {
+        let (own, others) = (balancers.own().get(), balancers.others().get());
+        let Some(own) = &own.alerts else { return true };
+        let mut states = others.iter().filter(|other| other.is_present()).filter_map(state_of);
+        !own.is_sender && states.all(|state| state.ledger.covers(&own.ledger))
+    };
+    let wait = async {
+        while !is_done() {
+            sleep(HAND_OVER_INTERVAL).await;
+        }
+    };
+    let _ = timeout(HAND_OVER_TIMEOUT, wait).await;
+}
+
+fn state_of(other: &OtherBalancer) -> Option<&AlertState> {
+    other.state.as_ref()?.alerts.as_ref()
+}
+
+struct Driver {
+    inputs: Inputs,
+    core: Core,
+    started: Instant,
+    /// The ledger as this process has last saved it.
+    saved: Ledger,
+    /// The message in flight, and the task that posts it.
+    post: Option<(Message, JoinHandle<Result<(), String>>)>,
+}
+
+impl Driver {
+    fn new(inputs: Inputs) -> Self {
+        let saved = read(&inputs.file);
+        // An upgrade passes the state on, also if the file cannot be written.
+        let mut ledger = inputs.balancers.own().get().alerts.clone().unwrap_or_default().ledger;
+        ledger.merge(&saved, clock());
+        let core = Core::new(inputs.name.clone(), inputs.id, &ledger, clock(), fastrand::u64(..));
+        Self { inputs, core, started: Instant::now(), saved, post: None }
+    }
+
+    fn now(&self) -> Now {
+        Now { uptime: self.started.elapsed(), clock: clock() }
+    }
+
+    /// Updates the core. Returns when to do that again, or `None` if no balancer has a webhook.
+    fn update(&mut self, others: &[OtherBalancer]) -> Option<Instant> {
+        let Settings { webhook, after, .. } = self.inputs.settings.get();
+        // A balancer without a webhook takes part too, so that another one sends its problems.
+        if webhook.is_none() && !others.iter().filter_map(state_of).any(|state| state.rank.is_some()) {
+            self.inputs.balancers.publish(|state| state.alerts = None);
+            WEBHOOK.clear();
+            return None;
+        }
+        if self.core.is_settling() {
+            self.core.merge(&read(&self.inputs.file), clock());
+        }
+        for last in others.iter().filter(|other| !other.is_present()).filter_map(state_of) {
+            self.core.merge(&last.ledger, clock());
+        }
+        let message = self.core.update(&self.view(others, after, webhook.is_some()));
+        self.save();
+        if self.inputs.balancers.own().get().alerts.as_ref() != Some(self.core.state()) {
+            self.inputs.balancers.publish(|state| state.alerts = Some(self.core.state().clone()));
+        }
+        if !self.core.is_failing() {
+            WEBHOOK.clear();
+        }
+        if let Some((message, webhook)) = message.zip(webhook) {
+            self.start_post(message, webhook);
+        }
+        Some(Instant::now() + if self.core.is_idle() { IDLE_INTERVAL } else { BUSY_INTERVAL })
+    }
+
+    fn view(&self, others: &[OtherBalancer], after: Duration, has_webhook: bool) -> View {
+        let Inputs { name, balancers, pools, stopping, .. } = &self.inputs;
+        let peer = |other: &OtherBalancer| Peer {
+            name: other.name.clone(),
+            id: other.id,
+            is_ready: other.is_ready(),
+            state: state_of(other).cloned(),
+        };
+        let pools = pools.get();
+        let served = pools.routes.iter().filter(|route| !route.pool.backends.is_empty());
+        View {
+            now: self.now(),
+            after,
+            can_send: has_webhook && !stopping.is_cancelled(),
+            is_ready: balancers.own().get().readiness.is_ready(),
+            findings: problem::board().findings(name, Instant::now()),
+            served: served.map(|route| route.pool.app.clone()).collect(),
+            peers: others.iter().filter(|other| other.is_present()).map(peer).collect(),
+        }
+    }
+
+    fn start_post(&mut self, message: Message, Webhook { url, format }: Webhook) {
+        let post = message.content().post(format, &self.inputs.cluster, &self.inputs.name);
+        self.post = Some((message, tokio::spawn(async move { webhook::send(&url, post).await })));
+    }
+
+    /// Waits for the outcome of the post in flight. Never returns if there is none. It is cancel safe.
+    async fn finish_post(&mut self) {
+        let Some((_, task)) = &mut self.post else { return pending().await };
+        let outcome = task.await.unwrap_or_else(|error| Err(format!("cannot send an alert: {error}")));
+        let Some((message, _)) = self.post.take() else { return };
+        self.core.posted(&message, outcome.is_ok(), self.now());
+        match outcome {
+            Ok(()) => info!("sent an alert ({}): {}", message.content().state, message.subjects()),
+            Err(error) => WEBHOOK.set([Problem::new("lb.alerts.webhook", error)
+                .with_remedy("scrimp keeps trying; check lb.alerts.webhook with `scrimp alert --test`")]),
+        }
+    }
+
+    /// Saves the ledger if it has changed. During an upgrade two processes write the file, so each adds to it.
+    fn save(&mut self) {
+        if self.core.state().ledger != self.saved {
+            self.core.merge(&read(&self.inputs.file), clock());
+            self.saved = self.core.state().ledger.clone();
+            self.inputs.file.write(&serde_json::to_string(&self.saved).unwrap_or_default());
+        }
+    }
+}
+
+/// Reads a saved ledger. It is empty if the file is missing or damaged.
+fn read(file: &StateFile) -> Ledger {
+    serde_json::from_str(&file.read()).unwrap_or_default()
+}
+
+/// Returns the time since 1970.
+fn clock() -> Duration {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
+}

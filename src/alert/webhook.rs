@@ -1,0 +1,44 @@
+//! Posts a message to a webhook.
+
+use bytes::Bytes;
+use http::{Request, StatusCode};
+use scrimp_model::name::{ClusterName, NodeName};
+use scrimp_sys::http_client::{Client, Route};
+use scrimp_sys::tls_client::Trust;
+
+use crate::core::POST_TIMEOUT;
+use crate::message::{Content, Post};
+use crate::settings::{SecretUrl, Webhook};
+
+/// Sends a test message in the name of `node`.
+///
+/// # Errors
+/// If the webhook does not accept it. The error is a sentence without the secret parts of the URL.
+pub async fn send_test(webhook: &Webhook, cluster: &ClusterName, node: &NodeName) -> Result<(), String> {
+    send(&webhook.url, Content::test(node).post(webhook.format, cluster, node)).await
+}
+
+/// Posts once, on a new connection. Fails like [`send_test`].
+pub(crate) async fn send(url: &SecretUrl, post: Post) -> Result<(), String> {
+    let exchange = async {
+        let request = Request::post(url.expose().as_str());
+        let request = post.headers.into_iter().fold(request, |request, (name, value)| request.header(name, value));
+        let request = request.body(Bytes::from(post.body)).map_err(|error| format!("the URL is not valid: {error}"))?;
+        check(client(url).await.send(&request).await.map_err(|error| error.to_string())?.status())
+    };
+    exchange.await.map_err(|error| format!("cannot send an alert to {url}: {error}"))
+}
+
+/// Creates a client for a URL. It reads the CAs of this machine only for HTTPS.
+pub(crate) async fn client(url: &SecretUrl) -> Client {
+    let trust = match url.expose().scheme() {
+        "https" => tokio::task::spawn_blocking(Trust::system).await.unwrap_or_default(),
+        _ => Trust::default(),
+    };
+    Client::new(&Route::Environment, &trust, Some(POST_TIMEOUT))
+}
+
+/// Accepts a status 2xx. The error leaves out the body of the response, which may quote the URL.
+pub(crate) fn check(status: StatusCode) -> Result<(), String> {
+    if status.is_success() { Ok(()) } else { Err(format!("it answers with status {status}")) }
+}

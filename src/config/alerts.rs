@@ -1,0 +1,59 @@
+//! Reads `[lb.alerts]`: the webhook and the heartbeat. No error quotes one of their URLs.
+
+use std::time::Duration;
+
+use scrimp_alert::{Format, SecretUrl, Settings, Webhook};
+
+use super::section::Section;
+use super::tree::Node;
+use super::{key, source, value};
+
+const FORMATS: [(&str, Option<Format>); 5] = [
+    ("auto", None),
+    ("ntfy", Some(Format::Ntfy)),
+    ("slack", Some(Format::Slack)),
+    ("discord", Some(Format::Discord)),
+    ("json", Some(Format::Json)),
+];
+
+/// Reads `[lb.alerts]`. Without `needs_files`, a URL in a file counts as missing.
+pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Settings {
+    let default = Settings::default();
+    let day = Duration::from_hours(24);
+    let url = section.take("webhook", |node| secret_url(node, needs_files)).flatten();
+    let format = section.take("format", |node| value::choice(node, &FORMATS)).flatten();
+    let after = section.take("after", |node| value::duration(node, Duration::from_millis(100)..=day));
+    let heartbeat = section.take("heartbeat", |node| secret_url(node, needs_files)).flatten();
+    let every = section.take("heartbeat-every", |node| value::duration(node, Duration::from_millis(100)..=day));
+    for (key, needed) in [("format", "webhook"), ("heartbeat-every", "heartbeat")] {
+        if section.was_given(key) && !section.was_given(needed) {
+            section.note(section.place(key), format!("this has no effect without {needed}: add that, or remove this"));
+        }
+    }
+    section.finish();
+    Settings {
+        webhook: url.map(|url| Webhook { format: format.unwrap_or_else(|| Format::of(&url)), url }),
+        after: after.unwrap_or(default.after),
+        heartbeat,
+        heartbeat_every: every.unwrap_or(default.heartbeat_every),
+    }
+}
+
+/// Reads a URL, or the path of a file whose first line is the URL.
+fn secret_url(node: &Node, needs_files: bool) -> Result<Option<SecretUrl>, String> {
+    const EXPECTED: &str = "a URL that begins with https://, or the path of a file with the URL";
+    let given = value::text(node, EXPECTED)?;
+    if given.contains("://") {
+        return given.parse().map(Some);
+    }
+    if !needs_files {
+        return Ok(None);
+    }
+    let is_path = given.starts_with(['/', '.']);
+    let Some(file) = value::path(node).ok().filter(|file| is_path || file.exists()) else {
+        return Err(format!("expected {EXPECTED}. The value is not shown, because it may be a secret"));
+    };
+    let text = key::read_secret(&file).map_err(|error| format!("{error}{}", source::remedy(&file)))?;
+    let url = text.trim().lines().next().unwrap_or_default().parse();
+    url.map(Some).map_err(|error| format!("{}: {error}", file.display()))
+}

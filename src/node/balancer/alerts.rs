@@ -1,0 +1,30 @@
+//! Starts the alerts and the heartbeat of a balancer.
+
+use std::sync::Arc;
+
+use scrimp_alert::{Inputs, Settings, heartbeat};
+use scrimp_model::pool::Pools;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+
+use crate::Node;
+
+/// Starts both, and returns the channel for the settings of a reload. In an upgrade, call this after the takeover: only
+/// one process of a balancer may send.
+pub(super) fn start(node: &mut Node, pools: watch::Receiver<Arc<Pools>>) -> watch::Sender<Settings> {
+    let settings = watch::Sender::new(node.config.lb.alerts.clone());
+    let inputs = Inputs {
+        cluster: node.config.cluster.name.clone(),
+        name: node.config.node.name.clone(),
+        id: node.gossip.roster.get().me,
+        settings: settings.subscribe(),
+        balancers: node.balancers.clone(),
+        pools,
+        file: node.config.state.file("alerts"),
+        stopping: node.stopping.clone(),
+    };
+    node.spawn(scrimp_alert::run(inputs, node.closed.clone()));
+    let own = node.balancers.own();
+    node.spawn_until_closed(heartbeat::run(settings.subscribe(), move || own.get().readiness.is_ready()));
+    settings
+}

@@ -1,0 +1,337 @@
+//! Alerts to a webhook, and the heartbeat. The simulations in `src/alert` cover each moment and long times.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use support::node::{Cluster, Node, http_get, run};
+use support::recorder::{Gate, Recorder, Step};
+use support::{Message, Origin, PATIENCE, Running, eventually, eventually_within, free_port, require};
+
+/// The secret part of each URL.
+const SECRET: &str = "s3cr3t-topic";
+
+/// A webhook that records its requests.
+struct Hook {
+    recorder: Recorder,
+    /// The status of its responses. With 0, it waits for `gate` and then answers with 200.
+    status: Arc<AtomicU16>,
+    gate: Gate,
+}
+
+impl Hook {
+    fn start() -> Self {
+        let status = Arc::new(AtomicU16::new(200));
+        let shared = Arc::clone(&status);
+        let (recorder, gate) = Recorder::gated(move |_, wait| {
+            let response = |status| format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n{SECRET}", SECRET.len());
+            match shared.load(Ordering::SeqCst) {
+                0 => vec![Step::Body, wait, Step::send(response(200))],
+                status => Step::answer(response(status)),
+            }
+        });
+        Self { recorder, status, gate }
+    }
+
+    fn answer_with(&self, status: u16) {
+        self.status.store(status, Ordering::SeqCst);
+    }
+
+    fn url(&self) -> String {
+        format!("http://{}/{SECRET}?key={SECRET}", self.recorder.address)
+    }
+
+    fn settings(&self) -> String {
+        format!("[lb.alerts]\nwebhook = \"{}\"\nafter = \"2s\"\n", self.url())
+    }
+
+    fn requests(&self) -> Vec<Message> {
+        self.recorder.requests().into_iter().filter(|seen| seen.is_complete).map(|seen| seen.message).collect()
+    }
+
+    fn messages(&self) -> Vec<Value> {
+        self.requests().iter().map(|request| serde_json::from_slice(&request.body).unwrap()).collect()
+    }
+
+    /// Returns `NODE STATE` for each message about a subject.
+    fn told(&self, subject: &str) -> Vec<String> {
+        let word = |message: &Value, key: &str| message[key].as_str().unwrap().to_owned();
+        let is_about = |message: &&Value| word(message, "text").lines().any(|line| line.starts_with(subject));
+        let messages = self.messages();
+        messages.iter().filter(is_about).map(|one| format!("{} {}", word(one, "node"), word(one, "state"))).collect()
+    }
+
+    /// Waits for as many messages about a subject as are expected, and compares them.
+    #[track_caller]
+    fn expect(&self, subject: &str, expected: &[&str]) {
+        let told = || Some(self.told(subject)).filter(|told| told.len() >= expected.len());
+        let all = || format!("{:#?}", self.messages());
+        // A new process holds old alerts back for 11 s.
+        assert_eq!(eventually_within(PATIENCE * 2, subject, all, told), expected, "{}", all());
+    }
+}
+
+/// A cluster with the application `web`.
+struct Site {
+    cluster: Cluster,
+    origin: Origin,
+    listen: SocketAddr,
+    hook: Hook,
+}
+
+const WEB: &str = "application web";
+
+impl Site {
+    fn new() -> Self {
+        let cluster = Cluster::new();
+        Self { listen: cluster.listen(), cluster, origin: Origin::named("web"), hook: Hook::start() }
+    }
+
+    fn balancer(&self, name: &str) -> Node {
+        self.balancer_with(name, &self.hook.settings())
+    }
+
+    /// Starts a balancer at an address of its own. That of `lb1` is `listen`.
+    fn balancer_with(&self, name: &str, settings: &str) -> Node {
+        let ip = if name == "lb1" { self.cluster.ip } else { Cluster::new().ip };
+        let node = self.cluster.start("lb", name, &format!("[lb]\nbind = [\"{ip}\"]\n{settings}"), &[]);
+        node.wait_ready();
+        node
+    }
+
+    /// Starts a backend of `web` whose application runs already, so that the start causes no alert.
+    fn backend(&self, name: &str, origin: &Origin) -> Node {
+        self.cluster.backend(name, &[&format!("web:{},listen={}", origin.port(), self.listen.port())])
+    }
+
+    /// Starts the backend `web1`, and waits until the balancers use it.
+    fn serve(&self, balancers: &[&Node]) -> Node {
+        let backend = self.backend("web1", &self.origin);
+        balancers.iter().for_each(|balancer| balancer.wait_ready_backends("web", 1));
+        backend
+    }
+
+    /// Waits until the state file of a balancer says that a problem was sent.
+    fn wait_noted(&self, balancer: &Node) {
+        let file = self.cluster.path(&format!("default.balancer.{}.alerts", balancer.name));
+        let is_noted = || fs::read_to_string(&file).is_ok_and(|text| text.contains("\"is_announced\":true"));
+        eventually("the balancer has noted the message", is_noted);
+    }
+}
+
+#[track_caller]
+fn command(node: &Node, words: &[&str]) {
+    let (status, text) = run(&[words, &["--admin", &format!("unix:{}", node.socket.display())]].concat());
+    assert!(status.success(), "{text}");
+}
+
+/// Runs `scrimp alert --test` with these settings of `[lb.alerts]`, and returns its exit status and its output.
+fn test_with(cluster: &Cluster, settings: &str) -> (i32, String) {
+    let file = cluster.path("test.toml");
+    fs::write(&file, format!("[lb.alerts]\n{settings}\n")).unwrap();
+    let (status, text) = run(&["alert", "--test", "--name", "lb1", "--config", file.to_str().unwrap()]);
+    assert!(!text.contains(SECRET), "{text}");
+    (status.code().unwrap(), text)
+}
+
+#[test]
+fn two_balancers_send_one_message_and_one_recovery() {
+    let site = Site::new();
+    let (lb1, lb2) = (site.balancer("lb1"), site.balancer("lb2"));
+    site.serve(&[&lb1, &lb2]).kill();
+    site.hook.expect(WEB, &["lb1 problem"]);
+    let _backend = site.serve(&[&lb1, &lb2]);
+    site.hook.expect(WEB, &["lb1 problem", "lb1 resolved"]);
+    assert_eq!(site.hook.messages().len(), 2, "{:#?}", site.hook.messages());
+}
+
+#[test]
+fn successor_of_a_killed_sender_sends_only_the_recovery() {
+    let site = Site::new();
+    let (mut lb1, lb2) = (site.balancer("lb1"), site.balancer("lb2"));
+    site.serve(&[&lb1, &lb2]).end();
+    site.hook.expect(WEB, &["lb1 problem"]);
+    site.wait_noted(&lb2);
+    lb1.kill();
+    let _backend = site.serve(&[&lb2]);
+    site.hook.expect(WEB, &["lb1 problem", "lb2 resolved"]);
+    site.hook.expect("balancer lb1", &["lb2 problem"]);
+    let _lb3 = site.balancer("lb3");
+    site.hook.expect("balancer lb1", &["lb2 problem", "lb2 resolved"]);
+}
+
+#[test]
+fn kill_during_delivery_repeats_the_message() {
+    let site = Site::new();
+    let (mut lb1, lb2) = (site.balancer("lb1"), site.balancer("lb2"));
+    site.hook.answer_with(0);
+    site.serve(&[&lb1, &lb2]).end();
+    site.hook.expect(WEB, &["lb1 problem"]);
+    lb1.kill();
+    site.hook.gate.open();
+    site.hook.expect(WEB, &["lb1 problem", "lb2 problem"]);
+}
+
+/// Kills the process that has replaced a node's first one.
+struct Upgraded(Pid);
+
+impl Drop for Upgraded {
+    fn drop(&mut self) {
+        let _ = kill_process(self.0, Signal::KILL);
+    }
+}
+
+#[test]
+#[ignore = "slow: a new process holds old alerts back for 11 s"]
+fn only_balancer_repeats_nothing_after_restart_and_upgrade() {
+    let site = Site::new();
+    let mut lb = site.balancer("lb1");
+    site.serve(&[&lb]).end();
+    site.hook.expect(WEB, &["lb1 problem"]);
+    site.wait_noted(&lb);
+    lb.kill();
+    let mut lb = site.balancer("lb1");
+    lb.signal(Signal::USR2);
+    assert!(lb.wait_end().success());
+    let log = lb.log();
+    let process = log.split(" has replaced this one").next().unwrap().rsplit(' ').next().unwrap();
+    let _new = Upgraded(Pid::from_raw(process.parse().unwrap()).unwrap());
+    let _backend = site.serve(&[&lb]);
+    site.hook.expect(WEB, &["lb1 problem", "lb1 resolved"]);
+}
+
+#[test]
+fn drain_leave_and_dead_backend_with_a_substitute_send_nothing() {
+    let site = Site::new();
+    let (mut lb1, lb2) = (site.balancer("lb1"), site.balancer("lb2"));
+    let origins = [Origin::named("2"), Origin::named("3")];
+    let mut last = site.serve(&[&lb1, &lb2]);
+    let (drained, mut dead) = (site.backend("web2", &origins[0]), site.backend("web3", &origins[1]));
+    lb2.wait_ready_backends("web", 3);
+    command(&drained, &["drain"]);
+    dead.kill();
+    lb1.end();
+    lb2.wait_alive(&["lb2", "web1", "web2"]);
+    // An alert for one of these would arrive before the one for this outage, or in the same message.
+    last.kill();
+    site.hook.expect(WEB, &["lb2 problem"]);
+    let messages = site.hook.messages();
+    assert!(messages.len() == 1 && messages[0]["text"].as_str().unwrap().lines().count() == 1, "{messages:#?}");
+}
+
+#[test]
+fn failing_webhook_is_a_problem_and_its_url_stays_secret() {
+    let (site, right) = (Site::new(), Hook::start());
+    let (lb1, lb2) = (site.balancer("lb1"), site.balancer_with("lb2", ""));
+    let _backend = site.serve(&[&lb1, &lb2]);
+    site.hook.answer_with(404);
+    let other = Origin::named("shop");
+    let mut shop =
+        site.cluster.backend("shop", &[&format!("shop:{},listen={}", other.port(), site.cluster.listen().port())]);
+    lb1.wait_ready_backends("shop", 1);
+    shop.end();
+    lb1.wait_problem(&["cannot send an alert", &site.hook.recorder.address.to_string(), "404"]);
+    site.hook.answer_with(0);
+    let attempts = site.hook.requests().len();
+    eventually("the post is retried", || site.hook.requests().len() > attempts);
+    assert_eq!(http_get(site.listen, "web.test", "/").unwrap().0, 200, "a post hangs meanwhile");
+    for node in [&lb1, &lb2] {
+        let pages = ["/v1/status", "/v1/overview", "/v1/events", "/metrics"].map(|path| node.get(path).unwrap().1);
+        assert!(!(pages.concat() + &node.log()).contains(SECRET));
+    }
+    // The message that hangs counts as delivered. A reload gives the recovery to the new webhook.
+    site.hook.gate.open();
+    site.wait_noted(&lb1);
+    fs::write(&lb1.config, fs::read_to_string(&lb1.config).unwrap().replace(&site.hook.url(), &right.url())).unwrap();
+    command(&lb1, &["reload"]);
+    let _shop =
+        site.cluster.backend("shop", &[&format!("shop:{},listen={}", other.port(), site.cluster.listen().port())]);
+    right.expect("application shop", &["lb1 resolved"]);
+    assert!(!lb1.problems().contains("cannot send an alert"));
+}
+
+#[test]
+fn heartbeat_needs_a_ready_balancer() {
+    let site = Site::new();
+    let settings = format!("[lb.alerts]\nheartbeat = \"{}\"\nheartbeat-every = \"200ms\"\n", site.hook.url());
+    let lb = site.balancer_with("lb1", &settings);
+    lb.wait_problem(&["alone"]);
+    assert_eq!(site.hook.requests().len(), 0, "it has no backend");
+    let _backend = site.serve(&[&lb]);
+    eventually("three heartbeats", || site.hook.requests().len() >= 3);
+    assert_eq!(site.hook.requests()[0].line, format!("GET /{SECRET}?key={SECRET} HTTP/1.1"));
+    site.hook.answer_with(500);
+    assert!(!lb.wait_problem(&["cannot send the heartbeat", "500"]).contains(SECRET));
+    site.hook.answer_with(200);
+    lb.wait_no_problem();
+}
+
+#[test]
+fn test_command_posts_each_format() {
+    let (cluster, hook) = (Cluster::new(), Hook::start());
+    let file = cluster.path("webhook");
+    fs::write(&file, hook.url().replace("://", "://user:password@") + "\n").unwrap();
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
+    for format in ["auto", "slack", "discord", "ntfy"] {
+        let (status, text) = test_with(&cluster, &format!("webhook = \"webhook\"\nformat = \"{format}\""));
+        assert_eq!(status, 0, "{text}");
+    }
+    let requests = hook.requests();
+    let body = |index: usize| serde_json::from_slice::<Value>(&requests[index].body).unwrap();
+    let (title, text) = ("scrimp cluster default: test", requests[3].text());
+    assert_eq!(body(0), json!({ "cluster": "default", "node": "lb1", "state": "test", "text": text }));
+    assert_eq!(body(1), json!({ "text": format!("{title}\n{text}") }));
+    assert_eq!(body(2), json!({ "content": format!("{title}\n{text}") }));
+    assert_eq!(requests[3].field("title"), Some(title));
+    assert_eq!(requests[0].field("content-type"), Some("application/json"));
+    assert_eq!(requests[0].field("authorization"), Some("Basic dXNlcjpwYXNzd29yZA=="));
+}
+
+#[test]
+fn test_command_names_each_failure_without_the_secret() {
+    let (cluster, hook) = (Cluster::new(), Hook::start());
+    hook.answer_with(301);
+    for (url, status, reason) in [
+        (hook.url(), 1, "status 301"),
+        (format!("https://127.0.0.1:{}/{SECRET}", free_port()), 1, "cannot connect"),
+        (format!("ntfy.sh/{SECRET}"), 78, "begins with https://"),
+        (format!("htps://ntfy.sh/{SECRET}"), 78, "must begin with https://"),
+        ("/missing/webhook".to_owned(), 78, "cannot read /missing/webhook"),
+    ] {
+        let (found, text) = test_with(&cluster, &format!("webhook = \"{url}\""));
+        assert!(found == status && text.contains(reason), "{found}: {text}");
+    }
+    assert_eq!(test_with(&cluster, &format!("webhook = \"{}", hook.url())).0, 78);
+    let (status, text) = test_with(&cluster, "");
+    assert!(status == 1 && text.contains("no webhook is configured"), "{text}");
+}
+
+#[test]
+#[ignore = "needs ntfy"]
+fn real_ntfy_server_shows_the_alert() {
+    let site = Site::new();
+    let address = site.cluster.listen();
+    let mut ntfy = Command::new(require::tool("ntfy/bin/ntfy"));
+    ntfy.args(["serve", "--listen-http", &address.to_string()]).stderr(Stdio::null());
+    // The polls of this test would exceed the default of 60 requests.
+    ntfy.args(["--visitor-request-limit-burst", "100000"]);
+    let _ntfy = Running(ntfy.spawn().unwrap());
+    let poll = || http_get(address, "localhost", &format!("/{SECRET}/json?poll=1")).map(|(_, body)| body);
+    eventually("ntfy listens", || poll().is_ok());
+    let settings = format!("webhook = \"http://{address}/{SECRET}\"\nformat = \"ntfy\"\nafter = \"2s\"");
+    assert_eq!(test_with(&site.cluster, &settings).0, 0);
+    let lb = site.balancer_with("lb1", &format!("[lb.alerts]\n{settings}"));
+    site.serve(&[&lb]).end();
+    let expected = r#""title":"scrimp cluster default: problem","message":"application web on port"#;
+    eventually_within(
+        PATIENCE,
+        "the alert",
+        || format!("{:?}", poll()),
+        || poll().unwrap().contains(expected).then_some(()),
+    );
+}
