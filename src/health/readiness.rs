@@ -90,9 +90,9 @@ impl ServedNames {
 /// The reason why a balancer is not ready.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Obstacle {
-    /// It is about to stop.
+    /// The balancer is about to stop.
     Leaving,
-    /// It reaches no ready backend.
+    /// The balancer reaches no ready backend.
     NoBackend,
     /// Another balancer serves a certificate for this name, and this one does not.
     NoCertificate(DomainPattern, NodeName),
@@ -129,7 +129,7 @@ impl Facts<'_> {
 /// The readiness of this balancer over time.
 #[derive(Debug)]
 pub struct ReadinessCheck {
-    /// Since when all conditions hold, and how long they must. `None` while one does not.
+    /// The time since which all conditions hold, and how long they must. `None` while one does not.
     wait: Option<(Instant, Duration)>,
     /// The end of [`UPGRADE_GRACE`], until all conditions have held once.
     grace_ends: Option<Instant>,

@@ -31,7 +31,7 @@ use crate::problem::{Alerting, Kind};
 
 /// A balancer is silent and has not left. The subject is its name.
 pub const SILENT_BALANCER: Kind = Kind::new("silent-balancer", Alerting::Balancer);
-/// Time after [`Silence::since`] at which a [`SILENT_BALANCER`] problem ends by itself. That is no recovery.
+/// Time after [`Silence::since`] at which a [`SILENT_BALANCER`] problem ends by itself. Nothing has recovered.
 pub const SILENCE_KEPT: Duration = Duration::from_secs(3600);
 
 /// The state that a balancer shares with the other balancers. It holds no secret.
@@ -70,9 +70,9 @@ impl BalancerState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Readiness {
-    /// It can serve its clients.
+    /// The balancer can serve its clients.
     Ready,
-    /// It cannot, for a reason such as "it reaches no ready backend".
+    /// The balancer cannot serve, for a reason such as "it reaches no ready backend".
     NotReady(Remark),
 }
 
@@ -202,7 +202,7 @@ impl Balancers {
         self.own.subscribe()
     }
 
-    /// Returns the other balancers in the roster, sorted by name. Those that are silent or have left stay for an hour.
+    /// Returns the other balancers in the roster, sorted by name. They stay for an hour after they are gone.
     #[must_use]
     pub fn others(&self) -> watch::Receiver<Arc<Vec<OtherBalancer>>> {
         self.others.subscribe()
