@@ -59,7 +59,7 @@ pub(crate) struct Peer {
     pub(crate) state: Option<AlertState>,
 }
 
-/// What this balancer sees now.
+/// The cluster as this balancer sees it now.
 #[derive(Debug)]
 pub(crate) struct View {
     pub(crate) now: Now,
@@ -278,7 +278,7 @@ impl Core {
     }
 
     /// Whether the subject of an alert exists. The problems of a dead machine vanish when the cluster forgets it, or
-    /// when this balancer restarts. That is no recovery.
+    /// when this balancer restarts. Neither means that it has recovered.
     fn exists(&self, alert: &Alert, view: &View) -> bool {
         let answers = |name: &NodeName| *name == self.name || view.peers.iter().any(|peer| peer.name == *name);
         match &alert.subject {

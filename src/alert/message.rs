@@ -47,7 +47,7 @@ impl Message {
     }
 }
 
-/// What a message says, in any format.
+/// The content of a message, before it gets its format.
 #[derive(Debug)]
 pub(crate) struct Content {
     /// `problem`, `resolved` or `test`.

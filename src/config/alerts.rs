@@ -16,6 +16,14 @@ const FORMATS: [(&str, Option<Format>); 5] = [
     ("json", Some(Format::Json)),
 ];
 
+/// Takes the table `alerts` from `[lb]`. The usual error for another value would quote it, and it may be the URL.
+pub(super) fn section<'n>(lb: &mut Section<'n>) -> Section<'n> {
+    if lb.has("alerts") && !lb.has_table("alerts") {
+        lb.take::<()>("alerts", |_| Err("expected a table: write [lb.alerts], and webhook = \"URL\" below it".into()));
+    }
+    lb.section("alerts")
+}
+
 /// Reads `[lb.alerts]`. Without `needs_files`, a URL in a file counts as missing.
 pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Settings {
     let default = Settings::default();

@@ -70,7 +70,7 @@ impl LbConfig {
         let generate = section.section("generate");
         let generate = read_generate(generate, mode, needs_files, &proxy);
         let https = super::https::read(section.section("https"), needs_files);
-        let alerts = super::alerts::read(section.section("alerts"), needs_files);
+        let alerts = super::alerts::read(super::alerts::section(&mut section), needs_files);
         section.finish();
         let pools = PoolSettings { allow, policy, https_redirect: proxy.https.redirect, can_hold: mode == Mode::Proxy };
         Self {

@@ -307,6 +307,10 @@ fn test_command_names_each_failure_without_the_secret() {
         assert!(found == status && text.contains(reason), "{found}: {text}");
     }
     assert_eq!(test_with(&cluster, &format!("webhook = \"{}", hook.url())).0, 78);
+    let file = cluster.path("no-table.toml");
+    fs::write(&file, format!("lb.alerts = \"https://ntfy.sh/{SECRET}\"")).unwrap();
+    let (_, text) = run(&["check", "--config", file.to_str().unwrap()]);
+    assert!(text.contains("write [lb.alerts]") && !text.contains(SECRET), "{text}");
     let (status, text) = test_with(&cluster, "");
     assert!(status == 1 && text.contains("no webhook is configured"), "{text}");
 }
