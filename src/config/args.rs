@@ -194,20 +194,22 @@ The applications stay drained until `scrimp undrain`, or until the backend is st
     /// Replace the program that the backend runs by a new one, without a failed request
     #[command(after_help = "\
 Examples:
-  scrimp restart                             after `scrimp backend --app web:auto -- ./server`
-  scrimp restart --watch 30s                 goes back to the old program if the new one answers with errors
-  scrimp restart --deadline 2m               for a program that starts slowly, or for long downloads
+  scrimp restart                   after `scrimp backend --app web:auto -- ./server`
+  scrimp restart --watch 30s       goes back to the old program if the new one answers with errors
+  scrimp restart --deadline 2m     for a program that starts slowly, or for long downloads
 
-With port auto, a new program is started beside the old one. When it answers its health check, it gets all new
-requests. The old one gets the signal TERM when its last request has ended, or at the deadline. If the new program
-does not answer, nothing has changed. The old one takes over again if, within 4 s, the new one ends, fails its health
-check, or a balancer cannot connect to it. WebSockets and other streams are closed as by `scrimp drain`.
+With port auto, a new program is started beside the old one. When it answers its health check, it
+gets all new requests. The old one gets the signal TERM when its last request has ended, or at the
+deadline. If the new program does not answer, nothing has changed. The old one takes over again if,
+within 4 s, the new one ends, fails its health check, or a balancer cannot connect to it. WebSockets
+and other streams are closed as by `scrimp drain`.
 
-With --watch, that trial lasts as long as you say, and all balancers count the new program's 5xx responses and failed
-connections. The rollback happens if there are at least 5, and their share is above twice the old program's plus 5 %.
+With --watch, that trial lasts as long as you say, and all balancers count the new program's 5xx
+responses and failed connections. The rollback happens if there are at least 5, and their share is
+above twice the old program's plus 5 %.
 
-With a fixed port, both cannot run at the same time. The old program is drained and ended first. Meanwhile, other
-machines serve its requests. If there are none, the requests wait for up to 5 s.
+With a fixed port, both cannot run at the same time. The old program is drained and ended first.
+Meanwhile, other machines serve its requests. If there are none, the requests wait for up to 5 s.
 
 Exit status: 0 if the new program serves and has passed its trial, 1 if not.")]
     Restart(Restart),
@@ -710,6 +712,15 @@ mod tests {
         ] {
             assert!(parse(words).is_ok(), "{words}: {}", parse(words).unwrap_err());
         }
+    }
+
+    /// Without a terminal, clap breaks longer lines after 100 columns and leaves single words behind.
+    #[test]
+    fn written_help_fits_100_columns() {
+        let cli = Cli::command();
+        let texts = cli.get_subcommands().chain([&cli]).filter_map(clap::Command::get_after_help);
+        let text = texts.map(ToString::to_string).collect::<Vec<_>>().join("\n");
+        assert_eq!(text.lines().filter(|line| line.len() > 100).collect::<Vec<_>>(), [""; 0]);
     }
 
     #[test]

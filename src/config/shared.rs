@@ -30,6 +30,9 @@ const SHARED: &[(&str, Get)] = &[
     ("lb.https.authority", |lb| Some(authority(&lb.https.as_ref()?.authority))),
     ("lb.https.eab", |lb| Some(SharedValue::secret(lb.https.as_ref()?.binding.is_some()))),
     ("lb.https.key", |lb| Some(SharedValue::secret(!lb.https.as_ref()?.keys.is_empty()))),
+    ("lb.alerts.webhook", |lb| Some(SharedValue::secret(lb.alerts.webhook.is_some()))),
+    ("lb.alerts.after", |lb| Some(text(&humantime::format_duration(lb.alerts.after).to_string()))),
+    ("lb.alerts.heartbeat", |lb| Some(SharedValue::secret(lb.alerts.heartbeat.is_some()))),
 ];
 
 impl LbConfig {
@@ -153,6 +156,7 @@ mod tests {
             "[lb.https]\nauthority = 'letsencrypt-staging'",
             "[lb.https]\nauthority = 'zerossl'",
             "[lb.https]\nauthority = 'google'",
+            "[lb.alerts]\nafter = '90500ms'",
         ] {
             assert_ne!(shared(toml), shared(""), "{toml}");
             assert_eq!(shared(&tables(&shared(toml))), shared(toml), "{toml}");

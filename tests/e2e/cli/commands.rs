@@ -209,6 +209,7 @@ fn status_matches_its_snapshots() {
     settings.add_filter(r"\b[0-9a-f]{16}\b", "[ID]");
     settings.add_filter(r"(keys +)[0-9a-f]{8}\b", "$1[KEY]");
     settings.add_filter(r"(version +)[^,]+", "$1[VERSION]");
+    settings.add_filter(r"(balancers +lb is )[^\n]+", "$1[READY]");
     settings.add_filter(r"(up for )[^\n]+", "$1[TIME]");
     settings.add_filter(r"just now|(\d+ min )?\d+ (s|min) ago", "[AGO]");
     // Ports are sorted by number, so either protocol can be first.

@@ -184,7 +184,8 @@ fn balancers_name_the_settings_in_which_they_differ() {
     let key = write_key(cluster.directory.path(), SECRET);
     let start = |name, settings: &str| cluster.start("lb", name, &format!("[lb]\n{settings}"), &[]);
     let https = format!("[lb.https]\nauthority = 'https://127.0.0.1:1/?{SECRET}'\nkey = {key:?}\n");
-    let first = start("lb-1", &format!("hsts = '1m'\nallow = [{{ ports = [80, 443] }}]\nworkers = 1\n{https}"));
+    let secrets = format!("{https}[lb.alerts]\nwebhook = 'http://127.0.0.1:1/{SECRET}'\n");
+    let first = start("lb-1", &format!("hsts = '1m'\nallow = [{{ ports = [80, 443] }}]\nworkers = 1\n{secrets}"));
     let second = start("lb-2", "");
     let wait_keys = |node: &Node, keys: &[&str]| {
         node.wait_json("/v1/status", &format!("{keys:?}"), |status| {
@@ -192,14 +193,14 @@ fn balancers_name_the_settings_in_which_they_differ() {
         });
     };
     for lb in [&first, &second] {
-        wait_keys(lb, &["lb.allow", "lb.hsts", "lb.https.authority", "lb.https.key"]);
+        wait_keys(lb, &["lb.allow", "lb.hsts", "lb.https.authority", "lb.https.key", "lb.alerts.webhook"]);
         lb.wait_problem(&["lb.hsts (not set on lb-2; \"max-age=60\" on lb-1)", "`scrimp reload`"]);
         let (status, text) = ask(lb, "status");
         assert!(status == 3 && !text.contains(SECRET) && !lb.log().contains(SECRET), "{text}");
     }
 
     // Spelling and order do not count. `[lb.https]` is not in use before a restart.
-    let same = format!("hsts = 'max-age=60'\nallow = [{{ ports = [443, 80] }}]\nhold = '1s'\n{https}");
+    let same = format!("hsts = 'max-age=60'\nallow = [{{ ports = [443, 80] }}]\nhold = '1s'\n{secrets}");
     fs::write(&second.config, format!("[lb]\n{same}")).unwrap();
     assert_eq!(ask(&second, "reload").0, 0);
     wait_keys(&first, &["lb.https.authority", "lb.https.key"]);

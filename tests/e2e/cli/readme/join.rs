@@ -136,7 +136,8 @@ fn second_balancer_gets_the_settings_but_no_secret() {
     let https = "[lb.https]\nauthority = \"https://10.0.0.1:1/acme\"\nkey = \"/etc/scrimp/balancers.key\"\n";
     restart(&mut machines, https);
     // The invitation has the settings of the last reload.
-    fs::write(&first, format!("[lb]\n{ALLOW}\nhsts = \"1m\"\nworkers = 1\n{https}")).unwrap();
+    let alerts = "[lb.alerts]\nwebhook = \"http://10.0.0.1:1/my-topic\"\n";
+    fs::write(&first, format!("[lb]\n{ALLOW}\nhsts = \"1m\"\nworkers = 1\n{https}{alerts}")).unwrap();
     machines.run(LB, "scrimp reload").unwrap();
     machines.start(LB_2, "scrimp demo-app --listen 0.0.0.0:8080 --name the-app");
     machines.start(LB_2, &format!("{} --lb --app web:8080,domain=example.com", invite(&machines, "")));
@@ -146,9 +147,9 @@ fn second_balancer_gets_the_settings_but_no_secret() {
     for line in [ALLOW, "hsts = \"max-age=60\"", "authority = \"https://10.0.0.1:1/acme\""] {
         assert!(written.contains(line), "{written}");
     }
-    assert!(!written.contains("workers") && !written.contains("balancers.key"), "{written}");
+    assert!(["workers", "balancers.key", "my-topic"].iter().all(|word| !written.contains(word)), "{written}");
     let log = fs::read_to_string(machines.log(LB_2)).unwrap();
-    assert!(log.contains("Copy these settings from the other balancer: lb.https.key\n"), "{log}");
+    assert!(log.contains("Copy these settings from the other balancer: lb.https.key, lb.alerts.webhook\n"), "{log}");
 
     // A balancer that cannot start without a secret says so.
     machines
