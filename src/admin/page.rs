@@ -1,51 +1,53 @@
-//! The status page: one file without libraries, which asks for `/v1/overview` every 2 s and changes nothing.
+//! The status page. Its files are in the directory `page`, and part of the binary. The page asks for `/v1/overview`
+//! every 2 s, changes nothing, and loads nothing from elsewhere.
+//!
+//! `page/vendor` has the chart library uPlot 1.6.32: three unchanged files of its npm package.
 
-use std::sync::LazyLock;
-
-use aws_lc_rs::digest::{SHA256, digest};
-use axum::http::HeaderValue;
+use axum::Router;
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::response::{IntoResponse, Response};
-use base64::prelude::{BASE64_STANDARD, Engine as _};
+use axum::routing::get;
 
-const PAGE: &str = include_str!("page.html");
+/// Allows only files of this node. Trusted Types forbid scripts to turn a string into HTML, so a text from another node
+/// stays a text.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
+                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
-/// Allows the page's own script and style, and requests to this node. Nothing else can run, even if a text from another
-/// node got into the page as HTML.
-static POLICY: LazyLock<HeaderValue> = LazyLock::new(|| {
-    let hash = |tag: &str| {
-        let text = PAGE.split_once(&format!("<{tag}>")).and_then(|(_, rest)| rest.split_once(&format!("</{tag}>")));
-        BASE64_STANDARD.encode(digest(&SHA256, text.map_or("", |(text, _)| text).as_bytes()))
-    };
-    let policy = format!(
-        "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; connect-src 'self'; img-src data:; base-uri 'none'; \
-         form-action 'none'; frame-ancestors 'none'",
-        hash("script"),
-        hash("style")
-    );
-    HeaderValue::try_from(policy).unwrap_or(HeaderValue::from_static("default-src 'none'"))
-});
+const HTML: &str = "text/html; charset=utf-8";
+const CSS: &str = "text/css; charset=utf-8";
+const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// Returns the page with its headers.
-pub(super) fn respond() -> Response {
-    let headers = [
-        (CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8")),
-        (CONTENT_SECURITY_POLICY, POLICY.clone()),
-        (X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
-        (REFERRER_POLICY, HeaderValue::from_static("no-referrer")),
-        (CACHE_CONTROL, HeaderValue::from_static("no-cache")),
-    ];
-    (headers, PAGE).into_response()
+/// The path, content type and content of each file.
+static FILES: [(&str, &str, &str); 10] = [
+    ("/", HTML, include_str!("page/index.html")),
+    ("/page/style.css", CSS, include_str!("page/style.css")),
+    ("/page/format.js", SCRIPT, include_str!("page/format.js")),
+    ("/page/dom.js", SCRIPT, include_str!("page/dom.js")),
+    ("/page/cluster.js", SCRIPT, include_str!("page/cluster.js")),
+    ("/page/chart.js", SCRIPT, include_str!("page/chart.js")),
+    ("/page/sections.js", SCRIPT, include_str!("page/sections.js")),
+    ("/page/main.js", SCRIPT, include_str!("page/main.js")),
+    ("/page/vendor/uPlot.min.css", CSS, include_str!("page/vendor/uPlot.min.css")),
+    ("/page/vendor/uPlot.iife.min.js", SCRIPT, include_str!("page/vendor/uPlot.iife.min.js")),
+];
+
+/// Returns a route for each file of the page.
+pub(super) fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
+    FILES.iter().fold(Router::new(), |router, &(path, content_type, content)| {
+        router.route(path, get(async move || respond(content_type, content)))
+    })
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn page_is_small() {
-        assert!(PAGE.len() <= 20_000, "{} bytes", PAGE.len());
-    }
+fn respond(content_type: &'static str, content: &'static str) -> Response {
+    let headers = [
+        (CONTENT_TYPE, content_type),
+        (CONTENT_SECURITY_POLICY, POLICY),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (REFERRER_POLICY, "no-referrer"),
+        // An upgrade changes the files.
+        (CACHE_CONTROL, "no-cache"),
+    ];
+    (headers, content).into_response()
 }

@@ -116,8 +116,7 @@ pub(super) fn router(shared: Shared) -> Router {
     let shared = Arc::new(shared);
     // Reads the body only to refuse a long one.
     let change = |action| post(move |node: Node, query: RawQuery, _: Bytes| change_backend(node, action, query));
-    Router::new()
-        .route("/", get(async || page::respond()))
+    page::router()
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))

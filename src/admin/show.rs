@@ -81,7 +81,17 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
 
 /// Creates the answer to `GET /v1/overview`.
 pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime) -> OverviewView {
-    let StatusView { node, cluster, version, uptime_seconds, problems, problem_count, .. } = status(sources, now);
+    let StatusView {
+        node,
+        cluster,
+        version,
+        uptime_seconds,
+        problems,
+        problem_count,
+        problem_details,
+        certificates,
+        ..
+    } = status(sources, now);
     let roster = sources.roster.get();
     let active = roster.members.iter().filter(|member| member.state.is_active());
     OverviewView {
@@ -92,6 +102,8 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
         uptime_seconds,
         problems,
         problem_count,
+        problem_details,
+        certificates: certificates.unwrap_or_default(),
         apps: apps(sources).apps,
         members: members(sources).members,
         machines: active.map(|member| member.address.ip()).collect::<BTreeSet<_>>().len(),

@@ -355,6 +355,12 @@ pub struct OverviewView {
     /// See [`StatusView::problem_count`].
     #[serde(default)]
     pub problem_count: usize,
+    /// See [`StatusView::problem_details`].
+    #[serde(default)]
+    pub problem_details: Vec<ProblemView>,
+    /// The certificates for clients. Empty on a backend.
+    #[serde(default)]
+    pub certificates: Vec<CertificateReport>,
     /// The applications and their backends.
     pub apps: Vec<AppView>,
     /// The members.
@@ -398,6 +404,10 @@ pub struct TrafficView {
     pub address: Option<String>,
     /// Requests a second in the last 10 s.
     pub rate: f64,
+    /// The sum of `requests` over the last minute, in any range.
+    pub recent_requests: u64,
+    /// The sum of `errors` over the last minute, in any range.
+    pub recent_errors: u64,
     /// The median response time of the last minute, in milliseconds. `None` without a response from a backend.
     pub p50_ms: Option<f64>,
     /// The 99th percentile of the same times.

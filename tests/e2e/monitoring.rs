@@ -3,6 +3,7 @@
 mod alerts;
 mod history;
 mod outliers;
+mod page;
 mod ready;
 mod status;
 mod watch;

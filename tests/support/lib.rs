@@ -12,6 +12,7 @@
 #![allow(missing_docs, clippy::new_without_default, reason = "only tests use this crate")]
 
 pub mod application;
+pub mod browser;
 pub mod crowd;
 pub mod distance;
 pub mod django;

@@ -1,62 +1,83 @@
-// Opens the status page of a node in Chromium.
+// Opens the status page of a node in Chromium, for tests/support/browser.rs.
 //
-//   status-page.mjs check URL FOLDER   in three sizes, light and dark: prints a JSON list of all findings, which are
-//                                      messages on the console, violations that axe finds, and horizontal scrolling;
-//                                      writes screenshots into FOLDER
-//   status-page.mjs follow URL WORD    waits until the page has loaded, prints "open", and then prints "seen" when a
-//                                      state in a table says WORD
+// Each line of the standard input is a JSON list: the name of one of the `commands` below, and its arguments. Each
+// result is one line of JSON. The browser closes at the end of the input.
 //
 // The variables TOOLS and AXE name the folders into which `tests/install` has installed the packages that this needs.
-// CHROMIUM is the path of the browser.
+// CHROMIUM is the path of the browser. If SCRIMP_SCREENSHOTS names a folder, each audit saves screenshots there.
 
 import { createRequire } from "node:module";
+import { createInterface } from "node:readline";
 
 const { chromium } = createRequire(`${process.env.TOOLS}/`)("playwright-core");
-const SIZES = [[360, 740], [820, 1100], [1280, 800]];
-const [command, url, last] = process.argv.slice(2);
-
-// The first page may be one that leads to the status page.
-const isLoaded = () => !(document.getElementById("verdict")?.textContent ?? "Loading").startsWith("Loading");
-
-async function check(browser) {
-  const { source } = createRequire(`${process.env.AXE}/`)("axe-core");
-  const findings = [];
-  for (const [width, height] of SIZES) {
-    for (const colorScheme of ["light", "dark"]) {
-      const place = `${width} px, ${colorScheme}`;
-      const page = await browser.newPage({ viewport: { width, height }, colorScheme });
-      page.on("console", (message) => findings.push(`${place}: console: ${message.text()}`));
-      page.on("pageerror", (error) => findings.push(`${place}: error: ${error}`));
-      await page.goto(url);
-      await page.waitForFunction(isLoaded);
-      const scrolled = await page.evaluate(() => document.documentElement.scrollWidth);
-      if (scrolled > width) findings.push(`${place}: the page is ${scrolled} px wide`);
-      await page.screenshot({ path: `${last}/${width}-${colorScheme}.png`, fullPage: true });
-      await page.evaluate(source);
-      const { violations } = await page.evaluate(() => axe.run());
-      for (const { id, nodes } of violations) findings.push(`${place}: ${id}: ${nodes[0].html}`);
-      await page.close();
-    }
-  }
-  console.log(JSON.stringify(findings));
-}
-
-async function follow(browser) {
-  const page = await browser.newPage();
-  await page.goto(url);
-  await page.waitForFunction(isLoaded);
-  console.log("open");
-  const says = (word) => [...document.querySelectorAll(".state")].some((state) => state.textContent.startsWith(word));
-  await page.waitForFunction(says, last, { polling: 50, timeout: 60_000 });
-  console.log("seen");
-}
+const axe = createRequire(`${process.env.AXE}/`)("axe-core");
 
 const browser = await chromium.launch({
-  executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium",
+  executablePath: process.env.CHROMIUM,
   args: ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run"],
 });
+const page = await browser.newPage();
+const messages = [];
+page.on("console", (message) => messages.push(`console: ${message.text()}`));
+page.on("pageerror", (error) => messages.push(`error: ${error}`));
+
+/** Returns the findings at the present size and colour scheme. */
+async function inspect(name, width) {
+  // The charts follow a new size in the next frame.
+  await page.evaluate(() => new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done))));
+  const { SCRIMP_SCREENSHOTS: folder } = process.env;
+  if (folder) await page.screenshot({ path: `${folder}/${name}.png`, fullPage: true });
+  const { violations } = await page.evaluate(() => axe.run({ resultTypes: ["violations"] }));
+  const findings = violations.map(({ id, nodes }) => `${name}: ${id}: ${nodes[0].html}`);
+  const scrolled = await page.evaluate(() => document.documentElement.scrollWidth);
+  if (scrolled > width) findings.push(`${name}: the page is ${scrolled} px wide`);
+  const [junk] = (await page.innerText("body")).match(/.*\b(NaN|null|undefined|Infinity|object)\b.*/) ?? [];
+  if (junk) findings.push(`${name}: the page says "${junk}"`);
+  return findings;
+}
+
+const commands = {
+  async open(url) {
+    await page.goto(url);
+    // The first page may be one that leads to the status page.
+    await page.waitForSelector(".verdict", { timeout: 60_000 });
+  },
+  text: async (selector) => (await page.locator(selector).allInnerTexts()).join(" ").replace(/\s+/g, " ").trim(),
+  tab: () => page.evaluate(() => [document.title, document.querySelector("link[rel=icon]").href]),
+  press: (selector, key) => (selector ? page.press(selector, key) : page.keyboard.press(key)),
+  hover: (selector) => page.hover(selector),
+  messages: () => messages,
+
+  /** Counts the opaque pixels of a colour of style.css in the top 16 px of a chart, where the deploys are marked. */
+  marked: (selector, color) =>
+    page.locator(`${selector} canvas`).evaluate((canvas, color) => {
+      const wanted = `${getComputedStyle(canvas).getPropertyValue(`--${color}`)}ff`;
+      const copy = new OffscreenCanvas(canvas.width, 16).getContext("2d");
+      copy.drawImage(canvas, 0, 0);
+      const pixels = new DataView(copy.getImageData(0, 0, canvas.width, 16).data.buffer);
+      const all = Array.from({ length: pixels.byteLength / 4 }, (_, at) => pixels.getUint32(at * 4));
+      return all.filter((pixel) => pixel === Number.parseInt(wanted.slice(1), 16)).length;
+    }, color),
+
+  async audit(name, widths) {
+    const findings = [];
+    await page.evaluate(axe.source);
+    for (const width of widths) {
+      for (const colorScheme of ["light", "dark"]) {
+        await page.setViewportSize({ width, height: 800 });
+        await page.emulateMedia({ colorScheme });
+        findings.push(...(await inspect(`${name}-${width}-${colorScheme}`, width)));
+      }
+    }
+    return [...findings, ...messages];
+  },
+};
+
 try {
-  await (command === "check" ? check : follow)(browser);
+  for await (const line of createInterface({ input: process.stdin })) {
+    const [name, ...rest] = JSON.parse(line);
+    console.log(JSON.stringify((await commands[name](...rest)) ?? null));
+  }
 } finally {
   await browser.close();
 }

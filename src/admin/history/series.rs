@@ -15,6 +15,8 @@ use crate::view::TrafficView;
 const MINUTE: Axis = Axis { step_seconds: 10, steps: 6 };
 /// The period of the present rate of requests: the last 10 s of [`Range::Recent`].
 pub(super) const RATE: Axis = Axis { steps: 5, ..Range::Recent.axis() };
+/// The period of the present share of errors: the last minute of [`Range::Recent`].
+const ERROR_SHARE: Axis = Axis { steps: 30, ..Range::Recent.axis() };
 
 /// The history of an application or a backend.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -100,6 +102,7 @@ impl Series {
         let point = |range: Range, step| self.tracks[range as usize].points.get(step).copied().unwrap_or_default();
         let points = || range.axis().until(end).map(|step| point(range, step));
         let newest: f64 = RATE.until(end).map(|step| f64::from(point(Range::Recent, step).requests)).sum();
+        let recent = || ERROR_SHARE.until(end).map(|step| point(Range::Recent, step));
         let mut minute = ResponseTimes::default();
         MINUTE.until(end).filter_map(|step| self.minute.get(step)).for_each(|times| minute.add(times));
         let millis = |micros: u32| (micros > 0).then(|| f64::from(micros) / 1000.0);
@@ -108,6 +111,8 @@ impl Series {
             app: self.key.0.to_string(),
             address: self.key.1.map(|address| address.to_string()),
             rate: newest / rate_period.as_secs_f64(),
+            recent_requests: recent().map(|point| u64::from(point.requests)).sum(),
+            recent_errors: recent().map(|point| u64::from(point.errors)).sum(),
             p50_ms: present(0.5),
             p99_ms: present(0.99),
             requests: points().map(|point| point.requests).collect(),

@@ -174,6 +174,8 @@ mod tests {
             uptime_seconds: 60,
             problems: vec!["web-3 does not answer this balancer's probes".into()],
             problem_count: 1,
+            problem_details: Vec::new(),
+            certificates: Vec::new(),
             apps: vec![AppView {
                 clients: None,
                 name: "web".into(),

@@ -6,26 +6,18 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use support::browser::Browser;
 use support::node::{Cluster, Node, http_get, run, scrimp};
-use support::{Origin, PATIENCE, Running, eventually_within, promise, repository, require};
+use support::{Origin, PATIENCE, Running, eventually_within, promise, require};
 
 /// Goal: a change is on the page this soon after the balancer knows it.
 const ON_PAGE_WITHIN: Duration = Duration::from_secs(2);
-
-/// Prepares a command of `status-page.mjs`, which opens the page in Chromium.
-fn browser(arguments: &[&str]) -> Command {
-    let mut command = require::command("node");
-    command.arg(repository("tests/tools/status-page.mjs")).args(arguments);
-    command.env("CHROMIUM", require::program("chromium"));
-    command.env("TOOLS", require::tool("browser")).env("AXE", require::tool("axe"));
-    command
-}
 
 /// A balancer with an admin address for browsers, and a backend for each of `names`.
 struct Site {
@@ -87,36 +79,16 @@ fn sum(history: &Value) -> u64 {
 
 #[test]
 #[ignore = "needs Chromium and Node.js"]
-fn page_has_no_findings_in_any_size() {
-    let mut site = Site::new(&["web-1", "web-2", "ip-10-0-12-1.eu-central-1.compute.internal"]);
-    site.ask(30);
-    let mut gone = site.backends.pop().unwrap();
-    gone.kill();
-    // The page shows a machine that is down, with a reason.
-    site.lb.wait_json("/v1/members", "a member is down", |members| members.to_string().contains("\"down\""));
-    site.lb.wait_json("/v1/overview", "30 requests", |view| sum(&view["traffic"][0]["requests"]) == 30);
-    let directory =
-        std::env::var("SCRIMP_SCREENSHOTS").unwrap_or_else(|_| site.cluster.directory.path().display().to_string());
-    let output = browser(&["check", &site.url, &directory]).output().unwrap();
-    let (text, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert_eq!(text.trim(), "[]", "{errors}");
-}
-
-#[test]
-#[ignore = "needs Chromium and Node.js"]
 fn killed_backend_is_on_the_page_within_2_s() {
     let mut site = Site::new(&["web-1", "web-2"]);
     // The machine is gone, and so is its application.
-    let mut page = browser(&["follow", &site.url, "down"]).stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(page.stdout.take().unwrap()).lines();
-    assert_eq!(lines.next().unwrap().unwrap(), "open");
+    let page = Browser::open(&site.url);
     site.backends[0].kill();
     site.lb.wait_json("/v1/members", "a member is down", |members| members.to_string().contains("\"down\""));
     let known = Instant::now();
-    assert_eq!(lines.next().unwrap().unwrap(), "seen");
+    page.wait_text("[aria-label=Machines]", "Down");
     // The limit is twice the goal, since the browser shares this machine with the cluster.
     promise::time("from the balancer's verdict to the page", known.elapsed(), ON_PAGE_WITHIN * 2);
-    page.wait().unwrap();
 }
 
 #[test]
@@ -133,13 +105,9 @@ fn open_page_costs_little() {
         (cpu_time(&site.lb) - before, site.lb.resident_kib())
     };
     let (idle, idle_kib) = measure();
-    let mut page = browser(&["follow", &site.url, "nothing"]).stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(page.stdout.take().unwrap()).lines();
-    assert_eq!(lines.next().unwrap().unwrap(), "open");
+    let page = Browser::open(&site.url);
     let (open, open_kib) = measure();
-    assert!(page.try_wait().unwrap().is_none(), "the page was closed during the measurement");
-    page.kill().unwrap();
-    page.wait().unwrap();
+    assert_eq!(page.text("#connection"), "Live");
     let share = open.saturating_sub(idle).as_secs_f64() / WINDOW.as_secs_f64();
     let kib = open_kib.saturating_sub(idle_kib);
     assert!(!idle.is_zero(), "this kernel reports no processor time in /proc/PID/task/TID/schedstat");
@@ -321,8 +289,9 @@ fn ui_opens_only_for_its_own_url() {
     assert!(page.starts_with("HTTP/1.1 200 ") && page.contains("content-security-policy: ") && page.contains("<h1"));
     assert!(ask("/v1/overview", &format!("{host}cookie: a=b; {cookie}\r\n")).contains("\"web-1\""));
     // In a real browser, from the URL on.
-    let output = browser(&["follow", url.trim(), "ready"]).output().unwrap();
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "open\nseen\n", "{}", String::from_utf8_lossy(&output.stderr));
+    let page = Browser::open(url.trim());
+    page.wait_text("#app-web", "Ready");
+    assert_eq!(page.messages(), [""; 0]);
     ui.kill().unwrap();
     ui.wait().unwrap();
 }
@@ -347,8 +316,7 @@ fn browser_gets_a_private_file_without_the_secret_in_its_arguments() {
     let file = Path::new(given.trim());
     let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(file), mode(file.parent().unwrap())), (0o600, 0o700));
-    let output = browser(&["follow", &format!("file://{}", file.display()), "ready"]).output().unwrap();
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "open\nseen\n", "{}", String::from_utf8_lossy(&output.stderr));
+    Browser::open(&format!("file://{}", file.display())).wait_text("#app-web", "Ready");
     // A closed terminal ends the command, and nothing stays behind.
     let pid = rustix::process::Pid::from_child(&ui);
     rustix::process::kill_process(pid, rustix::process::Signal::HUP).unwrap();

@@ -1,0 +1,169 @@
+// Reads the answer of /v1/overview (OverviewView in view.rs), and decides on the verdict. Creates no elements.
+"use strict";
+
+/** An application has errors from this share and number within a minute on. Fewer can be one visitor's bad luck. */
+const ERROR_SHARE_MIN = 0.01;
+const ERRORS_MIN = 5;
+/** From this share on, the number does not matter. A quiet site may have fewer than 5 requests a minute. */
+const ERROR_SHARE_HIGH = 0.5;
+
+/** The ranges of the history, by their name in the query. */
+const RANGES = { recent: "5 minutes", hour: "hour", day: "24 hours" };
+
+/** The tones of the states of backends and members. Any other state is bad. */
+const TONES = new Map(Object.entries({
+  ready: "good", alive: "good", starting: "warn", busy: "warn", suspect: "warn", draining: "neutral", left: "neutral",
+}));
+const DEPLOY_TONES = new Map(Object.entries({ succeeded: "deploy", "rolled-back": "warn" }));
+
+const isHttpRoute = ({ protocol }) => !["tcp", "tls", "udp"].includes(protocol);
+const stateOf = (name) => ({ tone: TONES.get(name) ?? "bad", label: capitalize(name) });
+const isTroubled = ({ state }) => state.tone === "bad" || state.tone === "warn";
+
+/** Returns a map from each key to the items that have it. */
+function groupBy(items, keyOf) {
+  const groups = new Map();
+  for (const item of items) (groups.get(keyOf(item)) ?? groups.set(keyOf(item), []).get(keyOf(item))).push(item);
+  return groups;
+}
+
+/** Returns all that the page shows. */
+function readCluster(overview, range) {
+  const now = parseTime(overview.now);
+  const events = overview.events.events.map(readEvent);
+  // A count stands at the end of its step, so that the effect of a deploy never comes before its mark.
+  const times = overview.times.map((start) => Math.min(start + overview.step_seconds, now));
+  const context = { overview, events, times, range };
+  const isCounting = times.length > 0;
+  const apps = [...groupBy(overview.apps, (app) => app.name)].map(([name, routes]) => readApp(name, routes, context));
+  return {
+    now,
+    apps,
+    events,
+    isCounting,
+    verdict: verdictOf(overview.problem_count, apps, isCounting),
+    members: lastRuns(overview.members).map(readMember),
+    certificates: overview.certificates.map((certificate) => readCertificate(certificate, now)),
+  };
+}
+
+function readEvent({ at, bad, text, deploy }) {
+  const tone = deploy ? DEPLOY_TONES.get(deploy.outcome) ?? "bad" : bad ? "bad" : "info";
+  return { time: parseTime(at), text, tone, deployedApp: deploy?.app };
+}
+
+/** Joins the routes of an application, because its traffic is counted by its name. */
+function readApp(name, routes, context) {
+  const allTraffic = context.overview.traffic.filter((traffic) => traffic.app === name);
+  const trafficAt = (address) => readTraffic(allTraffic.find((traffic) => traffic.address === address), context);
+  const offers = groupBy(routes.flatMap((route) => route.backends), (backend) => `${backend.node} ${backend.address}`);
+  const backends = [...offers.values()].map(([backend]) =>
+    ({ ...backend, ...trafficAt(backend.address), state: stateOf(backend.state) }));
+  const isHttp = routes.some(isHttpRoute);
+  const app = {
+    name,
+    routes: routes.map((route) => ({ ...route, usesTls: usesTls(route, context.overview.certificates) })),
+    backends,
+    isHttp,
+    unit: isHttp ? "requests" : routes[0].protocol === "udp" ? "flows" : "connections",
+    deploys: context.events.filter((event) => event.deployedApp === name),
+    ...trafficAt(null),
+  };
+  return { ...app, state: appState(app) };
+}
+
+/** Returns whether an HTTP route is served with TLS. With a certificate file, every port except 80 is. */
+const usesTls = ({ listen, https }, certificates) =>
+  https || listen === 443 || (listen !== 80 && certificates.some((certificate) => certificate.file));
+
+/** Returns `part` as a share of `whole`, or `null` if both are 0. A failure can be counted later than its request. */
+const shareOf = (part, whole) => (part || whole ? part / Math.max(part, whole) : null);
+
+/** Returns the `figures` of the last minute and the `history` per second, or neither if this node counts nothing. */
+function readTraffic(traffic, { overview, times, range }) {
+  if (!traffic) return {};
+  // A step in which the balancer did not run is a gap.
+  const perSecond = (counts) => counts.map((count, at) => (overview.seconds[at] ? count / overview.seconds[at] : null));
+  const [total, failed] = [sum(traffic.requests), sum(traffic.errors)];
+  const errorShare = shareOf(traffic.recent_errors, traffic.recent_requests);
+  return {
+    figures: {
+      rate: traffic.rate,
+      errorShare,
+      hasErrors: errorShare >= (traffic.recent_errors >= ERRORS_MIN ? ERROR_SHARE_MIN : ERROR_SHARE_HIGH),
+      p50: traffic.p50_ms,
+      p99: traffic.p99_ms,
+    },
+    history: {
+      name: RANGES[range],
+      period: [times[0], times.at(-1)],
+      isEmpty: total + failed === 0,
+      successShare: shareOf(Math.max(0, total - failed), Math.max(total, failed)),
+      times,
+      requests: perSecond(traffic.requests),
+      errors: perSecond(traffic.errors),
+      p50: traffic.p50,
+      p99: traffic.p99,
+    },
+  };
+}
+
+function appState({ backends, figures }) {
+  const isServing = ({ state }) => state.tone === "good" || state.label === "Busy";
+  if (!backends.some(isServing)) return { tone: "bad", label: "No backend is ready", isDown: true };
+  if (figures?.hasErrors) return { tone: figures.errorShare >= ERROR_SHARE_HIGH ? "bad" : "warn", label: "Errors" };
+  return backends.some(isTroubled) ? { tone: "warn", label: "Degraded" } : { tone: "good", label: "Healthy" };
+}
+
+const isActive = ({ state }) => state === "alive" || state === "suspect";
+
+/** Leaves out the earlier runs of a node that has started again. The roster keeps them for an hour. */
+function lastRuns(members) {
+  const last = (runs) => runs.reduce((a, b) => (parseTime(b.since) > parseTime(a.since) ? b : a));
+  const nodes = groupBy(members, ({ id, name, role }) => `${role} ${name ?? id}`);
+  return [...nodes.values()].flatMap((runs) => (runs.some(isActive) ? runs.filter(isActive) : last(runs)));
+}
+
+function readMember(member) {
+  const view = { ...member, name: member.name ?? member.id, state: stateOf(member.state) };
+  if (!isActive(member)) return view;
+  if (member.reach === "silent") return { ...view, state: stateOf("silent"), since: null };
+  if (member.ready !== false) return view;
+  return { ...view, state: { tone: "warn", label: "Not ready" }, since: null, reason: member.not_ready_reason };
+}
+
+function readCertificate({ names, file, expires, renews, waits, problem }, now) {
+  const name = formatNames(names) || file;
+  if (waits) return { name, state: { tone: problem ? "bad" : "warn", label: "Pending" }, detail: problem ?? waits };
+  if (!expires) return { name, state: { tone: "unknown", label: "Unknown" }, detail: "Only nginx may read the file." };
+  const left = parseTime(expires) - now;
+  const label = left > 0 ? `${formatDuration(left)} left` : "Expired";
+  const renewal = renews ? `renews ${formatDate(parseTime(renews))}` : file ? `from ${file}` : "is not renewed";
+  const detail = problem ?? `Valid until ${formatDate(parseTime(expires))}, ${renewal}`;
+  return { name, state: { tone: problem || left <= 0 ? "bad" : "good", label }, detail };
+}
+
+/**
+ * Returns the tone, title and summary of the verdict. It is red whenever `scrimp status` has a problem. It is green
+ * only if each application has a ready backend, and none has errors.
+ */
+function verdictOf(count, apps, isCounting) {
+  const problems = `${plural(count, "problem")} ${count === 1 ? "needs" : "need"} attention`;
+  const subject = (some) => (some.length === 1 ? `${some[0].name} has` : `${some.length} applications have`);
+  const down = apps.filter((app) => app.state.isDown);
+  const failing = apps.filter((app) => app.figures?.hasErrors);
+  const backends = apps.flatMap((app) => app.backends);
+  const ready = backends.filter((backend) => backend.state.tone === "good");
+  const verb = ready.length === 1 ? "is" : "are";
+  const failures = ({ name, unit, figures }) => `${formatShare(figures.errorShare)} of the ${unit} to ${name}`;
+  const summary = present([
+    failing.length && `${failing.slice(0, 3).map(failures).join(" and ")} failed in the last minute.`,
+    backends.length && `${ready.length} of ${plural(backends.length, "backend")} ${verb} ready.`,
+  ]).join(" ");
+  if (down.length) return { tone: "bad", title: `${subject(down)} no ready backend`, summary };
+  if (count) return { tone: "bad", title: problems, summary };
+  if (failing.length) return { tone: "warn", title: `${subject(failing)} errors`, summary };
+  if (!apps.length) return { tone: "neutral", title: "No applications yet", summary: "This node has no problems." };
+  // Without counters the node cannot tell whether visitors are served.
+  return { tone: "good", title: isCounting ? "All applications are served" : "This node sees no problems", summary };
+}

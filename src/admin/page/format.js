@@ -1,0 +1,56 @@
+// Formats numbers and times. A time is a number of seconds since 1970, and is shown in the browser's time zone.
+"use strict";
+
+/** Stands for a value that is not known. */
+const NONE = "–";
+
+const parseTime = (text) => Date.parse(text) / 1000;
+const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
+/** Flattens a list, and leaves out all that is `null`, `false`, 0 or an empty string. */
+const present = (items) => items.flat(Infinity).filter(Boolean);
+const plural = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
+const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+
+/** Formats a list as "a, b, c and 4 more". */
+const formatNames = (names) => names.slice(0, 3).join(", ") + (names.length > 3 ? ` and ${names.length - 3} more` : "");
+
+const COMPACT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+const SMALL = new Intl.NumberFormat("en", { maximumSignificantDigits: 2 });
+
+/** Formats a number as "0.033", "4.5", "322" or "1.25K". */
+const formatNumber = (number) => (number < 100 ? SMALL : COMPACT).format(number);
+const formatRate = (perSecond) => (perSecond == null ? NONE : `${formatNumber(perSecond)}/s`);
+
+/** Formats a share from 0 to 1. A share above 0 is never shown as 0 %. */
+function formatShare(share) {
+  if (share == null) return NONE;
+  return share > 0 && share < 0.001 ? "< 0.1 %" : `${formatNumber(share * 100)} %`;
+}
+
+/** Formats a share near 1 as "99.97 %". It rounds down, so that 100 % means all. */
+const formatSuccess = (share) => `${Math.floor(share * 10_000 + 1e-9) / 100} %`;
+
+function formatMillis(millis) {
+  if (millis == null) return NONE;
+  return millis < 999.5 ? `${COMPACT.format(millis)} ms` : `${COMPACT.format(millis / 1000)} s`;
+}
+
+function formatDuration(seconds) {
+  if (seconds < 60) return `${Math.max(0, Math.floor(seconds))} s`;
+  if (seconds < 3600) return `${Math.floor(seconds / 60)} min`;
+  if (seconds < 2 * 86400) return `${Math.floor(seconds / 3600)} h`;
+  return `${Math.floor(seconds / 86400)} days`;
+}
+
+/** Formats a time as "14:05:09". */
+const formatClock = (time) => new Date(time * 1000).toTimeString().slice(0, 8);
+
+/** Formats a time as "14:05:09", or as "Mon 14:05" if it is not on the day of `now`. */
+function formatTime(time, now) {
+  const [date, today] = [new Date(time * 1000), new Date(now * 1000)];
+  if (date.toDateString() === today.toDateString()) return formatClock(time);
+  return `${date.toLocaleDateString("en", { weekday: "short" })} ${formatClock(time).slice(0, 5)}`;
+}
+
+/** Formats a time as "5 Mar 2027". */
+const formatDate = (time) => new Date(time * 1000).toLocaleDateString("en-GB", { dateStyle: "medium" });

@@ -1,0 +1,130 @@
+// Asks the node for /v1/overview, and keeps the page, the tab's title and the tab's icon up to date.
+"use strict";
+
+/** Pauses between two requests, in milliseconds. A hidden tab keeps asking, because its title shows the verdict. */
+const PAUSE_MS = 2000;
+const HIDDEN_PAUSE_MS = 10_000;
+const TIMEOUT_MS = 5000;
+
+const TITLE_SIGNS = { good: "✓", warn: "!", bad: "✗", neutral: "–", unknown: "?" };
+
+/** The elements and the chart of each application, by its name. */
+const cards = new Map();
+/** The last answer as `{ overview, range, receivedAt }`, or `null` before the first one. */
+let latest = null;
+/** Why the last request failed, or `null` if it succeeded. */
+let failure = null;
+/** Counts the requests, so that a late answer does not replace a newer one. */
+let requests = 0;
+let timer;
+
+async function poll() {
+  clearTimeout(timer);
+  const request = ++requests;
+  const range = document.querySelector("#range :checked").value;
+  const { overview, error = null } = await fetchOverview(range);
+  if (request !== requests) return;
+  timer = setTimeout(poll, document.hidden ? HIDDEN_PAUSE_MS : PAUSE_MS);
+  // After an upgrade the JSON may have another shape, which only the new scripts know.
+  if (overview && latest && overview.version !== latest.overview.version) return location.reload();
+  if (overview) latest = { overview, range, receivedAt: Date.now() / 1000 };
+  failure = error;
+  try {
+    render();
+  } catch (defect) {
+    // An old green verdict must not stay.
+    showVerdict({ tone: "unknown", title: "Cannot show the status", summary: "Run `scrimp status` instead." });
+    throw defect;
+  }
+}
+
+/** Returns `{ overview }`, or `{ error }` with a sentence. */
+async function fetchOverview(range) {
+  try {
+    const response = await fetch(`v1/overview?history=${range}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    if (!response.ok) return { error: `The request for the status failed with ${response.status}.` };
+    return { overview: await response.json() };
+  } catch {
+    return { error: `${latest?.overview.node.name ?? "The node"} does not answer.` };
+  }
+}
+
+function render() {
+  document.body.classList.toggle("offline", failure !== null);
+  update(byId("connection"), failure ? "Offline" : "Live");
+  if (failure) showFailure();
+  if (!latest) return;
+  const { overview, range } = latest;
+  const cluster = readCluster(overview, range);
+  if (!failure) showVerdict(cluster.verdict, problemList(overview, cluster.now));
+  update(byId("cluster"), overview.cluster);
+  update(byId("node"), `Seen from ${overview.node.role} ${overview.node.name}`);
+  update(byId("version"), `scrimp ${overview.version}, running for ${formatDuration(overview.uptime_seconds)}`);
+  byId("content").hidden = false;
+  byId("range").hidden = !cluster.isCounting || !cluster.apps.length;
+  update(byId("apps-intro"), appsIntro(overview, cluster));
+  showApps(cluster.apps);
+  update(byId("side"), machineSection(overview, cluster), certificateSection(cluster), eventSection(overview, cluster));
+}
+
+function showFailure() {
+  const age = latest ? ` The data below is from ${formatTime(latest.receivedAt, Date.now() / 1000)}.` : "";
+  showVerdict({ tone: "unknown", title: "Connection lost", summary: `${failure}${age} This page keeps trying.` });
+}
+
+function showVerdict(verdict, details) {
+  update(byId("verdict"), verdictCard(verdict, details));
+  document.title = `${TITLE_SIGNS[verdict.tone]} ${verdict.title} · ${latest?.overview.cluster ?? "scrimp"}`;
+  const url = iconUrl(verdict.tone);
+  if (byId("favicon").href !== url) byId("favicon").href = url;
+}
+
+function showApps(apps) {
+  for (const [name, card] of cards) {
+    // The panels of a chart depend on the protocol.
+    if (apps.some((app) => app.name === name && app.unit === card.unit)) continue;
+    card.chart?.destroy();
+    card.element.remove();
+    cards.delete(name);
+  }
+  apps.forEach((app, index) => {
+    const card = cards.get(app.name) ?? addCard(app, index);
+    update(card.head, appHead(app));
+    update(card.backends, backendTable(app));
+    showChart(card, app);
+  });
+}
+
+/** Shows the chart of an application, or removes it if there is nothing to draw. */
+function showChart(card, app) {
+  if (!app.history || (app.history.isEmpty && !app.deploys.some(({ time }) => time >= app.history.period[0]))) {
+    card.chart?.destroy();
+    card.chart = null;
+    return;
+  }
+  if (!card.chart) {
+    card.chart = new Chart(app);
+    card.head.after(card.chart.element);
+  }
+  card.chart.show(app);
+}
+
+function addCard({ name, unit }, index) {
+  const [head, backends] = [html("div", ""), html("div", "")];
+  const element = html("article", { class: "app card", id: `app-${name}` }, head, backends);
+  const card = { unit, head, backends, element };
+  byId("apps").insertBefore(element, byId("apps").children[index] ?? null);
+  cards.set(name, card);
+  return card;
+}
+
+document.addEventListener("click", ({ target }) => {
+  const { list } = target.dataset;
+  if (!list) return;
+  if (!expanded.delete(list)) expanded.add(list);
+  render();
+});
+byId("range").addEventListener("change", poll);
+document.addEventListener("visibilitychange", poll);
+matchMedia("(prefers-color-scheme: dark)").addEventListener("change", render);
+poll();

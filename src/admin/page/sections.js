@@ -1,0 +1,200 @@
+// Creates the elements of each section from the result of `readCluster`.
+"use strict";
+
+/** Lengths of the lists in their short form. */
+const SHORT = { problems: 5, routes: 6, backends: 10, members: 10, certificates: 6, events: 7 };
+/** Number of bars in the small history of a backend. */
+const BARS = 30;
+
+/** The names of the lists that show all their items. */
+const expanded = new Set();
+
+/** Returns the items to show, and the button for the others. Items that match `isUrgent` are hidden last. */
+function shorten(name, items, length, isUrgent = () => false) {
+  if (items.length <= length + 1) return [items, null];
+  const isExpanded = expanded.has(name);
+  const attributes = { class: "more", type: "button", "data-list": name, "aria-expanded": isExpanded };
+  const button = html("button", attributes, isExpanded ? "Show fewer" : `Show all ${items.length}`);
+  const kept = new Set([...items.filter(isUrgent), ...items.filter((item) => !isUrgent(item))].slice(0, length));
+  return [isExpanded ? items : items.filter((item) => kept.has(item)), button];
+}
+
+/** Shows a sentence of the node, in which commands stand between backticks. */
+const sentence = (text) =>
+  text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? html("code", "", part) : part.replaceAll(" %", "\u00a0%")));
+
+function verdictCard({ tone, title, summary }, ...details) {
+  const words = html("div", "", html("h2", "", title), html("p", { "aria-live": "off" }, sentence(summary)));
+  return html("div", `verdict ${tone}`, html("div", "headline", icon(tone), words), details);
+}
+
+function problemList({ problem_details: problems, problem_count: count }, now) {
+  const item = ({ text, remedy, since }) =>
+    html("li", "",
+      html("div", "", html("b", "", sentence(text)), remedy && html("p", "dim", "What to do: ", sentence(remedy))),
+      html("span", "detail", `since ${formatTime(parseTime(since), now)}`));
+  const [shown, button] = shorten("problems", problems, SHORT.problems);
+  const unlisted = count > problems.length && html("li", "dim", `${count - problems.length} more of the same kinds`);
+  return count && [html("ul", "problems", shown.map(item), shown.length === problems.length && unlisted), button];
+}
+
+// Applications
+
+/** Returns what stands above the applications: a link to each, and the reason if there are no charts. */
+function appsIntro({ node }, { apps, isCounting }) {
+  if (!apps.length) {
+    const text = "No backend offers an application. Run `scrimp invite` on a balancer to add a machine.";
+    return html("p", "card empty", sentence(text));
+  }
+  const link = ({ name, state: { tone, label } }) =>
+    html("li", "", html("a", { href: `#app-${name}` }, icon(tone), name, html("span", "unseen", `: ${label}`)));
+  const reason = node.role === "backend"
+    ? "This node is a backend. Open the page of a balancer for requests, errors and response times."
+    : "nginx or HAProxy serves the requests, so this node knows no requests, errors or response times.";
+  return [!isCounting && html("p", "note", reason), apps.length > 1 && html("ul", "index", apps.map(link))];
+}
+
+function appHead(app) {
+  const { name, state, routes, history, unit } = app;
+  const items = routes.flatMap(routeItems);
+  const notes = present([
+    items.length > SHORT.routes && `and ${items.length - SHORT.routes} more`,
+    routes[0].clients && `Clients: ${formatNames(routes[0].clients)}`,
+  ]);
+  return [
+    html("div", "app-head",
+      html("div", "split", html("h3", "", name), stateLabel(state)),
+      html("ul", "routes", items.slice(0, SHORT.routes), notes.map((note) => html("li", "", note)))),
+    history && figureList(app),
+    history?.isEmpty && html("p", "quiet", `No new ${unit} in the last ${history.name}.`),
+  ];
+}
+
+/** Returns the large numbers of an application. A number that is not known is left out. */
+function figureList({ figures, history, backends, isHttp, unit }) {
+  const figure = (title, value, period, classes = "") =>
+    html("div", "", html("dt", "", title), html("dd", classes, value, html("small", "", period)));
+  const { rate, errorShare, p50, p99 } = figures;
+  const open = sum(backends.map((backend) => backend.active));
+  const all = present([
+    !history.isEmpty && figure(capitalize(unit), formatRate(rate), "now"),
+    !isHttp && figure("Open", formatNumber(open), "now"),
+    errorShare != null && figure("Errors", formatShare(errorShare), "last minute", errorClass(figures)),
+    isHttp && p50 != null && figure("p50 (median)", formatMillis(p50), "last minute"),
+    isHttp && p99 != null && figure("p99", formatMillis(p99), "last minute"),
+    history.successShare != null && figure("Success", formatSuccess(history.successShare), `last ${history.name}`),
+  ]);
+  return all.length && html("dl", "figures", all);
+}
+
+const errorClass = (figures) => (figures?.hasErrors ? "alarming" : "");
+
+/** Returns an item for each domain of a route. It is a link if a browser can open it. */
+function routeItems({ protocol, listen, https, usesTls, domains, path }) {
+  const item = (...content) => html("li", "", content);
+  if (!isHttpRoute({ protocol })) {
+    return item(`${protocol.toUpperCase()} port ${listen}`, domains.length && ` for ${formatNames(domains)}`);
+  }
+  const prefix = path === "/" ? "" : path;
+  const ports = https ? `${listen} and 443` : listen;
+  if (!domains.length) return item(`Any host on port ${ports}`, prefix && `, path ${prefix}`);
+  const scheme = usesTls ? "https" : "http";
+  const port = [80, 443].includes(listen) ? "" : `:${listen}`;
+  return domains.map((domain) => {
+    const url = `${scheme}://${domain}${port}${prefix}`;
+    return item(domain.includes("*") ? url : html("a", { href: url, target: "_blank", rel: "noreferrer" }, url));
+  });
+}
+
+function backendTable(app) {
+  if (!app.backends.length) return html("p", "empty", "All machines that offered this application are gone.");
+  const columns = app.figures ? present([
+    { title: capitalize(app.unit), text: (figures) => formatRate(figures.rate) },
+    { title: "Errors", text: (figures) => formatShare(figures.errorShare), classOf: errorClass },
+    app.isHttp && ["p50", "p99"].map((key) => ({ title: key, text: (figures) => formatMillis(figures[key]) })),
+  ]) : [];
+  const heading = (title, classes = "") => html("th", { scope: "col", class: classes }, title);
+  const headings = [heading("Backend"), heading("State"), app.figures && heading("History")];
+  const [shown, button] = shorten(`app ${app.name}`, app.backends, SHORT.backends, isTroubled);
+  const bars = shown.flatMap(({ history }) => (history ? barsOf(history) : []));
+  const tallest = Math.max(...bars.map((bar) => Math.max(bar.requests, bar.errors)));
+  return [
+    html("table", { "aria-label": `Backends of ${app.name}` },
+      html("thead", "", html("tr", "", headings, columns.map(({ title }) => heading(title, "number")))),
+      shown.map((backend) => backendRows(backend, columns, tallest))),
+    button,
+  ];
+}
+
+function backendRows({ node, address, state, reason, figures, history }, columns, tallest) {
+  const number = ({ title, text, classOf }) =>
+    html("td", { class: `number ${classOf?.(figures) ?? ""}`, "data-label": title }, figures ? text(figures) : NONE);
+  const cells = present([
+    html("th", { scope: "row" }, node, node !== address && html("span", "detail", address)),
+    html("td", "condition", stateLabel(state)),
+    columns.length && html("td", "history", history && barChart(barsOf(history), tallest)),
+    columns.map(number),
+  ]);
+  const why = reason && html("tr", "", html("td", { class: "reason detail", colspan: cells.length }, sentence(reason)));
+  return html("tbody", "", html("tr", "", cells), why);
+}
+
+/** Returns the mean rates in equal parts of a history. All histories have the same time axis. */
+function barsOf({ times, requests, errors }) {
+  const start = (bar) => Math.floor((bar * times.length) / BARS);
+  const mean = (rates, bar) => sum(rates.slice(start(bar), start(bar + 1))) / (start(bar + 1) - start(bar));
+  return Array.from({ length: BARS }, (_, bar) => ({ requests: mean(requests, bar), errors: mean(errors, bar) }));
+}
+
+/** Draws requests as bars, with the errors at their foot. `tallest` is the rate of a full bar. */
+function barChart(bars, tallest) {
+  const height = (count) => (count ? Math.max(2, (count / tallest) * 22).toFixed(1) : 0);
+  const layer = (name, heightOf) =>
+    svg("path", { class: name, d: bars.map((bar, index) => `M${index * 4} 22v-${heightOf(bar)}h3V22z`).join("") });
+  const label = bars.some((bar) => bar.errors) ? "Traffic with errors" : "No errors";
+  const shape = { viewBox: `0 0 ${BARS * 4} 22`, preserveAspectRatio: "none" };
+  return svg("svg", { class: "bars", role: "img", "aria-label": label, ...shape },
+    layer("idle", () => 1),
+    layer("requests", (bar) => height(bar.requests)),
+    layer("errors", (bar) => height(bar.errors)));
+}
+
+// Machines, certificates and events
+
+function listSection(title, note, [items, button], row) {
+  const list = items.length ? html("ul", "rows", items.map(row)) : html("p", "empty", "None so far.");
+  return html("section", { "aria-label": title },
+    html("div", "section-head", html("h2", "", title), html("span", "detail", note)),
+    html("div", "card", list, button));
+}
+
+function stateRow(name, state, ...details) {
+  const lines = details.filter(Boolean).map((detail) => html("p", "detail", sentence(detail)));
+  return html("li", "", html("div", "", html("div", "split", html("b", "", name), stateLabel(state)), lines));
+}
+
+function machineSection({ node }, { members, now }) {
+  const row = ({ id, name, role, address, state, since, reason }) => {
+    const age = since && `for ${formatDuration(now - parseTime(since))}`;
+    const facts = present([capitalize(role ?? "unknown role"), address.replace(/:\d+$/, ""), age]).join(" · ");
+    return stateRow([name, id === node.id && html("span", "detail", " (this node)")], state, facts, reason);
+  };
+  const count = (role) => plural(members.filter((one) => one.role === role && one.state.label !== "Left").length, role);
+  const note = `${count("balancer")}, ${count("backend")}`;
+  const sorted = members.toSorted((a, b) => (b.role === "balancer") - (a.role === "balancer"));
+  return listSection("Machines", note, shorten("members", sorted, SHORT.members, isTroubled), row);
+}
+
+function certificateSection({ certificates }) {
+  if (!certificates.length) return html("section", { hidden: "" });
+  const list = shorten("certificates", certificates, SHORT.certificates, isTroubled);
+  return listSection("Certificates", "", list, ({ name, state, detail }) => stateRow(name, state, detail));
+}
+
+function eventSection(overview, { events, now }) {
+  const row = ({ time, tone, text }) =>
+    html("li", "", icon(tone),
+      html("div", "", html("p", "", sentence(text)), html("p", "detail", formatTime(time, now))));
+  const note = `since ${formatTime(parseTime(overview.events.since), now)}`;
+  return listSection("Events", note, shorten("events", events.toReversed(), SHORT.events), row);
+}

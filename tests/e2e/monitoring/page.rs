@@ -1,0 +1,255 @@
+//! The status page in Chromium.
+
+use std::fs;
+use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use support::application::Application;
+use support::browser::Browser;
+use support::node::{Cluster, Node, http_get, receive, run};
+use support::tls::{self, Authority};
+use support::{Origin, Wire, eventually, ok, promise, until_ok};
+
+const GREEN: &str = ".verdict.good";
+const RED: &str = ".verdict.bad";
+const MACHINES: &str = "[aria-label=Machines]";
+const FAILURE: &[u8] = b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\n\r\n";
+
+/// Starts a node with an admin address for browsers. Returns the node and the URL of its page.
+fn start(cluster: &Cluster, role: &str, name: &str, config: &str, arguments: &[&str]) -> (Node, String) {
+    let (unix, address) = (format!("unix:{}", cluster.path(&format!("{name}.sock")).display()), cluster.listen());
+    let tcp = address.to_string();
+    let node = cluster.start(role, name, config, &[&["--admin", &unix, "--admin", &tcp], arguments].concat());
+    node.wait_ready();
+    (node, format!("http://{address}/"))
+}
+
+/// A balancer, and the listen port of the application `web`.
+struct Site {
+    lb: Node,
+    url: String,
+    listen: SocketAddr,
+    cluster: Cluster,
+}
+
+impl Site {
+    /// `lb` is TOML that follows `[lb]`.
+    fn new(lb: &str) -> Self {
+        let cluster = Cluster::new();
+        let (lb, url) = start(&cluster, "lb", "lb", &format!("[lb]\nbind = [\"{}\"]\n{lb}", cluster.ip), &[]);
+        Self { lb, url, listen: cluster.listen(), cluster }
+    }
+
+    /// Returns the argument of `--app` for `web` at `port`.
+    fn web(&self, port: impl std::fmt::Display) -> String {
+        format!("web:{port},listen={},domain=shop.example", self.listen.port())
+    }
+
+    /// Runs `work` while a client sends up to 50 requests a second.
+    fn with_traffic(&self, work: impl FnOnce()) {
+        let listen = self.listen;
+        let running = Arc::new(());
+        let is_wanted = Arc::downgrade(&running);
+        let client = thread::spawn(move || {
+            while is_wanted.strong_count() > 0 {
+                let _ = http_get(listen, "shop.example", "/");
+                thread::sleep(Duration::from_millis(20));
+            }
+        });
+        work();
+        drop(running);
+        client.join().unwrap();
+    }
+}
+
+#[test]
+fn page_allows_only_its_own_files() {
+    let site = Site::new("");
+    let address: SocketAddr = site.url.trim_start_matches("http://").trim_end_matches('/').parse().unwrap();
+    let mut wire = Wire::new(TcpStream::connect(address).unwrap());
+    let mut get = |path: &str| {
+        wire.send(format!("GET /{path} HTTP/1.1\r\nhost: localhost\r\n\r\n"));
+        wire.response()
+    };
+    let page = get("");
+    let policy = page.field("content-security-policy").unwrap();
+    for rule in ["default-src 'none';", "script-src 'self';", "style-src 'self';", "require-trusted-types-for"] {
+        assert!(policy.contains(rule), "{policy}");
+    }
+    let files: Vec<&str> = page.text().split('"').filter(|part| part.starts_with("page/")).collect();
+    assert!(files.contains(&"page/vendor/uPlot.iife.min.js") && !page.text().contains("://"), "{}", page.text());
+    for file in files {
+        assert_eq!(get(file).status(), 200, "{file}");
+    }
+}
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
+fn full_page_has_no_findings_in_any_size() {
+    const LONG_NAME: &str = "ip-10-0-12-1.eu-central-1.compute.internal";
+    const MARKUP: &str = "<img src=x onerror=alert(1)>";
+    let authority = Authority::new();
+    let files = authority.site(MARKUP, &["shop.example"]).files;
+    let site = Site::new(&format!("[[lb.certificate]]\nchain = {:?}\nkey = {:?}\n", files.chain, files.key));
+    let origins = [Origin::named("web"), Origin::named("other"), Origin::named("wiki"), Origin::line("db")];
+    let (idle, tcp) = (site.cluster.listen(), site.cluster.listen());
+    let wiki = format!("wiki:{},listen={}", origins[2].port(), idle.port());
+    let db = format!("db:{}/tcp,listen={}", origins[3].port(), tcp.port());
+    let _backend = site.cluster.backend("web-1", &[&site.web(origins[0].port()), &wiki, &db]);
+    let mut gone = site.cluster.backend(LONG_NAME, &[&site.web(origins[1].port())]);
+    site.lb.wait_ready_backends("web", 2);
+    site.lb.wait_ready_backends("db", 1);
+    let mut client = until_ok("a handshake", || tls::connect(site.listen, &tls::any_client(), Some("shop.example")));
+    tls::get(&mut client, "shop.example", "/").unwrap();
+    until_ok("a connection", || receive(tcp));
+    gone.kill();
+    let page = Browser::open(&site.url);
+
+    page.wait_text(MACHINES, &format!("{LONG_NAME} Down"));
+    page.wait_text(RED, LONG_NAME);
+    page.wait_text("#app-web .chart", "Requests per second Errors per second Response time");
+    assert_eq!(page.text("#app-web a"), format!("https://shop.example:{}", site.listen.port()));
+    // Applications without response times show none, and no placeholder.
+    page.wait_text("#app-db .chart", "Connections per second");
+    assert!(!page.text("#app-db").contains("p99"));
+    page.wait_text("#app-wiki", "No new requests in the last 5 minutes.");
+    assert_eq!(page.text("#app-wiki .figures"), "");
+    let certificates = page.wait_text("[aria-label=Certificates]", "shop.example 89 days left");
+    assert!(certificates.contains(MARKUP), "{certificates}");
+    page.audit("full", &[1280, 820, 360]);
+}
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
+fn broken_deploy_turns_the_page_red() {
+    let site = Site::new("");
+    let is_broken = Arc::new(AtomicBool::new(false));
+    let version = Arc::clone(&is_broken);
+    let third = Origin::http(move |request| {
+        let fails = version.load(Ordering::Relaxed) && !request.line.contains("/up");
+        Some(if fails { FAILURE.to_vec() } else { ok("three") })
+    });
+    let origins = [Origin::named("one"), Origin::named("two"), third];
+    let backend = |at: usize| {
+        site.cluster.backend(&format!("web-{}", at + 1), &[&format!("{},health=/up", site.web(origins[at].port()))])
+    };
+    let _backends = [0, 1, 2].map(backend);
+    site.lb.wait_ready_backends("web", 3);
+    let page = Browser::open(&site.url);
+    site.with_traffic(|| {
+        page.wait_text(GREEN, "All applications are served");
+        let (title, green_icon) = page.tab();
+        assert!(title.starts_with("✓ All applications are served"), "{title}");
+
+        is_broken.store(true, Ordering::Relaxed);
+        let deployed = Instant::now();
+        page.wait_text(RED, "web-3");
+        promise::time("from a broken deploy to a red page", deployed.elapsed(), Duration::from_secs(10));
+        let (title, icon) = page.tab();
+        assert!(title.starts_with("✗ ") && icon != green_icon, "{title}");
+        page.wait_text("#app-web tbody:has(.state.bad)", "Ejected");
+        page.wait_text("#app-web tbody:has(.alarming) th", "web-3");
+        assert_eq!(page.text("#app-web tbody:not(:has(.alarming)) [data-label=Errors]"), "0 % 0 %");
+    });
+    page.audit("broken", &[360]);
+}
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
+fn page_is_not_green_while_some_requests_fail() {
+    let site = Site::new("");
+    let requests = AtomicUsize::new(0);
+    let origin = Origin::http(move |_| {
+        Some(if requests.fetch_add(1, Ordering::Relaxed) % 25 == 24 { FAILURE.to_vec() } else { ok("web") })
+    });
+    let _backend = site.cluster.backend("web-1", &[&site.web(origin.port())]);
+    site.lb.wait_ready_backends("web", 1);
+    let page = Browser::open(&site.url);
+    for _ in 0..200 {
+        until_ok("a response", || http_get(site.listen, "shop.example", "/"));
+    }
+    page.wait_text(".verdict.warn", "web has errors 4 % of the requests to web failed in the last minute.");
+    // The verdict does not depend on the period of the charts.
+    page.press(Some("#range [value=recent]"), "ArrowLeft");
+    page.wait_text("#app-web .figures", "Success 96 % last 24 hours");
+    assert!(page.text(".verdict.warn").contains("4 % of the requests"));
+}
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
+fn chart_shows_values_and_deploys_by_mouse_and_keyboard() {
+    let site = Site::new("");
+    let application = Application::new(site.cluster.directory.path());
+    let broken = site.cluster.path("broken");
+    let (app, script) = (site.web("auto"), format!("test ! -e {} && exec \"$@\"", broken.display()));
+    let command = application.command_without_port();
+    let words = ["--app", &app, "--", "sh", "-c", &script, "sh"].into_iter().chain(command.iter().map(String::as_str));
+    let backend = site.cluster.start("backend", "web-1", "", &words.collect::<Vec<_>>());
+    let restart = || run(&["restart", "--admin", &format!("unix:{}", backend.socket.display())]).0.success();
+    site.lb.wait_ready_backends("web", 1);
+    let page = Browser::open(&site.url);
+    site.with_traffic(|| {
+        page.wait_text(".chart", "Response time");
+        assert!(!page.has_mark("#app-web", "deploy"));
+        assert!(restart());
+        eventually("the chart marks the deploy", || page.has_mark("#app-web", "deploy"));
+        page.press(Some(".chart"), "End");
+        let values = page.wait_text(".tooltip", "Errors 0/s p99 ");
+        assert!(values.contains("/s Errors") && values.contains(" p50 "), "{values}");
+
+        fs::write(&broken, "").unwrap();
+        assert!(!restart());
+        eventually("the chart marks the failed deploy", || page.has_mark("#app-web", "bad"));
+        // The updates have kept the focus on the chart.
+        page.press(None, "End");
+        eventually("the tooltip names the deploy", || {
+            let is_named = page.text(".tooltip p").contains("web-1");
+            page.press(None, "ArrowLeft");
+            is_named
+        });
+        page.press(None, "Escape");
+        assert_eq!(page.text(".tooltip:visible"), "");
+        page.hover(".chart");
+        page.wait_text(".tooltip:visible", "Requests");
+    });
+    assert_eq!(page.messages(), [""; 0]);
+}
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
+fn page_says_when_its_node_does_not_answer() {
+    let (site, origin) = (Site::new(""), Origin::named("web"));
+    let _backend = site.cluster.backend("web-1", &[&site.web(origin.port())]);
+    let page = Browser::open(&site.url);
+    page.wait_text(GREEN, "All applications are served");
+    site.lb.signal(Signal::STOP);
+    page.wait_text(".verdict.unknown", "Connection lost lb does not answer. The data below is from ");
+    assert!(page.tab().0.starts_with("? Connection lost"));
+    assert!(page.text(MACHINES).contains("web-1"));
+    site.lb.signal(Signal::CONT);
+    page.wait_text("#connection", "Live");
+    assert_eq!(page.text(".verdict.unknown"), "");
+}
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
+fn nodes_without_counters_do_not_claim_to_serve() {
+    let (cluster, origin) = (Cluster::new(), Origin::named("web"));
+    let generate = format!("target = {:?}\ncheck = [\"true\"]\nreload = [\"true\"]\n", cluster.path("nginx.conf"));
+    let (_lb, lb_url) =
+        start(&cluster, "lb", "lb", &format!("[lb]\nmode = \"generate\"\n[lb.generate]\n{generate}"), &[]);
+    let app = format!("web:{},listen={}", origin.port(), cluster.listen().port());
+    let (_backend, backend_url) = start(&cluster, "backend", "web-1", "", &["--app", &app]);
+    let page = Browser::open(&lb_url);
+    for (name, url, note) in [("generate", lb_url, "nginx or HAProxy"), ("backend", backend_url, "is a backend")] {
+        page.go_to(&url);
+        page.wait_text(GREEN, "This node sees no problems 1 of 1 backend is ready.");
+        page.wait_text(".note", note);
+        assert_eq!(page.text(".chart, .figures, #range:visible"), "");
+        page.audit(name, &[360]);
+    }
+}
