@@ -7,14 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use scrimp_report::events::EventsView;
+use scrimp_report::events::{EventView, EventsView};
 use scrimp_sys::state_file::{StateDirectory, StateFile};
 use scrimp_sys::watch::Watched as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::Sources;
 use super::history::{History, Record, STEP};
+use super::{NodeInfo, Sources};
 
 /// Minimum time between two regular writes of the file. A crash loses at most this much.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -47,13 +47,10 @@ impl Recorder {
     pub fn restore(sources: Sources, state: &StateDirectory, is_upgrade: bool) -> Self {
         let (file, owner) = (state.file("history"), state.prefix.clone());
         let recorder = Self { sources, file, owner, has_unsaved_traffic: AtomicBool::new(false) };
-        if let Some(saved) = recorder.read() {
-            let (now, version) = (SystemTime::now(), env!("CARGO_PKG_VERSION"));
-            recorder.history().restore(saved.history, now);
-            let (events, node) = (recorder.sources.problems.events(), &recorder.sources.node);
-            let change = if is_upgrade { "was upgraded to" } else { "has started again with" };
-            events.restore(saved.events, is_upgrade);
-            events.add(now, false, Some(node.name.as_str()), &format!("{} {change} scrimp {version}", node.name));
+        if let Some(Saved { history, mut events, .. }) = recorder.read() {
+            recorder.history().restore(history, SystemTime::now());
+            events.events.push(start_event(&recorder.sources.node, is_upgrade));
+            recorder.sources.problems.events().restore(events, is_upgrade);
         }
         recorder.sample();
         recorder
@@ -115,6 +112,13 @@ impl Recorder {
     fn history(&self) -> MutexGuard<'_, History> {
         self.sources.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Returns the event that separates those of an earlier process from those of this one. The event log numbers it.
+fn start_event(node: &NodeInfo, is_upgrade: bool) -> EventView {
+    let change = if is_upgrade { "was upgraded to" } else { "has started again with" };
+    let text = format!("{} {change} scrimp {}", node.name, env!("CARGO_PKG_VERSION"));
+    EventView { number: 0, at: node.started.into(), bad: false, node: Some(node.name.to_string()), text, deploy: None }
 }
 
 /// Returns the time from `now` to the beginning of the next step.

@@ -94,7 +94,7 @@ impl Backend {
         let times = self.load.responses.take_times();
         let own = traffic.entry((self.app.clone(), Some(self.address))).or_default();
         own.add(new.attempts, new.failures + new.server_errors, &times);
-        // An HTTP application counts what its clients get, so a failure is no error if a retry succeeds.
+        // An HTTP application counts what its clients get, so a failure is not an error if a retry succeeds.
         let (requests, errors) =
             if self.is_http { (new.responses, new.server_errors) } else { (new.attempts, new.failures) };
         traffic.entry((self.app.clone(), None)).or_default().add(requests, errors, &times);

@@ -66,7 +66,7 @@ impl Site {
         [["p50_ms", "p99_ms"].map(|name| web[name].as_f64().unwrap()), in_top.try_into().expect(&top)]
     }
 
-    /// Returns the events, after one has ended with `text`.
+    /// Returns the events, after one of them has `text`.
     fn wait_event(&self, text: &str) -> Vec<Value> {
         let view = self.lb.wait_json("/v1/events", text, |view| view["events"].to_string().contains(text));
         view["events"].as_array().unwrap().clone()
@@ -189,7 +189,7 @@ fn errors_count_also_without_a_backend() {
     assert_eq!(site.lb.get("/v1/overview?history=year").unwrap().0, 400);
 }
 
-/// Kills the process that has replaced a balancer. It is no child of the test.
+/// Kills the process that has replaced a balancer. It is not a child of the test.
 struct Successor(Pid);
 
 impl Drop for Successor {
