@@ -37,7 +37,7 @@ struct Totals {
 
 impl Totals {
     fn of(load: &Load) -> Self {
-        let classes @ [.., server_errors] = load.responses.get().by_class();
+        let classes @ [.., server_errors] = load.responses.by_class();
         Self {
             responses: classes.iter().sum(),
             failed: server_errors + load.failures.load(Ordering::Relaxed),
