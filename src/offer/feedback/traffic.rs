@@ -130,6 +130,7 @@ impl RecentTraffic {
 mod tests {
     use scrimp_model::app::Protocol;
     use scrimp_model::member::{Reach, Roster};
+    use scrimp_model::outlier::{Findings, Outlier};
     use scrimp_model::pool::PoolInputs;
 
     use super::*;
@@ -149,6 +150,25 @@ mod tests {
             (0..rate).for_each(|_| load.record_response(if step < bad { 500 } else { 200 }, now, Duration::ZERO));
         }
         traffic.report(&roster.members[1], &pools)[0].old
+    }
+
+    #[test]
+    fn outlier_counts_unless_the_old_program_was_one() {
+        let (port, now) = (|port| Port::new(port).unwrap(), Instant::now());
+        let mut roster = Roster::of_one(([10, 0, 0, 1], 8080).into(), Protocol::Http, port(80), Reach::Answers);
+        // With one port in both roles, the sample is about the old program and the report about the new one.
+        roster.members[1].deploys.watched.push(Takeover { old: port(8080), new: port(8080) });
+        let normal = Pools::default().next(&roster, &PoolInputs::default(), now);
+        let outlier = Outlier { since: now, percent: 100, others_percent: 0 };
+        let outliers = normal.endpoints.keys().map(|key| (key.clone(), outlier)).collect();
+        let findings = Arc::new(Findings { outliers, ..Findings::default() });
+        let ejected = normal.next(&roster, &PoolInputs { findings, ..PoolInputs::default() }, now);
+        let reported = [(&normal, &normal), (&normal, &ejected), (&ejected, &ejected)].map(|(before, after)| {
+            let mut traffic = RecentTraffic::default();
+            traffic.sample(before, now);
+            traffic.report(&roster.members[1], after)[0].is_outlier
+        });
+        assert_eq!(reported, [false, true, false]);
     }
 
     #[test]

@@ -163,7 +163,7 @@ impl ProgramSupervisor {
             None if self.previous.is_none() => Ok(None),
             watch => self.try_program(watch, &old_apps, &new_apps, &cut_off).await,
         };
-        if let Some(old) = self.previous.take_if(|old| old.has_ended()) {
+        if let Some(old) = self.previous.take_if(Program::has_ended) {
             old.kill_rest();
         }
         let mut ending = match (verdict, self.obstacle_to_rollback(&old_apps)) {
