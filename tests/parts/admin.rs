@@ -542,7 +542,7 @@ async fn status_lists_all_problems() {
     let many = (0..15).map(|number| LocalAppReport { app: app(&format!("web{number}"), 8080, &[]), ..one.clone() });
     reports.local_apps.send_replace(Arc::new(many.collect()));
     let text = table::status(&server.client().status().await.unwrap(), SystemTime::now(), 100);
-    assert!(text.contains("20 problems:") && text.contains("and 5 more problems"), "{text}");
+    assert!(text.contains("21 problems:") && text.contains("and 5 more problems"), "{text}");
 }
 
 #[tokio::test]

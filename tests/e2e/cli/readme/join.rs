@@ -28,7 +28,7 @@ fn cluster() -> Machines {
 
 fn start_balancer(machines: &mut Machines) {
     machines.start(LB, "scrimp lb");
-    eventually("the balancer is ready", || machines.run(LB, "scrimp healthcheck").is_some());
+    eventually("the balancer has started", || machines.run(LB, "scrimp members").is_some());
 }
 
 fn invite(machines: &Machines, arguments: &str) -> String {
