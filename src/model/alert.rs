@@ -101,12 +101,12 @@ struct Episode {
     is_over: bool,
 }
 
-/// What a message says about its subjects.
+/// The state that a message reports for its subjects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum News {
-    /// They have a lasting problem.
+    /// The subjects have a lasting problem.
     Problem,
-    /// They have recovered.
+    /// The subjects have recovered.
     Resolved,
 }
 
@@ -296,7 +296,7 @@ impl Ledger {
     }
 }
 
-/// What a balancer tells the others about alerts. It contains nothing of the webhook's URL.
+/// The alert state that a balancer shares with the others. It does not contain the webhook's URL.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AlertState {
     /// Its ledger.

@@ -40,14 +40,14 @@ pub enum SharedValue {
     Unset,
     /// The value as one line of TOML.
     Toml(String),
-    /// The digest of a value that is no secret, but too long to send.
+    /// The digest of a value that is not a secret, but too long to send.
     Long(DocumentDigest),
     /// The setting is set, and its value is a secret.
     Secret,
 }
 
 impl SharedValue {
-    /// Creates a value that is no secret from one line of TOML.
+    /// Creates a value that is not a secret from one line of TOML.
     #[must_use]
     pub fn public(toml: String) -> Self {
         if toml.len() > TOML_BYTES_MAX { Self::Long(digest_of(toml.as_bytes())) } else { Self::Toml(toml) }
