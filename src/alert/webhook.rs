@@ -29,13 +29,17 @@ pub(crate) async fn send(url: &SecretUrl, post: Post) -> Result<(), String> {
     exchange.await.map_err(|error| format!("cannot send an alert to {url}: {error}"))
 }
 
-/// Creates a client for a URL. It reads the CAs of this machine only for HTTPS.
+/// Creates a client for a URL.
 pub(crate) async fn client(url: &SecretUrl) -> Client {
-    let trust = match url.expose().scheme() {
+    Client::new(&Route::Environment, &trust(url).await, Some(POST_TIMEOUT))
+}
+
+/// Returns the CAs for a URL. It reads those of this machine only for HTTPS.
+pub(crate) async fn trust(url: &SecretUrl) -> Trust {
+    match url.expose().scheme() {
         "https" => tokio::task::spawn_blocking(Trust::system).await.unwrap_or_default(),
         _ => Trust::default(),
-    };
-    Client::new(&Route::Environment, &trust, Some(POST_TIMEOUT))
+    }
 }
 
 /// Accepts a status 2xx. The error leaves out the body of the response, which may quote the URL.

@@ -20,6 +20,8 @@ use scrimp_model::pool::forbidden;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::lookup_host;
 use tokio_util::task::AbortOnDropHandle;
+use tower::BoxError;
+use tower::util::MapResultLayer;
 use url::{Host, Url};
 
 use crate::local_address::OwnAddresses;
@@ -213,6 +215,29 @@ pub fn is_on_this_machine(url: &Url) -> bool {
         Some(Host::Ipv4(ip)) => OwnAddresses::read().contains(ip.into()),
         Some(Host::Ipv6(ip)) => OwnAddresses::read().contains(ip.into()),
         None => false,
+    }
+}
+
+/// Connects to the server of a URL like a [`Client`] with [`Route::Environment`], and closes the connection without
+/// sending a request.
+///
+/// # Errors
+/// If the name lookup, the connection, the proxy or the TLS handshake fails.
+pub async fn check_connection(url: &Url, trust: &Trust, timeout: Duration) -> Result<(), ExchangeError> {
+    /// reqwest cannot connect without a request. So its connector reports this error in place of the connection.
+    const CONNECTED: &str = "connected";
+    fn close<C>(connection: Result<C, BoxError>) -> Result<C, BoxError> {
+        connection.and_then(|_| Err(CONNECTED.into()))
+    }
+    let builder = reqwest::Client::builder()
+        .tls_backend_preconfigured(trust.config().map_err(ExchangeError::Invalid)?)
+        .timeout(timeout)
+        .connector_layer(MapResultLayer::new(close));
+    let builder = if is_on_this_machine(url) { builder.no_proxy() } else { builder };
+    let failed = |error| ExchangeError::new(error, Some(timeout));
+    match builder.build().map_err(failed)?.head(url.clone()).send().await.map_err(failed) {
+        Err(ExchangeError::Connect(cause)) if cause == CONNECTED => Ok(()),
+        outcome => outcome.map(drop),
     }
 }
 

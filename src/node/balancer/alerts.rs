@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use scrimp_alert::{Inputs, Settings, heartbeat};
+use scrimp_alert::{Inputs, Settings, heartbeat, probe};
 use scrimp_model::pool::Pools;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
 use crate::Node;
 
-/// Starts both, and returns the channel for the settings of a reload. In an upgrade, call this after the takeover: only
+/// Starts them, and returns the channel for the settings of a reload. In an upgrade, call this after the takeover: only
 /// one process of a balancer may send.
 pub(super) fn start(node: &mut Node, pools: watch::Receiver<Arc<Pools>>) -> watch::Sender<Settings> {
     let settings = watch::Sender::new(node.config.lb.alerts.clone());
@@ -24,6 +24,7 @@ pub(super) fn start(node: &mut Node, pools: watch::Receiver<Arc<Pools>>) -> watc
         stopping: node.stopping.clone(),
     };
     node.spawn(scrimp_alert::run(inputs, node.closed.clone()));
+    node.spawn_until_closed(probe::run(settings.subscribe()));
     let own = node.balancers.own();
     node.spawn_until_closed(heartbeat::run(settings.subscribe(), move || own.get().readiness.is_ready()));
     settings

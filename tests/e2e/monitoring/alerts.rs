@@ -1,7 +1,7 @@
 //! Alerts to a webhook, and the heartbeat. The simulations in `src/alert` cover each moment and long times.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use support::node::{Cluster, Node, http_get, run};
 use support::recorder::{Gate, Recorder, Step};
+use support::tls::{self, Authority};
 use support::{Message, Origin, PATIENCE, Running, eventually, eventually_within, free_port, require};
 
 /// The secret part of each URL.
@@ -253,6 +254,39 @@ fn failing_webhook_is_a_problem_and_its_url_stays_secret() {
         site.cluster.backend("shop", &[&format!("shop:{},listen={}", other.port(), site.cluster.listen().port())]);
     right.expect("application shop", &["lb1 resolved"]);
     assert!(!lb1.problems().contains("cannot send an alert"));
+}
+
+#[test]
+fn unreachable_webhook_is_a_problem_before_a_message_is_due() {
+    let site = Site::new();
+    let address = site.cluster.listen();
+    let url = format!("http://{address}/{SECRET}");
+    let lb = site.balancer_with("lb1", &format!("[lb.alerts]\nwebhook = \"{url}\"\n"));
+    assert!(!lb.wait_problem(&["is unreachable", &address.to_string()]).contains(SECRET));
+    let _server = TcpListener::bind(address).unwrap();
+    let is_gone = || (!lb.problems().contains("is unreachable")).then_some(());
+    eventually_within(PATIENCE, "the webhook is reachable", || lb.log(), is_gone);
+
+    let reload_with = |new: &str| {
+        let config = fs::read_to_string(&lb.config).unwrap();
+        let (start, _) = config.split_once("webhook = ").unwrap();
+        fs::write(&lb.config, format!("{start}webhook = \"{new}\"\n")).unwrap();
+        command(&lb, &["reload"]);
+    };
+    reload_with(&site.hook.url());
+    let log = site.hook.recorder.until("a probe", |log| log.connections.iter().any(|one| one.is_done));
+    assert_eq!(log.bytes(), 0, "a probe sends nothing");
+
+    let (authority, server) = (Authority::new(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let untrusted = authority.site("hook", &["localhost"]).server();
+    reload_with(&format!("https://localhost:{}/{SECRET}", server.local_addr().unwrap().port()));
+    std::thread::spawn(move || {
+        for stream in server.incoming().flatten() {
+            let _ = tls::read_head(&mut tls::accept(stream, &untrusted));
+        }
+    });
+    lb.wait_problem(&["is unreachable", "certificate"]);
+    assert!(!lb.log().contains(SECRET));
 }
 
 #[test]
