@@ -342,8 +342,7 @@ impl Run {
         let target = generator.target.display().to_string();
         let last_ok = last.last_ok.filter(|_| last.target == target);
         let ok = last_ok.is_some() && last.error.is_none();
-        let warnings = last.warnings.clone();
-        report.send_replace(Arc::new(GenerateReport { target, ok, last_ok, error: last.error.clone(), warnings }));
+        report.send_replace(Arc::new(GenerateReport { target, ok, last_ok, ..GenerateReport::clone(&last) }));
         let now = Instant::now();
         let hold_until = (is_first && generator.apply.has_file()).then(|| now + START_GRACE);
         let limiter = ReloadLimiter::new(now);
@@ -460,6 +459,7 @@ impl Run {
     fn report(&self, outcome: Result<Outcome, Error>, warnings: Vec<String>) {
         let last = self.report.get();
         let mut next = GenerateReport { ok: outcome.is_ok(), error: None, warnings, ..GenerateReport::clone(&last) };
+        next.is_down = matches!(outcome, Err(Error::NotRunning(_)));
         match outcome {
             Ok(outcome) => {
                 next.last_ok = Some(SystemTime::now().into());

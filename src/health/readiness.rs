@@ -3,6 +3,7 @@
 //!
 //! - It is not leaving.
 //! - It reaches a ready backend.
+//! - It accepts clients: it has an open port, or nginx or HAProxy runs.
 //! - It serves every certificate that another balancer serves. So the first balancer needs none.
 //!
 //! A balancer tells the others about a new certificate only after 2 s. By then they have fetched it, so that a new
@@ -18,8 +19,8 @@ use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::{CertificateName, Managed, covers};
 use scrimp_model::name::{DomainPattern, NodeName};
 use scrimp_model::pool::Pools;
-use scrimp_report::CertificateReport;
 use scrimp_report::balancers::{BalancerState, OtherBalancer, Readiness};
+use scrimp_report::{CertificateReport, GenerateReport, ListenReport};
 
 /// Time for which all conditions must hold.
 const WAIT: Duration = Duration::from_secs(3);
@@ -43,6 +44,8 @@ pub struct Facts<'a> {
     pub is_leaving: bool,
     /// See [`reaches_backend`].
     pub reaches_backend: bool,
+    /// See [`accepts_clients`].
+    pub accepts_clients: bool,
     /// The certificates that this balancer serves.
     pub certificates: &'a ServedNames,
     /// The other balancers.
@@ -55,6 +58,13 @@ pub fn reaches_backend(pools: &Pools) -> bool {
     let backends = pools.routes.iter().flat_map(|route| route.pool.all_backends());
     let mut endpoints = backends.filter_map(|backend| pools.endpoints.get(&(backend.app.clone(), backend.address)));
     endpoints.any(|one| one.condition.app_state == AppState::Ready && one.condition.health() == BackendHealth::Healthy)
+}
+
+/// Returns `false` if the proxy could open none of its ports, or if nginx or HAProxy is not running.
+#[must_use]
+pub fn accepts_clients(ports: &[ListenReport], generate: &GenerateReport) -> bool {
+    let is_open = |port: &ListenReport| port.error.is_none() || !port.addresses.is_empty();
+    !generate.is_down && (ports.is_empty() || ports.iter().any(is_open))
 }
 
 /// The names in the certificates that a balancer serves.
@@ -94,6 +104,8 @@ pub enum Obstacle {
     Leaving,
     /// The balancer reaches no ready backend.
     NoBackend,
+    /// The balancer accepts no clients.
+    NoPort,
     /// Another balancer serves a certificate for this name, and this one does not.
     NoCertificate(DomainPattern, NodeName),
     /// All conditions hold, but not yet for this long.
@@ -105,6 +117,7 @@ impl fmt::Display for Obstacle {
         match self {
             Self::Leaving => f.write_str("it is leaving"),
             Self::NoBackend => f.write_str("it reaches no ready backend"),
+            Self::NoPort => f.write_str("it has no open port"),
             Self::NoCertificate(name, other) => write!(f, "it has no certificate for {name}, but {other} has one"),
             Self::Waiting(wait) => write!(f, "it has been able to serve for less than {} s", wait.as_secs()),
         }
@@ -118,6 +131,9 @@ impl Facts<'_> {
         }
         if !self.reaches_backend {
             return Some(Obstacle::NoBackend);
+        }
+        if !self.accepts_clients {
+            return Some(Obstacle::NoPort);
         }
         self.others.iter().filter(|other| other.is_present()).find_map(|other| {
             let missing = other.state.as_ref()?.certificates.iter().find(|name| !self.certificates.covers(name))?;
@@ -218,7 +234,7 @@ pub(crate) mod tests {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     static NO_NAMES: ServedNames = ServedNames { names: BTreeSet::new(), has_unknown: false };
     static FINE: Facts<'static> =
-        Facts { is_leaving: false, reaches_backend: true, certificates: &NO_NAMES, others: &[] };
+        Facts { is_leaving: false, reaches_backend: true, accepts_clients: true, certificates: &NO_NAMES, others: &[] };
 
     fn at(seconds: u64) -> Instant {
         *START + Duration::from_secs(seconds)
@@ -250,6 +266,7 @@ pub(crate) mod tests {
         let broken = [
             (Facts { is_leaving: true, ..FINE }, Obstacle::Leaving),
             (Facts { reaches_backend: false, ..FINE }, Obstacle::NoBackend),
+            (Facts { accepts_clients: false, ..FINE }, Obstacle::NoPort),
         ];
         for (facts, obstacle) in broken {
             let mut check = fresh();

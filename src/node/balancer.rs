@@ -182,7 +182,15 @@ impl Balancer {
             acme::start(https, &mut node, &mut sources, pools.clone(), files, output.visited(), settings);
         }
         let (roster, files) = (node.gossip.roster.clone(), certificate_reports.clone());
-        let facts = readiness::Inputs { roster, pools: pools.clone(), managed: sources.managed.clone(), files };
+        let (managed, ports) = (sources.managed.clone(), sources.listeners.clone());
+        let facts = readiness::Inputs {
+            roster,
+            pools: pools.clone(),
+            managed,
+            files,
+            ports,
+            generate: sources.generate.clone(),
+        };
         node.spawn_until_closed(readiness::publish(node.balancers.clone(), facts));
         node.spawn_until_closed(readiness::report_silences(node.balancers.clone()));
         sources.certificates = Some(certificate_reports);

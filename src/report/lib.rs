@@ -559,6 +559,9 @@ pub struct GenerateReport {
     pub last_ok: Option<Time>,
     /// Why the newest configuration is not in use, if so. The last good file remains.
     pub error: Option<String>,
+    /// Whether the error is that nginx or HAProxy is not running.
+    #[serde(skip)]
+    pub is_down: bool,
     /// Applications and sites that are not served although the newest configuration is in use.
     #[serde(default)]
     pub warnings: Vec<String>,

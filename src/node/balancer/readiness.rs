@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use scrimp_health::readiness::{Facts, ReadinessCheck, ServedNames, reaches_backend};
+use scrimp_health::readiness::{Facts, ReadinessCheck, ServedNames, accepts_clients, reaches_backend};
 use scrimp_health::silence::{Ending, SilenceCheck};
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::Roster;
 use scrimp_model::pool::Pools;
-use scrimp_report::CertificateReport;
 use scrimp_report::balancers::{Balancers, Readiness, SILENT_BALANCER};
 use scrimp_report::problem::{self, Problem};
+use scrimp_report::{CertificateReport, GenerateReport, ListenReport};
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
@@ -23,10 +23,17 @@ pub(super) struct Inputs {
     pub(super) managed: watch::Receiver<Arc<Managed>>,
     /// The certificates in files.
     pub(super) files: watch::Receiver<Arc<Vec<CertificateReport>>>,
+    /// The ports of the proxy. `None` in generate mode.
+    pub(super) ports: Option<watch::Receiver<Arc<Vec<ListenReport>>>>,
+    /// The state of generate mode. `None` in proxy mode.
+    pub(super) generate: Option<watch::Receiver<Arc<GenerateReport>>>,
 }
 
 /// Keeps the readiness and the certificates in this balancer's state up to date. Never returns.
-pub(super) async fn publish(balancers: Balancers, Inputs { mut roster, mut pools, mut managed, mut files }: Inputs) {
+pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
+    let Inputs { mut roster, mut pools, mut managed, mut files, ports, generate } = inputs;
+    let mut ports = ports.unwrap_or_else(|| watch::channel(Arc::default()).1);
+    let mut generate = generate.unwrap_or_else(|| watch::channel(Arc::default()).1);
     let mut others = balancers.others();
     let mut check = ReadinessCheck::new(&balancers.own().get(), Instant::now());
     loop {
@@ -34,6 +41,7 @@ pub(super) async fn publish(balancers: Balancers, Inputs { mut roster, mut pools
         let facts = Facts {
             is_leaving: roster.get_and_update().this_node().is_some_and(|me| me.is_stopping || !me.state.is_active()),
             reaches_backend: reaches_backend(&pools.get_and_update()),
+            accepts_clients: accepts_clients(&ports.get_and_update(), &generate.get_and_update()),
             certificates: &ServedNames::new(&managed.get_and_update(), &files.get_and_update()),
             others: &others.get_and_update(),
         };
@@ -45,6 +53,8 @@ pub(super) async fn publish(balancers: Balancers, Inputs { mut roster, mut pools
             Ok(()) = pools.changed() => {}
             Ok(()) = managed.changed() => {}
             Ok(()) = files.changed() => {}
+            Ok(()) = ports.changed() => {}
+            Ok(()) = generate.changed() => {}
             Ok(()) = others.changed() => {}
             () = sleep_until(check.due(now)) => {}
         }

@@ -1,10 +1,12 @@
 //! Balancers know which of them are ready, and report one that fell silent.
 
 use std::fs;
+use std::net::TcpListener;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use support::hosts::{GOSSIP_PORT, Lab};
+use support::nginx::Script;
 use support::node::{self, Cluster, Node};
 use support::tls::Authority;
 use support::{Origin, eventually};
@@ -98,6 +100,33 @@ fn readiness_of_each_balancer_follows_the_backends() {
     wait_readiness(&b, "a", None);
     backend.kill();
     wait_readiness(&b, "a", Some(reason));
+}
+
+#[test]
+fn balancer_is_not_ready_without_an_open_port() {
+    let site = Site::new();
+    let taken = TcpListener::bind((site.cluster.ip, site.listen)).unwrap();
+    let app = format!("web:{},listen={}", site.origin.port(), site.listen);
+    let (lb, _backend) =
+        (site.cluster.balancer("a", "[lb.https]\nmode = \"off\""), site.cluster.backend("web-1", &[&app]));
+    wait_readiness(&lb, "a", Some("it has no open port"));
+    drop(taken);
+    let app = format!("api:{},listen={}", site.origin.port(), site.cluster.listen().port());
+    let _other = site.cluster.backend("api-1", &[&app]);
+    wait_readiness(&lb, "a", None);
+}
+
+#[test]
+fn balancer_is_not_ready_while_nginx_is_not_running() {
+    let site = Site::new();
+    let (target, reload) = (site.cluster.path("a.conf"), Script::new(site.cluster.directory.path(), "reload"));
+    reload.answer(1, "nginx: [error] invalid PID number \"\" in \"/run/nginx.pid\"");
+    let commands = format!("check = [\"true\"]\nreload = {:?}", reload.command().unwrap());
+    let lb = site.balancer("a", &format!("mode = \"generate\"\n[lb.generate]\ntarget = {target:?}\n{commands}"));
+    wait_readiness(&lb, "a", Some("it has no open port"));
+    reload.answer(0, "");
+    lb.signal(Signal::HUP);
+    wait_readiness(&lb, "a", None);
 }
 
 #[test]
