@@ -2,7 +2,8 @@
 //!
 //! Each application is judged alone, by the sum of all reports. It fails if at least 5 requests fail, and their share is
 //! above twice the old program's recent share plus 5 %. That must hold for 1 s, or at the end of the watch, because the
-//! first few requests may all be for a page that fails in both programs. This module does no I/O.
+//! first few requests may all be for a page that fails in both programs. If the old program had no errors, that
+//! second does not wait for the fifth error. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -37,7 +38,7 @@ struct WatchedApp {
     app: App,
     /// The newest report of each run of a balancer. It stays when the balancer dies or is upgraded.
     reports: BTreeMap<NodeId, (NodeName, TakeoverTraffic)>,
-    /// The time at which its errors became too many.
+    /// The time at which [`CONFIRM_AFTER`] began.
     failing_since: Option<Instant>,
 }
 
@@ -79,7 +80,8 @@ impl Watch {
     /// Returns the figures so far.
     pub(super) fn progress(&self) -> String {
         let RequestCounts { requests, errors, .. } = self.apps.iter().map(WatchedApp::new_counts).sum();
-        format!("{errors} of {requests} requests failed")
+        let hanging = self.apps.iter().find_map(WatchedApp::no_responses);
+        hanging.unwrap_or_else(|| format!("{errors} of {requests} requests failed"))
     }
 
     /// Ends the watch. Returns the figures, and names the requests that were not checked.
@@ -123,7 +125,9 @@ impl WatchedApp {
             return Some(format!("{}; balancer {balancer} finds that the other backends serve them", self.figures()));
         }
         let reason = self.too_many_errors();
-        self.failing_since = reason.as_ref().map(|_| self.failing_since.unwrap_or(now));
+        let old = self.old_counts();
+        let is_failing = reason.is_some() || old.errors == 0 && has_worse_share(self.new_counts(), old);
+        self.failing_since = is_failing.then(|| self.failing_since.unwrap_or(now));
         reason.filter(|_| self.failing_since.is_some_and(|since| now - since >= CONFIRM_AFTER))
     }
 
@@ -165,13 +169,18 @@ impl WatchedApp {
     }
 }
 
-/// Whether `new` has enough errors, and a share of them above twice that of `old` plus the margin.
+/// Whether `new` has enough errors, and a worse share of them than `old`.
 fn is_worse(new: RequestCounts, old: RequestCounts) -> bool {
+    new.errors >= ERRORS_MIN && has_worse_share(new, old)
+}
+
+/// Whether the share of errors in `new` is above twice that in `old` plus the margin.
+fn has_worse_share(new: RequestCounts, old: RequestCounts) -> bool {
     // The shares are in millionths. A request that began before a count can fail within it.
     let share = |counts: RequestCounts| {
         u128::from(counts.errors) * 1_000_000 / u128::from(counts.requests.max(counts.errors).max(1))
     };
-    new.errors >= ERRORS_MIN && share(new) > 2 * share(old) + MARGIN_PERCENT * 10_000
+    share(new) > 2 * share(old) + MARGIN_PERCENT * 10_000
 }
 
 #[cfg(test)]
@@ -241,6 +250,19 @@ mod tests {
     }
 
     #[test]
+    fn fifth_error_decides_on_a_quiet_site_that_had_none() {
+        // Three requests a second, and all fail.
+        let rolled_back_at = |old| {
+            let (mut watch, start) = (watch(), Instant::now());
+            (1..20).find(|&count| {
+                let now = start + Duration::from_millis(334 * count);
+                watch.update(&reports([(1, "a", traffic(old, (count, count)))]), now).is_some()
+            })
+        };
+        assert_eq!([(0, 30), (3, 30)].map(rolled_back_at), [Some(5), Some(8)]);
+    }
+
+    #[test]
     fn reports_of_all_balancers_are_summed() {
         let (three, two) = (traffic((0, 9), (3, 3)), traffic((0, 9), (2, 2)));
         let expected = "5 of 5 requests to web failed (5xx or no connection), and with the old program it was 0 of 18";
@@ -268,6 +290,9 @@ mod tests {
         assert!(finish(watch(), &[reports([(1, "a", outlier)])]).unwrap_err().contains("the other backends serve"));
         let mut hanging = traffic((0, 100), (0, 5));
         hanging.new.responses = 0;
+        let mut running = watch();
+        assert_eq!(running.update(&reports([(1, "a", hanging)]), Instant::now()), None);
+        assert_eq!(running.progress(), "none of 5 requests to web got a response");
         assert_eq!(
             finish(watch(), &[reports([(1, "a", hanging)])]).unwrap_err(),
             "none of 5 requests to web got a response"
