@@ -6,6 +6,8 @@ const ERROR_SHARE_MIN = 0.01;
 const ERRORS_MIN = 5;
 /** From this share on, the number does not matter. A quiet site may have fewer than 5 requests a minute. */
 const ERROR_SHARE_HIGH = 0.5;
+/** An application that gives no response hangs from this number of open requests on. */
+const OPEN_MIN = 5;
 
 /** The ranges of the history, by their name in the query. */
 const RANGES = { recent: "5 minutes", hour: "hour", day: "24 hours" };
@@ -108,10 +110,20 @@ function readTraffic(traffic, { overview, times, range }) {
   };
 }
 
-function appState({ backends, figures }) {
+/**
+ * Returns whether requests arrive and none gets a response. They are no errors until their timeout. The rate of a backend
+ * counts the requests that begin, and that of an HTTP application those that are answered.
+ */
+const hangs = ({ isHttp, backends, figures }) =>
+  isHttp && figures?.rate === 0 && backends.some((backend) => backend.figures?.rate > 0)
+  && sum(backends.map((backend) => backend.active)) >= OPEN_MIN;
+
+function appState(app) {
+  const { backends, figures } = app;
   const isServing = ({ state }) => state.tone === "good" || state.label === "Busy";
   if (!backends.some(isServing)) return { tone: "bad", label: "No backend is ready", isDown: true };
   if (figures?.hasErrors) return { tone: figures.errorShare >= ERROR_SHARE_HIGH ? "bad" : "warn", label: "Errors" };
+  if (hangs(app)) return { tone: "warn", label: "No responses" };
   return backends.some(isTroubled) ? { tone: "warn", label: "Degraded" } : { tone: "good", label: "Healthy" };
 }
 
@@ -145,13 +157,14 @@ function readCertificate({ names, file, expires, renews, waits, problem }, now) 
 
 /**
  * Returns the tone, title and summary of the verdict. It is red whenever `scrimp status` has a problem. It is green
- * only if each application has a ready backend, and none has errors.
+ * only if each application has a ready backend, and none has errors or hangs.
  */
 function verdictOf(count, apps, isCounting) {
   const problems = `${plural(count, "problem")} ${count === 1 ? "needs" : "need"} attention`;
   const subject = (some) => (some.length === 1 ? `${some[0].name} has` : `${some.length} applications have`);
   const down = apps.filter((app) => app.state.isDown);
   const failing = apps.filter((app) => app.figures?.hasErrors);
+  const hanging = apps.filter(hangs);
   const backends = apps.flatMap((app) => app.backends);
   const ready = backends.filter((backend) => backend.state.tone === "good");
   const verb = ready.length === 1 ? "is" : "are";
@@ -163,6 +176,7 @@ function verdictOf(count, apps, isCounting) {
   if (down.length) return { tone: "bad", title: `${subject(down)} no ready backend`, summary };
   if (count) return { tone: "bad", title: problems, summary };
   if (failing.length) return { tone: "warn", title: `${subject(failing)} errors`, summary };
+  if (hanging.length) return { tone: "warn", title: `${subject(hanging)} requests but no responses`, summary };
   if (!apps.length) return { tone: "neutral", title: "No applications yet", summary: "This node has no problems." };
   // Without counters the node cannot tell whether visitors are served.
   return { tone: "good", title: isCounting ? "All applications are served" : "This node sees no problems", summary };

@@ -2,8 +2,8 @@
 
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -177,6 +177,33 @@ fn page_is_not_green_while_some_requests_fail() {
     page.press(Some("#range [value=recent]"), "ArrowLeft");
     page.wait_text("#app-web .figures", "Success 96 % last 24 hours");
     assert!(page.text(".verdict.warn").contains("4 % of the requests"));
+}
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
+fn page_is_not_green_while_all_requests_hang() {
+    let site = Site::new("");
+    let gate = Arc::new(Mutex::new(()));
+    let waiting = Arc::clone(&gate);
+    let origin = Origin::http(move |request| {
+        drop(request.line.contains("/hang").then(|| waiting.lock()));
+        Some(ok("web"))
+    });
+    let _backend = site.cluster.backend("web-1", &[&format!("{},health=/up", site.web(origin.port()))]);
+    site.lb.wait_ready_backends("web", 1);
+    let page = Browser::open(&site.url);
+    page.wait_text(GREEN, "All applications are served");
+    until_ok("the port is open", || TcpStream::connect(site.listen));
+    let (closed, mut clients) = (gate.lock(), Vec::new());
+    eventually("the page names the application", || {
+        let mut client = Wire::new(TcpStream::connect(site.listen).unwrap());
+        client.send("GET /hang HTTP/1.1\r\nhost: shop.example\r\n\r\n");
+        clients.push(client);
+        thread::sleep(Duration::from_millis(300));
+        page.text(".verdict.warn").contains("web has requests but no responses")
+    });
+    drop(closed);
+    page.wait_text(GREEN, "All applications are served");
 }
 
 #[test]
