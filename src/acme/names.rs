@@ -160,6 +160,8 @@ mod tests {
             reach: Reach::Answers,
             is_stopping: false,
             deploys: Default::default(),
+            pass: None,
+            is_behind_nat: false,
             offer: Some(Arc::new(Offer { apps })),
         };
         let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members: vec![member] };

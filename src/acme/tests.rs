@@ -129,6 +129,8 @@ fn roster(me: NodeId, count: usize) -> Roster {
         reach: Reach::Unknown,
         is_stopping: false,
         deploys: Default::default(),
+        pass: None,
+        is_behind_nat: false,
         offer: None,
     };
     Roster { cluster: "test".parse().unwrap(), me, members: (0..count).map(member).collect() }

@@ -367,6 +367,8 @@ mod tests {
             reach: Reach::Unknown,
             is_stopping: false,
             deploys: Default::default(),
+            pass: None,
+            is_behind_nat: false,
             offer: Some(Arc::new(Offer { apps: apps.into_iter().map(|app| (app, AppState::Ready)).collect() })),
         };
         let roster = Roster { cluster: "c".parse().unwrap(), me: NodeId(1), members: vec![backend] };

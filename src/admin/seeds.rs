@@ -74,6 +74,8 @@ mod tests {
             reach: Reach::Unknown,
             is_stopping: false,
             deploys: Default::default(),
+            pass: None,
+            is_behind_nat: false,
             offer: None,
         }
     }

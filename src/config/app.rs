@@ -175,6 +175,7 @@ fn read_settings(section: &mut Section<'_>, protocol: Option<Protocol>) -> Optio
         buffer_requests: buffer_requests?,
         clients: clients.ok()?,
         drain_grace_ms,
+        is_local_only: false,
         unknown: None,
     })
 }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use scrimp_gossip::ClusterKey;
+use scrimp_model::key::ClusterKey;
 use scrimp_model::name::ClusterName;
 use scrimp_sys::address::Advertise;
 

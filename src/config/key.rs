@@ -5,7 +5,8 @@ use std::io::{ErrorKind, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use scrimp_gossip::{ClusterKey, KEYS_MAX};
+use scrimp_gossip::KEYS_MAX;
+use scrimp_model::key::ClusterKey;
 
 use super::tree::Node;
 use super::{source, value};

@@ -36,6 +36,7 @@ fn given_keys(pool: &Pool, backend: &Backend) -> impl Iterator<Item = (&'static 
         buffer_requests,
         clients: _,
         drain_grace_ms: _,
+        is_local_only: _,
         unknown: _,
     } = &*backend.settings;
     let AppLimits { connections, connection_bandwidth, bandwidth } = limits;
@@ -126,6 +127,8 @@ pub(crate) fn sample_pools(offers: &[Vec<App>], now: Instant) -> Pools {
         reach: Reach::Unknown,
         is_stopping: false,
         deploys: Default::default(),
+        pass: None,
+        is_behind_nat: false,
         offer: Some(Arc::new(Offer { apps: apps.iter().map(|app| (app.clone(), AppState::Ready)).collect() })),
     };
     let Ok(cluster) = "sample".parse() else { return Pools::default() };

@@ -2,29 +2,11 @@
 
 use aws_lc_rs::aead::{AES_256_GCM_SIV, LessSafeKey, UnboundKey};
 use aws_lc_rs::hmac;
+use scrimp_model::key::{ClusterKey, KeyId};
 use scrimp_model::name::ClusterName;
-use scrimp_report::KeyId;
 
 /// Maximum number of cluster keys per node: enough for the current, the next, the previous and a spare one.
 pub const KEYS_MAX: usize = 4;
-
-/// The cluster key: 32 secret bytes.
-#[derive(Clone, PartialEq, Eq)]
-pub struct ClusterKey(pub [u8; 32]);
-
-impl ClusterKey {
-    /// Returns the public id of the key, for texts that must not contain the key itself.
-    #[must_use]
-    pub fn id(&self) -> KeyId {
-        Key::new(self).id
-    }
-}
-
-impl std::fmt::Debug for ClusterKey {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ClusterKey(MASKED)")
-    }
-}
 
 /// The ids of a node's cluster keys, the preferred one first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -64,8 +46,7 @@ impl Key {
     pub(super) fn new(secret: &ClusterKey) -> Self {
         let extracted = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, b"scrimp cluster key"), &secret.0);
         let derive = hmac::Key::new(hmac::HMAC_SHA256, extracted.as_ref());
-        let id = expand(&derive, &[b"scrimp key id"]);
-        Self { secret: secret.clone(), id: KeyId([id[0], id[1], id[2], id[3]]), derive }
+        Self { secret: secret.clone(), id: secret.id(), derive }
     }
 
     /// Derives the encryption key of a session.

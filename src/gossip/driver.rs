@@ -8,12 +8,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use scrimp_model::app::App;
 use scrimp_model::document::{DocumentDigest, Indexes, Topic};
+use scrimp_model::key::KeyId;
 use scrimp_model::member::{NodeId, Roster};
 use scrimp_model::name::ClusterName;
 use scrimp_model::shared_settings::SharedSetting;
 use scrimp_report::log::Limiter;
 use scrimp_report::problem::{Alerting, Kind};
-use scrimp_report::{GossipCounters, JoinReport, KeyId, KeyReport};
+use scrimp_report::{GossipCounters, JoinReport, KeyReport};
 use scrimp_sys::heartbeat;
 use scrimp_sys::inherited::PassedSocket;
 use scrimp_sys::time::{Time, sleep_until};
@@ -27,9 +28,10 @@ use super::identity::Identity;
 use super::invitation::{Invitation, Invitations};
 use super::message::{self, Tag};
 use super::peer_keys::PeerKeyTable;
-use super::seal::{Channel, ClusterKey, KeySet, Keyring, OpenError, Opener, Sealer};
+use super::seal::{Channel, KeySet, Keyring, OpenError, Opener, Sealer};
 use super::stream::{self, Keys, Served};
 use super::{Bound, Command};
+use scrimp_model::key::ClusterKey;
 
 /// Maximum number of datagrams that are read before the timers run. Answers that have already arrived must be handled
 /// before a timer declares their sender silent.

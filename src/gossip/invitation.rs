@@ -26,8 +26,9 @@ use scrimp_model::shared_settings::SharedSetting;
 use scrimp_report::InvitationReport;
 use serde::{Deserialize, Serialize};
 
-use super::cluster_key::{ClusterKey, KEYS_MAX, expand};
+use super::cluster_key::{KEYS_MAX, expand};
 use super::noise;
+use scrimp_model::key::ClusterKey;
 
 /// The first byte of a request. Requests of members begin with another one.
 pub(super) const VERSION: u8 = 0x52;

@@ -50,15 +50,16 @@ pub use invitation::{Invitation, Welcome};
 use scrimp_model::app::Offer;
 use scrimp_model::deploy::Deploys;
 use scrimp_model::document::{DocumentDigest, Documents, Indexes, Topic};
+use scrimp_model::key::ClusterKey;
 use scrimp_model::member::{Member, NodeId, Role, Roster};
 use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_model::shared_settings::SharedSetting;
 use scrimp_report::{GossipCounters, InvitationReport, JoinReport, KeyReport, OfferFeedback};
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
+pub use seal::KEYS_MAX;
 #[cfg(feature = "testing")]
 pub use seal::sealing;
-pub use seal::{ClusterKey, KEYS_MAX};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 pub use states::exchange_states;
 pub use stream::accept;

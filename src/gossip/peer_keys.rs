@@ -4,8 +4,9 @@
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 
+use scrimp_model::key::KeyId;
 use scrimp_model::member::{NodeId, Roster};
-use scrimp_report::{KeyId, KeyReport, MemberKeys};
+use scrimp_report::{KeyReport, MemberKeys};
 
 use super::identity::plain;
 use super::message::{self, Tag};
@@ -108,6 +109,8 @@ mod tests {
             reach: scrimp_model::member::Reach::Unknown,
             is_stopping: false,
             deploys: Default::default(),
+            pass: None,
+            is_behind_nat: false,
             offer: None,
         };
         Roster { cluster: "a".parse().unwrap(), me: NodeId(0), members: members.iter().map(member).collect() }

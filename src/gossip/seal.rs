@@ -29,13 +29,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use aws_lc_rs::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
 use aws_lc_rs::rand;
+use scrimp_model::key::KeyId;
 use scrimp_model::name::ClusterName;
-use scrimp_report::KeyId;
 
+pub use super::cluster_key::KEYS_MAX;
 use super::cluster_key::Key;
 pub(crate) use super::cluster_key::KeySet;
-pub use super::cluster_key::{ClusterKey, KEYS_MAX};
 use super::replay::Window;
+use scrimp_model::key::ClusterKey;
 
 const VERSION: u8 = 0x51;
 const SESSION_BYTES: usize = 16;
@@ -385,7 +386,7 @@ fn nonce(counter: u64) -> Nonce {
 /// Encryption without a network, for benchmarks.
 #[cfg(feature = "testing")]
 pub mod sealing {
-    use scrimp_report::KeyId;
+    use scrimp_model::key::KeyId;
 
     use super::{Channel, ClusterKey, Keyring, OpenError, Opener};
 

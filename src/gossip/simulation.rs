@@ -40,8 +40,9 @@ use super::core::{Core, Effect, Extension, Input, Settings};
 use super::driver::DATAGRAMS_PER_ITERATION;
 use super::identity::Identity;
 use super::record::decode_apps;
-use super::seal::{self, ClusterKey, Keyring};
+use super::seal::{self, Keyring};
 use super::stream::{CONNECT_TIMEOUT, EXCHANGE_TIMEOUT};
+use scrimp_model::key::ClusterKey;
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);

@@ -15,7 +15,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use scrimp_model::app::{App, OFFER_BYTES_MAX};
 use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents, Topic};
-use scrimp_report::{GossipCounters, KeyId};
+use scrimp_model::key::KeyId;
+use scrimp_report::GossipCounters;
 use scrimp_sys::watch::Watched as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};

@@ -19,8 +19,9 @@ use super::identity::Identity;
 use super::invitation::{Invitation, Invitations, Welcome};
 use super::message::{self, Message, Stamp, Tag};
 use super::record::{Apps, Presence, Record, decode_apps, digest_of, encode_apps};
-use super::seal::{Channel, ClusterKey, Keyring, OVERHEAD_BYTES, Opener, Sealer};
+use super::seal::{Channel, Keyring, OVERHEAD_BYTES, Opener, Sealer};
 use super::stream::{RESPONSE_BYTES_MAX, read_frame};
+use scrimp_model::key::ClusterKey;
 
 // ---- decoders
 

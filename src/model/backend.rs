@@ -29,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 use crate::app::{AppLimits, AppSettings, AppState, Protocol, shared};
 use crate::member::NodeId;
 use crate::name::{AppName, Hostname, NodeName, Weight};
+use crate::tunnel::TunnelTarget;
 
 /// Interval between the connection attempts of queued requests while a backend refuses connections.
 const CONNECT_PAUSE_MS: u64 = 100;
@@ -234,6 +235,9 @@ pub struct Backend {
     pub node_name: NodeName,
     /// The address at which the application answers.
     pub address: SocketAddr,
+    /// The application behind `address` if that is an alias for the tunnel. `None` on the direct path.
+    #[serde(skip)]
+    pub tunnel: Option<Arc<TunnelTarget>>,
     /// The protocol that the application speaks.
     pub protocol: Protocol,
     /// For protocols with TLS, the application's first exact domain: the backend's certificate may be issued for it.

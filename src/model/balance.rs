@@ -126,6 +126,7 @@ pub(crate) mod tests {
             address: SocketAddr::from(([127, 0, 0, last_octet], 80)),
             protocol: Protocol::Http,
             domain: None,
+            tunnel: None,
             has_domains: false,
             settings: Arc::default(),
             limits: AppLimits::default(),

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::app::Offer;
 use crate::deploy::Deploys;
 use crate::name::{ClusterName, NodeName};
+use crate::pass::Pass;
 
 /// Identifies one run of a node. Random, and new at each start.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -128,6 +129,10 @@ pub struct Member {
     pub is_stopping: bool,
     /// The deploys of its program.
     pub deploys: Deploys,
+    /// Its pass, or `None` until its key has proved it. Listed backends have none.
+    pub pass: Option<Arc<Pass>>,
+    /// Whether `address` is that of a router that translates addresses. Other machines may share it.
+    pub is_behind_nat: bool,
     /// The applications that it offers, or `None` until the offer has arrived.
     pub offer: Option<Arc<Offer>>,
 }
@@ -199,6 +204,8 @@ mod testing {
                 reach,
                 is_stopping: false,
                 deploys: Deploys::default(),
+                pass: None,
+                is_behind_nat: false,
                 offer: Some(Arc::new(Offer { apps: vec![(app, AppState::Ready)] })),
             };
             let beside = if backend.ip().is_loopback() { [127, 0, 0, 99] } else { [10, 0, 0, 99] };

@@ -37,6 +37,7 @@ use scrimp_model::app::IpProtocol;
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::Role;
 use scrimp_model::name::Port;
+use scrimp_model::pass::{Credentials, Removals};
 use scrimp_offer::offering::{Offering, OpenHere};
 use scrimp_offer::{DRAIN_TIMEOUT, notices};
 use scrimp_report::balancers::Balancers;
@@ -71,6 +72,10 @@ const ABORT_DELAY: Duration = Duration::from_millis(100);
 struct Node {
     config: Config,
     gossip: Arc<Gossip>,
+    /// The pass and the keys of this node. A reload can replace them.
+    credentials: watch::Sender<Arc<Credentials>>,
+    /// The names that were removed from the cluster. Only balancers know them.
+    removals: watch::Sender<Arc<Removals>>,
     /// The state that this node shares with other balancers, and theirs. A backend does not use it.
     balancers: Balancers,
     lifecycle: watch::Sender<Lifecycle>,
@@ -139,6 +144,7 @@ impl Node {
             }
             None => None,
         };
+        let credentials = Credentials::self_issued(&config.cluster.keys, &config.node.name, advertise);
         let gossip = Arc::new(bound.start(advertise, counters)?);
         let balancers = Balancers::default();
         if let Some((_, node)) = &old {
@@ -164,6 +170,8 @@ impl Node {
             events: Arc::clone(problem::board().events()),
             recorder: None,
             gossip,
+            credentials: watch::Sender::new(Arc::new(credentials)),
+            removals: watch::Sender::default(),
             balancers,
             lifecycle: watch::Sender::new(Lifecycle::Starting),
             seeds,

@@ -5,9 +5,10 @@ use std::time::SystemTime;
 
 use scrimp_admin::ReloadAnswer;
 use scrimp_config::{AppConfig, Config, check_reload, restart_needed};
-use scrimp_gossip::ClusterKey;
+use scrimp_model::key::ClusterKey;
+use scrimp_model::key::KeyId;
 use scrimp_model::member::{Member, Role};
-use scrimp_report::{ConfigReport, KeyId};
+use scrimp_report::ConfigReport;
 use scrimp_sys::watch::Watched as _;
 use tracing::{info, warn};
 

@@ -184,6 +184,8 @@ fn member(app: &App, ip: IpAddr, check: Option<&LocalAppReport>) -> Member {
         reach,
         is_stopping: false,
         deploys: Default::default(),
+        pass: None,
+        is_behind_nat: false,
         offer: Some(Arc::new(Offer { apps: vec![(app.clone(), state)] })),
     }
 }

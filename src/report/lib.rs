@@ -19,6 +19,7 @@ use std::time::SystemTime;
 
 use scrimp_model::app::{App, AppState};
 use scrimp_model::deploy::TrafficReport;
+use scrimp_model::key::KeyId;
 use scrimp_model::member::NodeId;
 use scrimp_model::name::{AppName, NodeName, Port};
 use scrimp_sys::time::Time;
@@ -421,17 +422,6 @@ impl From<Remark> for String {
 impl fmt::Display for Remark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&self.0)
-    }
-}
-
-/// A short name of a cluster key for places where the key itself must not appear. It is the beginning of a value
-/// derived from the key.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct KeyId(pub [u8; 4]);
-
-impl fmt::Display for KeyId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:08x}", u32::from_be_bytes(self.0))
     }
 }
 

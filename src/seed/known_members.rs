@@ -193,6 +193,8 @@ mod tests {
             reach: Reach::Unknown,
             is_stopping: false,
             deploys: Default::default(),
+            pass: None,
+            is_behind_nat: false,
             offer: None,
         };
         let members = ports.into_iter().chain([999]).map(member).collect();

@@ -930,6 +930,8 @@ fn pools(backends: u16, policy: PolicyName) -> anyhow::Result<Pools> {
             reach: Reach::Unknown,
             is_stopping: false,
             deploys: Default::default(),
+            pass: None,
+            is_behind_nat: false,
             offer: Some(std::sync::Arc::new(Offer { apps: vec![(app.clone(), AppState::Ready)] })),
         })
     };

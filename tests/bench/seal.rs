@@ -5,8 +5,8 @@
 use std::hint::black_box;
 use std::time::Instant;
 
-use scrimp_gossip::ClusterKey;
 use scrimp_gossip::sealing::{Receiver, Sender};
+use scrimp_model::key::ClusterKey;
 
 const ROUNDS: usize = 1_000_000;
 const DROP_NS_MAX: f64 = 5000.0;

@@ -1,6 +1,7 @@
 //! Processes of the program, as users run them.
 
 /// Commands, their messages, and what people see of a cluster.
+mod anywhere;
 mod cli {
     mod bad_input;
     mod commands;

@@ -13,11 +13,12 @@ use scrimp_cli::client::{Client, ClientError};
 use scrimp_cli::table;
 use scrimp_model::app::{App, AppState, Offer, Protocol};
 use scrimp_model::certificate::Managed;
+use scrimp_model::key::KeyId;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::Port;
 use scrimp_model::pool::{PoolInputs, Pools};
 use scrimp_report::{
-    CertificateReport, ContactReport, GenerateReport, GossipCounters, JoinReport, KeyId, KeyReport, ListenReport,
+    CertificateReport, ContactReport, GenerateReport, GossipCounters, JoinReport, KeyReport, ListenReport,
     LocalAppReport, MemberKeys, ProxyCounters, SeedReport, StoreReport,
 };
 use scrimp_sys::time::Time;
@@ -67,6 +68,8 @@ fn member(id: u64, role: Role, state: MemberState, apps: Vec<(App, AppState)>) -
         reach: Reach::Unknown,
         is_stopping: false,
         deploys: Default::default(),
+        pass: None,
+        is_behind_nat: false,
         offer: (role == Role::Backend).then(|| Arc::new(Offer { apps })),
     }
 }

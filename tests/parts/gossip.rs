@@ -5,11 +5,13 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use scrimp_gossip::{Bound, ClusterKey, Config, Gossip, accept};
+use scrimp_gossip::{Bound, Config, Gossip, accept};
 use scrimp_model::app::{App, AppState, Offer, Protocol};
+use scrimp_model::key::ClusterKey;
+use scrimp_model::key::KeyId;
 use scrimp_model::member::{MemberState, Role, Roster};
 use scrimp_model::name::Port;
-use scrimp_report::{GossipCounters, KeyId, KeyReport};
+use scrimp_report::{GossipCounters, KeyReport};
 use scrimp_sys::watch::Watched as _;
 use support::flood::{Flood, Kind, Relay};
 use support::{promise, short_or_full};

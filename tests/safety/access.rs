@@ -9,8 +9,9 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use scrimp_gossip::{Bound, ClusterKey};
+use scrimp_gossip::Bound;
 use scrimp_model::app::{AppState, Offer, RawField};
+use scrimp_model::key::ClusterKey;
 use scrimp_model::member::Role;
 use site::{
     Mode, NEIGHBOUR, OFFICE, OFFICE_V6, PROXY, STRANGER, STRANGER_V6, Site, app, ask, connect, get, listen_address,

@@ -2,6 +2,8 @@
 //!
 //! They exist only inside the test's sandbox (`tests/sandbox`), and end with it.
 
+mod internet;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs;
@@ -15,6 +17,7 @@ use std::thread::{self, JoinHandle};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
+pub use self::internet::HOME_ADDRESS;
 use crate::node::{Cluster, Node};
 use crate::require;
 
@@ -32,7 +35,15 @@ pub struct Lab {
     prefix: String,
     /// Names of the hosts. Number 0 is the switch.
     hosts: Vec<String>,
-    is_ipv6: bool,
+    network: Network,
+}
+
+/// The addresses of the hosts on the switch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Network {
+    Private,
+    PrivateIpv6,
+    Public,
 }
 
 /// Runs commands of `ip`, one per line, in the namespace `space` if there is one.
@@ -65,11 +76,19 @@ fn remove(space: &str) {
 impl Lab {
     /// Makes hosts with these names.
     pub fn new(hosts: &[&str], is_ipv6: bool) -> Self {
+        Self::on(if is_ipv6 { Network::PrivateIpv6 } else { Network::Private }, hosts)
+    }
+
+    fn is_ipv6(&self) -> bool {
+        self.network == Network::PrivateIpv6
+    }
+
+    fn on(network: Network, hosts: &[&str]) -> Self {
         static LAST: AtomicU32 = AtomicU32::new(0);
         require::sandbox();
         let prefix = format!("lab{}", LAST.fetch_add(1, Ordering::Relaxed));
         let hosts = ["switch"].iter().chain(hosts).map(|host| (*host).to_owned()).collect();
-        let lab = Self { cluster: Cluster::new(), nodes: BTreeMap::new(), prefix, hosts, is_ipv6 };
+        let lab = Self { cluster: Cluster::new(), nodes: BTreeMap::new(), prefix, hosts, network };
         lab.build();
         lab
     }
@@ -86,7 +105,7 @@ impl Lab {
         }
         ip(None, &spaces);
         ip(Some(&self.space("switch")), &cables);
-        let (bits, nodad) = if self.is_ipv6 { (64, " nodad") } else { (24, "") };
+        let (bits, nodad) = if self.is_ipv6() { (64, " nodad") } else { (24, "") };
         for host in &self.hosts[1..] {
             let address = format!("address add {}/{bits} dev eth0{nodad}", self.address(host));
             ip(Some(&self.space(host)), &format!("link set lo up\n{address}\nlink set eth0 up\n"));
@@ -154,11 +173,11 @@ impl Lab {
 
     pub fn address(&self, host: &str) -> IpAddr {
         let number = self.number(host);
-        if self.is_ipv6 {
-            Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, number).into()
-        } else {
-            let [high, low] = number.to_be_bytes();
-            Ipv4Addr::new(10, 77, high, low).into()
+        let [high, low] = number.to_be_bytes();
+        match self.network {
+            Network::Private => Ipv4Addr::new(10, 77, high, low).into(),
+            Network::PrivateIpv6 => Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, number).into(),
+            Network::Public => Ipv4Addr::new(203, 0, 113, low).into(),
         }
     }
 
@@ -168,7 +187,7 @@ impl Lab {
 
     /// Returns the unspecified address (`0.0.0.0` or `::`) with a port.
     pub fn any(&self, port: u16) -> SocketAddr {
-        let ip = if self.is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+        let ip = if self.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
         SocketAddr::new(ip, port)
     }
 
@@ -242,7 +261,7 @@ impl Lab {
     /// Starts a backend that runs an HTTP server, which answers with the host's name. `apps` are specs without the
     /// port: `web` or `web,listen=81`.
     pub fn start_backend(&mut self, host: &str, apps: &[&str], more: &[&str]) {
-        let (any, health) = (self.any(APP_PORT).to_string(), if self.is_ipv6 { "::1" } else { "127.0.0.1" });
+        let (any, health) = (self.any(APP_PORT).to_string(), if self.is_ipv6() { "::1" } else { "127.0.0.1" });
         let specs = apps.iter().map(|app| {
             let (name, rest) = app.split_at(app.find(',').unwrap_or(app.len()));
             format!("{name}:{APP_PORT},address={health},health=/{rest}")

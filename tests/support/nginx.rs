@@ -55,6 +55,8 @@ pub fn member(number: u64, ip: &str, apps: Vec<App>) -> Member {
         reach: Reach::Unknown,
         is_stopping: false,
         deploys: Default::default(),
+        pass: None,
+        is_behind_nat: false,
         offer: Some(Arc::new(Offer { apps })),
     }
 }

@@ -58,6 +58,8 @@ impl Node {
             reach: self.reach,
             is_stopping: false,
             deploys: Default::default(),
+            pass: None,
+            is_behind_nat: false,
             offer: Some(Arc::new(Offer { apps: self.apps.clone() })),
         }
     }

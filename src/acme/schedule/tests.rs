@@ -54,6 +54,8 @@ fn roster(balancers: &[u64]) -> Roster {
         reach: Reach::Unknown,
         is_stopping: false,
         deploys: Default::default(),
+        pass: None,
+        is_behind_nat: false,
         offer: None,
     };
     Roster {

@@ -150,6 +150,8 @@ impl Core {
             reach: Reach::Unknown,
             is_stopping: self.record.presence == Presence::Stopping,
             deploys: self.record.deploys.clone(),
+            pass: None,
+            is_behind_nat: false,
             offer: build_offer(apps, &self.record.states),
         }
     }
@@ -176,6 +178,8 @@ impl Peer {
             reach: reach.unwrap_or_default(),
             is_stopping: self.record.as_ref().is_some_and(|record| record.presence == Presence::Stopping),
             deploys: self.record.as_ref().map(|record| record.deploys.clone()).unwrap_or_default(),
+            pass: None,
+            is_behind_nat: false,
             offer,
         }
     }

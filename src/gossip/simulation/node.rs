@@ -8,17 +8,19 @@ use std::time::{Duration, Instant};
 use rustix::time::{ClockId, clock_gettime};
 use scrimp_model::app::AppState;
 use scrimp_model::backend::{BackendHealth, HealthReason};
+use scrimp_model::key::KeyId;
 use scrimp_model::member::{Member, MemberState, NodeId, Role, Roster};
 use scrimp_model::pool::{PoolInputs, Pools};
-use scrimp_report::{JoinReport, KeyId};
+use scrimp_report::JoinReport;
 
 use super::baseline::Plain;
 use crate::core::{Core, Dropped, Effect, Input};
 use crate::identity::Identity;
 use crate::peer_keys::PeerKeyTable;
 use crate::record::AppsDigest;
-use crate::seal::{Channel, ClusterKey, Keyring, Opened, Opener, Sealer};
+use crate::seal::{Channel, Keyring, Opened, Opener, Sealer};
 use crate::{message, seal};
+use scrimp_model::key::ClusterKey;
 
 /// The size of a UDP socket's receive buffer. The gossip asks for more, but Linux grants at most `rmem_max` (212,992
 /// bytes by default) and doubles it.

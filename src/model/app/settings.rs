@@ -45,6 +45,10 @@ pub struct AppSettings {
     /// The setting `drain-grace` in milliseconds: see [`AppSettings::drain_grace`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain_grace_ms: Option<u32>,
+    /// Whether the application does not listen at its node's address, so that only the tunnel reaches it. The backend finds
+    /// that out; it is not a key of the configuration.
+    #[serde(skip)]
+    pub is_local_only: bool,
     /// The first required field of a received offer that this version does not understand. Balancers refuse the
     /// application if there is one.
     #[serde(skip)]
@@ -60,8 +64,17 @@ impl AppSettings {
         use Protocol::{H2c, Http, Https, Tcp, Tls};
         const HTTP: &[Protocol] = &[Http, Https, H2c];
         const STREAMS: &[Protocol] = &[Http, Https, H2c, Tcp, Tls];
-        let Self { policy, proxy_protocol, compress, limits, buffer_requests, clients, drain_grace_ms, unknown: _ } =
-            self;
+        let Self {
+            policy,
+            proxy_protocol,
+            compress,
+            limits,
+            buffer_requests,
+            clients,
+            drain_grace_ms,
+            is_local_only,
+            unknown: _,
+        } = self;
         let AppLimits { connections, connection_bandwidth, bandwidth } = limits;
         vec![
             Field::optional(1, policy, &Protocol::ALL),
@@ -72,6 +85,7 @@ impl AppSettings {
             Field::optional(6, bandwidth, STREAMS),
             Field::optional(7, buffer_requests, HTTP),
             Field::required(8, clients, &Protocol::ALL),
+            Field::required(10, is_local_only, &Protocol::ALL),
             Field::optional(12, drain_grace_ms, &Protocol::ALL),
         ]
     }
@@ -106,6 +120,7 @@ impl AppSettings {
             // Each backend gets the header that it expects.
             proxy_protocol: None,
             drain_grace_ms: serving.iter().filter_map(|settings| settings.drain_grace_ms).max(),
+            is_local_only: false,
             unknown: None,
         }
     }

@@ -10,6 +10,7 @@ use crate::app::{App, AppSettings, AppState, Protocol};
 use crate::backend::{AppLoad, BackendHealth, Condition, ConnectFailure, HealthReason, Load};
 use crate::member::{Member, NodeId};
 use crate::name::{AppName, NodeName};
+use crate::tunnel::TunnelTarget;
 
 /// Time for which data from a backend outweighs gossip and probes.
 pub const EVIDENCE: Duration = Duration::from_secs(1);
@@ -30,6 +31,8 @@ pub struct Endpoint {
     pub node: NodeId,
     /// The node's name.
     pub node_name: NodeName,
+    /// The application behind its address if that is an alias for the tunnel. `None` on the direct path.
+    pub tunnel: Option<Arc<TunnelTarget>>,
     /// The protocol that the application speaks.
     pub protocol: Protocol,
     /// The settings that its backend offers.
@@ -170,6 +173,7 @@ impl<'a> Endpoints<'a> {
         let endpoint = Endpoint {
             node: member.id,
             node_name: node_name.clone(),
+            tunnel: None,
             protocol: app.protocol,
             settings: Arc::clone(&app.settings),
             condition,
@@ -203,6 +207,7 @@ impl Endpoint {
         Self {
             node: NodeId(1),
             node_name,
+            tunnel: None,
             protocol: Protocol::Http,
             settings: Arc::default(),
             condition,

@@ -190,6 +190,7 @@ fn backend(member: &Member, node_name: &NodeName, app: &App, destination: Destin
         address: destination.address(),
         protocol: app.protocol,
         domain: app.domains.iter().find_map(exact).filter(|_| app.protocol.is_tls()),
+        tunnel: None,
         has_domains: !app.domains.is_empty(),
         settings: Arc::clone(&app.settings),
         limits: app.settings.limits,

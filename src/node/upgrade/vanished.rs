@@ -37,6 +37,8 @@ pub(super) fn read(text: &str) -> Vec<Member> {
             is_stopping: false,
             offer: None,
             deploys: Deploys::default(),
+            pass: None,
+            is_behind_nat: false,
         })
     };
     text.split(' ').filter_map(member).collect()

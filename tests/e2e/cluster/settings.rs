@@ -4,8 +4,9 @@ use std::fs;
 use std::sync::Arc;
 
 use fastrand::Rng;
-use scrimp_gossip::{Bound, ClusterKey};
+use scrimp_gossip::Bound;
 use scrimp_model::app::{AppState, Offer, RawField};
+use scrimp_model::key::ClusterKey;
 use scrimp_model::member::Role;
 use scrimp_sys::watch::Watched as _;
 use support::nginx::web;

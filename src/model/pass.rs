@@ -1,0 +1,160 @@
+//! The identity of a node: its pass, and the key that proves it.
+//!
+//! A balancer issues a [`Pass`] to each machine that it invites. The machine's [`BackendKey`] is derived from the cluster
+//! key and the digest of the pass. So each balancer can check each backend without a list of members, and a backend
+//! cannot change its pass. A node that has the cluster key issues its own pass. This module does no I/O.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::document::digest_of;
+use crate::key::{ClusterKey, derive};
+use crate::name::{DomainPattern, NodeName};
+
+/// Maximum length of an encoded pass. It must fit into a datagram beside the node's record.
+pub const PASS_BYTES_MAX: usize = 640;
+
+/// Says who a node is and what it may offer. It is not a secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pass {
+    /// Makes passes with the same name differ.
+    pub id: [u8; 16],
+    /// The name of the node.
+    pub node: IssuedName,
+    /// How the node got the pass.
+    pub origin: Origin,
+    /// The domains that its applications may have. `None` allows all applications.
+    pub domains: Option<Vec<DomainPattern>>,
+}
+
+/// How a node got its pass.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Origin {
+    /// The node has the cluster key and has issued the pass itself. It cannot be removed.
+    ClusterKey,
+    /// It has used an invitation for one machine.
+    Invitation,
+    /// It has used the reusable invitation with this name.
+    Reusable(IssuedName),
+}
+
+/// The name of a node or of a reusable invitation, as it was issued.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IssuedName {
+    /// The name.
+    pub name: NodeName,
+    /// How often the name had been removed before: see [`Removals`].
+    pub generation: u32,
+}
+
+impl Pass {
+    /// Encodes the pass for the network and the key file.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        postcard::to_allocvec(self).expect("a pass has only lists, texts and numbers")
+    }
+
+    /// Decodes a pass. Returns `None` if it is malformed, too long, or not in its only valid encoding. A second encoding
+    /// would have another digest.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let pass: Self = postcard::from_bytes(Some(bytes).filter(|bytes| bytes.len() <= PASS_BYTES_MAX)?).ok()?;
+        (pass.encode() == bytes).then_some(pass)
+    }
+
+    /// Computes the digest.
+    #[must_use]
+    pub fn digest(&self) -> PassDigest {
+        PassDigest(digest_of(&self.encode()))
+    }
+}
+
+/// Identifies a pass, and with it a node across its restarts: the first half of the SHA-256 digest of its encoding.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct PassDigest(pub [u8; 16]);
+
+impl fmt::Display for PassDigest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", u128::from_be_bytes(self.0))
+    }
+}
+
+impl fmt::Debug for PassDigest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+/// The secret that one node shares with all balancers. The keys for gossip and for the tunnel are derived from it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct BackendKey(pub [u8; 32]);
+
+impl BackendKey {
+    /// Derives the key that belongs to a pass.
+    #[must_use]
+    pub fn of(pass: PassDigest, cluster_key: &ClusterKey) -> Self {
+        Self(derive(&cluster_key.0, "backend key", &[&pass.0]))
+    }
+}
+
+impl fmt::Debug for BackendKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("BackendKey(MASKED)")
+    }
+}
+
+/// Everything with which a node proves who it is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Credentials {
+    /// The node's pass.
+    pub pass: Arc<Pass>,
+    /// The key that belongs to the pass.
+    pub key: BackendKey,
+    /// The cluster keys, the one in use first. Empty on an invited backend.
+    pub cluster_keys: Vec<ClusterKey>,
+}
+
+impl Credentials {
+    /// Issues the pass of a node that has these cluster keys. Without a key it uses [`ClusterKey::PUBLIC`]. The same name
+    /// and advertised address give the same pass, so the node keeps its pass when it restarts.
+    #[must_use]
+    pub fn self_issued(cluster_keys: &[ClusterKey], name: &NodeName, address: SocketAddr) -> Self {
+        let cluster_keys = if cluster_keys.is_empty() { &[ClusterKey::PUBLIC] } else { cluster_keys };
+        let node = IssuedName { name: name.clone(), generation: 0 };
+        let id = digest_of(address.to_string().as_bytes());
+        let pass = Arc::new(Pass { id, node, origin: Origin::ClusterKey, domains: None });
+        Self { key: BackendKey::of(pass.digest(), &cluster_keys[0]), pass, cluster_keys: cluster_keys.to_vec() }
+    }
+}
+
+/// How often each name was removed with `scrimp remove`. A pass from an earlier generation of its name is invalid.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Removals(pub BTreeMap<NodeName, u32>);
+
+impl Removals {
+    /// Returns `name` in its present generation.
+    #[must_use]
+    pub fn issue(&self, name: &NodeName) -> IssuedName {
+        IssuedName { name: name.clone(), generation: self.0.get(name).copied().unwrap_or(0) }
+    }
+
+    /// Whether the name was removed after it had been issued.
+    #[must_use]
+    pub fn revokes_name(&self, issued: &IssuedName) -> bool {
+        self.0.get(&issued.name).is_some_and(|generation| *generation > issued.generation)
+    }
+
+    /// Whether the node was removed, or the reusable invitation that it has used.
+    #[must_use]
+    pub fn revokes(&self, pass: &Pass) -> bool {
+        match &pass.origin {
+            Origin::ClusterKey => false,
+            Origin::Invitation => self.revokes_name(&pass.node),
+            Origin::Reusable(invitation) => self.revokes_name(&pass.node) || self.revokes_name(invitation),
+        }
+    }
+}

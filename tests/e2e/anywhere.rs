@@ -1,0 +1,10 @@
+//! Backends anywhere: keys for each backend, the tunnel, NAT and removal.
+
+mod gossip_keys;
+mod gossip_nat;
+mod invitations;
+mod paths;
+mod port;
+mod relay;
+mod removal;
+mod tunnel;
