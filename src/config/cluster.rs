@@ -5,10 +5,13 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use scrimp_model::key::ClusterKey;
+use scrimp_model::member::Role;
 use scrimp_model::name::ClusterName;
+use scrimp_model::pass::Credentials;
 use scrimp_sys::address::Advertise;
 
 use super::error::SourcePosition;
+use super::key::KeyFile;
 use super::node::NodeConfig;
 use super::section::Section;
 use super::source::{from_flag_or_env, list_from_flag_or_env};
@@ -22,9 +25,11 @@ pub struct ClusterConfig {
     pub name: ClusterName,
     /// The seeds at which nodes find each other, without duplicates.
     pub seeds: Vec<Seed>,
-    /// The keys. The first one is in use, the others are accepted too. Without a key, a node can only use loopback
-    /// addresses. Keys are not read for [`crate::Purpose::Inspect`].
+    /// The cluster keys. The first one is in use, the others are accepted too. An invited backend has none. Keys are not
+    /// read for [`crate::Purpose::Inspect`].
     pub keys: Vec<ClusterKey>,
+    /// The pass and the key of an invited backend.
+    pub invited: Option<Credentials>,
     /// The file that holds the keys.
     pub key_path: Option<PathBuf>,
 }
@@ -39,6 +44,12 @@ pub struct Seed {
 }
 
 impl ClusterConfig {
+    /// Whether the node has a key of either kind. Without one, it can only use loopback addresses.
+    #[must_use]
+    pub fn has_key(&self) -> bool {
+        self.invited.is_some() || !self.keys.is_empty()
+    }
+
     /// Returns the addresses of the seeds.
     pub fn seed_urls(&self) -> impl Iterator<Item = &str> {
         self.seeds.iter().map(|seed| seed.url.as_str())
@@ -57,7 +68,12 @@ pub(super) enum KeysFor<'a> {
 }
 
 /// Reads `[cluster]`.
-pub(super) fn read(mut section: Section<'_>, sources: &Sources<'_>, keys_for: KeysFor<'_>) -> ClusterConfig {
+pub(super) fn read(
+    mut section: Section<'_>,
+    sources: &Sources<'_>,
+    keys_for: KeysFor<'_>,
+    role: Option<Role>,
+) -> ClusterConfig {
     let (flags, env) = (sources.flags, sources.env);
     let name = from_flag_or_env(flags.cluster.as_deref(), "--cluster", "SCRIMP_CLUSTER", env);
     let name = section.take_or_override("name", name.as_ref(), value::word);
@@ -72,11 +88,20 @@ pub(super) fn read(mut section: Section<'_>, sources: &Sources<'_>, keys_for: Ke
     let key = from_flag_or_env(flags.key.as_deref(), "--key", "SCRIMP_KEY", env);
     let key_path = section.take_or_override("key", key.as_ref(), |node| key::path_of_secret("key", node));
     let key_path = if section.was_given("key") { key_path } else { default_key(sources.etc) };
-    let mut keys = Vec::new();
+    let (mut keys, mut invited) = (Vec::new(), None);
     match &key_path {
         _ if matches!(keys_for, KeysFor::None) => {}
-        Some(path) => match key::read(path) {
-            Ok(read) => keys = read,
+        Some(path) => match key::read_key_file(path) {
+            Ok(KeyFile::Cluster(read)) => keys = read,
+            Ok(KeyFile::Backend(_)) if role == Some(Role::Balancer) => {
+                let message = format!(
+                    "{} has the key of a backend, and a balancer needs the cluster key: run `scrimp invite --lb` on a \
+                     balancer, and join with that line",
+                    path.display()
+                );
+                section.note(section.place("key"), message);
+            }
+            Ok(KeyFile::Backend(read)) => invited = Some(read),
             Err(errors) => errors.into_iter().for_each(|error| section.note(section.place("key"), error)),
         },
         None if section.was_given("key") => {}
@@ -91,6 +116,7 @@ pub(super) fn read(mut section: Section<'_>, sources: &Sources<'_>, keys_for: Ke
         name: name.unwrap_or_else(|| "default".parse().expect("\"default\" is a cluster name")),
         seeds: seeds.into_iter().map(|(place, url)| Seed { url, place }).collect(),
         keys,
+        invited,
         key_path,
     }
 }
@@ -130,7 +156,7 @@ fn check_without_key(section: &Section<'_>, node: &NodeConfig, file: &Path) {
             section.place("key"),
             format!(
                 "the key is missing, and a node without one must not be reachable from other machines (at {address}): \
-                 scrimp keygen {file} (every node needs the same file), or bind to 127.0.0.1"
+                 scrimp keygen {file} on the first balancer, `scrimp join` on other machines, or bind to 127.0.0.1"
             ),
         );
     }

@@ -1,18 +1,34 @@
-//! Reads the file with the cluster's keys, one key per line, and other files that hold secrets.
+//! Reads the key file, and other files that hold secrets.
+//!
+//! The key file of a balancer has the cluster keys, one per line. That of an invited backend has the one line `backend
+//! PASS KEY`. All values are hex digits.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use scrimp_gossip::KEYS_MAX;
 use scrimp_model::key::ClusterKey;
+use scrimp_model::pass::{BackendKey, Credentials, Origin, Pass};
 
 use super::tree::Node;
 use super::{source, value};
 
 /// Maximum size of a key file. Four keys with some comments are much shorter.
 const FILE_BYTES_MAX: u64 = 16 * 1024;
+/// The first word of the line with a backend key.
+const BACKEND: &str = "backend";
+
+/// The content of a key file.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum KeyFile {
+    /// The cluster keys, the one in use first.
+    Cluster(Vec<ClusterKey>),
+    /// The pass and the key of an invited backend.
+    Backend(Credentials),
+}
 
 /// Returns a new key as a line for a key file: 64 hex digits.
 #[must_use]
@@ -24,7 +40,29 @@ pub fn keygen() -> String {
 /// Returns the line for a key in a key file.
 #[must_use]
 pub fn key_line(key: &ClusterKey) -> String {
-    key.0.iter().map(|byte| format!("{byte:02x}")).collect()
+    to_hex(&key.0)
+}
+
+/// Returns the text of an invited backend's key file, without the last line end.
+#[must_use]
+pub fn backend_key_text(Credentials { pass, key, .. }: &Credentials) -> String {
+    format!(
+        "# The key of the backend {}. Do not copy it: each machine needs its own, from `scrimp invite`.\n{BACKEND} {} {}",
+        pass.node.name,
+        to_hex(&pass.encode()),
+        to_hex(&key.0)
+    )
+}
+
+fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Decodes pairs of hex digits. Returns `None` for any other text.
+fn from_hex(text: &str) -> Option<Vec<u8>> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    let byte = |pair: &[u8]| u8::try_from(digit(pair.first()?)? << 4 | digit(pair.get(1)?)?).ok();
+    text.as_bytes().chunks(2).map(byte).collect()
 }
 
 /// Reads the path of a file that holds a secret (`what`: "key" or "token"). Some users write the secret itself there.
@@ -77,8 +115,17 @@ pub(super) fn read_secret(file: &Path) -> Result<String, String> {
     Ok(text)
 }
 
+/// Reads the key file of a node.
+pub(super) fn read_key_file(file: &Path) -> Result<KeyFile, Vec<String>> {
+    read_with(file, parse_key_file)
+}
+
 /// Reads the keys in a file. The first one is the one in use.
 pub(super) fn read(file: &Path) -> Result<Vec<ClusterKey>, Vec<String>> {
+    read_with(file, parse)
+}
+
+fn read_with<T>(file: &Path, parse: fn(&str) -> Result<T, Vec<String>>) -> Result<T, Vec<String>> {
     let shown = file.display();
     let text = read_secret(file).map_err(|error| vec![format!("{error}{}", remedy(file))])?;
     parse(&text).map_err(|errors| errors.into_iter().map(|error| format!("{shown}{error}")).collect())
@@ -89,15 +136,41 @@ fn remedy(file: &Path) -> String {
     if !is_missing(file) {
         return source::remedy(file).to_owned();
     }
-    format!(": scrimp keygen {} (every node of the cluster needs the same file)", file.display())
+    format!(": scrimp keygen {} on the first balancer; other machines get their key from `scrimp join`", file.display())
 }
 
-/// Parses the text of a key file. Errors begin with `:LINE: `. They never show the line, because it may be a secret.
+/// Returns the lines that are neither empty nor comments, with their numbers.
+fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let all = text.lines().enumerate().map(|(at, line)| (at + 1, line.trim()));
+    all.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
+}
+
+/// Like [`parse`], but also accepts the key of a backend.
+fn parse_key_file(text: &str) -> Result<KeyFile, Vec<String>> {
+    let Some((number, words)) = lines(text).find_map(|(number, line)| Some((number, line.strip_prefix(BACKEND)?)))
+    else {
+        return parse(text).map(KeyFile::Cluster);
+    };
+    let problem = match parse_backend_key(words) {
+        _ if lines(text).count() > 1 => "a backend key must be the only key in its file: remove the other lines",
+        Some(credentials) => return Ok(KeyFile::Backend(credentials)),
+        None => "the backend key is damaged: move the file away, and run `scrimp join LINE --renew` with a new line",
+    };
+    Err(vec![format!(":{number}: {problem}")])
+}
+
+fn parse_backend_key(words: &str) -> Option<Credentials> {
+    let (pass, key) = words.trim().split_once(' ')?;
+    let pass = Pass::decode(&from_hex(pass)?).filter(|pass| pass.origin != Origin::ClusterKey)?;
+    let key = BackendKey(from_hex(key.trim())?.try_into().ok()?);
+    Some(Credentials { pass: Arc::new(pass), key, cluster_keys: Vec::new() })
+}
+
+/// Parses a file with cluster keys. Errors begin with `:LINE: `. They never show the line, because it may be a secret.
 fn parse(text: &str) -> Result<Vec<ClusterKey>, Vec<String>> {
     let mut keys: Vec<ClusterKey> = Vec::new();
     let mut errors = Vec::new();
-    let lines = text.lines().enumerate().map(|(at, line)| (at + 1, line.trim()));
-    for (number, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
+    for (number, line) in lines(text) {
         match parse_key(line) {
             Ok(key) if keys.contains(&key) => errors.push(format!(":{number}: this key is in the file twice")),
             Ok(key) => keys.push(key),
@@ -119,13 +192,8 @@ fn parse_key(line: &str) -> Result<ClusterKey, String> {
     if count != 64 {
         return Err(format!("{count} characters: {REMEDY}"));
     }
-    let digit = |c: char| c.to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    let digits: Option<Vec<u8>> = line.chars().map(digit).collect();
-    let digits = digits.ok_or_else(|| format!("not all characters are hex digits: {REMEDY}"))?;
-    let mut key = [0; 32];
-    for (byte, pair) in key.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = pair.iter().fold(0, |high, low| high << 4 | low);
-    }
+    let key: Option<[u8; 32]> = from_hex(line).and_then(|bytes| bytes.try_into().ok());
+    let key = key.ok_or_else(|| format!("not all characters are hex digits: {REMEDY}"))?;
     if key.iter().all(|byte| *byte == key[0]) {
         return Err(format!("one repeated byte is not a secret: {REMEDY}"));
     }
@@ -147,6 +215,21 @@ mod tests {
         let shown: String = keys[0].0.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(shown, line);
         assert_eq!(format!("{keys:?}"), "[ClusterKey(MASKED)]");
+    }
+
+    #[test]
+    fn backend_key_is_read_back_and_stands_alone() {
+        let node = scrimp_model::pass::Removals::default().issue(&"web-1".parse().unwrap());
+        let pass = Pass { id: [1; 16], node, origin: Origin::Invitation, domains: None };
+        let credentials = Credentials::invited(pass, &ClusterKey([7; 32]));
+        let text = backend_key_text(&credentials);
+        assert_eq!(parse_key_file(&text), Ok(KeyFile::Backend(credentials)));
+        for both in [format!("{}\n{text}", keygen()), format!("{text}\n{text}")] {
+            assert!(parse_key_file(&both).unwrap_err()[0].contains("the only key"));
+        }
+        for length in 0..text.len() {
+            assert!(parse_key_file(&text[..length]).is_err(), "the first {length} characters");
+        }
     }
 
     #[test]

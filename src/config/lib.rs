@@ -31,6 +31,7 @@ mod state;
 mod tree;
 mod value;
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 pub use admin::{AdminConfig, admin_socket};
@@ -41,13 +42,14 @@ pub use cluster::{ClusterConfig, Seed};
 pub use compose::compose;
 use error::ErrorCollector;
 pub use error::{ConfigError, ConfigErrors, SourcePosition};
-pub use key::{key_line, keygen};
+pub use key::{backend_key_text, key_line, keygen};
 pub use lb::{LbConfig, Mode};
 pub use log::LogConfig;
 pub use node::{GOSSIP_PORT, NodeConfig};
 pub use reload::{check_reload, restart_needed};
 use scrimp_discovery::Engine;
 use scrimp_model::member::Role;
+use scrimp_model::pass::Credentials;
 use scrimp_sys::state_file::StateDirectory;
 use section::Section;
 pub use shared::not_copied;
@@ -160,13 +162,14 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     };
     let mut node = root.section("node");
     let obsolete = node.take_obsolete("state-dir").into_iter().collect();
-    let (node, has_addresses) = node::read(node, sources, role);
+    let (mut node, has_addresses) = node::read(node, sources, role);
     let keys_for = match purpose {
         Purpose::Inspect => KeysFor::None,
         _ if has_addresses && is_whole => KeysFor::Node(&node),
         _ => KeysFor::Unknown,
     };
-    let cluster = cluster::read(root.section("cluster"), sources, keys_for);
+    let cluster = cluster::read(root.section("cluster"), sources, keys_for, role);
+    cluster.invited.iter().for_each(|invited| node.take_name(&invited.pass.node.name));
     let admin = admin::read(root.section("admin"), sources.flags, env, role, purpose != Purpose::Inspect);
     let lb = LbConfig::read(root.section("lb"), role != Some(Role::Backend) && purpose != Purpose::Inspect);
     let log = log::read(root.section("log"), sources.flags, env);
@@ -230,6 +233,14 @@ pub fn alerts(sources: &Sources<'_>) -> Result<scrimp_alert::Settings, ConfigErr
 }
 
 impl Config {
+    /// Returns the credentials of the node: those in its key file, or else those that it issues to itself with the
+    /// cluster key. `advertise` is the address that it has advertised at its start.
+    #[must_use]
+    pub fn credentials(&self, advertise: SocketAddr) -> Credentials {
+        let self_issued = || Credentials::self_issued(&self.cluster.keys, &self.node.name, advertise);
+        self.cluster.invited.clone().unwrap_or_else(self_issued)
+    }
+
     /// Returns the settings of the gossip for a role.
     #[must_use]
     pub fn gossip(&self, role: Role) -> scrimp_gossip::Config {

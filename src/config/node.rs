@@ -19,8 +19,10 @@ pub const GOSSIP_PORT: u16 = 7377;
 /// The settings of `[node]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeConfig {
-    /// The node's name. The default is the host's name.
+    /// The node's name. The default is the host's name. An invited backend has the name in its pass.
     pub name: NodeName,
+    /// The configured name, if the pass has another one.
+    pub ignored_name: Option<NodeName>,
     /// The address to bind for the gossip, for both UDP and TCP. With port 0 the system chooses a port.
     pub bind: SocketAddr,
     /// Whether `bind` is the default.
@@ -34,6 +36,12 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
+    /// Replaces the name by the one in the node's pass.
+    pub(super) fn take_name(&mut self, issued: &NodeName) {
+        let configured = std::mem::replace(&mut self.name, issued.clone());
+        self.ignored_name = Some(configured).filter(|name| name != issued && *name != host_name());
+    }
+
     /// Returns whether the node finds its address by itself and may change it while it runs.
     #[must_use]
     pub fn finds_address(&self) -> bool {
@@ -61,6 +69,7 @@ pub(super) fn read(mut section: Section<'_>, sources: &Sources<'_>, role: Option
     let has_addresses = !section.is_wrong("bind") && !section.is_wrong("advertise");
     let config = NodeConfig {
         name: section.take_or_override("name", name.as_ref(), value::word).unwrap_or_else(host_name),
+        ignored_name: None,
         is_default_bind: !section.was_given("bind"),
         bind: bind.unwrap_or_else(|| SocketAddr::from((Ipv6Addr::UNSPECIFIED, GOSSIP_PORT))),
         advertise: advertise.unwrap_or(Advertise::Auto),

@@ -7,15 +7,17 @@ use crate::{Config, LbConfig};
 const NO_KEY_LEFT: &str = "cluster.key: this node runs with a key, and the new configuration has none: restore the key file, \
                            or restart the node to run without a key";
 const FIRST_KEY: &str = "cluster.key: this node runs without a key: restart all nodes of the cluster to introduce one";
+const OTHER_NAME: &str = "cluster.key: the new key belongs to a backend with another name: restart this node to use it";
 
 /// Checks whether a node that runs with `old` can reload `new`.
 ///
 /// # Errors
-/// The reason and the remedy, if one of the two has a cluster key and the other has none.
+/// The reason and the remedy, if one of the two has a key and the other has none, or if a new key would rename the node.
 pub fn check_reload(old: &Config, new: &Config) -> Result<(), &'static str> {
-    match (old.cluster.keys.is_empty(), new.cluster.keys.is_empty()) {
-        (false, true) => Err(NO_KEY_LEFT),
-        (true, false) => Err(FIRST_KEY),
+    match (old.cluster.has_key(), new.cluster.has_key()) {
+        (true, false) => Err(NO_KEY_LEFT),
+        (false, true) => Err(FIRST_KEY),
+        _ if new.cluster.invited.is_some() && new.node.name != old.node.name => Err(OTHER_NAME),
         _ => Ok(()),
     }
 }

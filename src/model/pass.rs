@@ -129,6 +129,12 @@ impl Credentials {
         let pass = Arc::new(Pass { id, node, origin: Origin::ClusterKey, domains: None });
         Self { key: BackendKey::of(pass.digest(), &cluster_keys[0]), pass, cluster_keys: cluster_keys.to_vec() }
     }
+
+    /// Returns the credentials of an invited backend with this pass. They do not contain the cluster key.
+    #[must_use]
+    pub fn invited(pass: Pass, cluster_key: &ClusterKey) -> Self {
+        Self { key: BackendKey::of(pass.digest(), cluster_key), pass: Arc::new(pass), cluster_keys: Vec::new() }
+    }
 }
 
 /// How often each name was removed with `scrimp remove`. A pass from an earlier generation of its name is invalid.

@@ -24,6 +24,7 @@ mod supervisor;
 mod upgrade;
 mod watchdog;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -74,6 +75,8 @@ struct Node {
     gossip: Arc<Gossip>,
     /// The pass and the keys of this node. A reload can replace them.
     credentials: watch::Sender<Arc<Credentials>>,
+    /// The address that this node has advertised at its start. A self-issued pass depends on it.
+    first_address: SocketAddr,
     /// The names that were removed from the cluster. Only balancers know them.
     removals: watch::Sender<Arc<Removals>>,
     /// The state that this node shares with other balancers, and theirs. A backend does not use it.
@@ -144,7 +147,7 @@ impl Node {
             }
             None => None,
         };
-        let credentials = Credentials::self_issued(&config.cluster.keys, &config.node.name, advertise);
+        let credentials = config.credentials(advertise);
         let gossip = Arc::new(bound.start(advertise, counters)?);
         let balancers = Balancers::default();
         if let Some((_, node)) = &old {
@@ -158,7 +161,13 @@ impl Node {
             config.node.name,
             config.cluster.name
         );
-        if config.cluster.keys.is_empty() {
+        if let Some(ignored) = &config.node.ignored_name {
+            warn!(
+                "node.name {ignored} is ignored: this backend has joined as {}, and its key says so",
+                config.node.name
+            );
+        }
+        if !config.cluster.has_key() {
             warn!("no cluster key: other users of this machine can read the gossip; it never leaves this machine");
         }
         let own_ports = own_ports(bind, admin.as_ref());
@@ -171,6 +180,7 @@ impl Node {
             recorder: None,
             gossip,
             credentials: watch::Sender::new(Arc::new(credentials)),
+            first_address: advertise,
             removals: watch::Sender::default(),
             balancers,
             lifecycle: watch::Sender::new(Lifecycle::Starting),

@@ -61,15 +61,20 @@ pub(super) fn read_again(
 }
 
 impl Node {
-    /// Applies the cluster keys of a new configuration. Returns a text about them, which is empty if they did not
+    /// Applies the keys of a new configuration. Returns a text about them, which is empty if they did not
     /// change.
     pub(super) async fn apply_keys(&mut self, new: &Config) -> Result<String, String> {
         let keys = &new.cluster.keys;
-        if *keys == self.config.cluster.keys {
+        if *keys == self.config.cluster.keys && new.cluster.invited == self.config.cluster.invited {
             return Ok(String::new());
         }
         self.gossip.rekey(keys.clone()).await.map_err(|error| format!("cluster.key: {error}"))?;
         self.config.cluster.keys.clone_from(keys);
+        self.config.cluster.invited.clone_from(&new.cluster.invited);
+        self.credentials.send_replace(Arc::new(self.config.credentials(self.first_address)));
+        if new.cluster.invited.is_some() {
+            return Ok("; the new backend key is in use".to_owned());
+        }
         let ids: Vec<KeyId> = keys.iter().map(ClusterKey::id).collect();
         let lost = self.lost_without(&ids);
         if !lost.is_empty() {

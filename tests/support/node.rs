@@ -12,6 +12,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::process::{Pid, Signal, kill_process};
+use scrimp_model::key::ClusterKey;
+use scrimp_model::pass::{Credentials, IssuedName, Origin, Pass};
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 
@@ -74,6 +76,44 @@ impl Cluster {
     /// Starts a backend with an argument `--app` for each of `apps`.
     pub fn backend(&self, name: &str, apps: &[&str]) -> Node {
         let arguments: Vec<&str> = apps.iter().flat_map(|app| ["--app", app]).collect();
+        self.start("backend", name, "", &arguments)
+    }
+
+    /// Writes the key file of an invited backend, as `scrimp join` does, and returns its path for `--key`. Without
+    /// `domains`, the backend may offer all applications.
+    pub fn invited_key(&self, name: &str, domains: &[&str]) -> String {
+        self.write_backend_key(&self.invited(name, domains))
+    }
+
+    /// Issues a new pass in generation 0, under the first key in this cluster's key file.
+    pub fn invited(&self, name: &str, domains: &[&str]) -> Credentials {
+        let pass = Pass {
+            id: fastrand::u128(..).to_be_bytes(),
+            node: IssuedName { name: name.parse().unwrap(), generation: 0 },
+            origin: Origin::Invitation,
+            domains: (!domains.is_empty()).then(|| domains.iter().map(|domain| domain.parse().unwrap()).collect()),
+        };
+        Credentials::invited(pass, &self.cluster_key())
+    }
+
+    /// Returns the first key in this cluster's key file.
+    pub fn cluster_key(&self) -> ClusterKey {
+        let text = fs::read_to_string(&self.key).unwrap();
+        ClusterKey(std::array::from_fn(|at| u8::from_str_radix(&text[2 * at..2 * at + 2], 16).unwrap()))
+    }
+
+    /// Writes credentials to the file `NAME.key`, and returns its path for `--key`.
+    pub fn write_backend_key(&self, credentials: &Credentials) -> String {
+        let path = self.path(&format!("{}.key", credentials.pass.node.name));
+        fs::write(&path, scrimp_config::backend_key_text(credentials)).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+        path.display().to_string()
+    }
+
+    /// Like [`Cluster::backend`], for a backend that has a key of its own. See [`Cluster::invited_key`].
+    pub fn invited_backend(&self, name: &str, domains: &[&str], apps: &[&str]) -> Node {
+        let key = self.invited_key(name, domains);
+        let arguments: Vec<&str> = apps.iter().flat_map(|app| ["--app", app]).chain(["--key", &key]).collect();
         self.start("backend", name, "", &arguments)
     }
 

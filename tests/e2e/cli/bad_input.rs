@@ -160,7 +160,10 @@ fn unreadable_files_are_named_with_a_remedy() {
         directory,
         "lb --key no.key",
         78,
-        &["--key: cannot read no.key", ": scrimp keygen no.key (every node of the cluster needs the same file)"],
+        &[
+            "--key: cannot read no.key",
+            ": scrimp keygen no.key on the first balancer; other machines get their key from `scrimp join`",
+        ],
     );
     expect_output(directory, "lb --key box", 78, &["--key: box is a directory", "name a file in it"]);
     let open = write_key(directory, "open.key");
