@@ -1,5 +1,6 @@
 //! Backends anywhere: keys for each backend, the tunnel, NAT and removal.
 
+mod cost;
 mod gossip_keys;
 mod gossip_nat;
 mod invitations;

@@ -3,6 +3,7 @@
 //! They exist only inside the test's sandbox (`tests/sandbox`), and end with it.
 
 mod internet;
+mod links;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -18,6 +19,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 pub use self::internet::HOME_ADDRESS;
+pub use self::links::{Capture, DISTANT_ENDS, DistantLink};
 use crate::node::{Cluster, Node};
 use crate::require;
 

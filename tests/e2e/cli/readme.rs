@@ -1,6 +1,7 @@
 //! Runs the commands of the README as they stand there: each `sh` block, on the machine that the comment above it names. The
 //! machines are network namespaces with an `/etc`, a `/run` and a host name of their own.
 
+mod homes;
 mod join;
 mod remote_page;
 
@@ -88,25 +89,32 @@ struct Machines {
     directory: PathBuf,
 }
 
-/// The host that stands for a machine.
-fn host(machine: &str) -> &'static str {
+/// Returns the host that stands for a machine. A machine is named by its address in the README, or like its host.
+fn host(machine: &str) -> &str {
     match machine {
         "10.0.0.1" => "lb",
         "10.0.0.2" => "lb-2",
-        _ => "web",
+        "10.0.0.11" => "web",
+        name => name,
     }
 }
 
 impl Machines {
     fn new(machines: &[&str]) -> Self {
+        let hosts: Vec<&str> = machines.iter().map(|machine| host(machine)).collect();
+        let lab = Lab::new(&hosts, false);
+        for machine in machines {
+            lab.ip(host(machine), &format!("address flush dev eth0\naddress add {machine}/24 dev eth0\n"));
+        }
+        Self::in_lab(lab, machines)
+    }
+
+    fn in_lab(lab: Lab, machines: &[&str]) -> Self {
         for name in ["curl", "hostname", "mount"] {
             require::program(name);
         }
-        let hosts: Vec<&str> = machines.iter().map(|machine| host(machine)).collect();
-        let lab = Lab::new(&hosts, false);
         let directory = lab.cluster.path("machines");
         for machine in machines {
-            lab.ip(host(machine), &format!("address flush dev eth0\naddress add {machine}/24 dev eth0\n"));
             fs::create_dir_all(directory.join(machine).join("run")).unwrap();
             let etc = directory.join(machine).join("etc");
             fs::create_dir(&etc).unwrap();

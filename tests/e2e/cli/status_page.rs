@@ -100,9 +100,9 @@ fn open_page_costs_little() {
     // Let the start of the cluster pass: it costs more than the page.
     thread::sleep(Duration::from_secs(15));
     let measure = || {
-        let before = cpu_time(&site.lb);
+        let before = site.lb.cpu_time();
         thread::sleep(WINDOW);
-        (cpu_time(&site.lb) - before, site.lb.resident_kib())
+        (site.lb.cpu_time() - before, site.lb.resident_kib())
     };
     let (idle, idle_kib) = measure();
     let page = Browser::open(&site.url);
@@ -113,16 +113,6 @@ fn open_page_costs_little() {
     assert!(!idle.is_zero(), "this kernel reports no processor time in /proc/PID/task/TID/schedstat");
     promise::at_most("processor time for an open status page", share * 100.0, 0.1, "% of a core");
     promise::at_most("memory for an open status page", kib as f64, 300.0, "KiB");
-}
-
-/// Returns the processor time that a node's threads have used.
-fn cpu_time(node: &Node) -> Duration {
-    let threads = fs::read_dir(format!("/proc/{}/task", node.child.id())).unwrap();
-    let used = threads.map(|thread| -> u64 {
-        let text = fs::read_to_string(thread.unwrap().path().join("schedstat")).unwrap_or_default();
-        text.split(' ').next().and_then(|nanos| nanos.parse().ok()).unwrap_or(0)
-    });
-    Duration::from_nanos(used.sum())
 }
 
 #[test]

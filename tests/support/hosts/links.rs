@@ -1,0 +1,66 @@
+//! A long-distance link between two hosts, and a packet capture.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::Ipv4Addr;
+use std::process::Stdio;
+
+use socket2::{Domain, Protocol, Socket, Type};
+
+use super::Lab;
+use crate::{Running, repository, require};
+
+/// The addresses of the two ends of a [`DistantLink`]. They count as public (RFC 5737).
+pub const DISTANT_ENDS: [Ipv4Addr; 2] = [Ipv4Addr::new(198, 51, 100, 1), Ipv4Addr::new(198, 51, 100, 2)];
+
+/// A link of 300 Mbit/s with a round trip of 50 ms.
+pub struct DistantLink(Running);
+
+impl DistantLink {
+    /// Sets the share of the packets that are lost, from 0 to 1.
+    pub fn set_loss(&mut self, share: f64) {
+        writeln!(self.0.0.stdin.as_ref().unwrap(), "{share}").unwrap();
+    }
+}
+
+/// The packets that a host sends and receives, except those on loopback.
+pub struct Capture(Socket);
+
+impl Capture {
+    /// Returns the packets since the last call, joined. The kernel keeps only a few hundred.
+    pub fn take(&mut self) -> Vec<u8> {
+        let (mut all, mut packet) = (Vec::new(), vec![0; 65_536]);
+        while let Ok(length) = self.0.read(&mut packet) {
+            // Only frames on loopback have no Ethernet addresses.
+            if packet[..12] != [0; 12] {
+                all.extend(&packet[..length]);
+            }
+        }
+        all
+    }
+}
+
+impl Lab {
+    /// Connects two hosts by a long-distance link. They get the addresses [`DISTANT_ENDS`]. Needs root.
+    pub fn add_distant_link(&self, hosts: [&str; 2]) -> DistantLink {
+        require::root();
+        let mut command = require::command("python3");
+        command.arg(repository("tests/tools/distance.py")).args(hosts.map(|host| self.space(host)));
+        let mut link = Running(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+        BufReader::new(link.0.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
+        for (number, (host, address)) in hosts.into_iter().zip(DISTANT_ENDS).enumerate() {
+            // Large packets let the link's program keep up.
+            let up = format!("link set far{number} mtu 9000 txqueuelen 5000 up");
+            self.ip(host, &format!("address add {address}/24 dev far{number}\n{up}\n"));
+        }
+        DistantLink(link)
+    }
+
+    /// Starts to capture the packets of a host.
+    pub fn capture(&self, host: &str) -> Capture {
+        const ETH_P_ALL: u16 = 3;
+        let all = Protocol::from(i32::from(ETH_P_ALL.to_be()));
+        let socket = self.inside(host, || Socket::new(Domain::PACKET, Type::RAW, Some(all)).unwrap());
+        socket.set_nonblocking(true).unwrap();
+        Capture(socket)
+    }
+}

@@ -1,0 +1,77 @@
+"""A long-distance link between two network namespaces: 50 ms round trip, 300 Mbit/s.
+
+Usage: distance.py NAMESPACE NAMESPACE. Each namespace gets an interface far0 or far1, without an address. The program prints a
+line when both exist. Each line on standard input sets the share of lost packets. Many kernels of cloud machines lack netem.
+"""
+
+import collections
+import fcntl
+import os
+import random
+import select
+import struct
+import subprocess
+import sys
+import time
+
+DELAY = 0.025
+BYTES_PER_SECOND = 300e6 / 8
+# A packet is dropped if it would wait longer than this for the link.
+QUEUE_SECONDS = 0.05
+TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
+
+
+def interface(name, namespace):
+    device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
+    fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH", name.encode(), IFF_TUN | IFF_NO_PI))
+    subprocess.run(["ip", "link", "set", name, "netns", namespace], check=True)
+    return device
+
+
+class Direction:
+    def __init__(self, source, target):
+        self.source, self.target = source, target
+        self.packets = collections.deque()
+        self.free_at = 0
+
+    def receive(self, loss):
+        now = time.monotonic()
+        for _ in range(64):
+            try:
+                packet = os.read(self.source, 65536)
+            except OSError:
+                return
+            if random.random() >= loss and self.free_at - now < QUEUE_SECONDS:
+                self.free_at = max(self.free_at, now) + len(packet) / BYTES_PER_SECOND
+                self.packets.append((self.free_at + DELAY, packet))
+
+    def deliver(self):
+        """Sends the packets that are due. Returns the seconds until the next one."""
+        now = time.monotonic()
+        while self.packets and self.packets[0][0] <= now:
+            try:
+                os.write(self.target, self.packets.popleft()[1])
+            except OSError:
+                pass  # The interface is down.
+        return self.packets[0][0] - now if self.packets else 1
+
+
+def main():
+    random.seed(1)
+    a, b = interface("far0", sys.argv[1]), interface("far1", sys.argv[2])
+    directions, loss = [Direction(a, b), Direction(b, a)], 0
+    print("ready", flush=True)
+    while True:
+        timeout = min([direction.deliver() for direction in directions])
+        readable = select.select([a, b, sys.stdin], [], [], timeout)[0]
+        if sys.stdin in readable:
+            line = sys.stdin.readline()
+            if not line:
+                return
+            loss = float(line)
+        for direction in directions:
+            if direction.source in readable:
+                direction.receive(loss)
+
+
+main()
