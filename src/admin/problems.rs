@@ -492,7 +492,8 @@ mod tests {
 
         let app = App::new("a".parse().unwrap(), Protocol::Http, port(), port());
         let reason = Some("connection refused".into());
-        let report = LocalAppReport { app, address: None, state: AppState::Starting, reason, since: None };
+        let report =
+            LocalAppReport { app, address: None, location: None, state: AppState::Starting, reason, since: None };
         let not_ready = only_problem(|board| set_local_apps(board, &[report], true));
         assert!(not_ready.contains("application a is not ready: connection refused"));
     }

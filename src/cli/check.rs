@@ -83,12 +83,16 @@ fn summary(config: &Config, roles: &[Role], generator: Option<&Generator>) -> St
         "read: {read}\nvalid for {role} {} of cluster {}; seeds: {seeds}\n",
         config.node.name, config.cluster.name
     );
-    for one @ AppConfig { app, backends, has_auto_port, .. } in &config.apps {
+    for one @ AppConfig { app, backends, has_auto_port, socket, .. } in &config.apps {
         let is_ignored = roles == [Role::Balancer] && backends.is_empty() && *has_auto_port;
         let ignored = if is_ignored { "; a balancer ignores it" } else { "" };
-        let port = if *has_auto_port { "auto".to_owned() } else { app.port.to_string() };
+        let place = match socket {
+            Some(path) => format!("socket {}", path.display()),
+            None if *has_auto_port => "port auto".to_owned(),
+            None => format!("port {}", app.port),
+        };
         text += &format!(
-            "application {}: {} on port {port}, served on port {}{ignored}; clients: {}\n",
+            "application {}: {} on {place}, served on port {}{ignored}; clients: {}\n",
             app.name,
             app.protocol,
             app.listen,

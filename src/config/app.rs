@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use scrimp_model::app::{
 };
 use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 use scrimp_model::redact;
+use scrimp_model::tunnel::SOCKET_PORT;
 
 use super::error::{ErrorCollector, SourcePosition};
 use super::section::{Section, unknown};
@@ -30,9 +32,11 @@ pub struct AppConfig {
     pub app: App,
     /// Whether the port is chosen when the program is started. Until then, `app.port` has no meaning.
     pub has_auto_port: bool,
-    /// The address that health checks connect to, at the application's port. `None` stands for the address to which
-    /// balancers connect.
+    /// The address that health checks and the tunnel connect to, at the application's port. With `None`, the node
+    /// tries its own address and the loopback addresses.
     pub address: Option<IpAddr>,
+    /// The Unix socket at which the application listens, in place of a port. Then `app.port` is [`SOCKET_PORT`].
+    pub socket: Option<PathBuf>,
     /// The kind of health check.
     pub health: Check,
     /// The time between two health checks while the application is healthy.
@@ -62,7 +66,14 @@ pub(super) type Placed = (SourcePosition, AppConfig);
 /// Reads the table of one application. Returns `None` if it has errors, which are recorded.
 pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
     let name = section.require("name", "for example name = \"web\"", value::word::<AppName>);
-    let port = section.require("port", "the port where the application runs on this machine", port_or_auto);
+    let has_socket = section.has("socket");
+    let socket = section.take_or("socket", None, |node| socket_path(node).map(Some));
+    let port = if has_socket {
+        section.take("port", port_or_auto);
+        Some(None)
+    } else {
+        section.require("port", "the port where the application runs on this machine", port_or_auto)
+    };
     let protocol = section.take_or("protocol", Protocol::Http, value::word);
     let number = port.flatten();
     if let Some((port, (_, service, word))) = number.filter(|_| !section.was_given("protocol")).and_then(not_http) {
@@ -81,11 +92,15 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
     let settings = read_settings(&mut section, protocol);
     let is_http = protocol.is_none_or(|protocol| protocol.transport() == Transport::Http);
     if port == Some(None) && !is_http && !section.was_given("listen") {
-        let message = "listen is missing: with port auto, name the port at which balancers serve the application";
+        let cause = if has_socket { "a socket" } else { "port auto" };
+        let message =
+            format!("listen is missing: with {cause}, name the port at which balancers serve the application");
         section.note(section.own_place().clone(), message);
     }
     let health = health(&mut section, protocol);
-    for (key, message) in protocol.into_iter().flat_map(unsupported_keys) {
+    for (key, message) in
+        protocol.into_iter().flat_map(unsupported_keys).chain(NOT_WITH_SOCKET.into_iter().filter(|_| has_socket))
+    {
         if section.was_given(key) {
             section.note(section.place(key), format!("{message}: remove {key}"));
         }
@@ -99,7 +114,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
     let mut app = App {
         name: name?,
         protocol: protocol?,
-        port: port.unwrap_or(listen),
+        port: port.unwrap_or(if has_socket { SOCKET_PORT } else { listen }),
         listen,
         domains: domains.into_iter().map(|(_, domain)| domain).collect(),
         path: path?,
@@ -108,9 +123,12 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
     };
     app.normalize();
     let backends = backends.into_iter().map(|(_, place)| place).collect();
-    let has_auto_port = port.is_none();
+    let has_auto_port = port.is_none() && !has_socket;
     let (health, health_interval) = health?;
-    Some((place, AppConfig { app, has_auto_port, address: address?, health, health_interval, backends }))
+    Some((
+        place,
+        AppConfig { app, has_auto_port, address: address?, socket: socket?, health, health_interval, backends },
+    ))
 }
 
 /// An application, or a container engine whose containers declare their applications in labels.
@@ -139,8 +157,8 @@ pub fn container_app(spec: &str) -> Result<AppConfig, String> {
     let place = SourcePosition::flag(format!("scrimp.app={}", quote(spec)));
     let app = spec_table(&place, spec, &config_errors).and_then(|table| read(Section::new(table, &config_errors)));
     match config_errors.into_result(app) {
-        Ok(Some((_, app))) if !app.has_auto_port && app.backends.is_empty() => Ok(app),
-        Ok(_) => Err(format!("{place}: write the port of the container, and no backend")),
+        Ok(Some((_, app))) if !app.has_auto_port && app.backends.is_empty() && app.socket.is_none() => Ok(app),
+        Ok(_) => Err(format!("{place}: write the port of the container, and no backend or socket")),
         Err(config_errors) => Err(config_errors.0.first().map_or_else(String::new, ToString::to_string)),
     }
 }
@@ -208,6 +226,19 @@ fn port_or_auto(node: &Node) -> Result<Option<Port>, String> {
     }
 }
 
+/// Reads the path of a Unix socket.
+fn socket_path(node: &Node) -> Result<PathBuf, String> {
+    /// The size of `sun_path` without its final zero: see unix(7).
+    const BYTES_MAX: usize = 107;
+    let path = value::path(node)?;
+    match path.as_os_str().len() {
+        ..=BYTES_MAX => Ok(path),
+        bytes => {
+            Err(format!("the path of a socket has at most {BYTES_MAX} bytes, this one has {bytes}: use a shorter one"))
+        }
+    }
+}
+
 /// Records an error for applications whose port can only be chosen for a program that scrimp starts. `may_start` says
 /// whether this node may start one. It never starts the backends in lists.
 pub(super) fn check_auto_ports(apps: &[Placed], may_start: bool, config_errors: &ErrorCollector) {
@@ -240,6 +271,13 @@ fn not_http(port: Port) -> Option<(Port, (u16, &'static str, &'static str))> {
     SERVICES.into_iter().find(|(number, ..)| *number == port.get()).map(|service| (port, service))
 }
 
+/// The keys that an application at a Unix socket cannot have, each with the reason.
+const NOT_WITH_SOCKET: [(&str, &str); 3] = [
+    ("port", "an application at a socket has no port"),
+    ("address", "an application at a socket has no address"),
+    ("backends", "an application at a socket runs on this machine"),
+];
+
 /// Returns the keys that an application of this protocol cannot have, each with the reason.
 fn unsupported_keys(protocol: Protocol) -> Vec<(&'static str, &'static str)> {
     const BY_PORT: &str = "a udp application is selected only by its listen port";
@@ -254,6 +292,7 @@ fn unsupported_keys(protocol: Protocol) -> Vec<(&'static str, &'static str)> {
         Protocol::Udp => vec![
             ("domains", BY_PORT),
             ("path", BY_PORT),
+            ("socket", "a udp application needs a port"),
             ("connections", NO_CONNECTIONS),
             ("connection-bandwidth", NO_CONNECTIONS),
             ("bandwidth", NO_CONNECTIONS),
@@ -327,19 +366,29 @@ fn check(node: &Node) -> Result<Check, String> {
 }
 
 /// Converts `NAME:PORT[/PROTOCOL][,key=value]...` to the table that `[[app]]` would have. Records an error for each
-/// part that does not have this form. Returns `None` if there is not even a `NAME:PORT`.
+/// part that does not have this form. With the key `socket`, `:PORT` is left out. Returns `None` if there is
+/// not even a `NAME:PORT`.
 pub(super) fn spec_table(place: &SourcePosition, spec: &str, config_errors: &ErrorCollector) -> Option<Node> {
     const FORM: &str = "write NAME:PORT[/PROTOCOL][,key=value]..., for example web:8080,domain=example.com";
     let has_secret = redact::url(spec) != spec;
     let mut parts = spec.split(',');
     let head = parts.next().unwrap_or_default();
+    let has_socket = parts.clone().any(|part| part.starts_with("socket="));
     // A URL in place of NAME:PORT would be quoted in pieces, which cannot be redacted.
-    let Some((name, rest)) = head.split_once(':').filter(|_| !head.contains(['@', '?']) && !head.contains("://"))
-    else {
+    if !head.contains(':') && !has_socket || head.contains(['@', '?']) || head.contains("://") {
         config_errors.add(place.clone(), format!("expected NAME:PORT, found {}: {FORM}", quote(head)));
         return None;
+    }
+    let (name, port, protocol) = match head.split_once(':') {
+        Some((name, rest)) => {
+            let (port, protocol) = split_protocol(rest);
+            (name, Some(port), protocol)
+        }
+        None => {
+            let (name, protocol) = split_protocol(head);
+            (name, None, protocol)
+        }
     };
-    let (port, protocol) = rest.split_once('/').map_or((rest, None), |(port, protocol)| (port, Some(protocol)));
     let mut spec = Spec {
         place,
         entries: Vec::new(),
@@ -349,7 +398,9 @@ pub(super) fn spec_table(place: &SourcePosition, spec: &str, config_errors: &Err
         config_errors,
     };
     spec.put("name", name);
-    spec.put("port", port);
+    if let Some(port) = port {
+        spec.put("port", port);
+    }
     if let Some(protocol) = protocol {
         spec.put("protocol", protocol);
     }
@@ -366,6 +417,11 @@ pub(super) fn spec_table(place: &SourcePosition, spec: &str, config_errors: &Err
     Some(spec.table())
 }
 
+/// Splits `8080/tcp` at its slash.
+fn split_protocol(text: &str) -> (&str, Option<&str>) {
+    text.split_once('/').map_or((text, None), |(before, protocol)| (before, Some(protocol)))
+}
+
 /// Builds the table for an application that is given as SPEC.
 struct Spec<'a> {
     place: &'a SourcePosition,
@@ -378,7 +434,7 @@ struct Spec<'a> {
 
 impl Spec<'_> {
     fn pair(&mut self, key: &str, value: &str) {
-        const KEYS: [&str; 16] = [
+        const KEYS: [&str; 17] = [
             "listen",
             "domain",
             "backend",
@@ -388,6 +444,7 @@ impl Spec<'_> {
             "policy",
             "health",
             "address",
+            "socket",
             "drain-grace",
             "proxy-protocol",
             "compress",

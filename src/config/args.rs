@@ -86,7 +86,8 @@ SPEC is NAME:PORT[/PROTOCOL][,key=value]...
   health     health check: a path for GET requests, or tcp to only connect
              (default: tcp); for udp: dns to send a query, or none
              (default: a program has the port)
-  address    address for the health checks (default: the one that balancers use)
+  address    where it listens (default: this node's address, 127.0.0.1 or ::1)
+  socket     its Unix socket, in place of PORT: web,socket=/run/web.sock
   proxy-protocol
              v1 or v2: sends the client's address to a tcp application
   policy     how balancers choose: round-robin, random, least-connections,

@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::{Duration, Instant, SystemTime};
@@ -193,8 +194,8 @@ struct PublishedPort {
     inside: u64,
     outside: Port,
     transport: String,
-    /// Whether only this machine can use it.
-    is_local: bool,
+    /// The address of this machine at which it is published. `None` for all addresses.
+    address: Option<IpAddr>,
 }
 
 impl Container {
@@ -238,27 +239,22 @@ impl Container {
         Ok(self.apps.split_whitespace())
     }
 
-    /// Returns the port of this machine that leads to a port of the container.
+    /// Returns the port of this machine that leads to a port of the container, after its address if it is published at
+    /// only one.
     ///
     /// # Errors
-    /// If other machines cannot reach the port. The text says what to do.
-    pub fn published_port(&self, port: Port, transport: Transport) -> Result<Port, String> {
+    /// If the port is not published. The text says what to do.
+    pub fn published_port(&self, port: Port, transport: Transport) -> Result<(Option<IpAddr>, Port), String> {
         if self.has_host_network {
-            return Ok(port);
+            return Ok((None, port));
         }
         let protocol = if transport == Transport::Udp { "udp" } else { "tcp" };
         let is_it = |one: &&PublishedPort| one.inside == u64::from(port.get()) && one.transport == protocol;
         // A port is listed twice if it is published for IPv4 and IPv6.
-        let mut all = self.published.iter().filter(is_it);
+        let widest = self.published.iter().filter(is_it).min_by_key(|one| one.address.map(|ip| ip.is_loopback()));
         let suffix = if protocol == "udp" { "/udp" } else { "" };
-        match (all.clone().find(|one| !one.is_local), all.next()) {
-            (Some(one), _) => Ok(one.outside),
-            (None, Some(_)) => Err(format!(
-                "port {port} is published for this machine only, so balancers cannot reach it: publish it with \
-                 -p {port}{suffix}, without an address"
-            )),
-            (None, None) => Err(format!("port {port} is not published: start the container with -p {port}{suffix}")),
-        }
+        let missing = || format!("port {port} is not published: start the container with -p 127.0.0.1::{port}{suffix}");
+        widest.map(|one| (one.address, one.outside)).ok_or_else(missing)
     }
 }
 
@@ -270,7 +266,7 @@ impl PublishedPort {
             outside,
             transport: port["Type"].as_str()?.to_owned(),
             // Podman leaves out the address if it is 0.0.0.0.
-            is_local: port["IP"].as_str().is_some_and(|ip| ip.starts_with("127.") || ip == "::1"),
+            address: port["IP"].as_str().and_then(|ip| ip.parse().ok()).filter(|ip: &IpAddr| !ip.is_unspecified()),
         })
     }
 }
@@ -292,14 +288,16 @@ mod tests {
             let port = |name: &str, port: u16, transport: Transport| {
                 let container = containers.iter().find(|container| container.name == name).unwrap();
                 assert!(container.is_healthy && container.apps == "web:8080,domain=example.com");
-                container.published_port(Port::new(port).unwrap(), transport).map(Port::get)
+                container
+                    .published_port(Port::new(port).unwrap(), transport)
+                    .map(|(address, port)| (address, port.get()))
             };
-            assert_eq!(port("published", 8080, Transport::Http), Ok(outside));
-            assert!(port("published", 8081, Transport::Http).unwrap_err().contains("-p 8081"));
-            assert!(port("published", 8080, Transport::Udp).unwrap_err().contains("-p 8080/udp"));
-            assert!(port("local", 8080, Transport::Tcp).unwrap_err().contains("this machine only"));
+            assert_eq!(port("published", 8080, Transport::Http), Ok((None, outside)));
+            assert!(port("published", 8081, Transport::Http).unwrap_err().contains("-p 127.0.0.1::8081"));
+            assert!(port("published", 8080, Transport::Udp).unwrap_err().contains("::8080/udp"));
+            assert_eq!(port("local", 8080, Transport::Tcp).unwrap().0, Some([127, 0, 0, 1].into()));
             // Podman's list does not tell the host's network from none.
-            assert_eq!(port("host", 8080, Transport::Http).ok(), (answer == DOCKER).then_some(8080));
+            assert_eq!(port("host", 8080, Transport::Http).ok(), (answer == DOCKER).then_some((None, 8080)));
         }
         let containers = Container::read_all(DOCKER).unwrap();
         assert_eq!(containers.iter().filter(|container| !container.is_healthy).count(), 1);

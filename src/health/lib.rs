@@ -7,10 +7,10 @@
 //! that a single lost probe does not take it out of service. If its probes have only timed out, it is busy: it may be
 //! working on a slow request, so balancers keep it as a last resort.
 //!
-//! Balancers connect to the address that this node advertises. An application that answers only at another address, such
-//! as 127.0.0.1, is therefore not up.
+//! Each probe first finds the address at which the application listens: see `location.rs`.
 
 pub mod connect_probes;
+mod location;
 pub mod outliers;
 pub mod readiness;
 pub mod silence;
@@ -19,7 +19,8 @@ mod udp;
 use std::collections::HashMap;
 use std::fmt;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,9 +28,9 @@ use http::header::{CONNECTION, HOST, USER_AGENT};
 use http::{Request, StatusCode};
 use http_body_util::Full;
 use scrimp_model::app::{App, AppState, Protocol};
-use scrimp_model::backend::ConnectFailure;
 use scrimp_model::name::{AppName, DomainPattern, Port};
 use scrimp_model::redact;
+use scrimp_model::tunnel::{LocalAddress, Location};
 use scrimp_report::LocalAppReport;
 use scrimp_sys::local_address::is_local;
 use scrimp_sys::time::sleep_until;
@@ -37,7 +38,7 @@ use scrimp_sys::watch::Watched as _;
 use scrimp_sys::{http_client, tls_client};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -49,8 +50,10 @@ use tracing::trace;
 pub struct Target {
     /// The application. Probes go to its `port`.
     pub app: App,
-    /// The address for the probes. `None` stands for the address to which balancers connect.
+    /// The address for the probes. With `None`, the node's own address and the loopback addresses are tried.
     pub address: Option<IpAddr>,
+    /// The Unix socket for the probes, in place of the address and the port.
+    pub socket: Option<PathBuf>,
     /// The kind of probe.
     pub check: Check,
     /// The time between two probes while the application is up.
@@ -214,8 +217,8 @@ pub async fn run(
             () = shutdown.cancelled() => return,
             () = sleep_until(wake) => {}
             Some(done) = prober.probes.join_next() => {
-                if let Ok((key, outcome)) = done {
-                    prober.record(&key, outcome, Instant::now());
+                if let Ok((key, location, outcome)) = done {
+                    prober.record(&key, location, outcome, Instant::now());
                 }
             }
             changed = targets.changed(), if may_change => match changed {
@@ -228,16 +231,24 @@ pub async fn run(
 
 /// Identifies an application across changes of the configuration. After a change of its domains or weight, it keeps its
 /// health.
-type Key = (AppName, Port, Option<IpAddr>, Check, Protocol);
+type Key = (AppName, Port, (Option<IpAddr>, Option<PathBuf>), Check, Protocol);
 
 fn key(target: &Target) -> Key {
-    (target.app.name.clone(), target.app.port, target.address, target.check.clone(), target.app.protocol)
+    (
+        target.app.name.clone(),
+        target.app.port,
+        (target.address, target.socket.clone()),
+        target.check.clone(),
+        target.app.protocol,
+    )
 }
 
 #[derive(Debug)]
 struct Watched {
     target: Target,
     health: Health,
+    /// Kept while the application is down, so that its path stays the same during a restart.
+    location: Option<Location>,
     is_probed: bool,
     spread: f64,
 }
@@ -245,7 +256,7 @@ struct Watched {
 #[derive(Debug, Default)]
 struct Prober {
     watched: HashMap<Key, Watched>,
-    probes: JoinSet<(Key, Result<(), ProbeError>)>,
+    probes: JoinSet<(Key, Option<Location>, Result<(), ProbeError>)>,
 }
 
 impl Prober {
@@ -255,6 +266,9 @@ impl Prober {
         for ((at, target), known) in targets.iter().enumerate().zip(known) {
             let key = key(target);
             let spread = (at + 1) as f64 / targets.len() as f64;
+            let is_same = |old: &Key| (&old.0, old.1, &old.2, old.4) == (&key.0, key.1, &key.2, key.4);
+            let earlier = known.as_ref().or_else(|| last.iter().find(|(old, _)| is_same(old)).map(|(_, old)| old));
+            let location = earlier.and_then(|earlier| earlier.location.clone()).or_else(|| location::of_socket(target));
             let (health, is_probed) = match known {
                 Some(known) if known.target.interval == target.interval => (known.health, known.is_probed),
                 Some(known) => {
@@ -264,7 +278,6 @@ impl Prober {
                 None => {
                     let new = Health::new(target.interval, now);
                     // An application that was up stays up if only its check has changed.
-                    let is_same = |old: &Key| (&old.0, old.1, old.2, old.4) == (&key.0, key.1, key.2, key.4);
                     let was_up = |(old, watched): (&Key, &Watched)| {
                         is_same(old) && (old.3 == Check::None || watched.health.is_up())
                     };
@@ -272,18 +285,14 @@ impl Prober {
                     (Health { down_since, ..new }, false)
                 }
             };
-            self.watched.insert(key, Watched { target: target.clone(), health, is_probed, spread });
+            self.watched.insert(key, Watched { target: target.clone(), health, location, is_probed, spread });
         }
     }
 
     /// Starts the probes that are due, the most overdue first, up to [`PROBES_MAX`]. Returns when the next one is due,
     /// or `None` if the limit is reached or there is nothing to probe.
     fn start_due(&mut self, advertised: Option<IpAddr>, now: Instant) -> Option<Instant> {
-        let mut waiting: Vec<&mut Watched> = self
-            .watched
-            .values_mut()
-            .filter(|watched| !watched.is_probed && watched.target.check != Check::None)
-            .collect();
+        let mut waiting: Vec<&mut Watched> = self.watched.values_mut().filter(|watched| !watched.is_probed).collect();
         waiting.sort_by_key(|watched| watched.health.next_probe());
         for watched in waiting {
             if self.probes.len() >= PROBES_MAX {
@@ -297,17 +306,19 @@ impl Prober {
             self.probes.spawn(async move {
                 let key = key(&target);
                 // Run the probe in its own task, so that a panic counts as a failed probe.
-                let result = tokio::spawn(async move { probe(&target, advertised, limit).await });
-                let panicked = |error| Err(ProbeError::Failed(format!("the health check panicked: {error}")));
-                (key, result.await.unwrap_or_else(panicked))
+                let result = tokio::spawn(async move { find_and_check(&target, advertised, limit).await });
+                let panicked = |error| (None, Err(ProbeError::Failed(format!("the health check panicked: {error}"))));
+                let (location, outcome) = result.await.unwrap_or_else(panicked);
+                (key, location, outcome)
             });
         }
         None
     }
 
-    fn record(&mut self, key: &Key, outcome: Result<(), ProbeError>, now: Instant) {
+    fn record(&mut self, key: &Key, location: Option<Location>, outcome: Result<(), ProbeError>, now: Instant) {
         if let Some(watched) = self.watched.get_mut(key) {
             watched.is_probed = false;
+            watched.location = location.or_else(|| watched.location.take());
             watched.health.record(outcome, now, watched.spread);
         }
     }
@@ -330,7 +341,8 @@ fn report(watched: &Watched) -> LocalAppReport {
         Check::None => (AppState::Ready, None),
         _ => (watched.health.state(), watched.health.reason().map(str::to_owned)),
     };
-    LocalAppReport { app: watched.target.app.clone(), address: watched.target.address, state, reason, since: None }
+    let (Target { app, address, .. }, location) = (&watched.target, watched.location.clone());
+    LocalAppReport { app: app.clone(), address: *address, location, state, reason, since: None }
 }
 
 /// Runs one health check of an application, with the timeout `limit`. `advertised` is the address to which balancers
@@ -339,53 +351,71 @@ fn report(watched: &Watched) -> LocalAppReport {
 /// # Errors
 /// If the application is unhealthy, or does not answer in time.
 pub async fn probe(target: &Target, advertised: Option<IpAddr>, limit: Duration) -> Result<(), ProbeError> {
-    let at = |ip| SocketAddr::new(ip, target.app.port.get());
-    trace!("started: health check of {}", target.app.name);
-    if matches!(target.check, Check::Udp | Check::Dns) {
-        let address = target.address.or_else(|| advertised.filter(|ip| is_local(*ip)));
-        return probe_udp(at(address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))), target, limit).await;
-    }
-    let configured = at(target.address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)));
-    // If a NAT router has the advertised address, or if the application runs in a container, this machine cannot test
-    // what balancers can reach.
-    let is_testable = |ip: &IpAddr| is_local(*ip) && is_local(configured.ip());
-    let advertised = advertised.filter(is_testable).map(at).filter(|advertised| *advertised != configured);
-    let mut address = configured;
-    let check = async {
-        let mut connect_error: fn(String) -> ProbeError = ProbeError::Failed;
-        if let Some(advertised) = advertised {
-            match timeout(limit / 2, test_connect(advertised)).await {
-                Ok(Ok(())) if target.address.is_none() => address = advertised,
-                Ok(Err(error)) if ConnectFailure::of(&error) == Some(ConnectFailure::Refused) => {
-                    return Err(ProbeError::Failed(explain_refusal(advertised, configured).await));
-                }
-                // The application may listen only at the advertised address, with a full listen queue.
-                Err(_) if target.address.is_none() => connect_error = ProbeError::TimedOut,
-                // On other errors, a firewall may forbid this machine to connect to itself, but not the balancers.
-                _ => {}
-            }
-        }
-        let failed = |error| connect_error(format!("cannot connect to {address}: {error}"));
-        match &target.check {
-            Check::Http { path } if matches!(target.app.protocol, Protocol::Http | Protocol::Https) => {
-                let stream = TcpStream::connect(address).await.map_err(failed)?;
-                if target.app.protocol != Protocol::Https {
-                    return get(stream, target, address, path).await.map_err(ProbeError::Failed);
-                }
-                let name = domain(&target.app).unwrap_or_else(|| address.ip().to_string());
-                let stream = tls_client::connect(stream, &name).await;
-                let failed = |error| ProbeError::Failed(format!("the TLS handshake with {address} failed: {error}"));
-                get(stream.map_err(failed)?, target, address, path).await.map_err(ProbeError::Failed)
-            }
-            _ => test_connect(address).await.map_err(failed),
-        }
-    };
-    let result = timeout(limit, check).await;
-    let late = |_| Err(ProbeError::TimedOut(format!("no answer from {address} within {} ms", limit.as_millis())));
-    result.unwrap_or_else(late)
+    find_and_check(target, advertised, limit).await.1
 }
 
-async fn probe_udp(address: SocketAddr, target: &Target, limit: Duration) -> Result<(), ProbeError> {
+/// Like [`probe`]. Also returns where the application listens, if it was found: it may be unhealthy all the same.
+async fn find_and_check(
+    target: &Target,
+    advertised: Option<IpAddr>,
+    limit: Duration,
+) -> (Option<Location>, Result<(), ProbeError>) {
+    trace!("started: health check of {}", target.app.name);
+    let mut found = None;
+    let work = async {
+        let location = found.insert(location::find(target, advertised, limit / 2).await?);
+        check(target, &location.address).await
+    };
+    let result = timeout(limit, work).await.unwrap_or_else(|_| {
+        let place = found.as_ref().map_or_else(|| format!("port {}", target.app.port), |at| at.address.to_string());
+        let query = if target.check == Check::Dns { " to a DNS query" } else { "" };
+        Err(ProbeError::TimedOut(format!("no answer{query} from {place} within {} ms", limit.as_millis())))
+    });
+    (found, result)
+}
+
+/// Checks the application at `address`, without a timeout.
+async fn check(target: &Target, address: &LocalAddress) -> Result<(), ProbeError> {
+    let failed = |error: io::Error| {
+        // A Unix socket with a full listen queue fails at once.
+        let kind = if error.kind() == io::ErrorKind::WouldBlock { ProbeError::TimedOut } else { ProbeError::Failed };
+        kind(format!("cannot connect to {address}: {error}"))
+    };
+    let has_path = matches!(target.app.protocol, Protocol::Http | Protocol::Https);
+    match (&target.check, address) {
+        (Check::None, _) => Ok(()),
+        (Check::Udp | Check::Dns, LocalAddress::Ip(ip)) => probe_udp(*ip, target).await,
+        (Check::Http { path }, LocalAddress::Ip(ip)) if has_path => {
+            check_path(TcpStream::connect(ip).await.map_err(failed)?, target, address, path).await
+        }
+        (Check::Http { path }, LocalAddress::Unix(socket)) if has_path => {
+            check_path(UnixStream::connect(socket).await.map_err(failed)?, target, address, path).await
+        }
+        (_, LocalAddress::Ip(ip)) => test_connect(*ip).await.map_err(failed),
+        (_, LocalAddress::Unix(socket)) => UnixStream::connect(socket).await.map(drop).map_err(failed),
+    }
+}
+
+/// Requests `path` over a new connection, with TLS if the application speaks it.
+async fn check_path(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    target: &Target,
+    address: &LocalAddress,
+    path: &str,
+) -> Result<(), ProbeError> {
+    if target.app.protocol != Protocol::Https {
+        return get(stream, target, address, path).await.map_err(ProbeError::Failed);
+    }
+    let name = domain(&target.app).unwrap_or_else(|| match address {
+        LocalAddress::Ip(address) => address.ip().to_string(),
+        LocalAddress::Unix(_) => "localhost".to_owned(),
+    });
+    let stream = tls_client::connect(stream, &name).await;
+    let failed = |error| ProbeError::Failed(format!("the TLS handshake with {address} failed: {error}"));
+    get(stream.map_err(failed)?, target, address, path).await.map_err(ProbeError::Failed)
+}
+
+async fn probe_udp(address: SocketAddr, target: &Target) -> Result<(), ProbeError> {
     let port = target.app.port;
     // Another address belongs to a container, whose sockets this machine does not list.
     if is_local(address.ip()) && !udp::is_bound(port).unwrap_or(true) {
@@ -396,24 +426,8 @@ async fn probe_udp(address: SocketAddr, target: &Target, limit: Duration) -> Res
     if target.check == Check::Udp {
         return Ok(());
     }
-    let text = |error: io::Error| format!("no answer to a DNS query at {address}: {error}");
-    let answer = timeout(limit, udp::ask_dns(address)).await;
-    answer.map_err(|late| ProbeError::TimedOut(text(late.into())))?.map_err(|error| ProbeError::Failed(text(error)))
-}
-
-/// Explains why the application refuses connections at the advertised address. Many development servers listen only on
-/// a loopback address.
-async fn explain_refusal(advertised: SocketAddr, configured: SocketAddr) -> String {
-    let port = advertised.port();
-    let any: IpAddr = if advertised.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    for other in [configured, (Ipv4Addr::LOCALHOST, port).into(), (Ipv6Addr::LOCALHOST, port).into()] {
-        if test_connect(other).await.is_ok() {
-            return format!(
-                "answers at {other} but not at {advertised}, where balancers connect: make it listen on {any}"
-            );
-        }
-    }
-    format!("connection refused at {advertised}: does it run, and is its port {port}?")
+    let failed = |error| ProbeError::Failed(format!("no answer to a DNS query at {address}: {error}"));
+    udp::ask_dns(address).await.map_err(failed)
 }
 
 /// Tests whether a connection to `address` can be opened. The application does not notice: the kernel sends an RST in
@@ -434,7 +448,7 @@ pub async fn test_connect(address: SocketAddr) -> io::Result<()> {
 async fn get(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     target: &Target,
-    address: SocketAddr,
+    address: &LocalAddress,
     path: &str,
 ) -> Result<(), String> {
     // Reasons go to the log and to the balancers, and the query may contain a token.
@@ -451,7 +465,7 @@ async fn get(
     check_status(response.status(), &shown, address)
 }
 
-fn check_status(status: StatusCode, path: &str, address: SocketAddr) -> Result<(), String> {
+fn check_status(status: StatusCode, path: &str, address: &LocalAddress) -> Result<(), String> {
     if status.is_success() || status.is_redirection() {
         return Ok(());
     }
@@ -459,8 +473,11 @@ fn check_status(status: StatusCode, path: &str, address: SocketAddr) -> Result<(
 }
 
 /// Returns the value for the `Host` header. Many applications answer only requests for their own domains.
-fn host(app: &App, address: SocketAddr) -> String {
-    domain(app).unwrap_or_else(|| address.to_string())
+fn host(app: &App, address: &LocalAddress) -> String {
+    domain(app).unwrap_or_else(|| match address {
+        LocalAddress::Ip(address) => address.to_string(),
+        LocalAddress::Unix(_) => "localhost".to_owned(),
+    })
 }
 
 /// Returns a host name for the `Host` header and SNI, if the application has domains. For a wildcard, it is a
@@ -576,7 +593,7 @@ mod tests {
             domains: vec!["*.example.com".parse().unwrap(), "www.example.com".parse().unwrap()],
             ..App::new(name.parse().unwrap(), Protocol::Http, Port::new(port).unwrap(), Port::new(80).unwrap())
         };
-        Target { app, address: None, check, interval: Duration::from_millis(200) }
+        Target { app, address: None, socket: None, check, interval: Duration::from_millis(200) }
     }
 
     fn http(path: &str) -> Check {
@@ -668,20 +685,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn application_must_answer_at_the_advertised_address() {
+    async fn application_is_found_at_the_own_address_or_on_loopback() {
         let limit = Duration::from_secs(20);
         let advertised = Some(IpAddr::from([127, 0, 0, 2]));
-        let local = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let port = local.local_addr().unwrap().port();
         let target_of = |port| target("a", port, Check::Tcp);
-        let error = probe(&target_of(port), advertised, limit).await.unwrap_err().to_string();
-        let expected = format!("answers at 127.0.0.1:{port} but not at 127.0.0.2:{port}, where balancers connect");
-        assert!(error.starts_with(&expected) && error.ends_with("make it listen on 0.0.0.0"), "{error}");
-        // No machine has this address, so that only the configured one can be tested.
-        assert_eq!(probe(&target_of(port), Some(IpAddr::from([192, 0, 2, 1])), limit).await, Ok(()));
+        let found =
+            |address, is_local_only| (Some(Location { address: LocalAddress::Ip(address), is_local_only }), Ok(()));
+        let local = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = local.local_addr().unwrap();
+        assert_eq!(find_and_check(&target_of(address.port()), advertised, limit).await, found(address, true));
         let other = TcpListener::bind("127.0.0.2:0").await.unwrap();
-        let port = other.local_addr().unwrap().port();
-        assert_eq!(probe(&target_of(port), advertised, limit).await, Ok(()));
+        let (address, port) = other.local_addr().map(|address| (address, address.port())).unwrap();
+        assert_eq!(find_and_check(&target_of(port), advertised, limit).await, found(address, false));
         // Unlike a drop, this also stops the copy in a child process that another test has just forked.
         SockRef::from(&other).shutdown(std::net::Shutdown::Both).unwrap();
         let error = probe(&target_of(port), advertised, limit).await.unwrap_err().to_string();

@@ -61,6 +61,7 @@ fn apps(containers: &[Container]) -> (Vec<AppConfig>, Vec<String>) {
 
 fn app(container: &Container, spec: &str) -> Result<AppConfig, String> {
     let mut config = scrimp_config::container_app(spec)?;
-    config.app.port = container.published_port(config.app.port, config.app.protocol.transport())?;
+    let (address, port) = container.published_port(config.app.port, config.app.protocol.transport())?;
+    (config.address, config.app.port) = (config.address.or(address), port);
     Ok(config)
 }

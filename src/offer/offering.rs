@@ -23,6 +23,7 @@ use scrimp_model::app::{App, AppState, Offer};
 use scrimp_model::deploy::Deploys;
 use scrimp_model::member::{Member, Role, Roster};
 use scrimp_model::name::{AppName, NodeName, Port};
+use scrimp_model::tunnel::LocalApps;
 use scrimp_report::{LocalAppReport, NoticeReport, OfferProblem, Reaction};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, watch};
@@ -51,6 +52,8 @@ pub struct Offering {
     notices: watch::Receiver<Arc<NoticeReport>>,
     /// The applications with the states that are offered.
     offered: watch::Sender<Arc<Vec<LocalAppReport>>>,
+    /// The addresses of the offered applications on this machine.
+    local_apps: watch::Sender<Arc<LocalApps>>,
     /// The deploys that the cluster is told about.
     deploys: watch::Sender<Deploys>,
     /// This node's own use of its applications. `None` if it serves no clients.
@@ -120,6 +123,7 @@ impl Offering {
             overrides: watch::Sender::default(),
             notices,
             offered: watch::Sender::default(),
+            local_apps: watch::Sender::default(),
             deploys: watch::Sender::default(),
             open_here,
         };
@@ -176,7 +180,9 @@ impl Offering {
 
     /// Waits until the first health check of each application has ended.
     pub async fn wait_until_checked(&self) {
-        let is_checked = |report: &LocalAppReport| report.state == AppState::Ready || report.reason.is_some();
+        let is_checked = |report: &LocalAppReport| {
+            report.state == AppState::Ready && report.location.is_some() || report.reason.is_some()
+        };
         let count = self.targets.get().len();
         let are_checked = |reports: &Arc<Vec<_>>| reports.iter().filter(|report| is_checked(report)).count() >= count;
         let _ = timeout(PROBE_TIMEOUT, self.reports.clone().wait_for(are_checked)).await;
@@ -290,6 +296,12 @@ impl Offering {
         self.offered.subscribe()
     }
 
+    /// Returns the addresses of the offered applications on this machine, for the tunnel. An application is in there before
+    /// balancers hear of it.
+    pub fn local_apps(&self) -> watch::Receiver<Arc<LocalApps>> {
+        self.local_apps.subscribe()
+    }
+
     /// Offers the applications in their current states.
     pub async fn publish(&self) {
         let apps = self.apps.get();
@@ -311,6 +323,10 @@ impl Offering {
             let state = if has(&apps.closing, &report.app) { AppState::Closing } else { AppState::Draining };
             (report.state, report.reason) = (state, None);
         }
+        for report in reports.iter_mut().filter(|report| report.location.as_ref().is_some_and(|at| at.is_local_only)) {
+            report.app.settings_mut().is_local_only = true;
+        }
+        self.local_apps.send_replace(Arc::new(local_apps(&reports)));
         note_changes(&mut reports, &self.offered.get(), SystemTime::now());
         let offer = Offer { apps: reports.iter().map(|report| (report.app.clone(), report.state)).collect() };
         self.offered.send_replace(Arc::new(reports));
@@ -407,7 +423,21 @@ impl Offering {
 
 /// Returns the health check of an application.
 pub fn target(app: &AppConfig) -> Target {
-    Target { app: app.app.clone(), address: app.address, check: app.health.clone(), interval: app.health_interval }
+    Target {
+        app: app.app.clone(),
+        address: app.address,
+        socket: app.socket.clone(),
+        check: app.health.clone(),
+        interval: app.health_interval,
+    }
+}
+
+/// Returns the addresses of the applications that were found.
+fn local_apps(reports: &[LocalAppReport]) -> LocalApps {
+    let entry = |LocalAppReport { app, location, .. }: &LocalAppReport| {
+        Some(((app.name.clone(), app.port), (app.protocol, location.as_ref()?.address.clone())))
+    };
+    reports.iter().filter_map(entry).collect()
 }
 
 /// Sets since when each application has its state. `last` are the applications as they were offered before.

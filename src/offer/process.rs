@@ -19,7 +19,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 pub use output::Output;
-pub use port::{FREE_PORTS, free_port, is_free};
+pub use port::{free_port, is_free};
 use rustix::process::{Pid, Signal, kill_process_group};
 use scrimp_model::name::Port;
 use tokio::process::{Child, Command};

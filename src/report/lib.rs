@@ -22,6 +22,7 @@ use scrimp_model::deploy::TrafficReport;
 use scrimp_model::key::KeyId;
 use scrimp_model::member::NodeId;
 use scrimp_model::name::{AppName, NodeName, Port};
+use scrimp_model::tunnel::Location;
 use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
 
@@ -621,6 +622,8 @@ pub struct LocalAppReport {
     pub app: App,
     /// The address for its health checks, if it is configured.
     pub address: Option<IpAddr>,
+    /// The place at which it was last found. `None` before that.
+    pub location: Option<Location>,
     /// Its state, as announced to others.
     pub state: AppState,
     /// Why it is not ready, if so.

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -63,7 +64,7 @@ impl Trust {
 ///
 /// # Errors
 /// The host is neither a name nor an address, or the handshake fails.
-pub async fn connect(tcp: TcpStream, host: &str) -> Result<TlsStream<TcpStream>, String> {
+pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(tcp: S, host: &str) -> Result<TlsStream<S>, String> {
     let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
@@ -73,7 +74,11 @@ pub async fn connect(tcp: TcpStream, host: &str) -> Result<TlsStream<TcpStream>,
     handshake(config, tcp, host).await
 }
 
-async fn handshake(config: ClientConfig, tcp: TcpStream, host: &str) -> Result<TlsStream<TcpStream>, String> {
+async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
+    config: ClientConfig,
+    tcp: S,
+    host: &str,
+) -> Result<TlsStream<S>, String> {
     let name = ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
     TlsConnector::from(Arc::new(config)).connect(name, tcp).await.map_err(|error| error.to_string())
 }

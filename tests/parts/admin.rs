@@ -492,8 +492,14 @@ async fn status_lists_all_problems() {
     let refused = roster(vec![member(2, Role::Backend, MemberState::Alive, vec![(foreign, AppState::Ready)])]);
     reports.pools.send_replace(Arc::new(Pools::default().next(&refused, &PoolInputs::default(), Instant::now())));
     let reason = Some("cannot connect to 127.0.0.1:8080: connection refused".into());
-    let local =
-        LocalAppReport { app: app("web", 8080, &[]), address: None, state: AppState::Starting, reason, since: None };
+    let local = LocalAppReport {
+        app: app("web", 8080, &[]),
+        address: None,
+        location: None,
+        state: AppState::Starting,
+        reason,
+        since: None,
+    };
     reports.local_apps.send_replace(Arc::new(vec![local]));
 
     let status = server.client().status().await.unwrap();

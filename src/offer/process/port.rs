@@ -10,7 +10,7 @@ use scrimp_sys::procfs;
 
 /// The ports from which [`free_port`] chooses. The kernel's ephemeral ports begin at 32768 by default. Below that,
 /// nothing takes a port by chance before the program opens it.
-pub const FREE_PORTS: RangeInclusive<u16> = 20_000..=32_767;
+const FREE_PORTS: RangeInclusive<u16> = 20_000..=32_767;
 /// Number of random ports to try.
 const TRIES: usize = 1000;
 

@@ -23,7 +23,7 @@ use super::{ProgramSupervisor, choose_ports, describe, exit_status, variables};
 use crate::DRAIN_TIMEOUT;
 use crate::feedback::COUNT_INTERVAL;
 use crate::offering::Offering;
-use crate::process::{self, Output, Program};
+use crate::process::{Output, Program};
 
 /// Length of the trial without `--watch`. A balancer needs up to 3 s to find that it cannot connect to a program.
 const TRIAL: Duration = Duration::from_secs(4);
@@ -135,11 +135,11 @@ impl ProgramSupervisor {
     }
 
     /// Returns whether a new program can run beside the old one: there is a port `auto`, and the program has none of the
-    /// fixed ports. Those may belong to other programs.
+    /// fixed ports. Those may belong to other programs. A Unix socket counts as the program's: a second run would remove it.
     fn can_run_twice(&self) -> bool {
         let (auto, fixed): (Vec<_>, Vec<_>) = self.offering.apps().into_iter().partition(|app| app.has_auto_port);
         let has_port = |app: &AppConfig| self.program.as_ref().is_some_and(|program| program.has_port(app.app.port));
-        !auto.is_empty() && !fixed.iter().any(has_port)
+        !auto.is_empty() && !fixed.iter().any(|app| app.socket.is_some() || has_port(app))
     }
 
     /// Lets a new program at other ports take over. If it fails its trial, rolls back to the old one.
@@ -227,10 +227,7 @@ impl ProgramSupervisor {
         tokio::select! {
             biased;
             status = exit_status(&mut self.program) => Err(self.exit_text(status)),
-            report = self.offering.wait_for_unreachable(new_apps, cut_off) => {
-                let (first, last) = (process::FREE_PORTS.start(), process::FREE_PORTS.end());
-                Err(format!("{report} (port auto needs all ports from {first} to {last})"))
-            }
+            report = self.offering.wait_for_unreachable(new_apps, cut_off) => Err(report),
             failure = self.offering.wait_for_health_failure(new_apps) => Err(format!("in the new program, {failure}")),
             verdict = passed => verdict,
         }

@@ -153,6 +153,7 @@ mod tests {
             let report = LocalAppReport {
                 app: app("web"),
                 address: None,
+                location: None,
                 state: if reason.is_some() { AppState::Starting } else { AppState::Ready },
                 reason: reason.map(str::to_owned),
                 since: None,

@@ -1,6 +1,6 @@
 //! Applications to which balancers cannot connect. Each is named within 10 s, with the remedy, and no request waits for it.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use support::hosts::{APP_PORT, Lab};
@@ -72,18 +72,13 @@ fn nginx_gets_no_application_that_cannot_be_reached() {
 
 #[test]
 #[ignore = "needs namespaces"]
-fn application_on_another_address_or_port_is_named() {
+fn application_on_another_port_is_named() {
     let mut lab = Lab::new(&["lb", "web"], false);
     lab.start("lb", "lb", &[]);
-    let local = SocketAddr::from(([127, 0, 0, 1], APP_PORT));
-    let application = lab.inside("web", || TcpListener::bind(local).unwrap());
     lab.start("web", "backend", &["--app", &format!("web:{APP_PORT}")]);
     let address = lab.at("web", APP_PORT);
-    let answers = format!("answers at {local} but not at {address}, where balancers connect");
-    wait_named(&lab, "web", &[&format!("application web is not ready: {answers}: make it listen on 0.0.0.0")]);
+    wait_named(&lab, "web", &[&format!("{address}: connection refused: does it run, and is its port {APP_PORT}?")]);
     wait_named(&lab, "lb", &["application web on port 80 has no ready backend"]);
-    drop(application);
-    wait_named(&lab, "web", &[&format!("connection refused at {address}: does it run, and is its port {APP_PORT}?")]);
     let _application = lab.inside("web", || TcpListener::bind(lab.any(APP_PORT)).unwrap());
     wait_well(&lab, "web");
     wait_well(&lab, "lb");
