@@ -1,1 +1,46 @@
 //! The tunnel: TLS connections that a backend dials to each balancer, and over which the balancer reaches its applications.
+//!
+//! ```text
+//!  backend (Agent)                                balancer (Tunnels)
+//!     │── TLS 1.3 handshake, then the pass ──────────►│
+//!     │◄──────────────────────────────── accepted ────│   the connection waits as a spare
+//!     │◄──────── name and port of an application ─────│   a client needs a connection
+//!     │── connected, refused or unknown ─────────────►│
+//!     │◄═════════ the bytes of the client ═══════════►│
+//! ```
+//!
+//! Each connection to an application has its own TLS connection, so no request waits for another. `close_notify` is a
+//! half close. A balancer that runs out of spares asks for more by gossip.
+//!
+//! - [`tls`] authenticates both sides. `wire` has the messages.
+//! - [`Tunnels`] keeps the spares of a balancer.
+//! - [`Agent`] dials the spares of a backend. `relay` connects one to an application.
+
+mod agent;
+mod relay;
+mod socket;
+#[cfg(test)]
+mod tests;
+pub mod tls;
+mod tunnels;
+mod wire;
+
+use scrimp_model::member::NodeId;
+
+pub use self::agent::Agent;
+pub use self::socket::{Connection, InUse, Socket};
+pub use self::tunnels::Tunnels;
+#[cfg(feature = "testing")]
+pub use self::wire::check as check_messages;
+
+/// Maximum number of connections that a backend dials to one balancer at the same time.
+pub const DIALS_MAX: usize = 256;
+
+/// Says that a balancer has no spare connection of a backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SpareRequest {
+    /// The other side: the backend for the sender, and the balancer for the receiver.
+    pub node: NodeId,
+    /// The number of clients that wait for a connection.
+    pub waiting: u16,
+}

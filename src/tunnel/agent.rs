@@ -1,0 +1,114 @@
+//! The backend's side of the tunnel: keeps spare connections to each balancer.
+
+mod dialer;
+
+use std::collections::HashMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+
+use scrimp_model::member::{Member, MemberState, Role, Roster};
+use scrimp_model::pass::Credentials;
+use scrimp_model::tunnel::LocalApps;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::{broadcast, watch};
+use tokio_util::task::TaskTracker;
+
+use self::dialer::{Dialer, Orders};
+use crate::SpareRequest;
+
+/// Dials the balancers, and connects them to the applications of this node. A balancer with applications dials itself too.
+#[derive(Debug)]
+pub struct Agent {
+    /// Names the balancers.
+    pub roster: watch::Receiver<Arc<Roster>>,
+    /// The pass and the keys of this node. A change replaces all spares.
+    pub credentials: watch::Receiver<Arc<Credentials>>,
+    /// The only addresses to which the agent connects for a balancer.
+    pub apps: watch::Receiver<Arc<LocalApps>>,
+    /// The requests of balancers.
+    pub requests: broadcast::Receiver<SpareRequest>,
+    /// The address at which this node listens.
+    pub bind: SocketAddr,
+    /// Gets one task for each connection in use. These outlive the agent.
+    pub relays: TaskTracker,
+}
+
+impl Agent {
+    /// Runs until a channel is closed. Dropping the future closes the spares.
+    pub async fn run(mut self) {
+        let mut dialers = HashMap::new();
+        let mut credentials = self.credentials.get_and_update();
+        self.update(&mut dialers, &credentials);
+        loop {
+            let changed = tokio::select! {
+                biased;
+                changed = self.credentials.changed() => changed,
+                changed = self.roster.changed() => changed,
+                changed = self.apps.changed() => changed,
+                request = self.requests.recv() => match request {
+                    Ok(request) => {
+                        self.forward(&dialers, request);
+                        continue;
+                    }
+                    // The balancer repeats its request.
+                    Err(broadcast::error::RecvError::Lagged(_)) => continue,
+                    Err(broadcast::error::RecvError::Closed) => return,
+                },
+            };
+            if changed.is_err() {
+                return;
+            }
+            let newest = self.credentials.get_and_update();
+            if newest != credentials {
+                credentials = newest;
+                dialers.clear();
+            }
+            self.update(&mut dialers, &credentials);
+        }
+    }
+
+    /// Starts and ends dialers, so that each balancer in the roster has one. A balancer that is reported as down keeps
+    /// its spares and may ask for more, because the report may be false.
+    fn update(&self, dialers: &mut HashMap<SocketAddr, watch::Sender<Orders>>, credentials: &Arc<Credentials>) {
+        let (roster, has_apps) = (self.roster.get(), !self.apps.get().is_empty());
+        let mut wanted: HashMap<SocketAddr, bool> = HashMap::new();
+        for balancer in balancers(&roster) {
+            *wanted.entry(self.address_of(balancer, &roster)).or_default() |= has_apps && balancer.state.is_active();
+        }
+        dialers.retain(|address, _| wanted.contains_key(address));
+        for (address, keeps_spares) in wanted {
+            let orders = dialers.entry(address).or_insert_with(|| {
+                let (orders, receiver) = watch::channel(Orders::default());
+                let dialer = Dialer::new(address, Arc::clone(credentials), self.apps.clone(), self.relays.clone());
+                tokio::spawn(dialer.run(receiver));
+                orders
+            });
+            orders.send_if_modified(|orders| std::mem::replace(&mut orders.keeps_spares, keeps_spares) != keeps_spares);
+        }
+    }
+
+    /// Passes a request to the dialer of its sender. Ignores it if the sender is no balancer.
+    fn forward(&self, dialers: &HashMap<SocketAddr, watch::Sender<Orders>>, request: SpareRequest) {
+        let roster = self.roster.get();
+        let sender = balancers(&roster).find(|balancer| balancer.id == request.node);
+        if let Some(orders) = sender.and_then(|sender| dialers.get(&self.address_of(sender, &roster))) {
+            orders.send_modify(|orders| (orders.requests, orders.waiting) = (orders.requests + 1, request.waiting));
+        }
+    }
+
+    /// Returns where to dial a balancer. A machine often cannot reach its own public address.
+    fn address_of(&self, balancer: &Member, roster: &Roster) -> SocketAddr {
+        match self.bind.ip() {
+            _ if balancer.id != roster.me => balancer.address,
+            // A socket at `[::]` takes IPv4 too, and some machines have no `::1`.
+            IpAddr::V4(Ipv4Addr::UNSPECIFIED) | IpAddr::V6(Ipv6Addr::UNSPECIFIED) => {
+                (Ipv4Addr::LOCALHOST, self.bind.port()).into()
+            }
+            _ => self.bind,
+        }
+    }
+}
+
+fn balancers(roster: &Roster) -> impl Iterator<Item = &Member> {
+    roster.members.iter().filter(|member| member.role == Some(Role::Balancer) && member.state != MemberState::Left)
+}

@@ -1,0 +1,209 @@
+//! The spares of this node at one balancer.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, Once};
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use scrimp_model::backoff::Backoff;
+use scrimp_model::pass::Credentials;
+use scrimp_model::tunnel::LocalApps;
+use scrimp_sys::watch::Watched as _;
+use tokio::io::{AsyncBufRead as _, AsyncWrite as _};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_util::task::TaskTracker;
+use tracing::debug;
+
+use crate::DIALS_MAX;
+use crate::relay::{self, Stream};
+use crate::tls::{self, Purpose};
+use crate::tunnels::sleep_until;
+
+/// Number of spares at a balancer that uses the tunnel. Until then, one spare shows that the tunnel works.
+const SPARES: usize = 4;
+/// Age at which further spares are closed.
+const SURPLUS_AGE_MAX: Duration = Duration::from_secs(60);
+/// A spare that ends sooner counts as a failure, so that a balancer that closes each one is not dialled in a loop.
+const LIFE_MIN: Duration = Duration::from_millis(500);
+/// The delays after failures. A request of the balancer ends the delay.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+/// Timeout of the TCP connect. It allows for one lost SYN. A new connect is faster than the kernel's later retries.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
+/// Timeout of the TLS handshake. A small machine needs seconds for a burst of them.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of connections from which the usual limit of 1,024 file descriptors is raised.
+const MANY_CONNECTIONS: usize = 128;
+
+/// What the agent wants from a dialer.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Orders {
+    /// Whether to dial spares without a request.
+    pub(super) keeps_spares: bool,
+    /// How many requests the balancer has sent.
+    pub(super) requests: u64,
+    /// The number of waiting clients in the last one.
+    pub(super) waiting: u16,
+}
+
+/// A connection that waits for the balancer.
+struct Spare {
+    stream: Box<Stream>,
+    dialled: Instant,
+    /// Whether the balancer has said since that it has no spare. Then this one is dead, or about to be used.
+    is_doubted: bool,
+}
+
+impl Spare {
+    /// Closes the connection with `close_notify`, which tells the balancer that this node goes on.
+    fn close(mut self) {
+        let _ = Pin::new(&mut *self.stream).poll_shutdown(&mut Context::from_waker(Waker::noop()));
+    }
+}
+
+/// Keeps spares at one balancer.
+pub(super) struct Dialer {
+    balancer: SocketAddr,
+    credentials: Arc<Credentials>,
+    apps: watch::Receiver<Arc<LocalApps>>,
+    relays: TaskTracker,
+    orders: Orders,
+    /// The oldest first.
+    spares: VecDeque<Spare>,
+    dials: JoinSet<io::Result<Box<Stream>>>,
+    /// The number of spares to keep.
+    target: usize,
+    /// The number of failures since the last spare that worked.
+    failures: u32,
+    paused_until: Option<Instant>,
+}
+
+impl Dialer {
+    pub(super) fn new(
+        balancer: SocketAddr,
+        credentials: Arc<Credentials>,
+        apps: watch::Receiver<Arc<LocalApps>>,
+        relays: TaskTracker,
+    ) -> Self {
+        let (orders, spares, dials) = (Orders::default(), VecDeque::new(), JoinSet::new());
+        Self { balancer, credentials, apps, relays, orders, spares, dials, target: 1, failures: 0, paused_until: None }
+    }
+
+    /// Runs until the channel is closed, and then closes the spares.
+    pub(super) async fn run(mut self, mut orders: watch::Receiver<Orders>) {
+        loop {
+            let due = self.adjust(Instant::now());
+            tokio::select! {
+                changed = orders.changed() => match changed {
+                    Ok(()) => self.follow(orders.get_and_update()),
+                    Err(_) => return self.spares.drain(..).for_each(Spare::close),
+                },
+                Some(dialled) = self.dials.join_next() => self.add(dialled.unwrap_or_else(|panic| Err(panic.into()))),
+                (spare, is_used) = poll_fn(|cx| poll_spares(&mut self.spares, cx)) => self.release(spare, is_used),
+                () = sleep_until(due) => {}
+            }
+        }
+    }
+
+    /// Dials missing spares, and closes surplus ones. Returns when to call this again.
+    fn adjust(&mut self, now: Instant) -> Option<Instant> {
+        self.paused_until.take_if(|until| *until <= now);
+        if self.orders.keeps_spares && self.paused_until.is_none() {
+            let trusted = self.spares.iter().filter(|spare| !spare.is_doubted).count();
+            self.dial_up_to(self.target.saturating_sub(trusted));
+        }
+        while self.surplus_deadline().is_some_and(|due| due <= now) || self.spares.len() > DIALS_MAX + SPARES {
+            self.spares.pop_front().into_iter().for_each(Spare::close);
+        }
+        self.surplus_deadline().into_iter().chain(self.paused_until).min()
+    }
+
+    /// Returns when the oldest spare must be closed, or `None` if it is needed.
+    fn surplus_deadline(&self) -> Option<Instant> {
+        self.spares.front().filter(|_| self.spares.len() > self.target).map(|oldest| oldest.dialled + SURPLUS_AGE_MAX)
+    }
+
+    fn follow(&mut self, orders: Orders) {
+        if std::mem::replace(&mut self.orders, orders).requests != orders.requests {
+            debug!("balancer {} has no spare, and {} clients wait", self.balancer, orders.waiting);
+            self.spares.iter_mut().for_each(|spare| spare.is_doubted = true);
+            self.dial_up_to(usize::from(orders.waiting).clamp(1, DIALS_MAX));
+        }
+    }
+
+    /// Starts dials until `count` are in progress.
+    fn dial_up_to(&mut self, count: usize) {
+        if self.relays.len() + count >= MANY_CONNECTIONS {
+            raise_descriptor_limit();
+        }
+        while self.dials.len() < count {
+            self.dials.spawn(dial(self.balancer, Arc::clone(&self.credentials)));
+        }
+    }
+
+    fn add(&mut self, dialled: io::Result<Box<Stream>>) {
+        match dialled {
+            Ok(stream) => {
+                self.spares.push_back(Spare { stream, dialled: Instant::now(), is_doubted: false });
+                self.paused_until = None;
+            }
+            Err(error) => {
+                debug!("cannot dial a tunnel connection to {}: {error}", self.balancer);
+                self.pause();
+            }
+        }
+    }
+
+    /// Handles a spare that the balancer has used or that has ended.
+    fn release(&mut self, spare: Spare, is_used: bool) {
+        if !is_used && spare.dialled.elapsed() < LIFE_MIN {
+            return self.pause();
+        }
+        self.failures = 0;
+        if is_used {
+            self.target = SPARES;
+            self.relays.spawn(relay::serve(spare.stream, self.apps.get()));
+        }
+    }
+
+    fn pause(&mut self) {
+        if self.paused_until.is_none() {
+            self.paused_until = Some(Instant::now() + BACKOFF.delay(self.failures));
+            self.failures = self.failures.saturating_add(1);
+        }
+    }
+}
+
+/// Takes out a spare that has got data (`true`) or has ended (`false`).
+fn poll_spares(spares: &mut VecDeque<Spare>, cx: &mut Context<'_>) -> Poll<(Spare, bool)> {
+    // The balancer uses the newest one first.
+    let ready = spares.iter_mut().enumerate().rev().find_map(|(index, spare)| {
+        match Pin::new(&mut *spare.stream).poll_fill_buf(cx) {
+            Poll::Ready(input) => Some((index, input.is_ok_and(|bytes| !bytes.is_empty()))),
+            Poll::Pending => None,
+        }
+    });
+    ready.and_then(|(index, is_used)| Some((spares.remove(index)?, is_used))).map_or(Poll::Pending, Poll::Ready)
+}
+
+async fn dial(balancer: SocketAddr, credentials: Arc<Credentials>) -> io::Result<Box<Stream>> {
+    let tcp = timeout(CONNECT_TIMEOUT, TcpStream::connect(balancer)).await??;
+    timeout(HANDSHAKE_TIMEOUT, tls::connect(tcp, &credentials, Purpose::Spare)).await?.map(Box::new)
+}
+
+/// Raises the limit of file descriptors as far as possible. This is done late, because programs that this node starts
+/// inherit the limit, and some cannot cope with a high one.
+fn raise_descriptor_limit() {
+    static RAISED: Once = Once::new();
+    RAISED.call_once(|| {
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    });
+}

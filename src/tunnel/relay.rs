@@ -1,0 +1,191 @@
+//! Connects a spare to an application of this node, and copies the bytes in both directions.
+//!
+//! The application sees the end of a connection as it would on the direct path: `close_notify` becomes a half close, and
+//! any other end becomes a reset. An idle connection has no buffer besides that of TLS.
+
+use std::future::poll_fn;
+use std::io::{self, Write as _};
+use std::mem::MaybeUninit;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use nix::sys::socket::{setsockopt, sockopt};
+use scrimp_model::app::{Protocol, Transport};
+use scrimp_model::tunnel::{LocalAddress, LocalApps};
+use socket2::SockRef;
+use tokio::io::{AsyncBufRead as _, AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::net::{TcpSocket, TcpStream, UnixStream};
+use tracing::debug;
+
+use crate::wire::{self, Open, Status, answer};
+
+/// The backend's end of a tunnel connection.
+pub(crate) type Stream = tokio_rustls::client::TlsStream<TcpStream>;
+
+/// The size of one read from an application: 4 TLS records. No more than that waits for a slow balancer.
+const READ_BYTES: usize = 64 * 1024;
+/// Interval of the attempts to connect to a Unix socket whose listen queue is full.
+const FULL_QUEUE_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Serves a spare on which the balancer has begun to send.
+pub(crate) async fn serve(mut tls: Box<Stream>, apps: Arc<LocalApps>) {
+    let Ok(Open { app, port }) = wire::receive(&mut tls).await else { return };
+    let found = apps.get(&(app.clone(), port)).cloned();
+    drop(apps);
+    let outcome = match found {
+        None | Some((Protocol::Udp, _)) => refuse(&mut tls, Status::Unknown).await,
+        Some((protocol, LocalAddress::Ip(address))) => relay(&mut tls, protocol, connect_tcp(protocol, address)).await,
+        Some((protocol, LocalAddress::Unix(path))) => relay(&mut tls, protocol, connect_unix(&path)).await,
+    };
+    if let Err(error) = outcome {
+        debug!("a tunnel connection to {app} has failed: {error}");
+    }
+}
+
+async fn refuse(tls: &mut Stream, status: Status) -> io::Result<()> {
+    answer(tls, status).await?;
+    tls.shutdown().await
+}
+
+/// Returns the source address for a connection to an application, or `None` if the kernel may choose it.
+///
+/// Servers such as Redis obey any client from 127.0.0.1, so clients of the balancer come from 127.0.0.2. HTTP comes from
+/// 127.0.0.1, as behind a local nginx: applications accept `X-Forwarded-For` from there.
+pub(crate) fn source_for(protocol: Protocol, address: SocketAddr) -> Option<SocketAddr> {
+    let is_needed = protocol.transport() != Transport::Http && address.is_ipv4() && address.ip().is_loopback();
+    is_needed.then_some((Ipv4Addr::new(127, 0, 0, 2), 0).into())
+}
+
+async fn connect_tcp(protocol: Protocol, address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    if let Some(source) = source_for(protocol, address) {
+        // Without this option, each closed connection would block a port for a minute.
+        let _ = setsockopt(&socket, sockopt::IpBindAddressNoPort, &true);
+        socket.bind(source)?;
+    }
+    let tcp = socket.connect(address).await?;
+    // If the port is closed, a socket can connect to itself.
+    if tcp.local_addr()? == address {
+        return Err(io::ErrorKind::ConnectionRefused.into());
+    }
+    let _ = tcp.set_nodelay(true);
+    let _ = SockRef::from(&tcp).set_out_of_band_inline(true);
+    Ok(tcp)
+}
+
+/// Connects to a Unix socket. Waits while its listen queue is full, as a TCP connect does.
+async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
+    loop {
+        match UnixStream::connect(path).await {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => tokio::time::sleep(FULL_QUEUE_INTERVAL).await,
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Connects, answers the balancer, and copies until both directions have ended.
+async fn relay<A: AsyncRead + AsyncWrite + AsFd + Unpin>(
+    tls: &mut Stream,
+    protocol: Protocol,
+    connect: impl Future<Output = io::Result<A>>,
+) -> io::Result<()> {
+    let connected = tokio::select! {
+        connected = connect => connected,
+        // The balancer sends nothing before the answer, so it has given up.
+        _ = tls.fill_buf() => return Ok(()),
+    };
+    let app = match connected {
+        Ok(app) => app,
+        Err(error) => return refuse(tls, Status::Refused).await.and(Err(error)),
+    };
+    answer(tls, Status::Connected).await?;
+    tls.get_mut().1.set_buffer_limit(None);
+    let mut relay = Relay { tls, app, upload: Flow::Open, download: Flow::Open, write_error: None };
+    match poll_fn(|cx| relay.poll(cx)).await {
+        // The balancer closes idle HTTP connections without `close_notify`. HTTP itself shows if a request is complete.
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && protocol.transport() == Transport::Http => Ok(()),
+        outcome => outcome.inspect_err(|_| relay.reset()),
+    }
+}
+
+/// The state of one direction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Flow {
+    Open,
+    /// The sender has ended its data, and the receiver must still be told.
+    Closing,
+    Closed,
+}
+
+/// A tunnel connection and its connection to the application.
+struct Relay<'a, A> {
+    tls: &'a mut Stream,
+    app: A,
+    /// From the balancer to the application.
+    upload: Flow,
+    /// From the application to the balancer.
+    download: Flow,
+    /// Why the application takes no more data. What it has sent before is still delivered.
+    write_error: Option<io::Error>,
+}
+
+impl<A: AsyncRead + AsyncWrite + AsFd + Unpin> Relay<'_, A> {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let upload = self.poll_upload(cx)?;
+        ready!(self.poll_download(cx))?;
+        upload.map(|()| self.write_error.take().map_or(Ok(()), Err))
+    }
+
+    fn poll_upload(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.upload == Flow::Open {
+            let bytes = ready!(Pin::new(&mut *self.tls).poll_fill_buf(cx))?;
+            if bytes.is_empty() {
+                self.upload = Flow::Closing;
+                break;
+            }
+            match ready!(Pin::new(&mut self.app).poll_write(cx, bytes)) {
+                Ok(count) => Pin::new(&mut *self.tls).consume(count),
+                Err(error) => (self.upload, self.write_error) = (Flow::Closed, Some(error)),
+            }
+        }
+        if self.upload == Flow::Closing {
+            // If this fails, reading fails too.
+            let _ = ready!(Pin::new(&mut self.app).poll_shutdown(cx));
+            self.upload = Flow::Closed;
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_download(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut room = [MaybeUninit::uninit(); READ_BYTES];
+        while self.download == Flow::Open {
+            ready!(Pin::new(&mut *self.tls).poll_flush(cx))?;
+            let mut buffer = ReadBuf::uninit(&mut room);
+            ready!(Pin::new(&mut self.app).poll_read(cx, &mut buffer))?;
+            match buffer.filled() {
+                [] => self.download = Flow::Closing,
+                bytes => self.tls.get_mut().1.writer().write_all(bytes)?,
+            }
+        }
+        // The kernel reports a reset only once. If the write has got it, the end of the data is no half close.
+        if let Some(reset) = self.write_error.take_if(|error| error.kind() == io::ErrorKind::ConnectionReset) {
+            return Poll::Ready(Err(reset));
+        }
+        if self.download == Flow::Closing {
+            ready!(Pin::new(&mut *self.tls).poll_shutdown(cx))?;
+            self.download = Flow::Closed;
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Makes both sockets send a reset when they are closed.
+    fn reset(&self) {
+        let _ = SockRef::from(&self.app).set_linger(Some(Duration::ZERO));
+        let _ = SockRef::from(self.tls.get_ref().0).set_linger(Some(Duration::ZERO));
+    }
+}

@@ -1,0 +1,117 @@
+//! The TCP socket below a tunnel connection.
+
+use std::io::{self, IoSlice};
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use scrimp_model::pass::BackendKey;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+
+/// Some routers forget a connection after 20 s of silence. A lost probe is repeated before that, after 19 s. A peer that
+/// answers no probe is given up after 55 s.
+const KEEPALIVE: TcpKeepalive =
+    TcpKeepalive::new().with_time(Duration::from_secs(15)).with_interval(Duration::from_secs(4)).with_retries(10);
+
+/// Sets `TCP_NODELAY` and TCP keepalive.
+pub(crate) fn set_options(tcp: &TcpStream) {
+    // A connection works without these options too.
+    let _ = tcp.set_nodelay(true);
+    let _ = SockRef::from(tcp).set_tcp_keepalive(&KEEPALIVE);
+}
+
+/// A connection of a balancer to an application, through the tunnel.
+pub type Connection = tokio_rustls::TlsStream<Socket>;
+
+/// The socket of a [`Connection`].
+#[derive(Debug)]
+pub struct Socket {
+    /// The connection to the backend.
+    pub tcp: TcpStream,
+    /// Its entry in the balancer's table.
+    pub in_use: InUse,
+}
+
+/// Lets the balancer cut a connection that is in use. Keep it beside the socket: it holds a second file descriptor, so
+/// the connection stays open until both are dropped.
+#[derive(Debug)]
+pub struct InUse(pub(crate) Arc<Handle>);
+
+impl InUse {
+    /// Whether the connection must not be reused for another request. The backend has a new address or key since, or
+    /// another connection to it was dead.
+    #[must_use]
+    pub fn is_stale(&self) -> bool {
+        self.0.is_stale.load(Ordering::Relaxed)
+    }
+}
+
+/// Where a connection came from, and the key that it has proved.
+#[derive(Debug, Clone)]
+pub(crate) struct Source {
+    pub(crate) ip: IpAddr,
+    pub(crate) key: BackendKey,
+}
+
+/// Controls a connection from another thread.
+#[derive(Debug)]
+pub(crate) struct Handle {
+    socket: std::net::TcpStream,
+    pub(crate) source: Source,
+    is_stale: AtomicBool,
+}
+
+impl Handle {
+    pub(crate) fn new(socket: std::net::TcpStream, source: Source) -> Self {
+        Self { socket, source, is_stale: AtomicBool::new(false) }
+    }
+
+    pub(crate) fn mark_stale(&self) {
+        self.is_stale.store(true, Ordering::Relaxed);
+    }
+
+    /// Resets the connection. Both its user and the backend get `ECONNRESET`: see `AF_UNSPEC` in connect(2).
+    pub(crate) fn cut(&self) {
+        self.mark_stale();
+        if rustix::net::connect_unspec(&self.socket).is_err() {
+            let _ = self.socket.shutdown(std::net::Shutdown::Both);
+        }
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tcp).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.tcp).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.tcp).poll_write_vectored(cx, pieces)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tcp).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tcp).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,418 @@
+//! Tests of a balancer's tunnels and a backend's agent, connected over loopback.
+
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use scrimp_model::app::Protocol;
+use scrimp_model::key::ClusterKey;
+use scrimp_model::member::{NodeId, Reach, Roster};
+use scrimp_model::name::Port;
+use scrimp_model::pass::{BackendKey, Credentials, IssuedName, Origin, Pass, Removals};
+use scrimp_model::tunnel::{LocalAddress, LocalApps, TunnelTarget};
+use socket2::{SockFilter, SockRef};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
+use tokio::sync::{broadcast, watch};
+use tokio::task::JoinSet;
+use tokio_util::task::TaskTracker;
+
+use crate::tls::{self, Accepted, Purpose, Refusal};
+use crate::{Agent, Connection, SpareRequest, Tunnels, relay};
+
+const KEY: ClusterKey = ClusterKey([1; 32]);
+const NEW_KEY: ClusterKey = ClusterKey([2; 32]);
+const PORT: Port = Port::new(8080).unwrap();
+const PATIENCE: Duration = Duration::from_secs(30);
+
+pub(crate) fn invited(name: &str) -> Credentials {
+    let node = IssuedName { name: name.parse().unwrap(), generation: 0 };
+    let pass = Arc::new(Pass { id: [7; 16], node, origin: Origin::Invitation, domains: None });
+    Credentials { key: BackendKey::of(pass.digest(), &KEY), pass, cluster_keys: Vec::new() }
+}
+
+fn holder(keys: &[ClusterKey]) -> Credentials {
+    Credentials::self_issued(keys, &"lb".parse().unwrap(), ([127, 0, 0, 1], 1).into())
+}
+
+fn removed(name: &str) -> Removals {
+    Removals([(name.parse().unwrap(), 1)].into())
+}
+
+async fn patiently<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(PATIENCE, future).await.expect("this has taken too long")
+}
+
+async fn listen() -> (TcpListener, SocketAddr) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    (listener, address)
+}
+
+async fn handshake(
+    node: &Credentials,
+    balancer: &Credentials,
+    removals: &Removals,
+) -> (std::io::Result<relay::Stream>, std::io::Result<Accepted>) {
+    let (listener, address) = listen().await;
+    let connect = async { tls::connect(TcpStream::connect(address).await.unwrap(), node, Purpose::Request).await };
+    let accept = async { tls::accept(listener.accept().await.unwrap().0, balancer, removals).await };
+    patiently(async { tokio::join!(connect, accept) }).await
+}
+
+async fn exchange(a: &mut (impl AsyncRead + AsyncWrite + Unpin), b: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
+    a.write_u8(1).await.unwrap();
+    assert_eq!(patiently(b.read_u8()).await.unwrap(), 1);
+    b.write_u8(2).await.unwrap();
+    assert_eq!(patiently(a.read_u8()).await.unwrap(), 2);
+}
+
+async fn error_of(stream: &mut (impl AsyncRead + Unpin)) -> ErrorKind {
+    patiently(stream.read_to_end(&mut Vec::new())).await.unwrap_err().kind()
+}
+
+/// A balancer, and a backend with the application `web`.
+struct Pair {
+    tunnels: Arc<Tunnels>,
+    target: TunnelTarget,
+    app: TcpListener,
+    apps: watch::Sender<Arc<LocalApps>>,
+    credentials: watch::Sender<Arc<Credentials>>,
+    /// The roster of the balancer.
+    roster: watch::Sender<Arc<Roster>>,
+    /// The highest number of waiting clients in a request for spares.
+    most_waiting: Arc<AtomicUsize>,
+    _tasks: JoinSet<()>,
+}
+
+impl Pair {
+    async fn start(protocol: Protocol) -> Self {
+        let ((listener, address), (app, app_address)) = (listen().await, listen().await);
+        let (tunnels, credentials, mut tasks) = (Arc::<Tunnels>::default(), invited("web-1"), JoinSet::new());
+        let mut roster = Roster::of_one(app_address, protocol, PORT, Reach::Answers);
+        (roster.members[0].address, roster.members[1].pass) = (address, Some(Arc::clone(&credentials.pass)));
+        let node = credentials.pass.digest();
+        let target = TunnelTarget { node, app: "web".parse().unwrap(), port: PORT, node_address: app_address };
+        let apps = LocalApps::from([((target.app.clone(), PORT), (protocol, LocalAddress::Ip(app_address)))]);
+        let (apps, credentials) = (watch::Sender::new(Arc::new(apps)), watch::Sender::new(Arc::new(credentials)));
+        let (requests, receiver) = broadcast::channel(16);
+        let (own_roster, own_roster_rx) = watch::channel(Arc::new(Roster { me: NodeId(1), ..roster.clone() }));
+        let agent = Agent {
+            roster: own_roster_rx,
+            credentials: credentials.subscribe(),
+            apps: apps.subscribe(),
+            requests: receiver,
+            bind: app_address,
+            relays: TaskTracker::new(),
+        };
+        tasks.spawn(async move {
+            agent.run().await;
+            drop(own_roster);
+        });
+        let (roster, most_waiting) = (watch::Sender::new(Arc::new(roster)), Arc::new(AtomicUsize::new(0)));
+        let most = Arc::clone(&most_waiting);
+        tasks.spawn(Arc::clone(&tunnels).run(roster.subscribe(), move |all| {
+            for request in all {
+                most.fetch_max(request.waiting.into(), Ordering::Relaxed);
+                let _ = requests.send(SpareRequest { node: NodeId(0), ..request });
+            }
+        }));
+        tasks.spawn(accept_spares(listener, Arc::clone(&tunnels)));
+        let pair = Self { tunnels, target, app, apps, credentials, roster, most_waiting, _tasks: tasks };
+        pair.wait_until_connected(true).await;
+        pair
+    }
+
+    async fn wait_until_connected(&self, is_connected: bool) {
+        let mut connected = self.tunnels.connected();
+        patiently(connected.wait_for(|all| all.contains(&self.target.node) == is_connected)).await.unwrap();
+    }
+
+    async fn open(&self) -> (Connection, TcpStream) {
+        let client = patiently(self.tunnels.open(&self.target)).await.unwrap();
+        (client, patiently(self.app.accept()).await.unwrap().0)
+    }
+
+    async fn open_error(&self, target: &TunnelTarget) -> ErrorKind {
+        patiently(self.tunnels.open(target)).await.unwrap_err().kind()
+    }
+
+    /// Makes a spare by hand, and returns the backend's end of it.
+    async fn add_spare(&self) -> relay::Stream {
+        let (stream, accepted) = handshake(&invited("web-1"), &holder(&[KEY]), &Removals::default()).await;
+        self.tunnels.add_spare(accepted.unwrap());
+        stream.unwrap()
+    }
+}
+
+async fn accept_spares(listener: TcpListener, tunnels: Arc<Tunnels>) {
+    loop {
+        let ((tcp, _), tunnels) = (listener.accept().await.unwrap(), Arc::clone(&tunnels));
+        tokio::spawn(async move {
+            if let Ok(accepted) = tls::accept(tcp, &holder(&[NEW_KEY, KEY]), &Removals::default()).await {
+                tunnels.add_spare(accepted);
+            }
+        });
+    }
+}
+
+#[tokio::test]
+async fn handshake_proves_the_pass_and_sets_keepalive() {
+    let node = invited("web-1");
+    let (stream, accepted) = handshake(&node, &holder(&[KEY]), &removed("web-2")).await;
+    let (mut stream, mut accepted) = (stream.unwrap(), accepted.unwrap());
+    assert_eq!((&accepted.pass, accepted.purpose), (&node.pass, Purpose::Request));
+    exchange(&mut stream, &mut accepted.stream).await;
+    for tcp in [stream.get_ref().0, accepted.stream.get_ref().0] {
+        let socket = SockRef::from(tcp);
+        assert!(socket.keepalive().unwrap() && tcp.nodelay().unwrap());
+        assert_eq!(socket.tcp_keepalive_time().unwrap(), Duration::from_secs(15));
+    }
+}
+
+#[tokio::test]
+async fn one_shared_cluster_key_is_enough() {
+    let lists: [&[ClusterKey]; 4] = [&[KEY], &[NEW_KEY], &[KEY, NEW_KEY], &[NEW_KEY, KEY]];
+    for (node, balancer) in lists.into_iter().flat_map(|node| lists.map(|balancer| (node, balancer))) {
+        let (stream, accepted) = handshake(&holder(node), &holder(balancer), &Removals::default()).await;
+        let is_shared = node.iter().any(|key| balancer.contains(key));
+        assert_eq!((stream.is_ok(), accepted.is_ok()), (is_shared, is_shared));
+    }
+}
+
+#[tokio::test]
+async fn wrong_key_or_pass_is_refused() {
+    let (node, balancer) = (invited("web-1"), holder(&[KEY]));
+    let impostor = Credentials { pass: invited("web-2").pass, ..node.clone() };
+    for (node, balancer, removals, expected) in [
+        (&node, &holder(&[NEW_KEY]), Removals::default(), Refusal::UnknownKey),
+        (&impostor, &balancer, Removals::default(), Refusal::UnknownKey),
+        (&node, &invited("web-2"), Removals::default(), Refusal::UnknownKey),
+        (&node, &balancer, removed("web-1"), Refusal::Removed),
+    ] {
+        let (stream, accepted) = handshake(node, balancer, &removals).await;
+        assert_eq!([stream.unwrap_err(), accepted.unwrap_err()].map(|error| Refusal::of(&error)), [Some(expected); 2]);
+    }
+}
+
+#[tokio::test]
+async fn large_transfers_and_half_closes_pass() {
+    async fn send_and_receive(stream: impl AsyncRead + AsyncWrite, bytes: &[u8]) {
+        let ((mut reader, mut writer), mut received) = (tokio::io::split(stream), Vec::new());
+        let send = async { writer.write_all(bytes).await.and(writer.shutdown().await) };
+        tokio::try_join!(send, reader.read_to_end(&mut received)).unwrap();
+        assert!(received == bytes);
+    }
+    let pair = Pair::start(Protocol::Tcp).await;
+    let bytes: Vec<u8> = (0..=250).cycle().take(8 << 20).collect();
+    let (client, app) = pair.open().await;
+    patiently(async { tokio::join!(send_and_receive(client, &bytes), send_and_receive(app, &bytes)) }).await;
+
+    let (mut client, mut app) = pair.open().await;
+    client.shutdown().await.unwrap();
+    assert_eq!(patiently(app.read(&mut [0])).await.unwrap(), 0);
+    app.write_u8(5).await.unwrap();
+    assert_eq!(patiently(client.read_u8()).await.unwrap(), 5);
+
+    let (mut client, mut app) = pair.open().await;
+    app.shutdown().await.unwrap();
+    assert_eq!(patiently(client.read(&mut [0])).await.unwrap(), 0);
+    client.write_u8(6).await.unwrap();
+    assert_eq!(patiently(app.read_u8()).await.unwrap(), 6);
+}
+
+#[tokio::test]
+async fn other_ends_become_resets() {
+    let pair = Pair::start(Protocol::Tcp).await;
+    let (client, mut app) = pair.open().await;
+    drop(client);
+    assert_eq!(error_of(&mut app).await, ErrorKind::ConnectionReset);
+
+    let (mut client, mut app) = pair.open().await;
+    app.write_u8(7).await.unwrap();
+    SockRef::from(&app).set_linger(Some(Duration::ZERO)).unwrap();
+    drop(app);
+    assert_eq!(patiently(client.read_u8()).await.unwrap(), 7);
+    assert_eq!(error_of(&mut client).await, ErrorKind::ConnectionReset);
+}
+
+#[tokio::test]
+async fn only_http_comes_from_localhost_and_closes_quietly() {
+    for (protocol, source) in
+        [(Protocol::Tcp, "127.0.0.2"), (Protocol::Tls, "127.0.0.2"), (Protocol::Http, "127.0.0.1")]
+    {
+        let pair = Pair::start(protocol).await;
+        let (client, mut app) = pair.open().await;
+        assert_eq!(app.peer_addr().unwrap().ip().to_string(), source);
+        drop(client);
+        assert_eq!(patiently(app.read(&mut [0])).await.is_ok(), protocol == Protocol::Http);
+    }
+}
+
+#[tokio::test]
+async fn backend_connects_only_to_its_own_applications() {
+    let pair = Pair::start(Protocol::Http).await;
+    let real_port = Port::new(pair.app.local_addr().unwrap().port()).unwrap();
+    for target in [
+        TunnelTarget { port: real_port, ..pair.target.clone() },
+        TunnelTarget { app: "other".parse().unwrap(), ..pair.target.clone() },
+    ] {
+        assert_eq!(pair.open_error(&target).await, ErrorKind::ConnectionRefused);
+    }
+    let stranger = TunnelTarget { node: invited("web-2").pass.digest(), ..pair.target.clone() };
+    assert_eq!(pair.open_error(&stranger).await, ErrorKind::HostUnreachable);
+}
+
+#[tokio::test]
+async fn unix_socket_is_refused_until_it_listens() {
+    let (pair, directory) = (Pair::start(Protocol::Http).await, tempfile::tempdir().unwrap());
+    let path = directory.path().join("web.sock");
+    let entry = ((pair.target.app.clone(), PORT), (Protocol::Http, LocalAddress::Unix(path.clone())));
+    pair.apps.send_replace(Arc::new([entry].into()));
+    assert_eq!(pair.open_error(&pair.target).await, ErrorKind::ConnectionRefused);
+    let listener = UnixListener::bind(path).unwrap();
+    let mut client = patiently(pair.tunnels.open(&pair.target)).await.unwrap();
+    exchange(&mut client, &mut listener.accept().await.unwrap().0).await;
+}
+
+#[tokio::test]
+async fn burst_asks_for_more_spares() {
+    let (pair, mut clients) = (Pair::start(Protocol::Http).await, JoinSet::new());
+    for _ in 0..50 {
+        let (tunnels, target) = (Arc::clone(&pair.tunnels), pair.target.clone());
+        clients.spawn(async move { tunnels.open(&target).await.unwrap() });
+    }
+    assert_eq!(patiently(clients.join_all()).await.len(), 50);
+    assert!(pair.most_waiting.load(Ordering::Relaxed) >= 40);
+}
+
+#[tokio::test]
+async fn connection_belongs_to_the_runtime_that_opens_it() {
+    let pair = Pair::start(Protocol::Tcp).await;
+    let (tunnels, target) = (Arc::clone(&pair.tunnels), pair.target.clone());
+    let ((opened, is_opened), (ended, end)) = (tokio::sync::oneshot::channel(), std::sync::mpsc::channel());
+    std::thread::spawn(move || {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+            let mut client = tunnels.open(&target).await.unwrap();
+            opened.send(()).unwrap();
+            ended.send(error_of(&mut client).await).unwrap();
+        });
+    });
+    patiently(is_opened).await.unwrap();
+    pair.tunnels.cut(pair.target.node);
+    // This blocks the runtime that has accepted the connection.
+    assert_eq!(end.recv_timeout(PATIENCE), Ok(ErrorKind::ConnectionReset));
+}
+
+#[tokio::test]
+async fn dead_spares_are_replaced_within_the_same_connect() {
+    let pair = Pair::start(Protocol::Http).await;
+    let (mut before, mut app_before) = pair.open().await;
+    let dead = pair.add_spare().await;
+    // This filter drops all packets (`BPF_RET`, 0 bytes), as a router does that has forgotten the connection.
+    SockRef::from(dead.get_ref().0).attach_filter(&[SockFilter::new(6, 0, 0, 0)]).unwrap();
+    let (mut client, mut app) = pair.open().await;
+    exchange(&mut client, &mut app).await;
+    assert!(!client.get_ref().0.in_use.is_stale());
+    assert!(before.get_ref().0.in_use.is_stale());
+    exchange(&mut before, &mut app_before).await;
+}
+
+#[tokio::test]
+async fn slow_backend_is_not_taken_for_dead() {
+    let pair = Pair::start(Protocol::Http).await;
+    let (before, _app) = pair.open().await;
+    let slow = Box::new(pair.add_spare().await);
+    let apps = scrimp_sys::watch::Watched::get(&pair.apps);
+    tokio::spawn(async move {
+        tokio::time::sleep(Duration::from_millis(2500)).await;
+        relay::serve(slow, apps).await;
+    });
+    pair.open().await;
+    assert!(!before.get_ref().0.in_use.is_stale());
+}
+
+#[tokio::test]
+async fn removal_and_deleted_key_cut_connections() {
+    for (keys, removals) in [([KEY], removed("web-1")), ([NEW_KEY], Removals::default())] {
+        let pair = Pair::start(Protocol::Http).await;
+        let (mut client, mut app) = pair.open().await;
+        pair.tunnels.restrict(Arc::new(holder(&[NEW_KEY, KEY])), Arc::new(removed("web-2")));
+        exchange(&mut client, &mut app).await;
+        pair.tunnels.restrict(Arc::new(holder(&keys)), Arc::new(removals));
+        assert_eq!([error_of(&mut client).await, error_of(&mut app).await], [ErrorKind::ConnectionReset; 2]);
+        assert_eq!(pair.open_error(&pair.target).await, ErrorKind::HostUnreachable);
+        pair.wait_until_connected(false).await;
+    }
+}
+
+#[tokio::test]
+async fn new_key_replaces_spares_without_a_gap() {
+    let pair = Pair::start(Protocol::Http).await;
+    let ((mut before, mut app), connected) = (pair.open().await, pair.tunnels.connected());
+    let key = BackendKey::of(pair.target.node, &NEW_KEY);
+    pair.credentials.send_replace(Arc::new(Credentials { key, ..invited("web-1") }));
+    patiently(async {
+        while !before.get_ref().0.in_use.is_stale() {
+            pair.open().await;
+        }
+    })
+    .await;
+    exchange(&mut before, &mut app).await;
+    assert!(!connected.has_changed().unwrap());
+}
+
+#[tokio::test]
+async fn new_address_cuts_only_after_a_spare_from_there() {
+    let pair = Pair::start(Protocol::Http).await;
+    let (mut client, mut app) = pair.open().await;
+    let new = SocketAddr::from(([127, 0, 0, 9], 0));
+    pair.roster.send_modify(|roster| Arc::make_mut(roster).members[1].address = new);
+    patiently(async {
+        while !client.get_ref().0.in_use.is_stale() {
+            pair.open().await;
+        }
+    })
+    .await;
+    exchange(&mut client, &mut app).await;
+
+    let ((listener, address), socket) = (listen().await, tokio::net::TcpSocket::new_v4().unwrap());
+    socket.bind(new).unwrap();
+    tokio::spawn(accept_spares(listener, Arc::clone(&pair.tunnels)));
+    let _spare = tls::connect(socket.connect(address).await.unwrap(), &invited("web-1"), Purpose::Spare).await.unwrap();
+    assert_eq!(error_of(&mut client).await, ErrorKind::ConnectionReset);
+}
+
+#[tokio::test]
+async fn exit_of_the_backend_ends_its_tunnel() {
+    let (tunnels, node) = (Arc::<Tunnels>::default(), invited("web-1"));
+    let (stream, accepted) = handshake(&node, &holder(&[KEY]), &Removals::default()).await;
+    tunnels.add_spare(accepted.unwrap());
+    let mut connected = tunnels.connected();
+    assert!(connected.wait_for(|all| all.contains(&node.pass.digest())).await.is_ok());
+    drop(stream);
+    patiently(connected.wait_for(|all| all.is_empty())).await.unwrap();
+}
+
+#[tokio::test]
+async fn surplus_spares_of_one_node_are_closed() {
+    let pair = Pair::start(Protocol::Http).await;
+    let mut spares = Vec::new();
+    for _ in 0..17 {
+        spares.push(pair.add_spare().await);
+    }
+    assert_eq!(error_of(&mut spares[0]).await, ErrorKind::UnexpectedEof);
+}
+
+#[tokio::test]
+async fn closing_the_spares_keeps_connections_in_use() {
+    let pair = Pair::start(Protocol::Http).await;
+    let (mut client, mut app) = pair.open().await;
+    pair.tunnels.close_spares();
+    assert_eq!(error_of(&mut pair.add_spare().await).await, ErrorKind::UnexpectedEof);
+    assert_eq!(pair.open_error(&pair.target).await, ErrorKind::NotConnected);
+    exchange(&mut client, &mut app).await;
+    pair.wait_until_connected(true).await;
+}

@@ -1,0 +1,183 @@
+//! TLS 1.3 between a node and a balancer. Both sides prove that they know the node's backend key.
+//!
+//! The backend key yields two Ed25519 keys, one for each side. They are sent as raw public keys (RFC 7250). The SNI has
+//! the digest of the node's pass, from which the balancer derives the backend key. The pass itself follows encrypted.
+//! Sessions are never resumed, so each connection is checked against the present keys and removals.
+
+mod keys;
+
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
+use std::{fmt, io};
+
+use rustls::client::Resumption;
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::server::{Acceptor, AlwaysResolvesServerRawPublicKeys, NoServerSessionStorage};
+use rustls::{AlertDescription, ClientConfig, ServerConfig, ServerConnection, version};
+use scrimp_model::pass::{BackendKey, Credentials, Pass, Removals};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor, TlsConnector, client, server};
+
+#[cfg(feature = "testing")]
+pub(crate) use self::keys::check_server_name;
+use self::keys::{BalancerSide, Name, NodeSide};
+use crate::socket;
+use crate::wire::{self, Hello, Status};
+
+/// The first byte of each TLS connection: the record type `handshake` (RFC 8446, 5.1).
+pub const FIRST_BYTE: u8 = 22;
+
+/// The record with the fatal alert `access_denied` (RFC 8446, 6).
+const ACCESS_DENIED: [u8; 7] = [21, 3, 3, 0, 2, 2, 49];
+
+/// Only X25519 is offered, so that the client computes one key share.
+static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+    Arc::new(CryptoProvider { kx_groups: vec![aws_lc_rs::kx_group::X25519], ..aws_lc_rs::default_provider() })
+});
+
+/// Why a node has dialled a balancer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// The connection waits until the balancer needs an application of the node.
+    Spare = 0,
+    /// The node sends a request.
+    Request = 1,
+}
+
+/// A connection of a node that has proved its pass.
+#[derive(Debug)]
+pub struct Accepted {
+    /// The connection.
+    pub stream: server::TlsStream<TcpStream>,
+    /// The node's pass. It was not removed.
+    pub pass: Arc<Pass>,
+    /// Why the node has dialled.
+    pub purpose: Purpose,
+    /// The key that the node has proved.
+    pub(crate) key: BackendKey,
+    /// The time that the node took to answer in the handshake.
+    pub(crate) round_trip: Duration,
+}
+
+/// Why a balancer refuses a node. Both sides get it inside an error of the kind `PermissionDenied`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Refusal {
+    /// The node's key does not follow from a cluster key of the balancer. Anyone on the path can forge this answer.
+    UnknownKey,
+    /// The node was removed from the cluster.
+    Removed,
+}
+
+impl Refusal {
+    /// Returns the refusal in an error of [`connect`] or [`accept`], or `None` if the error has another cause.
+    #[must_use]
+    pub fn of(error: &io::Error) -> Option<Self> {
+        error.get_ref()?.downcast_ref().copied()
+    }
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::UnknownKey => "the balancer does not accept the node's key",
+            Self::Removed => "the node was removed from the cluster",
+        })
+    }
+}
+
+impl std::error::Error for Refusal {}
+
+impl From<Refusal> for io::Error {
+    fn from(refusal: Refusal) -> Self {
+        Self::new(io::ErrorKind::PermissionDenied, refusal)
+    }
+}
+
+/// Does the handshake with a balancer, and waits until it has accepted the pass. Has no timeout.
+///
+/// # Errors
+/// A [`Refusal`], or `InvalidData` if the other side is not a balancer of this cluster, or an error of the connection.
+pub async fn connect(
+    tcp: TcpStream,
+    credentials: &Credentials,
+    purpose: Purpose,
+) -> io::Result<client::TlsStream<TcpStream>> {
+    socket::set_options(&tcp);
+    let side = Arc::new(NodeSide::new(credentials)?);
+    let name = side.name.to_string().try_into().map_err(io::Error::other)?;
+    let mut config = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
+        .with_protocol_versions(&[&version::TLS13])
+        .map_err(io::Error::other)?
+        .dangerous()
+        .with_custom_certificate_verifier(side.clone())
+        .with_client_cert_resolver(side);
+    config.resumption = Resumption::disabled();
+    let mut stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await.map_err(explain)?;
+    wire::send(&mut stream, &Hello { purpose, pass: Pass::clone(&credentials.pass) }).await?;
+    match wire::receive_answer(&mut stream).await? {
+        Status::Connected => Ok(stream),
+        Status::Refused => Err(Refusal::Removed.into()),
+        Status::Unknown => Err(wire::malformed()),
+    }
+}
+
+/// Turns the alert of a balancer that does not know the key into a [`Refusal`].
+fn explain(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        Some(rustls::Error::AlertReceived(AlertDescription::AccessDenied)) => Refusal::UnknownKey.into(),
+        _ => error,
+    }
+}
+
+/// Does the handshake as a balancer, and checks the pass. Has no timeout. A client that knows no valid SNI costs no
+/// public key operation.
+///
+/// # Errors
+/// A [`Refusal`], or `InvalidData` for a malformed or forged handshake, or an error of the connection.
+pub async fn accept(tcp: TcpStream, credentials: &Credentials, removals: &Removals) -> io::Result<Accepted> {
+    socket::set_options(&tcp);
+    let mut start = LazyConfigAcceptor::new(Acceptor::default(), tcp).await?;
+    let name = start.client_hello().server_name().and_then(Name::parse);
+    let Some((digest, key)) = name.and_then(|name| Some((name.pass, name.find_key(&credentials.cluster_keys)?))) else {
+        let _ = start.io.write_all(&ACCESS_DENIED).await;
+        return Err(Refusal::UnknownKey.into());
+    };
+    let began = Instant::now();
+    let mut stream = start.into_stream(server_config(&key)?).await?;
+    let round_trip = began.elapsed();
+    let Hello { purpose, pass } = wire::receive(&mut stream).await?;
+    if pass.digest() != digest {
+        return Err(wire::malformed());
+    }
+    if removals.revokes(&pass) {
+        let _ = wire::answer(&mut stream, Status::Refused).await;
+        return Err(Refusal::Removed.into());
+    }
+    wire::answer(&mut stream, Status::Connected).await?;
+    Ok(Accepted { stream, pass: Arc::new(pass), purpose, key, round_trip })
+}
+
+fn server_config(key: &BackendKey) -> io::Result<Arc<ServerConfig>> {
+    let side = Arc::new(BalancerSide::new(key)?);
+    let own_key = Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::clone(&side.keys.balancer)));
+    let mut config = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
+        .with_protocol_versions(&[&version::TLS13])
+        .map_err(io::Error::other)?
+        .with_client_cert_verifier(side)
+        .with_cert_resolver(own_key);
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    Ok(Arc::new(config))
+}
+
+/// Continues an established session on `socket`. tokio-rustls cannot put a stream together from its parts, so this
+/// replaces the session of a new stream. Nothing is sent or received.
+pub(crate) async fn reassemble<S>(socket: S, session: ServerConnection) -> io::Result<server::TlsStream<S>>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    static UNUSED: LazyLock<Arc<ServerConfig>> =
+        LazyLock::new(|| server_config(&BackendKey([0; 32])).expect("any 32 bytes are a valid key"));
+    TlsAcceptor::from(Arc::clone(&UNUSED)).accept_with(socket, |new| *new = session).await
+}

@@ -1,0 +1,293 @@
+//! The balancer's side of the tunnel: keeps the spare connections of all backends, and opens connections to applications.
+
+mod link;
+mod spare;
+
+use std::collections::{HashMap, HashSet};
+use std::future::{pending, poll_fn};
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::Poll;
+use std::time::Instant;
+
+use scrimp_model::member::{Member, MemberState, Reach, Roster};
+use scrimp_model::pass::{BackendKey, Credentials, Pass, PassDigest, Removals};
+use scrimp_model::tunnel::TunnelTarget;
+use scrimp_sys::watch::Watched as _;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::sync::{Notify, oneshot, watch};
+use tokio_rustls::TlsStream;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::debug;
+
+use self::link::Link;
+use self::spare::Spare;
+use crate::socket::{Connection, Handle, InUse, Socket};
+use crate::tls::Accepted;
+use crate::wire::{Open, Status};
+use crate::{SpareRequest, tls};
+
+/// Maximum number of nodes with a tunnel. The gossip accepts no more members either.
+const NODES_MAX: usize = 4096;
+/// Maximum number of spares that one connect tries. A backend may close all of its usual 4 at the same moment.
+const ATTEMPTS_MAX: usize = 8;
+
+/// The tunnels of a balancer. All threads share them.
+#[derive(Debug, Default)]
+pub struct Tunnels {
+    state: Mutex<State>,
+    connected: watch::Sender<Arc<HashSet<PassDigest>>>,
+    /// Wakes [`Tunnels::run`] when a node has no spare left.
+    shortage: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    links: HashMap<PassDigest, Link>,
+    /// The arguments of the last call of [`Tunnels::restrict`].
+    rules: Option<(Arc<Credentials>, Arc<Removals>)>,
+    is_closed: bool,
+    last_spare_id: u64,
+}
+
+impl State {
+    /// Whether a pass and its key are still valid. They may have been revoked during the handshake.
+    fn accepts(&self, pass: &Pass, node: PassDigest, key: &BackendKey) -> bool {
+        self.rules.as_ref().is_none_or(|rules| is_valid(rules, pass, node, key))
+    }
+}
+
+fn is_valid(rules: &(Arc<Credentials>, Arc<Removals>), pass: &Pass, node: PassDigest, key: &BackendKey) -> bool {
+    let (credentials, removals) = rules;
+    !removals.revokes(pass) && credentials.cluster_keys.iter().any(|cluster| BackendKey::of(node, cluster) == *key)
+}
+
+impl Tunnels {
+    /// Keeps a connection until [`Tunnels::open`] needs it. A task on the present runtime notices if it ends before.
+    pub fn add_spare(self: &Arc<Self>, accepted: Accepted) {
+        let node = accepted.pass.digest();
+        let Ok(spare) = Spare::new(accepted) else { return };
+        let mut state = self.lock();
+        let is_full = state.links.len() >= NODES_MAX && !state.links.contains_key(&node);
+        if state.is_closed || is_full || !state.accepts(&spare.pass, node, &spare.source.key) {
+            return;
+        }
+        state.last_spare_id += 1;
+        let id = state.last_spare_id;
+        let watcher = || AbortOnDropHandle::new(tokio::spawn(watch_spare(Arc::downgrade(self), node, id)));
+        self.change(node, state.links.entry(node).or_default(), |link| link.add(spare, id, watcher));
+    }
+
+    /// Connects to an application. The connection belongs to the caller's runtime. Has no timeout.
+    ///
+    /// # Errors
+    /// The application has got no data. The kind is `ConnectionRefused` if the backend cannot connect to it or does not
+    /// offer it, `HostUnreachable` if the backend has no tunnel, and `NotConnected` after [`Tunnels::close_spares`].
+    pub async fn open(&self, target: &TunnelTarget) -> io::Result<Connection> {
+        self.open_with(target, |tcp, in_use| Socket { tcp, in_use }).await
+    }
+
+    /// Like [`Tunnels::open`], with the caller's own type of socket below TLS. It must keep the [`InUse`], and leave
+    /// TCP keepalive as it is.
+    ///
+    /// # Errors
+    /// As for [`Tunnels::open`].
+    pub async fn open_with<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        target: &TunnelTarget,
+        wrap: impl FnOnce(TcpStream, InUse) -> S,
+    ) -> io::Result<TlsStream<S>> {
+        let open = Open { app: target.app.clone(), port: target.port };
+        for _ in 0..ATTEMPTS_MAX {
+            let mut spare = self.take(target.node).await?;
+            let began = Instant::now();
+            let in_use = self.register(target.node, &mut spare)?;
+            let text = match spare.ask(&open).await {
+                Ok(Status::Connected) => {
+                    let (tcp, session) = spare.stream.into_inner();
+                    return Ok(tls::reassemble(wrap(tcp, in_use), session).await?.into());
+                }
+                Ok(Status::Refused) => "the application has refused the connection",
+                Ok(Status::Unknown) => "the backend does not offer the application",
+                Err(loss) => {
+                    debug!("a spare of {} did not answer: {loss:?}", spare.pass.node.name);
+                    self.with_link(target.node, |link| link.record_loss(loss, began));
+                    continue;
+                }
+            };
+            return Err(io::Error::new(io::ErrorKind::ConnectionRefused, text));
+        }
+        Err(self.no_tunnel())
+    }
+
+    /// Takes a spare, or waits for the next one.
+    async fn take(&self, node: PassDigest) -> io::Result<Spare> {
+        let (sender, receiver) = oneshot::channel();
+        self.with_link(node, |link| link.take(sender));
+        receiver.await.map_err(|_| self.no_tunnel())
+    }
+
+    /// Moves a spare to the present runtime, and enters it into the table of the connections in use.
+    fn register(&self, node: PassDigest, spare: &mut Spare) -> io::Result<InUse> {
+        let handle = Arc::new(Handle::new(spare.move_here()?, spare.source.clone()));
+        let mut state = self.lock();
+        let is_valid = state.accepts(&spare.pass, node, &spare.source.key);
+        let link = state.links.get_mut(&node).filter(|_| is_valid);
+        let is_registered = link.map(|link| link.register(&handle)).is_some();
+        drop(state);
+        is_registered.then(|| InUse(handle)).ok_or_else(|| self.no_tunnel())
+    }
+
+    fn no_tunnel(&self) -> io::Error {
+        if self.is_closed() {
+            io::Error::new(io::ErrorKind::NotConnected, "a newer process has the tunnels")
+        } else {
+            io::Error::new(io::ErrorKind::HostUnreachable, "the backend has no tunnel")
+        }
+    }
+
+    /// Returns the nodes that have a tunnel. A node is in the set from its first spare. It leaves the set when its
+    /// process has ended, or when it has had no spare for 5 s.
+    #[must_use]
+    pub fn connected(&self) -> watch::Receiver<Arc<HashSet<PassDigest>>> {
+        self.connected.subscribe()
+    }
+
+    /// Closes the spares of a node, and resets its connections that are in use.
+    pub fn cut(&self, node: PassDigest) {
+        self.with_link(node, |link| {
+            link.cut(|_, _| true);
+            link.close();
+        });
+    }
+
+    /// Cuts the connections of removed nodes and of deleted cluster keys, and takes no more of them.
+    pub fn restrict(&self, credentials: Arc<Credentials>, removals: Arc<Removals>) {
+        let (mut state, rules) = (self.lock(), (credentials, removals));
+        for (node, link) in &mut state.links {
+            link.cut(|pass, source| !is_valid(&rules, pass, *node, &source.key));
+        }
+        self.shortage.notify_one();
+        state.rules = Some(rules);
+    }
+
+    /// Closes all spares and takes no more, because a newer process has taken over. Connections in use stay open, and
+    /// [`Tunnels::connected`] keeps its last value.
+    pub fn close_spares(&self) {
+        let mut state = self.lock();
+        state.is_closed = true;
+        state.links.values_mut().for_each(Link::close);
+    }
+
+    /// Whether [`Tunnels::close_spares`] was called.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.lock().is_closed
+    }
+
+    /// Asks members for spares when they have none left, and follows their addresses. `send` may lose requests. Ends
+    /// when the roster's channel is closed.
+    pub async fn run(self: Arc<Self>, mut roster: watch::Receiver<Arc<Roster>>, send: impl Fn(Vec<SpareRequest>)) {
+        let mut members = members_with_apps(&roster.get_and_update());
+        loop {
+            let (requests, due) = self.review(&members, Instant::now());
+            if !requests.is_empty() {
+                send(requests);
+            }
+            tokio::select! {
+                changed = roster.changed() => match changed {
+                    Ok(()) => members = members_with_apps(&roster.get_and_update()),
+                    Err(_) => return,
+                },
+                () = self.shortage.notified() => {}
+                () = sleep_until(due) => {}
+            }
+        }
+    }
+
+    /// Returns the requests that are due at `now`, and when to call this again.
+    fn review(&self, members: &HashMap<PassDigest, Member>, now: Instant) -> (Vec<SpareRequest>, Option<Instant>) {
+        let (mut state, mut requests, mut deadlines) = (self.lock(), Vec::new(), Vec::new());
+        if state.is_closed {
+            return (requests, None);
+        }
+        for (node, member) in members {
+            let link = state.links.entry(*node).or_default();
+            link.follow_address(member.address.ip(), now);
+            requests.extend(link.request(now).map(|waiting| SpareRequest { node: member.id, waiting }));
+            deadlines.extend(link.next_request());
+        }
+        state.links.retain(|node, link| {
+            let was_connected = link.is_connected();
+            deadlines.extend(link.expire(now));
+            self.publish(*node, was_connected, link.is_connected());
+            members.contains_key(node) || !link.is_unused()
+        });
+        (requests, deadlines.into_iter().min())
+    }
+
+    fn with_link(&self, node: PassDigest, change: impl FnOnce(&mut Link)) {
+        let mut state = self.lock();
+        let is_closed = state.is_closed;
+        match state.links.get_mut(&node) {
+            Some(link) if is_closed => change(link),
+            Some(link) => self.change(node, link, change),
+            None => {}
+        }
+    }
+
+    /// Changes a link, and announces the consequences.
+    fn change(&self, node: PassDigest, link: &mut Link, change: impl FnOnce(&mut Link)) {
+        let was_connected = link.is_connected();
+        change(link);
+        self.publish(node, was_connected, link.is_connected());
+        if !link.has_spare() {
+            self.shortage.notify_one();
+        }
+    }
+
+    fn publish(&self, node: PassDigest, was_connected: bool, is_connected: bool) {
+        if was_connected != is_connected {
+            debug!("the tunnel of {node} is {}", if is_connected { "up" } else { "down" });
+            self.connected.send_modify(|all| {
+                let all = Arc::make_mut(all);
+                let _ = if is_connected { all.insert(node) } else { all.remove(&node) };
+            });
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Waits until a spare ends, and removes it. The task is aborted when the spare is taken.
+async fn watch_spare(tunnels: Weak<Tunnels>, node: PassDigest, id: u64) {
+    poll_fn(|cx| {
+        let mut ended = Poll::Ready(());
+        if let Some(tunnels) = tunnels.upgrade() {
+            tunnels.with_link(node, |link| ended = link.poll_spare(id, cx));
+        }
+        ended
+    })
+    .await;
+}
+
+/// Returns the members that should have a tunnel. Of two runs with one pass, it returns the newer one.
+fn members_with_apps(roster: &Roster) -> HashMap<PassDigest, Member> {
+    let is_there =
+        |run: &Member| run.state.is_active() || run.state == MemberState::Down && run.reach == Reach::Answers;
+    let has_apps = |run: &Member| run.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty());
+    let mut runs: Vec<&Member> = roster.members.iter().filter(|run| is_there(run) && has_apps(run)).collect();
+    runs.sort_by_key(|run| (run.reach != Reach::Silent, run.state == MemberState::Alive, run.since));
+    runs.into_iter().filter_map(|run| Some((run.pass.as_ref()?.digest(), run.clone()))).collect()
+}
+
+/// Waits until `deadline`, or forever for `None`.
+pub(crate) async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
+        None => pending().await,
+    }
+}

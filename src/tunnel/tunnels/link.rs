@@ -1,0 +1,224 @@
+//! The tunnel of one node, as a balancer sees it: spares, waiting clients and connections in use.
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use scrimp_model::pass::{BackendKey, Pass};
+use tokio::sync::oneshot;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::spare::{Loss, Spare};
+use crate::DIALS_MAX;
+use crate::socket::{Handle, Source};
+
+/// Number of spares that a node may have without being asked. It needs 4 for each of two processes during an upgrade.
+const UNASKED_SPARES_MAX: usize = 16;
+/// Time without a spare after which a node has no tunnel. It allows for two lost SYNs.
+const DISCONNECT_AFTER: Duration = Duration::from_secs(5);
+/// Interval of the requests for spares while clients wait. A request may get lost.
+const URGENT_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval of the requests while no client waits.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The connections of one node.
+#[derive(Debug, Default)]
+pub(super) struct Link {
+    /// `None` until the first spare has arrived.
+    pass: Option<Arc<Pass>>,
+    /// The oldest first.
+    spares: VecDeque<Watched>,
+    /// The clients that wait for a spare, the oldest first.
+    waiters: VecDeque<oneshot::Sender<Spare>>,
+    in_use: Vec<Weak<Handle>>,
+    supply: Supply,
+    /// When the node was last asked for spares, and for how many clients. `None` makes a request due at once.
+    asked: Option<(Instant, usize)>,
+    /// The highest number of waiting clients in a request. The node may have that many more spares.
+    allowance: usize,
+    /// The key of the newest spare.
+    key: Option<BackendKey>,
+    /// The node's address in the roster, and the one before it.
+    address: Option<IpAddr>,
+    former_address: Option<IpAddr>,
+}
+
+/// A spare with the task that notices its end.
+#[derive(Debug)]
+struct Watched {
+    id: u64,
+    spare: Spare,
+    _watcher: AbortOnDropHandle<()>,
+}
+
+/// Whether a node delivers spares.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Supply {
+    /// The node has no tunnel.
+    #[default]
+    Down,
+    /// The node has a spare.
+    Stocked,
+    /// The node has had no spare since this time. The next one should be on its way.
+    EmptySince(Instant),
+}
+
+impl Link {
+    pub(super) fn is_connected(&self) -> bool {
+        self.supply != Supply::Down
+    }
+
+    pub(super) fn has_spare(&self) -> bool {
+        !self.spares.is_empty()
+    }
+
+    /// Whether the link has nothing that must be remembered.
+    pub(super) fn is_unused(&self) -> bool {
+        !self.is_connected() && self.handles().next().is_none()
+    }
+
+    /// Gives a new spare to the client that has waited longest, or keeps it. `watcher` starts the task for a kept one.
+    pub(super) fn add(&mut self, mut spare: Spare, id: u64, watcher: impl FnOnce() -> AbortOnDropHandle<()>) {
+        let now = spare.arrived;
+        self.pass = Some(Arc::clone(&spare.pass));
+        self.follow_source(&spare.source);
+        self.supply = Supply::Stocked;
+        while let Some(waiter) = self.waiters.pop_front() {
+            match waiter.send(spare) {
+                Ok(()) => return self.note_shortage(now),
+                Err(unused) => spare = unused,
+            }
+        }
+        if self.spares.len() >= UNASKED_SPARES_MAX + self.allowance {
+            self.spares.pop_front();
+        }
+        self.spares.push_back(Watched { id, spare, _watcher: watcher() });
+    }
+
+    /// Retires the connections that a new spare shows to be outdated.
+    fn follow_source(&mut self, new: &Source) {
+        if self.key.replace(new.key.clone()).is_some_and(|old| old != new.key) {
+            // They will be cut when the old key is deleted.
+            self.handles().for_each(|handle| handle.mark_stale());
+        }
+        // Both gossip and TCP come from the new address, so connections to the former one would only hang.
+        if let Some(former) = self.former_address.take_if(|_| self.address == Some(new.ip)) {
+            self.handles().filter(|handle| handle.source.ip == former).for_each(|handle| handle.cut());
+        }
+    }
+
+    /// Sends the newest spare to a client, now or when it arrives. Drops `client` if the node has no tunnel.
+    pub(super) fn take(&mut self, client: oneshot::Sender<Spare>) {
+        if let Some(Watched { spare, .. }) = self.spares.pop_back() {
+            let _ = client.send(spare);
+            self.note_shortage(Instant::now());
+        } else if self.is_connected() {
+            self.waiters.push_back(client);
+        }
+    }
+
+    /// Notes the time if the last spare is gone. The node replaces a used spare without a request.
+    fn note_shortage(&mut self, now: Instant) {
+        if self.spares.is_empty() && self.supply == Supply::Stocked {
+            self.supply = Supply::EmptySince(now);
+            self.asked = Some((now, self.waiters.len()));
+        }
+    }
+
+    pub(super) fn register(&mut self, handle: &Arc<Handle>) {
+        if self.in_use.len() == self.in_use.capacity() {
+            self.in_use.retain(|handle| handle.strong_count() > 0);
+            // At least as many connections as remain are added before the next pass.
+            self.in_use.reserve(self.in_use.len());
+        }
+        self.in_use.push(Arc::downgrade(handle));
+    }
+
+    fn handles(&self) -> impl Iterator<Item = Arc<Handle>> {
+        self.in_use.iter().filter_map(Weak::upgrade)
+    }
+
+    /// Ready when the spare with this id is gone. Removes it if it has ended, or if the node has sent data unasked.
+    pub(super) fn poll_spare(&mut self, id: u64, cx: &mut Context<'_>) -> Poll<()> {
+        if let Some(index) = self.spares.iter().position(|watched| watched.id == id) {
+            let loss = ready!(self.spares[index].spare.poll_input(cx)).err().unwrap_or(Loss::Broken);
+            self.spares.remove(index);
+            self.record_loss(loss, Instant::now());
+        }
+        Poll::Ready(())
+    }
+
+    /// Draws the conclusions from a spare that was lost at `time` or later.
+    pub(super) fn record_loss(&mut self, loss: Loss, time: Instant) {
+        match loss {
+            Loss::Exited if self.spares.is_empty() => self.close(),
+            Loss::Closed | Loss::Exited => self.note_shortage(Instant::now()),
+            Loss::Broken => self.distrust(time),
+        }
+    }
+
+    /// Drops the spares that arrived before `time`, and keeps the connections in use from being reused.
+    fn distrust(&mut self, time: Instant) {
+        self.spares.retain(|watched| watched.spare.arrived > time);
+        self.handles().for_each(|handle| handle.mark_stale());
+        self.note_shortage(Instant::now());
+        // The node may not know that its spares are dead.
+        self.asked = None;
+    }
+
+    /// Closes the spares, and fails the waiting clients.
+    pub(super) fn close(&mut self) {
+        self.spares.clear();
+        self.waiters.clear();
+        self.supply = Supply::Down;
+    }
+
+    /// Ends the spares and the connections in use that `is_cut` selects.
+    pub(super) fn cut(&mut self, is_cut: impl Fn(&Pass, &Source) -> bool) {
+        let Some(pass) = self.pass.clone() else { return };
+        self.handles().filter(|handle| is_cut(&pass, &handle.source)).for_each(|handle| handle.cut());
+        self.spares.retain(|watched| !is_cut(&pass, &watched.spare.source));
+        self.note_shortage(Instant::now());
+    }
+
+    /// Notes the node's address in the roster. A change of the family says nothing: the node may have both.
+    pub(super) fn follow_address(&mut self, address: IpAddr, now: Instant) {
+        let address = address.to_canonical();
+        let former = self.address.replace(address);
+        if former.is_some_and(|former| former != address && former.is_ipv4() == address.is_ipv4()) {
+            self.former_address = former;
+            self.distrust(now);
+        }
+    }
+
+    /// Returns the number of waiting clients if a request for spares is due.
+    pub(super) fn request(&mut self, now: Instant) -> Option<u16> {
+        self.waiters.retain(|waiter| !waiter.is_closed());
+        let waiting = self.waiters.len().min(DIALS_MAX);
+        let has_grown = self.asked.is_none_or(|(_, told)| waiting > told);
+        if self.has_spare() || !has_grown && self.next_request().is_some_and(|due| now < due) {
+            return None;
+        }
+        self.asked = Some((now, waiting));
+        self.allowance = self.allowance.max(waiting);
+        u16::try_from(waiting).ok()
+    }
+
+    /// Returns when the last request must be repeated, or `None` if none is open.
+    pub(super) fn next_request(&self) -> Option<Instant> {
+        let interval = if self.waiters.is_empty() { IDLE_INTERVAL } else { URGENT_INTERVAL };
+        self.asked.filter(|_| !self.has_spare()).map(|(last, _)| last + interval)
+    }
+
+    /// Gives up the tunnel if it has had no spare for too long. Returns when to call this again.
+    pub(super) fn expire(&mut self, now: Instant) -> Option<Instant> {
+        let Supply::EmptySince(since) = self.supply else { return None };
+        let deadline = Some(since + DISCONNECT_AFTER).filter(|deadline| now < *deadline);
+        if deadline.is_none() {
+            self.close();
+        }
+        deadline
+    }
+}

@@ -1,0 +1,86 @@
+//! One spare connection at the balancer.
+
+use std::future::poll_fn;
+use std::io;
+use std::os::fd::AsFd as _;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use scrimp_model::pass::Pass;
+use socket2::SockRef;
+use tokio::io::AsyncBufRead as _;
+use tokio::net::TcpStream;
+use tokio_rustls::server::TlsStream;
+
+use crate::socket::Source;
+use crate::tls::Accepted;
+use crate::wire::{self, Open, Status};
+
+/// A spare is dead if the backend's kernel acknowledges nothing for 3 round trips, but at least for this time.
+const ACK_TIMEOUT_MIN: Duration = Duration::from_millis(300);
+/// The limit for that timeout. A busy backend makes the round trip of the handshake look longer than it is.
+const ACK_TIMEOUT_MAX: Duration = Duration::from_secs(2);
+
+/// A connection that waits for its use.
+#[derive(Debug)]
+pub(super) struct Spare {
+    pub(super) stream: Box<TlsStream<TcpStream>>,
+    pub(super) pass: Arc<Pass>,
+    pub(super) source: Source,
+    pub(super) arrived: Instant,
+    ack_timeout: Duration,
+}
+
+/// How a spare has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Loss {
+    /// The backend has closed it with `close_notify`, and goes on.
+    Closed,
+    /// The backend's kernel has closed it, because the process has ended.
+    Exited,
+    /// It was reset, or it has timed out. The path to the backend may have changed.
+    Broken,
+}
+
+impl Spare {
+    pub(super) fn new(accepted: Accepted) -> io::Result<Self> {
+        let Accepted { stream, pass, key, round_trip, .. } = accepted;
+        let source = Source { ip: stream.get_ref().0.peer_addr()?.ip().to_canonical(), key };
+        let ack_timeout = (3 * round_trip).clamp(ACK_TIMEOUT_MIN, ACK_TIMEOUT_MAX);
+        Ok(Self { stream: Box::new(stream), pass, source, arrived: Instant::now(), ack_timeout })
+    }
+
+    /// Registers a duplicate of the socket with the present runtime, and returns the socket that was used until now.
+    pub(super) fn move_here(&mut self) -> io::Result<std::net::TcpStream> {
+        let tcp = self.stream.get_mut().0;
+        let duplicate = TcpStream::from_std(tcp.as_fd().try_clone_to_owned()?.into())?;
+        std::mem::replace(tcp, duplicate).into_std()
+    }
+
+    /// Ready when data has arrived, or when the connection has ended.
+    pub(super) fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Loss>> {
+        Poll::Ready(match ready!(Pin::new(&mut *self.stream).poll_fill_buf(cx)) {
+            Ok([]) => Err(Loss::Closed),
+            Ok(_) => Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(Loss::Exited),
+            Err(_) => Err(Loss::Broken),
+        })
+    }
+
+    /// Asks the backend to connect to an application, and returns its answer. Only the acknowledgement of the kernel has
+    /// a timeout, so a slow backend or a full listen queue does not look like a dead connection.
+    pub(super) async fn ask(&mut self, open: &Open) -> Result<Status, Loss> {
+        self.set_ack_timeout(Some(self.ack_timeout));
+        // After a failed write, the read tells how the connection has ended.
+        let _ = wire::send(&mut self.stream, open).await;
+        poll_fn(|cx| self.poll_input(cx)).await?;
+        self.set_ack_timeout(None);
+        wire::receive_answer(&mut self.stream).await.map_err(|_| Loss::Broken)
+    }
+
+    fn set_ack_timeout(&self, timeout: Option<Duration>) {
+        let _ = SockRef::from(self.stream.get_ref().0).set_tcp_user_timeout(timeout);
+    }
+}

@@ -1,0 +1,125 @@
+//! The messages at the start of a tunnel connection, inside TLS. A message is a length of 2 bytes and a body. An answer
+//! is one byte. Nothing is read beyond the end of a message.
+
+use std::io;
+
+use scrimp_model::name::{AppName, Port};
+use scrimp_model::pass::{PASS_BYTES_MAX, Pass};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+
+use crate::tls::Purpose;
+
+/// Maximum length of a body. The longest one is a [`Hello`].
+const BODY_BYTES_MAX: usize = 1 + PASS_BYTES_MAX;
+
+/// The body of a message.
+pub(crate) trait Message: Sized {
+    fn encode(&self) -> Vec<u8>;
+
+    /// Returns `None` if the bytes are malformed.
+    fn decode(bytes: &[u8]) -> Option<Self>;
+}
+
+/// The first message of the node that has dialled.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Hello {
+    pub(crate) purpose: Purpose,
+    pub(crate) pass: Pass,
+}
+
+impl Message for Hello {
+    fn encode(&self) -> Vec<u8> {
+        [vec![self.purpose as u8], self.pass.encode()].concat()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (byte, pass) = bytes.split_first()?;
+        let purpose = [Purpose::Spare, Purpose::Request].into_iter().find(|purpose| *purpose as u8 == *byte)?;
+        Some(Self { purpose, pass: Pass::decode(pass)? })
+    }
+}
+
+/// Asks a backend to connect a spare to an application. The port is that of the offer, and only selects the entry.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Open {
+    pub(crate) app: AppName,
+    pub(crate) port: Port,
+}
+
+impl Message for Open {
+    fn encode(&self) -> Vec<u8> {
+        [&self.port.get().to_be_bytes(), self.app.as_str().as_bytes()].concat()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (port, app) = bytes.split_first_chunk()?;
+        Some(Self { app: str::from_utf8(app).ok()?.parse().ok()?, port: Port::new(u16::from_be_bytes(*port))? })
+    }
+}
+
+/// The answer to a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Status {
+    /// The pass is accepted, or the application is connected.
+    Connected = 0,
+    /// The pass was removed, or the connection to the application has failed.
+    Refused = 1,
+    /// The node does not offer the application.
+    Unknown = 2,
+}
+
+/// Sends a message.
+pub(crate) async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Message) -> io::Result<()> {
+    let body = message.encode();
+    let length = u16::try_from(body.len()).map_err(|_| malformed())?;
+    stream.write_all(&[&length.to_be_bytes(), &body[..]].concat()).await?;
+    stream.flush().await
+}
+
+/// Receives a message. A malformed one is an error of the kind `InvalidData`.
+pub(crate) async fn receive<M: Message>(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<M> {
+    let length = usize::from(stream.read_u16().await?);
+    if length > BODY_BYTES_MAX {
+        return Err(malformed());
+    }
+    let mut body = vec![0; length];
+    stream.read_exact(&mut body).await?;
+    M::decode(&body).ok_or_else(malformed)
+}
+
+/// Sends the answer to a message.
+pub(crate) async fn answer(stream: &mut (impl AsyncWrite + Unpin), status: Status) -> io::Result<()> {
+    stream.write_u8(status as u8).await?;
+    stream.flush().await
+}
+
+/// Receives the answer to a message.
+pub(crate) async fn receive_answer(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Status> {
+    let byte = stream.read_u8().await?;
+    let all = [Status::Connected, Status::Refused, Status::Unknown];
+    all.into_iter().find(|status| *status as u8 == byte).ok_or_else(malformed)
+}
+
+pub(crate) fn malformed() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the other node has sent a malformed message")
+}
+
+/// For the fuzzer: reads any bytes as each kind of message.
+///
+/// # Panics
+/// If a message has a second encoding, or if bytes beyond its end are read.
+#[cfg(feature = "testing")]
+pub fn check(bytes: &[u8]) {
+    use std::task::{Context, Poll, Waker};
+
+    fn check_as<M: Message>(bytes: &[u8]) {
+        let mut rest = bytes;
+        let received = std::pin::pin!(receive::<M>(&mut rest)).poll(&mut Context::from_waker(Waker::noop()));
+        if let Poll::Ready(Ok(message)) = received {
+            assert_eq!(message.encode(), bytes[2..bytes.len() - rest.len()]);
+        }
+    }
+    check_as::<Hello>(bytes);
+    check_as::<Open>(bytes);
+    crate::tls::check_server_name(bytes);
+}
