@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use bytes::{Buf, BufMut};
 use foca::{Header, Member, Message, State};
 use scrimp_model::member::NodeId;
+use scrimp_model::pass::PassDigest;
 
 use super::identity::{Identity, plain};
 
@@ -28,8 +29,8 @@ impl From<bytes::TryGetError> for CodecError {
     }
 }
 
-/// The length of the longest identity: address family, IPv6 address, port, epoch, node id.
-const IDENTITY_BYTES_MAX: usize = 1 + 16 + 2 + 8 + 8;
+/// The length of the longest identity: address family, IPv6 address, port, epoch, node id, role, pass.
+const IDENTITY_BYTES_MAX: usize = 1 + 16 + 2 + 8 + 8 + 1 + 16;
 
 /// The codec that foca uses.
 #[derive(Debug, Clone, Copy)]
@@ -90,11 +91,19 @@ fn put_identity(buf: &mut impl BufMut, identity: &Identity) {
     put_address(buf, identity.addr);
     buf.put_u64(identity.epoch);
     buf.put_u64(identity.node.0);
+    buf.put_u8(identity.pass.is_some().into());
+    identity.pass.iter().for_each(|pass| buf.put_slice(&pass.0));
 }
 
 fn get_identity(buf: &mut impl Buf) -> Result<Identity, CodecError> {
     let addr = get_address(buf)?;
-    Ok(Identity::new(addr, buf.try_get_u64()?, NodeId(buf.try_get_u64()?)))
+    let (epoch, node) = (buf.try_get_u64()?, NodeId(buf.try_get_u64()?));
+    let pass = match buf.try_get_u8()? {
+        0 => None,
+        1 => Some(PassDigest(buf.try_get_u128()?.to_be_bytes())),
+        other => return Err(CodecError::Tag(other)),
+    };
+    Ok(Identity { addr, epoch, node, pass })
 }
 
 /// Writes the address family (4 or 6), the IP address and the port.
@@ -183,8 +192,12 @@ mod tests {
             let ip = ip.to_canonical();
             !ip.is_unspecified() && !ip.is_multicast() && ip != IpAddr::V4(Ipv4Addr::BROADCAST)
         });
-        (ip, 1..=u16::MAX, any::<u64>(), any::<u64>())
-            .prop_map(|(ip, port, epoch, node)| Identity::new(SocketAddr::new(ip, port), epoch, NodeId(node)))
+        (ip, 1..=u16::MAX, any::<u64>(), any::<u64>(), any::<Option<[u8; 16]>>()).prop_map(
+            |(ip, port, epoch, node, pass)| Identity {
+                pass: pass.map(PassDigest),
+                ..Identity::new(SocketAddr::new(ip, port), epoch, NodeId(node))
+            },
+        )
     }
 
     fn message() -> impl Strategy<Value = Message<Identity>> {

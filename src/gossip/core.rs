@@ -11,6 +11,8 @@
 //!   Every message names the record version of its sender, so a member that missed a change requests the record.
 //! - `limits`: sends the limits of applications, in a message of their own.
 //! - `address`: the advertised address changes only after another member has confirmed the new one.
+//! - `route`: answers a node behind NAT at the source of its datagrams, and keeps that route open.
+//! - `forward`: balancers forward the gossip between backends that cannot reach each other.
 //! - `echo`: fast failure detection: balancers ping the backends and each other twice a second.
 //! - `clock`: detects clock skew between this machine and other members.
 //! - `firewall`: reports firewalls that block UDP between this node and another.
@@ -31,12 +33,14 @@ mod echo;
 mod extension;
 mod feedback;
 mod firewall;
+mod forward;
 mod guard;
 mod index;
 mod join;
 mod leave;
 mod publish;
 mod records;
+mod route;
 #[cfg(test)]
 mod tests;
 
@@ -66,9 +70,10 @@ use self::guard::Suspicions;
 use self::index::Index;
 use self::join::{ISOLATED_AFTER, Joining};
 use self::records::Pull;
+use self::route::{Arrival, Path, Route};
 use super::codec::Codec;
-use super::identity::Identity;
-use super::message::{self, Message, STAMP_BYTES_MAX, Stamp, Tag};
+use super::identity::{Identity, plain};
+use super::message::{self, Hop, Message, STAMP_BYTES_MAX, Stamp, Tag};
 use super::record::{Apps, AppsDigest, Presence, Record};
 use super::seal;
 
@@ -170,7 +175,7 @@ pub(crate) enum Dropped {
     Invalid,
     /// The message is for another run, most likely for this node before its restart.
     Misaddressed,
-    /// The message introduces more members than allowed.
+    /// The message introduces more members than allowed, or exceeds its sender's share of forwarded messages.
     Excess,
 }
 
@@ -208,8 +213,7 @@ struct Peer {
     last_heard: Option<Instant>,
     /// When its last reply to an echo request arrived.
     last_reply: Option<Instant>,
-    /// Whether it has echoed the nonce of an echo request that was sent to its current address.
-    is_address_verified: bool,
+    route: Route,
     /// The member that named it first, until a message arrives from the node itself.
     introducer: Option<NodeId>,
     /// The highest record version that its messages have named.
@@ -247,6 +251,14 @@ pub(crate) struct Core {
     peers: HashMap<NodeId, Peer>,
     joining: Joining,
     observed: ObservedAddresses,
+    /// The route of the message that is being handled.
+    arrival: Option<Arrival>,
+    /// The balancer that this node has heard last.
+    forwarder: Option<NodeId>,
+    /// The number of the last of foca's probes that this node has repeated.
+    repeated_probe: Option<u8>,
+    /// Counts the calls of [`Core::tend_routes`].
+    route_rounds: u32,
     suspicions: Suspicions,
     clocks: Clocks,
     index: Index,
@@ -335,6 +347,7 @@ impl Core {
             name: settings.name.clone(),
             role: settings.role,
             presence: Presence::Staying,
+            other_address: None,
             deploys: Deploys::default(),
             states: Vec::new(),
             apps: Apps::Inline(Vec::new()),
@@ -351,6 +364,10 @@ impl Core {
             peers: HashMap::new(),
             joining: Joining::new(now),
             observed: ObservedAddresses::default(),
+            arrival: None,
+            forwarder: None,
+            repeated_probe: None,
+            route_rounds: 0,
             suspicions: Suspicions::default(),
             clocks: Clocks::new(now, wall),
             index: Index::default(),
@@ -380,6 +397,7 @@ impl Core {
         self.correct_for_stall(now);
         let outcome = self.decide(now, input);
         self.drain_foca(now);
+        self.arrival = None;
         let identity = *self.foca.identity();
         // A changed address does not count as a renewal, because the node chose it itself.
         if identity != identity_before && identity.addr == identity_before.addr {
@@ -480,6 +498,10 @@ impl Core {
                 self.schedule(now, wait, Timer::Foca(timer));
             }
             foca::Timer::ProbeRandomMember(_) if self.is_isolated(now, ISOLATED_AFTER) => self.rejoin(now),
+            foca::Timer::ProbeRandomMember(_) => {
+                drop(self.foca.handle_timer(timer, &mut self.runtime));
+                self.tend_routes(now);
+            }
             // foca recognises late and repeated timers itself and only reports them as errors.
             _ => drop(self.foca.handle_timer(timer, &mut self.runtime)),
         }
@@ -488,7 +510,13 @@ impl Core {
     // === messages ===
 
     fn receive(&mut self, now: Instant, from: SocketAddr, bytes: &[u8]) -> Result<(), Dropped> {
+        match message::split_hop(bytes) {
+            Some((Hop::To(node), bytes)) => return self.forward(now, node, bytes),
+            Some((Hop::Through(balancer), bytes)) => return self.receive_forwarded(now, from, balancer, bytes),
+            None => {}
+        }
         let (stamp, message) = message::decode(bytes).ok_or(Dropped::Invalid)?;
+        self.arrival = Some(Arrival { node: stamp.node, path: Path::Direct(plain(from)) });
         if stamp.node == self.settings.identity.node {
             if let Message::Swim(packet) = message {
                 self.note_own_request(packet);
@@ -518,6 +546,8 @@ impl Core {
             Message::EchoReply(number) => self.handle_echo_reply(now, stamp.node, number),
             Message::JoinReply => self.handle_join_reply(now, from, &stamp),
             Message::ObservedAddress(addr) => self.handle_observed_address(now, from, &stamp, addr),
+            Message::AddressRequest(about) => self.answer_address_request(&stamp, about),
+            Message::OtherAddress(about, addr) => self.handle_other_address(stamp.node, about, addr),
             Message::NewerEpoch(epoch) => self.handle_newer_epoch(now, &stamp, epoch),
             Message::TimeRequest => self.answer_time_request(now, &stamp),
             Message::Time(seconds) => self.handle_time(now, stamp.node, seconds),
@@ -525,6 +555,7 @@ impl Core {
             Message::Index(topic, digest) => self.handle_index(now, stamp.node, topic, digest),
         }
         self.note_sender(now, &stamp);
+        self.note_arrival(now);
         Ok(())
     }
 
@@ -535,11 +566,21 @@ impl Core {
         let new_members = self.find_new_members(stamp, updates)?;
         if header.message == foca::Message::Announce {
             self.report_newer_epoch(&header.src);
+            self.accept_announcement(header)?;
+        } else {
+            self.feed_foca(packet)?;
         }
-        self.feed_foca(packet)?;
         self.drain_foca(now);
         self.note_introducer(now, stamp, &new_members);
         Ok(())
+    }
+
+    /// Passes an announcement to foca. Its sender may know neither the advertised address of this node nor its pass.
+    fn accept_announcement(&mut self, header: foca::Header<Identity>) -> Result<(), Dropped> {
+        let mut packet = Vec::new();
+        let header = foca::Header { dst: *self.foca.identity(), ..header };
+        Codec.encode_header(&header, &mut packet).map_err(|_| Dropped::Invalid)?;
+        self.feed_foca(&packet)
     }
 
     fn feed_foca(&mut self, packet: &[u8]) -> Result<(), Dropped> {
@@ -565,12 +606,6 @@ impl Core {
         }
     }
 
-    fn send(&mut self, addr: SocketAddr, node: NodeId, message: Message<'_>) {
-        let me = self.foca.identity();
-        let stamp = Stamp { node: me.node, to: Tag::of(node), addr: me.addr, version: self.record.version };
-        self.effects.push_back(Effect::Send { to: addr, message: message::encode(&stamp, message) });
-    }
-
     /// Processes the output of foca: first packets, then timers, then notifications.
     fn drain_foca(&mut self, now: Instant) {
         while let Some((to, packet)) = self.runtime.to_send() {
@@ -594,7 +629,7 @@ impl Core {
         };
         let is_active = || self.foca.iter_members().any(|member| member.id() == to);
         let node = match header.message {
-            _ if to.addr == self.foca.identity().addr => return,
+            _ if to.seat() == self.foca.identity().seat() => return,
             // foca 2.0.0 tells a member that it is dead when the timer of a suspicion expires, even if the member has
             // refuted the suspicion in time. In a lossy network healthy members would change their identity again and
             // again.
@@ -605,8 +640,11 @@ impl Core {
         };
         if node == NodeId(0) {
             self.joining.last_request = Some(now);
+            self.emit_directly(to.addr, to.node, self.encode(node, Message::Swim(packet)));
+            return;
         }
         self.send(to.addr, node, Message::Swim(packet));
+        self.repeat_probe(&header);
     }
 
     fn handle_notification(&mut self, now: Instant, news: &OwnedNotification<Identity>) {
@@ -640,7 +678,7 @@ impl Core {
             was_in_roster: false,
             last_heard: None,
             last_reply: None,
-            is_address_verified: false,
+            route: Route::default(),
             introducer: None,
             announced_version: 0,
             push_attempts: None,

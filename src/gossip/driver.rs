@@ -146,7 +146,9 @@ impl Driver {
         tokio::spawn(heartbeat::beat());
         let wall = SystemTime::now();
         let epoch = wall.duration_since(UNIX_EPOCH).map_or(1, |since| u64::try_from(since.as_millis()).unwrap_or(1));
-        let identity = Identity::new(self.advertise, epoch, self.id);
+        let pass = scrimp_model::pass::Credentials::self_issued(&config.keys, &config.name, self.advertise).pass;
+        let pass = (config.role == scrimp_model::member::Role::Backend).then(|| pass.digest());
+        let identity = Identity { pass, ..Identity::new(self.advertise, epoch, self.id) };
         let settings = Settings {
             cluster: config.cluster,
             identity,

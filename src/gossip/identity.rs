@@ -1,10 +1,12 @@
-//! The identity of a node in the SWIM protocol (the `foca` crate): its address, its id and the epoch of its run.
+//! The identity of a node in the SWIM protocol (the `foca` crate): its address, its id, the epoch of its run and the
+//! pass of a backend.
 //!
 //! This module does no I/O.
 
 use std::net::SocketAddr;
 
 use scrimp_model::member::NodeId;
+use scrimp_model::pass::PassDigest;
 
 /// A node's identity in the protocol. It must not contain data that changes while the node runs, because foca
 /// disconnects a node whose identity changes.
@@ -12,20 +14,34 @@ use scrimp_model::member::NodeId;
 pub(crate) struct Identity {
     /// The advertised address. IPv4 addresses are never in their IPv6-mapped form.
     pub(crate) addr: SocketAddr,
-    /// The start of this run in milliseconds of Unix time, plus 1 for each renewal. Of two runs at the same address,
+    /// The start of this run in milliseconds of Unix time, plus 1 for each renewal. Of two runs in the same seat,
     /// the one with the higher epoch wins.
     pub(crate) epoch: u64,
     /// The random id of this run of the node.
     pub(crate) node: NodeId,
+    /// The pass of a backend. `None` for a balancer, and for a node that is not known yet.
+    pub(crate) pass: Option<PassDigest>,
+}
+
+/// A place in foca's list of members. It holds one identity, so a new run of a node replaces the last one.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(crate) enum Seat {
+    /// A balancer is known by its address.
+    Address(SocketAddr),
+    /// A backend is known by its pass, because backends in two homes may have the same address.
+    Pass(PassDigest),
 }
 
 impl Identity {
     pub(crate) fn new(addr: SocketAddr, epoch: u64, node: NodeId) -> Self {
-        Self { addr: plain(addr), epoch, node }
+        Self { addr: plain(addr), epoch, node, pass: None }
     }
 
-    /// Creates an identity for an address whose node is unknown. foca accepts announcements that only match in the
-    /// address.
+    pub(crate) fn seat(&self) -> Seat {
+        self.pass.map_or(Seat::Address(self.addr), Seat::Pass)
+    }
+
+    /// Creates an identity for an address whose node is unknown. Only announcements can be sent to it.
     pub(crate) fn unknown_at(addr: SocketAddr) -> Self {
         Self::new(addr, 0, NodeId(0))
     }
@@ -37,17 +53,17 @@ pub(crate) fn plain(addr: SocketAddr) -> SocketAddr {
 }
 
 impl foca::Identity for Identity {
-    type Addr = SocketAddr;
+    type Addr = Seat;
 
     fn renew(&self) -> Option<Self> {
         Some(Self { epoch: self.epoch.saturating_add(1), ..*self })
     }
 
-    fn addr(&self) -> SocketAddr {
-        self.addr
+    fn addr(&self) -> Seat {
+        self.seat()
     }
 
-    /// Orders all identities at one address strictly. On a tie two nodes would replace each other forever.
+    /// Orders all identities in one seat strictly. On a tie two nodes would replace each other forever.
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
         (self.epoch, self.node) > (adversary.epoch, adversary.node)
     }

@@ -18,8 +18,36 @@ pub(crate) struct Stamp {
     pub(crate) version: u32,
 }
 
-/// The length of the longest header, including the byte for the kind of message.
-pub(crate) const STAMP_BYTES_MAX: usize = 1 + 8 + 4 + 19 + 4;
+/// The length of the longest header, including the byte for the kind of message and a [`Hop`].
+pub(crate) const STAMP_BYTES_MAX: usize = 1 + 8 + 4 + 19 + 4 + 9;
+
+/// Precedes a message that a balancer forwards from one backend to another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Hop {
+    /// Asks the balancer to forward the message to this backend.
+    To(NodeId),
+    /// Says that this balancer has forwarded the message.
+    Through(NodeId),
+}
+
+/// Puts a hop before an encoded message.
+pub(crate) fn wrap(hop: Hop, message: &[u8]) -> Vec<u8> {
+    let (kind, node) = match hop {
+        Hop::To(node) => (0x80, node),
+        Hop::Through(node) => (0x81, node),
+    };
+    [&[kind][..], &node.0.to_be_bytes(), message].concat()
+}
+
+/// Splits bytes into a hop and an encoded message. Returns `None` if they do not begin with a hop.
+pub(crate) fn split_hop(mut bytes: &[u8]) -> Option<(Hop, &[u8])> {
+    let hop = match bytes.try_get_u8().ok()? {
+        0x80 => Hop::To,
+        0x81 => Hop::Through,
+        _ => return None,
+    };
+    Some((hop(NodeId(bytes.try_get_u64().ok()?)), bytes))
+}
 
 /// Identifies one run of a node by half of its random [`NodeId`]. A node only handles messages with its own tag, so
 /// messages that were recorded before its start have no effect.
@@ -56,6 +84,10 @@ pub(crate) enum Message<'a> {
     JoinReply,
     /// Answers a join request that came from this address, which is not the one that the newcomer advertises.
     ObservedAddress(SocketAddr),
+    /// Asks a balancer for the address that this other balancer has in the other IP family.
+    AddressRequest(NodeId),
+    /// Answers an address request.
+    OtherAddress(NodeId, SocketAddr),
     /// Tells the receiver that a run with this newer epoch is known at its address: its clock went back, or another
     /// node uses the same address.
     NewerEpoch(u64),
@@ -82,6 +114,8 @@ pub(crate) fn encode(stamp: &Stamp, message: Message<'_>) -> Vec<u8> {
         Message::JoinReply => 6,
         Message::NewerEpoch(_) => 7,
         Message::ObservedAddress(_) => 8,
+        Message::AddressRequest(_) => 32,
+        Message::OtherAddress(..) => 33,
         Message::Feedback(_) => 9,
         Message::TimeRequest => 10,
         Message::Time(_) => 11,
@@ -96,6 +130,11 @@ pub(crate) fn encode(stamp: &Stamp, message: Message<'_>) -> Vec<u8> {
         Message::RecordAck(number) | Message::EchoRequest(number) | Message::EchoReply(number) => bytes.put_u32(number),
         Message::NewerEpoch(number) | Message::Time(number) => bytes.put_u64(number),
         Message::ObservedAddress(addr) => put_address(&mut bytes, addr),
+        Message::AddressRequest(node) => bytes.put_u64(node.0),
+        Message::OtherAddress(node, addr) => {
+            bytes.put_u64(node.0);
+            put_address(&mut bytes, addr);
+        }
         Message::Index(topic, digest) => {
             bytes.put_u8(topic as u8);
             bytes.put_slice(&digest);
@@ -124,6 +163,10 @@ pub(crate) fn decode(mut bytes: &[u8]) -> Option<(Stamp, Message<'_>)> {
         6 if bytes.is_empty() => Message::JoinReply,
         7 if bytes.len() == 8 => Message::NewerEpoch(bytes.get_u64()),
         8 => Message::ObservedAddress(get_address(&mut bytes).ok().filter(|_| bytes.is_empty())?),
+        32 if bytes.len() == 8 => Message::AddressRequest(NodeId(bytes.get_u64())),
+        33 if bytes.len() > 8 => {
+            Message::OtherAddress(NodeId(bytes.get_u64()), get_address(&mut bytes).ok().filter(|_| bytes.is_empty())?)
+        }
         9 => Message::Feedback(bytes),
         10 if bytes.is_empty() => Message::TimeRequest,
         11 if bytes.len() == 8 => Message::Time(bytes.get_u64()),
@@ -153,6 +196,8 @@ mod tests {
             Message::JoinReply,
             Message::NewerEpoch(8),
             Message::ObservedAddress(addr),
+            Message::AddressRequest(NodeId(3)),
+            Message::OtherAddress(NodeId(3), addr),
             Message::Feedback(b"ghi"),
             Message::TimeRequest,
             Message::Time(10),

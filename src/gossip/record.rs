@@ -6,6 +6,7 @@
 //!
 //! This module does no I/O.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use scrimp_model::app::{App, AppState, OFFER_BYTES_MAX, Offer};
@@ -35,6 +36,8 @@ pub(crate) struct Record {
     pub(crate) role: Role,
     /// Whether the node stays in the cluster.
     pub(crate) presence: Presence,
+    /// The address of a balancer in the IP family that it does not advertise.
+    pub(crate) other_address: Option<SocketAddr>,
     /// The deploys of its program.
     pub(crate) deploys: Deploys,
     /// The state of each application, in the order of the applications.
@@ -76,7 +79,10 @@ impl Record {
     /// Decodes a received record. Returns `None` if it is malformed or breaks a limit.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (mut record, rest): (Self, _) = postcard::take_from_bytes(bytes).ok()?;
-        if !rest.is_empty() || !record.deploys.is_within_limits() {
+        if !rest.is_empty()
+            || !record.other_address.is_none_or(crate::codec::can_be_node)
+            || !record.deploys.is_within_limits()
+        {
             return None;
         }
         if let Apps::Inline(apps) = &mut record.apps {
@@ -153,6 +159,7 @@ mod tests {
             name: "web-1".parse().unwrap(),
             role: Role::Backend,
             presence: Presence::Staying,
+            other_address: None,
             deploys: Deploys::default(),
             states: vec![AppState::Ready; apps.len()],
             apps: Apps::Inline(apps),

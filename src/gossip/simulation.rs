@@ -4,16 +4,20 @@
 //!
 //! - `queue`: future events in the order of their time
 //! - `network`: the links between hosts
+//! - `site`: NAT routers, firewalls and IP families
 //! - `store`: the seed store
 //! - `node`: a host and its node
 //! - `baseline`: plain foca with its preset for local networks, for comparison
 //! - [`scenario`]: the cases of the benchmark `gossip`
 
 mod baseline;
+#[cfg(test)]
+mod nat_tests;
 mod network;
 mod node;
 mod queue;
 pub mod scenario;
+mod site;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -27,6 +31,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use scrimp_model::app::Offer;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::member::{MemberState, NodeId, Role};
+use scrimp_model::pass::PassDigest;
 use scrimp_model::pool::Pools;
 
 use self::baseline::Plain;
@@ -35,6 +40,7 @@ use self::node::{
     Action, Counters, CpuTimer, Envelope, Host, Inbox, NodeCore, ONE_KEY_BYTES, Pace, PeerView, is_echo, message,
 };
 use self::queue::{Completion, Event, Queue};
+use self::site::Sites;
 use self::store::{Health, Store};
 use super::core::{Core, Effect, Extension, Input, Settings};
 use super::driver::DATAGRAMS_PER_ITERATION;
@@ -98,6 +104,7 @@ struct Simulation {
     rng: StdRng,
     queue: Queue,
     network: Network,
+    sites: Sites,
     store: Store,
     hosts: Vec<Option<Box<Host>>>,
     /// Hosts that share the address of another host, by that host.
@@ -141,7 +148,7 @@ fn address_of(host: u32) -> SocketAddr {
 fn host_of(addr: SocketAddr) -> u32 {
     match addr.ip() {
         IpAddr::V4(ip) => u32::from(ip) & 0x00ff_ffff,
-        IpAddr::V6(_) => 0,
+        IpAddr::V6(ip) => ip.to_bits() as u32,
     }
 }
 
@@ -185,6 +192,7 @@ impl Simulation {
             rng: StdRng::seed_from_u64(seed),
             queue: Queue::default(),
             network: Network::default(),
+            sites: Sites::default(),
             store: Store::default(),
             hosts: Vec::new(),
             twins: HashMap::new(),
@@ -214,8 +222,11 @@ impl Simulation {
         let (host, run) = (start.host, self.runs);
         let wall = self.wall + (self.now - self.start) - start.clock_back;
         let epoch = wall.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
-        let addr = address_of(start.twin_of.unwrap_or(host));
-        let identity = Identity::new(addr, epoch, node_id(host, run));
+        let machine = start.twin_of.unwrap_or(host);
+        let addr = self.sites.advertised(machine);
+        let has_pass = start.role == Role::Backend && self.mode == Mode::Scrimp;
+        let pass = has_pass.then(|| PassDigest(u128::from(machine).to_be_bytes()));
+        let identity = Identity { pass, ..Identity::new(addr, epoch, node_id(host, run)) };
         let random_seed = self.rng.random();
         let settings = Settings {
             cluster: "test".parse().expect("a valid name"),
@@ -382,7 +393,7 @@ impl Simulation {
         self.now = due;
         self.events += 1;
         match event {
-            Event::Datagram { to, bytes } => self.deliver(to, bytes),
+            Event::Datagram { from, to, bytes } => self.deliver(from, to, bytes),
             Event::Wake { host } => self.wake(host, due),
             Event::Turn { host, run } => {
                 if let Some(node) = self.host_mut(host).filter(|node| node.run == run) {
@@ -448,28 +459,28 @@ impl Simulation {
     }
 
     /// Delivers a datagram. Of two hosts with the same address a random one receives it.
-    fn deliver(&mut self, to: u32, bytes: Vec<u8>) {
+    fn deliver(&mut self, from: SocketAddr, to: u32, bytes: Vec<u8>) {
         let to = match self.twins.get(&to) {
             Some(twin) if self.rng.random_bool(0.5) => *twin,
             _ => to,
         };
         if self.may_run(to) {
-            self.open(to, bytes);
+            self.open(from, to, bytes);
         } else if let Some(node) = self.host_mut(to) {
-            node.inbox.push(bytes);
+            node.inbox.push(from, bytes);
         }
     }
 
     /// Lets a host read a datagram.
-    fn open(&mut self, host: u32, mut bytes: Vec<u8>) {
+    fn open(&mut self, from: SocketAddr, host: u32, mut bytes: Vec<u8>) {
         let (now, measures_work) = (self.now, self.measures_work);
         let Some(node) = self.host_mut(host) else { return };
         let timer = CpuTimer::start(measures_work);
         node.counters.datagrams_in += 1;
         let outcome = match &mut node.envelope {
-            None => Some(node.core.handle(now, message(&bytes))),
+            None => Some(node.core.handle(now, message(from, &bytes))),
             Some(envelope) => envelope.open(&mut bytes).map(|opened| {
-                let outcome = node.core.handle(now, message(opened.message));
+                let outcome = node.core.handle(now, message(from, opened.message));
                 outcome.inspect(|()| {
                     envelope.peers.note(&opened);
                 })
@@ -517,9 +528,9 @@ impl Simulation {
         loop {
             let mut read = 0;
             while read < DATAGRAMS_PER_ITERATION
-                && let Some(bytes) = self.host_mut(host).and_then(|node| node.inbox.pop())
+                && let Some((from, bytes)) = self.host_mut(host).and_then(|node| node.inbox.pop())
             {
-                self.open(host, bytes);
+                self.open(from, host, bytes);
                 read += 1;
             }
             self.wake_if_due(host);
@@ -645,17 +656,20 @@ impl Simulation {
             if let Some(node) = self.host_mut(from) {
                 node.counters.count_out(length, is_echo);
             }
-            self.carry(from, host_of(to), bytes);
+            self.carry(from, to, bytes);
         }
     }
 
-    fn carry(&mut self, from: u32, to: u32, bytes: Vec<u8>) {
-        let [first, again] = self.network.carry(&mut self.rng, self.now, from, to);
+    fn carry(&mut self, sender: u32, addr: SocketAddr, bytes: Vec<u8>) {
+        let machine = self.twins.iter().find(|(_, twin)| **twin == sender).map_or(sender, |(other, _)| *other);
+        let to = host_of(addr);
+        let Some(from) = self.sites.pass(self.now, machine, to, addr) else { return };
+        let [first, again] = self.network.carry(&mut self.rng, self.now, sender, to);
         if let Some(delay) = again {
-            self.queue.push(self.now + delay, Event::Datagram { to, bytes: bytes.clone() });
+            self.queue.push(self.now + delay, Event::Datagram { from, to, bytes: bytes.clone() });
         }
         if let Some(delay) = first {
-            self.queue.push(self.now + delay, Event::Datagram { to, bytes });
+            self.queue.push(self.now + delay, Event::Datagram { from, to, bytes });
         }
     }
 

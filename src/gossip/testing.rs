@@ -11,13 +11,14 @@ use foca::{Codec as _, Header, Member, State};
 use scrimp_model::app::{App, AppState, Offer, Protocol};
 use scrimp_model::member::{NodeId, Role, Roster};
 use scrimp_model::name::Port;
+use scrimp_model::pass::PassDigest;
 use scrimp_report::{OfferFeedback, OfferProblem};
 
 use super::codec::Codec;
 use super::core::{Core, DATAGRAM_BYTES_MAX, Effect, Input, MEMBERS_MAX, Settings};
 use super::identity::Identity;
 use super::invitation::{Invitation, Invitations, Welcome};
-use super::message::{self, Message, Stamp, Tag};
+use super::message::{self, Hop, Message, Stamp, Tag};
 use super::record::{Apps, Presence, Record, decode_apps, digest_of, encode_apps};
 use super::seal::{Channel, Keyring, OVERHEAD_BYTES, Opener, Sealer};
 use super::stream::{RESPONSE_BYTES_MAX, read_frame};
@@ -296,7 +297,8 @@ pub fn live(bytes: &[u8]) {
 impl Live {
     fn new(kind: u8) -> Self {
         let now = Instant::now();
-        let me = Identity::new(address(0), 1000, NodeId(7));
+        let pass = (!kind.is_multiple_of(2)).then_some(PassDigest([7; 16]));
+        let me = Identity { pass, ..Identity::new(address(0), 1000, NodeId(7)) };
         let role = if kind.is_multiple_of(2) { Role::Balancer } else { Role::Backend };
         let settings = Settings {
             cluster: "fuzz".parse().expect("a valid name"),
@@ -321,7 +323,13 @@ impl Live {
                 decode(&bytes);
                 return self.receive(&bytes);
             }
-            1..=7 => {
+            7 => {
+                let node = self.node(script.byte());
+                let hop = if script.byte().is_multiple_of(2) { Hop::To(node) } else { Hop::Through(node) };
+                let bytes = message::wrap(hop, &self.message(script));
+                return self.receive(&bytes);
+            }
+            1..=6 => {
                 let bytes = self.message(script);
                 return self.receive(&bytes);
             }
@@ -384,7 +392,8 @@ impl Live {
             match effect {
                 Effect::Send { message, .. } => {
                     assert!(message.len() + OVERHEAD_BYTES <= DATAGRAM_BYTES_MAX, "{} bytes", message.len());
-                    assert!(message::decode(&message).is_some(), "the node sends a message that cannot be decoded");
+                    let message = message::split_hop(&message).map_or(&message[..], |(_, message)| message);
+                    assert!(message::decode(message).is_some(), "the node sends a message that cannot be decoded");
                 }
                 Effect::Roster(roster) => {
                     self.check_roster(&roster);
@@ -416,6 +425,7 @@ impl Live {
         let to = match script.byte() {
             0 => Tag::ANY,
             1 => Tag::of(NodeId(script.number())),
+            2 => Tag::of(self.node(script.byte())),
             _ => Tag::of(self.me.node),
         };
         let stamp = Stamp { node: from.node, to, addr: from.addr, version: script.number() as u32 };
@@ -433,6 +443,7 @@ impl Live {
                     name: node_name(script.byte()),
                     role: if script.byte().is_multiple_of(2) { Role::Backend } else { Role::Balancer },
                     presence: if script.byte() == 1 { Presence::Leaving } else { Presence::Staying },
+                    other_address: number.is_multiple_of(3).then(|| address(253)),
                     deploys: Default::default(),
                     states,
                     apps,
@@ -443,6 +454,8 @@ impl Live {
             11 => Message::RecordAck(number as u32),
             12 => Message::EchoRequest(number as u32),
             13 => Message::EchoReply(number as u32),
+            14 if number % 4 == 1 => Message::AddressRequest(self.node(script.byte())),
+            14 if number % 4 == 2 => Message::OtherAddress(self.node(script.byte()), address(253)),
             14 => Message::JoinReply,
             _ if script.byte() % 4 == 1 => {
                 let bytes = script.bytes();
@@ -498,7 +511,8 @@ impl Live {
             return Identity::new(address, script.number(), NodeId(1000 + u64::from(many)));
         }
         let address = if script.byte() == 1 { address(script.byte()) } else { address(node % 8 + 1) };
-        Identity::new(address, script.number(), self.node(node))
+        let pass = (node % 2 == 1).then_some(PassDigest([node % 8; 16]));
+        Identity { pass, ..Identity::new(address, script.number(), self.node(node)) }
     }
 
     fn node(&self, number: u8) -> NodeId {

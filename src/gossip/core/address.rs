@@ -4,6 +4,8 @@
 //! therefore changes only after a member has confirmed the new one: it answers a join request at the address that the
 //! request came from, and names that address. An address from the seed store proves nothing, because it may be wrong or forged.
 //!
+//! A backend advertises only addresses of its own machine. If members see it at another one, it joins from behind NAT.
+//!
 //! This module does no I/O.
 
 use std::cmp::Reverse;
@@ -14,7 +16,8 @@ use std::time::{Duration, Instant};
 use scrimp_report::problem::Problem;
 use scrimp_sys::address::{is_link_local, is_private};
 
-use super::{Core, Identity, NodeId, Stamp, Timer};
+use super::route::is_hidden;
+use super::{Core, Identity, NodeId, Role, Stamp, Timer};
 use crate::identity::plain;
 
 /// How long a node with several addresses waits for replies from all seeds before it chooses an address.
@@ -37,8 +40,8 @@ pub(super) struct ObservedAddresses {
     lost: Vec<IpAddr>,
     /// For each member that answered a join request, the addresses at which it sees this node.
     by_member: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
-    /// The members whose reply arrived at the advertised address, with their own addresses.
-    join_replies: BTreeMap<NodeId, SocketAddr>,
+    /// The members that this node can join, each with its advertised address and the source of its reply.
+    join_replies: BTreeMap<NodeId, [SocketAddr; 2]>,
     /// Changes of the advertised address since this node last joined.
     changes: u32,
     /// An address at which members see this node but which it cannot advertise, most likely that of a NAT router.
@@ -67,6 +70,11 @@ impl ObservedAddresses {
         })
     }
 
+    /// Returns whether this machine is in a private network.
+    pub(super) fn has_private_address(&self) -> bool {
+        self.local.iter().any(|ip| is_private(*ip))
+    }
+
     /// Forgets the replies to earlier join requests.
     pub(super) fn forget_replies(&mut self) {
         self.by_member.clear();
@@ -81,7 +89,7 @@ impl ObservedAddresses {
 
 impl Core {
     /// Returns whether this node may advertise an address at which a member sees it. Allowed are addresses of this
-    /// machine and private addresses, which may belong to a container host or a router. A public address of another
+    /// machine and, for a balancer, private addresses, which may belong to a container host or a router. A public address of another
     /// machine is refused: an attacker with write access to the seed store could relay the gossip from there and would
     /// then receive the requests.
     fn is_usable_address(&self, addr: SocketAddr) -> bool {
@@ -89,7 +97,7 @@ impl Core {
         addr.port() == self.foca.identity().addr.port()
             && !ip.is_loopback()
             && !is_link_local(ip)
-            && (self.observed.local.contains(&ip) || is_private(ip))
+            && (self.observed.local.contains(&ip) || (is_private(ip) && self.settings.role == Role::Balancer))
     }
 
     /// Returns whether an address belongs to this node. With `node.advertise = "auto"` it listens at all local
@@ -106,14 +114,21 @@ impl Core {
             return;
         }
         self.note_seed_reply(from, stamp);
+        if !self.joining.has_joined && self.settings.is_auto {
+            self.observed.note(stamp.node, self.foca.identity().addr);
+        }
+        self.join_member(now, plain(from), stamp);
+    }
+
+    /// Joins the member that has replied from the address `from`, as soon as this node has chosen its own address.
+    fn join_member(&mut self, now: Instant, from: SocketAddr, stamp: &Stamp) {
         if self.joining.has_joined || !self.settings.is_auto {
             self.announce(Identity::new(stamp.addr, 0, stamp.node));
             return;
         }
         if self.observed.join_replies.len() < MEMBERS_MAX {
-            self.observed.join_replies.insert(stamp.node, stamp.addr);
+            self.observed.join_replies.insert(stamp.node, [stamp.addr, from]);
         }
-        self.observed.note(stamp.node, self.foca.identity().addr);
         self.schedule_address_choice(now);
     }
 
@@ -124,13 +139,12 @@ impl Core {
         }
         self.note_seed_reply(from, stamp);
         let addr = plain(addr);
-        if self.joining.has_joined {
-            return;
-        }
-        if self.settings.is_auto && self.is_usable_address(addr) {
+        if !self.joining.has_joined && self.settings.is_auto && self.is_usable_address(addr) {
             self.observed.note(stamp.node, addr);
             self.schedule_address_choice(now);
-        } else if !addr.ip().is_loopback() {
+        } else if self.settings.role == Role::Backend {
+            self.join_member(now, plain(from), stamp);
+        } else if !self.joining.has_joined && !addr.ip().is_loopback() {
             self.observed.foreign = Some(addr);
             self.schedule_publish(now);
         }
@@ -160,7 +174,14 @@ impl Core {
                 self.change_address(now, best);
                 self.schedule_join_attempt(now, Duration::ZERO);
             }
-            None => join_replies.into_iter().for_each(|(node, addr)| self.announce(Identity::new(addr, 0, node))),
+            None => {
+                for (node, [advertised, source]) in join_replies {
+                    self.announce(Identity::new(source, 0, node));
+                    if advertised != source && !is_hidden(advertised, source) {
+                        self.announce(Identity::new(advertised, 0, node));
+                    }
+                }
+            }
         }
     }
 
@@ -169,6 +190,7 @@ impl Core {
         let present = self.foca.identity().addr.ip();
         let was_local = present.is_loopback() || self.observed.local.contains(&present);
         self.observed.local = addresses;
+        self.update_other_address(now);
         let observed = &mut self.observed;
         if !self.settings.is_auto {
             return;
@@ -197,7 +219,19 @@ impl Core {
     pub(super) fn change_address(&mut self, now: Instant, addr: SocketAddr) {
         let last = *self.foca.identity();
         if last.addr != plain(addr) {
-            self.change_identity(now, Identity::new(addr, last.epoch + 1, last.node));
+            self.change_identity(now, Identity { addr: plain(addr), epoch: last.epoch + 1, ..last });
+            self.update_other_address(now);
+        }
+    }
+
+    /// Puts the address that a balancer has in the other IP family into its record.
+    fn update_other_address(&mut self, now: Instant) {
+        let me = self.foca.identity().addr;
+        let other = self.observed.local.iter().find(|ip| ip.is_ipv4() != me.is_ipv4());
+        let other = other.filter(|_| self.settings.role == Role::Balancer).map(|ip| SocketAddr::new(*ip, me.port()));
+        if self.record.other_address != other && self.leaving.is_none() {
+            self.record.other_address = other;
+            self.distribute_record(now);
         }
     }
 

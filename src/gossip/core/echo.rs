@@ -41,6 +41,8 @@ pub(super) struct Echo {
     /// When the current request was first sent.
     began: Instant,
     unanswered_since: Option<Instant>,
+    /// Whether the current request was sent only to the advertised address.
+    proves_address: bool,
 }
 
 impl Echo {
@@ -64,7 +66,13 @@ impl Core {
             return;
         };
         if peer.is_probed() {
-            peer.echo = Some(Echo { reach: Reach::Unknown, number: 0, began: now, unanswered_since: None });
+            peer.echo = Some(Echo {
+                reach: Reach::Unknown,
+                number: 0,
+                began: now,
+                unanswered_since: None,
+                proves_address: true,
+            });
             self.schedule(now, Duration::ZERO, Timer::Echo(node));
         }
     }
@@ -77,6 +85,7 @@ impl Core {
             return;
         };
         let (addr, is_down) = (peer.addr, !peer.state.0.is_active());
+        let proves_address = peer.is_at_advertised_address();
         if !peer.is_probed() {
             peer.echo = None;
             return;
@@ -94,6 +103,7 @@ impl Core {
             None => {
                 echo.number = new_number;
                 echo.began = now;
+                echo.proves_address = true;
                 echo.unanswered_since = Some(now);
                 FIRST_RETRY
             }
@@ -111,6 +121,7 @@ impl Core {
             }
         };
         let number = echo.number;
+        echo.proves_address &= proves_address;
         self.send(addr, node, Message::EchoRequest(number));
         self.schedule(now, next, Timer::Echo(node));
         if has_changed {
@@ -119,6 +130,7 @@ impl Core {
     }
 
     pub(super) fn handle_echo_reply(&mut self, now: Instant, node: NodeId, number: u32) {
+        self.handle_probe_reply(now, node, number);
         let Some(peer) = self.peers.get_mut(&node) else {
             return;
         };
@@ -130,8 +142,10 @@ impl Core {
             return;
         }
         echo.unanswered_since = None;
-        let was_verified = std::mem::replace(&mut peer.is_address_verified, true);
-        if echo.reach != Reach::Answers || !was_verified {
+        let is_news = !peer.route.has_answered || (echo.proves_address && !peer.route.is_verified);
+        peer.route.has_answered = true;
+        peer.route.is_verified |= echo.proves_address;
+        if echo.reach != Reach::Answers || is_news {
             echo.reach = Reach::Answers;
             self.send_index(node);
             self.schedule_publish(now);

@@ -9,6 +9,8 @@ use super::Core;
 pub(crate) enum Extension {
     /// Balancers send echo requests to the backends and to each other.
     EchoRequests,
+    /// Balancers forward the gossip between backends that cannot reach each other.
+    Forwarding,
     /// foca's "you are dead" message (`TurnUndead`) is not sent to a member that refuted the suspicion in time.
     TurnUndeadFilter,
     /// Each member passes an update on 30 times, even in a small cluster.

@@ -2,7 +2,7 @@
 //!
 //! This module does no I/O.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use scrimp_report::problem::Problem;
@@ -47,7 +47,9 @@ impl Core {
         });
         // With only one other member, no third node can confirm that it is alive.
         let peers = self.peers.values().filter(|_| self.foca.num_members() > 1);
-        askers.chain(peers.filter_map(Peer::silence_problem))
+        // Two backends need no route to each other, because balancers forward their gossip.
+        let peers = peers.filter(|peer| !self.is_between_backends(peer));
+        askers.chain(peers.filter_map(|peer| peer.silence_problem(self.foca.identity().addr)))
     }
 }
 
@@ -59,13 +61,19 @@ impl Peer {
             || self.request_delay.is_some_and(|delay| delay > SILENT_REQUEST_DELAY)
     }
 
-    /// Describes a member that does not answer this node although other members hear it.
-    fn silence_problem(&self) -> Option<Problem> {
+    /// Describes a member that does not answer this node although other members hear it. `me` is the address of this node.
+    fn silence_problem(&self, me: SocketAddr) -> Option<Problem> {
         let name = self.record.as_ref().map_or_else(|| "a member".to_owned(), |record| record.name.to_string());
-        let (addr, port) = (self.addr, self.addr.port());
+        let addr = self.address();
+        // The port of a NAT router is random, and the backend behind it sends first.
+        let port = if self.is_behind_nat() && self.is_backend() { me.port() } else { addr.port() };
         (self.state.0 == MemberState::Alive && self.is_silent()).then(|| {
             let text = format!("{name} at {addr} does not answer this node, but other members hear it");
-            Problem::new(addr, text).with_remedy(allow_udp(port))
+            let mut remedy = allow_udp(port);
+            if addr.is_ipv4() != me.is_ipv4() {
+                remedy += "; if they have no IP family in common, give the balancer both IPv4 and IPv6";
+            }
+            Problem::new(addr, text).with_remedy(remedy)
         })
     }
 }

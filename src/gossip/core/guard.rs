@@ -152,7 +152,7 @@ impl Core {
                 return Err(Dropped::Invalid);
             };
             let id = member.id();
-            if id.node != me.node && id.addr != me.addr && !self.peers.contains_key(&id.node) {
+            if id.node != me.node && id.seat() != me.seat() && !self.peers.contains_key(&id.node) {
                 new_members.push((id.node, id.addr));
             }
         }

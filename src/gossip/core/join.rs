@@ -2,7 +2,7 @@
 //!
 //! A newcomer sends join requests to the addresses of its seeds. It does not know which nodes are there: a join request
 //! is foca's `Announce` to an unknown node. The reply names the id of that node, which the newcomer needs to join. So a
-//! node can only join if it is reached at the address that it advertises, and a recorded join request is useless.
+//! recorded join request is useless. A balancer can only join if it is reached at the address that it advertises.
 //!
 //! This module does no I/O.
 
@@ -19,6 +19,7 @@ use scrimp_report::problem::Problem;
 use scrimp_report::{ContactReport, JoinReport};
 
 use super::guard::HEARD_MEMBERS_MIN;
+use super::route::is_hidden;
 use super::{
     Codec, Core, Dropped, Effect, Extension, Identity, Message, NodeId, Peer, Stamp, Timer, foca_config, read_header,
 };
@@ -208,9 +209,8 @@ impl Core {
             self.announce(Identity::unknown_at(*addr));
             self.contact_if_silent(now, *addr);
         }
-        let me = self.foca.identity().addr;
-        let known = self.peers.values().map(|peer| peer.addr);
-        let mut others: Vec<SocketAddr> = known.filter(|addr| *addr != me && !seeds.contains(addr)).collect();
+        let known = self.peers.values().map(Peer::address).filter(|addr| self.may_reach(*addr));
+        let mut others: Vec<SocketAddr> = known.filter(|addr| !seeds.contains(addr)).collect();
         others.sort();
         for _ in 0..PEERS_TRIED_MAX.min(others.len()) {
             let other = others.swap_remove(self.rng.random_range(..others.len()));
@@ -270,12 +270,14 @@ impl Core {
         }
         let is_known = self.foca.iter_membership_state().any(|member| *member.id() == header.src);
         if is_known && header.dst.addr == self.foca.identity().addr {
-            return self.feed_foca(packet);
+            return self.accept_announcement(header);
         }
-        self.send(stamp.addr, stamp.node, Message::JoinReply);
         let from = plain(from);
+        if !is_hidden(stamp.addr, from) {
+            self.send_at(stamp.addr, stamp.node, Message::JoinReply);
+        }
         if from != stamp.addr && can_be_node(from) {
-            self.send(from, stamp.node, Message::ObservedAddress(from));
+            self.send_at(from, stamp.node, Message::ObservedAddress(from));
         }
         Ok(())
     }
@@ -293,12 +295,6 @@ impl Core {
         }
         if let Some(seed) = self.joining.seeds.get_mut(&from) {
             seed.member = Some(stamp.node);
-            if from != stamp.addr {
-                seed.outcome = Some(format!(
-                    "it answers, but it advertises {}: if this machine cannot reach that address, set node.advertise there",
-                    stamp.addr
-                ));
-            }
         }
     }
 
@@ -306,11 +302,11 @@ impl Core {
         self.joining.seeds.values().all(|seed| seed.member.is_some())
     }
 
-    /// Tells a restarted node whose clock went back which epoch its address is known with. Members ignore an older
+    /// Tells a restarted node whose clock went back which epoch its seat is known with. Members ignore an older
     /// epoch, and the node's own renewals add only 1 ms each, so alone it could not join until the clock has caught up.
     pub(super) fn report_newer_epoch(&mut self, src: &Identity) {
         use foca::Identity as _;
-        let newer = self.foca.iter_membership_state().map(foca::Member::id).find(|known| known.addr == src.addr);
+        let newer = self.foca.iter_membership_state().map(foca::Member::id).find(|known| known.seat() == src.seat());
         if let Some(newer) = newer.filter(|known| *known != src && known.win_addr_conflict(src))
             && self.has(Extension::NewerEpochNotice)
         {

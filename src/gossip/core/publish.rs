@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use scrimp_model::member::Member;
 
 use super::{Apps, Core, Effect, Extension, Identity, MemberState, NodeId, Peer, Presence, Reach, Role, Roster, Timer};
+use crate::identity::Seat;
 use crate::record::{Record, build_offer};
 
 /// Debounce time: changes are batched before a new roster is published.
@@ -48,7 +49,17 @@ impl Core {
             let (Some(name), Some(role), false) = (name, role, self.peers.contains_key(&node)) else { continue };
             let (presence, apps) = (Presence::Staying, Apps::Inline(Vec::new()));
             let peer = self.peer_entry(now, node, address);
-            peer.record = Some(Record { node, version: 0, name, role, presence, deploys, states: Vec::new(), apps });
+            peer.record = Some(Record {
+                node,
+                version: 0,
+                name,
+                role,
+                presence,
+                other_address: None,
+                deploys,
+                states: Vec::new(),
+                apps,
+            });
             (peer.state, peer.was_in_roster) = ((MemberState::Down, since), true);
         }
         self.schedule_publish(now);
@@ -61,7 +72,7 @@ impl Core {
         for member in self.foca.iter_membership_state() {
             let id = *member.id();
             // foca lists former identities of this node as down.
-            if id.addr == me.addr || id.node == me.node {
+            if id.seat() == me.seat() || id.node == me.node {
                 continue;
             }
             let state = match member.state() {
@@ -75,21 +86,38 @@ impl Core {
                 *best = (id, state);
             }
         }
-        let taken: HashSet<SocketAddr> = seen.values().map(|(id, _)| id.addr).collect();
+        for (node, (id, _)) in &seen {
+            self.peer_entry(now, *node, id.addr).set_identity(*id);
+        }
+        let taken = self.taken_seats(&seen);
         self.forget_peers(now, &seen, &taken);
-        let is_lost = |node: &NodeId, peer: &Peer| !seen.contains_key(node) && !taken.contains(&peer.addr);
+        let is_lost = |node: &NodeId, peer: &Peer| !seen.contains_key(node) && !peer.is_replaced(&taken);
         let lost: Vec<NodeId> =
             self.peers.iter().filter(|(node, peer)| is_lost(node, peer)).map(|(node, _)| *node).collect();
         let mut members = vec![self.own_member()];
-        for (node, (id, state)) in seen {
-            self.peer_entry(now, node, id.addr).set_address(id.addr);
+        for (node, (_, state)) in seen {
             members.extend(self.update_member(wall, node, state));
         }
         for node in lost {
             members.extend(self.update_member(wall, node, MemberState::Down));
         }
+        // A machine may come back with another pass or role.
+        let is_active = |member: &&Member| member.state.is_active();
+        let in_use: HashSet<SocketAddr> = members[1..].iter().filter(is_active).map(|member| member.address).collect();
+        members.retain(|member| {
+            is_active(&member)
+                || member.id == me.node
+                || member.reach == Reach::Answers
+                || !in_use.contains(&member.address)
+        });
         members.sort_by(|a, b| (&a.name, a.address, a.id).cmp(&(&b.name, b.address, b.id)));
         Roster { cluster: self.settings.cluster.clone(), me: me.node, members }
+    }
+
+    /// Returns the seats in foca's list, and the addresses at which their nodes are reached.
+    fn taken_seats(&self, seen: &HashMap<NodeId, (Identity, MemberState)>) -> HashSet<Seat> {
+        let addresses = seen.keys().filter_map(|node| self.peers.get(node)).map(|peer| Seat::Address(peer.address()));
+        seen.values().map(|(id, _)| id.seat()).chain(addresses).collect()
     }
 
     /// Updates the state of a node and returns its entry for the roster. Returns `None` for a node that has been down
@@ -114,22 +142,16 @@ impl Core {
     }
 
     /// Forgets nodes that are no longer members. Nodes that sent a message just now stay, because foca may not know
-    /// them yet. After this node has joined again, former members stay until another node has their address.
-    fn forget_peers(
-        &mut self,
-        now: Instant,
-        seen: &HashMap<NodeId, (Identity, MemberState)>,
-        taken: &HashSet<SocketAddr>,
-    ) {
+    /// them yet. After this node has joined again, former members stay until another node has their seat.
+    fn forget_peers(&mut self, now: Instant, seen: &HashMap<NodeId, (Identity, MemberState)>, taken: &HashSet<Seat>) {
         let wall = self.wall_time(now);
         self.peers.retain(|node, peer| {
             let is_recent = peer.last_heard.is_some_and(|heard| now - heard < KEPT_AFTER_MESSAGE);
-            let is_remembered = peer.was_in_roster && !taken.contains(&peer.addr) && !peer.is_expired(wall);
+            let is_remembered = peer.was_in_roster && !peer.is_replaced(taken) && !peer.is_expired(wall);
             seen.contains_key(node) || is_recent || is_remembered
         });
         // Another run has replaced these nodes. Nothing may wait for their answers.
-        let replaced =
-            self.peers.iter_mut().filter(|(node, peer)| !seen.contains_key(node) && taken.contains(&peer.addr));
+        let replaced = self.peers.iter_mut().filter(|(node, peer)| !seen.contains_key(node) && peer.is_replaced(taken));
         for (_, peer) in replaced.filter(|(_, peer)| peer.state.0.is_active()) {
             peer.state = (MemberState::Down, wall);
         }
@@ -158,6 +180,11 @@ impl Core {
 }
 
 impl Peer {
+    /// Returns whether one of the `taken` seats is that of this node. Without a known seat its address counts.
+    fn is_replaced(&self, taken: &HashSet<Seat>) -> bool {
+        taken.contains(&self.route.seat.unwrap_or(Seat::Address(self.addr)))
+    }
+
     fn is_expired(&self, wall: SystemTime) -> bool {
         wall.duration_since(self.state.1).is_ok_and(|age| age > SHOWN_AFTER_DOWN)
     }
@@ -167,19 +194,20 @@ impl Peer {
     /// wrong address by mistake or on purpose.
     fn member(&self, node: NodeId, needs_verification: bool) -> Member {
         let reach = self.echo.as_ref().map(|echo| echo.reach);
-        let offer = self.offer.clone().filter(|_| self.is_address_verified || !needs_verification);
+        let is_verified = self.route.is_verified || (self.route.has_answered && self.is_behind_nat());
+        let offer = self.offer.clone().filter(|_| is_verified || !needs_verification);
         Member {
             id: node,
             name: self.record.as_ref().map(|record| record.name.clone()),
             role: self.record.as_ref().map(|record| record.role),
-            address: self.addr,
+            address: self.address(),
             state: self.state.0,
             since: self.state.1,
             reach: reach.unwrap_or_default(),
             is_stopping: self.record.as_ref().is_some_and(|record| record.presence == Presence::Stopping),
             deploys: self.record.as_ref().map(|record| record.deploys.clone()).unwrap_or_default(),
             pass: None,
-            is_behind_nat: false,
+            is_behind_nat: self.is_behind_nat(),
             offer,
         }
     }

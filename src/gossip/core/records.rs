@@ -58,7 +58,7 @@ impl Core {
     /// Sends this node's record to a new member, and requests the member's record if it does not arrive.
     pub(super) fn member_up(&mut self, now: Instant, id: Identity) {
         let peer = self.peer_entry(now, id.node, id.addr);
-        peer.set_address(id.addr);
+        peer.set_identity(id);
         let is_unknown = peer.record.is_none() && peer.request_delay.is_none();
         if is_unknown {
             peer.request_delay = Some(REQUEST_BACKOFF.initial);
@@ -332,11 +332,12 @@ impl Peer {
         Some(Problem::new(addr, format!("cannot fetch the offer of {}{addr}: {error}", name())))
     }
 
-    /// Sets the node's current address. After a change the new address is not verified yet.
-    pub(super) fn set_address(&mut self, addr: SocketAddr) {
-        if self.addr != addr {
-            self.addr = addr;
-            self.is_address_verified = false;
+    /// Sets the node's current identity. After a change of its address, the new one is not verified yet.
+    pub(super) fn set_identity(&mut self, id: Identity) {
+        self.route.seat = Some(id.seat());
+        if self.addr != id.addr {
+            self.addr = id.addr;
+            self.route.forget_address();
             self.echo.iter_mut().for_each(Echo::drop_request);
         }
     }

@@ -61,6 +61,7 @@ fn record_of(id: Identity, version: u32, apps: &Offer) -> Record {
         name,
         role: Role::Backend,
         presence: Presence::Staying,
+        other_address: None,
         deploys: Deploys::default(),
         states,
         apps: Apps::Inline(apps),

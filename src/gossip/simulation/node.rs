@@ -18,8 +18,8 @@ use crate::core::{Core, Dropped, Effect, Input};
 use crate::identity::Identity;
 use crate::peer_keys::PeerKeyTable;
 use crate::record::AppsDigest;
+use crate::seal;
 use crate::seal::{Channel, Keyring, Opened, Opener, Sealer};
-use crate::{message, seal};
 use scrimp_model::key::ClusterKey;
 
 /// The size of a UDP socket's receive buffer. The gossip asks for more, but Linux grants at most `rmem_max` (212,992
@@ -126,17 +126,17 @@ impl Pace {
 /// The receive buffer of a host's socket.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
-    datagrams: VecDeque<Vec<u8>>,
+    datagrams: VecDeque<(SocketAddr, Vec<u8>)>,
     bytes: usize,
 }
 
 impl Inbox {
     /// Stores a datagram. Drops it if the buffer is full, like a socket.
-    pub(super) fn push(&mut self, datagram: Vec<u8>) {
+    pub(super) fn push(&mut self, from: SocketAddr, datagram: Vec<u8>) {
         let bytes = datagram.len() + INBOX_OVERHEAD_BYTES;
         if self.bytes + bytes <= INBOX_BYTES_MAX {
             self.bytes += bytes;
-            self.datagrams.push_back(datagram);
+            self.datagrams.push_back((from, datagram));
         }
     }
 
@@ -144,10 +144,10 @@ impl Inbox {
         self.datagrams.len()
     }
 
-    pub(super) fn pop(&mut self) -> Option<Vec<u8>> {
-        let datagram = self.datagrams.pop_front()?;
+    pub(super) fn pop(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
+        let (from, datagram) = self.datagrams.pop_front()?;
         self.bytes -= datagram.len() + INBOX_OVERHEAD_BYTES;
-        Some(datagram)
+        Some((from, datagram))
     }
 }
 
@@ -279,9 +279,8 @@ fn is_out(member: &Member) -> bool {
     member.state == MemberState::Left || HealthReason::of(member).health() != BackendHealth::Healthy
 }
 
-/// Creates the input for a message that comes from the address that its sender advertises.
-pub(super) fn message(bytes: &[u8]) -> Input<'_> {
-    let from = message::decode(bytes).map_or_else(|| ([10, 0, 0, 1], 7377).into(), |(stamp, _)| stamp.addr);
+/// Creates the input for a message.
+pub(super) fn message(from: SocketAddr, bytes: &[u8]) -> Input<'_> {
     Input::Message { from, bytes }
 }
 

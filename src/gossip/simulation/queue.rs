@@ -13,7 +13,7 @@ use crate::record::AppsDigest;
 #[derive(Debug)]
 pub(super) enum Event {
     /// A datagram arrives at a host.
-    Datagram { to: u32, bytes: Vec<u8> },
+    Datagram { from: SocketAddr, to: u32, bytes: Vec<u8> },
     /// The deadline of a host's node has come. The host ignores the event if it has planned another one since.
     Wake { host: u32 },
     /// A paused or throttled host may run again.

@@ -14,6 +14,7 @@ use scrimp_model::member::{MemberState, Role};
 use scrimp_model::name::{Port, Weight};
 
 use super::network::{Bursts, Network};
+use super::site::Site;
 use super::store::Health;
 use super::{MINUTE, MS, Mode, SECOND, Seeds, Simulation, Start, address_of};
 use crate::core::{DATAGRAM_BYTES_MAX, Extension, Input};
@@ -36,18 +37,28 @@ pub struct Setup {
     pub quick: bool,
     /// The extension of our core that is disabled.
     pub(super) without: Option<Extension>,
+    /// With a number of balancers, every second backend is behind NAT.
+    pub(super) homes: Option<u32>,
 }
 
 impl Setup {
     /// Creates the parameters of a run with all extensions.
     #[must_use]
     pub const fn new(seed: u64, mode: Mode, quick: bool) -> Self {
-        Self { seed, mode, quick, without: None }
+        Self { seed, mode, quick, without: None, homes: None }
+    }
+
+    /// Puts every second backend behind NAT, in a cluster with this many balancers.
+    pub(super) const fn with_homes(self, balancers: u32) -> Self {
+        Self { homes: Some(balancers), ..self }
     }
 
     fn simulation(&self, size: u32) -> Simulation {
         let mut sim = Simulation::new(self.seed, self.mode, size);
         sim.without = self.without;
+        if let Some(balancers) = self.homes {
+            sim.sites.of.extend((balancers..size).step_by(2).map(|host| (host, Site::Home(40_000))));
+        }
         sim
     }
 
@@ -151,6 +162,15 @@ pub fn cases() -> Vec<Case> {
         let run = move |setup: &Setup| false_removals(setup, size, 0.3, setup.pick(HOUR, 5 * MINUTE));
         cases.push(case(format!("false-removals-30-{size}"), run));
     }
+    for size in [10, 150] {
+        let run = move |setup: &Setup| stop_using_dead(&setup.with_homes(BALANCERS), size);
+        cases.push(case(format!("nat-stop-using-dead-{size}"), run).without_baseline());
+    }
+    for (size, balancers, time) in [(10, 1, HOUR), (10, 2, HOUR), (150, 1, 5 * MINUTE), (150, 2, 5 * MINUTE)] {
+        let run =
+            move |setup: &Setup| false_removals(&setup.with_homes(balancers), size, 0.3, setup.pick(time, time / 12));
+        cases.push(case(format!("nat-false-removals-30-{size}-lb{balancers}"), run).without_baseline());
+    }
     cases.push(case("bursts-50", |setup| bursts(setup, 50)));
     cases.push(case("restart-storm-50", |setup| restart_storm(setup, 50, setup.pick(5 * MINUTE, 2 * MINUTE))));
     cases.push(case("throttled-50", |setup| throttled(setup, 50, setup.pick(HOUR, 5 * MINUTE))));
@@ -225,11 +245,12 @@ impl Ablation {
 #[must_use]
 pub fn ablations() -> Vec<Ablation> {
     use Extension::{
-        Announcements, DownConfirmation, EchoRequests, JoinRetries, NewerEpochNotice, Rejoin, StallCorrection,
-        Transmissions, TurnUndeadFilter,
+        Announcements, DownConfirmation, EchoRequests, Forwarding, JoinRetries, NewerEpochNotice, Rejoin,
+        StallCorrection, Transmissions, TurnUndeadFilter,
     };
     let effects = [
         (EchoRequests, "stop-using-dead-50", "power off until out of rotation"),
+        (Forwarding, "nat-false-removals-30-10-lb2", "identity changes"),
         (TurnUndeadFilter, "false-removals-30-50", "identity changes"),
         (Transmissions, "false-removals-30-50", "healthy members marked as down"),
         (Announcements, "partition-50", "converged after the partition ended"),
@@ -403,7 +424,7 @@ pub(super) fn stop_using_dead(setup: &Setup, size: u32) -> Vec<Measure> {
 }
 
 pub(super) fn false_removals(setup: &Setup, size: u32, loss: f64, time: Duration) -> Vec<Measure> {
-    let mut sim = converged_cluster(setup, size, BALANCERS.min(size / 2), ordinary(loss));
+    let mut sim = converged_cluster(setup, size, setup.homes.unwrap_or(BALANCERS.min(size / 2)), ordinary(loss));
     sim.run(time);
     sim.network.loss = Network::ordinary().loss;
     let converged = sim.converge(NEVER);

@@ -261,7 +261,7 @@ fn authentic_random_bytes_change_nothing() {
     let before = sim.node(1).roster.clone();
     for length in 0..200_usize {
         let bytes: Vec<u8> = (0..length).map(|_| sim.rng.random()).collect();
-        sim.input(1, message(&bytes));
+        sim.input(1, message(address_of(2), &bytes));
     }
     sim.run(5 * SECOND);
     assert_eq!(sim.node(1).roster, before);
@@ -377,7 +377,8 @@ fn plain_foca_renames_members_under_loss() {
 
 #[test]
 fn dead_backend_leaves_rotation_within_2_seconds() {
-    is_met(4, |setup| scenario::stop_using_dead(setup, 10));
+    // The short version has only three deaths, which is too few for a median.
+    is_met(2, |setup| scenario::stop_using_dead(&Setup { quick: false, ..*setup }, 10));
 }
 
 #[test]
@@ -492,6 +493,7 @@ fn disabling_any_extension_breaks_a_goal() {
         println!("without {extension:?}: {:?}", broken.unwrap_or_else(|| panic!("{extension:?} has no effect")));
     };
     broken(Extension::EchoRequests, &|setup| scenario::stop_using_dead(setup, 10));
+    broken(Extension::Forwarding, &|setup| scenario::false_removals(&setup.with_homes(2), 10, 0.3, MINUTE));
     broken(Extension::TurnUndeadFilter, &|setup| scenario::false_removals(setup, 10, 0.3, MINUTE));
     broken(Extension::Transmissions, &|setup| scenario::false_removals(setup, 20, 0.3, 2 * MINUTE));
     broken(Extension::Announcements, &|setup| scenario::partition(setup, 10));

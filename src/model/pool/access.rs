@@ -27,10 +27,12 @@ impl Pools {
 }
 
 /// Returns the addresses of the members that are up. Each stands for one address, never for a network. The address of
-/// a member that is gone may soon belong to a stranger.
+/// a member that is gone may soon belong to a stranger. Strangers may share the address of a NAT router.
 pub(super) fn member_addresses(roster: &Roster) -> BTreeSet<IpAddr> {
     let is_up = |member: &&Member| {
-        member.state != MemberState::Left && HealthReason::of(member).health() != BackendHealth::Down
+        !member.is_behind_nat
+            && member.state != MemberState::Left
+            && HealthReason::of(member).health() != BackendHealth::Down
     };
     let addresses = roster.members.iter().filter(is_up).map(|member| member.address.ip().to_canonical());
     addresses.filter(|ip| forbidden(*ip).is_none()).collect()

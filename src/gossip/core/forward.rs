@@ -1,0 +1,160 @@
+//! Forwards gossip between two backends that cannot reach each other, so that foca sees a full mesh.
+//!
+//! A backend sends directly as long as the other one answers directly. Otherwise it also sends a copy through a balancer.
+//! Datagrams between a backend and a balancer are never forwarded, so a balancer's echo requests measure its own path.
+//!
+//! This module does no I/O.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use bytes::BytesMut;
+use foca::Codec as _;
+use scrimp_sys::address::is_private;
+
+use super::route::{Arrival, Path};
+use super::{Codec, Core, Dropped, Extension, Identity, Message, NodeId, Peer, Role, Tag, message};
+use crate::message::Hop;
+
+/// A direct request that has no answer after this time counts as blocked. It is shorter than the 200 ms after which foca
+/// asks other members to probe, and than the 150 ms after which a record is sent for the third time.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(140);
+/// Outside a private network, a direct route counts as open for this long after the last datagram. Some NAT routers and
+/// stateful firewalls forget a flow after 20 s.
+const OPEN_FOR: Duration = Duration::from_secs(15);
+/// A backend keeps the balancer through which another one has reached it, if it has heard that balancer in this time.
+const FORWARDER_HEARD: Duration = Duration::from_millis(700);
+
+/// A balancer forwards about this many datagrams per second at most. All members get an equal share.
+const FORWARDS_MAX: usize = 32_768;
+/// The smallest and the largest share. A backend sends 4 datagrams per second, and up to 20 while it spreads news. After
+/// a change it sends its record to each member.
+const SHARE: (usize, usize) = (32, 512);
+
+/// The state of forwarding for one backend.
+#[derive(Debug, Default)]
+pub(super) struct Link {
+    /// When this backend sent it the first request after its last direct datagram.
+    asked_at: Option<Instant>,
+    /// The balancer that has forwarded its last message.
+    through: Option<NodeId>,
+    /// The start of the current second, and how many of its datagrams this balancer has forwarded in it.
+    forwarded: Option<(Instant, usize)>,
+}
+
+impl Link {
+    pub(super) fn note(&mut self, path: Path) {
+        match path {
+            Path::Direct(_) => self.asked_at = None,
+            Path::Through(balancer) => self.through = Some(balancer),
+        }
+    }
+
+    /// Counts a datagram. Returns `false` if it exceeds the share.
+    fn admit(&mut self, now: Instant, share: usize) -> bool {
+        let current = self.forwarded.filter(|(began, _)| now - *began < Duration::from_secs(1));
+        let (began, count) = current.unwrap_or((now, 0));
+        self.forwarded = Some((began, count + 1));
+        count < share
+    }
+}
+
+impl Peer {
+    /// Returns whether a datagram from another backend probably reaches this one directly. In a private network it
+    /// does until a request has no answer.
+    fn is_open(&self, now: Instant) -> bool {
+        let ip = self.addr.ip();
+        let is_private = self.is_at_advertised_address() && (is_private(ip) || ip.is_loopback());
+        self.route.link.asked_at.is_none_or(|asked| now - asked < ANSWER_TIMEOUT)
+            && (is_private || self.route.source.is_some_and(|(_, heard)| now - heard < OPEN_FOR))
+    }
+}
+
+/// Returns whether the receiver of a message always answers it.
+fn is_request(message: Message<'_>) -> bool {
+    match message {
+        Message::Swim(packet) => {
+            Codec.decode_header(packet).is_ok_and(|header| matches!(header.message, foca::Message::Ping(_)))
+        }
+        Message::Record(_) | Message::RecordRequest | Message::EchoRequest(_) => true,
+        _ => false,
+    }
+}
+
+impl Core {
+    /// Sends a copy of a message for another backend through a balancer, unless the direct route is open.
+    pub(super) fn forward_if_needed(&mut self, node: NodeId, message: Message<'_>, bytes: &[u8]) {
+        if self.settings.role == Role::Balancer || !self.has(Extension::Forwarding) {
+            return;
+        }
+        let now = self.last_turn;
+        let (mut is_needed, mut through) = (false, None);
+        if let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.is_backend()) {
+            (is_needed, through) = (!peer.is_open(now), peer.route.link.through);
+            if peer.route.link.asked_at.is_none() && is_request(message) {
+                peer.route.link.asked_at = Some(now);
+            }
+        }
+        let last_heard = |id: &NodeId| self.peers.get(id)?.last_heard;
+        let is_heard = |id: &NodeId| last_heard(id).is_some_and(|heard| now - heard < FORWARDER_HEARD);
+        let balancer = match self.arrival {
+            Some(Arrival { node: sender, path: Path::Through(balancer) }) if sender == node => Some(balancer),
+            _ if is_needed => through.filter(is_heard).or(self.forwarder),
+            _ => None,
+        };
+        if let Some((balancer, addr)) = balancer.and_then(|id| Some((id, self.peers.get(&id)?.addr))) {
+            self.emit_directly(addr, balancer, message::wrap(Hop::To(node), bytes));
+        }
+    }
+
+    /// Repeats an unanswered probe of a backend, which then also goes through a balancer. `header` is that of foca's
+    /// request to another member to probe the target. That member may not reach it either.
+    pub(super) fn repeat_probe(&mut self, header: &foca::Header<Identity>) {
+        let foca::Message::PingReq { target, probe_number } = header.message else { return };
+        let is_new = self.repeated_probe.replace(probe_number) != Some(probe_number);
+        let is_backend = self.peers.get(&target.node).is_some_and(|peer| self.is_between_backends(peer));
+        let ping = foca::Header { dst: target, message: foca::Message::Ping(probe_number), ..*header };
+        let mut packet = BytesMut::new();
+        if is_new && is_backend && Codec.encode_header(&ping, &mut packet).is_ok() {
+            self.send(target.addr, target.node, Message::Swim(&packet));
+        }
+    }
+
+    /// Passes a message from one backend to another. The message proves nothing to this balancer.
+    pub(super) fn forward(&mut self, now: Instant, to: NodeId, bytes: &[u8]) -> Result<(), Dropped> {
+        let (stamp, _) = message::decode(bytes).ok_or(Dropped::Invalid)?;
+        if self.settings.role != Role::Balancer || stamp.to != Tag::of(to) || stamp.node == to {
+            return Err(Dropped::Invalid);
+        }
+        let target = self.peers.get(&to).filter(|peer| peer.is_backend() && peer.route.source.is_some());
+        // News of a member may reach a backend before the member has reached this balancer.
+        let Some(addr) = target.map(|peer| peer.addr) else { return Ok(()) };
+        let share = (FORWARDS_MAX / self.foca.num_members().max(1)).clamp(SHARE.0, SHARE.1);
+        let Some(sender) = self.peers.get_mut(&stamp.node).filter(|peer| peer.is_backend()) else { return Ok(()) };
+        if !sender.route.link.admit(now, share) {
+            return Err(Dropped::Excess);
+        }
+        self.emit_directly(addr, to, message::wrap(Hop::Through(self.settings.identity.node), bytes));
+        Ok(())
+    }
+
+    /// Handles a message of another backend that a balancer has forwarded from the address `from`.
+    pub(super) fn receive_forwarded(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        balancer: NodeId,
+        bytes: &[u8],
+    ) -> Result<(), Dropped> {
+        let (stamp, message) = message::decode(bytes).ok_or(Dropped::Invalid)?;
+        let is_from_balancer = self.peers.get(&stamp.node).is_some_and(Peer::is_balancer);
+        if self.settings.role != Role::Backend || is_from_balancer || stamp.node == self.settings.identity.node {
+            return Err(Dropped::Invalid);
+        }
+        if stamp.to != Tag::of(self.settings.identity.node) {
+            return Err(Dropped::Misaddressed);
+        }
+        self.arrival = Some(Arrival { node: stamp.node, path: Path::Through(balancer) });
+        self.handle_message(now, from, stamp, message)
+    }
+}

@@ -1,0 +1,295 @@
+//! Decides at which address another node is reached: behind NAT, behind a stateful firewall, or in the other IP family.
+//!
+//! - A node answers at the source of the newest authentic datagram. If that is not the advertised address, it probes the
+//!   advertised one with a nonce, and uses it as long as replies come. Otherwise the node counts as behind NAT.
+//! - A backend sends first. It sends a keepalive to each balancer that it has not heard for a while. That opens its NAT
+//!   or firewall, and shows the balancer a new source address.
+//! - A backend that does not hear a balancer asks the others for that balancer's address in the other IP family.
+//!
+//! `forward` has the route between two backends. This module does no I/O.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use rand::RngExt as _;
+use scrimp_sys::address::is_private;
+
+use super::forward::Link;
+use super::{Core, Effect, Identity, MemberState, Message, NodeId, Peer, Role, Stamp, Tag, message};
+use crate::identity::Seat;
+
+/// After this many unanswered probes, datagrams go to the source address too. One probe is usually on its way.
+const PROBES_IN_DOUBT: u32 = 2;
+/// An address that has never answered counts as translated after this many probes, which take 1 s.
+const PROBES_FIRST: u32 = 3;
+/// An address that has answered counts as translated after this many probes, which take 8 s. At 30 % loss they all fail
+/// once in 50,000 times.
+const PROBES_MAX: u32 = 16;
+/// Later probes and keepalives to a balancer that is down are sent in one of this many rounds: every 5 s.
+const SLOW_ROUNDS: u32 = 10;
+
+/// A backend with applications sends a keepalive after this much silence. Echo requests come every 0.5 or 1 s, and a
+/// balancer gives up at least 1.7 s after the last one that was answered.
+const KEEPALIVE_AFTER: Duration = Duration::from_millis(1100);
+/// The same limit for a backend that gets no echo requests. Some NAT routers forget a flow after 20 s.
+const IDLE_KEEPALIVE_AFTER: Duration = Duration::from_secs(8);
+
+/// How this node reaches another one.
+#[derive(Debug, Default)]
+pub(super) struct Route {
+    /// Its place in foca's list, once foca knows it.
+    pub(super) seat: Option<Seat>,
+    /// The source of its newest datagram, and when that arrived. Forwarded datagrams do not count.
+    pub(super) source: Option<(SocketAddr, Instant)>,
+    /// Whether it has echoed a nonce that was sent only to its advertised address.
+    pub(super) is_verified: bool,
+    /// Whether it has echoed a nonce at any address.
+    pub(super) has_answered: bool,
+    /// The number of unanswered probes of its advertised address, and their nonce.
+    probes: (u32, u32),
+    pub(super) link: Link,
+}
+
+/// The message that is being handled. Replies take its route, also if its sender is not known yet.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Arrival {
+    pub(super) node: NodeId,
+    pub(super) path: Path,
+}
+
+/// How a message has arrived.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Path {
+    /// It came from its sender, from this address.
+    Direct(SocketAddr),
+    /// This balancer has forwarded it.
+    Through(NodeId),
+}
+
+impl Route {
+    /// Forgets what is known about the advertised address, because that has changed.
+    pub(super) fn forget_address(&mut self) {
+        (self.is_verified, self.probes) = (false, (0, 0));
+    }
+}
+
+impl Peer {
+    /// Returns whether the node is known to be a backend.
+    pub(super) fn is_backend(&self) -> bool {
+        matches!(self.route.seat, Some(Seat::Pass(_))) || (self.record.is_some() && !self.is_balancer())
+    }
+
+    /// Returns the source of its datagrams if that is not its advertised address.
+    fn other_source(&self) -> Option<SocketAddr> {
+        self.route.source.map(|(source, _)| source).filter(|source| *source != self.addr)
+    }
+
+    /// Returns the source of its datagrams if it is reached there and not at its advertised address.
+    pub(super) fn translated(&self) -> Option<SocketAddr> {
+        self.other_source().filter(|source| {
+            !self.route.is_verified && (self.route.probes.0 >= PROBES_FIRST || is_hidden(self.addr, *source))
+        })
+    }
+
+    /// Returns the address at which it is reached.
+    pub(super) fn address(&self) -> SocketAddr {
+        self.translated().unwrap_or(self.addr)
+    }
+
+    /// Returns whether its address is that of a router. A balancer's own address of the other IP family is not.
+    pub(super) fn is_behind_nat(&self) -> bool {
+        let own = self.record.as_ref().and_then(|record| record.other_address);
+        self.translated().is_some_and(|source| Some(source) != own)
+    }
+
+    /// Returns whether datagrams go only to its advertised address, so that a reply proves that address.
+    pub(super) fn is_at_advertised_address(&self) -> bool {
+        self.other_source().is_none()
+    }
+}
+
+/// Returns whether a node advertises an address of a private network, but sends from the internet. Nothing is sent to
+/// such an address: providers take that for a port scan.
+pub(super) fn is_hidden(advertised: SocketAddr, source: SocketAddr) -> bool {
+    is_private(advertised.ip()) && !is_private(source.ip()) && !source.ip().is_loopback()
+}
+
+impl Core {
+    /// Sends a message to the node that advertises `addr`.
+    pub(super) fn send(&mut self, addr: SocketAddr, node: NodeId, message: Message<'_>) {
+        let bytes = self.encode(node, message);
+        self.forward_if_needed(node, message, &bytes);
+        self.emit_directly(addr, node, bytes);
+    }
+
+    /// Sends a message to exactly this address.
+    pub(super) fn send_at(&mut self, addr: SocketAddr, node: NodeId, message: Message<'_>) {
+        let bytes = self.encode(node, message);
+        self.emit(addr, node, bytes);
+    }
+
+    pub(super) fn encode(&self, node: NodeId, message: Message<'_>) -> Vec<u8> {
+        let me = self.foca.identity();
+        let stamp = Stamp { node: me.node, to: Tag::of(node), addr: me.addr, version: self.record.version };
+        message::encode(&stamp, message)
+    }
+
+    /// Sends an encoded message to the addresses at which the node that advertises `addr` may be reached.
+    pub(super) fn emit_directly(&mut self, addr: SocketAddr, node: NodeId, bytes: Vec<u8>) {
+        match self.addresses(addr, node) {
+            [Some(one), Some(other)] => {
+                self.emit(one, node, bytes.clone());
+                self.emit(other, node, bytes);
+            }
+            [Some(one), None] | [None, Some(one)] => self.emit(one, node, bytes),
+            [None, None] => {}
+        }
+    }
+
+    /// Sends one datagram. `node` is the node that opens it, or 0 if that is unknown.
+    fn emit(&mut self, to: SocketAddr, _node: NodeId, message: Vec<u8>) {
+        self.effects.push_back(Effect::Send { to, message });
+    }
+
+    /// Returns the advertised address and the source address of a node, each only if datagrams should go there.
+    fn addresses(&self, addr: SocketAddr, node: NodeId) -> [Option<SocketAddr>; 2] {
+        let (peer, unknown) = (self.peers.get(&node), Route::default());
+        let route = peer.map_or(&unknown, |peer| &peer.route);
+        let source = match self.arrival {
+            Some(Arrival { node: sender, path: Path::Direct(from) }) if sender == node => Some(from),
+            _ => route.source.map(|(source, _)| source),
+        };
+        match source {
+            Some(source) if source == addr => [Some(addr), None],
+            Some(source) if route.is_verified => [Some(addr), (route.probes.0 >= PROBES_IN_DOUBT).then_some(source)],
+            Some(source) => {
+                let may_work = route.probes.0 < PROBES_FIRST && self.is_probed_at(addr, source, peer);
+                [may_work.then_some(addr), Some(source)]
+            }
+            None if peer.is_some_and(Peer::is_backend) => [self.may_reach(addr).then_some(addr), None],
+            None => [(addr != self.foca.identity().addr).then_some(addr), None],
+        }
+    }
+
+    /// Returns whether an address can lead from here to another machine. Two homes may both have 192.168.1.10.
+    pub(super) fn may_reach(&self, addr: SocketAddr) -> bool {
+        let me = self.foca.identity().addr;
+        let is_inside = || is_private(me.ip()) || me.ip().is_loopback() || self.observed.has_private_address();
+        addr != me && (!is_private(addr.ip()) || is_inside())
+    }
+
+    /// Returns whether this node tries an advertised address that differs from the source. Two backends do not.
+    fn is_probed_at(&self, addr: SocketAddr, source: SocketAddr, peer: Option<&Peer>) -> bool {
+        !is_hidden(addr, source)
+            && addr != self.foca.identity().addr
+            && !peer.is_some_and(|peer| self.is_between_backends(peer))
+    }
+
+    pub(super) fn is_between_backends(&self, peer: &Peer) -> bool {
+        self.settings.role == Role::Backend && peer.is_backend()
+    }
+
+    /// Remembers the route of the message that was just accepted.
+    pub(super) fn note_arrival(&mut self, now: Instant) {
+        let Some(Arrival { node, path }) = self.arrival else { return };
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        peer.route.link.note(path);
+        let Path::Direct(from) = path else { return };
+        let last = peer.route.source.replace((from, now)).map_or(peer.addr, |(last, _)| last);
+        let is_first_probe = peer.route.probes.0 == 0;
+        if peer.is_balancer() {
+            self.forwarder = Some(node);
+        }
+        if last != from {
+            if is_first_probe {
+                self.probe_address(now, node);
+            }
+            self.schedule_publish(now);
+        }
+    }
+
+    /// Sends the probes and keepalives that are due. Runs with each of foca's probes: every 500 ms.
+    pub(super) fn tend_routes(&mut self, now: Instant) {
+        self.route_rounds = self.route_rounds.wrapping_add(1);
+        let is_tended = |peer: &Peer| peer.other_source().is_some() || !peer.is_backend();
+        let mut nodes: Vec<NodeId> = self.peers.iter().filter(|(_, peer)| is_tended(peer)).map(|(id, _)| *id).collect();
+        nodes.sort();
+        for node in nodes {
+            self.probe_address(now, node);
+            self.keep_alive(now, node);
+        }
+    }
+
+    /// Sends a nonce to the advertised address of a node whose datagrams come from another one.
+    fn probe_address(&mut self, now: Instant, node: NodeId) {
+        let Some(peer) = self.peers.get(&node).filter(|peer| peer.state.0.is_active()) else { return };
+        let Some(source) = peer.other_source().filter(|_| !self.is_between_backends(peer)) else { return };
+        let (addr, before, (count, nonce)) = (peer.addr, peer.translated(), peer.route.probes);
+        let may_answer = peer.route.is_verified || self.is_probed_at(addr, source, Some(peer));
+        let nonce = if count == 0 { self.rng.random_range(1..=u32::MAX) } else { nonce };
+        if may_answer && (count < PROBES_MAX || self.route_rounds.is_multiple_of(SLOW_ROUNDS)) {
+            self.send_at(addr, node, Message::EchoRequest(nonce));
+        }
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        peer.route.probes = (count.saturating_add(1), nonce);
+        peer.route.is_verified &= count < PROBES_MAX;
+        if peer.translated() != before {
+            self.schedule_publish(now);
+        }
+    }
+
+    /// Handles an echo reply that may answer a probe of the advertised address.
+    pub(super) fn handle_probe_reply(&mut self, now: Instant, node: NodeId, number: u32) {
+        let Some(route) = self.peers.get_mut(&node).map(|peer| &mut peer.route) else { return };
+        if route.probes.0 > 0 && route.probes.1 == number {
+            route.probes = (0, 0);
+            if !std::mem::replace(&mut route.is_verified, true) {
+                self.schedule_publish(now);
+            }
+        }
+    }
+
+    /// Sends a keepalive from a backend to a balancer that it has not heard for a while.
+    fn keep_alive(&mut self, now: Instant, node: NodeId) {
+        let is_backend = self.settings.role == Role::Backend && self.leaving.is_none();
+        let Some(peer) = self.peers.get(&node).filter(|peer| is_backend && !peer.is_backend()) else { return };
+        let is_due = match peer.state.0 {
+            MemberState::Alive | MemberState::Suspect => peer.route.seat.is_some(),
+            MemberState::Down => peer.is_balancer() && self.route_rounds.is_multiple_of(SLOW_ROUNDS),
+            MemberState::Left => false,
+        };
+        let limit = if self.record.states.is_empty() { IDLE_KEEPALIVE_AFTER } else { KEEPALIVE_AFTER };
+        let silence = peer.route.source.map_or(Duration::MAX, |(_, heard)| now - heard);
+        if !is_due || silence < limit {
+            return;
+        }
+        let (addr, reached_at) = (peer.addr, peer.address());
+        self.send(addr, node, Message::EchoRequest(0));
+        // The balancer may have restarted, or be reachable only in the other IP family.
+        if silence - limit >= Duration::from_millis(500) {
+            self.announce(Identity::unknown_at(reached_at));
+            let helper = self.forwarder.filter(|helper| *helper != node);
+            if let Some((helper, addr)) = helper.and_then(|id| Some((id, self.peers.get(&id)?.addr))) {
+                self.send(addr, helper, Message::AddressRequest(node));
+            }
+        }
+    }
+
+    /// Tells a backend the second address of another balancer.
+    pub(super) fn answer_address_request(&mut self, stamp: &Stamp, about: NodeId) {
+        let record = self.peers.get(&about).and_then(|peer| peer.record.as_ref());
+        if let Some(addr) =
+            record.filter(|record| record.role == Role::Balancer).and_then(|record| record.other_address)
+        {
+            self.send(stamp.addr, stamp.node, Message::OtherAddress(about, addr));
+        }
+    }
+
+    /// Tries the second address of a balancer. Only the balancer's own reply changes its route.
+    pub(super) fn handle_other_address(&mut self, sender: NodeId, about: NodeId, addr: SocketAddr) {
+        let is_from_balancer = self.peers.get(&sender).is_some_and(Peer::is_balancer);
+        if is_from_balancer && self.peers.get(&about).is_some_and(|peer| !peer.is_backend()) {
+            self.send_at(addr, about, Message::EchoRequest(0));
+        }
+    }
+}

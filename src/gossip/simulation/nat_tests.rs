@@ -1,0 +1,179 @@
+//! Simulations of members behind NAT, behind firewalls and in different IP families.
+
+use scrimp_model::member::Member;
+
+use super::scenario::{self, Setup};
+use super::site::{Site, ipv6_of, router_of};
+use super::*;
+
+const HOME: Site = Site::Home(40_000);
+
+/// Starts the hosts at these sites and waits until all see each other. The first `balancers` hosts are balancers. Only
+/// host 0 is a seed.
+fn cluster(seed: u64, balancers: u32, sites: &[Site]) -> Simulation {
+    let mut sim = Simulation::new(seed, Mode::Scrimp, 10);
+    for (host, site) in (0..).zip(sites) {
+        sim.sites.of.insert(host, *site);
+        start(&mut sim, host, balancers);
+        sim.run(50 * MS);
+    }
+    converge(&mut sim, 10 * SECOND);
+    sim.run(5 * SECOND);
+    sim.reset_counters();
+    sim
+}
+
+fn start(sim: &mut Simulation, host: u32, balancers: u32) {
+    sim.begin(host, balancers, Seeds::Fixed(Vec::new()));
+    let seed = match (sim.sites.of[&0], sim.sites.of[&host]) {
+        (Site::Forwarded, _) => router_of(0, 7377),
+        (_, Site::Ipv6) => ipv6_of(0),
+        _ => address_of(0),
+    };
+    if sim.sites.of[&host] == Site::DualStack {
+        sim.input(host, Input::LocalAddresses(vec![address_of(host).ip(), ipv6_of(host).ip()]));
+    }
+    sim.input(host, Input::Seeds(vec![seed]));
+}
+
+#[track_caller]
+fn converge(sim: &mut Simulation, limit: Duration) {
+    let took = sim.wait(limit, |sim| sim.has_converged() && sim.has_all_offers());
+    assert!(took.is_some(), "seed {}: no cluster within {limit:?}", sim.seed);
+}
+
+fn member(sim: &Simulation, observer: u32, host: u32) -> &Member {
+    let id = sim.host(host).unwrap().identity.node;
+    sim.host(observer).unwrap().roster.as_ref().unwrap().members.iter().find(|member| member.id == id).unwrap()
+}
+
+/// Checks that for `time` no host suspects another, and that all know each other's names and have no problem.
+#[track_caller]
+fn assert_calm(sim: &mut Simulation, time: Duration) {
+    let (version, seed) = (sim.view_version, sim.seed);
+    sim.run(time);
+    assert_eq!(sim.view_version, version, "seed {seed}: a host saw another one change");
+    for (host, node) in sim.alive() {
+        let members = &node.roster.as_ref().unwrap().members;
+        assert!(members.iter().all(|member| member.name.is_some()), "seed {seed}, host {host}: {members:?}");
+        assert_eq!(node.join.as_ref().unwrap().problems, [], "seed {seed}, host {host}");
+        assert_eq!(node.counters.invalid, 0, "seed {seed}, host {host}");
+    }
+}
+
+#[test]
+fn homes_with_one_address_are_never_suspected() {
+    for seed in 0..3 {
+        let mut sim = cluster(seed, 2, &[Site::Open, Site::Open, HOME, HOME, HOME, Site::Open]);
+        assert_eq!(sim.host(2).unwrap().addr, sim.host(3).unwrap().addr);
+        assert_calm(&mut sim, 10 * MINUTE);
+        for balancer in 0..2 {
+            let (home, open) = (member(&sim, balancer, 2), member(&sim, balancer, 5));
+            assert_eq!((home.address, home.is_behind_nat), (router_of(2, 40_000), true));
+            assert_eq!((open.address, open.is_behind_nat), (address_of(5), false));
+        }
+    }
+}
+
+/// With 60 members, firewalls forget the flow between two backends before the next probe.
+#[test]
+fn backends_without_open_ports_are_never_suspected() {
+    let mut sites = [Site::Firewalled; 60];
+    sites[0] = Site::Open;
+    assert_calm(&mut cluster(0, 1, &sites), MINUTE);
+}
+
+#[test]
+fn ipv4_and_ipv6_machines_meet_through_balancers_with_both() {
+    for seed in 0..5 {
+        let mut sim = cluster(seed, 2, &[Site::DualStack, Site::DualStack, Site::Ipv6, Site::Open, HOME, Site::Ipv6]);
+        sim.run(10 * SECOND);
+        assert_calm(&mut sim, MINUTE);
+        let balancer = member(&sim, 2, 1);
+        assert_eq!((balancer.address, balancer.is_behind_nat), (ipv6_of(1), false));
+    }
+}
+
+#[test]
+fn backends_reach_a_balancer_at_its_forwarded_port() {
+    let mut sim = cluster(0, 1, &[Site::Forwarded, Site::Open, HOME]);
+    assert_calm(&mut sim, MINUTE);
+    assert_eq!([1, 2].map(|host| member(&sim, host, 0).address), [router_of(0, 7377); 2]);
+}
+
+#[test]
+fn new_nat_address_keeps_identity_and_rotation() {
+    for seed in 0..10 {
+        let mut sim = cluster(seed, 2, &[Site::Open, Site::Open, HOME, HOME]);
+        sim.run(70 * MS * seed as u32);
+        sim.sites.of.insert(2, Site::Home(50_000));
+        sim.run(2 * SECOND);
+        assert_eq!([0, 1].map(|balancer| member(&sim, balancer, 2).address), [router_of(2, 50_000); 2], "seed {seed}");
+        sim.run(10 * SECOND);
+        assert_eq!((sim.false_removals, sim.identity_changes()), (0, 0), "seed {seed}");
+    }
+}
+
+#[test]
+fn home_without_applications_keeps_its_nat_open() {
+    let mut sites = [Site::Open; 60];
+    sites[1] = HOME;
+    let mut sim = cluster(0, 1, &sites);
+    sim.input(1, Input::Offer(Offer::default()));
+    sim.run(5 * SECOND);
+    assert_calm(&mut sim, 2 * MINUTE);
+}
+
+#[test]
+fn homes_find_their_restarted_balancer() {
+    for (seed, down_for) in [(0, MS), (1, SECOND), (2, 5 * SECOND), (3, MINUTE)] {
+        let mut sim = cluster(seed, 1, &[Site::Open, HOME, HOME, HOME, Site::Firewalled]);
+        sim.crash(0);
+        sim.run(down_for);
+        start(&mut sim, 0, 1);
+        assert!(sim.wait(6 * SECOND, Simulation::has_all_offers).is_some(), "seed {seed}");
+        converge(&mut sim, 20 * SECOND);
+    }
+}
+
+#[test]
+fn homes_outlive_one_of_two_balancers() {
+    for seed in 0..10 {
+        let mut sim = cluster(seed, 2, &[Site::Open, Site::Open, HOME, HOME, HOME, HOME, Site::Open]);
+        sim.crash(seed as u32 % 2);
+        sim.run(30 * SECOND);
+        assert_eq!((sim.false_removals, sim.false_downs, sim.identity_changes()), (0, 0, 0), "seed {seed}");
+        assert!(sim.has_converged(), "seed {seed}");
+    }
+}
+
+#[test]
+fn private_network_needs_no_forwarding() {
+    let mut sim = cluster(0, 1, &[Site::Open; 6]);
+    sim.run(MINUTE);
+    let received = |host| sim.host(host).unwrap().counters.datagrams_in;
+    let echoes: u64 = (1..6).map(|host| sim.host(host).unwrap().counters.echoes_out).sum();
+    assert!(received(0) - echoes < received(1), "{} datagrams, {echoes} echoes", received(0));
+}
+
+fn assert_met(case: &str, seeds: u64) {
+    let case = scenario::cases().into_iter().find(|known| known.name == case).unwrap();
+    for seed in 0..seeds {
+        for mut measure in case.run(&Setup::new(seed, Mode::Scrimp, true)) {
+            measure.values.sort_by(f64::total_cmp);
+            println!("{}, seed {seed}: {}: {:?}", case.name, measure.name, measure.values);
+            assert!(measure.is_met(), "seed {seed}: {measure:?}");
+        }
+    }
+}
+
+#[test]
+fn dead_backend_leaves_rotation_within_2_seconds_with_nat() {
+    assert_met("nat-stop-using-dead-10", 4);
+}
+
+#[test]
+fn loss_removes_no_backend_behind_nat() {
+    assert_met("nat-false-removals-30-10-lb1", 1);
+    assert_met("nat-false-removals-30-10-lb2", 1);
+}

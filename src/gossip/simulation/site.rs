@@ -1,0 +1,89 @@
+//! Where simulated hosts are: behind NAT, behind a stateful firewall, or in another IP family.
+
+use std::collections::HashMap;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use super::address_of;
+
+/// Routers and firewalls forget a flow after this much time without an outgoing datagram.
+const FLOW_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How a host is connected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(not(test), expect(dead_code, reason = "the benchmark has only homes"))]
+pub(super) enum Site {
+    /// It is in the common private network.
+    Open,
+    /// It is behind its own NAT router, which sends from this port. All homes use the same two private addresses.
+    Home(u16),
+    /// It is in the common network, but its firewall accepts only replies.
+    Firewalled,
+    /// It has only an IPv6 address.
+    Ipv6,
+    /// It is in the common network and also has an IPv6 address.
+    DualStack,
+    /// It is behind a router that forwards the gossip port, and advertises its private address.
+    Forwarded,
+}
+
+/// The sites of all hosts, and the flows that their routers and firewalls know.
+#[derive(Debug, Default)]
+pub(super) struct Sites {
+    pub(super) of: HashMap<u32, Site>,
+    /// When a host last sent from an address to an address.
+    flows: HashMap<(SocketAddr, SocketAddr), Instant>,
+}
+
+/// Returns the IPv6 address of a host.
+pub(super) fn ipv6_of(host: u32) -> SocketAddr {
+    (Ipv6Addr::from_bits(0x2001_0db8 << 96 | u128::from(host)), 7377).into()
+}
+
+/// Returns a public address of a host's router.
+pub(super) fn router_of(host: u32, port: u16) -> SocketAddr {
+    (Ipv4Addr::from(0x0b00_0000 + host), port).into()
+}
+
+impl Sites {
+    fn site(&self, host: u32) -> Site {
+        self.of.get(&host).copied().unwrap_or(Site::Open)
+    }
+
+    /// Returns the address that the node on a host advertises.
+    pub(super) fn advertised(&self, host: u32) -> SocketAddr {
+        match self.outside(host, false) {
+            None => ipv6_of(host),
+            Some(addr) if addr == address_of(host) => addr,
+            Some(_) => ([192, 168, 1, 10 + (host / 2 % 2) as u8], 7377).into(),
+        }
+    }
+
+    /// Returns the address at which others see a host in an IP family, if it has that family.
+    fn outside(&self, host: u32, is_ipv6: bool) -> Option<SocketAddr> {
+        match (self.site(host), is_ipv6) {
+            (Site::Ipv6 | Site::DualStack, true) => Some(ipv6_of(host)),
+            (Site::Ipv6, false) => None,
+            (Site::Forwarded, false) => Some(router_of(host, 7377)),
+            (_, true) => None,
+            (Site::Home(port), false) => Some(router_of(host, port)),
+            (_, false) => Some(address_of(host)),
+        }
+    }
+
+    fn accepts_only_replies(&self, host: u32) -> bool {
+        matches!(self.site(host), Site::Home(_) | Site::Firewalled)
+    }
+
+    /// Lets a host send to the address `to`, which leads to the host `receiver`. Returns the source that the receiver
+    /// sees, or `None` if the datagram does not get there.
+    pub(super) fn pass(&mut self, now: Instant, sender: u32, receiver: u32, to: SocketAddr) -> Option<SocketAddr> {
+        let source = self.outside(sender, to.is_ipv6())?;
+        if self.accepts_only_replies(sender) {
+            self.flows.insert((source, to), now);
+        }
+        let is_reply = || self.flows.get(&(to, source)).is_some_and(|last| now - *last < FLOW_TIMEOUT);
+        let is_there = self.outside(receiver, to.is_ipv6()) == Some(to);
+        (is_there && (!self.accepts_only_replies(receiver) || is_reply())).then_some(source)
+    }
+}
