@@ -293,8 +293,8 @@ fn gossip(of: &GossipCounters) -> Vec<Family> {
         counters("scrimp_gossip_dropped", "Gossip datagrams dropped", "reason", dropped),
         counter("scrimp_gossip_renewals", "Times that this node took a new epoch", &of.renewals),
         counter("scrimp_gossip_questions_refused", "TCP connections closed without a response", &of.questions_refused),
-        counter("scrimp_gossip_offers_pulled", "Offers fetched over TCP", &of.offers_pulled),
-        counter("scrimp_gossip_offer_pull_failures", "Fetches of offers over TCP that failed", &of.offer_pulls_failed),
+        counter("scrimp_gossip_offers_pulled", "Offers received over TCP", &of.offers_pulled),
+        counter("scrimp_gossip_offer_pull_failures", "Offers that could not be sent over TCP", &of.offer_pulls_failed),
     ]
 }
 

@@ -9,7 +9,7 @@
 //!   rejoins as a newcomer. A node whose clock went back learns the epoch to exceed.
 //! - `records`: each node sends its record (name, role, applications) directly to all members, which acknowledge it.
 //!   Every message names the record version of its sender, so a member that missed a change requests the record.
-//! - `limits`: sends the limits of applications, in a message of their own.
+//! - `large_offer`: a balancer asks for applications that do not fit into a record, and their node sends them over TCP.
 //! - `address`: the advertised address changes only after another member has confirmed the new one.
 //! - `route`: answers a node behind NAT at the source of its datagrams, and keeps that route open.
 //! - `forward`: balancers forward the gossip between backends that cannot reach each other.
@@ -37,6 +37,7 @@ mod forward;
 mod guard;
 mod index;
 mod join;
+mod large_offer;
 mod leave;
 mod publish;
 mod records;
@@ -69,7 +70,6 @@ use self::feedback::PeerFeedback;
 use self::guard::Suspicions;
 use self::index::Index;
 use self::join::{ISOLATED_AFTER, Joining};
-use self::records::Pull;
 use self::route::{Arrival, Path, Route};
 use super::codec::Codec;
 use super::identity::{Identity, plain};
@@ -124,8 +124,8 @@ pub(crate) enum Input<'a> {
     LocalAddresses(Vec<IpAddr>),
     /// The interface whose address this node advertises has this address now.
     Advertise(SocketAddr),
-    /// An [`Effect::FetchApps`] ended.
-    Pulled { node: NodeId, digest: AppsDigest, result: Result<Vec<App>, String> },
+    /// A member has sent encoded applications over TCP.
+    Apps(&'a [u8]),
     /// An [`Effect::DiagnoseSeed`] ended.
     Contacted { addr: SocketAddr, outcome: String },
     /// A node with the cluster key probed this node over TCP from this address, because it gets no answer over UDP.
@@ -143,12 +143,10 @@ pub(crate) enum Input<'a> {
 pub(crate) enum Effect {
     /// Seal the message and send it.
     Send { to: SocketAddr, message: Vec<u8> },
-    /// Fetch the applications of a node from that node over TCP.
-    FetchApps { from: SocketAddr, node: NodeId, digest: AppsDigest },
+    /// Send these encoded applications over TCP to a balancer, unless that is in progress.
+    SendApps { to: SocketAddr, apps: Arc<[u8]> },
     /// Find out over TCP why a seed does not answer.
     DiagnoseSeed(SocketAddr),
-    /// Serve these encoded applications over TCP from now on.
-    Serve { digest: AppsDigest, apps: Arc<[u8]> },
     /// Publish the changed roster.
     Roster(Arc<Roster>),
     /// Publish the changed report on joining: whether this node is alone, and why.
@@ -188,7 +186,7 @@ enum Timer {
     ChooseAddress,
     PushRecord(NodeId),
     RequestRecord(NodeId),
-    PullApps(NodeId),
+    RequestApps(NodeId),
     Echo(NodeId),
     RepeatIndex,
     /// Periodic work: resends messages, compares clocks, and expires old reports.
@@ -224,9 +222,10 @@ struct Peer {
     ignores_record: bool,
     /// The backoff before its record is requested again. `None`: no request is scheduled.
     request_delay: Option<Duration>,
-    pull: Pull,
-    /// Why the last attempt to fetch its applications failed.
-    pull_error: Option<String>,
+    /// The backoff before its applications are requested again. `None`: no request is scheduled.
+    apps_delay: Option<Duration>,
+    /// Why its applications are still missing.
+    apps_error: Option<String>,
     /// Whether its last record could not be decoded.
     is_record_unreadable: bool,
     echo: Option<Echo>,
@@ -442,7 +441,7 @@ impl Core {
             Input::Index(topic, digest) => self.set_index(now, topic, digest),
             Input::LocalAddresses(addresses) => self.set_local_addresses(now, addresses),
             Input::Advertise(addr) => self.change_address(now, addr),
-            Input::Pulled { node, digest, result } => self.handle_pulled_apps(now, node, digest, result),
+            Input::Apps(bytes) => self.handle_apps(now, bytes),
             Input::Contacted { addr, outcome } => self.note_contact(now, addr, outcome),
             Input::AskedOverTcp(ip) => self.note_asker(now, ip),
             Input::Rekeyed => self.distribute_record(now),
@@ -475,7 +474,7 @@ impl Core {
             Timer::ChooseAddress => self.choose_address(now),
             Timer::PushRecord(node) => self.push_record(now, node),
             Timer::RequestRecord(node) => self.request_record(now, node),
-            Timer::PullApps(node) => self.pull_apps(now, node),
+            Timer::RequestApps(node) => self.request_apps(now, node),
             Timer::Echo(node) => self.send_echo_request(now, node),
             Timer::RepeatIndex => self.repeat_index(),
             Timer::Upkeep => {
@@ -549,6 +548,7 @@ impl Core {
             Message::AddressRequest(about) => self.answer_address_request(&stamp, about),
             Message::OtherAddress(about, addr) => self.handle_other_address(stamp.node, about, addr),
             Message::NewerEpoch(epoch) => self.handle_newer_epoch(now, &stamp, epoch),
+            Message::AppsRequest => self.send_apps(stamp.node),
             Message::TimeRequest => self.answer_time_request(now, &stamp),
             Message::Time(seconds) => self.handle_time(now, stamp.node, seconds),
             Message::Feedback(bytes) => self.handle_feedback(now, stamp.node, bytes)?,
@@ -684,8 +684,8 @@ impl Core {
             push_attempts: None,
             ignores_record: false,
             request_delay: None,
-            pull: Pull::Idle,
-            pull_error: None,
+            apps_delay: None,
+            apps_error: None,
             is_record_unreadable: false,
             echo: None,
             feedback: PeerFeedback::default(),

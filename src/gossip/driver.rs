@@ -1,16 +1,16 @@
 //! The event loop of the gossip thread: all its I/O. It owns the sockets, passes each event to the core and carries out
 //! the core's effects. All decisions are in `core.rs`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use scrimp_model::app::App;
-use scrimp_model::document::{DocumentDigest, Indexes, Topic};
+use scrimp_model::document::{Documents, Indexes, Topic};
 use scrimp_model::key::KeyId;
 use scrimp_model::member::{NodeId, Roster};
 use scrimp_model::name::ClusterName;
+use scrimp_model::pass::{Credentials, Removals};
 use scrimp_model::shared_settings::SharedSetting;
 use scrimp_report::log::Limiter;
 use scrimp_report::problem::{Alerting, Kind};
@@ -19,6 +19,7 @@ use scrimp_sys::heartbeat;
 use scrimp_sys::inherited::PassedSocket;
 use scrimp_sys::time::{Time, sleep_until};
 use scrimp_sys::watch::Watched as _;
+use scrimp_tunnel::Tunnels;
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{debug, info, trace, warn};
@@ -28,9 +29,10 @@ use super::identity::Identity;
 use super::invitation::{Invitation, Invitations};
 use super::message::{self, Tag};
 use super::peer_keys::PeerKeyTable;
+use super::request::Request;
 use super::seal::{Channel, KeySet, Keyring, OpenError, Opener, Sealer};
-use super::stream::{self, Keys, Served};
-use super::{Bound, Command};
+use super::stream::{self, Received};
+use super::{Bound, Command, listener};
 use scrimp_model::key::ClusterKey;
 
 /// Maximum number of datagrams that are read before the timers run. Answers that have already arrived must be handled
@@ -45,6 +47,8 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 
 /// Capacity of the channel for the results of TCP requests. There are never more than a few at a time.
 const RESULTS_MAX: usize = 64;
+/// Capacity of the channel from the listener. Each entry has up to 64 KiB.
+const RECEIVED_MAX: usize = 8;
 
 /// The channels through which the gossip publishes its state.
 pub(super) struct Outputs {
@@ -81,23 +85,29 @@ pub(super) struct Driver {
     pub(super) advertise: SocketAddr,
     pub(super) commands: mpsc::Receiver<Command>,
     pub(super) outputs: Outputs,
+    pub(super) credentials: watch::Receiver<Arc<Credentials>>,
+    pub(super) removals: watch::Receiver<Arc<Removals>>,
+    pub(super) tunnels: Arc<Tunnels>,
+}
+
+/// The keys in use. A change replaces both fields.
+#[derive(Clone)]
+struct Keys {
+    keyring: Arc<Keyring>,
+    sealer: Arc<Sealer>,
 }
 
 /// An event of the main loop.
 enum Event {
     Readable,
     Command(Command),
-    Pulled {
-        node: NodeId,
-        digest: [u8; 16],
-        result: Result<Vec<App>, String>,
-    },
+    /// The applications of this node were sent to this balancer, or that has failed.
+    AppsSent(SocketAddr),
     Contacted {
         addr: SocketAddr,
         outcome: String,
     },
-    /// A node of this cluster at this address probed over TCP, because it gets no answer over UDP.
-    AskedOverTcp(IpAddr),
+    Received(Received),
     Deadline,
     /// All handles to the gossip were dropped.
     HandlesDropped,
@@ -121,28 +131,29 @@ impl Driver {
         let udp = UdpSocket::from_std(self.bound.udp)?;
         // tokio considers a new socket not writable until its first event, and `try_send_to` would fail.
         udp.writable().await?;
-        let tcp_copy = self.bound.tcp.try_clone()?;
-        let tcp = tokio::net::TcpListener::from_std(self.bound.tcp)?;
         let config = self.bound.config;
         let keyring = Arc::new(Keyring::new(config.cluster.clone(), &config.keys));
         let opener = Opener::new(Channel::Datagram, &keyring);
-        let requests = Arc::new(Mutex::new(Opener::new(Channel::Stream, &keyring)));
         let sealer = Arc::new(Sealer::new(&keyring));
-        let (keys, keys_rx) = watch::channel(Keys { keyring, sealer });
+        let keys = watch::Sender::new(Keys { keyring, sealer });
         let (results_tx, results) = mpsc::channel(RESULTS_MAX);
-        let (asked_over_tcp_tx, asked_over_tcp) = mpsc::channel(RESULTS_MAX);
-        let (served, served_rx) = watch::channel(Served::default());
-        let counters = Arc::clone(&self.outputs.counters);
+        let (received_tx, received) = mpsc::channel(RECEIVED_MAX);
+        let (documents, is_listening) = (watch::Sender::default(), watch::Sender::new(true));
         let invitations = Arc::default();
         let server = stream::Server {
-            keys: keys_rx,
-            requests: Arc::clone(&requests),
-            served: served_rx,
+            cluster: config.cluster.clone(),
+            credentials: self.credentials.clone(),
+            removals: self.removals.clone(),
+            tunnels: self.tunnels,
+            documents: documents.subscribe(),
             invitations: Arc::clone(&invitations),
-            counters,
-            asked_over_tcp: asked_over_tcp_tx,
+            counters: Arc::clone(&self.outputs.counters),
+            received: received_tx,
         };
-        let server = tokio::spawn(server.run(tcp));
+        let listen = |socket: &std::net::TcpListener| {
+            listener::start(socket.try_clone()?, server, self.outputs.roster.subscribe(), is_listening.subscribe())
+        };
+        let listener = self.bound.tcp.as_ref().map(listen).transpose()?;
         tokio::spawn(heartbeat::beat());
         let wall = SystemTime::now();
         let epoch = wall.duration_since(UNIX_EPOCH).map_or(1, |since| u64::try_from(since.as_millis()).unwrap_or(1));
@@ -159,19 +170,21 @@ impl Driver {
         let gossip = Loop {
             is_ipv6: udp.local_addr()?.is_ipv6(),
             udp,
-            tcp: tcp_copy,
+            tcp: self.bound.tcp,
+            is_listening,
+            credentials: self.credentials,
             core: Core::new(settings, Instant::now(), wall, rand::random()),
             has_keys: !config.keys.is_empty(),
             opener,
-            requests,
             invitations,
             keys,
             peers: PeerKeyTable::default(),
-            served,
+            documents,
+            sending_apps: HashSet::new(),
             commands: self.commands,
             results,
             results_tx,
-            asked_over_tcp,
+            received,
             outputs: self.outputs,
             warnings: Limiter::new(WARN_EVERY),
             leaver: None,
@@ -181,8 +194,8 @@ impl Driver {
         };
         tokio::select! {
             () = gossip.run() => Ok(()),
-            // Without this server, other nodes cannot fetch offers. So its failure is a failure of the gossip.
-            _ = server => Err(std::io::Error::other("the server for requests over TCP has stopped")),
+            // Without the listener, no backend can open a tunnel. So its failure is a failure of the gossip.
+            Some(()) = async { listener?.await; Some(()) } => Err(std::io::Error::other("the TCP listener has stopped")),
         }
     }
 }
@@ -190,22 +203,25 @@ impl Driver {
 struct Loop {
     udp: UdpSocket,
     /// A duplicate of the listener, for the process that replaces this one in an upgrade.
-    tcp: std::net::TcpListener,
+    tcp: Option<std::net::TcpListener>,
+    /// Whether the listener accepts connections. It ends when this is dropped.
+    is_listening: watch::Sender<bool>,
+    credentials: watch::Receiver<Arc<Credentials>>,
     is_ipv6: bool,
     core: Core,
     /// Whether cluster keys are configured. Without one, a built-in key is used, which reports do not list.
     has_keys: bool,
     opener: Opener,
-    /// Decrypts requests that arrive over TCP, and rejects replays.
-    requests: Arc<Mutex<Opener>>,
     invitations: Arc<Mutex<Invitations>>,
     keys: watch::Sender<Keys>,
     peers: PeerKeyTable,
-    served: watch::Sender<Served>,
+    documents: watch::Sender<BTreeMap<Topic, Arc<Documents>>>,
+    /// The balancers to which this node is sending its applications.
+    sending_apps: HashSet<SocketAddr>,
     commands: mpsc::Receiver<Command>,
     results: mpsc::Receiver<Event>,
     results_tx: mpsc::Sender<Event>,
-    asked_over_tcp: mpsc::Receiver<IpAddr>,
+    received: mpsc::Receiver<Received>,
     outputs: Outputs,
     warnings: Limiter,
     /// The caller of [`super::Gossip::leave`].
@@ -239,11 +255,8 @@ impl Loop {
                 }
                 Event::Command(Command::Documents(topic, documents)) => {
                     let index = documents.index;
-                    self.served.send_modify(|served| drop(served.documents.insert(topic, documents)));
+                    self.documents.send_modify(|all| drop(all.insert(topic, documents)));
                     self.decide(Input::Index(topic, index));
-                }
-                Event::Command(Command::Fetch(node, topic, digest, done)) => {
-                    self.fetch_document(node, topic, digest, done);
                 }
                 Event::Command(Command::WaitForFeedback(done)) => self.feedback_waiters.push(done),
                 Event::Command(Command::LocalAddresses(all)) => self.decide(Input::LocalAddresses(all)),
@@ -264,27 +277,27 @@ impl Loop {
                 Event::Command(Command::WaitForDelivery(done)) => self.wait_for_delivery(done),
                 Event::Command(Command::Sockets(done)) => drop(done.send(self.copy_sockets())),
                 Event::Command(Command::Pause(done, resumed)) => {
+                    self.is_listening.send_replace(false);
                     let _ = done.send(());
                     if resumed.await.is_err() {
                         return;
                     }
+                    self.is_listening.send_replace(true);
                 }
                 Event::Command(Command::Leave(done)) => {
                     self.leaver = Some(done);
                     self.decide(Input::Leave);
                 }
-                Event::Pulled { node, digest, result } => {
-                    match &result {
-                        Ok(_) => self.outputs.counters.offers_pulled.inc(),
-                        Err(_) => self.outputs.counters.offer_pulls_failed.inc(),
-                    }
-                    self.decide(Input::Pulled { node, digest, result });
-                }
+                Event::AppsSent(to) => drop(self.sending_apps.remove(&to)),
                 Event::Contacted { addr, outcome } => {
                     self.warn("contact", began, || format!("cannot join through seed {addr}: {outcome}"));
                     self.decide(Input::Contacted { addr, outcome });
                 }
-                Event::AskedOverTcp(ip) => self.decide(Input::AskedOverTcp(ip)),
+                Event::Received(Received::Hello(ip)) => self.decide(Input::AskedOverTcp(ip)),
+                Event::Received(Received::Apps(bytes)) => {
+                    self.outputs.counters.offers_pulled.inc();
+                    self.decide(Input::Apps(&bytes));
+                }
                 Event::Deadline => {}
                 Event::HandlesDropped => return,
             }
@@ -329,7 +342,8 @@ impl Loop {
     }
 
     fn copy_sockets(&self) -> std::io::Result<Vec<PassedSocket>> {
-        Ok(vec![PassedSocket::copy(&self.udp, false)?, PassedSocket::copy(&self.tcp, false)?])
+        let tcp = self.tcp.iter().map(|tcp| PassedSocket::copy(tcp, false));
+        std::iter::once(PassedSocket::copy(&self.udp, false)).chain(tcp).collect()
     }
 
     async fn next_event(&mut self) -> Event {
@@ -338,7 +352,7 @@ impl Loop {
             biased;
             command = self.commands.recv() => command.map_or(Event::HandlesDropped, Event::Command),
             Some(event) = self.results.recv() => event,
-            Some(ip) = self.asked_over_tcp.recv() => Event::AskedOverTcp(ip),
+            Some(received) = self.received.recv() => Event::Received(received),
             _ = self.udp.readable() => Event::Readable,
             () = sleep_until(deadline) => Event::Deadline,
         }
@@ -365,11 +379,8 @@ impl Loop {
         while let Some(effect) = self.core.next_effect() {
             match effect {
                 Effect::Send { to, message } => self.send(to, &message),
-                Effect::FetchApps { from, node, digest } => self.fetch_apps(from, node, digest),
+                Effect::SendApps { to, apps } => self.send_apps(to, apps),
                 Effect::DiagnoseSeed(addr) => self.diagnose_seed(addr),
-                Effect::Serve { digest, apps } => {
-                    self.served.send_modify(|served| (served.digest, served.apps) = (digest, apps));
-                }
                 Effect::Roster(roster) => {
                     self.peers.keep_members(&roster);
                     drop(self.outputs.roster.send_replace(roster));
@@ -514,7 +525,6 @@ impl Loop {
         }
         let keyring = Arc::new(last.keyring.with(keys));
         self.opener.rekey(&keyring);
-        stream::lock(&self.requests).rekey(&keyring);
         let sealer = Arc::new(last.sealer.rekeyed(&keyring));
         self.keys.send_replace(Keys { keyring, sealer });
         self.publish_keys();
@@ -553,40 +563,26 @@ impl Loop {
         self.outputs.counters.bytes_sent.add(envelope.len() as u64);
     }
 
-    fn fetch_apps(&self, from: SocketAddr, node: NodeId, digest: [u8; 16]) {
-        let (keys, results) = (self.keys.get(), self.results_tx.clone());
-        let accepted = self.peers.accepted_keys(from).copied();
-        tokio::spawn(async move {
-            let result = stream::pull(from, digest, &keys, accepted.as_ref()).await;
-            if let Err(error) = &result {
-                debug!("gossip: cannot fetch the offer of {from}: {error}");
-            }
-            let _ = results.send(Event::Pulled { node, digest, result }).await;
-        });
-    }
-
-    /// Fetches a document of another balancer. Drops `done` if no member has this id.
-    fn fetch_document(
-        &self,
-        node: NodeId,
-        topic: Topic,
-        digest: Option<DocumentDigest>,
-        done: oneshot::Sender<Result<Vec<u8>, String>>,
-    ) {
-        let roster = self.outputs.roster.get();
-        let Some(from) = roster.members.iter().find(|member| member.id == node).map(|member| member.address) else {
+    fn send_apps(&mut self, to: SocketAddr, apps: Arc<[u8]>) {
+        if !self.sending_apps.insert(to) {
             return;
-        };
-        let (keys, accepted) = (self.keys.get(), self.peers.accepted_keys(from).copied());
+        }
+        let (credentials, results) = (self.credentials.get(), self.results_tx.clone());
+        let counters = Arc::clone(&self.outputs.counters);
         tokio::spawn(async move {
-            let _ = done.send(stream::fetch(from, topic, digest, &keys, accepted.as_ref()).await);
+            if let Err(error) = stream::ask(to, &credentials, Request::Apps(&apps)).await {
+                debug!("gossip: cannot send the offer to {to}: {error}");
+                counters.offer_pulls_failed.inc();
+            }
+            let _ = results.send(Event::AppsSent(to)).await;
         });
     }
 
     fn diagnose_seed(&self, addr: SocketAddr) {
-        let (keys, results) = (self.keys.get(), self.results_tx.clone());
+        let (credentials, results) = (self.credentials.get(), self.results_tx.clone());
+        let cluster = self.outputs.roster.get().cluster.clone();
         tokio::spawn(async move {
-            let outcome = stream::diagnose_seed(addr, &keys).await;
+            let outcome = stream::diagnose_seed(addr, &credentials, &cluster).await;
             let _ = results.send(Event::Contacted { addr, outcome }).await;
         });
     }

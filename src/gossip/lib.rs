@@ -6,7 +6,8 @@
 //! - `seal.rs` encrypts ("seals") and decrypts ("opens") messages with a cluster key (`cluster_key.rs`), and drops
 //!   replays (`replay.rs`). `peer_keys.rs` tracks which keys each member accepts, for key rotation.
 //! - `message.rs`, `record.rs`, `codec.rs` and `identity.rs` are the wire format.
-//! - `stream.rs` uses TCP to transfer offers and documents, and to find out why a seed does not answer.
+//! - `listener.rs` accepts TCP connections on a balancer. `stream.rs` answers them, and sends requests (`request.rs`).
+//!   They transfer large offers and documents, and find out why a seed does not answer.
 //! - `exchange.rs` keeps the documents of balancers in step. `states.rs` uses it for the state that they share.
 //! - `invitation.rs` gives the cluster key to a new machine through a Noise handshake (`noise.rs`).
 //!
@@ -16,7 +17,7 @@
 //! ```text
 //!            datagram                message            effects
 //!  UDP ────────────────► seal ────────────────► core ────────────────► driver: seal and send, fetch, publish
-//!  TCP ◄───────────────► stream
+//!  TCP ────────────────► listener ────────────► stream ──────────────► tunnel: spares
 //! ```
 
 mod cluster_key;
@@ -26,11 +27,13 @@ mod driver;
 mod exchange;
 mod identity;
 mod invitation;
+mod listener;
 mod message;
 mod noise;
 mod peer_keys;
 mod record;
 mod replay;
+mod request;
 mod seal;
 #[cfg(any(test, feature = "testing"))]
 pub mod simulation;
@@ -53,10 +56,13 @@ use scrimp_model::document::{DocumentDigest, Documents, Indexes, Topic};
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::{Member, NodeId, Role, Roster};
 use scrimp_model::name::{ClusterName, NodeName};
+use scrimp_model::pass::{Credentials, Removals};
 use scrimp_model::shared_settings::SharedSetting;
 use scrimp_report::{GossipCounters, InvitationReport, JoinReport, KeyReport, OfferFeedback};
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
+use scrimp_sys::watch::Watched as _;
+use scrimp_tunnel::Tunnels;
 pub use seal::KEYS_MAX;
 #[cfg(feature = "testing")]
 pub use seal::sealing;
@@ -77,7 +83,7 @@ pub struct Config {
     pub name: NodeName,
     /// This node's role.
     pub role: Role,
-    /// The address to bind, for UDP and TCP. Port 0 chooses a port that is free for both.
+    /// The address to bind for UDP, and on a balancer for TCP too. Port 0 chooses a port that is free for both.
     pub bind: SocketAddr,
     /// Whether the node chooses its advertised address, and may change it at runtime (`node.advertise = "auto"`).
     pub is_auto: bool,
@@ -88,7 +94,8 @@ pub struct Config {
 pub struct Bound {
     config: Config,
     udp: UdpSocket,
-    tcp: TcpListener,
+    /// Only a balancer listens for TCP.
+    tcp: Option<TcpListener>,
     address: SocketAddr,
 }
 
@@ -105,6 +112,12 @@ pub struct Gossip {
     pub keys: watch::Receiver<Arc<KeyReport>>,
     /// The counters for the metrics.
     pub counters: Arc<GossipCounters>,
+    /// The tunnel connections that backends have dialed to this node.
+    pub tunnels: Arc<Tunnels>,
+    /// The pass and the keys of this node.
+    pub credentials: watch::Sender<Arc<Credentials>>,
+    /// The names that were removed from the cluster.
+    pub removals: watch::Sender<Arc<Removals>>,
     /// The digest of each other balancer's index, by topic.
     indexes: watch::Receiver<Arc<BTreeMap<Topic, Indexes>>>,
     has_keys: bool,
@@ -123,7 +136,6 @@ enum Command {
     OfferFeedback(Arc<Roster>, HashMap<NodeId, OfferFeedback>),
     WaitForFeedback(oneshot::Sender<JoinReport>),
     Documents(Topic, Arc<Documents>),
-    Fetch(NodeId, Topic, Option<DocumentDigest>, oneshot::Sender<Result<Vec<u8>, String>>),
     LocalAddresses(Vec<IpAddr>),
     Advertise(SocketAddr),
     Rekey(Vec<ClusterKey>, oneshot::Sender<()>),
@@ -160,7 +172,7 @@ const NO_KEY_TO_GIVE: &str = "this cluster has no key yet: run `scrimp keygen /e
 const COMMANDS_MAX: usize = 64;
 
 impl Bound {
-    /// Binds the UDP and the TCP socket to the same port.
+    /// Binds the UDP socket, and on a balancer the TCP socket to the same port.
     ///
     /// # Errors
     /// If the address cannot be bound, or if there is no key and the address is not a loopback one.
@@ -185,7 +197,7 @@ impl Bound {
         for _ in 0..if is_any_port { 16 } else { 1 } {
             let udp = bind_udp(config.bind).map_err(|error| bind_error("UDP", config.bind, &error))?;
             let address = udp.local_addr()?;
-            match bind_tcp(address) {
+            match (config.role == Role::Balancer).then(|| bind_tcp(address)).transpose() {
                 Ok(tcp) => return Ok(Self { config, udp, tcp, address }),
                 Err(error) if !is_any_port => return Err(bind_error("TCP", address, &error)),
                 Err(_) => {}
@@ -211,13 +223,25 @@ impl Bound {
         let (commands, commands_rx) = mpsc::channel(COMMANDS_MAX);
         let (outputs, published) = driver::Outputs::new(&self.config.cluster, id, Arc::clone(&counters));
         let has_keys = !self.config.keys.is_empty();
-        let driver = driver::Driver { bound: self, id, advertise, commands: commands_rx, outputs };
+        let credentials = Credentials::self_issued(&self.config.keys, &self.config.name, advertise);
+        let (credentials, removals) = (watch::Sender::new(Arc::new(credentials)), watch::Sender::default());
+        let tunnels = Arc::<Tunnels>::default();
+        let driver = driver::Driver {
+            bound: self,
+            id,
+            advertise,
+            commands: commands_rx,
+            outputs,
+            credentials: credentials.subscribe(),
+            removals: removals.subscribe(),
+            tunnels: Arc::clone(&tunnels),
+        };
         std::thread::Builder::new()
             .name("gossip".to_owned())
             .spawn(move || driver.run())
             .context("cannot start the gossip thread")?;
         let driver::Published { roster, join, keys, indexes } = published;
-        Ok(Gossip { id, roster, join, keys, counters, indexes, has_keys, commands })
+        Ok(Gossip { id, roster, join, keys, counters, tunnels, credentials, removals, indexes, has_keys, commands })
     }
 
     fn check_advertise(&self, advertise: SocketAddr) -> anyhow::Result<()> {
@@ -345,9 +369,9 @@ impl Gossip {
     /// # Errors
     /// If the balancer does not answer, or no longer has the document.
     pub async fn fetch(&self, node: NodeId, topic: Topic, digest: Option<DocumentDigest>) -> Result<Vec<u8>, String> {
-        let (done, fetched) = oneshot::channel();
-        self.command(Command::Fetch(node, topic, digest, done)).await;
-        fetched.await.unwrap_or_else(|_| Err("the node is not a member".to_owned()))
+        let roster = self.roster.get();
+        let member = roster.members.iter().find(|member| member.id == node).ok_or("the node is not a member")?;
+        stream::fetch(member.address, &self.credentials.get(), topic, digest).await
     }
 
     /// Waits until all balancers have evaluated the newest offer of this backend, and returns a report with their
@@ -455,7 +479,7 @@ fn bind_tcp(address: SocketAddr) -> std::io::Result<TcpListener> {
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
     socket.bind(&SockAddr::from(address))?;
-    socket.listen(64)?;
+    socket.listen(listener::BACKLOG)?;
     Ok(socket.into())
 }
 

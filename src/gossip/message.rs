@@ -93,6 +93,8 @@ pub(crate) enum Message<'a> {
     NewerEpoch(u64),
     /// Tells a backend which problems the sender, a balancer, has with its applications.
     Feedback(&'a [u8]),
+    /// Asks the receiver to send its applications over TCP to the sender, a balancer. They did not fit into the record.
+    AppsRequest,
     /// Asks for the time of the receiver's clock.
     TimeRequest,
     /// The time of the sender's clock in Unix seconds.
@@ -117,6 +119,7 @@ pub(crate) fn encode(stamp: &Stamp, message: Message<'_>) -> Vec<u8> {
         Message::AddressRequest(_) => 32,
         Message::OtherAddress(..) => 33,
         Message::Feedback(_) => 9,
+        Message::AppsRequest => 20,
         Message::TimeRequest => 10,
         Message::Time(_) => 11,
         Message::Index(..) => 12,
@@ -139,6 +142,7 @@ pub(crate) fn encode(stamp: &Stamp, message: Message<'_>) -> Vec<u8> {
             bytes.put_u8(topic as u8);
             bytes.put_slice(&digest);
         }
+        Message::AppsRequest => {}
         Message::RecordRequest | Message::JoinReply | Message::TimeRequest => {}
     }
     bytes
@@ -168,6 +172,7 @@ pub(crate) fn decode(mut bytes: &[u8]) -> Option<(Stamp, Message<'_>)> {
             Message::OtherAddress(NodeId(bytes.get_u64()), get_address(&mut bytes).ok().filter(|_| bytes.is_empty())?)
         }
         9 => Message::Feedback(bytes),
+        20 if bytes.is_empty() => Message::AppsRequest,
         10 if bytes.is_empty() => Message::TimeRequest,
         11 if bytes.len() == 8 => Message::Time(bytes.get_u64()),
         12 => Message::Index(Topic::from_byte(*bytes.first()?)?, bytes.get(1..)?.try_into().ok()?),
@@ -199,6 +204,7 @@ mod tests {
             Message::AddressRequest(NodeId(3)),
             Message::OtherAddress(NodeId(3), addr),
             Message::Feedback(b"ghi"),
+            Message::AppsRequest,
             Message::TimeRequest,
             Message::Time(10),
             Message::Index(Topic::Certificates, [11; 16]),

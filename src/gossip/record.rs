@@ -2,7 +2,7 @@
 //! new version.
 //!
 //! The record fits into one datagram. It contains the name, the role, the state of each application and, if they fit,
-//! the applications. Otherwise it contains a digest of them, and other nodes fetch them over TCP.
+//! the applications. Otherwise it contains a digest of them, and the node sends them over TCP.
 //!
 //! This module does no I/O.
 
@@ -98,7 +98,7 @@ pub(crate) fn encode_apps(apps: &[App]) -> Vec<u8> {
     postcard_bytes(&apps)
 }
 
-/// Decodes applications that were fetched over TCP, and checks their digest and all limits.
+/// Decodes applications that arrived over TCP, and checks their digest and all limits.
 pub(crate) fn decode_apps(bytes: &[u8], digest: &AppsDigest) -> Result<Vec<App>, String> {
     if bytes.len() > OFFER_BYTES_MAX {
         return Err(format!("the applications take {} bytes, but at most {OFFER_BYTES_MAX} are allowed", bytes.len()));

@@ -24,6 +24,7 @@ mod tests;
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use rand::rngs::StdRng;
@@ -45,9 +46,8 @@ use self::store::{Health, Store};
 use super::core::{Core, Effect, Extension, Input, Settings};
 use super::driver::DATAGRAMS_PER_ITERATION;
 use super::identity::Identity;
-use super::record::decode_apps;
 use super::seal::{self, Keyring};
-use super::stream::{CONNECT_TIMEOUT, EXCHANGE_TIMEOUT};
+use super::stream::CONNECT_TIMEOUT;
 use scrimp_model::key::ClusterKey;
 
 const MS: Duration = Duration::from_millis(1);
@@ -270,7 +270,6 @@ impl Simulation {
             has_left: false,
             roster: None,
             join: None,
-            served: None,
             times_heard: 0,
             store_reads: matches!(start.seeds, Seeds::Store).then_some(0),
             pools: (is_balancer && self.keeps_pools).then(Pools::default),
@@ -552,17 +551,7 @@ impl Simulation {
             return;
         }
         match completion {
-            Completion::PullEnds { owner, node, digest } => {
-                let served = self.host(owner).filter(|owner| owner.pace != Pace::Paused);
-                let result = match served.and_then(|owner| owner.served.as_ref()) {
-                    Some((has, apps)) if *has == digest => decode_apps(apps, &digest),
-                    _ => Err("the owner does not have these applications".to_owned()),
-                };
-                self.input(host, Input::Pulled { node, digest, result });
-            }
-            Completion::PullFails { node, digest } => {
-                self.input(host, Input::Pulled { node, digest, result: Err("no answer".to_owned()) });
-            }
+            Completion::Apps(apps) => self.input(host, Input::Apps(&apps)),
             Completion::Contacted { addr, outcome } => self.input(host, Input::Contacted { addr, outcome }),
             Completion::Found(found) => self.input(host, Input::Seeds(found)),
         }
@@ -601,12 +590,11 @@ impl Simulation {
         let Some(node) = self.hosts[host as usize].as_deref_mut() else { return };
         match action {
             Action::Core(Effect::Send { to, message }) => self.send(host, to, message),
-            Action::Core(Effect::FetchApps { from, node, digest }) => self.pull(host, run, from, node, digest),
+            Action::Core(Effect::SendApps { to, apps }) => self.send_apps(host, to, apps),
             Action::Core(Effect::DiagnoseSeed(addr)) => {
                 let completion = Completion::Contacted { addr, outcome: "asked".to_owned() };
                 self.queue.push(self.now + CONNECT_TIMEOUT, Event::Completion { host, run, completion });
             }
-            Action::Core(Effect::Serve { digest, apps }) => node.served = Some((digest, apps)),
             Action::Core(Effect::Roster(roster)) => {
                 node.update_pools(self.now, &roster);
                 node.envelope.iter_mut().for_each(|envelope| envelope.keep_members(&roster));
@@ -673,19 +661,14 @@ impl Simulation {
         }
     }
 
-    fn pull(&mut self, host: u32, run: u32, from: SocketAddr, node: NodeId, digest: [u8; 16]) {
-        let owner = host_of(from);
-        let is_open = self.network.is_open(host, owner) && self.network.is_open(owner, host);
-        let reachable = self.host(owner).filter(|_| is_open);
-        let (after, completion) = match reachable {
-            None => (CONNECT_TIMEOUT, Completion::PullFails { node, digest }),
-            Some(host) if host.pace == Pace::Paused => (EXCHANGE_TIMEOUT, Completion::PullFails { node, digest }),
-            Some(host) => {
-                let bytes = host.served.as_ref().map_or(0, |(_, apps)| apps.len());
-                (self.network.stream(&mut self.rng, bytes), Completion::PullEnds { owner, node, digest })
-            }
-        };
-        self.queue.push(self.now + after, Event::Completion { host, run, completion });
+    /// Sends applications to a balancer over TCP.
+    fn send_apps(&mut self, from: u32, to: SocketAddr, apps: Arc<[u8]>) {
+        let host = host_of(to);
+        let is_open = self.network.is_open(from, host) && self.network.is_open(host, from);
+        if let Some(run) = self.host(host).filter(|_| is_open).map(|balancer| balancer.run) {
+            let after = self.network.stream(&mut self.rng, apps.len());
+            self.queue.push(self.now + after, Event::Completion { host, run, completion: Completion::Apps(apps) });
+        }
     }
 
     /// Plans the event for a node's next deadline, unless an earlier one is already planned.

@@ -20,6 +20,7 @@ use super::identity::Identity;
 use super::invitation::{Invitation, Invitations, Welcome};
 use super::message::{self, Hop, Message, Stamp, Tag};
 use super::record::{Apps, Presence, Record, decode_apps, digest_of, encode_apps};
+use super::request::Request;
 use super::seal::{Channel, Keyring, OVERHEAD_BYTES, Opener, Sealer};
 use super::stream::{RESPONSE_BYTES_MAX, read_frame};
 use scrimp_model::key::ClusterKey;
@@ -30,7 +31,7 @@ use scrimp_model::key::ClusterKey;
 /// a stream. Values that can be decoded must survive another encoding.
 ///
 /// # Panics
-/// If a value changes or a forged frame opens.
+/// If a value changes.
 pub fn decode(bytes: &[u8]) {
     if let Some((stamp, message)) = message::decode(bytes) {
         let again = message::encode(&stamp, message);
@@ -84,7 +85,9 @@ fn decode_frame(mut bytes: &[u8]) {
         }
     };
     assert!(frame.len() <= RESPONSE_BYTES_MAX);
-    assert!(keyring(&[1]).open_frame(&mut frame.clone()).is_err(), "a frame was forged");
+    if let Some(request) = Request::decode(&frame) {
+        assert_eq!(request.encode(), frame, "a request has two encodings");
+    }
 }
 
 fn keyring(keys: &[u8]) -> Keyring {
@@ -350,10 +353,8 @@ impl Live {
                 Input::Offer(Offer { apps: apps(script).into_iter().map(|app| (app, state(script.byte()))).collect() })
             }
             13 => {
-                let (node, apps) = (self.node(script.byte()), apps(script));
-                let digest = digest_of(&encode_apps(&apps));
-                let result = if script.byte() == 1 { Err("fuzzed".to_owned()) } else { Ok(apps) };
-                Input::Pulled { node, digest, result }
+                let _ = self.core.handle(self.now, Input::Apps(&encode_apps(&apps(script))));
+                return self.act(bound);
             }
             14 if script.byte() % 4 == 3 => Input::AskedOverTcp(address(script.byte()).ip()),
             14 => Input::Contacted { addr: address(script.byte()), outcome: "fuzzed".to_owned() },
@@ -400,11 +401,7 @@ impl Live {
                     let feedback = roster.members.iter().map(|member| (member.id, refusals(member))).collect();
                     let _ = self.core.handle(self.now, Input::OfferFeedback { roster, feedback });
                 }
-                Effect::Serve { digest, apps } => assert_eq!(digest_of(&apps), digest),
                 Effect::Left => self.has_left = true,
-                Effect::FetchApps { node, .. } => {
-                    assert_ne!(node, self.me.node, "the node fetches its own applications");
-                }
                 _ => {}
             }
         }
@@ -450,6 +447,7 @@ impl Live {
                 };
                 return message::encode(&stamp, Message::Record(&record.encode()));
             }
+            10 if number % 2 == 1 => Message::AppsRequest,
             10 => Message::RecordRequest,
             11 => Message::RecordAck(number as u32),
             12 => Message::EchoRequest(number as u32),

@@ -25,6 +25,7 @@ pub mod document;
 pub mod key;
 pub mod member;
 pub mod name;
+pub mod network;
 pub mod outlier;
 pub mod pass;
 pub mod path;

@@ -149,6 +149,7 @@ impl Node {
         };
         let credentials = config.credentials(advertise);
         let gossip = Arc::new(bound.start(advertise, counters)?);
+        gossip.credentials.send_replace(Arc::new(credentials));
         let balancers = Balancers::default();
         if let Some((_, node)) = &old {
             balancers.publish(|state| state.clone_from(&node.state));
@@ -178,10 +179,10 @@ impl Node {
             notices: watch::Sender::default(),
             events: Arc::clone(problem::board().events()),
             recorder: None,
-            gossip,
-            credentials: watch::Sender::new(Arc::new(credentials)),
+            credentials: gossip.credentials.clone(),
             first_address: advertise,
-            removals: watch::Sender::default(),
+            removals: gossip.removals.clone(),
+            gossip,
             balancers,
             lifecycle: watch::Sender::new(Lifecycle::Starting),
             seeds,

@@ -118,9 +118,9 @@ pub struct GossipCounters {
     /// How often this node has started a new incarnation: the others took it for down or for another node, or it was
     /// cut off and joined again.
     pub renewals: Counter,
-    /// Offers fetched over TCP because they do not fit a datagram.
+    /// Offers received over TCP because they do not fit a datagram.
     pub offers_pulled: Counter,
-    /// Fetches of offers that failed. They are repeated.
+    /// Offers that could not be sent over TCP. The balancer asks again.
     pub offer_pulls_failed: Counter,
     /// TCP connections closed without an answer: they sent no valid request in time.
     pub questions_refused: Counter,

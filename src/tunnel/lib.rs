@@ -15,6 +15,7 @@
 //! - [`tls`] authenticates both sides. `wire` has the messages.
 //! - [`Tunnels`] keeps the spares of a balancer.
 //! - [`Agent`] dials the spares of a backend. `relay` connects one to an application.
+//! - [`udp`] carries the datagrams of an application through one connection.
 
 mod agent;
 mod relay;
@@ -23,6 +24,7 @@ mod socket;
 mod tests;
 pub mod tls;
 mod tunnels;
+pub mod udp;
 mod wire;
 
 use scrimp_model::member::NodeId;

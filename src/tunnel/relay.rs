@@ -38,7 +38,8 @@ pub(crate) async fn serve(mut tls: Box<Stream>, apps: Arc<LocalApps>) {
     let found = apps.get(&(app.clone(), port)).cloned();
     drop(apps);
     let outcome = match found {
-        None | Some((Protocol::Udp, _)) => refuse(&mut tls, Status::Unknown).await,
+        None | Some((Protocol::Udp, LocalAddress::Unix(_))) => refuse(&mut tls, Status::Unknown).await,
+        Some((Protocol::Udp, LocalAddress::Ip(address))) => Box::pin(crate::udp::serve(&mut *tls, address)).await,
         Some((protocol, LocalAddress::Ip(address))) => relay(&mut tls, protocol, connect_tcp(protocol, address)).await,
         Some((protocol, LocalAddress::Unix(path))) => relay(&mut tls, protocol, connect_unix(&path)).await,
     };

@@ -17,8 +17,9 @@ use scrimp_gossip::testing::Envelopes;
 pub type Target = fn(&[u8]);
 
 /// The targets, by the name of their corpus.
-pub const TARGETS: [(&str, Target); 11] = [
+pub const TARGETS: [(&str, Target); 12] = [
     ("chunked", chunked::check),
+    ("datagrams", scrimp_tunnel::udp::check_frames),
     ("directories", directories),
     ("envelope", envelope),
     ("gossip", gossip),

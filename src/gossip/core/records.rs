@@ -2,7 +2,7 @@
 //!
 //! A change goes to the balancers first. Each member is sent the record up to six times until it acknowledges it. If a
 //! member still misses the change, it notices the newer version in a later message and requests the record.
-//! Applications that do not fit into a record are fetched from their owner over TCP. This module does no I/O.
+//! Applications that do not fit into a record travel over TCP: see `large_offer`. This module does no I/O.
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use super::{
     App, Apps, AppsDigest, Core, Dropped, Echo, Effect, Identity, MEMBERS_MAX, Message, NodeId, Offer, Peer, Record,
     Role, Stamp, Timer,
 };
-use crate::record::{build_offer, digest_of, encode_apps};
+use crate::record::build_offer;
 
 /// A node continues from the version that a member knows if that is at most this much higher than its own.
 const VERSION_JUMP_MAX: u32 = 1 << 20;
@@ -31,22 +31,6 @@ const PUSH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::
 const PUSH_ATTEMPTS: u32 = 6;
 /// A change is sent to this many members at once, and to the next group 10 ms later.
 const PUSH_BURST: u32 = 64;
-
-/// Backoff between attempts to fetch a node's applications.
-const PULL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
-/// Wait while [`PULLS_MAX`] pulls are running.
-const PULL_PAUSE: Duration = Duration::from_millis(20);
-/// Maximum number of concurrent pulls (fetches of applications over TCP). They hold at most 512 KiB, and fetch 64 KiB
-/// from each of 100 backends within seconds.
-const PULLS_MAX: usize = 8;
-
-/// Whether applications are being fetched from a node. The durations are the backoff before the next retry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pull {
-    Idle,
-    Waiting(Duration),
-    Running(Duration),
-}
 
 impl Core {
     pub(super) fn send_record(&mut self, addr: SocketAddr, node: NodeId) {
@@ -102,10 +86,7 @@ impl Core {
         peer.record = Some(record);
         peer.request_delay = peer.request_delay.filter(|_| peer.is_record_outdated());
         peer.refresh_offer();
-        if peer.missing_apps().is_some() && peer.pull == Pull::Idle {
-            peer.pull = Pull::Waiting(PULL_BACKOFF.initial);
-            self.schedule(now, Duration::ZERO, Timer::PullApps(stamp.node));
-        }
+        self.begin_requesting_apps(now, stamp.node);
         self.start_echo(now, stamp.node);
         self.send_feedback(stamp.node, false);
         self.send_index(stamp.node);
@@ -135,72 +116,13 @@ impl Core {
         }
     }
 
-    /// Fetches applications that did not fit into a record. Only balancers need them.
-    pub(super) fn pull_apps(&mut self, now: Instant, node: NodeId) {
-        let running = self.peers.values().filter(|peer| matches!(peer.pull, Pull::Running(_))).count();
-        let is_balancer = self.settings.role == Role::Balancer;
-        let Some(peer) = self.peers.get_mut(&node) else {
-            return;
-        };
-        let (Pull::Waiting(delay), Some(digest), true) = (peer.pull, peer.missing_apps(), is_balancer) else {
-            peer.pull = Pull::Idle;
-            return;
-        };
-        if running >= PULLS_MAX {
-            self.schedule(now, PULL_PAUSE, Timer::PullApps(node));
-            return;
-        }
-        peer.pull = Pull::Running(delay);
-        let from = peer.addr;
-        self.effects.push_back(Effect::FetchApps { from, node, digest });
-    }
-
-    pub(super) fn handle_pulled_apps(
-        &mut self,
-        now: Instant,
-        node: NodeId,
-        digest: AppsDigest,
-        result: Result<Vec<App>, String>,
-    ) {
-        let Some(peer) = self.peers.get_mut(&node) else {
-            return;
-        };
-        let delay = match peer.pull {
-            Pull::Running(delay) => delay,
-            _ => PULL_BACKOFF.initial,
-        };
-        peer.pull = Pull::Idle;
-        peer.pull_error = None;
-        match result {
-            Ok(apps) if peer.missing_apps() == Some(digest) => {
-                peer.apps = Some((digest, apps));
-                peer.refresh_offer();
-            }
-            // The node has changed its applications in the meantime.
-            Ok(_) => {}
-            Err(error) => peer.pull_error = Some(error),
-        }
-        if peer.missing_apps().is_some() {
-            let next = PULL_BACKOFF.after(delay);
-            peer.pull = Pull::Waiting(next);
-            self.schedule(now, delay, Timer::PullApps(node));
-        }
-        self.start_echo(now, node);
-        self.send_feedback(node, false);
-        self.schedule_publish(now);
-    }
-
     /// Changes the applications of this node and tells all members.
     pub(super) fn set_offer(&mut self, now: Instant, mut offer: Offer) {
         offer.apps.sort();
         let (apps, states): (Vec<App>, Vec<_>) = offer.apps.into_iter().unzip();
-        let bytes = encode_apps(&apps);
         let apps = Apps::Inline(apps);
         if self.record.apps == apps && self.record.states == states {
             return;
-        }
-        if self.record.apps != apps {
-            self.effects.push_back(Effect::Serve { digest: digest_of(&bytes), apps: bytes.into() });
         }
         self.record.apps = apps;
         self.record.states = states;
@@ -316,7 +238,7 @@ impl Peer {
 
     /// Returns why the applications of this node cannot be fetched.
     pub(super) fn fetch_error(&self) -> Option<&String> {
-        self.pull_error.as_ref().filter(|_| self.state.0.is_active() && self.missing_apps().is_some())
+        self.apps_error.as_ref().filter(|_| self.state.0.is_active() && self.missing_apps().is_some())
     }
 
     /// Describes for the user why the applications of this node cannot be read or fetched.

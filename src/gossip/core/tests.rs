@@ -8,7 +8,6 @@ use scrimp_report::OfferProblem;
 
 use super::guard::UNHEARD_MEMBERS_MAX;
 use super::*;
-use crate::record::digest_of;
 use crate::simulation::scenario::offer;
 
 const ME: NodeId = NodeId(7);
@@ -366,9 +365,27 @@ fn late_applications_do_not_replace_newer_ones() {
     receive(&mut core, now, web, Message::Record(&record)).unwrap();
     let apps = |core: &Core| core.peers[&web.node].apps.clone();
     let newest = apps(&core);
-    let old = offer(2, 1, 1).apps.into_iter().map(|(app, _)| app).collect();
-    core.handle(now, Input::Pulled { node: web.node, digest: digest_of(b"old"), result: Ok(old) }).unwrap();
+    core.handle(now, Input::Apps(&encoded(offer(2, 1, 1)))).unwrap();
     assert!(apps(&core) == newest);
+}
+
+fn encoded(offer: Offer) -> Vec<u8> {
+    crate::record::encode_apps(&offer.apps.into_iter().map(|(app, _)| app).collect::<Vec<_>>())
+}
+
+#[test]
+fn large_offer_is_taken_by_its_digest_and_only_once() {
+    let now = Instant::now();
+    let (mut core, web, large) = (balancer(now), identity(1, 1), offer(256, 4, 1));
+    introduce(&mut core, now, web, &[]).unwrap();
+    receive(&mut core, now, web, Message::Record(&record_of(web, 2, &large).encode())).unwrap();
+    let is_waiting = |core: &Core| core.peers[&web.node].apps_delay.is_some();
+    core.handle(now, Input::Apps(&encoded(offer(256, 4, 2)))).unwrap();
+    assert!(is_waiting(&core), "applications with another digest were taken");
+    core.handle(now, Input::Apps(&encoded(large.clone()))).unwrap();
+    assert!(!is_waiting(&core));
+    receive(&mut core, now, web, Message::Record(&record_of(web, 3, &large).encode())).unwrap();
+    assert!(!is_waiting(&core), "a new record with the same applications needs a transfer");
 }
 
 #[test]

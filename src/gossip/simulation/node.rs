@@ -17,7 +17,6 @@ use super::baseline::Plain;
 use crate::core::{Core, Dropped, Effect, Input};
 use crate::identity::Identity;
 use crate::peer_keys::PeerKeyTable;
-use crate::record::AppsDigest;
 use crate::seal;
 use crate::seal::{Channel, Keyring, Opened, Opener, Sealer};
 use scrimp_model::key::ClusterKey;
@@ -318,7 +317,6 @@ pub(super) struct Host {
     pub(super) has_left: bool,
     pub(super) roster: Option<Arc<Roster>>,
     pub(super) join: Option<Arc<JoinReport>>,
-    pub(super) served: Option<(AppsDigest, Arc<[u8]>)>,
     pub(super) times_heard: u32,
     /// The number of reads of the seed store while alone. `None` if the node does not use the store.
     pub(super) store_reads: Option<u32>,

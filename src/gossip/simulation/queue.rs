@@ -3,11 +3,8 @@
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Instant;
-
-use scrimp_model::member::NodeId;
-
-use crate::record::AppsDigest;
 
 /// A future event.
 #[derive(Debug)]
@@ -29,10 +26,8 @@ pub(super) enum Event {
 /// The end of an operation.
 #[derive(Debug)]
 pub(super) enum Completion {
-    /// A pull ends. It succeeds if the owner still has the applications.
-    PullEnds { owner: u32, node: NodeId, digest: AppsDigest },
-    /// A pull has failed.
-    PullFails { node: NodeId, digest: AppsDigest },
+    /// The applications of another host arrive over TCP.
+    Apps(Arc<[u8]>),
     /// A seed was contacted over TCP.
     Contacted { addr: SocketAddr, outcome: String },
     /// A read of the seed store ends.

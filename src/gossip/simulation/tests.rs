@@ -130,7 +130,6 @@ fn changed_state_needs_no_second_pull() {
     let mut large = offer(256, 4, 100);
     sim.input(2, Input::Offer(large.clone()));
     sim.until(SECOND, "the balancer has 256 applications", |sim| sim.apps_seen(1, 2) == 256);
-    sim.host_mut(2).unwrap().served = None;
     large.apps[7].1 = AppState::Draining;
     sim.input(2, Input::Offer(large));
     let is_draining = |sim: &Simulation| {

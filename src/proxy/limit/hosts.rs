@@ -5,10 +5,10 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::net::IpAddr;
 
+pub(crate) use scrimp_model::network::network;
+
 /// An address is busy if it has at least 1/16 of all slots.
 const BUSY_PART: usize = 16;
-/// Mask of an IPv6 /64 network. Its addresses count as one, since a host can use any number of them.
-const NETWORK_MASK_V6: u128 = !0 << 64;
 
 /// The number of slots that each address has.
 #[derive(Debug, Default)]
@@ -47,13 +47,5 @@ impl Hosts {
     /// Returns the number of addresses.
     pub(crate) fn len(&self) -> usize {
         self.0.len()
-    }
-}
-
-/// Returns the address that stands for `client` in all limits: itself, or its /64 network for IPv6.
-pub(crate) fn network(client: IpAddr) -> IpAddr {
-    match client.to_canonical() {
-        IpAddr::V6(ip) => IpAddr::from((u128::from(ip) & NETWORK_MASK_V6).to_be_bytes()),
-        v4 @ IpAddr::V4(_) => v4,
     }
 }

@@ -109,8 +109,8 @@ fn unplugged_ipv6_host_fails_no_request() {
     unplugged_host_fails_no_request(true);
 }
 
-/// Returns the spec of an application with so many domains that its offer does not fit a datagram. Balancers fetch it
-/// over TCP.
+/// Returns the spec of an application with so many domains that its offer does not fit a datagram. The backend sends
+/// it over TCP.
 fn large_offer() -> String {
     let domains: String = (0..100).map(|number| format!(",domain=site-{number}.example.com")).collect();
     format!("web,domain=localhost{domains}")
@@ -120,13 +120,13 @@ fn large_offer() -> String {
 #[ignore = "needs namespaces and nft"]
 fn closed_gossip_port_for_tcp_is_reported() {
     let mut lab = Lab::new(&["lb", "web"], false);
-    lab.filter("web", &[format!("tcp dport {GOSSIP_PORT} drop")]);
+    lab.filter("lb", &[format!("tcp dport {GOSSIP_PORT} drop")]);
     lab.start("lb", "lb", &[]);
     lab.start_backend("web", &[&large_offer()], &[]);
-    let remedy = "allow TCP port 7377 from the balancers to the backends";
+    let remedy = "allow TCP port 7377 from the backends to the balancers";
     wait_named(&lab, "lb", &["cannot fetch the offer of web at", &lab.at("web", GOSSIP_PORT).to_string(), remedy]);
     wait_named(&lab, "web", &["balancer lb cannot fetch the applications of this node", remedy]);
-    lab.filter("web", &[]);
+    lab.filter("lb", &[]);
     wait_well(&lab, "lb");
     wait_well(&lab, "web");
 }
@@ -135,9 +135,9 @@ fn closed_gossip_port_for_tcp_is_reported() {
 #[ignore = "needs namespaces"]
 fn silent_connections_do_not_hide_a_large_offer() {
     let mut lab = Lab::new(&["lb", "web", "client"], false);
-    lab.start_backend("web", &[&large_offer()], &[]);
+    lab.start("lb", "lb", &[]);
     let (target, stop, opened) =
-        (lab.at("web", GOSSIP_PORT), Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        (lab.at("lb", GOSSIP_PORT), Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let crowd = lab.spawn("client", {
         let (stop, opened) = (Arc::clone(&stop), Arc::clone(&opened));
         move || {
@@ -152,8 +152,8 @@ fn silent_connections_do_not_hide_a_large_offer() {
             }
         }
     });
-    eventually("a crowd of silent connections", || opened.load(Ordering::Relaxed) >= 70);
-    lab.start("lb", "lb", &[]);
+    eventually("a crowd of silent connections", || opened.load(Ordering::Relaxed) >= 200);
+    lab.start_backend("web", &[&large_offer()], &[]);
     wait_answers(&lab, &["web"]);
     stop.store(true, Ordering::Relaxed);
     crowd.join().unwrap();

@@ -1,0 +1,83 @@
+//! Applications that do not fit into a record. The record has their digest instead, and only balancers need them.
+//!
+//! A backend listens on no TCP port. So a balancer asks it in a datagram, again and again, and the backend connects to
+//! the balancer and sends the applications. The digest in the record proves them, whichever member has sent them. This
+//! module does no I/O.
+
+use std::cmp::Reverse;
+use std::time::{Duration, Instant};
+
+use scrimp_model::backoff::Backoff;
+
+use super::{Apps, Core, Effect, Message, NodeId, Role, Timer};
+use crate::record::{decode_apps, digest_of, encode_apps};
+
+/// Backoff between requests for a node's applications.
+const REQUEST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
+/// A backoff above this value means that four requests within 3 s had no result.
+const OVERDUE_DELAY: Duration = Duration::from_secs(3);
+
+impl Core {
+    /// Begins to request the applications of a node, if this balancer lacks those that its new record names.
+    pub(super) fn begin_requesting_apps(&mut self, now: Instant, node: NodeId) {
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        if peer.missing_apps().is_none() {
+            peer.apps_error = None;
+        } else if self.settings.role == Role::Balancer && peer.apps_delay.is_none() {
+            peer.apps_delay = Some(REQUEST_BACKOFF.initial);
+            self.schedule(now, Duration::ZERO, Timer::RequestApps(node));
+        }
+    }
+
+    /// Requests the applications of a node if they are still missing, and schedules the next request.
+    pub(super) fn request_apps(&mut self, now: Instant, node: NodeId) {
+        let port = self.foca.identity().addr.port();
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        let Some(delay) = peer.apps_delay.take().filter(|_| peer.missing_apps().is_some()) else { return };
+        peer.apps_delay = Some(REQUEST_BACKOFF.after(delay));
+        let (addr, is_active) = (peer.addr, peer.state.0.is_active());
+        if delay > OVERDUE_DELAY && peer.apps_error.is_none() {
+            peer.apps_error =
+                Some(format!("nothing arrives over TCP: allow TCP port {port} from the backends to the balancers"));
+            self.send_feedback(node, false);
+            self.schedule_publish(now);
+        }
+        if is_active {
+            self.send(addr, node, Message::AppsRequest);
+        }
+        self.schedule(now, delay, Timer::RequestApps(node));
+    }
+
+    /// Answers a request for the applications of this node, if it is from a balancer.
+    pub(super) fn send_apps(&mut self, node: NodeId) {
+        let balancer = self.peers.get(&node).filter(|peer| peer.is_balancer());
+        if let (Some(balancer), Apps::Inline(apps)) = (balancer, &self.record.apps) {
+            self.effects.push_back(Effect::SendApps { to: balancer.address(), apps: encode_apps(apps).into() });
+        }
+    }
+
+    /// Gives received applications to each node whose record names their digest.
+    pub(super) fn handle_apps(&mut self, now: Instant, bytes: &[u8]) {
+        let digest = digest_of(bytes);
+        let owners = self.peers.iter().filter(|(_, peer)| peer.missing_apps() == Some(digest));
+        let mut owners: Vec<NodeId> = owners.map(|(node, _)| *node).collect();
+        if owners.is_empty() {
+            return;
+        }
+        // The order of a hash map is random, and a simulation must be repeatable.
+        owners.sort();
+        let decoded = decode_apps(bytes, &digest);
+        for node in owners {
+            let Some(peer) = self.peers.get_mut(&node) else { continue };
+            peer.apps_error = decoded.as_ref().err().cloned();
+            if let Ok(apps) = &decoded {
+                (peer.apps, peer.apps_delay) = (Some((digest, apps.clone())), None);
+                peer.refresh_offer();
+                self.timers.retain(|Reverse((_, _, slot))| slot.0 != Timer::RequestApps(node));
+            }
+            self.start_echo(now, node);
+            self.send_feedback(node, false);
+        }
+        self.schedule_publish(now);
+    }
+}

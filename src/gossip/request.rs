@@ -1,0 +1,60 @@
+//! The requests that members send to a balancer over TLS. Each is one byte for its kind, then its content. This module
+//! does no I/O.
+
+use scrimp_model::app::OFFER_BYTES_MAX;
+use scrimp_model::document::{DocumentDigest, Topic};
+
+/// Maximum length of an encoded request.
+pub(super) const REQUEST_BYTES_MAX: usize = 1 + OFFER_BYTES_MAX;
+
+/// A request to a balancer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Request<'a> {
+    /// Asks whether the receiver is a balancer of the cluster with this name. The sender gets no answer over UDP.
+    Hello(&'a str),
+    /// Delivers encoded applications that do not fit into a record.
+    Apps(&'a [u8]),
+    /// Asks for a document. Without a digest, asks for the newest index about the topic.
+    Document(Topic, Option<DocumentDigest>),
+}
+
+impl<'a> Request<'a> {
+    pub(super) fn encode(self) -> Vec<u8> {
+        match self {
+            Self::Hello(cluster) => [&[1], cluster.as_bytes()].concat(),
+            Self::Apps(apps) => [&[2], apps].concat(),
+            Self::Document(topic, digest) => [3, topic as u8].into_iter().chain(digest.into_iter().flatten()).collect(),
+        }
+    }
+
+    /// Decodes a request. Returns `None` if it is malformed.
+    pub(super) fn decode(bytes: &'a [u8]) -> Option<Self> {
+        Some(match bytes {
+            [1, cluster @ ..] => Self::Hello(str::from_utf8(cluster).ok()?),
+            [2, apps @ ..] => Self::Apps(apps),
+            [3, topic] => Self::Document(Topic::from_byte(*topic)?, None),
+            [3, topic, digest @ ..] => Self::Document(Topic::from_byte(*topic)?, Some(digest.try_into().ok()?)),
+            _ => return None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_kind_survives_encoding() {
+        let documents = [None, Some([7; 16])].map(|digest| Request::Document(Topic::Certificates, digest));
+        for request in [Request::Hello("shop"), Request::Apps(b"apps")].into_iter().chain(documents) {
+            assert_eq!(Request::decode(&request.encode()), Some(request));
+        }
+    }
+
+    #[test]
+    fn malformed_requests_are_refused() {
+        for bytes in [&[][..], &[0], &[1, 255], &[3], &[3, 255], &[3, Topic::State as u8, 1], &[4, 1]] {
+            assert_eq!(Request::decode(bytes), None, "{bytes:?}");
+        }
+    }
+}

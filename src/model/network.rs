@@ -1,0 +1,15 @@
+//! Groups client addresses for limits. This module does no I/O.
+
+use std::net::IpAddr;
+
+/// Mask of an IPv6 /64 network. Its addresses count as one, since a host can use any number of them.
+const NETWORK_MASK_V6: u128 = !0 << 64;
+
+/// Returns the address that stands for `client` in all limits: itself, or its /64 network for IPv6.
+#[must_use]
+pub fn network(client: IpAddr) -> IpAddr {
+    match client.to_canonical() {
+        IpAddr::V6(ip) => IpAddr::from((u128::from(ip) & NETWORK_MASK_V6).to_be_bytes()),
+        v4 @ IpAddr::V4(_) => v4,
+    }
+}

@@ -1,0 +1,196 @@
+//! UDP applications through the tunnel.
+//!
+//! The balancer has a UDP socket at the application's alias. The proxy and nginx send there as to any backend, each flow
+//! from its own socket. One tunnel connection carries all flows in frames. On the backend, each flow has its own socket
+//! again, so the application can tell its clients apart.
+//!
+//! The connection begins with 4 bytes from the balancer: the seconds after which an idle flow ends, big-endian. The
+//! balancer opens it for the first datagram, and closes it when the last flow has ended.
+
+mod flows;
+mod frame;
+mod link;
+
+use std::io::{self, ErrorKind};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Resource, getrlimit};
+use scrimp_model::app::Protocol;
+use scrimp_model::tunnel::TunnelTarget;
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Interest};
+use tokio::net::UdpSocket;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::debug;
+
+#[cfg(any(test, feature = "testing"))]
+pub use self::frame::check_frames;
+use self::frame::{Flow, REFUSED};
+use self::link::Link;
+use crate::Tunnels;
+use crate::relay::source_for;
+use crate::wire::{Status, answer};
+
+/// Buffer size, larger than any datagram.
+const DATAGRAM_BYTES: usize = 64 * 1024;
+/// Maximum number of flows in one connection. Each takes one of the backend's 28,232 ephemeral ports.
+const FLOWS_MAX: usize = 8192;
+/// The flows of one connection may take one in 8 file descriptors of the backend.
+const DESCRIPTORS_PART: u64 = 8;
+/// Timeout for the tunnel connection to open. The datagrams wait in the socket meanwhile.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long an alias refuses datagrams after the application has refused one, or the tunnel has failed.
+const REFUSAL_TIME: Duration = Duration::from_millis(250);
+
+/// Carries the datagrams that arrive at an alias to `target`, and its answers back. Never returns. `idle` returns the
+/// time after which a flow without datagrams ends.
+pub async fn forward(alias: &UdpSocket, tunnels: &Tunnels, target: &TunnelTarget, idle: impl Fn() -> Duration) {
+    loop {
+        if let Err(error) = connect_and_forward(alias, tunnels, target, &idle).await {
+            debug!("tunnel: UDP application {} at {}: {error}", target.app, target.node_address);
+            // The clients of the waiting datagrams will have gone to another backend.
+            let _refusing = Refusing::begin(alias);
+            while alias.try_recv_from(&mut []).is_ok() {}
+            sleep(REFUSAL_TIME).await;
+        }
+    }
+}
+
+/// Waits for a datagram, opens a connection, and uses it until the last flow has ended.
+async fn connect_and_forward(
+    alias: &UdpSocket,
+    tunnels: &Tunnels,
+    target: &TunnelTarget,
+    idle: impl Fn() -> Duration,
+) -> io::Result<()> {
+    alias.peek_sender().await?;
+    let mut stream = timeout(OPEN_TIMEOUT, Box::pin(tunnels.open(target))).await??;
+    let seconds = u32::try_from(idle().as_secs().saturating_add(1)).unwrap_or(u32::MAX);
+    stream.write_u32(seconds).await?;
+    let (link, refused) = (Link::new(FLOWS_MAX), Notify::new());
+    let deliver = |flow, datagram: &[u8]| {
+        if flow == REFUSED {
+            refused.notify_waiters();
+        // A backend must not reach other sockets of this machine.
+        } else if link.flows().touch(flow, Instant::now()).is_some() {
+            let _ = SockRef::from(alias).send_to(datagram, &flow.into());
+        }
+    };
+    let pass_on_refusals = async {
+        loop {
+            refused.notified().await;
+            let _refusing = Refusing::begin(alias);
+            sleep(REFUSAL_TIME).await;
+        }
+    };
+    tokio::select! {
+        ended = link.run(&mut stream, deliver) => return ended.and(Err(ErrorKind::UnexpectedEof.into())),
+        ended = read_alias(alias, &link) => return ended,
+        () = pass_on_refusals => {}
+        () = async { while link.sweep(Duration::from_secs(seconds.into())).await {} } => {}
+    }
+    let _ = timeout(REFUSAL_TIME, stream.shutdown()).await;
+    Ok(())
+}
+
+async fn read_alias(alias: &UdpSocket, link: &Link<()>) -> io::Result<()> {
+    let mut buffer = vec![0; DATAGRAM_BYTES];
+    loop {
+        let (length, SocketAddr::V4(flow)) = alias.recv_from(&mut buffer).await? else { continue };
+        let (mut flows, now) = (link.flows(), Instant::now());
+        if flows.touch(flow, now).is_none() {
+            flows.add(flow, (), now);
+        }
+        link.send(flow, &buffer[..length]);
+    }
+}
+
+/// While this exists, the kernel answers datagrams to an alias with "port unreachable", as the application's machine
+/// would on a direct path. The proxy and nginx then choose another backend.
+struct Refusing<'a>(&'a UdpSocket);
+
+impl<'a> Refusing<'a> {
+    fn begin(alias: &'a UdpSocket) -> Self {
+        // A socket that is connected to itself receives from no other address, and keeps its port.
+        let _ = alias.local_addr().and_then(|own| SockRef::from(alias).connect(&own.into()));
+        Self(alias)
+    }
+}
+
+impl Drop for Refusing<'_> {
+    fn drop(&mut self) {
+        let _ = rustix::net::connect_unspec(self.0);
+    }
+}
+
+/// A flow on the backend. Dropping it closes its socket.
+#[derive(Debug)]
+struct LocalFlow {
+    socket: Arc<UdpSocket>,
+    _answers: AbortOnDropHandle<()>,
+}
+
+/// Carries the datagrams of a tunnel connection to the application at `address`, and its answers back. Returns when the connection has ended.
+pub(crate) async fn serve(mut stream: impl AsyncRead + AsyncWrite + Unpin, address: SocketAddr) -> io::Result<()> {
+    answer(&mut stream, Status::Connected).await?;
+    let idle = Duration::from_secs(stream.read_u32().await?.into());
+    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / DESCRIPTORS_PART;
+    let link = Arc::new(Link::<LocalFlow>::new(descriptors.min(FLOWS_MAX as u64) as usize));
+    let deliver = |flow, datagram: &[u8]| {
+        let (mut flows, now) = (link.flows(), Instant::now());
+        if flows.touch(flow, now).is_none() {
+            match LocalFlow::open(flow, address, &link) {
+                Ok(local) => flows.add(flow, local, now),
+                // No file descriptor or port is free. The next datagram gets those of the evicted flow.
+                Err(_) => flows.evict(),
+            }
+        }
+        // tokio's `try_send` would drop the first datagram, because it knows a new socket as writable only later.
+        let sent = flows.touch(flow, now).map(|local| SockRef::from(&*local.socket).send(datagram));
+        if sent.is_some_and(|sent| sent.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)) {
+            link.send(REFUSED, &[]);
+        }
+    };
+    tokio::select! {
+        ended = link.run(stream, deliver) => ended,
+        never = async { loop { link.sweep(idle).await; } } => never,
+    }
+}
+
+impl LocalFlow {
+    fn open(flow: Flow, address: SocketAddr, link: &Arc<Link<Self>>) -> io::Result<Self> {
+        let any = if address.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
+        let socket = std::net::UdpSocket::bind(source_for(Protocol::Udp, address).unwrap_or(any))?;
+        socket.connect(address)?;
+        socket.set_nonblocking(true)?;
+        let socket = Arc::new(UdpSocket::from_std(socket)?);
+        let answers = tokio::spawn(read_answers(flow, Arc::clone(&socket), Arc::downgrade(link)));
+        Ok(Self { socket, _answers: AbortOnDropHandle::new(answers) })
+    }
+}
+
+async fn read_answers(flow: Flow, socket: Arc<UdpSocket>, link: Weak<Link<LocalFlow>>) {
+    // The buffer is on the stack, so that an idle flow has none.
+    let read_one = || {
+        let mut buffer = [0; DATAGRAM_BYTES];
+        let length = io::Read::read(&mut &*SockRef::from(&*socket), &mut buffer)?;
+        if let Some(link) = link.upgrade() {
+            link.flows().touch(flow, Instant::now());
+            link.send(flow, &buffer[..length]);
+        }
+        Ok(())
+    };
+    loop {
+        match socket.async_io(Interest::READABLE | Interest::ERROR, read_one).await {
+            Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
+                link.upgrade().iter().for_each(|link| link.send(REFUSED, &[]));
+            }
+            // Other errors concern an earlier datagram too.
+            Ok(()) | Err(_) => {}
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! The flows of one tunnel connection, in the order of their last use. This module does no I/O.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::{Duration, Instant};
+
+use super::frame::Flow;
+
+/// A table of flows with a limit. A new flow evicts the one that has been idle longest.
+#[derive(Debug)]
+pub(super) struct Flows<T> {
+    all: HashMap<Flow, (Instant, T)>,
+    by_last_use: BTreeSet<(Instant, Flow)>,
+    limit: usize,
+}
+
+impl<T> Flows<T> {
+    pub(super) fn new(limit: usize) -> Self {
+        Self { all: HashMap::new(), by_last_use: BTreeSet::new(), limit }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    /// Notes that a flow has carried a datagram, and returns it. Returns `None` if it is unknown.
+    pub(super) fn touch(&mut self, flow: Flow, now: Instant) -> Option<&T> {
+        let (last_use, value) = self.all.get_mut(&flow)?;
+        self.by_last_use.remove(&(*last_use, flow));
+        self.by_last_use.insert((now, flow));
+        *last_use = now;
+        Some(value)
+    }
+
+    /// Adds a flow that is not in the table.
+    pub(super) fn add(&mut self, flow: Flow, value: T, now: Instant) {
+        if self.all.len() >= self.limit {
+            self.evict();
+        }
+        self.all.insert(flow, (now, value));
+        self.by_last_use.insert((now, flow));
+    }
+
+    /// Removes the flow that has been idle longest.
+    pub(super) fn evict(&mut self) {
+        if let Some((_, flow)) = self.by_last_use.pop_first() {
+            self.all.remove(&flow);
+        }
+    }
+
+    /// Removes the flows that have been idle for `idle`.
+    pub(super) fn expire(&mut self, now: Instant, idle: Duration) {
+        while self.by_last_use.first().is_some_and(|(last_use, _)| now.duration_since(*last_use) >= idle) {
+            self.evict();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flow_that_was_idle_longest_ends_first() {
+        let (start, mut flows) = (Instant::now(), Flows::new(2));
+        let (flow, at) =
+            (|port| Flow::new([127, 0, 0, 1].into(), port), |seconds| start + Duration::from_secs(seconds));
+        flows.add(flow(1), (), at(0));
+        flows.add(flow(2), (), at(1));
+        flows.touch(flow(1), at(2));
+        flows.add(flow(3), (), at(3));
+        assert_eq!(flows.touch(flow(2), at(3)), None, "the limit has not evicted it");
+        flows.expire(at(12), Duration::from_secs(10));
+        assert_eq!([1, 3].map(|port| flows.touch(flow(port), at(12)).is_some()), [false, true]);
+    }
+}

@@ -1,0 +1,108 @@
+//! The parts of a tunnel connection for UDP that both of its ends have: the queue of frames, and the table of flows.
+
+use std::io;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::sync::Notify;
+
+use super::flows::Flows;
+use super::frame::{self, Flow};
+
+/// Datagrams are dropped while this many bytes wait for the connection.
+const QUEUE_BYTES_MAX: usize = 256 * 1024;
+/// Minimum free space for one read. It is the size of a TLS record.
+const READ_BYTES: usize = 16 * 1024;
+/// Minimum interval between two searches for idle flows.
+const SWEEP_MIN: Duration = Duration::from_millis(100);
+
+/// One end of a connection. `T` is the state of a flow.
+#[derive(Debug)]
+pub(super) struct Link<T> {
+    flows: Mutex<Flows<T>>,
+    queue: Mutex<Vec<u8>>,
+    has_frames: Notify,
+}
+
+fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl<T> Link<T> {
+    pub(super) fn new(flows_max: usize) -> Self {
+        Self { flows: Mutex::new(Flows::new(flows_max)), queue: Mutex::default(), has_frames: Notify::new() }
+    }
+
+    pub(super) fn flows(&self) -> MutexGuard<'_, Flows<T>> {
+        lock(&self.flows)
+    }
+
+    /// Queues a datagram for the other end. Drops it if the queue is full.
+    pub(super) fn send(&self, flow: Flow, datagram: &[u8]) {
+        let mut queue = lock(&self.queue);
+        if queue.len() < QUEUE_BYTES_MAX {
+            frame::encode(flow, datagram, &mut queue);
+            self.has_frames.notify_one();
+        }
+    }
+
+    /// Writes the queued datagrams to `stream`, and gives those from there to `deliver`. Returns when the connection has
+    /// ended.
+    pub(super) async fn run(
+        &self,
+        stream: impl AsyncRead + AsyncWrite,
+        deliver: impl FnMut(Flow, &[u8]),
+    ) -> io::Result<()> {
+        let (reader, writer) = tokio::io::split(stream);
+        tokio::select! {
+            ended = read(reader, deliver) => ended,
+            ended = self.write(writer) => ended,
+        }
+    }
+
+    async fn write(&self, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {
+        loop {
+            self.has_frames.notified().await;
+            let frames = std::mem::take(&mut *lock(&self.queue));
+            writer.write_all(&frames).await?;
+            writer.flush().await?;
+        }
+    }
+
+    /// Waits for a quarter of `idle`, and removes the flows that have been idle for all of it. Returns whether any is left.
+    pub(super) async fn sweep(&self, idle: Duration) -> bool {
+        tokio::time::sleep((idle / 4).max(SWEEP_MIN)).await;
+        let mut flows = self.flows();
+        flows.expire(Instant::now(), idle);
+        !flows.is_empty()
+    }
+}
+
+async fn read(mut reader: impl AsyncRead + Unpin, mut deliver: impl FnMut(Flow, &[u8])) -> io::Result<()> {
+    // Between reads, it holds less than one frame.
+    let mut buffer = Vec::new();
+    loop {
+        buffer.reserve(READ_BYTES);
+        if reader.read_buf(&mut buffer).await? == 0 {
+            return Ok(());
+        }
+        let mut rest = &buffer[..];
+        while let Some((flow, datagram)) = frame::decode(&mut rest) {
+            deliver(flow, datagram);
+        }
+        buffer.drain(..buffer.len() - rest.len());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn datagrams_are_dropped_while_the_queue_is_full() {
+        let link = Link::<()>::new(1);
+        (0..1000).for_each(|_| link.send(frame::REFUSED, &[0; 1016]));
+        assert_eq!(lock(&link.queue).len(), QUEUE_BYTES_MAX);
+    }
+}
