@@ -17,6 +17,7 @@
 //! - `clock`: detects clock skew between this machine and other members.
 //! - `firewall`: reports firewalls that block UDP between this node and another.
 //! - `feedback`: balancers tell a backend which problems they have with its applications.
+//! - `spares`: balancers ask a backend for more tunnel connections.
 //! - `index`: balancers tell each other which documents they have.
 //! - `guard`: a node that was paused, short of CPU time or unable to receive does not mark others as down. The number
 //!   of members that one node can introduce is limited.
@@ -42,6 +43,7 @@ mod leave;
 mod publish;
 mod records;
 mod route;
+mod spares;
 #[cfg(test)]
 mod tests;
 
@@ -61,6 +63,7 @@ use scrimp_model::document::{DocumentDigest, Indexes, Topic};
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_report::{JoinReport, OfferFeedback};
+use scrimp_tunnel::SpareRequest;
 
 use self::address::ObservedAddresses;
 use self::clock::Clocks;
@@ -118,6 +121,8 @@ pub(crate) enum Input<'a> {
     Deploys(Deploys),
     /// This balancer has computed its pools from this roster, and has this feedback for each backend.
     OfferFeedback { roster: Arc<Roster>, feedback: HashMap<NodeId, OfferFeedback> },
+    /// This balancer has no spare tunnel connection of these nodes.
+    RequestSpares(Vec<SpareRequest>),
     /// The index of this balancer's documents about a topic changed to this digest.
     Index(Topic, DocumentDigest),
     /// This machine has these addresses that others may reach, the preferred one first.
@@ -153,6 +158,8 @@ pub(crate) enum Effect {
     Join(Arc<JoinReport>),
     /// Publish the changed indexes of the other balancers.
     Indexes(Arc<BTreeMap<Topic, Indexes>>),
+    /// Dial more tunnel connections to a balancer.
+    DialSpares(SpareRequest),
     /// All members have acknowledged the newest record of this node, or did not answer several attempts.
     RecordDelivered,
     /// Count that this node took a newer epoch at the same address: others had marked it as down, knew another run at
@@ -438,6 +445,7 @@ impl Core {
             Input::Deploys(deploys) => self.set_deploys(now, deploys),
             Input::Offer(offer) => self.set_offer(now, offer),
             Input::OfferFeedback { roster, feedback } => self.set_offer_feedback(&roster, feedback),
+            Input::RequestSpares(requests) => self.request_spares(requests),
             Input::Index(topic, digest) => self.set_index(now, topic, digest),
             Input::LocalAddresses(addresses) => self.set_local_addresses(now, addresses),
             Input::Advertise(addr) => self.change_address(now, addr),
@@ -549,6 +557,7 @@ impl Core {
             Message::OtherAddress(about, addr) => self.handle_other_address(stamp.node, about, addr),
             Message::NewerEpoch(epoch) => self.handle_newer_epoch(now, &stamp, epoch),
             Message::AppsRequest => self.send_apps(stamp.node),
+            Message::SpareRequest(waiting) => self.handle_spare_request(stamp.node, waiting),
             Message::TimeRequest => self.answer_time_request(now, &stamp),
             Message::Time(seconds) => self.handle_time(now, stamp.node, seconds),
             Message::Feedback(bytes) => self.handle_feedback(now, stamp.node, bytes)?,

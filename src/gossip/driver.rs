@@ -19,9 +19,9 @@ use scrimp_sys::heartbeat;
 use scrimp_sys::inherited::PassedSocket;
 use scrimp_sys::time::{Time, sleep_until};
 use scrimp_sys::watch::Watched as _;
-use scrimp_tunnel::Tunnels;
+use scrimp_tunnel::{SpareRequest, Tunnels};
 use tokio::net::UdpSocket;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tracing::{debug, info, trace, warn};
 
 use super::core::{Core, Dropped, Effect, Input, Settings};
@@ -49,6 +49,8 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 const RESULTS_MAX: usize = 64;
 /// Capacity of the channel from the listener. Each entry has up to 64 KiB.
 const RECEIVED_MAX: usize = 8;
+/// Capacity of the channel for requests for spares. If it is full, the oldest one is dropped.
+const SPARE_REQUESTS_MAX: usize = 64;
 
 /// The channels through which the gossip publishes its state.
 pub(super) struct Outputs {
@@ -56,6 +58,7 @@ pub(super) struct Outputs {
     join: watch::Sender<Arc<JoinReport>>,
     keys: watch::Sender<Arc<KeyReport>>,
     indexes: watch::Sender<Arc<BTreeMap<Topic, Indexes>>>,
+    pub(super) spare_requests: broadcast::Sender<SpareRequest>,
     counters: Arc<GossipCounters>,
 }
 
@@ -75,7 +78,8 @@ impl Outputs {
         let (keys, keys_rx) = watch::channel(Arc::default());
         let (indexes, indexes_rx) = watch::channel(Arc::default());
         let published = Published { roster: roster_rx, join: join_rx, keys: keys_rx, indexes: indexes_rx };
-        (Self { roster, join, keys, indexes, counters }, published)
+        let spare_requests = broadcast::Sender::new(SPARE_REQUESTS_MAX);
+        (Self { roster, join, keys, indexes, spare_requests, counters }, published)
     }
 }
 
@@ -249,6 +253,7 @@ impl Loop {
                 Event::Command(Command::Remember(vanished)) => self.decide(Input::Remember(vanished)),
                 Event::Command(Command::Stopping(is_stopping)) => self.decide(Input::Stopping(is_stopping)),
                 Event::Command(Command::Deploys(deploys)) => self.decide(Input::Deploys(deploys)),
+                Event::Command(Command::RequestSpares(requests)) => self.decide(Input::RequestSpares(requests)),
                 Event::Command(Command::Offer(offer)) => self.decide(Input::Offer(offer)),
                 Event::Command(Command::OfferFeedback(roster, feedback)) => {
                     self.decide(Input::OfferFeedback { roster, feedback });
@@ -394,6 +399,7 @@ impl Loop {
                     GOSSIP.set(join.problems.iter().cloned());
                     self.outputs.join.send_replace(join);
                 }
+                Effect::DialSpares(request) => drop(self.outputs.spare_requests.send(request)),
                 Effect::RecordDelivered => self.notify_delivery(),
                 Effect::NewSession => self.begin_session(),
                 Effect::Renewed => self.outputs.counters.renewals.inc(),

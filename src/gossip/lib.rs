@@ -62,14 +62,14 @@ use scrimp_report::{GossipCounters, InvitationReport, JoinReport, KeyReport, Off
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
 use scrimp_sys::watch::Watched as _;
-use scrimp_tunnel::Tunnels;
+use scrimp_tunnel::{SpareRequest, Tunnels};
 pub use seal::KEYS_MAX;
 #[cfg(feature = "testing")]
 pub use seal::sealing;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 pub use states::exchange_states;
 pub use stream::accept;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 /// The settings of the gossip, from `[cluster]` and `[node]`.
 #[derive(Debug, Clone)]
@@ -110,6 +110,8 @@ pub struct Gossip {
     pub join: watch::Receiver<Arc<JoinReport>>,
     /// The cluster keys of this node and of the other members.
     pub keys: watch::Receiver<Arc<KeyReport>>,
+    /// The requests of balancers for more tunnel connections from this node.
+    pub spare_requests: broadcast::Sender<SpareRequest>,
     /// The counters for the metrics.
     pub counters: Arc<GossipCounters>,
     /// The tunnel connections that backends have dialed to this node.
@@ -131,6 +133,7 @@ enum Command {
     RequestJoin(Vec<SocketAddr>),
     Remember(Vec<Member>),
     Offer(Offer),
+    RequestSpares(Vec<SpareRequest>),
     Stopping(bool),
     Deploys(Deploys),
     OfferFeedback(Arc<Roster>, HashMap<NodeId, OfferFeedback>),
@@ -222,6 +225,7 @@ impl Bound {
         let id = NodeId(rand::random());
         let (commands, commands_rx) = mpsc::channel(COMMANDS_MAX);
         let (outputs, published) = driver::Outputs::new(&self.config.cluster, id, Arc::clone(&counters));
+        let spare_requests = outputs.spare_requests.clone();
         let has_keys = !self.config.keys.is_empty();
         let credentials = Credentials::self_issued(&self.config.keys, &self.config.name, advertise);
         let (credentials, removals) = (watch::Sender::new(Arc::new(credentials)), watch::Sender::default());
@@ -241,7 +245,20 @@ impl Bound {
             .spawn(move || driver.run())
             .context("cannot start the gossip thread")?;
         let driver::Published { roster, join, keys, indexes } = published;
-        Ok(Gossip { id, roster, join, keys, counters, tunnels, credentials, removals, indexes, has_keys, commands })
+        Ok(Gossip {
+            id,
+            roster,
+            join,
+            keys,
+            spare_requests,
+            counters,
+            tunnels,
+            credentials,
+            removals,
+            indexes,
+            has_keys,
+            commands,
+        })
     }
 
     fn check_advertise(&self, advertise: SocketAddr) -> anyhow::Result<()> {
@@ -279,6 +296,11 @@ impl Gossip {
     /// Replaces the offer of this node. The caller must have checked it with [`Offer::check`].
     pub async fn offer(&self, offer: Offer) {
         self.command(Command::Offer(offer)).await;
+    }
+
+    /// Asks backends for more tunnel connections. A request may get lost, here or in the network.
+    pub fn request_spares(&self, requests: Vec<SpareRequest>) {
+        let _ = self.commands.try_send(Command::RequestSpares(requests));
     }
 
     /// Tells the members whether this balancer is about to stop, so that they do not count on it.

@@ -95,6 +95,8 @@ pub(crate) enum Message<'a> {
     Feedback(&'a [u8]),
     /// Asks the receiver to send its applications over TCP to the sender, a balancer. They did not fit into the record.
     AppsRequest,
+    /// Asks a backend for more tunnel connections. This number of clients wait for one.
+    SpareRequest(u16),
     /// Asks for the time of the receiver's clock.
     TimeRequest,
     /// The time of the sender's clock in Unix seconds.
@@ -120,6 +122,7 @@ pub(crate) fn encode(stamp: &Stamp, message: Message<'_>) -> Vec<u8> {
         Message::OtherAddress(..) => 33,
         Message::Feedback(_) => 9,
         Message::AppsRequest => 20,
+        Message::SpareRequest(_) => 24,
         Message::TimeRequest => 10,
         Message::Time(_) => 11,
         Message::Index(..) => 12,
@@ -131,6 +134,7 @@ pub(crate) fn encode(stamp: &Stamp, message: Message<'_>) -> Vec<u8> {
     match message {
         Message::Swim(body) | Message::Record(body) | Message::Feedback(body) => bytes.put_slice(body),
         Message::RecordAck(number) | Message::EchoRequest(number) | Message::EchoReply(number) => bytes.put_u32(number),
+        Message::SpareRequest(waiting) => bytes.put_u16(waiting),
         Message::NewerEpoch(number) | Message::Time(number) => bytes.put_u64(number),
         Message::ObservedAddress(addr) => put_address(&mut bytes, addr),
         Message::AddressRequest(node) => bytes.put_u64(node.0),
@@ -173,6 +177,7 @@ pub(crate) fn decode(mut bytes: &[u8]) -> Option<(Stamp, Message<'_>)> {
         }
         9 => Message::Feedback(bytes),
         20 if bytes.is_empty() => Message::AppsRequest,
+        24 if bytes.len() == 2 => Message::SpareRequest(bytes.get_u16()),
         10 if bytes.is_empty() => Message::TimeRequest,
         11 if bytes.len() == 8 => Message::Time(bytes.get_u64()),
         12 => Message::Index(Topic::from_byte(*bytes.first()?)?, bytes.get(1..)?.try_into().ok()?),
@@ -205,6 +210,7 @@ mod tests {
             Message::OtherAddress(NodeId(3), addr),
             Message::Feedback(b"ghi"),
             Message::AppsRequest,
+            Message::SpareRequest(12),
             Message::TimeRequest,
             Message::Time(10),
             Message::Index(Topic::Certificates, [11; 16]),

@@ -601,7 +601,7 @@ impl Simulation {
                 node.roster = Some(roster);
                 self.update_views(host);
             }
-            Action::Core(Effect::Indexes(_)) => {}
+            Action::Core(Effect::Indexes(_) | Effect::DialSpares(_)) => {}
             Action::Core(Effect::Join(join)) => {
                 let has_become_alone = join.alone && node.join.as_ref().is_some_and(|last| !last.alone);
                 node.join = Some(join);

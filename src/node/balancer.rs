@@ -280,13 +280,17 @@ impl Balancer {
     async fn finish_replaced(self, new: Successor) -> anyhow::Result<()> {
         let Self { mut node, output, pools, mut elsewhere, .. } = self;
         node.replaced.cancel();
+        node.tunnels.close_spares();
         node.closed.cancel();
         let parts = std::mem::take(&mut node.parts).join();
+        // Other balancers may still use the applications of this machine through this process.
+        let relays = node.relays.clone();
+        relays.close();
         tokio::spawn(new.report_open(pools, elsewhere.clone(), output.drain_notifier()));
         // The new process learns about the connections of older ones through this one.
         let older = async { drop(elsewhere.wait_for(|open| open.as_ref().is_some_and(HashMap::is_empty)).await) };
         tokio::select! {
-            _ = async { tokio::join!(output.finish(), parts, older) } => info!("all connections have ended, exiting"),
+            _ = async { tokio::join!(output.finish(), parts, older, relays.wait()) } => info!("all connections have ended, exiting"),
             () = node.wait_for_drain_deadline() => {}
         }
         Ok(())

@@ -21,6 +21,7 @@ mod reload;
 mod seeds;
 mod signals;
 mod supervisor;
+mod tunnel;
 mod upgrade;
 mod watchdog;
 
@@ -46,10 +47,12 @@ use scrimp_report::events::EventLog;
 use scrimp_report::{ConfigReport, GossipCounters, NoticeReport, SeedCounters, SeedReport, changes, problem};
 use scrimp_sys::address::resolve;
 use scrimp_sys::inherited::PassedSocket;
+use scrimp_tunnel::Tunnels;
 use supervisor::Supervisor;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
 use crate::bind::{bind_admin, bind_gossip, own_ports};
@@ -79,6 +82,12 @@ struct Node {
     first_address: SocketAddr,
     /// The names that were removed from the cluster. Only balancers know them.
     removals: watch::Sender<Arc<Removals>>,
+    /// The tunnel connections that backends have dialed to this balancer.
+    tunnels: Arc<Tunnels>,
+    /// One task for each tunnel connection to an application of this node.
+    relays: TaskTracker,
+    /// The address at which the gossip listens.
+    bind: SocketAddr,
     /// The state that this node shares with other balancers, and theirs. A backend does not use it.
     balancers: Balancers,
     lifecycle: watch::Sender<Lifecycle>,
@@ -182,7 +191,10 @@ impl Node {
             credentials: gossip.credentials.clone(),
             first_address: advertise,
             removals: gossip.removals.clone(),
+            tunnels: Arc::clone(&gossip.tunnels),
             gossip,
+            relays: TaskTracker::new(),
+            bind,
             balancers,
             lifecycle: watch::Sender::new(Lifecycle::Starting),
             seeds,
@@ -217,6 +229,7 @@ impl Node {
             node.spawn(notices::run(source, role, roster, report, node.closed.clone()));
         }
         if role == Role::Balancer {
+            node.start_tunnels();
             let (gossip, report) = (Arc::clone(&node.gossip), node.notices.subscribe());
             node.spawn(notices::announce(gossip, report, node.stopping.clone(), node.closed.clone()));
             node.spawn_until_closed(scrimp_gossip::exchange_states(Arc::clone(&node.gossip), node.balancers.clone()));
@@ -251,6 +264,7 @@ impl Node {
         let (offering, checks) =
             Offering::new(&self.gossip, self.notices.subscribe(), apps, open_here, self.closed.clone());
         self.spawn(checks);
+        self.start_agent(&offering);
         offering
     }
 

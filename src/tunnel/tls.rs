@@ -36,7 +36,7 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     Arc::new(CryptoProvider { kx_groups: vec![aws_lc_rs::kx_group::X25519], ..aws_lc_rs::default_provider() })
 });
 
-/// Why a node has dialled a balancer.
+/// Why a node has dialed a balancer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     /// The connection waits until the balancer needs an application of the node.
@@ -52,7 +52,7 @@ pub struct Accepted {
     pub stream: server::TlsStream<TcpStream>,
     /// The node's pass. It was not removed.
     pub pass: Arc<Pass>,
-    /// Why the node has dialled.
+    /// Why the node has dialed.
     pub purpose: Purpose,
     /// The key that the node has proved.
     pub(crate) key: BackendKey,

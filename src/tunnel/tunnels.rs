@@ -4,7 +4,7 @@ mod link;
 mod spare;
 
 use std::collections::{HashMap, HashSet};
-use std::future::{pending, poll_fn};
+use std::future::poll_fn;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::Poll;
@@ -13,6 +13,7 @@ use std::time::Instant;
 use scrimp_model::member::{Member, MemberState, Reach, Roster};
 use scrimp_model::pass::{BackendKey, Credentials, Pass, PassDigest, Removals};
 use scrimp_model::tunnel::TunnelTarget;
+use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -156,19 +157,15 @@ impl Tunnels {
 
     /// Closes the spares of a node, and resets its connections that are in use.
     pub fn cut(&self, node: PassDigest) {
-        self.with_link(node, |link| {
-            link.cut(|_, _| true);
-            link.close();
-        });
+        self.with_link(node, |link| link.cut(|_, _| true));
     }
 
     /// Cuts the connections of removed nodes and of deleted cluster keys, and takes no more of them.
     pub fn restrict(&self, credentials: Arc<Credentials>, removals: Arc<Removals>) {
         let (mut state, rules) = (self.lock(), (credentials, removals));
         for (node, link) in &mut state.links {
-            link.cut(|pass, source| !is_valid(&rules, pass, *node, &source.key));
+            self.change(*node, link, |link| link.cut(|pass, source| !is_valid(&rules, pass, *node, &source.key)));
         }
-        self.shortage.notify_one();
         state.rules = Some(rules);
     }
 
@@ -282,12 +279,4 @@ fn members_with_apps(roster: &Roster) -> HashMap<PassDigest, Member> {
     let mut runs: Vec<&Member> = roster.members.iter().filter(|run| is_there(run) && has_apps(run)).collect();
     runs.sort_by_key(|run| (run.reach != Reach::Silent, run.state == MemberState::Alive, run.since));
     runs.into_iter().filter_map(|run| Some((run.pass.as_ref()?.digest(), run.clone()))).collect()
-}
-
-/// Waits until `deadline`, or forever for `None`.
-pub(crate) async fn sleep_until(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
-        None => pending().await,
-    }
 }

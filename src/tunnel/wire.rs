@@ -20,7 +20,7 @@ pub(crate) trait Message: Sized {
     fn decode(bytes: &[u8]) -> Option<Self>;
 }
 
-/// The first message of the node that has dialled.
+/// The first message of the node that has dialed.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
     pub(crate) purpose: Purpose,

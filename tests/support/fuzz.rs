@@ -30,6 +30,7 @@ pub const TARGETS: [(&str, Target); 12] = [
     ("request", request::check),
     ("response", response::check),
     ("seed", seed::check),
+    ("tunnel", scrimp_tunnel::check_messages),
 ];
 
 /// Parses an answer of a directory or a container engine. The first byte chooses the kind.

@@ -13,6 +13,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::pass::Credentials;
 use scrimp_model::tunnel::LocalApps;
+use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use tokio::io::{AsyncBufRead as _, AsyncWrite as _};
 use tokio::net::TcpStream;
@@ -25,13 +26,12 @@ use tracing::debug;
 use crate::DIALS_MAX;
 use crate::relay::{self, Stream};
 use crate::tls::{self, Purpose};
-use crate::tunnels::sleep_until;
 
 /// Number of spares at a balancer that uses the tunnel. Until then, one spare shows that the tunnel works.
 const SPARES: usize = 4;
 /// Age at which further spares are closed.
 const SURPLUS_AGE_MAX: Duration = Duration::from_secs(60);
-/// A spare that ends sooner counts as a failure, so that a balancer that closes each one is not dialled in a loop.
+/// A spare that ends sooner counts as a failure, so that a balancer that closes each one is not dialed in a loop.
 const LIFE_MIN: Duration = Duration::from_millis(500);
 /// The delays after failures. A request of the balancer ends the delay.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
@@ -56,7 +56,7 @@ pub(super) struct Orders {
 /// A connection that waits for the balancer.
 struct Spare {
     stream: Box<Stream>,
-    dialled: Instant,
+    dialed: Instant,
     /// Whether the balancer has said since that it has no spare. Then this one is dead, or about to be used.
     is_doubted: bool,
 }
@@ -105,7 +105,7 @@ impl Dialer {
                     Ok(()) => self.follow(orders.get_and_update()),
                     Err(_) => return self.spares.drain(..).for_each(Spare::close),
                 },
-                Some(dialled) = self.dials.join_next() => self.add(dialled.unwrap_or_else(|panic| Err(panic.into()))),
+                Some(dialed) = self.dials.join_next() => self.add(dialed.unwrap_or_else(|panic| Err(panic.into()))),
                 (spare, is_used) = poll_fn(|cx| poll_spares(&mut self.spares, cx)) => self.release(spare, is_used),
                 () = sleep_until(due) => {}
             }
@@ -127,7 +127,7 @@ impl Dialer {
 
     /// Returns when the oldest spare must be closed, or `None` if it is needed.
     fn surplus_deadline(&self) -> Option<Instant> {
-        self.spares.front().filter(|_| self.spares.len() > self.target).map(|oldest| oldest.dialled + SURPLUS_AGE_MAX)
+        self.spares.front().filter(|_| self.spares.len() > self.target).map(|oldest| oldest.dialed + SURPLUS_AGE_MAX)
     }
 
     fn follow(&mut self, orders: Orders) {
@@ -148,10 +148,10 @@ impl Dialer {
         }
     }
 
-    fn add(&mut self, dialled: io::Result<Box<Stream>>) {
-        match dialled {
+    fn add(&mut self, dialed: io::Result<Box<Stream>>) {
+        match dialed {
             Ok(stream) => {
-                self.spares.push_back(Spare { stream, dialled: Instant::now(), is_doubted: false });
+                self.spares.push_back(Spare { stream, dialed: Instant::now(), is_doubted: false });
                 self.paused_until = None;
             }
             Err(error) => {
@@ -163,7 +163,7 @@ impl Dialer {
 
     /// Handles a spare that the balancer has used or that has ended.
     fn release(&mut self, spare: Spare, is_used: bool) {
-        if !is_used && spare.dialled.elapsed() < LIFE_MIN {
+        if !is_used && spare.dialed.elapsed() < LIFE_MIN {
             return self.pause();
         }
         self.failures = 0;

@@ -1,0 +1,25 @@
+//! A balancer that has no spare tunnel connection of a backend asks it for more. The tunnel repeats lost requests. This
+//! module does no I/O.
+
+use scrimp_tunnel::SpareRequest;
+
+use super::{Core, Effect, Message, NodeId, Peer};
+
+impl Core {
+    /// Sends requests to backends. A balancer with applications also asks itself.
+    pub(super) fn request_spares(&mut self, requests: Vec<SpareRequest>) {
+        for request in requests {
+            if request.node == self.settings.identity.node {
+                self.effects.push_back(Effect::DialSpares(request));
+            } else if let Some(addr) = self.peers.get(&request.node).map(|peer| peer.addr) {
+                self.send(addr, request.node, Message::SpareRequest(request.waiting));
+            }
+        }
+    }
+
+    pub(super) fn handle_spare_request(&mut self, node: NodeId, waiting: u16) {
+        if self.peers.get(&node).is_some_and(Peer::is_balancer) {
+            self.effects.push_back(Effect::DialSpares(SpareRequest { node, waiting }));
+        }
+    }
+}

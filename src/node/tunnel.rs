@@ -1,0 +1,49 @@
+//! Connects the two sides of the tunnel to the gossip, the keys and the applications of a node.
+
+use std::sync::Arc;
+
+use scrimp_model::pass::{Credentials, Removals};
+use scrimp_offer::offering::Offering;
+use scrimp_sys::watch::Watched as _;
+use scrimp_tunnel::{Agent, Tunnels};
+use tokio::sync::watch;
+
+use crate::Node;
+
+impl Node {
+    /// Starts the balancer's side: asks backends for spares, and cuts those that lose their right to a tunnel.
+    pub(super) fn start_tunnels(&mut self) {
+        let (tunnels, gossip) = (Arc::clone(&self.tunnels), Arc::clone(&self.gossip));
+        self.spawn_until_closed(tunnels.run(gossip.roster.clone(), move |requests| gossip.request_spares(requests)));
+        let (credentials, removals) = (self.credentials.subscribe(), self.removals.subscribe());
+        self.spawn_until_closed(restrict(Arc::clone(&self.tunnels), credentials, removals));
+    }
+
+    /// Starts the backend's side: dials the balancers, and connects them to the applications of `offering`.
+    pub(super) fn start_agent(&mut self, offering: &Offering) {
+        let agent = Agent {
+            roster: self.gossip.roster.clone(),
+            credentials: self.credentials.subscribe(),
+            apps: offering.local_apps(),
+            requests: self.gossip.spare_requests.subscribe(),
+            bind: self.bind,
+            relays: self.relays.clone(),
+        };
+        self.spawn_until_closed(agent.run());
+    }
+}
+
+async fn restrict(
+    tunnels: Arc<Tunnels>,
+    mut credentials: watch::Receiver<Arc<Credentials>>,
+    mut removals: watch::Receiver<Arc<Removals>>,
+) {
+    loop {
+        tunnels.restrict(credentials.get_and_update(), removals.get_and_update());
+        tokio::select! {
+            Ok(()) = credentials.changed() => {}
+            Ok(()) = removals.changed() => {}
+            else => return,
+        }
+    }
+}
