@@ -28,7 +28,7 @@ pub(crate) fn set_options(tcp: &TcpStream) {
 /// A connection of a balancer to an application, through the tunnel.
 pub type Connection = tokio_rustls::TlsStream<Socket>;
 
-/// The socket of a [`Connection`].
+/// The balancer's socket of a tunnel connection. Leave its TCP keepalive as it is.
 #[derive(Debug)]
 pub struct Socket {
     /// The connection to the backend.
@@ -37,17 +37,22 @@ pub struct Socket {
     pub in_use: InUse,
 }
 
-/// Lets the balancer cut a connection that is in use. Keep it beside the socket: it holds a second file descriptor, so
-/// the connection stays open until both are dropped.
+impl Socket {
+    pub(crate) fn new(tcp: TcpStream) -> Self {
+        Self { tcp, in_use: InUse(None) }
+    }
+}
+
+/// Lets the balancer cut a connection from another thread, through a second file descriptor. A spare has none.
 #[derive(Debug)]
-pub struct InUse(pub(crate) Arc<Handle>);
+pub struct InUse(pub(crate) Option<Arc<Handle>>);
 
 impl InUse {
     /// Whether the connection must not be reused for another request. The backend has a new address or key since, or
     /// another connection to it was dead.
     #[must_use]
     pub fn is_stale(&self) -> bool {
-        self.0.is_stale.load(Ordering::Relaxed)
+        self.0.as_ref().is_some_and(|handle| handle.is_stale.load(Ordering::Relaxed))
     }
 }
 

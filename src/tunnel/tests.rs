@@ -165,7 +165,7 @@ async fn handshake_proves_the_pass_and_sets_keepalive() {
     let (mut stream, mut accepted) = (stream.unwrap(), accepted.unwrap());
     assert_eq!((&accepted.pass, accepted.purpose), (&node.pass, Purpose::Request));
     exchange(&mut stream, &mut accepted.stream).await;
-    for tcp in [stream.get_ref().0, accepted.stream.get_ref().0] {
+    for tcp in [stream.get_ref().0, &accepted.stream.get_ref().0.tcp] {
         let socket = SockRef::from(tcp);
         assert!(socket.keepalive().unwrap() && tcp.nodelay().unwrap());
         assert_eq!(socket.tcp_keepalive_time().unwrap(), Duration::from_secs(15));
@@ -286,6 +286,31 @@ async fn burst_asks_for_more_spares() {
     }
     assert_eq!(patiently(clients.join_all()).await.len(), 50);
     assert!(pair.most_waiting.load(Ordering::Relaxed) >= 40);
+}
+
+#[tokio::test]
+async fn lost_request_is_repeated_while_single_spares_arrive() {
+    let (tunnels, node, mut tasks) = (Arc::<Tunnels>::default(), invited("web-1"), JoinSet::new());
+    let add_spare = async || {
+        let (stream, accepted) = handshake(&node, &holder(&[KEY]), &Removals::default()).await;
+        tunnels.add_spare(accepted.unwrap());
+        stream.unwrap()
+    };
+    let (mut spares, node_address) = (vec![add_spare().await], ([127, 0, 0, 1], 80).into());
+    let mut roster = Roster::of_one(node_address, Protocol::Http, PORT, Reach::Answers);
+    roster.members[1].pass = Some(Arc::clone(&node.pass));
+    for _ in 0..100 {
+        let target = TunnelTarget { node: node.pass.digest(), app: "web".parse().unwrap(), port: PORT, node_address };
+        let tunnels = Arc::clone(&tunnels);
+        tasks.spawn(async move { drop(tunnels.open(&target).await) });
+    }
+    let (roster, (requests, sent)) = (watch::Sender::new(Arc::new(roster)), std::sync::mpsc::channel());
+    tasks.spawn(Arc::clone(&tunnels).run(roster.subscribe(), move |all| requests.send(all[0].waiting).unwrap()));
+    for _ in 0..20 {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        spares.push(add_spare().await);
+    }
+    assert!(sent.try_iter().filter(|waiting| *waiting > 0).count() >= 3);
 }
 
 #[tokio::test]

@@ -13,16 +13,16 @@ use std::{fmt, io};
 use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::server::{Acceptor, AlwaysResolvesServerRawPublicKeys, NoServerSessionStorage};
-use rustls::{AlertDescription, ClientConfig, ServerConfig, ServerConnection, version};
+use rustls::{AlertDescription, ClientConfig, ServerConfig, version};
 use scrimp_model::pass::{BackendKey, Credentials, Pass, Removals};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
-use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor, TlsConnector, client, server};
+use tokio_rustls::{LazyConfigAcceptor, TlsConnector, client, server};
 
 #[cfg(feature = "testing")]
 pub(crate) use self::keys::check_server_name;
 use self::keys::{BalancerSide, Name, NodeSide};
-use crate::socket;
+use crate::socket::{self, Socket};
 use crate::wire::{self, Hello, Status};
 
 /// The first byte of each TLS connection: the record type `handshake` (RFC 8446, 5.1).
@@ -49,7 +49,7 @@ pub enum Purpose {
 #[derive(Debug)]
 pub struct Accepted {
     /// The connection.
-    pub stream: server::TlsStream<TcpStream>,
+    pub stream: server::TlsStream<Socket>,
     /// The node's pass. It was not removed.
     pub pass: Arc<Pass>,
     /// Why the node has dialed.
@@ -137,7 +137,7 @@ fn explain(error: io::Error) -> io::Error {
 /// A [`Refusal`], or `InvalidData` for a malformed or forged handshake, or an error of the connection.
 pub async fn accept(tcp: TcpStream, credentials: &Credentials, removals: &Removals) -> io::Result<Accepted> {
     socket::set_options(&tcp);
-    let mut start = LazyConfigAcceptor::new(Acceptor::default(), tcp).await?;
+    let mut start = LazyConfigAcceptor::new(Acceptor::default(), Socket::new(tcp)).await?;
     let name = start.client_hello().server_name().and_then(Name::parse);
     let Some((digest, key)) = name.and_then(|name| Some((name.pass, name.find_key(&credentials.cluster_keys)?))) else {
         let _ = start.io.write_all(&ACCESS_DENIED).await;
@@ -169,15 +169,4 @@ fn server_config(key: &BackendKey) -> io::Result<Arc<ServerConfig>> {
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(Arc::new(config))
-}
-
-/// Continues an established session on `socket`. tokio-rustls cannot put a stream together from its parts, so this
-/// replaces the session of a new stream. Nothing is sent or received.
-pub(crate) async fn reassemble<S>(socket: S, session: ServerConnection) -> io::Result<server::TlsStream<S>>
-where
-    S: AsyncRead + AsyncWrite + Unpin,
-{
-    static UNUSED: LazyLock<Arc<ServerConfig>> =
-        LazyLock::new(|| server_config(&BackendKey([0; 32])).expect("any 32 bytes are a valid key"));
-    TlsAcceptor::from(Arc::clone(&UNUSED)).accept_with(socket, |new| *new = session).await
 }

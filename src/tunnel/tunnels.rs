@@ -15,19 +15,16 @@ use scrimp_model::pass::{BackendKey, Credentials, Pass, PassDigest, Removals};
 use scrimp_model::tunnel::TunnelTarget;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::sync::{Notify, oneshot, watch};
-use tokio_rustls::TlsStream;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
 use self::link::Link;
 use self::spare::Spare;
-use crate::socket::{Connection, Handle, InUse, Socket};
+use crate::SpareRequest;
+use crate::socket::{Connection, Handle, InUse};
 use crate::tls::Accepted;
 use crate::wire::{Open, Status};
-use crate::{SpareRequest, tls};
 
 /// Maximum number of nodes with a tunnel. The gossip accepts no more members either.
 const NODES_MAX: usize = 4096;
@@ -86,29 +83,13 @@ impl Tunnels {
     /// The application has got no data. The kind is `ConnectionRefused` if the backend cannot connect to it or does not
     /// offer it, `HostUnreachable` if the backend has no tunnel, and `NotConnected` after [`Tunnels::close_spares`].
     pub async fn open(&self, target: &TunnelTarget) -> io::Result<Connection> {
-        self.open_with(target, |tcp, in_use| Socket { tcp, in_use }).await
-    }
-
-    /// Like [`Tunnels::open`], with the caller's own type of socket below TLS. It must keep the [`InUse`], and leave
-    /// TCP keepalive as it is.
-    ///
-    /// # Errors
-    /// As for [`Tunnels::open`].
-    pub async fn open_with<S: AsyncRead + AsyncWrite + Unpin>(
-        &self,
-        target: &TunnelTarget,
-        wrap: impl FnOnce(TcpStream, InUse) -> S,
-    ) -> io::Result<TlsStream<S>> {
         let open = Open { app: target.app.clone(), port: target.port };
         for _ in 0..ATTEMPTS_MAX {
             let mut spare = self.take(target.node).await?;
             let began = Instant::now();
-            let in_use = self.register(target.node, &mut spare)?;
+            self.register(target.node, &mut spare)?;
             let text = match spare.ask(&open).await {
-                Ok(Status::Connected) => {
-                    let (tcp, session) = spare.stream.into_inner();
-                    return Ok(tls::reassemble(wrap(tcp, in_use), session).await?.into());
-                }
+                Ok(Status::Connected) => return Ok(Connection::Server(*spare.stream)),
                 Ok(Status::Refused) => "the application has refused the connection",
                 Ok(Status::Unknown) => "the backend does not offer the application",
                 Err(loss) => {
@@ -130,14 +111,15 @@ impl Tunnels {
     }
 
     /// Moves a spare to the present runtime, and enters it into the table of the connections in use.
-    fn register(&self, node: PassDigest, spare: &mut Spare) -> io::Result<InUse> {
+    fn register(&self, node: PassDigest, spare: &mut Spare) -> io::Result<()> {
         let handle = Arc::new(Handle::new(spare.move_here()?, spare.source.clone()));
         let mut state = self.lock();
         let is_valid = state.accepts(&spare.pass, node, &spare.source.key);
         let link = state.links.get_mut(&node).filter(|_| is_valid);
         let is_registered = link.map(|link| link.register(&handle)).is_some();
         drop(state);
-        is_registered.then(|| InUse(handle)).ok_or_else(|| self.no_tunnel())
+        spare.stream.get_mut().0.in_use = InUse(Some(handle));
+        if is_registered { Ok(()) } else { Err(self.no_tunnel()) }
     }
 
     fn no_tunnel(&self) -> io::Error {

@@ -15,7 +15,7 @@ use scrimp_model::pass::Credentials;
 use scrimp_model::tunnel::LocalApps;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
-use tokio::io::{AsyncBufRead as _, AsyncWrite as _};
+use tokio::io::{AsyncBufRead as _, AsyncWrite as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -103,11 +103,21 @@ impl Dialer {
             tokio::select! {
                 changed = orders.changed() => match changed {
                     Ok(()) => self.follow(orders.get_and_update()),
-                    Err(_) => return self.spares.drain(..).for_each(Spare::close),
+                    Err(_) => return self.finish().await,
                 },
                 Some(dialed) = self.dials.join_next() => self.add(dialed.unwrap_or_else(|panic| Err(panic.into()))),
                 (spare, is_used) = poll_fn(|cx| poll_spares(&mut self.spares, cx)) => self.release(spare, is_used),
                 () = sleep_until(due) => {}
+            }
+        }
+    }
+
+    /// Closes the spares. Dials in progress end first, because an aborted one would look like the exit of this process.
+    async fn finish(mut self) {
+        self.spares.drain(..).for_each(Spare::close);
+        while let Some(dialed) = self.dials.join_next().await {
+            if let Ok(Ok(mut stream)) = dialed {
+                let _ = stream.shutdown().await;
             }
         }
     }

@@ -123,7 +123,9 @@ impl Link {
     fn note_shortage(&mut self, now: Instant) {
         if self.spares.is_empty() && self.supply == Supply::Stocked {
             self.supply = Supply::EmptySince(now);
-            self.asked = Some((now, self.waiters.len()));
+            // Single spares must not postpone the next request while clients wait.
+            let waiting = self.waiters.len();
+            self.asked = if waiting == 0 { Some((now, 0)) } else { self.asked.map(|(last, _)| (last, waiting)) };
         }
     }
 

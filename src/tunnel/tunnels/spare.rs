@@ -14,7 +14,7 @@ use tokio::io::AsyncBufRead as _;
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
-use crate::socket::Source;
+use crate::socket::{Socket, Source};
 use crate::tls::Accepted;
 use crate::wire::{self, Open, Status};
 
@@ -26,7 +26,7 @@ const ACK_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// A connection that waits for its use.
 #[derive(Debug)]
 pub(super) struct Spare {
-    pub(super) stream: Box<TlsStream<TcpStream>>,
+    pub(super) stream: Box<TlsStream<Socket>>,
     pub(super) pass: Arc<Pass>,
     pub(super) source: Source,
     pub(super) arrived: Instant,
@@ -47,14 +47,14 @@ pub(super) enum Loss {
 impl Spare {
     pub(super) fn new(accepted: Accepted) -> io::Result<Self> {
         let Accepted { stream, pass, key, round_trip, .. } = accepted;
-        let source = Source { ip: stream.get_ref().0.peer_addr()?.ip().to_canonical(), key };
+        let source = Source { ip: stream.get_ref().0.tcp.peer_addr()?.ip().to_canonical(), key };
         let ack_timeout = (3 * round_trip).clamp(ACK_TIMEOUT_MIN, ACK_TIMEOUT_MAX);
         Ok(Self { stream: Box::new(stream), pass, source, arrived: Instant::now(), ack_timeout })
     }
 
     /// Registers a duplicate of the socket with the present runtime, and returns the socket that was used until now.
     pub(super) fn move_here(&mut self) -> io::Result<std::net::TcpStream> {
-        let tcp = self.stream.get_mut().0;
+        let tcp = &mut self.stream.get_mut().0.tcp;
         let duplicate = TcpStream::from_std(tcp.as_fd().try_clone_to_owned()?.into())?;
         std::mem::replace(tcp, duplicate).into_std()
     }
@@ -81,6 +81,6 @@ impl Spare {
     }
 
     fn set_ack_timeout(&self, timeout: Option<Duration>) {
-        let _ = SockRef::from(self.stream.get_ref().0).set_tcp_user_timeout(timeout);
+        let _ = SockRef::from(&self.stream.get_ref().0.tcp).set_tcp_user_timeout(timeout);
     }
 }
