@@ -17,7 +17,7 @@ use scrimp_gossip::testing::Envelopes;
 pub type Target = fn(&[u8]);
 
 /// The targets, by the name of their corpus.
-pub const TARGETS: [(&str, Target); 12] = [
+pub const TARGETS: [(&str, Target); 13] = [
     ("chunked", chunked::check),
     ("datagrams", scrimp_tunnel::udp::check_frames),
     ("directories", directories),
