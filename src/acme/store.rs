@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use scrimp_model::document::{DocumentDigest, Documents};
 use scrimp_model::name::{ClusterName, NodeName};
-use scrimp_seed::{SeedError, SeedStore, SeedUrl};
+use scrimp_seed::{Collection, SeedError, SeedStore, SeedUrl};
 use scrimp_sys::state_file::StateDirectory;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
@@ -81,7 +81,7 @@ pub async fn run(
 }
 
 async fn read(store: &Store, inbox: &Inbox) {
-    match store.open().read_certificates().await {
+    match store.open().read_collection(Collection::Certificates).await {
         Ok(objects) => {
             let count: usize = objects.iter().map(|object| inbox.restore(object)).sum();
             if count > 0 {
@@ -126,7 +126,7 @@ async fn write(
 ) -> Result<(), SeedError> {
     let digest = Some(inbox.digest());
     if digest != *written && !inbox.is_empty() {
-        store.open().write_certificates(me, inbox.object()).await?;
+        store.open().write_to(Collection::Certificates, me, inbox.object()).await?;
         *written = digest;
     }
     Ok(())

@@ -15,6 +15,7 @@ mod page;
 pub mod problems;
 mod readiness;
 mod recorder;
+mod removals;
 mod request_totals;
 mod routes;
 mod seeds;
@@ -33,6 +34,7 @@ pub use config_files::read_regular;
 pub use history::History;
 pub use invitations::InvitationRequest;
 pub use recorder::Recorder;
+pub use removals::RemovalRequest;
 pub use routes::is_this_machine;
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Role, Roster};
@@ -175,6 +177,8 @@ pub struct Sources {
     pub backend: Option<mpsc::Sender<BackendRequest>>,
     /// Receives requests for invitations, if this node is a balancer.
     pub invitations: Option<mpsc::Sender<InvitationRequest>>,
+    /// Receives requests to remove backends, if this node is a balancer.
+    pub removals: Option<mpsc::Sender<RemovalRequest>>,
 }
 
 /// The server with its bound sockets. It accepts connections after [`Admin::serve`] is called.

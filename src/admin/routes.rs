@@ -25,7 +25,9 @@ use super::history::Range;
 use super::metrics::{self, Format};
 use super::request_totals::RequestTotals;
 use super::view::{DoneView, ErrorView, RoutingView};
-use super::{BackendAction, BackendError, BackendRequest, Lifecycle, Sources, explain, invitations, page, show};
+use super::{
+    BackendAction, BackendError, BackendRequest, Lifecycle, Sources, explain, invitations, page, removals, show,
+};
 
 /// Maximum size of a request body. No request needs a body so far.
 const BODY_BYTES_MAX: usize = 4 * 1024;
@@ -37,7 +39,7 @@ const DRAIN_LIMITS: [Duration; 2] = [Duration::from_secs(30), Duration::from_sec
 
 const PATHS: &str = "GET /, /healthz, /readyz, /metrics, /v1/status, /v1/members, /v1/apps, /v1/overview, /v1/events, \
                      /v1/explain, /v1/routing, /v1/invitations; POST /v1/reload, /v1/drain, /v1/undrain, /v1/restart, \
-                     /v1/invite, /v1/invitations/revoke";
+                     /v1/invite, /v1/invitations/revoke, /v1/remove";
 
 /// The kind of address at which a request arrived. It decides whether the request may change something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,6 +136,7 @@ pub(super) fn router(shared: Shared) -> Router {
         .route("/v1/invite", post(invitations::create))
         .route("/v1/invitations", get(invitations::list))
         .route("/v1/invitations/revoke", post(invitations::revoke))
+        .route("/v1/remove", post(removals::remove))
         .fallback(async || failure(StatusCode::NOT_FOUND, format!("this path does not exist; use one of: {PATHS}")))
         .method_not_allowed_fallback(async || {
             failure(

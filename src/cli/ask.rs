@@ -1,5 +1,5 @@
-//! `scrimp status`, `members`, `apps`, `reload` and `healthcheck`: commands that call the admin API of the running
-//! node.
+//! `scrimp status`, `members`, `apps`, `reload`, `remove` and `healthcheck`: commands that call the admin API of the
+//! running node.
 
 use std::time::SystemTime;
 
@@ -63,6 +63,11 @@ pub(super) async fn reload(args: &args::Client) -> Result<(), End> {
         }
     }
     if errors.is_empty() { Ok(()) } else { Err(anyhow::anyhow!(errors.join("\n")).into()) }
+}
+
+pub(super) async fn remove(args: &args::Remove) -> Result<(), End> {
+    let path = format!("/v1/remove?name={}&force={}", args.name, args.force);
+    print(&client(&args.client).await?.post(&path).await.map_err(anyhow::Error::new)?)
 }
 
 /// Fails if a node on this machine is not ready, or is a balancer whose backends all fail. Containers use the exit

@@ -1,6 +1,7 @@
 //! The subcommands of `scrimp` that do not run a node, such as `scrimp check` and `scrimp status`.
 //!
-//! Most commands have a module of their name. `ask` holds `status`, `members`, `apps`, `reload` and `healthcheck`.
+//! Most commands have a module of their name. `ask` holds `status`, `members`, `apps`, `reload`, `remove` and
+//! `healthcheck`.
 //! [`client`] calls the admin API, and [`table`] formats its responses. The flags are defined in `scrimp_config::args`.
 
 mod alert;
@@ -86,6 +87,7 @@ pub async fn run(command: Command) -> Result<(), End> {
         Command::Keygen(args) => keygen::run(&args),
         Command::Invite(args) => join::invite(&args).await,
         Command::Join(args) => join::join(&args).await,
+        Command::Remove(args) => ask::remove(&args).await,
         Command::Addresses => addresses().await,
         Command::Completions { shell } => completions(shell),
         Command::ManPages { directory } => man_pages(&directory),

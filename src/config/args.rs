@@ -12,7 +12,7 @@ use std::time::Duration;
 use clap::builder::{PossibleValue, PossibleValuesParser, StringValueParser, TypedValueParser};
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueHint};
 use scrimp_model::member::Role;
-use scrimp_model::name::AppName;
+use scrimp_model::name::{AppName, NodeName};
 
 /// The exit status for a wrong configuration (`EX_CONFIG` in sysexits.h). For wrong usage, clap exits with 2.
 pub const EXIT_CONFIG: u8 = 78;
@@ -268,6 +268,19 @@ A balancer gets the settings in which all balancers must agree, but no secret am
 SPEC is described in `scrimp backend --help`.
 Allow UDP and TCP port 7377 between the machines before.")]
     Join(Join),
+    /// Expel a backend from the cluster for good, or end a reusable invitation
+    #[command(after_help = "\
+Run it on a balancer. All balancers cut their connections to the backend, and refuse its key from
+now on. The machine can join again with a new line from `scrimp invite`.
+
+Examples:
+  scrimp remove web-3              the backend with this name
+  scrimp remove workers            the line of `invite --reusable workers`, with all its machines
+  scrimp remove web-4 --force      a machine that has been off for more than an hour
+
+Exit status: 0 if all running balancers have confirmed the removal, 1 if not. A node that has the
+cluster key cannot be removed: the command then prints how to replace the key.")]
+    Remove(Remove),
     /// Exit with 0 if all nodes on this machine are ready, and with 1 otherwise
     #[command(after_help = "\
 A balancer also fails the check if it knows backends, and each of them is gone or fails its health
@@ -368,6 +381,20 @@ pub struct Undrain {
     /// The applications to offer again (default: all of this machine)
     #[arg(value_name = "APP")]
     pub apps: Vec<AppName>,
+    /// How to reach the running node.
+    #[command(flatten)]
+    pub client: Client,
+}
+
+/// Arguments of `remove`.
+#[derive(Debug, Clone, Args)]
+pub struct Remove {
+    /// The name of a backend, as in `scrimp members`, or of a reusable invitation
+    #[arg(value_name = "NAME", value_hint = ValueHint::Other)]
+    pub name: NodeName,
+    /// Accept a name that this balancer has not seen
+    #[arg(long)]
+    pub force: bool,
     /// How to reach the running node.
     #[command(flatten)]
     pub client: Client,

@@ -29,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 use crate::app::{AppLimits, AppSettings, AppState, Protocol, shared};
 use crate::member::NodeId;
 use crate::name::{AppName, Hostname, NodeName, Weight};
+use crate::pass::Pass;
 use crate::tunnel::TunnelTarget;
 
 /// Interval between the connection attempts of queued requests while a backend refuses connections.
@@ -56,6 +57,10 @@ pub struct Load {
     pub removed: CancellationToken,
     /// Copy of `removed` for frequent checks: the token takes a lock that all threads share.
     is_removed: AtomicBool,
+    /// Cancelled by [`Load::expel`]: the node is no longer trusted, so its connections must not finish.
+    pub expelled: CancellationToken,
+    /// The pass of the last node that has offered the application.
+    pass: Mutex<Option<Arc<Pass>>>,
     /// Whether the application is starting or draining.
     is_unready: AtomicBool,
     /// The drain in progress.
@@ -148,6 +153,25 @@ impl Load {
     pub fn mark_removed(&self) {
         self.is_removed.store(true, Ordering::Release);
         self.removed.cancel();
+    }
+
+    /// Records which node offers the application.
+    pub(crate) fn set_pass(&self, pass: Option<Arc<Pass>>) {
+        *self.pass.lock().unwrap_or_else(PoisonError::into_inner) = pass;
+    }
+
+    /// Returns the pass of the last node that has offered the application. A listed backend has none.
+    #[must_use]
+    pub fn pass(&self) -> Option<Arc<Pass>> {
+        self.pass.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Removes the backend and cuts its connections, whatever `lb.on-removal` says. Requests that can be retried go to
+    /// another backend.
+    pub fn expel(&self) {
+        self.health.store(BackendHealth::Down as u8, Ordering::SeqCst);
+        self.expelled.cancel();
+        self.mark_removed();
     }
 
     /// Records that the backend is alive at `now`: a response began, or bytes arrived from it.

@@ -18,13 +18,15 @@ pub enum Topic {
     State = 0,
     /// The certificates from ACME.
     Certificates = 1,
+    /// The names that were removed from the cluster.
+    Removals = 2,
 }
 
 impl Topic {
     /// Returns the topic with this number, or `None` if there is none.
     #[must_use]
     pub fn from_byte(byte: u8) -> Option<Self> {
-        [Self::State, Self::Certificates].into_iter().find(|topic| *topic as u8 == byte)
+        [Self::State, Self::Certificates, Self::Removals].into_iter().find(|topic| *topic as u8 == byte)
     }
 }
 

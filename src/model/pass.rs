@@ -142,6 +142,29 @@ impl Credentials {
 pub struct Removals(pub BTreeMap<NodeName, u32>);
 
 impl Removals {
+    /// Maximum number of names. Removals are never pruned: at ten a day, this lasts for 13 years.
+    pub const NAMES_MAX: usize = 50_000;
+
+    /// Takes the higher generation of each name, and returns the names that have changed. New names beyond
+    /// [`Removals::NAMES_MAX`] are left out.
+    pub fn merge(&mut self, other: &Self) -> Vec<NodeName> {
+        let mut changed = Vec::new();
+        for (name, generation) in &other.0 {
+            let has_room = self.0.len() < Self::NAMES_MAX || self.0.contains_key(name);
+            if has_room && *generation > self.issue(name).generation {
+                self.0.insert(name.clone(), *generation);
+                changed.push(name.clone());
+            }
+        }
+        changed
+    }
+
+    /// Whether this list has every removal of `other`.
+    #[must_use]
+    pub fn covers(&self, other: &Self) -> bool {
+        other.0.iter().all(|(name, generation)| self.issue(name).generation >= *generation)
+    }
+
     /// Returns `name` in its present generation.
     #[must_use]
     pub fn issue(&self, name: &NodeName) -> IssuedName {

@@ -78,6 +78,7 @@ use crate::balance::Balancer;
 use crate::member::{Member, NodeId, Role, Roster};
 use crate::name::{AppName, Port};
 use crate::outlier::Findings;
+use crate::pass::Pass;
 
 /// The settings in `[lb]` that decide how offers become pools. A reload replaces them as a whole.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -397,6 +398,12 @@ impl Pools {
         let present = self.endpoints.iter().map(|(key, endpoint)| (key, &endpoint.load));
         let former = self.former_loads.iter().flat_map(|(key, loads)| loads.iter().map(move |load| (key, load)));
         present.chain(former)
+    }
+
+    /// Cuts the connections to all nodes whose pass `is_revoked`, also to those that have left: see [`Load::expel`].
+    pub fn expel(&self, is_revoked: impl Fn(&Pass) -> bool) {
+        let loads = self.all_loads().map(|(_, load)| load);
+        loads.filter(|load| load.pass().is_some_and(|pass| is_revoked(&pass))).for_each(|load| load.expel());
     }
 
     /// Returns the drain of an endpoint in these pools, or `None` if it does not drain.

@@ -6,6 +6,7 @@ pub(crate) mod invitations;
 mod output;
 mod pools;
 mod readiness;
+pub(crate) mod removals;
 
 use std::collections::HashMap;
 use std::io;
@@ -134,7 +135,9 @@ impl Balancer {
         let findings = watch::Sender::new(Arc::default());
         let hosts = watch::Sender::new(SecureHosts::default());
         let listed_backends = watch::Sender::new(Arc::default());
+        let (removal_requests, trust) = removals::start(&mut node);
         let inputs = InputChannels {
+            trust,
             settings: pool_settings.subscribe(),
             connect_failures: connect_failures.subscribe(),
             findings: findings.subscribe(),
@@ -157,6 +160,7 @@ impl Balancer {
         sources.lists = Some(lists);
         sources.pools = Some(pools.clone());
         sources.invitations = Some(invitations::serve(&mut node, shared_settings.subscribe()));
+        sources.removals = Some(removal_requests);
         sources.local_apps = Some(offering.offered());
         let (requests, answer) = offering.answer_requests(node.closed.clone());
         node.spawn(answer);
@@ -286,6 +290,7 @@ impl Balancer {
         // Other balancers may still use the applications of this machine through this process.
         let relays = node.relays.clone();
         relays.close();
+        tokio::spawn(removals::follow_successor(&node, pools.clone(), output.drain_notifier()));
         tokio::spawn(new.report_open(pools, elsewhere.clone(), output.drain_notifier()));
         // The new process learns about the connections of older ones through this one.
         let older = async { drop(elsewhere.wait_for(|open| open.as_ref().is_some_and(HashMap::is_empty)).await) };
@@ -367,7 +372,9 @@ fn start_pools(
         if known.is_some() || !inherited::unused_ports().is_empty() {
             let offers = sockets::wait_for_offers(&gossip, known.as_deref());
             let own = offering.wait_until_offered();
-            let all = async { tokio::join!(offers, own, listed::wait_until_read(lists, sources)) };
+            let all = async {
+                tokio::join!(offers, own, inputs.trust.wait_until_known(), listed::wait_until_read(lists, sources))
+            };
             let _ = closed.run_until_cancelled(all).await;
         }
         update_pools(gossip, inputs, own_ports, pools_tx, feedback, open_here, closed).await;

@@ -159,6 +159,7 @@ impl Node {
         let credentials = config.credentials(advertise);
         let gossip = Arc::new(bound.start(advertise, counters)?);
         gossip.credentials.send_replace(Arc::new(credentials));
+        gossip.removals.send_replace(Arc::new(balancer::removals::saved(&config.state).unwrap_or_default()));
         let balancers = Balancers::default();
         if let Some((_, node)) = &old {
             balancers.publish(|state| state.clone_from(&node.state));
@@ -299,6 +300,7 @@ impl Node {
             reload: self.reload.clone(),
             backend: None,
             invitations: None,
+            removals: None,
         }
     }
 

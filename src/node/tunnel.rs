@@ -16,7 +16,8 @@ impl Node {
         let (tunnels, gossip) = (Arc::clone(&self.tunnels), Arc::clone(&self.gossip));
         self.spawn_until_closed(tunnels.run(gossip.roster.clone(), move |requests| gossip.request_spares(requests)));
         let (credentials, removals) = (self.credentials.subscribe(), self.removals.subscribe());
-        self.spawn_until_closed(restrict(Arc::clone(&self.tunnels), credentials, removals));
+        // A replaced process still has connections to cut.
+        tokio::spawn(restrict(Arc::clone(&self.tunnels), credentials, removals));
     }
 
     /// Starts the backend's side: dials the balancers, and connects them to the applications of `offering`.

@@ -39,10 +39,9 @@ use tokio::time::Instant;
 
 use crate::limit::admission::FlowSlot;
 use crate::listen::port_owner::PortMarker;
-use crate::settings::OnRemoval;
 use crate::udp::flow::{Entry, Flow, Listener};
 use crate::upstream::connect::{is_local_error, is_own_listener};
-use crate::upstream::removal::RemovalWatch;
+use crate::upstream::removal::{RemovalWatch, is_cut};
 use crate::worker::{Worker, is_full};
 
 /// After this many datagrams, other tasks run.
@@ -363,8 +362,7 @@ impl ReadBatch<'_> {
     }
 
     fn is_killed(&self, flow: &Flow) -> bool {
-        let is_removed = flow.lease.backend().load.is_removed();
-        is_removed && self.worker.shared.config.load().on_removal == OnRemoval::Kill
+        is_cut(&self.worker.shared, &flow.lease.backend().load)
     }
 
     /// Opens a flow to a backend that is not in `tried`.

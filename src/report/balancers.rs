@@ -48,6 +48,8 @@ pub struct BalancerState {
     pub silences: Silences,
     /// Its alerts. `None` while it knows no balancer with a webhook.
     pub alerts: Option<AlertState>,
+    /// Whether it has learned which backends were removed. After an upgrade, the new process need not wait for that.
+    pub knows_removals: bool,
 }
 
 impl BalancerState {

@@ -10,8 +10,8 @@ use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_sys::state_file::write_atomic;
 
 use super::{
-    Blocking, CERTIFICATE_OBJECTS_MAX, CERTIFICATES_BYTES_MAX, FetchResult, InvalidObject, ListedObject, Listing,
-    OBJECT_BYTES_MAX, OBJECTS_MAX, RETRIED, SeedError, SeedErrorKind, SeedObject, file_name_of, node_of,
+    Blocking, COLLECTED_BYTES_MAX, COLLECTED_OBJECTS_MAX, Collection, FetchResult, InvalidObject, ListedObject,
+    Listing, OBJECT_BYTES_MAX, OBJECTS_MAX, RETRIED, SeedError, SeedErrorKind, SeedObject, file_name_of, node_of,
 };
 
 /// Maximum number of directory entries that one read looks at. A seeds directory normally has fewer than ten.
@@ -73,13 +73,19 @@ impl FileStore {
             .await
     }
 
-    pub(super) async fn read_certificates(&self) -> Result<Vec<Vec<u8>>, SeedError> {
-        let directory = self.certificates();
-        self.disk.run(move || read_newest(&directory).map_err(|error| explain("read", &directory, &error))).await
+    pub(super) async fn read_collection(&self, collection: Collection) -> Result<Vec<Vec<u8>>, SeedError> {
+        let (root, directory) = (self.root.clone(), self.directory_of(collection));
+        let read = move || read_newest(&directory).map_err(|error| explain("read", &directory, &error));
+        self.disk.run(move || check_exists(&root).and_then(|()| read())).await
     }
 
-    pub(super) async fn write_certificates(&self, node: &NodeName, bytes: Vec<u8>) -> Result<(), SeedError> {
-        let (root, path) = (self.root.clone(), self.certificates().join(file_name_of(node)));
+    pub(super) async fn write_to(
+        &self,
+        collection: Collection,
+        node: &NodeName,
+        bytes: Vec<u8>,
+    ) -> Result<(), SeedError> {
+        let (root, path) = (self.root.clone(), self.directory_of(collection).join(file_name_of(node)));
         self.disk
             .run(move || {
                 check_exists(&root).and_then(|()| write(&path, &bytes).map_err(|error| explain("write", &path, &error)))
@@ -87,8 +93,8 @@ impl FileStore {
             .await
     }
 
-    fn certificates(&self) -> PathBuf {
-        self.directory.with_file_name("certificates")
+    fn directory_of(&self, collection: Collection) -> PathBuf {
+        self.directory.with_file_name(collection.directory())
     }
 
     fn path(&self, node: &NodeName) -> PathBuf {
@@ -143,7 +149,7 @@ fn list(directory: &Path) -> io::Result<Listing> {
     Ok(listing)
 }
 
-/// Returns the content of the newest certificate objects in a directory.
+/// Returns the content of the newest objects of a collection.
 fn read_newest(directory: &Path) -> io::Result<Vec<Vec<u8>>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if is_absent(&error) => return Ok(Vec::new()),
@@ -154,12 +160,13 @@ fn read_newest(directory: &Path) -> io::Result<Vec<Vec<u8>>> {
         .filter_map(|entry| {
             let entry = entry.ok()?;
             node_of(&entry.file_name().to_string_lossy())?;
-            Some((entry.metadata().ok()?.modified().ok()?, entry.path()))
+            Some((entry.metadata().ok().filter(fs::Metadata::is_file)?.modified().ok()?, entry.path()))
         })
         .collect();
     files.sort_by(|one, other| other.cmp(one));
-    let newest = files.into_iter().take(CERTIFICATE_OBJECTS_MAX);
-    Ok(newest.filter_map(|(_, path)| read_up_to(&path, CERTIFICATES_BYTES_MAX).ok()).collect())
+    let newest = files.into_iter().take(COLLECTED_OBJECTS_MAX);
+    let contents = newest.map(|(_, path)| read_up_to(&path, COLLECTED_BYTES_MAX));
+    contents.filter(|content| !content.as_ref().is_err_and(is_absent)).collect()
 }
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {

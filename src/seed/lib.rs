@@ -9,8 +9,7 @@
 //! The content of a store is only a hint. A wrong address delays joining but does no other harm, because only members
 //! with the cluster key answer.
 //!
-//! The stores also serve as certificate stores: balancers keep their certificates, without private keys, in
-//! `clusters/CLUSTER/certificates/NODE.json`.
+//! Balancers also keep data there that must outlive them all: see [`Collection`].
 //!
 //! # Layout
 //! - [`SeedUrl`]: the address of a store, as written in the configuration
@@ -23,6 +22,7 @@ mod file;
 mod fixed;
 mod known_members;
 mod object;
+mod removals;
 mod s3;
 mod seeker;
 mod url;
@@ -40,6 +40,7 @@ use self::file::FileStore;
 use self::fixed::FixedStore;
 pub use self::known_members::{KnownMember, KnownMembers};
 pub use self::object::{ADDRESSES_MAX, OBJECT_BYTES_MAX, SeedObject};
+pub use self::removals::StoredRemovals;
 use self::s3::S3Store;
 pub use self::seeker::{Pace, Seeker};
 pub use self::url::{FixedHost, S3Url, SeedUrl, SeedUrlError};
@@ -50,15 +51,33 @@ pub const OBJECTS_MAX: usize = 256;
 /// Maximum number of objects that one call of [`SeedStore::prune`] removes.
 pub const PRUNED_MAX: usize = 16;
 
-/// Maximum size of a certificate object. 1,000 certificates take about 5 MB.
-pub const CERTIFICATES_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Maximum number of certificate objects that are read. The most recently written ones are read first.
-const CERTIFICATE_OBJECTS_MAX: usize = 8;
+/// Maximum size of an object in a [`Collection`]. 1,000 certificates take about 5 MB, and 50,000 removals 4 MB.
+pub const COLLECTED_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Maximum number of objects that are read from a [`Collection`]. The most recently written ones are read first.
+const COLLECTED_OBJECTS_MAX: usize = 8;
 
 /// Timeout for listing a store and reading its objects. This can take several S3 operations of up to 5 s each.
 const LIST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for writing or removing one object.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Data that balancers keep beside the seeds. Each balancer writes one object, `clusters/CLUSTER/COLLECTION/NODE.json`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Collection {
+    /// The certificates from ACME, without private keys.
+    Certificates,
+    /// The names that were removed from the cluster: see [`StoredRemovals`].
+    Removals,
+}
+
+impl Collection {
+    fn directory(self) -> &'static str {
+        match self {
+            Self::Certificates => "certificates",
+            Self::Removals => "removals",
+        }
+    }
+}
 
 /// A seed store: an S3 bucket, a directory or a fixed host.
 ///
@@ -159,30 +178,30 @@ impl SeedStore {
         Ok(removed)
     }
 
-    /// Returns the raw certificate objects of the balancers, at most 8, the newest first.
+    /// Returns the raw objects of a collection, at most 8, the newest first.
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub async fn read_certificates(&self) -> Result<Vec<Vec<u8>>, SeedError> {
+    pub async fn read_collection(&self, collection: Collection) -> Result<Vec<Vec<u8>>, SeedError> {
         let read = async {
             match &self.0 {
-                Kind::S3(store) => Box::pin(store.read_certificates()).await,
-                Kind::File(store) => store.read_certificates().await,
+                Kind::S3(store) => Box::pin(store.read_collection(collection)).await,
+                Kind::File(store) => store.read_collection(collection).await,
                 Kind::Fixed(_) => Ok(Vec::new()),
             }
         };
         timeout(LIST_TIMEOUT, read).await.unwrap_or_else(|_| Err(SeedError::slow(LIST_TIMEOUT)))
     }
 
-    /// Replaces the certificates that this balancer keeps in the store.
+    /// Replaces this balancer's object in a collection.
     ///
     /// # Errors
     /// If the store did not confirm the write.
-    pub async fn write_certificates(&self, node: &NodeName, bytes: Vec<u8>) -> Result<(), SeedError> {
+    pub async fn write_to(&self, collection: Collection, node: &NodeName, bytes: Vec<u8>) -> Result<(), SeedError> {
         let write = async {
             match &self.0 {
-                Kind::S3(store) => Box::pin(store.write_certificates(node, bytes)).await,
-                Kind::File(store) => store.write_certificates(node, bytes).await,
+                Kind::S3(store) => Box::pin(store.write_to(collection, node, bytes)).await,
+                Kind::File(store) => store.write_to(collection, node, bytes).await,
                 Kind::Fixed(_) => Ok(()),
             }
         };

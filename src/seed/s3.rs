@@ -31,7 +31,7 @@ use tokio::time::timeout;
 
 use super::url::S3Url;
 use super::{
-    CERTIFICATE_OBJECTS_MAX, CERTIFICATES_BYTES_MAX, Content, FetchResult, InvalidObject, ListedObject, Listing,
+    COLLECTED_BYTES_MAX, COLLECTED_OBJECTS_MAX, Collection, Content, FetchResult, InvalidObject, ListedObject, Listing,
     OBJECT_BYTES_MAX, OBJECTS_MAX, RETRIED, SeedError, SeedErrorKind, SeedObject, file_name_of, node_of,
 };
 
@@ -118,18 +118,23 @@ impl S3Store {
         self.check_credentials(bucket.put(bucket.key(node), bytes).await)
     }
 
-    pub(super) async fn read_certificates(&self) -> Result<Vec<Vec<u8>>, SeedError> {
+    pub(super) async fn read_collection(&self, collection: Collection) -> Result<Vec<Vec<u8>>, SeedError> {
         let bucket = self.bucket().await?;
-        let keys = self.check_credentials(bucket.keys(&self.location.certificates()).await)?;
+        let keys = self.check_credentials(bucket.keys(&self.location.directory_of(collection)).await)?;
         let mut contents = Vec::new();
-        for key in keys.into_iter().filter_map(|object| object.key).take(CERTIFICATE_OBJECTS_MAX) {
-            contents.extend(self.check_credentials(bucket.get(key, CERTIFICATES_BYTES_MAX).await)?);
+        for key in keys.into_iter().filter_map(|object| object.key).take(COLLECTED_OBJECTS_MAX) {
+            contents.extend(self.check_credentials(bucket.get(key, COLLECTED_BYTES_MAX).await)?);
         }
         Ok(contents)
     }
 
-    pub(super) async fn write_certificates(&self, node: &NodeName, bytes: Vec<u8>) -> Result<(), SeedError> {
-        let key = format!("{}{}", self.location.certificates(), file_name_of(node));
+    pub(super) async fn write_to(
+        &self,
+        collection: Collection,
+        node: &NodeName,
+        bytes: Vec<u8>,
+    ) -> Result<(), SeedError> {
+        let key = format!("{}{}", self.location.directory_of(collection), file_name_of(node));
         let written = self.bucket().await?.put(key, bytes).await;
         self.check_credentials(written)
     }
@@ -394,9 +399,9 @@ async fn read_body(mut body: ByteStream, bytes_max: usize) -> Result<Vec<u8>, St
 }
 
 impl Location {
-    /// Returns the key prefix for certificates, which is beside the one for seeds.
-    fn certificates(&self) -> String {
-        self.directory.strip_suffix("seeds/").unwrap_or(&self.directory).to_owned() + "certificates/"
+    /// Returns the key prefix of a collection, which is beside the one for seeds.
+    fn directory_of(&self, collection: Collection) -> String {
+        self.directory.strip_suffix("seeds/").unwrap_or(&self.directory).to_owned() + collection.directory() + "/"
     }
 
     /// Turns an error of the SDK into one that tells an administrator what to do. `operation` is a verb such as "read".

@@ -155,6 +155,7 @@ fn balancer() -> (Sources, Reports) {
         reload,
         backend: None,
         invitations: None,
+        removals: None,
     };
     let reports = Reports {
         lifecycle: lifecycle_sender,

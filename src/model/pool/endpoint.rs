@@ -167,6 +167,7 @@ impl<'a> Endpoints<'a> {
             Some(last) => Arc::clone(&last.load),
             None => Arc::new(Load::for_app(Arc::clone(self.app_loads.entry(key.0.clone()).or_default()))),
         };
+        load.set_pass(member.pass.clone());
         let mut condition = Condition { app_state, reason, since: self.now };
         condition.since = since(last, &condition, self.now);
         let is_load_renewed = is_renewed || goes_down;

@@ -16,8 +16,12 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::removals::Trust;
+
 /// The receiving ends of the channels.
 pub(super) struct InputChannels {
+    /// Written by the tasks that keep the removals.
+    pub(super) trust: Trust,
     /// Written by a reload.
     pub(super) settings: watch::Receiver<PoolSettings>,
     /// Written by the probes of backends.
@@ -47,6 +51,7 @@ impl InputChannels {
     /// writer has ended.
     async fn changed(&mut self) -> bool {
         tokio::select! {
+            Ok(()) = self.trust.changed() => true,
             Ok(()) = self.settings.changed() => true,
             Ok(()) = self.connect_failures.changed() => true,
             Ok(()) = self.findings.changed() => true,
@@ -72,7 +77,7 @@ pub(super) async fn update_pools(
     loop {
         // This machine's addresses may have changed since the last time.
         let addresses = address::local_addresses().unwrap_or_default().into_iter().map(|local| local.ip).collect();
-        let members = roster.get_and_update();
+        let members = inputs.trust.apply(roster.get_and_update(), &pools.get());
         let next = {
             let machine = Machine { addresses, ports: own_ports.clone() };
             pools.get().next(&members, &inputs.read(machine), Instant::now())
@@ -128,6 +133,7 @@ mod tests {
         let (rosters, roster_rx) = watch::channel(roster(Reach::Answers));
         let (_settings, settings) = watch::channel(PoolSettings::default());
         let inputs = InputChannels {
+            trust: Trust { removals: watch::channel(Arc::default()).1, is_known: watch::channel(true).1 },
             settings,
             connect_failures: watch::channel(Arc::default()).1,
             findings: watch::channel(Arc::default()).1,

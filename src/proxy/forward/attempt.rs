@@ -37,10 +37,10 @@ use crate::io::notify::Notified;
 use crate::io::stream::Stream;
 use crate::limit::admission::BackendSlot;
 use crate::rules::{self, ResponseContext};
-use crate::settings::OnRemoval;
 use crate::upstream::connect;
 use crate::upstream::drain::DrainWatch;
 use crate::upstream::http1_pool::Upstream;
+use crate::upstream::removal::is_cut;
 
 /// Why an attempt failed, or why its response is incomplete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -450,7 +450,7 @@ impl<'a> Attempt<'a> {
             return Some(AttemptError::ClientForbidden);
         }
         let load = &self.lease.backend().load;
-        if load.is_removed() && self.client.worker.shared.config.load().on_removal == OnRemoval::Kill {
+        if is_cut(&self.client.worker.shared, load) {
             // If another backend can answer, the client does not notice the removal.
             let is_harmless = can_retry && load.health() == BackendHealth::Down;
             return Some(if is_harmless { AttemptError::BackendSuspected } else { AttemptError::BackendRemoved });

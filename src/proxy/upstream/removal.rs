@@ -1,14 +1,19 @@
-//! Cuts connections whose backend was removed, if `lb.on-removal` is `kill`.
+//! Cuts connections whose backend was removed, if `lb.on-removal` is `kill` or its node was expelled.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker, ready};
 
 use scrimp_model::backend::{Lease, Load};
-use tokio_util::sync::WaitForCancellationFuture;
+use tokio_util::sync::{WaitForCancellationFuture, WaitForCancellationFutureOwned};
 
 use crate::settings::OnRemoval;
 use crate::shared::Shared;
+
+/// Whether the backend was removed and its connections are to be cut.
+pub(crate) fn is_cut(shared: &Shared, load: &Load) -> bool {
+    load.is_removed() && (shared.config.load().on_removal == OnRemoval::Kill || load.expelled.is_cancelled())
+}
 
 /// Runs `work` to its end. Returns `None` if its backend is removed before that and its connections are to be cut.
 pub(crate) async fn run_until_removed<T>(
@@ -34,8 +39,8 @@ pub(crate) struct RemovalWatch<'a, 'l> {
     cancelled: Pin<&'a mut WaitForCancellationFuture<'l>>,
     /// The waker that is registered with `cancelled`.
     waker: Option<Waker>,
-    /// The backend was removed, but its connections may finish.
-    may_finish: bool,
+    /// Set while the backend is removed, but its connections may finish. Its node can still be expelled.
+    expelled: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 
 impl<'a, 'l> RemovalWatch<'a, 'l> {
@@ -46,17 +51,19 @@ impl<'a, 'l> RemovalWatch<'a, 'l> {
         load: &'l Load,
         cancelled: Pin<&'a mut WaitForCancellationFuture<'l>>,
     ) -> Self {
-        Self { shared, load, cancelled, waker: None, may_finish: false }
+        Self { shared, load, cancelled, waker: None, expelled: None }
     }
 
     /// Ready when the backend was removed and its connections are to be cut.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.may_finish {
-            return Poll::Pending;
+        if let Some(expelled) = &mut self.expelled {
+            return expelled.as_mut().poll(cx);
         }
         ready!(self.poll_removed(cx));
-        self.may_finish = self.shared.config.load().on_removal != OnRemoval::Kill;
-        if self.may_finish { Poll::Pending } else { Poll::Ready(()) }
+        if is_cut(self.shared, self.load) {
+            return Poll::Ready(());
+        }
+        self.expelled.insert(Box::pin(self.load.expelled.clone().cancelled_owned())).as_mut().poll(cx)
     }
 
     fn poll_removed(&mut self, cx: &mut Context<'_>) -> Poll<()> {

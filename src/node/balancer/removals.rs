@@ -1,0 +1,139 @@
+//! Keeps the [`Removals`] of a balancer, and takes removed backends out of its pools.
+//!
+//! ```text
+//!  scrimp remove (command) ──┐                       ┌──► gossip and tunnel refuse the pass; pools cut its connections
+//!  other balancers (peers) ──┼──merge──► Removals ───┼──► state directory, seed stores (stores)
+//!  seed stores (stores) ─────┘                       └──► other balancers (peers)
+//! ```
+//!
+//! Merging takes the higher generation of each name, so the order of the copies does not matter, and none can undo a
+//! removal. A balancer that starts may have missed one: `wait` decides when it knows enough to use invited backends.
+
+mod command;
+mod peers;
+mod stores;
+mod wait;
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use scrimp_admin::RemovalRequest;
+use scrimp_model::member::{Member, Roster};
+use scrimp_model::pass::{Origin, Pass, Removals};
+use scrimp_model::pool::Pools;
+use scrimp_report::problem;
+use scrimp_sys::watch::Watched as _;
+pub(crate) use stores::saved;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{sleep, timeout};
+use tracing::info;
+
+use crate::Node;
+
+/// Maximum number of names that one merge logs. A new balancer learns all removals of the past at once.
+const LOGGED_MAX: usize = 10;
+/// Longest time that clients who are already connected wait for the removals.
+const CLIENT_WAIT_MAX: Duration = Duration::from_secs(3);
+/// Interval at which a replaced process looks for new removals.
+const SUCCESSOR_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A handle to the removals of this balancer.
+#[derive(Debug, Clone)]
+struct Ledger {
+    removals: watch::Sender<Arc<Removals>>,
+    /// Whether the wait after the start is over.
+    is_known: watch::Sender<bool>,
+}
+
+impl Ledger {
+    /// Adds the removals of another copy.
+    fn merge(&self, other: &Removals) {
+        let mut added = Vec::new();
+        self.removals.send_if_modified(|own| {
+            if !own.covers(other) {
+                added = Arc::make_mut(own).merge(other);
+            }
+            !added.is_empty()
+        });
+        for name in added.iter().take(LOGGED_MAX) {
+            let text = format!("{name} is removed from the cluster");
+            info!("{text}");
+            problem::board().events().add(SystemTime::now(), false, Some(name.as_str()), &text);
+        }
+    }
+
+    async fn wait_until_known(&self) {
+        let _ = self.is_known.subscribe().wait_for(|is_known| *is_known).await;
+    }
+}
+
+/// Starts to keep and exchange the removals. Returns the channel for `scrimp remove`, and the input for the pools.
+pub(super) fn start(node: &mut Node) -> (mpsc::Sender<RemovalRequest>, Trust) {
+    let is_known = watch::Sender::new(node.balancers.own().get().knows_removals);
+    let ledger = Ledger { removals: node.removals.clone(), is_known };
+    let stores = stores::start(node, &ledger);
+    let peers = peers::start(node, &ledger, &stores);
+    wait::start(node, &ledger, &peers, &stores);
+    let trust = Trust { removals: ledger.removals.subscribe(), is_known: ledger.is_known.subscribe() };
+    (command::serve(node, ledger, peers, stores), trust)
+}
+
+/// Tells the pools which members they may use.
+pub(super) struct Trust {
+    pub(super) removals: watch::Receiver<Arc<Removals>>,
+    pub(super) is_known: watch::Receiver<bool>,
+}
+
+impl Trust {
+    /// Cuts the connections of `pools` to removed backends. Returns the roster without the offers that must not be used.
+    pub(super) fn apply(&mut self, mut roster: Arc<Roster>, pools: &Pools) -> Arc<Roster> {
+        // The removals are complete before the wait ends, so this order misses none.
+        let (is_known, removals) = (self.is_known.get_and_update(), self.removals.get_and_update());
+        pools.expel(|pass| removals.revokes(pass));
+        let is_barred = |member: &Member| {
+            member.pass.as_ref().is_some_and(|pass| if is_known { removals.revokes(pass) } else { is_removable(pass) })
+        };
+        if roster.members.iter().any(is_barred) {
+            let barred = Arc::make_mut(&mut roster).members.iter_mut().filter(|member| is_barred(member));
+            barred.for_each(|member| member.offer = None);
+        }
+        roster
+    }
+
+    /// Waits until [`Trust::apply`] may have another result. Fails if the node has stopped.
+    pub(super) async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
+        tokio::select! {
+            Ok(()) = self.is_known.changed() => Ok(()),
+            changed = self.removals.changed() => changed,
+        }
+    }
+
+    /// Waits until invited backends may be used, but at most 3 s.
+    pub(super) async fn wait_until_known(&self) {
+        let mut is_known = self.is_known.clone();
+        let _ = timeout(CLIENT_WAIT_MAX, is_known.wait_for(|is_known| *is_known)).await;
+    }
+}
+
+fn is_removable(pass: &Pass) -> bool {
+    pass.origin != Origin::ClusterKey
+}
+
+/// Cuts the connections that a replaced process still has to backends that are removed later. It takes no part in the
+/// gossip any more, so it reads the file of the new process. `notify` wakes its requests. The future never completes.
+pub(super) fn follow_successor<N: Fn()>(
+    node: &Node,
+    pools: watch::Receiver<Arc<Pools>>,
+    notify: Option<N>,
+) -> impl Future<Output = ()> + use<N> {
+    let (state, removals) = (node.config.state.clone(), node.removals.clone());
+    async move {
+        loop {
+            sleep(SUCCESSOR_INTERVAL).await;
+            let Some(saved) = saved(&state).filter(|saved| !removals.get().covers(saved)) else { continue };
+            removals.send_modify(|own| drop(Arc::make_mut(own).merge(&saved)));
+            pools.get().expel(|pass| saved.revokes(pass));
+            notify.iter().for_each(|notify| notify());
+        }
+    }
+}

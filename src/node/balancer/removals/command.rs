@@ -1,0 +1,205 @@
+//! Answers `scrimp remove`: raises the generation of a name, and waits until the removal is stored and confirmed.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use scrimp_admin::RemovalRequest;
+use scrimp_model::member::{Member, Role, Roster};
+use scrimp_model::name::NodeName;
+use scrimp_model::pass::{IssuedName, Origin, Pass, Removals};
+use scrimp_report::balancers::{Balancers, OtherBalancer};
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
+
+use super::peers::PeerLists;
+use super::stores::{Place, Places};
+use super::{Ledger, is_removable};
+use crate::Node;
+
+/// Number of requests that can wait.
+const REQUESTS_MAX: usize = 4;
+/// Timeout for the stores and for the confirmations of the other balancers.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+
+const REPLACE_THE_KEY: &str = "\
+If that machine is lost or was broken into, replace the key:
+  1. Create a key with `scrimp keygen`. On each remaining balancer, put it first in the key file and run `scrimp reload`.
+  2. On each backend, run `scrimp join LINE --renew` with a line from `scrimp invite`.
+  3. On each balancer, delete the old key from the file and run `scrimp reload`. In an emergency, do this before step 2.
+scrimp then replaces the automatic certificates and revokes the old ones. Reusable lines end with the old key.
+Replace the machine's other secrets yourself: certificate files, and credentials for DNS, floating address and bucket.";
+
+const AFTER_A_BREAK_IN: &str = "\
+After a break-in, also replace the secrets of its applications and any credentials for the seed store, and end the
+sessions of its visitors. It had no cluster key and no key of a certificate.";
+
+/// Starts to answer requests, and returns the channel for them.
+pub(super) fn serve(node: &mut Node, ledger: Ledger, peers: PeerLists, places: Places) -> mpsc::Sender<RemovalRequest> {
+    let (requests, mut received) = mpsc::channel(REQUESTS_MAX);
+    let (roster, balancers) = (node.gossip.roster.clone(), node.balancers.clone());
+    let remover = Arc::new(Remover { ledger, peers, places, roster, balancers });
+    node.spawn_until_closed(async move {
+        while let Some(RemovalRequest { name, is_forced, answer }) = received.recv().await {
+            // A removal must not wait for the confirmations of another one.
+            let remover = Arc::clone(&remover);
+            tokio::spawn(async move { answer.send(remover.remove(&name, is_forced).await) });
+        }
+    });
+    requests
+}
+
+struct Remover {
+    ledger: Ledger,
+    peers: PeerLists,
+    places: Places,
+    roster: watch::Receiver<Arc<Roster>>,
+    balancers: Balancers,
+}
+
+impl Remover {
+    async fn remove(&self, name: &NodeName, is_forced: bool) -> Result<String, String> {
+        let unknown = "nothing was removed: this balancer still waits for the earlier removals; see `scrimp status`";
+        timeout(CONFIRM_TIMEOUT, self.ledger.wait_until_known()).await.map_err(|_| unknown)?;
+        let (removal, mut text) = plan(name, is_forced, &self.roster.get(), &self.ledger.removals.get())?;
+        self.ledger.merge(&removal);
+        let mut places = self.places.subscribe();
+        let stored = async { drop(places.wait_for(|all| all.iter().all(|place| place.has_tried(&removal))).await) };
+        let _ = timeout(CONFIRM_TIMEOUT, async { tokio::join!(stored, self.wait_for_balancers(&removal)) }).await;
+        text.add_places(&self.places.get(), &removal);
+        text.add_balancers(&self.balancers.others().get(), &self.unconfirmed(&removal));
+        text.finish()
+    }
+
+    async fn wait_for_balancers(&self, removal: &Removals) {
+        let (mut lists, mut others) = (self.peers.subscribe(), self.balancers.others());
+        while !self.unconfirmed(removal).is_empty() {
+            tokio::select! {
+                _ = lists.changed() => {}
+                _ = others.changed() => {}
+            }
+        }
+    }
+
+    /// Returns the running balancers whose list lacks the removal.
+    fn unconfirmed(&self, removal: &Removals) -> BTreeSet<NodeName> {
+        let (lists, others) = (self.peers.get(), self.balancers.others().get());
+        let has_it = |other: &OtherBalancer| lists.get(&other.id).is_some_and(|list| list.removals.covers(removal));
+        others.iter().filter(|other| other.is_present() && !has_it(other)).map(|other| other.name.clone()).collect()
+    }
+}
+
+/// Returns the entry that removes `name`, and the beginning of the answer. An error says why nothing is removed.
+fn plan(name: &NodeName, is_forced: bool, roster: &Roster, known: &Removals) -> Result<(Removals, Answer), String> {
+    let passes = roster.members.iter().filter_map(|member| member.pass.as_deref());
+    let hit: Vec<&Pass> = passes.filter(|pass| names_of(pass).any(|issued| issued.name == *name)).collect();
+    let has_key = |member: &&Member| {
+        member.role == Some(Role::Balancer) || member.pass.as_deref().is_some_and(|pass| !is_removable(pass))
+    };
+    let mut holders = roster.members.iter().filter(|member| member.name.as_ref() == Some(name)).filter(has_key);
+    // A backend that got a key of its own is still listed with its last run, which had the cluster key.
+    let keeps_key = holders.any(|holder| hit.is_empty() || holder.state.is_active());
+    let refusal = keeps_key.then(|| format!("{name} has the cluster key, so it cannot be removed. {REPLACE_THE_KEY}"));
+    if hit.is_empty() {
+        refusal.clone().map_or(Ok(()), Err)?;
+        if !is_forced && !known.0.contains_key(name) {
+            return Err(format!(
+                "this balancer has not seen {name} in the last hour: check the name with `scrimp members`, or add --force"
+            ));
+        }
+    }
+    // A pass can be newer than this balancer's list, if that was lost.
+    let issued = hit.iter().flat_map(|pass| names_of(pass)).filter(|issued| issued.name == *name);
+    let last = issued.map(|issued| issued.generation).fold(known.issue(name).generation, u32::max);
+    let has_room = known.0.len() < Removals::NAMES_MAX || known.0.contains_key(name);
+    let Some(generation) = last.checked_add(1).filter(|_| has_room) else {
+        return Err(format!("the list of removals is full, so {name} cannot be removed. {REPLACE_THE_KEY}"));
+    };
+    let answer = Answer { lines: describe(name, &hit), errors: refusal.into_iter().collect() };
+    Ok((Removals([(name.clone(), generation)].into()), answer))
+}
+
+/// Returns the names whose removal revokes a pass.
+fn names_of(pass: &Pass) -> impl Iterator<Item = &IssuedName> {
+    is_removable(pass).then_some(&pass.node).into_iter().chain(invitation_of(pass))
+}
+
+fn invitation_of(pass: &Pass) -> Option<&IssuedName> {
+    match &pass.origin {
+        Origin::Reusable(invitation) => Some(invitation),
+        Origin::ClusterKey | Origin::Invitation => None,
+    }
+}
+
+/// Says what the removal of `name` hits, and which reusable invitations of these machines stay valid.
+fn describe(name: &NodeName, hit: &[&Pass]) -> Vec<String> {
+    let mut invitations: BTreeSet<_> = hit.iter().filter_map(|pass| Some(&invitation_of(pass)?.name)).collect();
+    let first = if invitations.remove(name) {
+        let machines = list(hit.iter().map(|pass| &pass.node.name).collect::<BTreeSet<_>>());
+        format!("removed the reusable line {name}, and all machines that used it: {machines}")
+    } else {
+        format!("removed {name}")
+    };
+    let still_valid = invitations.into_iter().map(|line| {
+        format!(
+            "It joined with the reusable line {line}, which is still in its user data and lets it join again. \
+             `scrimp remove {line}` ends that line, with all machines that used it."
+        )
+    });
+    [first].into_iter().chain(still_valid).collect()
+}
+
+fn list<'a>(names: impl IntoIterator<Item = &'a NodeName>) -> String {
+    names.into_iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ")
+}
+
+/// The text for the user.
+#[derive(Debug)]
+struct Answer {
+    lines: Vec<String>,
+    /// The reasons why the removal is incomplete.
+    errors: Vec<String>,
+}
+
+impl Answer {
+    fn add_places(&mut self, places: &[Place], removal: &Removals) {
+        let failure = |place: &Place| {
+            let error = if place.has_tried(removal) { place.error.as_deref()? } else { "it does not answer" };
+            Some(format!("The removal is not stored in {}: {error}.", place.name))
+        };
+        let failures: Vec<String> = places.iter().filter_map(failure).collect();
+        if failures.len() == places.len() {
+            self.errors.push("Nothing keeps the removal, so this balancer forgets it when it stops.".to_owned());
+        }
+        self.lines.extend(failures);
+    }
+
+    fn add_balancers(&mut self, others: &[OtherBalancer], unconfirmed: &BTreeSet<NodeName>) {
+        let running: BTreeSet<_> = others.iter().filter(|other| other.is_present()).map(|other| &other.name).collect();
+        let down: BTreeSet<_> = others.iter().map(|other| &other.name).filter(|name| !running.contains(name)).collect();
+        if !unconfirmed.is_empty() {
+            self.errors.push(format!(
+                "These balancers have not confirmed it, and may still use the backend: {}. Allow TCP port 7377 between \
+                 the balancers, and see `scrimp status` there.",
+                list(unconfirmed)
+            ));
+        } else if !running.is_empty() {
+            self.lines.push(format!("The other balancers have confirmed it: {}.", list(running)));
+        }
+        if !down.is_empty() {
+            self.lines.push(format!(
+                "These balancers are down: {}. They learn it from a balancer or a seed store when they return.",
+                list(down)
+            ));
+        }
+    }
+
+    fn finish(self) -> Result<String, String> {
+        let lines = self.lines.join("\n");
+        match self.errors.as_slice() {
+            [] => Ok(format!("{lines}\n{AFTER_A_BREAK_IN}")),
+            errors => Err(format!("{lines}\n{}", errors.join("\n"))),
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Exchanges the removals with the other balancers. The index lists pages, because a document has at most 64 KiB.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use scrimp_gossip::{Gossip, Reader};
+use scrimp_model::document::{DocumentDigest, Documents, Indexes, Topic, digest_of};
+use scrimp_model::member::NodeId;
+use scrimp_model::pass::Removals;
+use scrimp_seed::StoredRemovals;
+use scrimp_sys::watch::Watched as _;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tracing::debug;
+
+use super::Ledger;
+use super::stores::Places;
+use crate::Node;
+
+/// Number of names in a page. With the longest names, a page has 40 KB.
+const PAGE_NAMES: usize = 512;
+
+#[derive(Serialize, Deserialize)]
+struct Index {
+    is_known: bool,
+    pages: Vec<DocumentDigest>,
+}
+
+/// The list of another balancer.
+#[derive(Debug, Clone)]
+pub(super) struct PeerList {
+    digest: DocumentDigest,
+    /// Whether that balancer has ended its wait after the start.
+    pub(super) is_known: bool,
+    pub(super) removals: Arc<Removals>,
+}
+
+/// The lists of the other balancers. All of them are merged into this balancer's.
+pub(super) type PeerLists = watch::Sender<BTreeMap<NodeId, PeerList>>;
+
+/// Starts the exchange.
+pub(super) fn start(node: &mut Node, ledger: &Ledger, places: &Places) -> PeerLists {
+    let inbox = Inbox { ledger: ledger.clone(), lists: PeerLists::default() };
+    let (documents, offered) = watch::channel(Arc::new(encode(&ledger.removals.get(), ledger.is_known.get())));
+    node.spawn_until_closed(offer(ledger.clone(), places.clone(), documents));
+    node.spawn_until_closed(scrimp_gossip::exchange(Arc::clone(&node.gossip), offered, inbox.clone()));
+    inbox.lists
+}
+
+/// Offers each new list. Another balancer takes that as a confirmation, so the list is first written to the disk.
+async fn offer(ledger: Ledger, places: Places, documents: watch::Sender<Arc<Documents>>) {
+    let (mut changes, mut known) = (ledger.removals.subscribe(), ledger.is_known.subscribe());
+    loop {
+        let (is_known, removals) = (known.get_and_update(), changes.get_and_update());
+        if is_known {
+            let _ = places.subscribe().wait_for(|places| places[0].has_tried(&removals)).await;
+        }
+        documents.send_replace(Arc::new(encode(&removals, is_known)));
+        tokio::select! {
+            _ = changes.changed() => {}
+            _ = known.changed() => {}
+        }
+    }
+}
+
+fn encode(removals: &Removals, is_known: bool) -> Documents {
+    let (mut documents, mut index) = (Documents::default(), Index { is_known, pages: Vec::new() });
+    for names in Vec::from_iter(removals.0.clone()).chunks(PAGE_NAMES) {
+        let page = StoredRemovals::new(Removals(names.iter().cloned().collect())).to_json().into_bytes();
+        index.pages.push(digest_of(&page));
+        documents.all.insert(digest_of(&page), page.into());
+    }
+    documents.set_index(serde_json::to_vec(&index).unwrap_or_default());
+    documents
+}
+
+#[derive(Clone)]
+struct Inbox {
+    ledger: Ledger,
+    lists: PeerLists,
+}
+
+impl Reader for Inbox {
+    const TOPIC: Topic = Topic::Removals;
+
+    /// Also forgets the balancers that are not in `announced`.
+    fn outdated(&self, announced: &Indexes) -> Vec<(NodeId, DocumentDigest)> {
+        self.lists.send_if_modified(|lists| {
+            lists.retain(|node, _| announced.contains_key(node));
+            false
+        });
+        let lists = self.lists.get();
+        let held = |node: &NodeId| lists.get(node).map(|list| list.digest);
+        announced.iter().map(|(node, digest)| (*node, *digest)).filter(|(node, new)| held(node) != Some(*new)).collect()
+    }
+
+    async fn accept(&self, gossip: &Gossip, node: NodeId, bytes: &[u8]) -> Result<(), String> {
+        let index: Index = serde_json::from_slice(bytes).map_err(|error| format!("the index is malformed: {error}"))?;
+        let own = encode(&self.ledger.removals.get(), false);
+        let mut removals = Removals::default();
+        for digest in index.pages.into_iter().take(Removals::NAMES_MAX.div_ceil(PAGE_NAMES)) {
+            let page = match own.all.get(&digest) {
+                Some(page) => page.to_vec(),
+                None => gossip.fetch(node, Self::TOPIC, Some(digest)).await?,
+            };
+            removals.merge(&StoredRemovals::from_json(&page).ok_or("a page is malformed")?.removals);
+        }
+        self.ledger.merge(&removals);
+        let list = PeerList { digest: digest_of(bytes), is_known: index.is_known, removals: Arc::new(removals) };
+        self.lists.send_modify(|lists| drop(lists.insert(node, list)));
+        Ok(())
+    }
+
+    fn note_failure(&self, node: NodeId, error: String) {
+        debug!("cannot fetch the removals of {node}: {error}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use scrimp_model::document::DOCUMENT_BYTES_MAX;
+
+    use super::*;
+
+    #[test]
+    fn longest_list_fits_into_documents() {
+        let names = (0..Removals::NAMES_MAX).map(|number| (format!("{number:064}").parse().unwrap(), u32::MAX));
+        let documents = encode(&Removals(names.collect()), true);
+        assert_eq!(documents.all.len(), Removals::NAMES_MAX.div_ceil(PAGE_NAMES) + 1);
+        assert!(documents.all.values().all(|document| document.len() <= DOCUMENT_BYTES_MAX));
+    }
+}
