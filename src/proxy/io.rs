@@ -11,3 +11,4 @@ pub(crate) mod proxy_protocol;
 pub(crate) mod splice;
 pub(crate) mod stream;
 pub(crate) mod tls_socket;
+pub(crate) mod tunnel;

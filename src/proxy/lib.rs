@@ -52,6 +52,7 @@ use scrimp_model::pool::Pools;
 use scrimp_report::{ListenReport, ProxyCounters};
 use scrimp_sys::inherited::PassedSocket;
 use scrimp_sys::watch::Watched as _;
+use scrimp_tunnel::Tunnels;
 pub use settings::{Config, Https, Limits, OnRemoval, RequestLog, RequestLogFormat, TemporaryFiles, Timeouts};
 use shared::Shared;
 use tokio::sync::{Notify, watch};
@@ -95,6 +96,7 @@ impl Proxy {
         config: Config,
         pools: watch::Receiver<Arc<Pools>>,
         managed: watch::Receiver<Arc<Managed>>,
+        tunnels: Arc<Tunnels>,
         counters: Arc<ProxyCounters>,
     ) -> anyhow::Result<Self> {
         let worker_count = match config.workers {
@@ -104,6 +106,7 @@ impl Proxy {
         let memory = memory::limit(&config.limits);
         let shared = Arc::new(Shared {
             tls: tls::Tls::new(&config)?,
+            tunnels,
             visited: Visited::default(),
             failures: FailureLog::default(),
             reconfigured: Notify::new(),

@@ -465,7 +465,7 @@ mod tests {
         let counters = Arc::new(ProxyCounters::default());
         let config = Config { bind: vec![ip], workers: 1, hold: Duration::ZERO, ..Config::default() };
         let (_pools, source) = watch::channel(Arc::new(pools(listen)));
-        let proxy = Proxy::start(config, source, Managed::none(), Arc::clone(&counters)).unwrap();
+        let proxy = Proxy::start(config, source, Managed::none(), Arc::default(), Arc::clone(&counters)).unwrap();
         let listeners = proxy.listeners();
         until("the port opens", || listeners.get().iter().any(|report| !report.addresses.is_empty())).await;
 

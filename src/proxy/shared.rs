@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicUsize;
 
 use arc_swap::ArcSwap;
 use scrimp_report::ProxyCounters;
+use scrimp_tunnel::Tunnels;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -24,6 +25,7 @@ pub(super) struct Shared {
     pub(super) config: ArcSwap<Config>,
     pub(super) counters: Arc<ProxyCounters>,
     pub(super) tls: tls::Tls,
+    pub(super) tunnels: Arc<Tunnels>,
     pub(super) visited: Visited,
     pub(super) failures: FailureLog,
     /// Notified when the settings have changed.

@@ -32,6 +32,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsStream;
 
+use crate::io::tls_socket::Carrier;
 use crate::io::stream::Stream;
 use crate::limit::memory::{Account, Charge};
 use crate::settings::{Config, Timeouts};
@@ -129,13 +130,13 @@ impl Tls {
     /// Does the TLS handshake of a new connection to a backend, and verifies its certificate.
     pub(super) async fn connect(
         &self,
-        tcp: TcpStream,
+        carrier: Carrier,
         backend: &Backend,
         host: Option<&str>,
     ) -> std::io::Result<Stream> {
         // Holds the current settings, since new ones may come during the handshake.
         let backends = self.backends.load_full();
-        backends.connect(tcp, backend, host).await
+        backends.connect(carrier, backend, host).await
     }
 
     /// Whether a client's connection may carry a request for `host` (lower case, no port, no final dot). If not, the
@@ -209,7 +210,7 @@ impl ClientEncryption {
                     TlsStream::Client(_) => None,
                 },
             },
-            Stream::Plain(_) => Self::Plain,
+            Stream::Plain(_) | Stream::Tunnel(_) => Self::Plain,
         }
     }
 }

@@ -16,7 +16,6 @@ use crate::forward::request_body::{Chunks, RequestBody};
 use crate::http::body::Body;
 use crate::http::head::{Length, ResponseHead, Scan};
 use crate::io::splice::Pipe;
-use crate::io::tls_socket;
 use crate::limit::memory::Charge;
 use crate::limit::temporary_file::Purpose;
 use crate::tcp::relay::TURN_BYTES;
@@ -161,7 +160,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
 
     fn count_buffers(&self) {
         let upstream = self.upstream.as_ref().map_or(0, |upstream| {
-            upstream.input.memory() + if upstream.stream.is_tls() { tls_socket::BACKEND_BYTES } else { 0 }
+            upstream.input.memory() + upstream.stream.encryption_bytes()
         });
         let request = self.body.memory() + self.chunks.as_ref().map_or(0, |chunks| chunks.memory());
         self.buffers.set(upstream + self.backlog.as_ref().map_or(0, |backlog| backlog.memory()) + request);

@@ -13,8 +13,10 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::task::coop::has_budget_remaining;
 use tokio_rustls::TlsStream;
+use tokio_util::either::Either;
 
-use crate::io::tls_socket::TlsSocket;
+use crate::io::tls_socket::{BACKEND_BYTES, Carrier, TlsSocket};
+use crate::io::tunnel::Tunnel;
 
 /// The ALPN identifier of HTTP/2.
 pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
@@ -26,6 +28,8 @@ pub(crate) enum Stream {
     Plain(TcpStream),
     /// With TLS. Boxed, since it is much larger than a plain connection.
     Tls(Box<TlsStream<TlsSocket>>),
+    /// Through the tunnel, to an application without TLS.
+    Tunnel(Tunnel),
 }
 
 impl Stream {
@@ -34,7 +38,8 @@ impl Stream {
     pub(crate) fn tcp(&self) -> &TcpStream {
         match self {
             Self::Plain(tcp) => tcp,
-            Self::Tls(tls) => &tls.get_ref().0.tcp,
+            Self::Tls(tls) => tls.get_ref().0.tcp(),
+Self::Tunnel(tunnel) => tunnel.tcp(),
         }
     }
 
@@ -42,14 +47,14 @@ impl Stream {
     pub(crate) fn plain(&self) -> Option<&TcpStream> {
         match self {
             Self::Plain(tcp) => Some(tcp),
-            Self::Tls(_) => None,
+            Self::Tls(_) | Self::Tunnel(_) => None,
         }
     }
 
     /// Returns the protocol that was negotiated with ALPN, if any.
     pub(crate) fn alpn(&self) -> Option<&[u8]> {
         match self {
-            Self::Plain(_) => None,
+            Self::Plain(_) | Self::Tunnel(_) => None,
             Self::Tls(tls) => tls.get_ref().1.alpn_protocol(),
         }
     }
@@ -65,9 +70,36 @@ impl Stream {
         StreamRef::of(self).poll_receive(cx, room)
     }
 
-    /// Whether the connection carries TLS.
+    /// Whether the client or the application speaks TLS.
     pub(crate) fn is_tls(&self) -> bool {
         matches!(self, Self::Tls(_))
+    }
+
+    /// See [`Tunnel::is_stale`]. A direct connection is never stale.
+    pub(crate) fn is_stale(&self) -> bool {
+        match self {
+            Self::Plain(_) => false,
+            Self::Tls(tls) => tls.get_ref().0.tunnel().is_some_and(Tunnel::is_stale),
+            Self::Tunnel(tunnel) => tunnel.is_stale(),
+        }
+    }
+
+    /// Returns the memory that is counted for the encryption of a connection to a backend while a client uses it.
+    pub(crate) fn encryption_bytes(&self) -> usize {
+        match self {
+            Self::Plain(_) => 0,
+            Self::Tls(tls) if tls.get_ref().0.tunnel().is_some() => 2 * BACKEND_BYTES,
+            Self::Tls(_) | Self::Tunnel(_) => BACKEND_BYTES,
+        }
+    }
+}
+
+impl From<Carrier> for Stream {
+    fn from(carrier: Carrier) -> Self {
+        match carrier {
+            Either::Left(tcp) => Self::Plain(tcp),
+            Either::Right(tunnel) => Self::Tunnel(tunnel),
+        }
     }
 }
 
@@ -94,6 +126,7 @@ impl AsyncRead for Stream {
                 }
             },
             Self::Tls(tls) => read_tls(Pin::new(tls), cx, buffer),
+Self::Tunnel(tunnel) => Pin::new(tunnel).poll_read(cx, buffer),
         }
     }
 }
@@ -111,6 +144,7 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Self::Plain(tcp) => Pin::new(tcp).poll_write_vectored(cx, pieces),
             Self::Tls(tls) => Pin::new(tls).poll_write_vectored(cx, pieces),
+Self::Tunnel(tunnel) => Pin::new(tunnel).poll_write_vectored(cx, pieces),
         }
     }
 
@@ -127,6 +161,7 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Self::Plain(tcp) => Pin::new(tcp).poll_shutdown(cx),
             Self::Tls(tls) => Pin::new(tls).poll_shutdown(cx),
+Self::Tunnel(tunnel) => Pin::new(tunnel).poll_shutdown(cx),
         }
     }
 }
@@ -135,6 +170,7 @@ impl AsyncWrite for Stream {
 pub(crate) enum StreamRef<'a> {
     Plain(&'a TcpStream),
     Tls(Pin<&'a mut TlsStream<TlsSocket>>),
+    Tunnel(Pin<&'a mut Tunnel>),
 }
 
 impl<'a> StreamRef<'a> {
@@ -142,6 +178,7 @@ impl<'a> StreamRef<'a> {
         match stream {
             Stream::Plain(tcp) => Self::Plain(tcp),
             Stream::Tls(tls) => Self::Tls(Pin::new(tls)),
+Stream::Tunnel(tunnel) => Self::Tunnel(Pin::new(tunnel)),
         }
     }
 
@@ -149,14 +186,24 @@ impl<'a> StreamRef<'a> {
     pub(crate) fn plain(&self) -> Option<&'a TcpStream> {
         match self {
             Self::Plain(tcp) => Some(tcp),
-            Self::Tls(_) => None,
+            Self::Tls(_) | Self::Tunnel(_) => None,
         }
     }
 
     pub(crate) fn tcp(&self) -> &TcpStream {
         match self {
             Self::Plain(tcp) => tcp,
-            Self::Tls(tls) => &tls.get_ref().0.tcp,
+            Self::Tls(tls) => tls.get_ref().0.tcp(),
+Self::Tunnel(tunnel) => tunnel.tcp(),
+        }
+    }
+
+    /// Whether the connection goes through the tunnel.
+    pub(crate) fn is_tunnel(&self) -> bool {
+        match self {
+            Self::Plain(_) => false,
+            Self::Tls(tls) => tls.get_ref().0.tunnel().is_some(),
+            Self::Tunnel(_) => true,
         }
     }
 
@@ -172,6 +219,10 @@ impl<'a> StreamRef<'a> {
             Self::Tls(tls) => {
                 let mut room = ReadBuf::new(room);
                 read_tls(tls.as_mut(), cx, &mut room).map_ok(|()| Some(room.filled().len()))
+            }
+            Self::Tunnel(tunnel) => {
+                let mut room = ReadBuf::new(room);
+                tunnel.as_mut().poll_read(cx, &mut room).map_ok(|()| Some(room.filled().len()))
             }
         }
     }
@@ -200,6 +251,7 @@ impl<'a> StreamRef<'a> {
         match self {
             Self::Plain(tcp) => poll_transmit(tcp, cx, bytes, flags),
             Self::Tls(tls) => tls.as_mut().poll_write(cx, bytes),
+Self::Tunnel(tunnel) => tunnel.as_mut().poll_write(cx, bytes),
         }
     }
 
@@ -208,6 +260,7 @@ impl<'a> StreamRef<'a> {
         match self {
             Self::Plain(_) => Poll::Ready(Ok(())),
             Self::Tls(tls) => tls.as_mut().poll_flush(cx),
+Self::Tunnel(tunnel) => tunnel.as_mut().poll_flush(cx),
         }
     }
 
@@ -216,6 +269,7 @@ impl<'a> StreamRef<'a> {
         match self {
             Self::Plain(tcp) => Poll::Ready(SockRef::from(*tcp).shutdown(Shutdown::Write)),
             Self::Tls(tls) => tls.as_mut().poll_shutdown(cx),
+Self::Tunnel(tunnel) => tunnel.as_mut().poll_shutdown(cx),
         }
     }
 }

@@ -6,7 +6,9 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio_util::either::Either;
 
+use crate::io::tunnel::Tunnel;
 use crate::limit::memory::Charge;
 
 /// Memory of an idle TLS connection: its state, its keys and a read buffer of 4 KiB.
@@ -14,12 +16,15 @@ const IDLE_BYTES: usize = 14 * 1024;
 /// Memory of a full buffer of rustls: 64 KiB of records to send, or of one incomplete handshake message.
 const FULL_BYTES: usize = 72 * 1024;
 /// Memory that is counted for a TLS connection to a backend while a client uses it: the state, and one record each way.
-pub(crate) const BACKEND_BYTES: usize = IDLE_BYTES + 2 * 18 * 1024;
+pub(super) const BACKEND_BYTES: usize = IDLE_BYTES + 2 * 18 * 1024;
 
-/// A TCP connection that carries TLS.
+/// A connection to a client or an application, before its own TLS: direct, or through the tunnel.
+pub(crate) type Carrier = Either<TcpStream, Tunnel>;
+
+/// A connection that carries TLS.
 #[derive(Debug)]
 pub(crate) struct TlsSocket {
-    pub(crate) tcp: TcpStream,
+    carrier: Carrier,
     /// `None` towards a backend. Its connection outlives clients, so each exchange counts it.
     charge: Option<Charge>,
     /// Bytes that were read since the TLS layer last returned data.
@@ -33,14 +38,38 @@ pub(crate) struct TlsSocket {
 impl TlsSocket {
     /// Wraps the connection of a client. rustls has already got its `ClientHello`, which had `hello_bytes`.
     pub(crate) fn to_client(tcp: TcpStream, charge: Charge, hello_bytes: usize) -> Self {
-        let socket = Self { charge: Some(charge), undelivered_max: hello_bytes, ..Self::to_backend(tcp) };
+        let socket = Self { charge: Some(charge), undelivered_max: hello_bytes, ..Self::to_backend(Either::Left(tcp)) };
         socket.count_memory();
         socket
     }
 
     /// Wraps a connection to a backend.
-    pub(crate) fn to_backend(tcp: TcpStream) -> Self {
-        Self { tcp, charge: None, undelivered: 0, undelivered_max: 0, is_blocked: false }
+    pub(crate) fn to_backend(carrier: Carrier) -> Self {
+        Self { carrier, charge: None, undelivered: 0, undelivered_max: 0, is_blocked: false }
+    }
+
+    /// Returns the TCP connection below all encryption.
+    pub(crate) fn tcp(&self) -> &TcpStream {
+        match &self.carrier {
+            Either::Left(tcp) => tcp,
+            Either::Right(tunnel) => tunnel.tcp(),
+        }
+    }
+
+    /// Returns the TCP connection, or `None` if it belongs to the tunnel.
+    pub(crate) fn into_tcp(self) -> Option<TcpStream> {
+        match self.carrier {
+            Either::Left(tcp) => Some(tcp),
+            Either::Right(_) => None,
+        }
+    }
+
+    /// Returns the tunnel connection that carries this one, if any.
+    pub(crate) fn tunnel(&self) -> Option<&Tunnel> {
+        match &self.carrier {
+            Either::Left(_) => None,
+            Either::Right(tunnel) => Some(tunnel),
+        }
     }
 
     /// Records that the TLS layer has returned data, so that it holds no long incomplete message.
@@ -69,7 +98,7 @@ impl TlsSocket {
 impl AsyncRead for TlsSocket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        let read = Pin::new(&mut self.tcp).poll_read(cx, buffer);
+        let read = Pin::new(&mut self.carrier).poll_read(cx, buffer);
         self.undelivered = self.undelivered.saturating_add(buffer.filled().len() - before);
         if self.undelivered > self.undelivered_max {
             self.undelivered_max = self.undelivered.min(FULL_BYTES);
@@ -81,7 +110,7 @@ impl AsyncRead for TlsSocket {
 
 impl AsyncWrite for TlsSocket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.tcp).poll_write(cx, bytes);
+        let written = Pin::new(&mut self.carrier).poll_write(cx, bytes);
         self.record_write(written, bytes.len())
     }
 
@@ -90,7 +119,7 @@ impl AsyncWrite for TlsSocket {
         cx: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.tcp).poll_write_vectored(cx, pieces);
+        let written = Pin::new(&mut self.carrier).poll_write_vectored(cx, pieces);
         self.record_write(written, pieces.iter().map(|piece| piece.len()).sum())
     }
 
@@ -99,10 +128,10 @@ impl AsyncWrite for TlsSocket {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.tcp).poll_flush(cx)
+        Pin::new(&mut self.carrier).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.tcp).poll_shutdown(cx)
+        Pin::new(&mut self.carrier).poll_shutdown(cx)
     }
 }

@@ -31,7 +31,6 @@ use crate::io::buffer;
 use crate::io::buffer::BUFFER_BYTES;
 use crate::io::splice::{Bulk, Pipe};
 use crate::io::stream::{Stream, StreamRef, is_readable, is_registered, receive, reset_on_close, transmit};
-use crate::io::tls_socket;
 use crate::limit::memory::Account;
 use crate::limit::throttle::Throttle;
 use crate::shared::Shared;
@@ -93,7 +92,7 @@ pub(crate) fn run<'a>(
 ) -> impl Future<Output = ()> + 'a {
     let (shared, load) = (&*worker.shared, &lease.backend().load);
     let idle = shared.config.load().timeouts.tcp_idle;
-    let tls = account.charge(if backend.stream.is_tls() { tls_socket::BACKEND_BYTES } else { 0 });
+    let tls = account.charge(backend.stream.encryption_bytes());
     let buffers = account.charge(0);
     let mut relay = Relay::new(client, backend, load, idle);
     let mut ending = Ending::new(worker, payload, &mut relay.down);
@@ -276,7 +275,10 @@ impl<'a> Relay<'a> {
                 return Poll::Ready(Outcome::Idle);
             }
             self.has_keepalive = true;
-            keep_alive(self.backend.tcp());
+            // The tunnel has a shorter keepalive of its own, which keeps a NAT open.
+            if !self.backend.is_tunnel() {
+                keep_alive(self.backend.tcp());
+            }
         }
         Poll::Pending
     }

@@ -1,6 +1,7 @@
 //! TLS towards backends: verifies certificates, and does the handshake.
 
 use std::io;
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -9,7 +10,6 @@ use scrimp_model::app::Protocol;
 use scrimp_model::backend::Backend;
 use scrimp_model::certificate::{BackendTls, public_key_info};
 use scrimp_model::name::Hostname;
-use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
@@ -24,7 +24,7 @@ use tokio_rustls::{TlsConnector, TlsStream};
 use webpki::RawPublicKeyEntity;
 
 use crate::io::stream::Stream;
-use crate::io::tls_socket::TlsSocket;
+use crate::io::tls_socket::{Carrier, TlsSocket};
 use crate::tls::{TlsError, load};
 
 /// The ALPN protocol that is offered to HTTP backends.
@@ -71,8 +71,8 @@ impl Backends {
     /// Does the TLS handshake of a new connection to a backend, and verifies its certificate. `host` is the host of the request
     /// for which it is opened, if the application has domains. A failure has the kind
     /// `InvalidData`, and names the remedy if the certificate is the cause.
-    pub(super) async fn connect(&self, tcp: TcpStream, backend: &Backend, host: Option<&str>) -> io::Result<Stream> {
-        self.handshake(tcp, backend, host).await.map_err(|error| {
+    pub(super) async fn connect(&self, carrier: Carrier, backend: &Backend, host: Option<&str>) -> io::Result<Stream> {
+        self.handshake(carrier, backend, host).await.map_err(|error| {
             let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
             let remedy = match cause {
                 Some(rustls::Error::InvalidCertificate(_)) => {
@@ -87,12 +87,12 @@ impl Backends {
         })
     }
 
-    async fn handshake(&self, tcp: TcpStream, backend: &Backend, host: Option<&str>) -> io::Result<Stream> {
+    async fn handshake(&self, carrier: Carrier, backend: &Backend, host: Option<&str>) -> io::Result<Stream> {
         let clients = self.clients.get_or_try_init(|| Clients::new(&self.source)).await?;
         let config = if backend.protocol == Protocol::Https { &clients.http } else { &clients.tcp };
         let names = self.names(backend, host);
-        let name = names.first().cloned().unwrap_or_else(|| ServerName::from(backend.address.ip()));
-        let stream = TlsConnector::from(Arc::clone(config)).connect(name, TlsSocket::to_backend(tcp)).await?;
+        let name = names.first().cloned().unwrap_or_else(|| ServerName::from(node_ip(backend)));
+        let stream = TlsConnector::from(Arc::clone(config)).connect(name, TlsSocket::to_backend(carrier)).await?;
         let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         clients.verifier.check_name(leaf, &names).map_err(io::Error::other)?;
         Ok(Stream::from(TlsStream::from(stream)))
@@ -113,9 +113,14 @@ impl Backends {
             .into_iter()
             .chain(domain)
             .chain(node)
-            .chain([ServerName::from(backend.address.ip().to_canonical())])
+            .chain([ServerName::from(node_ip(backend).to_canonical())])
             .collect()
     }
+}
+
+/// Returns the address of the backend's machine. For the tunnel, the backend's `address` is only an alias.
+fn node_ip(backend: &Backend) -> IpAddr {
+    backend.tunnel.as_ref().map_or(backend.address, |target| target.node_address).ip()
 }
 
 /// Loads a CA bundle.

@@ -219,11 +219,11 @@ impl Server {
                 let mut answer = Vec::new();
                 connection.send_close_notify();
                 let _ = connection.write_tls(&mut answer);
-                Err(Failure::Validated(client.tcp, answer))
+                Err(client.into_tcp().map_or(Failure::NoAnswer, |tcp| Failure::Validated(tcp, answer)))
             }
             Ok(Ok(stream)) => Ok(stream.into()),
             // rustls has sent an alert. The client gets time to read it, since closing now could cause a reset.
-            Ok(Err((_, client))) => Err(Failure::Answer(client.tcp, Vec::new())),
+            Ok(Err((_, client))) => Err(client.into_tcp().map_or(Failure::NoAnswer, |tcp| Failure::Answer(tcp, Vec::new()))),
             Err(_) => Err(Failure::NoAnswer),
         }
     }

@@ -1,4 +1,4 @@
-//! Opens TCP and TLS connections to backends, and classifies connect errors.
+//! Opens connections to backends, directly or through the tunnel, and classifies connect errors.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,12 +10,17 @@ use std::time::Duration;
 use rustix::io::Errno;
 use scrimp_model::app::Transport;
 use scrimp_model::backend::{Backend, Lease};
+use scrimp_model::tunnel::TunnelTarget;
 use scrimp_sys::local_address::is_local;
 use scrimp_sys::procfs;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
+use tokio_util::either::Either;
 
 use crate::io::stream::Stream;
+use crate::io::tls_socket::Carrier;
+use crate::io::tunnel::Tunnel;
+use crate::limit::admission::BackendSlot;
 use crate::shared::Shared;
 use crate::worker::Worker;
 
@@ -60,19 +65,35 @@ pub(crate) async fn backend(
 }
 
 async fn open(shared: &Shared, backend: &Backend, server_name: Option<&str>) -> io::Result<Stream> {
-    if is_own_listener(&shared.listening.load(), backend.address) {
-        return Err(io::ErrorKind::ConnectionRefused.into());
-    }
-    let stream = connect(backend.address).await?;
-    if backend.protocol.transport() == Transport::Http {
-        // Responses may pause for a long time. For other connections, the relay detects silence.
-        keep_alive(&stream);
-    }
+    // Boxed, so that direct connections without TLS need less memory.
+    let carrier = match &backend.tunnel {
+        Some(target) => Box::pin(open_tunnel(shared, backend.address, target)).await?,
+        None if is_own_listener(&shared.listening.load(), backend.address) => {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+        None => {
+            let stream = connect(backend.address).await?;
+            if backend.protocol.transport() == Transport::Http {
+                // Responses may pause for a long time. For other connections, the relay detects silence.
+                keep_alive(&stream);
+            }
+            Either::Left(stream)
+        }
+    };
     if backend.protocol.is_tls() {
-        // Boxed, so that connections without TLS need less memory.
-        return Box::pin(shared.tls.connect(stream, backend, server_name)).await;
+        return Box::pin(shared.tls.connect(carrier, backend, server_name)).await;
     }
-    Ok(Stream::from(stream))
+    Ok(Stream::from(carrier))
+}
+
+/// Connects through the tunnel. After an upgrade, the new process has the spare connections: this one then connects to
+/// `alias`, at which the new one listens.
+async fn open_tunnel(shared: &Shared, alias: SocketAddr, target: &TunnelTarget) -> io::Result<Carrier> {
+    let slot = BackendSlot::take(&shared.admission, 0).ok_or(Errno::MFILE)?;
+    match shared.tunnels.open(target).await {
+        Err(error) if error.kind() == io::ErrorKind::NotConnected => connect(alias).await.map(Either::Left),
+        opened => Ok(Either::Right(Tunnel::new(opened?, slot))),
+    }
 }
 
 async fn connect(address: SocketAddr) -> io::Result<TcpStream> {

@@ -89,6 +89,7 @@ impl Idle {
     fn is_usable(&mut self, is_repeatable: bool, now: Instant) -> bool {
         now.duration_since(self.since) < IDLE_AGE_MAX
             && accepts_work(&self.load)
+            && !self.upstream.stream.is_stale()
             && self.upstream.is_silent(!is_repeatable)
     }
 }

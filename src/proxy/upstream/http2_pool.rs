@@ -90,7 +90,7 @@ impl Connection {
     }
 
     fn is_usable(&self) -> bool {
-        !self.is_over.get() && !self.load.removed.is_cancelled()
+        !self.is_over.get() && !self.load.removed.is_cancelled() && !self.wire.with_stream(|stream| stream.is_stale())
     }
 
     fn has_room(&self) -> bool {

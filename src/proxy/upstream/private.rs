@@ -11,7 +11,6 @@ use std::sync::Arc;
 use scrimp_model::backend::{Backend, Lease};
 use scrimp_model::pool::Pool;
 
-use crate::io::tls_socket;
 use crate::limit::admission::{Admission, BackendSlot};
 use crate::limit::memory::{Account, Charge};
 use crate::upstream::http1_pool::Upstream;
@@ -75,7 +74,7 @@ impl PrivateConnections {
         upstream.slot = BackendSlot::take_spare(admission);
         if upstream.slot.is_some() {
             upstream.input.release();
-            let tls_bytes = if upstream.stream.is_tls() { tls_socket::BACKEND_BYTES } else { 0 };
+            let tls_bytes = upstream.stream.encryption_bytes();
             let _memory = account.charge(IDLE_BYTES + tls_bytes);
             let mut all = self.0.borrow_mut();
             if all.len() >= IDLE_MAX {

@@ -1,0 +1,88 @@
+//! A tunnel connection that behaves like a TCP connection to the application.
+//!
+//! In the tunnel, `close_notify` stands for the orderly end of a direction. Any other end stands for a reset.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+
+use scrimp_tunnel::Connection;
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+
+use crate::limit::admission::BackendSlot;
+
+/// A tunnel connection that the backend has connected to its application.
+#[derive(Debug)]
+pub(crate) struct Tunnel(Box<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    tls: Connection,
+    _slot: BackendSlot,
+}
+
+impl Tunnel {
+    /// `slot` counts the second file descriptor of the connection, with which other threads can cut it.
+    pub(crate) fn new(tls: Connection, slot: BackendSlot) -> Self {
+        Self(Box::new(Inner { tls, _slot: slot }))
+    }
+
+    /// Whether the connection must not be used for another request: it may be dead, or be cut soon.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.0.tls.get_ref().0.in_use.is_stale()
+    }
+
+    /// Returns the TCP connection below the encryption.
+    pub(crate) fn tcp(&self) -> &TcpStream {
+        &self.0.tls.get_ref().0.tcp
+    }
+}
+
+impl AsyncRead for Tunnel {
+    /// Fails if the connection ends without `close_notify`. Otherwise a cut response could pass as a complete one.
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0.tls).poll_read(cx, buffer).map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => io::ErrorKind::ConnectionReset.into(),
+            _ => error,
+        })
+    }
+}
+
+impl AsyncWrite for Tunnel {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0.tls).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0.tls).poll_write_vectored(cx, pieces)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0.tls).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0.tls).poll_shutdown(cx)
+    }
+}
+
+impl Drop for Tunnel {
+    /// Ends the connection in an orderly way, unless [`reset_on_close`](super::stream::reset_on_close) was called. Otherwise
+    /// the application would get a reset for each idle connection that the proxy closes.
+    fn drop(&mut self) {
+        if SockRef::from(self.tcp()).linger().is_ok_and(|linger| linger.is_none()) {
+            // If the socket is full, the application misses bytes and must get the reset.
+            let _ = Pin::new(&mut self.0.tls).poll_shutdown(&mut Context::from_waker(Waker::noop()));
+        }
+    }
+}
