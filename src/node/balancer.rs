@@ -13,7 +13,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use output::{Output, Running};
+use output::{FINISH_TIMEOUT, Output, Running};
 use pools::{InputChannels, update_pools};
 use scrimp_acme::{Https, Inbox, certificate_files, secure_hosts};
 use scrimp_admin::ReloadAnswer;
@@ -33,7 +33,9 @@ use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_report::{ConfigReport, ListReport, changes, problem};
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
+use scrimp_tunnel::AliasListeners;
 use tokio::sync::watch;
+use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::reload::{Refusal, read_again};
@@ -80,10 +82,11 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
         }
     }
     info!("draining: open requests have {DRAIN_TIMEOUT:?} to finish");
-    let Balancer { mut node, output, offering, .. } = balancer;
+    let Balancer { mut node, output, aliases, offering, .. } = balancer;
     let began = Instant::now();
     node.begin_shutdown();
     output.end().await;
+    let _ = timeout(DRAIN_TIMEOUT.saturating_sub(began.elapsed()), aliases.wait_until_quiet()).await;
     // Until now, the last clients of this balancer could use its applications.
     if offering.has_apps() {
         let left = Duration::from_secs(DRAIN_TIMEOUT.saturating_sub(began.elapsed()).as_secs());
@@ -100,6 +103,8 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
 struct Balancer {
     node: Node,
     output: Running,
+    /// Lets nginx, HAProxy and older processes use the tunnel.
+    aliases: AliasListeners,
     pools: watch::Receiver<Arc<Pools>>,
     /// The open connections of older processes.
     elsewhere: watch::Receiver<OpenInOldProcesses>,
@@ -168,7 +173,9 @@ impl Balancer {
         let https = acme::prepare(&node.config);
         let managed = https.as_ref().map_or_else(Managed::none, Https::managed);
         sources.managed = managed.clone();
-        let output = output.start(&node.config, pools.clone(), managed.clone(), &mut sources)?;
+        let output = output.start(&node.config, pools.clone(), managed.clone(), &node.tunnels, &mut sources)?;
+        let aliases = AliasListeners::new(Arc::clone(&node.tunnels), node.relays.clone());
+        node.spawn_until_closed(aliases.clone().run(pools.clone()));
         let listeners = sources.listeners.clone();
         node.spawn(changes::routes::run(pools.clone(), listeners, Arc::clone(&events), node.stopping.clone()));
         node.spawn(changes::deploys::run(node.gossip.roster.clone(), Arc::clone(&events), node.closed.clone()));
@@ -210,6 +217,7 @@ impl Balancer {
         Ok(Self {
             node,
             output,
+            aliases,
             pools,
             elsewhere,
             pool_settings,
@@ -270,6 +278,7 @@ impl Balancer {
         let mut sockets = admin.collect::<io::Result<Vec<_>>>()?;
         sockets.extend(node.gossip.sockets().await?);
         sockets.extend(self.output.sockets()?);
+        sockets.extend(self.aliases.sockets()?);
         sockets.extend(inherited::copy_unused()?);
         let mut new = Successor::start(program, &sockets, node, self.offering.select(true)).await?;
         node.save_history();
@@ -287,15 +296,16 @@ impl Balancer {
         node.tunnels.close_spares();
         node.closed.cancel();
         let parts = std::mem::take(&mut node.parts).join();
-        // Other balancers may still use the applications of this machine through this process.
+        // Other balancers may still use the applications of this machine through this process, and nginx its tunnels.
         let relays = node.relays.clone();
         relays.close();
         tokio::spawn(removals::follow_successor(&node, pools.clone(), output.drain_notifier()));
         tokio::spawn(new.report_open(pools, elsewhere.clone(), output.drain_notifier()));
         // The new process learns about the connections of older ones through this one.
         let older = async { drop(elsewhere.wait_for(|open| open.as_ref().is_some_and(HashMap::is_empty)).await) };
+        let relayed = timeout(FINISH_TIMEOUT, relays.wait());
         tokio::select! {
-            _ = async { tokio::join!(output.finish(), parts, older, relays.wait()) } => info!("all connections have ended, exiting"),
+            _ = async { tokio::join!(output.finish(), parts, older, relayed) } => info!("all connections have ended, exiting"),
             () = node.wait_for_drain_deadline() => {}
         }
         Ok(())
@@ -368,9 +378,10 @@ fn start_pools(
     let sources = with_lists(&node.config).iter().map(|app| app.backends.len()).sum();
     let (pools_tx, pools) = watch::channel(Arc::default());
     let (gossip, closed, own_ports) = (Arc::clone(&node.gossip), node.closed.clone(), node.own_ports.clone());
+    let connected = node.tunnels.connected();
     node.spawn(async move {
         if known.is_some() || !inherited::unused_ports().is_empty() {
-            let offers = sockets::wait_for_offers(&gossip, known.as_deref());
+            let offers = sockets::wait_for_offers(&gossip, connected, known.as_deref());
             let own = offering.wait_until_offered();
             let all = async {
                 tokio::join!(offers, own, inputs.trust.wait_until_known(), listed::wait_until_read(lists, sources))

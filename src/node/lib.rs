@@ -84,7 +84,7 @@ struct Node {
     removals: watch::Sender<Arc<Removals>>,
     /// The tunnel connections that backends have dialed to this balancer.
     tunnels: Arc<Tunnels>,
-    /// One task for each tunnel connection to an application of this node.
+    /// One task for each tunnel connection to an application of this node, and for each connection to an alias.
     relays: TaskTracker,
     /// The address at which the gossip listens.
     bind: SocketAddr,

@@ -32,8 +32,8 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsStream;
 
-use crate::io::tls_socket::Carrier;
 use crate::io::stream::Stream;
+use crate::io::tls_socket::Carrier;
 use crate::limit::memory::{Account, Charge};
 use crate::settings::{Config, Timeouts};
 use crate::shared::Shared;

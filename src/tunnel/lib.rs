@@ -14,10 +14,12 @@
 //!
 //! - [`tls`] authenticates both sides. `wire` has the messages.
 //! - [`Tunnels`] keeps the spares of a balancer.
+//! - [`AliasListeners`] let nginx and HAProxy use them.
 //! - [`Agent`] dials the spares of a backend. `relay` connects one to an application.
 //! - [`udp`] carries the datagrams of an application through one connection.
 
 mod agent;
+mod aliases;
 mod relay;
 mod socket;
 #[cfg(test)]
@@ -30,6 +32,7 @@ mod wire;
 use scrimp_model::member::NodeId;
 
 pub use self::agent::Agent;
+pub use self::aliases::AliasListeners;
 pub use self::socket::{Connection, InUse, Socket};
 pub use self::tunnels::Tunnels;
 #[cfg(feature = "testing")]

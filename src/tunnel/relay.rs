@@ -4,7 +4,7 @@
 //! any other end becomes a reset. An idle connection has no buffer besides that of TLS.
 
 use std::future::poll_fn;
-use std::io::{self, Write as _};
+use std::io;
 use std::mem::MaybeUninit;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd;
@@ -18,7 +18,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use scrimp_model::app::{Protocol, Transport};
 use scrimp_model::tunnel::{LocalAddress, LocalApps};
 use socket2::SockRef;
-use tokio::io::{AsyncBufRead as _, AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use tracing::debug;
 
@@ -100,18 +100,36 @@ async fn relay<A: AsyncRead + AsyncWrite + AsFd + Unpin>(
         // The balancer sends nothing before the answer, so it has given up.
         _ = tls.fill_buf() => return Ok(()),
     };
-    let app = match connected {
+    let mut app = match connected {
         Ok(app) => app,
         Err(error) => return refuse(tls, Status::Refused).await.and(Err(error)),
     };
     answer(tls, Status::Connected).await?;
     tls.get_mut().1.set_buffer_limit(None);
-    let mut relay = Relay { tls, app, upload: Flow::Open, download: Flow::Open, write_error: None };
-    match poll_fn(|cx| relay.poll(cx)).await {
+    match copy(tls, &mut app).await {
         // The balancer closes idle HTTP connections without `close_notify`. HTTP itself shows if a request is complete.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && protocol.transport() == Transport::Http => Ok(()),
-        outcome => outcome.inspect_err(|_| relay.reset()),
+        outcome => outcome.inspect_err(|_| {
+            reset_on_close(&app);
+            reset_on_close(tls.get_ref().0);
+        }),
     }
+}
+
+/// Copies between a tunnel connection and a local one until both directions have ended. The buffer of `tls` must have no
+/// limit: each write must take all bytes.
+pub(crate) async fn copy<T, A>(tls: &mut T, app: &mut A) -> io::Result<()>
+where
+    T: AsyncBufRead + AsyncWrite + Unpin,
+    A: AsyncRead + AsyncWrite + Unpin,
+{
+    let mut relay = Relay { tls, app, upload: Flow::Open, download: Flow::Open, write_error: None };
+    poll_fn(|cx| relay.poll(cx)).await
+}
+
+/// Makes a socket send a reset when it is closed.
+pub(crate) fn reset_on_close(socket: &impl AsFd) {
+    let _ = SockRef::from(socket).set_linger(Some(Duration::ZERO));
 }
 
 /// The state of one direction.
@@ -123,10 +141,10 @@ enum Flow {
     Closed,
 }
 
-/// A tunnel connection and its connection to the application.
-struct Relay<'a, A> {
-    tls: &'a mut Stream,
-    app: A,
+/// A tunnel connection and its connection to the application. At an alias, the client takes the place of the application.
+struct Relay<'a, T, A> {
+    tls: &'a mut T,
+    app: &'a mut A,
     /// From the balancer to the application.
     upload: Flow,
     /// From the application to the balancer.
@@ -135,7 +153,7 @@ struct Relay<'a, A> {
     write_error: Option<io::Error>,
 }
 
-impl<A: AsyncRead + AsyncWrite + AsFd + Unpin> Relay<'_, A> {
+impl<T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin> Relay<'_, T, A> {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let upload = self.poll_upload(cx)?;
         ready!(self.poll_download(cx))?;
@@ -170,7 +188,11 @@ impl<A: AsyncRead + AsyncWrite + AsFd + Unpin> Relay<'_, A> {
             ready!(Pin::new(&mut self.app).poll_read(cx, &mut buffer))?;
             match buffer.filled() {
                 [] => self.download = Flow::Closing,
-                bytes => self.tls.get_mut().1.writer().write_all(bytes)?,
+                bytes => match Pin::new(&mut *self.tls).poll_write(cx, bytes)? {
+                    Poll::Ready(count) if count == bytes.len() => {}
+                    // This needs a buffer limit.
+                    _ => return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
+                },
             }
         }
         // The kernel reports a reset only once. If the write has got it, the end of the data is no half close.
@@ -182,11 +204,5 @@ impl<A: AsyncRead + AsyncWrite + AsFd + Unpin> Relay<'_, A> {
             self.download = Flow::Closed;
         }
         Poll::Ready(Ok(()))
-    }
-
-    /// Makes both sockets send a reset when they are closed.
-    fn reset(&self) {
-        let _ = SockRef::from(&self.app).set_linger(Some(Duration::ZERO));
-        let _ = SockRef::from(self.tls.get_ref().0).set_linger(Some(Duration::ZERO));
     }
 }

@@ -288,6 +288,7 @@ fn all_settings_are_read() {
     assert_eq!((db.app.protocol, db.app.listen, health_of(db)), (Protocol::Tcp, port(5432), tcp_health(10)));
     let dns = &config.apps[2];
     assert_eq!((dns.app.protocol, dns.app.listen, health_of(dns)), (Protocol::Udp, port(53), udp_health()));
+    assert_eq!(config.apps[3].socket, Some("/run/api.sock".into()));
 }
 
 fn port(number: u16) -> Port {
@@ -636,6 +637,10 @@ fn invalid_spec_names_the_wrong_part() {
         ("web:80,path=x", "path: path \"x\" is not valid"),
         ("web:80,weight=0", "weight: expected a whole number from 1 to 1000, found \"0\""),
         ("web:80,health=up", "health: expected a path like \"/up\", or \"tcp\""),
+        ("web:80,socket=/run/web.sock", "an application at a socket has no port: remove port"),
+        ("web,socket=/run/web.sock,address=::1", "has no address: remove address"),
+        ("db/tcp,socket=/run/db.sock", "listen is missing: with a socket"),
+        ("dns/udp,socket=/run/dns.sock,listen=53", "a udp application needs a port: remove socket"),
         ("web:80,address=localhost", "address: expected an IP address"),
         ("db:1/tls,domain=a.com", "clients of a tls application do not use TLS, so they send no host name"),
         ("db:1/tcp,path=/", "a tcp application has no paths: remove path"),

@@ -15,12 +15,13 @@ use scrimp_proxy::Proxy;
 use scrimp_report::{GenerateCounters, GenerateReport, ProxyCounters};
 use scrimp_seed::KnownMembers;
 use scrimp_sys::inherited::PassedSocket;
+use scrimp_tunnel::Tunnels;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::warn;
 
 /// Timeout for a replaced process to finish its open connections.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(3600);
+pub(super) const FINISH_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The proxy or the generator, checked and not yet running.
 pub(super) enum Output {
@@ -70,12 +71,14 @@ impl Output {
         config: &Config,
         pools: watch::Receiver<Arc<Pools>>,
         managed: watch::Receiver<Arc<Managed>>,
+        tunnels: &Arc<Tunnels>,
         sources: &mut scrimp_admin::Sources,
     ) -> anyhow::Result<Running> {
         match self {
             Self::Proxy => {
                 let counters = Arc::<ProxyCounters>::default();
-                let proxy = Proxy::start(config.lb.proxy.clone(), pools, managed, Arc::clone(&counters))?;
+                let proxy =
+                    Proxy::start(config.lb.proxy.clone(), pools, managed, Arc::clone(tunnels), Arc::clone(&counters))?;
                 sources.listeners = Some(proxy.listeners());
                 sources.proxy_counters = Some(counters);
                 Ok(Running::Proxy(proxy))

@@ -11,7 +11,10 @@ use anyhow::Context as _;
 use scrimp_config::Mode;
 use scrimp_gossip::Gossip;
 use scrimp_model::member::{Member, Role, Roster};
+use scrimp_model::pass::PassDigest;
 use scrimp_sys::inherited;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::takeover::Takeover;
@@ -52,10 +55,15 @@ pub(crate) fn check_ports(mode: Mode) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until this node knows the applications of all members, for at most 3 s. Ports that are served before that would
-/// answer 404 for the others. `expected` are the addresses of members that the process before this one knew, if this one
+/// Waits until this node knows the applications of all members and has their tunnels, for at most 3 s. Ports that are
+/// served before that would answer 404 or 503 for the others.
+/// `expected` are the addresses of members that the process before this one knew, if this one
 /// replaces it.
-pub(crate) async fn wait_for_offers(gossip: &Gossip, expected: Option<&[SocketAddr]>) {
+pub(crate) async fn wait_for_offers(
+    gossip: &Gossip,
+    mut tunnels: watch::Receiver<Arc<HashSet<PassDigest>>>,
+    expected: Option<&[SocketAddr]>,
+) {
     let (mut join, mut roster) = (gossip.join.clone(), gossip.roster.clone());
     let is_known = |member: &&Member| match member.role {
         Some(Role::Balancer) => true,
@@ -77,8 +85,17 @@ pub(crate) async fn wait_for_offers(gossip: &Gossip, expected: Option<&[SocketAd
             let _ = join.wait_for(|join| !join.alone).await;
         }
         let _ = roster.wait_for(all_known).await;
+        let nodes = nodes_with_apps(&roster.get());
+        let _ = tunnels.wait_for(|connected| nodes.is_subset(connected)).await;
     })
     .await;
+}
+
+/// Returns the active members that offer applications. Each of them dials a tunnel.
+fn nodes_with_apps(roster: &Roster) -> HashSet<PassDigest> {
+    let has_apps = |member: &&Member| member.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty());
+    let active = roster.members.iter().filter(|member| member.state.is_active());
+    active.filter(has_apps).filter_map(|member| Some(member.pass.as_ref()?.digest())).collect()
 }
 
 /// Waits until all sockets of the process before this one are in use, for at most 4 s. Closes those that this process does

@@ -159,9 +159,8 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
     }
 
     fn count_buffers(&self) {
-        let upstream = self.upstream.as_ref().map_or(0, |upstream| {
-            upstream.input.memory() + upstream.stream.encryption_bytes()
-        });
+        let upstream =
+            self.upstream.as_ref().map_or(0, |upstream| upstream.input.memory() + upstream.stream.encryption_bytes());
         let request = self.body.memory() + self.chunks.as_ref().map_or(0, |chunks| chunks.memory());
         self.buffers.set(upstream + self.backlog.as_ref().map_or(0, |backlog| backlog.memory()) + request);
     }

@@ -39,7 +39,7 @@ impl Stream {
         match self {
             Self::Plain(tcp) => tcp,
             Self::Tls(tls) => tls.get_ref().0.tcp(),
-Self::Tunnel(tunnel) => tunnel.tcp(),
+            Self::Tunnel(tunnel) => tunnel.tcp(),
         }
     }
 
@@ -126,7 +126,7 @@ impl AsyncRead for Stream {
                 }
             },
             Self::Tls(tls) => read_tls(Pin::new(tls), cx, buffer),
-Self::Tunnel(tunnel) => Pin::new(tunnel).poll_read(cx, buffer),
+            Self::Tunnel(tunnel) => Pin::new(tunnel).poll_read(cx, buffer),
         }
     }
 }
@@ -144,7 +144,7 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Self::Plain(tcp) => Pin::new(tcp).poll_write_vectored(cx, pieces),
             Self::Tls(tls) => Pin::new(tls).poll_write_vectored(cx, pieces),
-Self::Tunnel(tunnel) => Pin::new(tunnel).poll_write_vectored(cx, pieces),
+            Self::Tunnel(tunnel) => Pin::new(tunnel).poll_write_vectored(cx, pieces),
         }
     }
 
@@ -161,7 +161,7 @@ Self::Tunnel(tunnel) => Pin::new(tunnel).poll_write_vectored(cx, pieces),
         match self.get_mut() {
             Self::Plain(tcp) => Pin::new(tcp).poll_shutdown(cx),
             Self::Tls(tls) => Pin::new(tls).poll_shutdown(cx),
-Self::Tunnel(tunnel) => Pin::new(tunnel).poll_shutdown(cx),
+            Self::Tunnel(tunnel) => Pin::new(tunnel).poll_shutdown(cx),
         }
     }
 }
@@ -178,7 +178,7 @@ impl<'a> StreamRef<'a> {
         match stream {
             Stream::Plain(tcp) => Self::Plain(tcp),
             Stream::Tls(tls) => Self::Tls(Pin::new(tls)),
-Stream::Tunnel(tunnel) => Self::Tunnel(Pin::new(tunnel)),
+            Stream::Tunnel(tunnel) => Self::Tunnel(Pin::new(tunnel)),
         }
     }
 
@@ -194,7 +194,7 @@ Stream::Tunnel(tunnel) => Self::Tunnel(Pin::new(tunnel)),
         match self {
             Self::Plain(tcp) => tcp,
             Self::Tls(tls) => tls.get_ref().0.tcp(),
-Self::Tunnel(tunnel) => tunnel.tcp(),
+            Self::Tunnel(tunnel) => tunnel.tcp(),
         }
     }
 
@@ -251,7 +251,7 @@ Self::Tunnel(tunnel) => tunnel.tcp(),
         match self {
             Self::Plain(tcp) => poll_transmit(tcp, cx, bytes, flags),
             Self::Tls(tls) => tls.as_mut().poll_write(cx, bytes),
-Self::Tunnel(tunnel) => tunnel.as_mut().poll_write(cx, bytes),
+            Self::Tunnel(tunnel) => tunnel.as_mut().poll_write(cx, bytes),
         }
     }
 
@@ -260,7 +260,7 @@ Self::Tunnel(tunnel) => tunnel.as_mut().poll_write(cx, bytes),
         match self {
             Self::Plain(_) => Poll::Ready(Ok(())),
             Self::Tls(tls) => tls.as_mut().poll_flush(cx),
-Self::Tunnel(tunnel) => tunnel.as_mut().poll_flush(cx),
+            Self::Tunnel(tunnel) => tunnel.as_mut().poll_flush(cx),
         }
     }
 
@@ -269,7 +269,7 @@ Self::Tunnel(tunnel) => tunnel.as_mut().poll_flush(cx),
         match self {
             Self::Plain(tcp) => Poll::Ready(SockRef::from(*tcp).shutdown(Shutdown::Write)),
             Self::Tls(tls) => tls.as_mut().poll_shutdown(cx),
-Self::Tunnel(tunnel) => tunnel.as_mut().poll_shutdown(cx),
+            Self::Tunnel(tunnel) => tunnel.as_mut().poll_shutdown(cx),
         }
     }
 }

@@ -18,8 +18,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use scrimp_report::ProxyCounters;
+use scrimp_sys::descriptors;
 use tokio::sync::Notify;
 use tracing::warn;
 
@@ -104,7 +104,7 @@ pub(crate) struct Admission {
 impl Admission {
     /// Derives the limits from the settings, the memory budget in bytes, and the file descriptor limit.
     pub(crate) fn new(limits: &Limits, memory: usize, workers: usize) -> Self {
-        let descriptors_max = raise_descriptor_limit();
+        let descriptors_max = descriptors::raise_limit();
         let workers = workers.max(1) as u64;
         let pipes = (descriptors_max / DESCRIPTORS_PER_PIPE).min(PIPES_MAX) / workers;
         let reserve = (descriptors_max / RESERVE_PART).clamp(RESERVE.0, RESERVE.1);
@@ -418,14 +418,6 @@ impl Drop for FlowSlot {
         self.counters.udp_flows_closed.inc();
         self.admission.leave(&self.admission.flows);
     }
-}
-
-/// Raises the file descriptor limit as far as the system allows, and returns it.
-fn raise_descriptor_limit() -> u64 {
-    let now = getrlimit(Resource::Nofile);
-    let most = Rlimit { current: now.maximum, maximum: now.maximum };
-    let limit = if now.current != now.maximum && setrlimit(Resource::Nofile, most).is_ok() { most } else { now };
-    limit.current.unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -223,7 +223,9 @@ impl Server {
             }
             Ok(Ok(stream)) => Ok(stream.into()),
             // rustls has sent an alert. The client gets time to read it, since closing now could cause a reset.
-            Ok(Err((_, client))) => Err(client.into_tcp().map_or(Failure::NoAnswer, |tcp| Failure::Answer(tcp, Vec::new()))),
+            Ok(Err((_, client))) => {
+                Err(client.into_tcp().map_or(Failure::NoAnswer, |tcp| Failure::Answer(tcp, Vec::new())))
+            }
             Err(_) => Err(Failure::NoAnswer),
         }
     }

@@ -9,7 +9,6 @@ use std::sync::{Arc, Once};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::pass::Credentials;
 use scrimp_model::tunnel::LocalApps;
@@ -212,8 +211,5 @@ async fn dial(balancer: SocketAddr, credentials: Arc<Credentials>) -> io::Result
 /// inherit the limit, and some cannot cope with a high one.
 fn raise_descriptor_limit() {
     static RAISED: Once = Once::new();
-    RAISED.call_once(|| {
-        let maximum = getrlimit(Resource::Nofile).maximum;
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-    });
+    RAISED.call_once(|| _ = scrimp_sys::descriptors::raise_limit());
 }

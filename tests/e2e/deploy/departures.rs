@@ -19,6 +19,9 @@ fn requests_min() -> u64 {
 /// The default of `lb.hold`: how long a balancer holds a request for which it has no backend.
 const HOLD: Duration = Duration::from_secs(5);
 
+/// The setting with which balancers reach all backends through the tunnel.
+const TUNNEL_ONLY: &str = "direct = []";
+
 /// Two balancers, and backends with an application each.
 struct Site {
     balancers: Vec<Node>,
@@ -191,7 +194,16 @@ fn refused_requests_that_were_executed_are_found() {
 #[test]
 #[ignore = "slow: six backends leave under load, and requests take up to 3 s"]
 fn fabio_991_departures_of_backends_fail_no_request() {
-    let site = Site::new();
+    check_departures(&Site::new());
+}
+
+#[test]
+#[ignore = "slow: six backends leave under load, and requests take up to 3 s"]
+fn departures_through_the_tunnel_fail_no_request() {
+    check_departures(&Site::with_settings(TUNNEL_ONLY));
+}
+
+fn check_departures(site: &Site) {
     let mut backends = Vec::from(["b1", "b2", "b3", "b4"].map(|name| site.backend(name)));
     backends.extend(["b5", "b6"].map(|name| site.backend_with_command(name)));
     let traffic = Traffic::start(&site.listen, Load::default());
@@ -231,7 +243,17 @@ struct Kill(Instant, Instant);
 #[test]
 #[ignore = "slow: six kills under load"]
 fn kills_of_backends_fail_only_open_posts() {
-    let site = Site::new();
+    check_kills(&Site::new(), false);
+}
+
+#[test]
+#[ignore = "slow: six kills under load"]
+fn kills_through_the_tunnel_fail_only_open_posts() {
+    check_kills(&Site::with_settings(TUNNEL_ONLY), true);
+}
+
+/// Kills applications and nodes under load. With `is_tunnelled`, the requests also pass through the node.
+fn check_kills(site: &Site, is_tunnelled: bool) {
     let mut backends = ["b1", "b2", "b3", "b4"].map(|name| site.backend(name));
     let goal = requests_min();
     // Half of the time between two kills.
@@ -251,6 +273,8 @@ fn kills_of_backends_fail_only_open_posts() {
         }
         if kills_application {
             backend.application.end(Signal::KILL);
+        }
+        if kills_application || is_tunnelled {
             kills.push(Kill(began, Instant::now()));
         }
         thread::sleep(pause);
@@ -262,7 +286,7 @@ fn kills_of_backends_fail_only_open_posts() {
         backend.wait_ready();
     }
     let account = traffic.stop(backends.iter().map(|backend| &backend.application));
-    println!("{account}, with {} kills of applications", kills.len());
+    println!("{account}, with {} kills that cut requests", kills.len());
     account.check_executions();
     check_failures(&account, &kills);
 }
@@ -313,6 +337,13 @@ fn restart_of_the_only_node_fails_no_request() {
 fn restart_of_the_only_command_fails_no_request() {
     let load = Load { slow_every: 0, ..Load::light() };
     leave_alone(Site::with_long_hold().backend_with_command("b1"), load, Backend::end_node, Backend::start);
+}
+
+#[test]
+fn restart_of_the_only_tunnelled_node_fails_no_request() {
+    let (site, load) =
+        (Site::with_settings(&format!("hold = \"15s\"\n{TUNNEL_ONLY}")), Load { slow_every: 0, ..Load::light() });
+    leave_alone(site.backend_with_command("b1"), load, Backend::end_node, Backend::start);
 }
 
 #[test]

@@ -20,7 +20,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use support::application::Application;
 use support::node::{self, Cluster, Node, http_get};
 use support::traffic::{Load, Traffic};
-use support::{Origin, PATIENCE, eventually, program, require, short_or_full};
+use support::{Origin, PATIENCE, Wire, eventually, program, require, short_or_full};
 
 /// Sockets that this test opens for a balancer, like systemd for a service with a `.socket` unit.
 struct Sockets(Vec<OwnedFd>);
@@ -338,6 +338,34 @@ fn caddy_7222_reloads_and_upgrades_fail_no_request() {
     site.check_nobody_left();
     lb.node.wait_ready_backends("web", 2);
     assert!(lb.node.wait_end().success(), "the first process ends when its connections have ended");
+}
+
+#[test]
+fn upgrades_fail_no_request_through_the_tunnel() {
+    let mut site = Site::start();
+    let mut lb = Service::start(&mut site, "direct = []");
+    let mut long = LongConnections::open(&site, &lb.node);
+    let origin = Origin::named("uploaded");
+    let _slow = site
+        .cluster
+        .backend("slow", &[&format!("slow:{},listen={},domain=slow.example", origin.port(), site.listen.port())]);
+    lb.node.wait_ready_backends("slow", 1);
+    let mut upload = TcpStream::connect(site.listen).unwrap();
+    upload
+        .write_all(b"POST / HTTP/1.1\r\nhost: slow.example\r\ncontent-length: 2\r\nconnection: close\r\n\r\na")
+        .unwrap();
+    site.use_during(|| {
+        for _ in 0..2 {
+            kill_process(lb.process, Signal::USR2).unwrap();
+            lb.wait_upgraded();
+        }
+    });
+    // Only now does the first process need a connection. The last one has the tunnels.
+    upload.write_all(b"b").unwrap();
+    assert_eq!(Wire::new(upload).response().text(), "uploaded");
+    long.use_tunnel();
+    long.finish();
+    site.check_nobody_left();
 }
 
 #[test]
