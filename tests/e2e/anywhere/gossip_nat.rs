@@ -63,9 +63,9 @@ fn address_of_a_router_is_no_member_for_clients() {
     let mut lab = Lab::public(&["lb", "web", "router"]);
     lab.add_home("router", "home", 20);
     lab.start("lb", "lb", &[]);
-    lab.start_backend("web", &["inner,listen=81,clients=members"], &[]);
-    lab.start_backend("home", &["site,listen=82"], &[]);
-    let (inner, site) = (lab.at("lb", 81), lab.at("lb", 82));
+    lab.start_backend("web", &["inner,listen=8081,clients=members"], &[]);
+    lab.start_backend("home", &["site,listen=8082"], &[]);
+    let (inner, site) = (lab.at("lb", 8081), lab.at("lb", 8082));
     wait_served(&lab, "web", inner);
     wait_served(&lab, "home", site);
     assert_eq!(address_of(&lab, "lb", "home").ip(), lab.address("router"));
@@ -92,7 +92,7 @@ fn home_serves_again_after_its_router_got_a_new_address() {
     assert_eq!(id(&lab), before);
 }
 
-/// The IPv6 machine has only the first balancer as its seed. The second one advertises its IPv4 address.
+/// Only the first balancer is a seed, and each balancer advertises only one of its two addresses.
 #[test]
 #[ignore = "needs namespaces"]
 fn ipv4_and_ipv6_machines_meet_through_balancers_with_both() {
@@ -104,12 +104,12 @@ fn ipv4_and_ipv6_machines_meet_through_balancers_with_both() {
     lab.cluster.seed = lab.at("lb1", GOSSIP_PORT).to_string();
     lab.start("lb1", "lb", &BOTH_FAMILIES);
     lab.start("lb2", "lb", &BOTH_FAMILIES);
-    lab.start_backend("four", &["four,listen=81"], &BOTH_FAMILIES);
+    lab.start_backend("four", &["four,listen=8081"], &BOTH_FAMILIES);
     wait_all_known(&lab);
     lab.cluster.seed = format!("[2001:db8::1]:{GOSSIP_PORT}");
-    lab.start_backend("six", &["six,listen=82"], &BOTH_FAMILIES);
+    lab.start_backend("six", &["six,listen=8082"], &BOTH_FAMILIES);
     wait_all_known(&lab);
-    for (balancer, port) in [("lb1", 81), ("lb1", 82), ("lb2", 81), ("lb2", 82)] {
+    for (balancer, port) in [("lb1", 8081), ("lb1", 8082), ("lb2", 8081), ("lb2", 8082)] {
         wait_served(&lab, "four", lab.at(balancer, port));
     }
 }
@@ -123,12 +123,12 @@ fn balancer_behind_a_forwarded_port_has_backends() {
     lab.add_home("router", "home", 20);
     let public = lab.at("gate", GOSSIP_PORT).to_string();
     lab.cluster.seed.clone_from(&public);
-    lab.start_backend("web", &["web,listen=81"], &[]);
-    lab.start_backend("home", &["home,listen=82"], &[]);
+    lab.start_backend("web", &["web,listen=8081"], &[]);
+    lab.start_backend("home", &["home,listen=8082"], &[]);
     for settings in [&[][..], &["--advertise", &public]] {
         lab.start("lb", "lb", settings);
         wait_all_known(&lab);
-        for (backend, port) in [("web", 81), ("home", 82)] {
+        for (backend, port) in [("web", 8081), ("home", 8082)] {
             wait_served(&lab, "gate", ([172, 17, 0, 2], port).into());
             assert_eq!(address_of(&lab, backend, "lb").to_string(), public);
         }
@@ -143,7 +143,7 @@ fn backend_in_a_container_with_a_forwarded_port_serves() {
     lab.add_container("docker", "box");
     lab.start("lb", "lb", &[]);
     let host = lab.at("docker", GOSSIP_PORT);
-    for (app, port, settings) in [("one", 81, &[][..]), ("two", 82, &["--advertise", &host.to_string()])] {
+    for (app, port, settings) in [("one", 8081, &[][..]), ("two", 8082, &["--advertise", &host.to_string()])] {
         lab.start_backend("box", &[&format!("{app},listen={port}")], settings);
         wait_served(&lab, "docker", lab.at("lb", port));
         assert_eq!(address_of(&lab, "lb", "box"), host);
