@@ -63,6 +63,10 @@ impl LbConfig {
         let rules = allow(&mut section);
         // An empty list allows nothing. Without the key, the default rules apply.
         let allow = if section.was_given("allow") { Allow { rules } } else { Allow::default() };
+        let direct = match section.take_list("direct", networks) {
+            Some(given) => given.into_iter().flat_map(|(_, networks)| networks).collect(),
+            None => PRIVATE_NETWORKS.to_vec(),
+        };
         let policy = section.take("policy", policy).unwrap_or_default();
         let certificates = certificates(&mut section, needs_files);
         let proxy =
@@ -72,7 +76,7 @@ impl LbConfig {
         let https = super::https::read(section.section("https"), needs_files);
         let alerts = super::alerts::read(super::alerts::section(&mut section), needs_files);
         section.finish();
-        let pools = PoolSettings { allow, policy, https_redirect: proxy.https.redirect, can_hold: mode == Mode::Proxy };
+        let pools = PoolSettings { allow, direct, policy, https_redirect: proxy.https.redirect, can_hold: mode == Mode::Proxy };
         Self {
             mode,
             proxy,
@@ -127,7 +131,7 @@ fn read_proxy(section: &mut Section<'_>, needs_files: bool) -> scrimp_proxy::Con
     if has_no_address {
         section.note(section.place("bind"), "the list is empty, so no port would open: use [\"0.0.0.0\", \"::\"]");
     }
-    let trusted = section.take_list("trusted-proxies", trusted_proxy).unwrap_or_default();
+    let trusted = section.take_list("trusted-proxies", networks).unwrap_or_default();
     let proxy_protocol = section.take_list("proxy-protocol", value::port).unwrap_or_default();
     if trusted.is_empty() && !proxy_protocol.is_empty() && !section.is_wrong("trusted-proxies") {
         let message =
@@ -375,7 +379,8 @@ pub(super) const CLOUDFLARE: [&str; 22] = [
     "2c0f:f248::/32",
 ];
 
-fn trusted_proxy(node: &Node) -> Result<Vec<IpNet>, String> {
+/// Reads a network, or the name of a list of networks.
+fn networks(node: &Node) -> Result<Vec<IpNet>, String> {
     let preset = |nets: &[&str]| nets.iter().filter_map(|net| net.parse().ok()).collect();
     const EXPECTED: &str = "a network like \"10.0.0.0/8\", \"private\" or \"cloudflare\"";
     let given = value::text(node, EXPECTED)?;

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
+use ipnet::IpNet;
 use scrimp_acme::{Authority, Mode};
 use scrimp_model::app::PRIVATE_NETWORKS;
 use scrimp_model::pool::AllowRule;
@@ -21,10 +22,11 @@ type Get = fn(&LbConfig) -> Option<SharedValue>;
 
 const SHARED: &[(&str, Get)] = &[
     ("lb.allow", |lb| Some(SharedValue::public(list(lb.pools.allow.rules.iter().map(allow_rule))))),
+    ("lb.direct", |lb| Some(networks(&lb.pools.direct))),
     ("lb.policy", |lb| Some(text(lb.pools.policy.as_str()))),
     ("lb.https-redirect", |lb| Some(SharedValue::public(lb.proxy.https.redirect.to_string()))),
     ("lb.hsts", |lb| Some(lb.proxy.https.hsts.as_deref().map_or(SharedValue::Unset, text))),
-    ("lb.trusted-proxies", |lb| Some(trusted_proxies(lb))),
+    ("lb.trusted-proxies", |lb| Some(networks(&lb.proxy.trusted_proxies))),
     ("lb.proxy-protocol", |lb| Some(SharedValue::public(list(&lb.proxy.proxy_protocol)))),
     ("lb.https.mode", |lb| Some(https_mode(lb))),
     ("lb.https.authority", |lb| Some(authority(&lb.https.as_ref()?.authority))),
@@ -99,9 +101,9 @@ fn allow_rule(AllowRule { domains, ports, networks }: &AllowRule) -> String {
     format!("{{{}}}", given.collect::<Vec<_>>().join(", "))
 }
 
-/// Lists the trusted proxies. The name of a preset replaces its networks.
-fn trusted_proxies(lb: &LbConfig) -> SharedValue {
-    let mut words: BTreeSet<String> = lb.proxy.trusted_proxies.iter().map(ToString::to_string).collect();
+/// Lists networks. The name of a preset replaces its networks.
+fn networks(all: &[IpNet]) -> SharedValue {
+    let mut words: BTreeSet<String> = all.iter().map(ToString::to_string).collect();
     let private: BTreeSet<String> = PRIVATE_NETWORKS.iter().map(ToString::to_string).collect();
     for (name, networks) in [("private", private), ("cloudflare", CLOUDFLARE.map(str::to_owned).into())] {
         if networks.is_subset(&words) {
@@ -152,6 +154,8 @@ mod tests {
             "[lb]\nallow = [{ domains = ['*.b.de', 'a.de'], ports = [80], networks = ['10.0.0.1', '::1'] }, {}]",
             "[lb]\npolicy = 'hash'\nhttps-redirect = false\nhsts = 'max-age=5; a=\"b\"'",
             "[lb]\ntrusted-proxies = ['cloudflare', '192.0.2.1', 'private']\nproxy-protocol = [443, 80]",
+            "[lb]\ndirect = []",
+            "[lb]\ndirect = ['private', '100.64.0.0/10']",
             "[lb.https]\nmode = 'on'\nauthority = 'https://ca.example/directory'",
             "[lb.https]\nauthority = 'letsencrypt-staging'",
             "[lb.https]\nauthority = 'zerossl'",

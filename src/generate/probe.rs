@@ -135,6 +135,7 @@ pub(crate) fn sample_pools(offers: &[Vec<App>], now: Instant) -> Pools {
     let roster = Roster { cluster, me: NodeId(0), members: (0..).zip(offers).map(member).collect() };
     let ports = offers.iter().flatten().map(|app| app.listen).collect();
     let allow = Allow { rules: vec![AllowRule { ports, ..AllowRule::default() }] };
-    let inputs = PoolInputs { settings: PoolSettings { allow, ..PoolSettings::default() }, ..PoolInputs::default() };
+    let direct = vec![ipnet::Ipv4Net::default().into()];
+    let inputs = PoolInputs { settings: PoolSettings { allow, direct, ..PoolSettings::default() }, ..PoolInputs::default() };
     Pools::default().next(&roster, &inputs, now)
 }

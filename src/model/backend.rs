@@ -298,6 +298,12 @@ fn no_node() -> NodeId {
 }
 
 impl Backend {
+    /// Returns the address that people see: that of the node in place of an alias.
+    #[must_use]
+    pub fn shown_address(&self) -> SocketAddr {
+        self.tunnel.as_ref().map_or(self.address, |target| target.node_address)
+    }
+
     /// Returns the effective weight: the weight multiplied by [`Backend::tenths`].
     #[must_use]
     pub fn share(&self) -> u16 {
@@ -314,7 +320,7 @@ impl Backend {
 /// Names the application, the node and the address.
 impl fmt::Display for Backend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} of {} at {}", self.app, self.node_name, self.address)
+        write!(f, "{} of {} at {}", self.app, self.node_name, self.shown_address())
     }
 }
 
@@ -324,6 +330,7 @@ impl PartialEq for Backend {
             == (other.node, other.address, other.protocol, &other.domain, &other.settings, other.weight)
             && (&self.app, self.has_domains, self.limits, self.tenths, self.priority)
                 == (&other.app, other.has_domains, other.limits, other.tenths, other.priority)
+            && self.tunnel == other.tunnel
             && Arc::ptr_eq(&self.load, &other.load)
     }
 }

@@ -4,7 +4,7 @@
 //! application may offer different routes; each serves its own. If several applications claim one route, it belongs to
 //! the one that had it first, or else to the one with the smallest name. The others are listed in [`Pools::refused`].
 //!
-//! The [`Condition`](crate::backend::Condition) of an endpoint decides whether it gets requests:
+//! The [`Condition`] of an endpoint decides whether it gets requests:
 //!
 //! - A state that the backend reports itself (starting, draining, leaving) takes effect immediately.
 //! - A backend is suspected while it does not answer this balancer's probes. It is down if gossip also reports its node
@@ -31,9 +31,11 @@
 //!
 //! An HTTP route stays for a minute after its last backend has left, so that clients get 503 and not 404.
 //!
+//! A backend is reached directly or through the tunnel ([`Path`]). It is suspected while it lacks a tunnel that it needs.
+//!
 //! Offers are also refused if they lead to an address that a balancer must not connect to (`destination`), if
-//! `lb.allow` forbids them, if they require a setting that this version does not know, or if an application on the
-//! balancer's own machine has the listen port ([`Pools::local_ports`]).
+//! `lb.allow` or the node's pass forbids them, if they require a setting that this version does not know, or if an
+//! application on the balancer's own machine has the listen port ([`Pools::local_ports`]).
 //!
 //! The setting `clients` decides who may use a pool ([`Pools::admits`]).
 //!
@@ -41,6 +43,7 @@
 //! `Arc`s. [`Pools::next`] carries them over.
 
 mod access;
+mod alias;
 mod allow;
 mod claims;
 mod destination;
@@ -49,11 +52,12 @@ mod endpoint;
 mod https;
 mod local_ports;
 mod offers;
+mod paths;
 mod routes;
 mod slow_start;
 mod snapshot;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -67,24 +71,30 @@ pub use ejection::Ejection;
 use endpoint::Endpoints;
 pub use endpoint::{ConnectFailures, EVIDENCE, Endpoint, EndpointKey, Unreachable};
 pub use https::{AutoHttps, SecureHosts};
+use ipnet::IpNet;
 pub use local_ports::{LocalApp, LocalPorts, RESTART};
 use offers::Offers;
+pub use paths::{Addresses, Path};
+use paths::Paths;
 pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
 pub use snapshot::{MissingPool, Snapshot};
 
-use crate::app::{App, AppSettings, AppState, IpProtocol, PolicyName};
-use crate::backend::{AppLoad, Backend, BackendHealth, Drain, HealthReason, Lease, Load};
+use crate::app::{App, AppSettings, AppState, IpProtocol, PRIVATE_NETWORKS, PolicyName};
+use crate::backend::{AppLoad, Backend, BackendHealth, Condition, ConnectFailure, Drain, HealthReason, Lease, Load};
 use crate::balance::Balancer;
 use crate::member::{Member, NodeId, Role, Roster};
 use crate::name::{AppName, Port};
 use crate::outlier::Findings;
-use crate::pass::Pass;
+use crate::pass::{Pass, PassDigest};
+use crate::tunnel::LocalApps;
 
 /// The settings in `[lb]` that decide how offers become pools. A reload replaces them as a whole.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolSettings {
     /// The claims that backends may make.
     pub allow: Allow,
+    /// The networks in which requests may travel in clear text (`lb.direct`).
+    pub direct: Vec<IpNet>,
     /// The default load balancing policy.
     pub policy: PolicyName,
     /// Whether port 80 redirects to HTTPS at all (`lb.https-redirect`).
@@ -95,7 +105,7 @@ pub struct PoolSettings {
 
 impl Default for PoolSettings {
     fn default() -> Self {
-        Self { allow: Allow::default(), policy: PolicyName::default(), https_redirect: true, can_hold: true }
+        Self { allow: Allow::default(), direct: PRIVATE_NETWORKS.to_vec(), policy: PolicyName::default(), https_redirect: true, can_hold: true }
     }
 }
 
@@ -110,6 +120,12 @@ pub struct PoolInputs {
     pub machine: Machine,
     /// The endpoints to which this balancer cannot connect. They get requests only as a last resort.
     pub connect_failures: Arc<ConnectFailures>,
+    /// The nodes that have a tunnel to this balancer.
+    pub tunnels: Arc<HashSet<PassDigest>>,
+    /// The tunnelled endpoints whose port also accepts connections at their node's address.
+    pub open_ports: Arc<HashSet<EndpointKey>>,
+    /// The addresses of this balancer's own applications.
+    pub local_apps: Arc<LocalApps>,
     /// The result of outlier detection.
     pub findings: Arc<Findings>,
     /// The hosts that get automatic HTTPS on port 443.
@@ -259,7 +275,11 @@ pub struct Pools {
     pub clients_revision: u64,
     /// All endpoints that members offer, also those that drain and those of nodes that are down.
     pub endpoints: HashMap<EndpointKey, Endpoint>,
-    /// Earlier loads of endpoints whose node was gone or down, as long as they have open connections.
+    /// The address in the key of each endpoint, by node, application and offered port: see [`Pools::address_of`].
+    pub addresses: Addresses,
+    /// The tunnelled endpoints that strangers can also reach at their node's address, sorted.
+    pub exposed: Vec<EndpointKey>,
+    /// Earlier loads of endpoints whose node was gone or down, or whose path has changed, as long as they have open connections.
     pub former_loads: HashMap<EndpointKey, Vec<Arc<Load>>>,
     /// The applications from service discovery, whose backends run no scrimp.
     pub listed: Arc<Vec<ListedApp>>,
@@ -282,6 +302,13 @@ impl Pools {
             return false;
         };
         (from.redirects(host) || to.redirects(host)) && matches!(to.route(host, target), Ok(Some(_)))
+    }
+
+    /// Returns the address in the key of the endpoint at which `member` offers `app`. It may be an alias.
+    #[must_use]
+    pub fn address_of(&self, member: &Member, app: &App) -> SocketAddr {
+        let known = self.addresses.get(&(member.id, app.name.clone(), app.port));
+        known.copied().unwrap_or_else(|| SocketAddr::new(member.address.ip(), app.port.get()))
     }
 
     /// Whether a backend's health is [`BackendHealth::Busy`].
@@ -326,7 +353,10 @@ impl Pools {
         let own_address = roster.this_node().map(|me| me.address.ip());
         let mut local_ports = local_ports::find(&self.local_ports, roster, &map, now);
         let endpoints = Endpoints::new(&self.endpoints, &inputs.connect_failures, now);
+        let members = offers::members(roster);
         let mut offers = Offers {
+            paths: Paths::new(self, inputs, roster.this_node(), &members),
+            addresses: Addresses::new(),
             allow: &inputs.settings.allow,
             can_hold: inputs.settings.can_hold,
             map,
@@ -335,7 +365,7 @@ impl Pools {
             refused: Vec::new(),
             balancers: roster.active(Role::Balancer),
         };
-        offers.add_all(roster);
+        offers.add_all(&members);
         offers.add_listed(&inputs.listed, roster.me);
         let mut assignment = Assignment::new(self, &offers.claims, inputs, offers.refused, now);
         let (hosts, https_redirect) = (&inputs.secure_hosts, inputs.settings.https_redirect);
@@ -350,7 +380,11 @@ impl Pools {
         refused.sort();
         refused.dedup();
         let (endpoints, recheck_at) = offers.endpoints.finish();
-        let former_loads = self.former_loads(&endpoints);
+        let former_loads = self.former_loads(&endpoints, &offers.addresses);
+        let is_public =
+            |key: &&EndpointKey| endpoints.get(*key).is_some_and(|one| one.path == Path::Tunnel { is_public: true });
+        let mut exposed: Vec<EndpointKey> = inputs.open_ports.iter().filter(is_public).cloned().collect();
+        exposed.sort();
         let route_ends = routes.iter().filter_map(|route| route.ends_at);
         let times = local_ports.values().filter_map(LocalApp::free_at).chain(route_ends);
         let recheck_at = times.chain(recheck_at).chain(grows_at).min();
@@ -364,6 +398,8 @@ impl Pools {
             local_ports,
             own_address,
             endpoints,
+            addresses: offers.addresses,
+            exposed,
             former_loads,
             listed,
             findings: Arc::clone(&inputs.findings),
@@ -373,11 +409,17 @@ impl Pools {
     }
 
     /// Returns the loads that `next` has not, and that still have open connections.
-    fn former_loads(&self, next: &HashMap<EndpointKey, Endpoint>) -> HashMap<EndpointKey, Vec<Arc<Load>>> {
+    /// They follow an endpoint that has moved to another path, so that its drain finds them.
+    fn former_loads(&self, next: &HashMap<EndpointKey, Endpoint>, addresses: &Addresses) -> HashMap<EndpointKey, Vec<Arc<Load>>> {
         let mut all = self.former_loads.clone();
         for (key, Endpoint { load, .. }) in &self.endpoints {
             if !next.get(key).is_some_and(|next| Arc::ptr_eq(&next.load, load)) {
                 all.entry(key.clone()).or_default().push(Arc::clone(load));
+            }
+        }
+        for (old, new) in self.moves(addresses) {
+            if let Some(loads) = all.remove(&old) {
+                all.entry(new).or_default().extend(loads);
             }
         }
         all.retain(|_, loads| {
@@ -385,6 +427,14 @@ impl Pools {
             !loads.is_empty()
         });
         all
+    }
+
+    /// Returns the old and the new key of each endpoint that has another address in `next`.
+    fn moves<'a>(&'a self, next: &'a Addresses) -> impl Iterator<Item = (EndpointKey, EndpointKey)> + 'a {
+        self.addresses.iter().filter_map(|(offer @ (_, app, _), old)| {
+            let new = next.get(offer).filter(|new| *new != old)?;
+            Some(((app.clone(), *old), (app.clone(), *new)))
+        })
     }
 
     /// Returns the number of open requests and connections at each endpoint, also of those from before its node was gone for
@@ -416,14 +466,16 @@ impl Pools {
         })
     }
 
-    /// Returns the applications to which this balancer cannot connect, sorted.
+    /// Returns the applications to which this balancer cannot connect, sorted. A missing tunnel does not count.
     #[must_use]
     pub fn unreachable(&self) -> Vec<Unreachable> {
         let Some(from) = self.own_address else { return Vec::new() };
         let unreachable = |((app, address), endpoint): (&EndpointKey, &Endpoint)| match endpoint.condition.reason {
+            HealthReason::CannotConnect { failure: ConnectFailure::NoTunnel, .. } => None,
             HealthReason::CannotConnect { failure, .. } if endpoint.condition.app_state == AppState::Ready => {
                 let (node, node_name) = (endpoint.node, endpoint.node_name.clone());
-                Some(Unreachable { app: app.clone(), address: *address, node, node_name, failure, from })
+                let (address, is_tunnelled) = (endpoint.shown_address(*address), endpoint.tunnel.is_some());
+                Some(Unreachable { app: app.clone(), address, is_tunnelled, node, node_name, failure, from })
             }
             _ => None,
         };
@@ -435,6 +487,14 @@ impl Pools {
     /// Publishes the conditions of the backends in `next` to their open requests. Cancels [`Load::removed`] of each
     /// load that `next` does not have: its endpoint is gone, or its node went down.
     pub fn update_loads(&self, next: &Self) {
+        for (old, new) in self.moves(&next.addresses) {
+            let is_blocked = next.endpoints.get(&new).is_some_and(|new| new.path == Path::Blocked);
+            // The firewall may have cut the open connections too. Their requests fail over if they can.
+            if let Some(Endpoint { condition, load, .. }) = self.endpoints.get(&old).filter(|_| is_blocked) {
+                let reason = HealthReason::CannotConnect { failure: ConnectFailure::Blocked, is_serving: false };
+                load.set_condition(&Condition { reason, ..*condition });
+            }
+        }
         for (key, Endpoint { load, .. }) in &self.endpoints {
             let new = next.endpoints.get(key);
             if !new.is_some_and(|new| Arc::ptr_eq(&new.load, load)) {

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use crate::app::Protocol;
@@ -13,6 +13,18 @@ use crate::pass::PassDigest;
 /// machines, so a balancer beside the application does not keep a needed port closed for it.
 pub const SOCKET_PORT: Port = Port::new(1).unwrap();
 
+/// The first two bytes of each alias. An alias is a loopback address that stands for a [`TunnelTarget`].
+pub const ALIAS_PREFIX: [u8; 2] = [127, 77];
+/// The port of each alias.
+pub const ALIAS_PORT: u16 = 7376;
+
+/// Whether an address is in the range of aliases.
+#[must_use]
+pub fn is_alias(address: SocketAddr) -> bool {
+    let has_prefix = matches!(address.ip().to_canonical(), IpAddr::V4(ip) if ip.octets().starts_with(&ALIAS_PREFIX));
+    has_prefix && address.port() == ALIAS_PORT
+}
+
 /// An application that a balancer reaches through the tunnel.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct TunnelTarget {
@@ -22,7 +34,8 @@ pub struct TunnelTarget {
     pub app: AppName,
     /// The port in the offer. It tells two programs of one application apart during a restart.
     pub port: Port,
-    /// The node's address, for messages and for the name in the application's certificate. Nothing connects to it.
+    /// The node's IP address with `port`, for messages and for the name in the application's certificate. No request goes
+    /// there.
     pub node_address: SocketAddr,
 }
 

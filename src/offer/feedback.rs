@@ -107,7 +107,7 @@ impl Feedback {
             if endpoints.iter().all(|endpoint| is_in_effect(endpoint, pools)) {
                 let since = last.get(&member.id).filter(|(last, _)| last == offer).map_or(now, |(_, since)| *since);
                 self.in_effect_since.insert(member.id, (Arc::clone(offer), since));
-                open = self.count_elsewhere(member, &draining).filter(|_| now - since >= SETTLE);
+                open = self.count_elsewhere(member, &draining, pools).filter(|_| now - since >= SETTLE);
                 open = open.map(|elsewhere| elsewhere + self.count_open(member, &draining, pools, now));
             }
             // A backend that still serves can get long requests at any time.
@@ -117,10 +117,10 @@ impl Feedback {
         (all, is_waiting)
     }
 
-    fn count_elsewhere(&self, member: &Member, apps: &[&App]) -> Option<u32> {
+    fn count_elsewhere(&self, member: &Member, apps: &[&App], pools: &Pools) -> Option<u32> {
         let elsewhere = self.elsewhere.get();
         let open = elsewhere.as_ref()?;
-        Some(apps.iter().filter_map(|app| open.get(&address(member, app))).sum())
+        Some(apps.iter().filter_map(|app| open.get(&pools.address_of(member, app))).sum())
     }
 
     fn count_open(&self, member: &Member, apps: &[&App], pools: &Pools, now: Instant) -> u32 {
@@ -128,7 +128,7 @@ impl Feedback {
             return program.count_old_workers();
         }
         let count = |((name, at), load): (&EndpointKey, &Arc<Load>)| {
-            let app = apps.iter().find(|app| app.name == *name && address(member, app) == *at)?;
+            let app = apps.iter().find(|app| app.name == *name && pools.address_of(member, app) == *at)?;
             // UDP flows are not told apart: all get the grace period.
             let has_flows =
                 |drain: &Drain| app.protocol == Protocol::Udp && now < drain.since + app.settings.drain_grace();
@@ -141,7 +141,7 @@ impl Feedback {
 
 /// Returns the endpoints of applications of a member, without those that this balancer refuses.
 fn endpoints<'a>(member: &Member, apps: &[&App], pools: &'a Pools) -> Vec<&'a Endpoint> {
-    apps.iter().filter_map(|app| pools.endpoints.get(&(app.name.clone(), address(member, app)))).collect()
+    apps.iter().filter_map(|app| pools.endpoints.get(&(app.name.clone(), pools.address_of(member, app)))).collect()
 }
 
 /// Whether the proxy or the generated file does what this step of a drain demands. Only in the first steps may the last
@@ -151,11 +151,6 @@ fn is_in_effect(endpoint: &Endpoint, pools: &Pools) -> bool {
     let is_serving = is_last(pools.drain_of(endpoint));
     let may_serve = matches!(endpoint.condition.app_state, AppState::Finishing | AppState::Pausing);
     endpoint.load.is_unready() && is_last(endpoint.load.drain()) == is_serving && (may_serve || !is_serving)
-}
-
-/// Returns the address at which a member serves an application.
-fn address(member: &Member, app: &App) -> SocketAddr {
-    SocketAddr::new(member.address.ip(), app.port.get())
 }
 
 /// Counts what this process and older ones have open, for the process that has replaced it.

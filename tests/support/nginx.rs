@@ -90,7 +90,10 @@ pub fn pools_with(members: Vec<Member>, policy: PolicyName) -> Pools {
 pub fn pools_by(members: Vec<Member>, inputs: &PoolInputs) -> Pools {
     let members = std::iter::once(balancer()).chain(members).collect();
     let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members };
-    Pools::default().next(&roster, inputs, Instant::now())
+    // These members have no tunnel.
+    let mut inputs = inputs.clone();
+    inputs.settings.direct = ["0.0.0.0/0", "::/0"].map(|network| network.parse().unwrap()).into();
+    Pools::default().next(&roster, &inputs, Instant::now())
 }
 
 // ---- the generator --------------------------------------------------------------------------------------------------

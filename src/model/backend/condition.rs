@@ -91,6 +91,10 @@ pub enum ConnectFailure {
     Forbidden,
     /// The connection opens, but the application answers nothing while requests wait for it.
     Silent,
+    /// The direct connect fails, but one through the tunnel succeeds.
+    Blocked,
+    /// The application needs the tunnel, and its node has none to this balancer.
+    NoTunnel,
 }
 
 impl Condition {
@@ -161,6 +165,9 @@ impl HealthReason {
             Self::NoAnswer => Some("it does not answer this balancer's probes"),
             Self::NodeDown => Some("its node is down"),
             Self::CannotConnect { failure: ConnectFailure::Silent, .. } => Some("it does not answer this balancer"),
+            Self::CannotConnect { failure: ConnectFailure::NoTunnel, .. } => {
+                Some("its node has no tunnel to this balancer")
+            }
             Self::CannotConnect { .. } => Some("this balancer cannot connect to it"),
         }
     }
@@ -198,6 +205,8 @@ impl ConnectFailure {
                 format!("unreachable: a firewall rejects the port, or a route is missing: allow TCP {port} from {from}")
             }
             Self::Forbidden => format!("forbidden by the firewall of {from}: allow outgoing TCP to {to}"),
+            Self::Blocked => format!("a firewall blocks the port: allow TCP {port} from {from}"),
+            Self::NoTunnel => format!("its node has no tunnel to {from}"),
             Self::Silent => {
                 "the connection opens, but the application answers nothing: is it busy, stopped or stuck?".to_owned()
             }

@@ -12,6 +12,7 @@ use super::Refused;
 use crate::app::{App, IpProtocol};
 use crate::member::{Member, MemberState, NodeId, Role, Roster};
 use crate::name::{AppName, Port};
+use crate::tunnel::{ALIAS_PORT, is_alias};
 
 /// The machine of a balancer.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -60,7 +61,7 @@ pub(super) struct ClusterMap<'a> {
     machine: &'a Machine,
     /// Addresses of all balancers.
     balancers: HashSet<IpAddr>,
-    /// Gossip addresses of all members.
+    /// Gossip addresses of all members that are not behind NAT.
     gossip: HashSet<SocketAddr>,
 }
 
@@ -69,7 +70,7 @@ impl<'a> ClusterMap<'a> {
         let ip = |member: &Member| plain(member.address.ip());
         // A balancer that is down may come back at any time. One that has left is not expected.
         let is_balancer = |member: &&Member| member.role == Some(Role::Balancer) && member.state != MemberState::Left;
-        let active = roster.members.iter().filter(|member| member.state.is_active());
+        let active = roster.members.iter().filter(|member| member.state.is_active() && !member.is_behind_nat);
         Self {
             me: roster.this_node().map(ip),
             machine,
@@ -100,8 +101,13 @@ impl<'a> ClusterMap<'a> {
             return refuse(format!("{ip} is a loopback address, which leads each machine to itself"), ADVERTISE);
         }
         let port = (app.port, app.protocol.transport().ip_protocol());
-        if self.gossip.contains(&address) || (self.machine.ports.contains(&port) && self.is_here(ip)) {
+        let is_scrimp = self.gossip.contains(&address) || (self.machine.ports.contains(&port) && self.is_here(ip));
+        // Behind a router, the application's port is not that of `ip`.
+        if is_scrimp && !member.is_behind_nat {
             return refuse(format!("{address} is a port of scrimp itself, for gossip or the admin API"), NAME_PORT);
+        }
+        if is_alias(address) || app.listen.get() == ALIAS_PORT {
+            return refuse(format!("port {ALIAS_PORT} is reserved for the tunnel"), CHOOSE_OWN_PORT);
         }
         if app.port == app.listen && self.balancers.contains(&ip) {
             let reason = format!("{ip} is a balancer too, whose listen port {} is the application's own", app.listen);
@@ -121,6 +127,9 @@ impl<'a> ClusterMap<'a> {
         let port = (app.port, app.protocol.transport().ip_protocol());
         let reason = match forbidden(ip) {
             Some(kind) => format!("{ip} {kind}"),
+            None if is_alias(SocketAddr::new(ip, app.port.get())) || app.listen.get() == ALIAS_PORT => {
+                format!("port {ALIAS_PORT} is reserved for the tunnel")
+            }
             None if is_own && self.machine.ports.contains(&port) => {
                 format!("{ip}:{} is a port of scrimp itself", app.port)
             }

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::paths::{Path, Way};
 use crate::app::{App, AppSettings, AppState, Protocol};
 use crate::backend::{AppLoad, BackendHealth, Condition, ConnectFailure, HealthReason, Load};
 use crate::member::{Member, NodeId};
@@ -33,6 +34,8 @@ pub struct Endpoint {
     pub node_name: NodeName,
     /// The application behind its address if that is an alias for the tunnel. `None` on the direct path.
     pub tunnel: Option<Arc<TunnelTarget>>,
+    /// The kind of path to it.
+    pub path: Path,
     /// The protocol that the application speaks.
     pub protocol: Protocol,
     /// The settings that its backend offers.
@@ -47,6 +50,18 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
+    /// Returns the address that people see: that of the node if `address`, the one in its key, is an alias.
+    #[must_use]
+    pub fn shown_address(&self, address: SocketAddr) -> SocketAddr {
+        self.tunnel.as_ref().map_or(address, |target| target.node_address)
+    }
+
+    /// Whether it needs the tunnel, and its node answers but has none.
+    #[must_use]
+    pub fn lacks_tunnel(&self) -> bool {
+        matches!(self.condition.reason, HealthReason::CannotConnect { failure: ConnectFailure::NoTunnel, .. })
+    }
+
     /// Whether it is suspected or down. A busy backend is still there.
     pub(super) fn seems_gone(&self) -> bool {
         matches!(self.condition.health(), BackendHealth::Suspected | BackendHealth::Down)
@@ -58,8 +73,10 @@ impl Endpoint {
 pub struct Unreachable {
     /// The application.
     pub app: AppName,
-    /// The address at which balancers connect to it.
+    /// Its address, never an alias.
     pub address: SocketAddr,
+    /// Whether the connect through the tunnel fails.
+    pub is_tunnelled: bool,
     /// The node that offers it.
     pub node: NodeId,
     /// The node's name.
@@ -74,7 +91,15 @@ impl Unreachable {
     /// Returns the error, its likely cause and the remedy.
     #[must_use]
     pub fn reason(&self) -> String {
-        self.failure.explain(self.from, self.address)
+        match self.failure {
+            ConnectFailure::Refused if self.is_tunnelled => {
+                "connection refused at the other end of the tunnel: does it run?".to_owned()
+            }
+            ConnectFailure::NoAnswer if self.is_tunnelled => {
+                "no answer through the tunnel: is its machine or its line overloaded?".to_owned()
+            }
+            failure => failure.explain(self.from, self.address),
+        }
     }
 }
 
@@ -108,9 +133,9 @@ impl<'a> Endpoints<'a> {
     }
 
     /// Judges an endpoint of `member` by gossip, probes, and the time since its backend last sent data.
-    pub(super) fn judge(&mut self, member: &Member, key: &EndpointKey) -> HealthReason {
+    pub(super) fn judge(&mut self, member: &Member, key: &EndpointKey, lacks_tunnel: bool) -> HealthReason {
         let reason = HealthReason::of(member);
-        let failure = self.connect_failures.get(key).copied();
+        let failure = if lacks_tunnel { Some(ConnectFailure::NoTunnel) } else { self.connect_failures.get(key).copied() };
         match (reason.health(), failure) {
             (BackendHealth::Healthy, None) => reason,
             // The backend has answered since the probe.
@@ -140,13 +165,14 @@ impl<'a> Endpoints<'a> {
     /// can have the same address: returns `None` if a healthier one was added before.
     pub(super) fn add(
         &mut self,
-        key: EndpointKey,
+        way: &Way,
         member: &Member,
         node_name: &NodeName,
         app: &App,
         reason: HealthReason,
         app_state: AppState,
     ) -> Option<(Arc<Load>, Instant)> {
+        let key = (app.name.clone(), way.address);
         let last = self.last.get(&key);
         if let Some(Endpoint { condition, load, .. }) = self.next.get_mut(&key) {
             if condition.health() != reason.health() {
@@ -174,7 +200,8 @@ impl<'a> Endpoints<'a> {
         let endpoint = Endpoint {
             node: member.id,
             node_name: node_name.clone(),
-            tunnel: None,
+            tunnel: way.tunnel.clone(),
+            path: way.path.clone(),
             protocol: app.protocol,
             settings: Arc::clone(&app.settings),
             condition,
@@ -209,6 +236,7 @@ impl Endpoint {
             node: NodeId(1),
             node_name,
             tunnel: None,
+            path: Path::Direct { fallback: None },
             protocol: Protocol::Http,
             settings: Arc::default(),
             condition,

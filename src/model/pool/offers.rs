@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use super::claims::{Claim, Claims, ReadyBackend, RouteKey};
-use super::destination::{self, ClusterMap, Destination, Refusal};
+use super::destination::{self, ClusterMap, Refusal};
 use super::endpoint::Endpoints;
+use super::paths::{Addresses, Paths, Way};
 use super::{Allow, ListedApp, ListedBackend, Refused};
 use crate::app::{App, AppSettings, AppState, RawField};
 use crate::backend::{Backend, BackendHealth, ConnectFailure, FULL_SHARE, HealthReason, Load};
@@ -15,6 +16,9 @@ use crate::name::{DomainPattern, NodeName, PathPrefix};
 
 /// Remedy for an application with an unknown required setting.
 const UPGRADE: &str = "upgrade scrimp on the balancer, or remove the newer setting from the application";
+/// Remedy for an application that the pass of its node does not allow.
+const INVITE: &str = "change the application's domains, or run `scrimp invite --domain DOMAIN` on a balancer and its line \
+                      with `--renew` on that node";
 
 /// Collects the offers of all members.
 pub(super) struct Offers<'a> {
@@ -22,6 +26,8 @@ pub(super) struct Offers<'a> {
     /// See [`PoolSettings::can_hold`](super::PoolSettings::can_hold).
     pub(super) can_hold: bool,
     pub(super) map: ClusterMap<'a>,
+    pub(super) paths: Paths<'a>,
+    pub(super) addresses: Addresses,
     pub(super) endpoints: Endpoints<'a>,
     /// The applications that claim each route.
     pub(super) claims: BTreeMap<RouteKey, Claims>,
@@ -31,9 +37,9 @@ pub(super) struct Offers<'a> {
 }
 
 impl Offers<'_> {
-    /// Adds the offers of all members of `roster` that count.
-    pub(super) fn add_all(&mut self, roster: &Roster) {
-        for member in members(roster) {
+    /// Adds the offers of the result of [`members`].
+    pub(super) fn add_all(&mut self, members: &[&Member]) {
+        for member in members {
             if let (Some(name), Some(offer)) = (&member.name, &member.offer) {
                 offer.apps.iter().for_each(|(app, state)| self.add_app(member, name, app, *state, Some(self.allow), 0));
             }
@@ -66,20 +72,18 @@ impl Offers<'_> {
         allow: Option<&Allow>,
         priority: u16,
     ) {
-        let destination = match allow {
-            Some(_) => self.map.destination(member, app),
-            None => self.map.listed_destination(member, app),
-        };
-        let destination = match destination {
-            Ok(destination) => destination,
+        let way = match self.way(member, node_name, app, allow.is_none()) {
+            Ok(Some(way)) => way,
+            Ok(None) => return,
             Err(refusal) => return self.refuse(member, app, HealthReason::of(member), refusal),
         };
+        let lacks_tunnel = way.tunnel.as_ref().is_some_and(|target| !self.paths.has_tunnel(target));
         let ip = destination::plain(member.address.ip());
-        let key = (app.name.clone(), destination.address());
+        let key = (app.name.clone(), way.address);
         let reason = match HealthReason::of(member) {
             // The health check of a listed backend counts more than its responses, which may be errors.
             reason if allow.is_none() && reason.health() != BackendHealth::Healthy => reason,
-            _ => self.endpoints.judge(member, &key),
+            _ => self.endpoints.judge(member, &key, lacks_tunnel),
         };
         let (state, reason) = match (state, reason) {
             // The application's own machine cannot connect either. So the cause is a full listen queue, not a firewall.
@@ -102,7 +106,10 @@ impl Offers<'_> {
                 self.refuse(member, app, reason, Refusal { reason: text, remedy: UPGRADE });
                 None
             }
-            None => self.endpoints.add(key, member, node_name, app, reason, state),
+            None => {
+                self.addresses.insert((member.id, app.name.clone(), app.port), way.address);
+                self.endpoints.add(&way, member, node_name, app, reason, state)
+            }
         };
         let may_serve = match state {
             AppState::Ready | AppState::Busy | AppState::Finishing => true,
@@ -111,7 +118,7 @@ impl Offers<'_> {
         };
         let ready = added.filter(|_| may_serve).map(|(load, since)| {
             let limits = app.settings.limits.share(self.balancers);
-            let backend = Backend { priority, limits, ..backend(member, node_name, app, destination, load) };
+            let backend = Backend { priority, limits, ..backend(member, node_name, app, &way, load) };
             let backend = Arc::new(backend);
             ReadyBackend { health: reason.health(), since, backend }
         });
@@ -129,6 +136,15 @@ impl Offers<'_> {
             let backends = if state.is_draining() { &mut claim.draining } else { &mut claim.ready };
             backends.extend(ready.clone());
         }
+    }
+
+    /// Validates an application's address and domains, and chooses its path. Returns `None` if it has no path yet.
+    fn way(&mut self, member: &Member, name: &NodeName, app: &App, is_listed: bool) -> Result<Option<Way>, Refusal> {
+        if is_listed {
+            return Ok(Some(self.paths.listed(&self.map, app, self.map.listed_destination(member, app)?)));
+        }
+        check_domains(member, app)?;
+        Ok(self.paths.choose(&self.map, (member, name), app, self.map.destination(member, app)?))
     }
 
     fn claim(&mut self, app: &App, host: Option<DomainPattern>, path: PathPrefix) -> &mut Claim {
@@ -150,11 +166,25 @@ impl Offers<'_> {
     }
 }
 
+/// Refuses an application unless the pass of its node allows all of its domains. One without domains would get the
+/// clients of any domain.
+fn check_domains(member: &Member, app: &App) -> Result<(), Refusal> {
+    let Some(allowed) = member.pass.as_ref().and_then(|pass| pass.domains.as_ref()) else { return Ok(()) };
+    let claim = match app.domains.iter().find(|domain| !allowed.iter().any(|allowed| allowed.covers(domain))) {
+        Some(domain) => domain.to_string(),
+        None if app.domains.is_empty() || !app.has_domains() => "an application without a domain".to_owned(),
+        None => return Ok(()),
+    };
+    let allowed: Vec<String> = allowed.iter().map(ToString::to_string).collect();
+    let reason = format!("its node was invited only for {}, not for {claim}", allowed.join(", "));
+    Err(Refusal { reason, remedy: INVITE })
+}
+
 /// Returns the members whose offers count, the healthiest first: of two runs at one address, that one decides.
 ///
 /// The routes of a node that went down stay, so that clients are told to try again, or are even served. They end when a
 /// node with the same name is there, perhaps with another offer, or has left since.
-fn members(roster: &Roster) -> Vec<&Member> {
+pub(super) fn members(roster: &Roster) -> Vec<&Member> {
     let health = |member: &Member| HealthReason::of(member).health();
     let (left, mut members): (Vec<&Member>, Vec<&Member>) =
         roster.members.iter().partition(|member| member.state == MemberState::Left);
@@ -178,7 +208,7 @@ fn members(roster: &Roster) -> Vec<&Member> {
     members
 }
 
-fn backend(member: &Member, node_name: &NodeName, app: &App, destination: Destination, load: Arc<Load>) -> Backend {
+fn backend(member: &Member, node_name: &NodeName, app: &App, way: &Way, load: Arc<Load>) -> Backend {
     let exact = |domain: &DomainPattern| match domain {
         DomainPattern::Exact(name) => Some(name.clone()),
         DomainPattern::Wildcard(_) => None,
@@ -187,10 +217,10 @@ fn backend(member: &Member, node_name: &NodeName, app: &App, destination: Destin
         app: app.name.clone(),
         node: member.id,
         node_name: node_name.clone(),
-        address: destination.address(),
+        address: way.address,
         protocol: app.protocol,
         domain: app.domains.iter().find_map(exact).filter(|_| app.protocol.is_tls()),
-        tunnel: None,
+        tunnel: way.tunnel.clone(),
         has_domains: !app.domains.is_empty(),
         settings: Arc::clone(&app.settings),
         limits: app.settings.limits,

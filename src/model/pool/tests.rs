@@ -3,6 +3,7 @@
 mod access;
 mod endpoints;
 mod outliers;
+mod paths;
 mod refusals;
 mod routes;
 
@@ -11,9 +12,9 @@ use std::time::{Duration, SystemTime};
 
 use super::*;
 use crate::app::{App, AppState, Offer, Protocol};
-use crate::backend::ConnectFailure;
 use crate::member::{Member, MemberState, Reach, Role};
 use crate::name::Weight;
+use crate::pass::{IssuedName, Origin, Pass};
 
 /// One member of a roster. [`node`] fills in defaults.
 #[derive(Clone)]
@@ -25,6 +26,9 @@ struct Node {
     state: MemberState,
     reach: Reach,
     since: u64,
+    is_behind_nat: bool,
+    /// The domains in its pass.
+    domains: Option<&'static [&'static str]>,
     apps: Vec<(App, AppState)>,
 }
 
@@ -37,6 +41,8 @@ fn node(id: u8, apps: &[App]) -> Node {
         state: MemberState::Alive,
         reach: Reach::Unknown,
         since: 0,
+        is_behind_nat: false,
+        domains: None,
         apps: apps.iter().map(|app| (app.clone(), AppState::Ready)).collect(),
     }
 }
@@ -53,9 +59,19 @@ impl Node {
             reach: self.reach,
             is_stopping: false,
             deploys: Default::default(),
-            pass: None,
-            is_behind_nat: false,
+            pass: Some(Arc::new(self.pass())),
+            is_behind_nat: self.is_behind_nat,
             offer: Some(Arc::new(Offer { apps: self.apps.clone() })),
+        }
+    }
+
+    /// Two runs of a node have the same name and address, and so the same pass.
+    fn pass(&self) -> Pass {
+        Pass {
+            id: crate::document::digest_of(self.ip.to_string().as_bytes()),
+            node: IssuedName { name: self.name.parse().unwrap(), generation: 0 },
+            origin: Origin::Invitation,
+            domains: self.domains.map(|all| all.iter().map(|domain| domain.parse().unwrap()).collect()),
         }
     }
 

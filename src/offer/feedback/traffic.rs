@@ -5,7 +5,6 @@
 //! covers the last 5 to 10 s. With fewer, it goes further back. This module does no I/O.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -105,9 +104,8 @@ impl RecentTraffic {
     /// Returns the traffic of the applications that `member` watches.
     pub(super) fn report(&self, member: &Member, pools: &Pools) -> Vec<TakeoverTraffic> {
         let endpoint = |port: Port| {
-            let address = SocketAddr::new(member.address.ip(), port.get());
             let mut apps = member.offer.iter().flat_map(|offer| &offer.apps).filter(|(app, _)| app.port == port);
-            apps.find_map(|(app, _)| pools.endpoints.get_key_value(&(app.name.clone(), address)))
+            apps.find_map(|(app, _)| pools.endpoints.get_key_value(&(app.name.clone(), pools.address_of(member, app))))
         };
         let traffic = |takeover: &Takeover| {
             let (old, new) = (endpoint(takeover.old), endpoint(takeover.new));

@@ -1,0 +1,167 @@
+//! Chooses the path to each application: direct, in clear text, or through the tunnel.
+//!
+//! The path is direct only if all of this holds:
+//!
+//! - The gossip addresses of the balancer and of the backend are in `lb.direct`.
+//! - The backend is not behind NAT, and the application listens at its address.
+//! - No probe has found that the direct connect fails while the tunnel works.
+//!
+//! A failing tunnel never makes a path direct. Listed backends have no tunnel. A balancer needs none for its own
+//! applications, except for a Unix socket and for TCP and UDP at a loopback address. Such programs may trust a client
+//! at 127.0.0.1, and the tunnel connects from 127.0.0.2.
+
+use std::collections::{HashMap, HashSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use super::alias::Aliases;
+use super::destination::{ClusterMap, Destination};
+use super::{PoolInputs, Pools};
+use crate::app::{App, PRIVATE_NETWORKS, Protocol, Transport};
+use crate::backend::ConnectFailure;
+use crate::member::{Member, NodeId};
+use crate::name::{AppName, NodeName, Port};
+use crate::pass::PassDigest;
+use crate::tunnel::{LocalAddress, TunnelTarget};
+
+/// The kind of path to an endpoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Path {
+    /// The balancer connects to the application.
+    Direct {
+        /// The tunnel to try if that fails. `None` while the node has no tunnel.
+        fallback: Option<Arc<TunnelTarget>>,
+    },
+    /// Like `Direct`, to a listed backend outside of `lb.direct` that speaks no TLS.
+    Unencrypted,
+    /// The tunnel, until a direct connect succeeds again. Most likely a firewall blocks the port.
+    Blocked,
+    /// The tunnel, because the direct path is not allowed or not possible.
+    Tunnel {
+        /// Whether the application would be open to the internet if it answered at its node's address.
+        is_public: bool,
+    },
+}
+
+/// The address of each offered application that has an endpoint.
+pub type Addresses = HashMap<(NodeId, AppName, Port), SocketAddr>;
+
+/// The way to one application.
+pub(super) struct Way {
+    /// The application's address, or its alias.
+    pub(super) address: SocketAddr,
+    pub(super) tunnel: Option<Arc<TunnelTarget>>,
+    pub(super) path: Path,
+}
+
+/// Chooses the paths of the next pools.
+pub(super) struct Paths<'a> {
+    last: &'a Pools,
+    inputs: &'a PoolInputs,
+    me: Option<&'a Member>,
+    aliases: Aliases,
+    /// The nodes that had an endpoint with [`Path::Blocked`].
+    firewalled: HashSet<PassDigest>,
+}
+
+impl<'a> Paths<'a> {
+    /// `me` is this balancer, and `members` are those whose offers count.
+    pub(super) fn new(last: &'a Pools, inputs: &'a PoolInputs, me: Option<&'a Member>, members: &[&Member]) -> Self {
+        let nodes = members.iter().filter_map(|member| Some(member.pass.as_ref()?.digest())).collect();
+        let blocked = last.endpoints.values().filter(|endpoint| endpoint.path == Path::Blocked);
+        let firewalled = blocked.filter_map(|endpoint| Some(endpoint.tunnel.as_ref()?.node)).collect();
+        Self { last, inputs, me, aliases: Aliases::new(last, &nodes), firewalled }
+    }
+
+    /// Returns the way to an application of a member. Returns `None` if it needs the tunnel, and the member's pass is not
+    /// known yet or no alias is left.
+    pub(super) fn choose(
+        &mut self,
+        map: &ClusterMap<'_>,
+        (member, name): (&Member, &NodeName),
+        app: &App,
+        destination: Destination,
+    ) -> Option<Way> {
+        let address = destination.address();
+        let target = member.pass.as_ref().map(|pass| {
+            Arc::new(TunnelTarget { node: pass.digest(), app: app.name.clone(), port: app.port, node_address: address })
+        });
+        let path = if self.me.is_some_and(|me| me.id == member.id) {
+            if let Some(address) = self.own_address(member, app, address) {
+                return Some(Way { address, tunnel: None, path: Path::Direct { fallback: None } });
+            }
+            Path::Tunnel { is_public: false }
+        } else if !self.may_be_direct(member, app) {
+            // The port of a router may lead to another machine. A connect to this machine passes no firewall.
+            let can_test = !(member.is_behind_nat && app.settings.is_local_only || map.is_here(address.ip()));
+            Path::Tunnel { is_public: can_test && is_public(address.ip()) }
+        } else if target.as_ref().is_some_and(|target| self.is_blocked(target, app.protocol)) {
+            Path::Blocked
+        } else {
+            let fallback = target.filter(|target| self.has_tunnel(target));
+            return Some(Way { address, tunnel: None, path: Path::Direct { fallback } });
+        };
+        let target = target?;
+        let balancer = self.me.and_then(|me| me.name.as_ref()).map_or("", NodeName::as_str);
+        Some(Way { address: self.aliases.assign(balancer, name, &target)?, tunnel: Some(target), path })
+    }
+
+    /// Returns the way to a backend from service discovery.
+    pub(super) fn listed(&self, map: &ClusterMap<'_>, app: &App, destination: Destination) -> Way {
+        let address = destination.address();
+        let ip = address.ip().to_canonical();
+        // The clients of a TCP application with a domain speak TLS themselves.
+        let has_tls = app.protocol.is_tls() || app.protocol == Protocol::Tcp && !app.domains.is_empty();
+        let is_safe = has_tls || ip.is_loopback() || map.is_here(ip) || self.allows_clear_text(ip);
+        Way { address, tunnel: None, path: if is_safe { Path::Direct { fallback: None } } else { Path::Unencrypted } }
+    }
+
+    /// Whether the node of `target` has a tunnel to this balancer.
+    pub(super) fn has_tunnel(&self, target: &TunnelTarget) -> bool {
+        self.inputs.tunnels.contains(&target.node)
+    }
+
+    /// Returns the address of an application of this balancer, or `None` if it needs the tunnel.
+    fn own_address(&self, me: &Member, app: &App, advertised: SocketAddr) -> Option<SocketAddr> {
+        if !app.settings.is_local_only && !me.is_behind_nat {
+            return Some(advertised);
+        }
+        match self.inputs.local_apps.get(&(app.name.clone(), app.port))? {
+            (_, LocalAddress::Ip(address)) => {
+                Some(*address).filter(|at| !at.ip().is_loopback() || app.protocol.transport() == Transport::Http)
+            }
+            (_, LocalAddress::Unix(_)) => None,
+        }
+    }
+
+    fn may_be_direct(&self, member: &Member, app: &App) -> bool {
+        let mut ends = self.me.into_iter().chain([member]);
+        ends.all(|end| self.allows_clear_text(end.address.ip())) && !member.is_behind_nat && !app.settings.is_local_only
+    }
+
+    fn allows_clear_text(&self, ip: IpAddr) -> bool {
+        self.inputs.settings.direct.iter().any(|network| network.contains(&ip.to_canonical()))
+    }
+
+    /// Whether only the tunnel reaches an application that could be direct. A new port of a node with a firewall counts as
+    /// blocked until it is probed, so that no request waits for it during a restart. UDP cannot be probed.
+    fn is_blocked(&self, target: &TunnelTarget, protocol: Protocol) -> bool {
+        let direct = (target.app.clone(), target.node_address);
+        let alias = self.aliases.get(target).map(|alias| (target.app.clone(), alias));
+        match alias.filter(|key| self.last.endpoints.get(key).is_some_and(|last| last.path == Path::Blocked)) {
+            _ if protocol == Protocol::Udp => false,
+            Some(key) => !self.inputs.open_ports.contains(&key),
+            None if self.last.endpoints.contains_key(&direct) => {
+                self.inputs.connect_failures.get(&direct) == Some(&ConnectFailure::Blocked)
+            }
+            None => self.firewalled.contains(&target.node),
+        }
+    }
+}
+
+/// Whether strangers can send packets to an address. Providers and VPNs keep 100.64.0.0/10 to themselves (RFC 6598).
+fn is_public(ip: IpAddr) -> bool {
+    let ip = ip.to_canonical();
+    let is_shared = matches!(ip, IpAddr::V4(ip) if matches!(ip.octets(), [100, 64..128, ..]));
+    !is_shared && !PRIVATE_NETWORKS.iter().any(|network| network.contains(&ip))
+}

@@ -1,0 +1,170 @@
+//! The choice between the direct path and the tunnel, aliases, and the domains of a pass.
+
+use super::*;
+use crate::tunnel::{LocalAddress, is_alias};
+
+fn web() -> App {
+    app("a", &["h.com"], "/")
+}
+
+fn local(mut app: App) -> App {
+    app.settings_mut().is_local_only = true;
+    app
+}
+
+fn at_home(id: u8, router: &str) -> Node {
+    Node { is_behind_nat: true, ..node(id, &[web()]).at(router) }
+}
+
+/// Returns inputs in which these nodes have a tunnel.
+fn connected(nodes: &[Node]) -> PoolInputs {
+    PoolInputs { tunnels: Arc::new(nodes.iter().map(|node| node.pass().digest()).collect()), ..PoolInputs::default() }
+}
+
+/// Returns the only endpoint with its key.
+fn only(pools: &Pools) -> (&EndpointKey, &Endpoint) {
+    assert_eq!(pools.endpoints.len(), 1);
+    pools.endpoints.iter().next().unwrap()
+}
+
+#[test]
+fn path_is_direct_only_within_lb_direct() {
+    let at = |ip| node(1, &[web()]).at(ip);
+    let [public, hidden] = [true, false].map(|is_public| Path::Tunnel { is_public });
+    let direct = Path::Direct { fallback: None };
+    for (lb, backend, networks, expected) in [
+        ("10.0.0.9", at("10.0.0.1"), None, &direct),
+        ("127.0.0.1", at("127.0.0.1"), None, &direct),
+        ("fd00::9", at("fd00::1"), None, &direct),
+        ("10.0.0.9", at("::ffff:10.0.0.1"), None, &direct),
+        ("10.0.0.9", at("203.0.113.1"), None, &public),
+        ("fd00::9", at("2001:db8::1"), None, &public),
+        ("203.0.113.9", at("10.0.0.1"), None, &hidden),
+        ("203.0.113.9", at("203.0.113.9"), None, &hidden),
+        ("100.64.0.9", at("100.64.0.1"), None, &hidden),
+        ("100.64.0.9", at("100.64.0.1"), Some("100.64.0.0/10"), &direct),
+        ("10.0.0.9", at("10.0.0.1"), Some(""), &hidden),
+        ("10.0.0.9", at_home(1, "10.0.0.1"), None, &hidden),
+        ("10.0.0.9", node(1, &[local(web())]), None, &hidden),
+        ("10.0.0.9", Node { apps: vec![(local(web()), AppState::Ready)], ..at_home(1, "203.0.113.1") }, None, &hidden),
+    ] {
+        let mut inputs = PoolInputs::default();
+        if let Some(networks) = networks {
+            inputs.settings.direct = networks.split_whitespace().map(|network| network.parse().unwrap()).collect();
+        }
+        let real = SocketAddr::new(backend.ip, 8080);
+        let pools = next_with(&Pools::default(), &[balancer(0, lb), backend], &inputs);
+        let ((_, address), endpoint) = only(&pools);
+        assert_eq!((&endpoint.path, endpoint.shown_address(*address)), (expected, real), "{lb} {real}");
+        // No node has a tunnel here, and that makes no path direct.
+        let is_tunnelled = *expected != direct;
+        assert_eq!([is_alias(*address), endpoint.lacks_tunnel()], [is_tunnelled; 2], "{lb} {real}");
+        assert_eq!(found(&pools, "h.com", "/").unwrap().backends[0].tunnel, endpoint.tunnel);
+    }
+}
+
+#[test]
+fn machines_with_one_address_have_their_own_endpoints() {
+    let twin = Node { name: "n1".into(), ..at_home(3, "203.0.113.2") };
+    let mut nodes = vec![at_home(1, "203.0.113.1"), at_home(2, "203.0.113.1"), twin];
+    let inputs = connected(&nodes);
+    let aliases = |pools: &Pools, nodes: &[Node]| -> Vec<SocketAddr> {
+        nodes.iter().map(|node| pools.address_of(&node.member(), &web())).collect()
+    };
+    let first = next_with(&Pools::default(), &nodes, &inputs);
+    assert_eq!((found(&first, "h.com", "/").unwrap().backends.len(), first.unhealthy()), (3, 0));
+    let before = aliases(&first, &nodes);
+    assert_eq!(aliases(&next_with(&Pools::default(), &nodes, &inputs), &nodes), before, "after a restart");
+    // The second node with this name does not get the alias of the first, in whatever order they come.
+    nodes.remove(0);
+    assert_eq!(aliases(&next_with(&first, &nodes, &inputs), &nodes), before[1..]);
+}
+
+#[test]
+fn thousands_of_endpoints_keep_distinct_aliases() {
+    let apps: Vec<App> = (0..100).map(|n| local(app(&format!("a{n}"), &[&format!("h{n}.com")], "/"))).collect();
+    let mut nodes: Vec<Node> = (1..=30).map(|id| node(id, &apps)).collect();
+    let first = pools(&nodes);
+    assert_eq!(first.endpoints.keys().map(|(_, alias)| alias).collect::<HashSet<_>>().len(), 3000);
+    nodes.reverse();
+    assert_eq!(next(&first, &nodes).addresses, first.addresses);
+}
+
+#[test]
+fn blocked_port_uses_the_tunnel_until_it_opens() {
+    let nodes = [node(1, &[web()])];
+    let inputs = connected(&nodes);
+    let direct = next_with(&Pools::default(), &nodes, &inputs);
+    assert!(matches!(only(&direct).1.path, Path::Direct { fallback: Some(_) }));
+    let lease = found(&direct, "h.com", "/").unwrap().pick(client(), &[]).unwrap();
+    let connect_failures = Arc::new(HashMap::from([(key(1), ConnectFailure::Blocked)]));
+    let blocked = next_with(&direct, &nodes, &PoolInputs { connect_failures, ..inputs.clone() });
+    direct.update_loads(&blocked);
+    let alias = only(&blocked).0.clone();
+    assert_eq!((&only(&blocked).1.path, blocked.unhealthy()), (&Path::Blocked, 0));
+    assert_eq!(lease.backend().load.health(), BackendHealth::Suspected);
+    assert!(blocked.open().any(|open| open == (&alias, 1)), "a drain still waits for the open request");
+    assert_eq!(only(&next(&blocked, &nodes)).1.path, Path::Blocked, "also without a tunnel");
+    let new_port = [node(1, &[App { port: port(8081), ..web() }])];
+    assert_eq!(only(&next_with(&blocked, &new_port, &inputs)).1.path, Path::Blocked);
+    let open = next_with(&blocked, &nodes, &PoolInputs { open_ports: Arc::new([alias].into()), ..inputs });
+    assert_eq!((only(&open).0, open.exposed.len()), (&key(1), 0));
+}
+
+#[test]
+fn own_application_needs_no_tunnel() {
+    let loopback = LocalAddress::Ip(([127, 0, 0, 1], 8080).into());
+    let socket = LocalAddress::Unix("/run/a.sock".into());
+    for (app, at, expected) in [
+        (web(), &loopback, Some("203.0.113.9:8080")),
+        (local(web()), &loopback, Some("127.0.0.1:8080")),
+        (local(web()), &socket, None),
+        (local(stream("a", Protocol::Tcp, 6379)), &loopback, None),
+    ] {
+        let local_apps = Arc::new(HashMap::from([((app.name.clone(), app.port), (app.protocol, at.clone()))]));
+        let me = Node { apps: vec![(app, AppState::Ready)], ..balancer(0, "203.0.113.9") };
+        let pools = next_with(&Pools::default(), &[me], &PoolInputs { local_apps, ..PoolInputs::default() });
+        let ((_, address), endpoint) = only(&pools);
+        assert_eq!(endpoint.tunnel.is_none().then(|| address.to_string()).as_deref(), expected);
+    }
+}
+
+#[test]
+fn pass_limits_the_domains_of_applications() {
+    let apps = [
+        app("good", &["a.com", "x.b.com", "*.y.b.com"], "/"),
+        app("mixed", &["z.b.com", "evil.com"], "/"),
+        app("wide", &["*.a.com"], "/"),
+        app("any", &[], "/"),
+        stream("udp", Protocol::Udp, 5000),
+    ];
+    let pools = pools(&[Node { domains: Some(&["a.com", "*.b.com"]), ..node(1, &apps) }]);
+    assert_eq!((only(&pools).0.0.as_str(), pools.routes.len()), ("good", 3));
+    let no_domain = "an application without a domain";
+    let expected = [("any", no_domain), ("mixed", "evil.com"), ("udp", no_domain), ("wide", "*.a.com")]
+        .map(|(app, claim)| format!("1 {app}: its node was invited only for a.com, *.b.com, not for {claim}"));
+    assert_eq!(refused(&pools), expected);
+}
+
+#[test]
+fn nothing_may_name_an_alias() {
+    let at_alias = node(1, &[App { port: port(7376), ..web() }]).at("127.77.1.2");
+    let listed = |node: Node| Arc::new(vec![ListedApp { app: web(), backends: vec![node.listed()] }]);
+    for (nodes, listed) in [
+        (vec![at_alias.clone()], Arc::default()),
+        (vec![node(1, &[stream("a", Protocol::Tcp, 7376)])], Arc::default()),
+        (Vec::new(), listed(at_alias.clone())),
+        (Vec::new(), listed(at_alias.at("::ffff:127.77.1.2"))),
+    ] {
+        let nodes = [vec![balancer(0, "127.0.0.1")], nodes].concat();
+        let pools = next_with(&Pools::default(), &nodes, &PoolInputs { listed, ..PoolInputs::default() });
+        assert_eq!(refused(&pools), ["1 a: port 7376 is reserved for the tunnel"]);
+        assert!(pools.endpoints.is_empty());
+    }
+}
+
+#[test]
+fn machine_behind_the_balancers_router_reserves_no_port() {
+    let neighbour = Node { apps: vec![(App { port: port(443), ..web() }, AppState::Ready)], ..at_home(1, "203.0.113.9") };
+    assert!(pools(&[balancer(0, "203.0.113.9"), neighbour]).local_ports.is_empty());
+}
