@@ -168,6 +168,10 @@ impl Record {
         self.series.extend(new);
         self.series.sort_by_key(|series| Reverse((series.is_present, series.key.1.is_none())));
         self.series.truncate(SERIES_MAX);
+        for series in &mut self.series {
+            let endpoint = series.key.1.and_then(|address| pools.endpoints.get(&(series.key.0.clone(), address)));
+            series.behind_alias = endpoint.and_then(|endpoint| Some(endpoint.tunnel.as_ref()?.node_address));
+        }
     }
 
     /// Lets the only backend that a node has for an application continue the series of its former ones. A deploy

@@ -18,8 +18,9 @@ pub(super) fn set_problems(board: &Board, pools: &Pools) {
     let ejected = pools.routes.iter().flat_map(|route| &route.pool.ejection.ejected);
     let ejected: BTreeSet<(&AppName, SocketAddr)> = ejected.map(|backend| (&backend.app, backend.address)).collect();
     let backends = pools.findings.outliers.iter().filter_map(|(key @ (app, address), outlier)| {
-        let node = &pools.endpoints.get(key)?.node_name;
-        let subject = format!("{app} of {node} at {address}");
+        let endpoint = pools.endpoints.get(key)?;
+        let node = &endpoint.node_name;
+        let subject = format!("{app} of {node} at {}", endpoint.shown_address(*address));
         let text = match ejected.contains(&(app, *address)) {
             true => format!("{subject} is ejected: {}", errors(outlier)),
             false => format!("{subject} is broken: {}; {STAYS}", errors(outlier)),

@@ -2,6 +2,7 @@
 //!
 //! A part that knows a problem by itself sets it in its own file instead. See [`scrimp_report::problem`].
 
+mod paths;
 mod settings;
 mod vanished;
 
@@ -13,7 +14,7 @@ use scrimp_model::app::{AppState, Transport};
 use scrimp_model::backend::{BackendHealth, ConnectFailure};
 use scrimp_model::certificate::covers;
 use scrimp_model::member::{Role, Roster};
-use scrimp_model::name::{DomainPattern, NodeName};
+use scrimp_model::name::{DomainPattern, NodeName, Port};
 use scrimp_model::pool::{AutoHttps, Endpoint, Pools, Refused, Route};
 use scrimp_report::problem::{Alerting, Board, Impact, Kind, Problem, Summary};
 use scrimp_report::{
@@ -113,6 +114,7 @@ fn update(sources: &Sources, now: SystemTime) {
     if let Some(pools) = &sources.pools {
         let pools = pools.get();
         set_offers(board, &roster, &pools);
+        paths::set(board, &roster, &pools, Instant::now());
         let empty = show::routes(&pools, |pool| pool.backends.is_empty());
         set_routes(board, &empty, &show::routes(&pools, |pool| pool.is_last_resort));
         board.set(FAILING_APP, failing(&pools, Instant::now()));
@@ -256,17 +258,18 @@ pub fn set_offers(board: &Board, roster: &Roster, pools: &Pools) {
             ConnectFailure::Silent => OfferProblem::Silent(one.app.clone(), one.address),
             _ => OfferProblem::Unreachable(one.app.clone(), one.address, one.reason().into()),
         };
-        Problem::new(format_args!("{} at {}", one.app, one.address), one.to_string())
+        Problem::new(format_args!("{} of {} at {}", one.app, one.node_name, one.address), one.to_string())
             .logged_again_with(one.reason())
             .with_impact(Impact::Offer(one.node, feedback))
     });
     let ending = |ended: &Problem| {
-        let Some(Impact::Offer(_, OfferProblem::Unreachable(app, address, _) | OfferProblem::Silent(app, address))) =
+        let Some(Impact::Offer(node, OfferProblem::Unreachable(app, address, _) | OfferProblem::Silent(app, address))) =
             ended.impact()
         else {
             return None;
         };
-        let endpoint = pools.endpoints.get(&(app.clone(), *address))?;
+        let key = pools.addresses.get(&(*node, app.clone(), Port::new(address.port())?)).unwrap_or(address);
+        let endpoint = pools.endpoints.get(&(app.clone(), *key))?;
         let is_well =
             endpoint.condition.health() == BackendHealth::Healthy && endpoint.condition.app_state == AppState::Ready;
         is_well.then(|| format!("can connect to {app} at {address} again"))
@@ -328,7 +331,7 @@ fn failing(pools: &Pools, now: Instant) -> Vec<Problem> {
     };
     let failed: BTreeMap<_, _> = pools.endpoints.iter().filter(|(_, endpoint)| has_failed(endpoint)).collect();
     let problems = failed.into_iter().map(|((app, address), endpoint)| {
-        let subject = format!("{app} of {} at {address}", endpoint.node_name);
+        let subject = format!("{app} of {} at {}", endpoint.node_name, endpoint.shown_address(*address));
         Problem::new(&subject, format!("{subject} has failed all requests of the last minute")).alerts_as(app).with_remedy(
             "does the application speak the protocol of its [[app]]? The log has the reason of each request that no other \
              backend could answer",
@@ -406,7 +409,6 @@ fn duplicate_names(roster: &Roster) -> Vec<Problem> {
 mod tests {
     use scrimp_model::app::{App, Protocol};
     use scrimp_model::member::Reach;
-    use scrimp_model::name::Port;
     use scrimp_model::pool::PoolInputs;
     use scrimp_report::ContactReport;
 

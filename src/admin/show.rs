@@ -10,7 +10,8 @@ use scrimp_model::app::{App, AppState, Clients, Transport};
 use scrimp_model::backend::{BackendHealth, HealthReason, Load};
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::{AppName, DomainPattern, Port};
-use scrimp_model::pool::{AutoHttps, Pool, Pools, Refused, Route, Unreachable};
+use scrimp_model::pass::Origin;
+use scrimp_model::pool::{AutoHttps, Path, Pool, Pools, Refused, Route, Unreachable};
 use scrimp_report::{CertificateReport, ConfigReport, GenerateReport, JoinReport, KeyReport, LocalAppReport};
 use scrimp_sys::time::Time;
 use scrimp_sys::watch::Watched;
@@ -19,12 +20,14 @@ use super::seeds::seed_stores;
 use super::service::{Service, ready, served};
 use super::view::{
     AppView, AppsView, BackendView, EmptyRouteView, HistoryView, KeyView, LocalAppView, MemberCountsView, MemberView,
-    MembersView, MemoryView, NodeView, OverviewView, ReadinessView, RefusedView, StatusView,
+    MembersView, MemoryView, NodeView, OverviewView, PathCountsView, ReadinessView, RefusedView, StatusView,
 };
 use super::{Lifecycle, Sources, outliers, problems, readiness};
 
 /// Why an application of another machine is not ready.
 const FAILS_CHECK: &str = "its application fails its health check: `scrimp status` on its machine says why";
+/// Why an application on a private network uses the tunnel.
+const BLOCKED: &str = "this balancer cannot connect to its port, so requests use the tunnel";
 /// Maximum number of refused offers in a status.
 const REFUSED_MAX: usize = 1000;
 
@@ -67,6 +70,7 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
         generate: sources.generate.as_ref().map(|report| GenerateReport::clone(&report.get())),
         refused: pools.as_ref().map_or_else(Vec::new, |pools| refused(&roster, pools)),
         routes: pools.as_ref().map(|pools| pools.routes.len()),
+        traffic: pools.as_deref().map(path_counts),
         empty_routes: pools.as_ref().map_or_else(Vec::new, |pools| routes(pools, |pool| pool.backends.is_empty())),
         last_resort_routes: pools.as_ref().map_or_else(Vec::new, |pools| routes(pools, |pool| pool.is_last_resort)),
         all_backends_fail: pools.as_ref().is_some_and(|pools| pools.all_backends_fail()),
@@ -106,7 +110,7 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
         certificates: certificates.unwrap_or_default(),
         apps: apps(sources).apps,
         members: members(sources).members,
-        machines: active.map(|member| member.address.ip()).collect::<BTreeSet<_>>().len(),
+        machines: active.map(|one| (one.address.ip(), one.is_behind_nat.then_some(&one.name))).collect::<BTreeSet<_>>().len(),
         history,
         events: sources.problems.events().view(0, sources.node.started, now),
     }
@@ -194,7 +198,8 @@ struct Context<'a> {
 impl Context<'_> {
     /// Describes one backend. Returns `None` if it gets no requests and another run of its node has replaced it.
     fn backend(&self, member: &Member, app: &App, state: AppState) -> Option<BackendView> {
-        let address = SocketAddr::new(member.address.ip(), app.port.get());
+        let offered = SocketAddr::new(member.address.ip(), app.port.get());
+        let address = self.pools.map_or(offered, |pools| pools.address_of(member, app));
         let service = self.served.get(&(member.id, &app.name, address)).copied();
         let is_down = HealthReason::of(member).health() == BackendHealth::Down && service.is_none();
         if is_down && !self.vanished.contains(&member.id) {
@@ -241,13 +246,15 @@ impl Context<'_> {
             Some(outlier) => outliers::state(outlier, is_ejected),
             None => (state, reason.map(Cow::into_owned)),
         };
+        let is_blocked = endpoint.is_some_and(|endpoint| endpoint.path == Path::Blocked);
         let since = outlier.filter(|_| is_ejected).map(|outlier| outlier.since).or_else(|| Some(condition?.since));
         let has_responses = self.is_counting && app.protocol.transport() == Transport::Http;
         Some(BackendView {
             node: member_name(member),
-            address: address.to_string(),
+            address: endpoint.map_or(offered, |endpoint| endpoint.shown_address(address)).to_string(),
+            via: endpoint.map(|endpoint| if endpoint.tunnel.is_some() { "tunnel" } else { "direct" }.to_owned()),
             state: state.to_owned(),
-            reason,
+            reason: reason.or_else(|| is_blocked.then(|| BLOCKED.to_owned())),
             since: since.map_or_else(|| own?.since, time_of),
             weight: app.weight.get(),
             priority: 0,
@@ -268,6 +275,12 @@ impl Context<'_> {
             self.join.offer_problems().find(|(_, problem)| problem.app().is_none_or(|name| *name == app.name))?;
         Some(format!("balancer {balancer} {problem}").into())
     }
+}
+
+fn path_counts(pools: &Pools) -> PathCountsView {
+    let present = || pools.endpoints.values().filter(|endpoint| endpoint.condition.health() != BackendHealth::Down);
+    let tunnel = present().filter(|endpoint| endpoint.tunnel.is_some()).count();
+    PathCountsView { tunnel, direct: present().count() - tunnel }
 }
 
 fn time_of(instant: Instant) -> Option<Time> {
@@ -384,6 +397,7 @@ fn local_app(report: &LocalAppReport) -> LocalAppView {
 }
 
 fn member(member: &Member) -> MemberView {
+    let domains = member.pass.as_ref().and_then(|pass| pass.domains.as_ref());
     MemberView {
         id: member.id.to_string(),
         name: member.name.as_ref().map(ToString::to_string),
@@ -394,6 +408,8 @@ fn member(member: &Member) -> MemberView {
         since: member.since.into(),
         readiness: ReadinessView::default(),
         key: None,
+        has_cluster_key: member.pass.as_ref().map(|pass| pass.origin == Origin::ClusterKey),
+        domains: domains.map(|domains| domains.iter().map(ToString::to_string).collect()),
         apps: member.offer.iter().flat_map(|offer| &offer.apps).map(|(app, _)| app.name.to_string()).collect(),
     }
 }

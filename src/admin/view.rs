@@ -62,6 +62,9 @@ pub struct StatusView {
     /// Number of routes that this balancer serves; `None` on a backend.
     #[serde(default)]
     pub routes: Option<usize>,
+    /// The paths to the backends; `None` on a backend.
+    #[serde(default)]
+    pub traffic: Option<PathCountsView>,
     /// Routes without a ready backend.
     #[serde(default)]
     pub empty_routes: Vec<EmptyRouteView>,
@@ -91,6 +94,15 @@ pub struct StatusView {
     /// The problems as objects, at most 10 of each kind.
     #[serde(default)]
     pub problem_details: Vec<ProblemView>,
+}
+
+/// Numbers of backends by their path. A machine counts once for each of its applications, unless it is down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PathCountsView {
+    /// Backends that this balancer reaches through the tunnel.
+    pub tunnel: usize,
+    /// Backends to which it connects itself.
+    pub direct: usize,
 }
 
 /// A balancer in the status.
@@ -242,6 +254,12 @@ pub struct MemberView {
     /// The cluster key with which it encrypts for this node; `None` if that is not known.
     #[serde(default)]
     pub key: Option<String>,
+    /// Whether it has the cluster key, and not only a key of its own. `None` if this node does not know its pass.
+    #[serde(default)]
+    pub has_cluster_key: Option<bool>,
+    /// The domains for which it was invited. `None` if it may claim any domain, or if this node does not know its pass.
+    #[serde(default)]
+    pub domains: Option<Vec<String>>,
     /// The names of its applications, sorted.
     pub apps: Vec<String>,
 }
@@ -281,8 +299,11 @@ pub struct AppView {
 pub struct BackendView {
     /// The node's name, or its id if the name is not known.
     pub node: String,
-    /// The address of the application.
+    /// The address of the application. With the tunnel, that is the node's IP address and the application's port.
     pub address: String,
+    /// The path from this balancer: `tunnel` or `direct`. `None` on a backend, and if the offer is refused.
+    #[serde(default)]
+    pub via: Option<String>,
     /// `ready`, `starting`, `draining`, `suspected` (gets requests only as a last resort) or `ejected` (fails requests that the
     /// others serve, and gets only a few as trials).
     /// A backend that gets no requests because its node has vanished is `down`, for an hour.
@@ -402,6 +423,9 @@ pub struct TrafficView {
     pub app: String,
     /// The address of the backend, or `None` for the whole application.
     pub address: Option<String>,
+    /// The node of a tunnelled backend, because machines behind one router have the same address. Left out otherwise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
     /// Requests a second in the last 10 s.
     pub rate: f64,
     /// The sum of `requests` over the last minute, in any range.

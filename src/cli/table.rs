@@ -52,6 +52,9 @@ pub fn status(view: &StatusView, now: SystemTime, width: usize) -> String {
     if let Some(routes) = view.routes {
         fact("routes", &routes.to_string());
     }
+    if let Some(paths) = view.traffic.filter(|paths| paths.tunnel + paths.direct > 0) {
+        fact("traffic", &format!("{} by tunnel, {} direct", paths.tunnel, paths.direct));
+    }
     if let Some(listeners) = &view.listeners {
         let open: Vec<_> = listeners.iter().filter(|port| !port.addresses.is_empty()).map(port_word).collect();
         fact("ports", &shorten(&open, width.saturating_sub(15), "none open"));
@@ -100,7 +103,7 @@ pub fn members(view: &MembersView, now: SystemTime, width: usize) -> String {
         row[5] = shorten(&member.apps, room, "-");
     }
     let text = if view.members.is_empty() { "no members\n".to_owned() } else { table.to_text(&[], width) };
-    clean(&(text + &unready_balancers(view, width) + &keys_in_use(view, width)))
+    clean(&(text + &unready_balancers(view, width) + &rights(view, width) + &keys_in_use(view, width)))
 }
 
 /// Returns a line with the reason for each balancer that is shown as not ready.
@@ -110,6 +113,26 @@ fn unready_balancers(view: &MembersView, width: usize) -> String {
         Some(wrap("", &format!("{name} is not ready: {reason}"), width))
     };
     view.members.iter().filter(|member| shows_readiness(member)).filter_map(line).collect()
+}
+
+/// Returns lines that say what the active backends may claim. Backends with the same rights share a line.
+fn rights(view: &MembersView, width: usize) -> String {
+    let is_backend =
+        |one: &&MemberView| one.role.as_deref() == Some("backend") && matches!(one.state.as_str(), "alive" | "suspect");
+    let mut nodes: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for member in view.members.iter().filter(is_backend) {
+        let right = match (member.has_cluster_key, &member.domains) {
+            (None, _) => continue,
+            (Some(true), _) => "with the cluster key, may claim any domain".to_owned(),
+            (Some(false), None) => "may claim any domain".to_owned(),
+            (Some(false), Some(domains)) => format!("may claim {}", domains.join(", ")),
+        };
+        nodes.entry(right).or_default().extend(member.name.clone());
+    }
+    let line = |(right, names): (String, Vec<String>)| {
+        wrap("- ", &format!("{}: {right}", shorten(&names, width / 2, "")), width)
+    };
+    nodes.into_iter().map(line).collect()
 }
 
 /// Whether the readiness of a member says more than its state and the probes.
@@ -225,13 +248,14 @@ fn app(app: &AppView, now: SystemTime, width: usize) -> String {
 /// Formats a table of backends, with the reasons for their states.
 fn backends(all: &[BackendView], now: SystemTime, width: usize) -> String {
     let mut table = Table::indented("  ");
-    table.row(["NODE", "ADDRESS", "STATE", "FOR", "WEIGHT", "ACTIVE", "REQUESTS", "5XX/MIN", "FAIL/MIN"]);
+    table.row(["NODE", "ADDRESS", "VIA", "STATE", "FOR", "WEIGHT", "ACTIVE", "REQUESTS", "5XX/MIN", "FAIL/MIN"]);
     for backend in all {
         let is_counted = backend.recent_failures.is_some();
         let count = |count: u64| if is_counted { count.to_string() } else { "-".to_owned() };
         table.row([
             &backend.node,
             &backend.address,
+            backend.via.as_deref().unwrap_or("-"),
             &backend.state,
             &backend.since.map_or_else(|| "-".to_owned(), |since| age(since, now)),
             &backend.weight.to_string(),
@@ -243,10 +267,10 @@ fn backends(all: &[BackendView], now: SystemTime, width: usize) -> String {
     }
     if all.windows(2).all(|pair| pair[0].weight == pair[1].weight) {
         // Weights say nothing if all are the same.
-        table.rows.iter_mut().for_each(|row| drop(row.remove(4)));
+        table.rows.iter_mut().for_each(|row| drop(row.remove(5)));
     }
     table.shorten_names(width);
-    table.to_text(&[4, 5, 6, 7, 8], width) + &reasons(all, width)
+    table.to_text(&[5, 6, 7, 8, 9], width) + &reasons(all, width)
 }
 
 /// Returns the reasons for the states of the backends, as lines below the table. A reason that several backends have is
@@ -532,6 +556,8 @@ mod tests {
             readiness: scrimp_admin::view::ReadinessView::default(),
             since: (now() - Duration::from_secs(7500)).into(),
             key: None,
+            has_cluster_key: None,
+            domains: None,
             apps: (0..apps).map(|i| format!("app-{i}")).collect(),
         }
     }
@@ -540,6 +566,7 @@ mod tests {
         BackendView {
             node: node.into(),
             address: "10.0.0.2:8080".into(),
+            via: Some("direct".into()),
             state: "ready".into(),
             reason: reason.map(Into::into),
             since: Some((now() - Duration::from_secs(12)).into()),
@@ -582,6 +609,21 @@ mod tests {
     }
 
     #[test]
+    fn members_names_the_rights_of_backends() {
+        let with = |name: &str, has_cluster_key, domain: Option<&str>| MemberView {
+            has_cluster_key: Some(has_cluster_key),
+            domains: domain.map(|domain| vec![domain.to_owned()]),
+            ..member(name, 0)
+        };
+        let shop = Some("shop.example");
+        let all = vec![with("a", false, shop), with("b", false, None), with("c", true, None), with("d", false, shop)];
+        let text = members(&MembersView { cluster: "c".into(), members: all }, now(), 100);
+        let expected =
+            "- b: may claim any domain\n- a, d: may claim shop.example\n- c: with the cluster key, may claim any domain\n";
+        assert!(text.ends_with(expected), "{text}");
+    }
+
+    #[test]
     fn application_lists_backends_and_each_reason_once() {
         let reason = Some("another member did not hear from its node; it still gets requests");
         let since = Some((now() - Duration::from_secs(7500)).into());
@@ -602,11 +644,11 @@ mod tests {
         assert!(text.ends_with("requests\n"), "{text}");
         insta::assert_snapshot!(text, @"
         web: http on ports 80 and 443 for d0.example.com, d1.example.com, d2.example.com +27 more, path /api
-          NODE  ADDRESS        STATE     FOR   ACTIVE  REQUESTS  5XX/MIN  FAIL/MIN
-          a     10.0.0.2:8080  ready     12 s       3     12034        7         1
-          b     10.0.0.2:8080  ready     12 s       3     12034        7         1
-          c     10.0.0.2:8080  ready     12 s       3     12034        7         1
-          d     10.0.0.2:8080  draining  2 h        3     12034        7         1
+          NODE  ADDRESS        VIA     STATE     FOR   ACTIVE  REQUESTS  5XX/MIN  FAIL/MIN
+          a     10.0.0.2:8080  direct  ready     12 s       3     12034        7         1
+          b     10.0.0.2:8080  direct  ready     12 s       3     12034        7         1
+          c     10.0.0.2:8080  direct  ready     12 s       3     12034        7         1
+          d     10.0.0.2:8080  direct  draining  2 h        3     12034        7         1
           - a, c: another member did not hear from its node; it still gets requests
           - d: it gets no new requests
         ");
@@ -655,12 +697,12 @@ mod tests {
         let view = AppsView { apps: vec![app(vec![backend(&name(1), "10.0.12.1:8080"), uncounted])] };
         insta::assert_snapshot!(apps(&view, now(), 80), @"
         web: http on port 80 for any host
-          NODE          ADDRESS         STATE  FOR   WEIGHT  ACTIVE  REQUESTS  5XX/MIN
-              FAIL/MIN
-          ip-10-0-12-1  10.0.12.1:8080  ready  12 s     100       3     12034        7
-                     1
-          web           10.0.12.2:8080  ready  -         50       -         -        -
-                     -
+          NODE          ADDRESS         VIA     STATE  FOR   WEIGHT  ACTIVE  REQUESTS
+              5XX/MIN  FAIL/MIN
+          ip-10-0-12-1  10.0.12.1:8080  direct  ready  12 s     100       3     12034
+                    7         1
+          web           10.0.12.2:8080  direct  ready  -         50       -         -
+                    -         -
         ");
         let view = AppsView { apps: vec![app(vec![backend(&name(1), long)])] };
         let text = apps(&view, now(), 80);

@@ -21,30 +21,34 @@
 //!
 //! For TCP applications, and for all applications in generate mode, the kernel's socket statistics (`KernelSockets`)
 //! show whether requests are waiting.
+//!
+//! A tunnelled application is probed through the tunnel. Its probe request begins after the backend has connected to it.
+
+mod probe;
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use probe::{Reaction, TestRequest, TestResult};
 use scrimp_model::app::{AppState, Protocol, ProxyProtocol, Transport};
 use scrimp_model::backend::{BackendHealth, CONNECT_PROBE_TIMEOUT, ConnectFailure, HealthReason, Load};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::pool::{ConnectFailures, Endpoint, EndpointKey, Pools};
 use scrimp_sys::sock_diag::{KernelSockets, Traffic};
 use scrimp_sys::watch::Watched as _;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use scrimp_tunnel::Tunnels;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 /// Interval of the search for probes that are due.
 const TICK: Duration = Duration::from_millis(250);
 /// An endpoint is probed when it has sent nothing for this long.
 const SILENCE: Duration = Duration::from_secs(4);
+/// Like [`SILENCE`] for the tunnel. Each probe costs a TLS handshake, and the backend tests the same connect itself.
+const SILENCE_IN_TUNNEL: Duration = Duration::from_secs(60);
 /// Silence after which an endpoint with open requests is probed. A firewall may have cut their connections, or the
 /// application may be hung.
 const SILENCE_IN_USE: Duration = Duration::from_millis(700);
@@ -71,6 +75,7 @@ const PROBES_MAX: usize = 16;
 pub async fn run(
     mut pools: watch::Receiver<Arc<Pools>>,
     failures: watch::Sender<Arc<ConnectFailures>>,
+    tunnels: Arc<Tunnels>,
     is_generating: bool,
     closed: CancellationToken,
 ) {
@@ -80,11 +85,10 @@ pub async fn run(
         let current = pools.get_and_update();
         probes.ask_kernel(&current);
         for (key, request) in probes.start_due(&current, PROBES_MAX - running.len(), Instant::now()) {
+            let Some(endpoint) = current.endpoints.get(&key).cloned() else { continue };
+            let tunnels = Arc::clone(&tunnels);
             running.spawn(async move {
-                let result = match request {
-                    Some(request) => test_answer(key.1, request).await,
-                    None => test_connect(key.1).await,
-                };
+                let result = probe::run(key.1, &endpoint, request, &tunnels).await;
                 (key, result)
             });
         }
@@ -97,50 +101,6 @@ pub async fn run(
             () = closed.cancelled() => return,
         }
     }
-}
-
-/// How an application has reacted to a probe.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reaction {
-    Normal,
-    /// The application sends data before its client does.
-    SpeaksFirst,
-}
-
-/// The result of a probe. `Err(None)` means that this machine could not probe it.
-type TestResult = Result<Reaction, Option<ConnectFailure>>;
-
-async fn test_connect(address: SocketAddr) -> TestResult {
-    let result = timeout(CONNECT_PROBE_TIMEOUT, crate::test_connect(address)).await;
-    let result = result.unwrap_or_else(|late| Err(late.into()));
-    result.map(|()| Reaction::Normal).map_err(|error| ConnectFailure::of(&error))
-}
-
-/// A request that shows whether an application answers anything.
-#[derive(Debug)]
-struct TestRequest {
-    bytes: Vec<u8>,
-    /// Whether to half-close the connection after the bytes. The application must then close it.
-    ends: bool,
-    limit: Duration,
-}
-
-/// Sends a probe request. Every answer counts, and so does the end of the connection: the application has reacted.
-async fn test_answer(address: SocketAddr, request: TestRequest) -> TestResult {
-    let deadline = tokio::time::Instant::now() + request.limit;
-    let connected = timeout(request.limit.min(CONNECT_PROBE_TIMEOUT), TcpStream::connect(address)).await;
-    let connected = connected.unwrap_or_else(|late| Err(late.into()));
-    let mut stream = connected.map_err(|error| ConnectFailure::of(&error))?;
-    let answer = async {
-        if stream.write_all(&request.bytes).await.is_ok() && (!request.ends || stream.shutdown().await.is_ok()) {
-            let has_data = stream.read(&mut [0]).await.is_ok_and(|length| length > 0);
-            if request.ends && has_data {
-                return Reaction::SpeaksFirst;
-            }
-        }
-        Reaction::Normal
-    };
-    timeout_at(deadline, answer).await.map_err(|_| Some(ConnectFailure::Silent))
 }
 
 /// Returns the bytes to which every application with this protocol answers something. For TCP applications, that is only
@@ -164,12 +124,13 @@ fn greeting(endpoint: &Endpoint) -> Vec<u8> {
     [header, request].concat()
 }
 
-/// Returns whether an endpoint is probed: its application is ready, uses TCP, and is on a node that answers.
+/// Returns whether an endpoint is probed: its application is ready, uses TCP, and is on a node that answers and
+/// has the tunnel that it needs.
 fn is_tested(endpoint: &Endpoint) -> bool {
     let condition = endpoint.condition;
     let is_up =
         condition.health() <= BackendHealth::Busy || matches!(condition.reason, HealthReason::CannotConnect { .. });
-    is_up && condition.app_state == AppState::Ready && endpoint.protocol != Protocol::Udp
+    is_up && !endpoint.lacks_tunnel() && condition.app_state == AppState::Ready && endpoint.protocol != Protocol::Udp
 }
 
 fn is_http(endpoint: &Endpoint) -> bool {
@@ -253,8 +214,9 @@ impl Probe {
     }
 
     /// Returns whether to probe the endpoint now. A failed request may mean that connects fail.
-    fn is_due(&self, load: &Load, now: Instant) -> bool {
+    fn is_due(&self, Endpoint { load, tunnel, .. }: &Endpoint, now: Instant) -> bool {
         let Some(ended) = self.ended else { return true };
+        let silence = if tunnel.is_some() { SILENCE_IN_TUNNEL } else { SILENCE };
         let pause = match self.failing {
             Some((since, _)) => ((ended - since) / 2).clamp(PAUSE_MIN, PAUSE_MAX),
             None if requests(load).1 != self.requests.1 => PAUSE_MIN,
@@ -263,8 +225,8 @@ impl Probe {
             None if self.must_learn(now) => PAUSE_MIN,
             None if self.is_awaited(now) && self.has_new_requests => PAUSE_MIN,
             None if self.is_awaited(now) => PAUSE_WHILE_WAITING,
-            None if load.since_success(now).is_some_and(|since| since < SILENCE) => return false,
-            None => SILENCE,
+            None if load.since_success(now).is_some_and(|since| since < silence) => return false,
+            None => silence,
         };
         now.saturating_duration_since(ended) >= pause
     }
@@ -294,11 +256,11 @@ impl Probe {
         !self.can_judge() && self.asked_at.is_none_or(|at| now.saturating_duration_since(at) >= LEARN_PAUSE)
     }
 
-    /// Returns why the endpoint is unreachable. Tests without an answer count at once. Other failures must have lasted
-    /// for [`CONNECT_PROBE_TIMEOUT`], because an application may restart quickly.
+    /// Returns why the endpoint is unreachable. Tests without an answer count at once, and so does a blocked port. Other
+    /// failures must have lasted for [`CONNECT_PROBE_TIMEOUT`], because an application may restart quickly.
     fn failure(&self) -> Option<ConnectFailure> {
         let (since, failure) = self.failing?;
-        let is_at_once = matches!(failure, ConnectFailure::NoAnswer | ConnectFailure::Silent);
+        let is_at_once = matches!(failure, ConnectFailure::NoAnswer | ConnectFailure::Silent | ConnectFailure::Blocked);
         (is_at_once || self.ended?.saturating_duration_since(since) >= CONNECT_PROBE_TIMEOUT).then_some(failure)
     }
 }
@@ -326,7 +288,7 @@ impl Probes {
             let traffic = is_by_kernel(endpoint, self.is_generating).then(|| self.sockets.to(key.1));
             let probe = self.all.entry(key.clone()).or_default();
             probe.look(&endpoint.load, traffic, now);
-            if probe.started.is_none() && probe.is_due(&endpoint.load, now) {
+            if probe.started.is_none() && probe.is_due(endpoint, now) {
                 due.push((probe.ended, key, endpoint));
             }
         }

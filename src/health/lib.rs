@@ -1,6 +1,6 @@
 //! Active health checks: a node probes its own applications (this file and `udp.rs`), and a balancer probes the
-//! backends ([`connect_probes`]). A balancer also judges their responses ([`outliers`]), itself ([`readiness`]) and the
-//! other balancers ([`silence`]).
+//! backends ([`connect_probes`], [`open_ports`]). A balancer also judges their responses ([`outliers`]), itself
+//! ([`readiness`]) and the other balancers ([`silence`]).
 //!
 //! [`Health`] decides whether an application is up, and when to probe it again. It does no I/O. [`run`] sends the
 //! probes. An application is up (healthy) after the first successful probe, and down after two failures in a row, so
@@ -11,6 +11,7 @@
 
 pub mod connect_probes;
 mod location;
+pub mod open_ports;
 pub mod outliers;
 pub mod readiness;
 pub mod silence;

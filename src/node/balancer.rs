@@ -20,7 +20,7 @@ use scrimp_admin::ReloadAnswer;
 use scrimp_config::{AppConfig, Config, Mode};
 use scrimp_discovery::saved_lists::SavedLists;
 use scrimp_generate::workers::Program;
-use scrimp_health::{connect_probes, outliers};
+use scrimp_health::{connect_probes, open_ports, outliers};
 use scrimp_model::app::AppState;
 use scrimp_model::certificate::{Certificate, Managed};
 use scrimp_model::member::Role;
@@ -139,24 +139,30 @@ impl Balancer {
         let connect_failures = watch::Sender::new(Arc::default());
         let findings = watch::Sender::new(Arc::default());
         let hosts = watch::Sender::new(SecureHosts::default());
-        let listed_backends = watch::Sender::new(Arc::default());
         let (removal_requests, trust) = removals::start(&mut node);
+        let open_ports = watch::Sender::default();
+        let (listed_backends, listed_pools) = watch::channel(Arc::default());
+        let (open, elsewhere) = watch::channel((!is_successor).then(HashMap::new));
+        let (listed, lists) = start_lists(&mut node, listed_backends)?;
+        let (offering, open_here) = start_offering(&mut node).await;
         let inputs = InputChannels {
             trust,
             settings: pool_settings.subscribe(),
             connect_failures: connect_failures.subscribe(),
+            open_ports: open_ports.subscribe(),
+            tunnels: node.tunnels.connected(),
+            local_apps: offering.local_apps(),
             findings: findings.subscribe(),
             secure_hosts: hosts.subscribe(),
-            listed: listed_backends.subscribe(),
+            listed: listed_pools,
         };
-        let (open, elsewhere) = watch::channel((!is_successor).then(HashMap::new));
-        let (listed, lists) = start_lists(&mut node, listed_backends)?;
-        let (offering, open_here) = start_offering(&mut node).await;
         let generate = node.config.lb.generate.as_ref().filter(|_| node.config.lb.mode == Mode::Generate);
         let feedback = Feedback::new(generate.map(Program::of), elsewhere.clone(), Arc::clone(problem::board()));
         let pools = start_pools(&mut node, inputs, feedback, lists.clone(), offering.clone(), open_here);
         let is_generating = node.config.lb.mode == Mode::Generate;
-        node.spawn(connect_probes::run(pools.clone(), connect_failures, is_generating, node.closed.clone()));
+        let tunnels = Arc::clone(&node.tunnels);
+        node.spawn(connect_probes::run(pools.clone(), connect_failures, tunnels, is_generating, node.closed.clone()));
+        node.spawn(open_ports::run(pools.clone(), open_ports, node.closed.clone()));
         if !is_generating {
             node.spawn(outliers::run(pools.clone(), findings, node.closed.clone()));
         }

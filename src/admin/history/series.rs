@@ -1,5 +1,6 @@
 //! The history of one application or backend. This module does no I/O.
 
+use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use scrimp_model::backend::ResponseTimes;
@@ -27,6 +28,9 @@ pub(super) struct Series {
     /// Whether the pools had the application or backend at the last sample.
     #[serde(skip)]
     pub(super) is_present: bool,
+    /// The address that people see if that in `key` is an alias for the tunnel.
+    #[serde(skip)]
+    pub(super) behind_alias: Option<SocketAddr>,
     /// One track for each of [`Range::ALL`].
     tracks: [Track; 3],
     minute: Steps<ResponseTimes>,
@@ -53,7 +57,7 @@ struct Point {
 
 impl Series {
     pub(super) fn new(key: Key, node: Option<NodeName>) -> Self {
-        Self { key, node, is_present: true, tracks: Default::default(), minute: Steps::default() }
+        Self { key, node, is_present: true, behind_alias: None, tracks: Default::default(), minute: Steps::default() }
     }
 
     /// Whether there was no traffic in the last day.
@@ -109,7 +113,8 @@ impl Series {
         let present = |share| minute.quantile(share).map(|time| time.as_micros() as f64 / 1000.0);
         TrafficView {
             app: self.key.0.to_string(),
-            address: self.key.1.map(|address| address.to_string()),
+            address: self.behind_alias.or(self.key.1).map(|address| address.to_string()),
+            node: self.behind_alias.and(self.node.as_ref()).map(ToString::to_string),
             rate: newest / rate_period.as_secs_f64(),
             recent_requests: recent().map(|point| u64::from(point.requests)).sum(),
             recent_errors: recent().map(|point| u64::from(point.errors)).sum(),

@@ -57,10 +57,11 @@ function readEvent({ at, bad, text, deploy }) {
 /** Joins the routes of an application, because its traffic is counted by its name. */
 function readApp(name, routes, context) {
   const allTraffic = context.overview.traffic.filter((traffic) => traffic.app === name);
-  const trafficAt = (address) => readTraffic(allTraffic.find((traffic) => traffic.address === address), context);
+  const trafficAt = (address, node) =>
+    readTraffic(allTraffic.find((traffic) => traffic.address === address && (traffic.node ?? node) === node), context);
   const offers = groupBy(routes.flatMap((route) => route.backends), (backend) => `${backend.node} ${backend.address}`);
   const backends = [...offers.values()].map(([backend]) =>
-    ({ ...backend, ...trafficAt(backend.address), state: stateOf(backend.state) }));
+    ({ ...backend, ...trafficAt(backend.address, backend.node), state: stateOf(backend.state) }));
   const isHttp = routes.some(isHttpRoute);
   const app = {
     name,

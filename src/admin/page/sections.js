@@ -126,11 +126,12 @@ function backendTable(app) {
   ];
 }
 
-function backendRows({ node, address, state, reason, figures, history }, columns, tallest) {
+function backendRows({ node, address, via, state, reason, figures, history }, columns, tallest) {
+  const place = via === "tunnel" ? `${address} by tunnel` : address;
   const number = ({ title, text, classOf }) =>
     html("td", { class: `number ${classOf?.(figures) ?? ""}`, "data-label": title }, figures ? text(figures) : NONE);
   const cells = present([
-    html("th", { scope: "row" }, node, node !== address && html("span", "detail", address)),
+    html("th", { scope: "row" }, node, node !== address && html("span", "detail", place)),
     html("td", "condition", stateLabel(state)),
     columns.length && html("td", "history", history && barChart(barsOf(history), tallest)),
     columns.map(number),

@@ -66,7 +66,8 @@ fn rows(view: &OverviewView, backends: &[(&AppView, &BackendView)]) -> Table {
     table.row(["APP", "NODE", "STATE", "REQ/S", "ACTIVE", "P50", "P99", "5XX/MIN", "FAIL/MIN", "LAST MINUTE"]);
     let mut last: Option<&AppView> = None;
     for (app, backend) in backends.iter().copied() {
-        let is_it = |one: &&TrafficView| one.app == app.name && one.address.as_ref() == Some(&backend.address);
+        let is_it = |one: &&TrafficView| {
+ one.app == app.name && one.address.as_ref() == Some(&backend.address) && one.node.as_ref().is_none_or(|node| *node == backend.node) };
         let traffic = view.history.traffic.iter().find(is_it);
         let number = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
         let is_first = last.replace(app).is_none_or(|last| !std::ptr::eq(last, app));
@@ -142,6 +143,7 @@ mod tests {
         let backend = |node: &str, port: u16| BackendView {
             node: node.into(),
             address: format!("10.0.0.2:{port}"),
+            via: None,
             state: "ready".into(),
             reason: None,
             since: None,

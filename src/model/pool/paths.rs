@@ -22,7 +22,7 @@ use crate::backend::ConnectFailure;
 use crate::member::{Member, NodeId};
 use crate::name::{AppName, NodeName, Port};
 use crate::pass::PassDigest;
-use crate::tunnel::{LocalAddress, TunnelTarget};
+use crate::tunnel::{LocalAddress, SOCKET_PORT, TunnelTarget};
 
 /// The kind of path to an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -93,7 +93,8 @@ impl<'a> Paths<'a> {
             Path::Tunnel { is_public: false }
         } else if !self.may_be_direct(member, app) {
             // The port of a router may lead to another machine. A connect to this machine passes no firewall.
-            let can_test = !(member.is_behind_nat && app.settings.is_local_only || map.is_here(address.ip()));
+            let is_elsewhere = member.is_behind_nat && app.settings.is_local_only;
+            let can_test = !is_elsewhere && !map.is_here(address.ip()) && app.port != SOCKET_PORT;
             Path::Tunnel { is_public: can_test && is_public(address.ip()) }
         } else if target.as_ref().is_some_and(|target| self.is_blocked(target, app.protocol)) {
             Path::Blocked

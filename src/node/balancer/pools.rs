@@ -1,5 +1,6 @@
 //! Computes the pools again whenever one of their inputs changes. Each input has a channel with one writer.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -7,7 +8,9 @@ use scrimp_gossip::Gossip;
 use scrimp_model::app::IpProtocol;
 use scrimp_model::name::Port;
 use scrimp_model::outlier::Findings;
-use scrimp_model::pool::{ConnectFailures, ListedApp, Machine, PoolInputs, PoolSettings, Pools, SecureHosts};
+use scrimp_model::pass::PassDigest;
+use scrimp_model::pool::{ConnectFailures, EndpointKey, ListedApp, Machine, PoolInputs, PoolSettings, Pools, SecureHosts};
+use scrimp_model::tunnel::LocalApps;
 use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback};
 use scrimp_offer::offering::OpenHere;
 use scrimp_sys::address;
@@ -26,6 +29,12 @@ pub(super) struct InputChannels {
     pub(super) settings: watch::Receiver<PoolSettings>,
     /// Written by the probes of backends.
     pub(super) connect_failures: watch::Receiver<Arc<ConnectFailures>>,
+    /// Written by the tests of the ports of tunnelled applications.
+    pub(super) open_ports: watch::Receiver<Arc<HashSet<EndpointKey>>>,
+    /// Written by the tunnels.
+    pub(super) tunnels: watch::Receiver<Arc<HashSet<PassDigest>>>,
+    /// Written by the health checks of this machine's applications.
+    pub(super) local_apps: watch::Receiver<Arc<LocalApps>>,
     /// Written by outlier detection.
     pub(super) findings: watch::Receiver<Arc<Findings>>,
     /// Written by the task that watches certificates.
@@ -41,6 +50,9 @@ impl InputChannels {
             settings: self.settings.get_and_update(),
             machine,
             connect_failures: self.connect_failures.get_and_update(),
+            open_ports: self.open_ports.get_and_update(),
+            tunnels: self.tunnels.get_and_update(),
+            local_apps: self.local_apps.get_and_update(),
             findings: self.findings.get_and_update(),
             secure_hosts: self.secure_hosts.get_and_update(),
             listed: self.listed.get_and_update(),
@@ -54,6 +66,9 @@ impl InputChannels {
             Ok(()) = self.trust.changed() => true,
             Ok(()) = self.settings.changed() => true,
             Ok(()) = self.connect_failures.changed() => true,
+            Ok(()) = self.open_ports.changed() => true,
+            Ok(()) = self.tunnels.changed() => true,
+            Ok(()) = self.local_apps.changed() => true,
             Ok(()) = self.findings.changed() => true,
             Ok(()) = self.secure_hosts.changed() => true,
             Ok(()) = self.listed.changed() => true,
@@ -136,6 +151,9 @@ mod tests {
             trust: Trust { removals: watch::channel(Arc::default()).1, is_known: watch::channel(true).1 },
             settings,
             connect_failures: watch::channel(Arc::default()).1,
+            open_ports: watch::channel(Arc::default()).1,
+            tunnels: watch::channel(Arc::default()).1,
+            local_apps: watch::channel(Arc::default()).1,
             findings: watch::channel(Arc::default()).1,
             secure_hosts: watch::channel(SecureHosts::default()).1,
             listed: watch::channel(Arc::default()).1,

@@ -112,7 +112,7 @@ fn members_prints_table_or_json() {
             assert_eq!(member.get("ready").is_some(), name == "lb" && node.name == "lb");
             assert_eq!(
                 &keys(member) - &readiness,
-                BTreeSet::from(["id", "name", "role", "address", "state", "reach", "since", "key", "apps"])
+                BTreeSet::from(["id", "name", "role", "address", "state", "reach", "since", "key", "has_cluster_key", "domains", "apps"])
             );
             assert_eq!(
                 (&member["name"], &member["role"], &member["state"]),
@@ -139,11 +139,11 @@ fn apps_prints_table_or_json() {
     assert!(text.contains(&format!("web: http on port {web} for example.com, *.example.com, path /shop\n")), "{text}");
     let table = rows(&text);
     assert!(
-        table.contains(&vec!["NODE", "ADDRESS", "STATE", "FOR", "ACTIVE", "REQUESTS", "5XX/MIN", "FAIL/MIN"]),
+        table.contains(&vec!["NODE", "ADDRESS", "VIA", "STATE", "FOR", "ACTIVE", "REQUESTS", "5XX/MIN", "FAIL/MIN"]),
         "{text}"
     );
     let at = format!("127.0.0.1:{}", setup.origins[0].port());
-    assert!(table.iter().any(|row| row.starts_with(&["a", &at, "ready"]) && row[6] == "3"), "{text}");
+    assert!(table.iter().any(|row| row.starts_with(&["a", &at, "direct", "ready"]) && row[7] == "3"), "{text}");
 
     let view = json(&setup.lb, "apps --json");
     assert_eq!(keys(&view), BTreeSet::from(["apps", "routing"]));
@@ -155,7 +155,7 @@ fn apps_prints_table_or_json() {
         assert_eq!(keys(app), expected);
         let backend = &app["backends"][0];
         let expected =
-            "node address state reason since weight policy active requests failures recent_failures errors recent_errors".split(' ');
+            "node address via state reason since weight policy active requests failures recent_failures errors recent_errors".split(' ');
         assert_eq!(keys(backend), expected.collect());
         assert_eq!(
             (&backend["node"], &backend["state"], &backend["reason"]),

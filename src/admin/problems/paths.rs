@@ -1,0 +1,67 @@
+//! The problems of the paths to backends: a missing tunnel, an open port, and clear text. This module does no I/O.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use scrimp_model::app::AppState;
+use scrimp_model::member::Roster;
+use scrimp_model::pool::{Endpoint, EndpointKey, Path, Pools};
+use scrimp_report::problem::{Alerting, Board, Kind, Problem};
+
+/// A backend needs the tunnel and has none.
+const NO_TUNNEL: Kind = Kind::new("no-tunnel", Alerting::Shared("tunnel of"));
+/// Strangers reach an application past the balancer.
+const EXPOSED: Kind = Kind::new("exposed-app", Alerting::Never);
+/// Requests to a listed backend cross a foreign network in clear text.
+const UNENCRYPTED: Kind = Kind::new("unencrypted-backend", Alerting::Never);
+
+/// Time that a backend has to dial a balancer after one of them has started.
+const DIAL_TIME: Duration = Duration::from_secs(3);
+/// Maximum number of addresses in one problem.
+const ADDRESSES_MAX: usize = 3;
+
+/// Sets the problems of the paths in `pools`.
+pub(super) fn set(board: &Board, roster: &Roster, pools: &Pools, now: Instant) {
+    board.set(NO_TUNNEL, without_tunnel(roster, pools, now));
+    board.set(EXPOSED, pools.exposed.iter().filter_map(|key| Some(exposed(key, pools.endpoints.get(key)?))));
+    board.set(UNENCRYPTED, unencrypted(pools));
+}
+
+fn without_tunnel(roster: &Roster, pools: &Pools, now: Instant) -> Vec<Problem> {
+    let Some(me) = roster.this_node().map(|me| me.address) else { return Vec::new() };
+    let waits = |endpoint: &&Endpoint| {
+        endpoint.lacks_tunnel()
+            && endpoint.condition.app_state == AppState::Ready
+            && now.saturating_duration_since(endpoint.condition.since) >= DIAL_TIME
+    };
+    let problem = |Endpoint { node_name: node, .. }: &Endpoint| {
+        let remedy = format!("allow TCP {} to {}", me.port(), me.ip());
+        (node.clone(), Problem::new(node, format!("{node} has no tunnel")).with_remedy(remedy))
+    };
+    pools.endpoints.values().filter(waits).map(problem).collect::<BTreeMap<_, _>>().into_values().collect()
+}
+
+fn exposed((app, alias): &EndpointKey, endpoint: &Endpoint) -> Problem {
+    let (node, address) = (&endpoint.node_name, endpoint.shown_address(*alias));
+    Problem::new(format_args!("{app} of {node} at {address}"), format!("{app} is open to the internet at {address}"))
+        .with_remedy(format!("make it listen on 127.0.0.1 on {node}"))
+}
+
+/// Returns one problem for each application.
+fn unencrypted(pools: &Pools) -> Vec<Problem> {
+    let found = pools.endpoints.iter().filter(|(_, endpoint)| endpoint.path == Path::Unencrypted);
+    let mut keys: Vec<&EndpointKey> = found.map(|(key, _)| key).collect();
+    keys.sort();
+    let problem = |keys: &[&EndpointKey]| {
+        let (app, _) = keys.first()?;
+        let shown: Vec<String> = keys.iter().take(ADDRESSES_MAX).map(|(_, address)| address.to_string()).collect();
+        let more = match keys.len() - shown.len() {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        let text = format!("requests to {app} at {}{more} are not encrypted", shown.join(", "));
+        let remedy = "run scrimp on that machine, use the protocol https or tls, or add a trusted network to lb.direct";
+        Some(Problem::new(app, text).with_remedy(remedy))
+    };
+    keys.chunk_by(|one, next| one.0 == next.0).filter_map(problem).collect()
+}

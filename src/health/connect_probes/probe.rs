@@ -1,0 +1,92 @@
+//! Sends one probe to an application, directly or through the tunnel.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use scrimp_model::backend::{CONNECT_PROBE_TIMEOUT, ConnectFailure};
+use scrimp_model::pool::{Endpoint, Path};
+use scrimp_model::tunnel::TunnelTarget;
+use scrimp_tunnel::Tunnels;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::test_connect;
+
+/// How an application has reacted to a probe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reaction {
+    Normal,
+    /// The application sends data before its client does.
+    SpeaksFirst,
+}
+
+/// The result of a probe. `Err(None)` means that this machine could not probe it.
+pub(super) type TestResult = Result<Reaction, Option<ConnectFailure>>;
+
+/// A request that shows whether an application answers anything.
+#[derive(Debug)]
+pub(super) struct TestRequest {
+    pub(super) bytes: Vec<u8>,
+    /// Whether to half-close the connection after the bytes. The application must then close it.
+    pub(super) ends: bool,
+    pub(super) limit: Duration,
+}
+
+/// Probes the endpoint at `address`. Without a request, it only connects.
+pub(super) async fn run(
+    address: SocketAddr,
+    endpoint: &Endpoint,
+    request: Option<TestRequest>,
+    tunnels: &Tunnels,
+) -> TestResult {
+    let result = match (&endpoint.tunnel, request) {
+        (Some(target), Some(request)) => test_answer(tunnels.open(target), request).await,
+        (Some(target), None) => connect(tunnels.open(target), CONNECT_PROBE_TIMEOUT).await.map(|_| Reaction::Normal),
+        (None, Some(request)) => test_answer(TcpStream::connect(address), request).await,
+        (None, None) => connect(test_connect(address), CONNECT_PROBE_TIMEOUT).await.map(|()| Reaction::Normal),
+    };
+    match (result, &endpoint.path) {
+        // The pools know best whether a node has a tunnel.
+        (Err(Some(ConnectFailure::Unreachable)), _) if endpoint.tunnel.is_some() => Err(None),
+        (Err(Some(failure)), Path::Direct { fallback: Some(target) }) if is_blocked(failure, target, tunnels).await => {
+            Err(Some(ConnectFailure::Blocked))
+        }
+        _ => result,
+    }
+}
+
+/// Returns whether the tunnel reaches an application whose direct probe has ended with `failure`.
+async fn is_blocked(failure: ConnectFailure, target: &TunnelTarget, tunnels: &Tunnels) -> bool {
+    if failure == ConnectFailure::Silent || connect(tunnels.open(target), CONNECT_PROBE_TIMEOUT).await.is_err() {
+        return false;
+    }
+    // The application may have started between the two connects.
+    let limit = if failure == ConnectFailure::NoAnswer { CONNECT_PROBE_TIMEOUT / 4 } else { CONNECT_PROBE_TIMEOUT };
+    matches!(connect(test_connect(target.node_address), limit).await, Err(Some(_)))
+}
+
+async fn connect<T>(work: impl Future<Output = io::Result<T>>, limit: Duration) -> Result<T, Option<ConnectFailure>> {
+    timeout(limit, work).await.unwrap_or_else(|late| Err(late.into())).map_err(|error| ConnectFailure::of(&error))
+}
+
+/// Sends a probe request. Every answer counts, and so does the end of the connection: the application has reacted.
+async fn test_answer(
+    connecting: impl Future<Output = io::Result<impl AsyncRead + AsyncWrite + Unpin>>,
+    request: TestRequest,
+) -> TestResult {
+    let deadline = Instant::now() + request.limit;
+    let mut stream = connect(connecting, request.limit.min(CONNECT_PROBE_TIMEOUT)).await?;
+    let answer = async {
+        let is_sent = stream.write_all(&request.bytes).await.is_ok() && stream.flush().await.is_ok();
+        if is_sent && (!request.ends || stream.shutdown().await.is_ok()) {
+            let has_data = stream.read(&mut [0]).await.is_ok_and(|length| length > 0);
+            if request.ends && has_data {
+                return Reaction::SpeaksFirst;
+            }
+        }
+        Reaction::Normal
+    };
+    timeout_at(deadline, answer).await.map_err(|_| Some(ConnectFailure::Silent))
+}

@@ -1,0 +1,107 @@
+//! Tests whether tunnelled applications also accept connections at their node's address.
+//!
+//! At a public address, strangers then reach the application past the balancer. On a private network, a firewall has
+//! opened the port, and the path can be direct again. A test only connects, and sends no data.
+
+use std::collections::{HashMap, HashSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use scrimp_model::app::{AppState, Protocol};
+use scrimp_model::backend::{BackendHealth, CONNECT_PROBE_TIMEOUT};
+use scrimp_model::pool::{Endpoint, EndpointKey, Path, Pools};
+use scrimp_sys::time::sleep_until;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+/// Pause between two tests of a port that is open, or that could be direct.
+const PAUSE: Duration = Duration::from_secs(5);
+/// Pause between two tests of a public port that is closed, as it should be.
+const PAUSE_WHILE_SAFE: Duration = Duration::from_secs(30);
+/// Maximum number of concurrent tests.
+const TESTS_MAX: usize = 4;
+
+/// Publishes the tunnelled endpoints of `pools` whose ports are open, until `closed`.
+pub async fn run(
+    mut pools: watch::Receiver<Arc<Pools>>,
+    open: watch::Sender<Arc<HashSet<EndpointKey>>>,
+    closed: CancellationToken,
+) {
+    let (mut ports, mut running) = (Ports::default(), JoinSet::new());
+    loop {
+        for (key, address) in ports.start_due(&pools.get_and_update(), TESTS_MAX - running.len(), Instant::now()) {
+            running.spawn(async move {
+                (key, matches!(timeout(CONNECT_PROBE_TIMEOUT, crate::test_connect(address)).await, Ok(Ok(()))))
+            });
+        }
+        let next = Arc::new(ports.open());
+        open.send_if_modified(|last| std::mem::replace(last, next) != *last);
+        let due = ports.next_due().filter(|_| running.len() < TESTS_MAX);
+        tokio::select! {
+            Some(Ok((key, is_open))) = running.join_next() => ports.record(&key, is_open, Instant::now()),
+            changed = pools.changed() => if changed.is_err() { return },
+            () = sleep_until(due) => {}
+            () = closed.cancelled() => return,
+        }
+    }
+}
+
+/// Returns the address to test, or `None` if the result would mean nothing.
+fn tested_address(endpoint: &Endpoint) -> Option<SocketAddr> {
+    let is_wanted = matches!(endpoint.path, Path::Blocked | Path::Tunnel { is_public: true });
+    let is_up = endpoint.condition.app_state != AppState::Starting && endpoint.condition.health() != BackendHealth::Down;
+    let target = endpoint.tunnel.as_ref().filter(|_| is_wanted && is_up && endpoint.protocol != Protocol::Udp)?;
+    Some(target.node_address)
+}
+
+/// The state of all tests. The caller passes the time.
+#[derive(Default)]
+struct Ports(HashMap<EndpointKey, Port>);
+
+struct Port {
+    address: SocketAddr,
+    is_public: bool,
+    is_open: bool,
+    /// The time of the next test. `None` while one runs.
+    due: Option<Instant>,
+}
+
+impl Ports {
+    /// Starts at most `free` tests that are due, the longest waiting first. Forgets the other endpoints, so that an
+    /// application is tested at once after a restart.
+    fn start_due(&mut self, pools: &Pools, free: usize, now: Instant) -> Vec<(EndpointKey, SocketAddr)> {
+        self.0.retain(|key, port| pools.endpoints.get(key).and_then(tested_address) == Some(port.address));
+        for (key, endpoint) in &pools.endpoints {
+            if let Some(address) = tested_address(endpoint) {
+                let is_public = endpoint.path != Path::Blocked;
+                self.0.entry(key.clone()).or_insert(Port { address, is_public, is_open: false, due: Some(now) });
+            }
+        }
+        let mut due: Vec<_> = self.0.iter_mut().filter(|(_, port)| port.due.is_some_and(|due| due <= now)).collect();
+        due.sort_by_key(|(_, port)| port.due);
+        let start = |(key, port): (&EndpointKey, &mut Port)| {
+            port.due = None;
+            (key.clone(), port.address)
+        };
+        due.into_iter().take(free).map(start).collect()
+    }
+
+    fn record(&mut self, key: &EndpointKey, is_open: bool, now: Instant) {
+        if let Some(port) = self.0.get_mut(key) {
+            port.is_open = is_open;
+            port.due = Some(now + if port.is_public && !is_open { PAUSE_WHILE_SAFE } else { PAUSE });
+        }
+    }
+
+    fn next_due(&self) -> Option<Instant> {
+        self.0.values().filter_map(|port| port.due).min()
+    }
+
+    fn open(&self) -> HashSet<EndpointKey> {
+        self.0.iter().filter(|(_, port)| port.is_open).map(|(key, _)| key.clone()).collect()
+    }
+}
