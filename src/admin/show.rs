@@ -110,7 +110,10 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
         certificates: certificates.unwrap_or_default(),
         apps: apps(sources).apps,
         members: members(sources).members,
-        machines: active.map(|one| (one.address.ip(), one.is_behind_nat.then_some(&one.name))).collect::<BTreeSet<_>>().len(),
+        machines: active
+            .map(|one| (one.address.ip(), one.is_behind_nat.then_some(&one.name)))
+            .collect::<BTreeSet<_>>()
+            .len(),
         history,
         events: sources.problems.events().view(0, sources.node.started, now),
     }

@@ -618,8 +618,7 @@ mod tests {
         let shop = Some("shop.example");
         let all = vec![with("a", false, shop), with("b", false, None), with("c", true, None), with("d", false, shop)];
         let text = members(&MembersView { cluster: "c".into(), members: all }, now(), 100);
-        let expected =
-            "- b: may claim any domain\n- a, d: may claim shop.example\n- c: with the cluster key, may claim any domain\n";
+        let expected = "- b: may claim any domain\n- a, d: may claim shop.example\n- c: with the cluster key, may claim any domain\n";
         assert!(text.ends_with(expected), "{text}");
     }
 

@@ -76,7 +76,8 @@ impl LbConfig {
         let https = super::https::read(section.section("https"), needs_files);
         let alerts = super::alerts::read(super::alerts::section(&mut section), needs_files);
         section.finish();
-        let pools = PoolSettings { allow, direct, policy, https_redirect: proxy.https.redirect, can_hold: mode == Mode::Proxy };
+        let pools =
+            PoolSettings { allow, direct, policy, https_redirect: proxy.https.redirect, can_hold: mode == Mode::Proxy };
         Self {
             mode,
             proxy,

@@ -136,6 +136,7 @@ pub(crate) fn sample_pools(offers: &[Vec<App>], now: Instant) -> Pools {
     let ports = offers.iter().flatten().map(|app| app.listen).collect();
     let allow = Allow { rules: vec![AllowRule { ports, ..AllowRule::default() }] };
     let direct = vec![ipnet::Ipv4Net::default().into()];
-    let inputs = PoolInputs { settings: PoolSettings { allow, direct, ..PoolSettings::default() }, ..PoolInputs::default() };
+    let inputs =
+        PoolInputs { settings: PoolSettings { allow, direct, ..PoolSettings::default() }, ..PoolInputs::default() };
     Pools::default().next(&roster, &inputs, now)
 }

@@ -53,7 +53,8 @@ pub async fn run(
 /// Returns the address to test, or `None` if the result would mean nothing.
 fn tested_address(endpoint: &Endpoint) -> Option<SocketAddr> {
     let is_wanted = matches!(endpoint.path, Path::Blocked | Path::Tunnel { is_public: true });
-    let is_up = endpoint.condition.app_state != AppState::Starting && endpoint.condition.health() != BackendHealth::Down;
+    let is_up =
+        endpoint.condition.app_state != AppState::Starting && endpoint.condition.health() != BackendHealth::Down;
     let target = endpoint.tunnel.as_ref().filter(|_| is_wanted && is_up && endpoint.protocol != Protocol::Udp)?;
     Some(target.node_address)
 }

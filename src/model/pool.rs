@@ -74,8 +74,8 @@ pub use https::{AutoHttps, SecureHosts};
 use ipnet::IpNet;
 pub use local_ports::{LocalApp, LocalPorts, RESTART};
 use offers::Offers;
-pub use paths::{Addresses, Path};
 use paths::Paths;
+pub use paths::{Addresses, Path};
 pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
 pub use snapshot::{MissingPool, Snapshot};
 
@@ -105,7 +105,13 @@ pub struct PoolSettings {
 
 impl Default for PoolSettings {
     fn default() -> Self {
-        Self { allow: Allow::default(), direct: PRIVATE_NETWORKS.to_vec(), policy: PolicyName::default(), https_redirect: true, can_hold: true }
+        Self {
+            allow: Allow::default(),
+            direct: PRIVATE_NETWORKS.to_vec(),
+            policy: PolicyName::default(),
+            https_redirect: true,
+            can_hold: true,
+        }
     }
 }
 
@@ -410,7 +416,11 @@ impl Pools {
 
     /// Returns the loads that `next` has not, and that still have open connections.
     /// They follow an endpoint that has moved to another path, so that its drain finds them.
-    fn former_loads(&self, next: &HashMap<EndpointKey, Endpoint>, addresses: &Addresses) -> HashMap<EndpointKey, Vec<Arc<Load>>> {
+    fn former_loads(
+        &self,
+        next: &HashMap<EndpointKey, Endpoint>,
+        addresses: &Addresses,
+    ) -> HashMap<EndpointKey, Vec<Arc<Load>>> {
         let mut all = self.former_loads.clone();
         for (key, Endpoint { load, .. }) in &self.endpoints {
             if !next.get(key).is_some_and(|next| Arc::ptr_eq(&next.load, load)) {

@@ -67,7 +67,10 @@ fn rows(view: &OverviewView, backends: &[(&AppView, &BackendView)]) -> Table {
     let mut last: Option<&AppView> = None;
     for (app, backend) in backends.iter().copied() {
         let is_it = |one: &&TrafficView| {
- one.app == app.name && one.address.as_ref() == Some(&backend.address) && one.node.as_ref().is_none_or(|node| *node == backend.node) };
+            one.app == app.name
+                && one.address.as_ref() == Some(&backend.address)
+                && one.node.as_ref().is_none_or(|node| *node == backend.node)
+        };
         let traffic = view.history.traffic.iter().find(is_it);
         let number = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
         let is_first = last.replace(app).is_none_or(|last| !std::ptr::eq(last, app));

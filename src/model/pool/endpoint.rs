@@ -135,7 +135,8 @@ impl<'a> Endpoints<'a> {
     /// Judges an endpoint of `member` by gossip, probes, and the time since its backend last sent data.
     pub(super) fn judge(&mut self, member: &Member, key: &EndpointKey, lacks_tunnel: bool) -> HealthReason {
         let reason = HealthReason::of(member);
-        let failure = if lacks_tunnel { Some(ConnectFailure::NoTunnel) } else { self.connect_failures.get(key).copied() };
+        let failure =
+            if lacks_tunnel { Some(ConnectFailure::NoTunnel) } else { self.connect_failures.get(key).copied() };
         match (reason.health(), failure) {
             (BackendHealth::Healthy, None) => reason,
             // The backend has answered since the probe.

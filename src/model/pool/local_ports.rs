@@ -46,7 +46,8 @@ pub(super) fn find(last: &LocalPorts, roster: &Roster, map: &ClusterMap<'_>, now
         member.state != MemberState::Left && HealthReason::of(member).health() != BackendHealth::Down
     };
     // Another machine behind the same router has the same address.
-    let is_here = |member: &&Member| member.id == roster.me || !member.is_behind_nat && map.is_here(member.address.ip());
+    let is_here =
+        |member: &&Member| member.id == roster.me || !member.is_behind_nat && map.is_here(member.address.ip());
     let mut ports = LocalPorts::new();
     for member in roster.members.iter().filter(is_there).filter(is_here) {
         for (app, _) in member.offer.iter().flat_map(|offer| &offer.apps) {

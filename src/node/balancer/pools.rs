@@ -9,7 +9,9 @@ use scrimp_model::app::IpProtocol;
 use scrimp_model::name::Port;
 use scrimp_model::outlier::Findings;
 use scrimp_model::pass::PassDigest;
-use scrimp_model::pool::{ConnectFailures, EndpointKey, ListedApp, Machine, PoolInputs, PoolSettings, Pools, SecureHosts};
+use scrimp_model::pool::{
+    ConnectFailures, EndpointKey, ListedApp, Machine, PoolInputs, PoolSettings, Pools, SecureHosts,
+};
 use scrimp_model::tunnel::LocalApps;
 use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback};
 use scrimp_offer::offering::OpenHere;

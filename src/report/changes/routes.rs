@@ -122,7 +122,8 @@ type OfferLog = ChangeLog<EndpointKey, AppState>;
 fn update_offers(log: &mut OfferLog, pools: &Pools, now: Instant) -> (Vec<Line>, Option<Instant>) {
     let is_draining = |endpoint: &Endpoint| endpoint.condition.app_state.is_draining();
     let in_use = pools.endpoints.iter().filter(|(_, endpoint)| !is_draining(endpoint));
-    let in_use: HashSet<_> = in_use.map(|((app, address), endpoint)| (app, endpoint.shown_address(*address).ip(), endpoint.node)).collect();
+    let in_use: HashSet<_> =
+        in_use.map(|((app, address), endpoint)| (app, endpoint.shown_address(*address).ip(), endpoint.node)).collect();
     // A port that drains while another one takes over is part of a deploy, which has its own event.
     let shown = pools.endpoints.iter().filter(|((app, address), endpoint)| {
         !is_draining(endpoint) || !in_use.contains(&(app, endpoint.shown_address(*address).ip(), endpoint.node))

@@ -1,1 +1,251 @@
-//! Tests.
+//! The choice between the direct path and the tunnel, and what the status says about it.
+
+use std::fs;
+use std::net::TcpListener;
+
+use serde_json::{Value, json};
+use support::hosts::{APP_PORT, GOSSIP_PORT, Lab};
+use support::node::{Cluster, DemoApp, Node, http_get, run};
+use support::{Origin, eventually, free_port, ok};
+
+/// Runs a command that asks `node`, and returns its output.
+fn command(node: &Node, words: &[&str]) -> String {
+    let (status, text) = run(&[words, &["--admin", &format!("unix:{}", node.socket.display())]].concat());
+    assert!(status.success(), "{text}");
+    text
+}
+
+/// Returns the backends of the application `web`.
+fn backends(apps: &Value) -> Vec<&Value> {
+    let web = apps["apps"].as_array().into_iter().flatten().filter(|app| app["name"] == "web");
+    web.flat_map(|app| app["backends"].as_array().into_iter().flatten()).collect()
+}
+
+/// Waits until `web` has these backends, each as `NODE VIA STATE`.
+fn wait_paths(lb: &Node, expected: &[&str]) -> Value {
+    let line = |backend: &Value| ["node", "via", "state"].map(|key| backend[key].as_str().unwrap_or("-")).join(" ");
+    lb.wait_json("/v1/apps", &format!("{expected:?}"), |apps| {
+        backends(apps).into_iter().map(line).eq(expected.to_vec())
+    })
+}
+
+/// Starts an HTTP server on a host. It answers with `name`.
+fn origin(lab: &Lab, host: &str, ip: &str, name: &'static str) -> Origin {
+    lab.inside(host, || Origin::http_at(&format!("{ip}:{APP_PORT}"), move |_| Some(ok(name))))
+}
+
+/// Sends a request to the balancer on the host `lb`. Returns the body, or nothing after an error.
+fn ask(lab: &Lab) -> String {
+    let answer = lab.inside("lb", || http_get(lab.at("lb", 80), "localhost", "/"));
+    answer.ok().filter(|(status, _)| *status == 200).map(|(_, body)| body).unwrap_or_default()
+}
+
+/// Starts a node that advertises the address of its host.
+fn start(lab: &mut Lab, host: &str, role: &str, more: &[&str]) {
+    let address = lab.address(host).to_string();
+    lab.start(host, role, &[&["--advertise", &address], more].concat());
+}
+
+#[test]
+fn reload_of_lb_direct_changes_the_path() {
+    let cluster = Cluster::new();
+    let (listen, origin) = (cluster.listen(), Origin::named("web"));
+    let lb = cluster.balancer("lb", "");
+    let _backend = cluster.backend("a", &[&format!("web:{},listen={}", origin.port(), listen.port())]);
+    lb.wait_ready_backends("web", 1);
+    let (config, address) = (fs::read_to_string(&lb.config).unwrap(), origin.address.to_string());
+    for (direct, via, traffic) in [("[]", "tunnel", "1 by tunnel, 0 direct"), ("['private']", "direct", "0 by tunnel")]
+    {
+        fs::write(&lb.config, format!("{config}direct = {direct}\n")).unwrap();
+        command(&lb, &["reload"]);
+        assert_eq!(backends(&wait_paths(&lb, &[&format!("a {via} ready")]))[0]["address"], address);
+        assert_eq!(http_get(listen, "localhost", "/").unwrap(), (200, "web".to_owned()));
+        assert!(command(&lb, &["status"]).contains(&format!("traffic      {traffic}")));
+        let url = format!("http://localhost:{}/", listen.port());
+        for text in [command(&lb, &["apps"]), command(&lb, &["explain", &url])] {
+            assert!(text.contains("VIA") && text.contains(&format!("{address}  {via}")), "{text}");
+        }
+        let overview = lb.wait_json("/v1/overview", "the history has the backend", |overview| {
+            let is_it = |one: &Value| one["address"] == address && one["node"].is_string() == (via == "tunnel");
+            overview["traffic"].as_array().is_some_and(|all| all.iter().any(is_it))
+        });
+        assert!(!overview.to_string().contains(":7376"), "an alias is shown: {overview}");
+    }
+}
+
+#[test]
+fn balancers_must_agree_in_lb_direct() {
+    let cluster = Cluster::new();
+    let (one, _two) = (cluster.balancer("one", ""), cluster.balancer("two", "direct = []"));
+    one.wait_problem(&["the balancers differ in lb.direct", "[] on two"]);
+}
+
+#[test]
+fn stopped_application_is_found_through_the_tunnel() {
+    let cluster = Cluster::new();
+    let (listen, port) = (cluster.listen(), free_port());
+    let app = DemoApp::start("web", port);
+    let lb = cluster.balancer("lb", "direct = []");
+    let _backend = cluster.backend("a", &[&format!("web:{port},listen={}", listen.port())]);
+    lb.wait_ready_backends("web", 1);
+    assert_eq!(http_get(listen, "localhost", "/").unwrap().0, 200);
+    // The first probe shows that the application answers probes. It is sent when the endpoint is new.
+    lb.wait_json("/v1/status", "some time has passed", |status| status["uptime_seconds"].as_u64() >= Some(3));
+    app.stop();
+    let request = std::thread::spawn(move || http_get(listen, "localhost", "/"));
+    lb.wait_problem(&[&format!("cannot connect to web of a at 127.0.0.1:{port}"), "answers nothing"]);
+    app.signal(rustix::process::Signal::CONT);
+    assert_eq!(request.join().unwrap().unwrap().0, 200);
+    wait_paths(&lb, &["a tunnel ready"]);
+}
+
+#[test]
+fn backend_gets_only_the_domains_of_its_pass() {
+    let cluster = Cluster::new();
+    let (listen, origin) = (cluster.listen(), Origin::named("shop"));
+    let lb = cluster.balancer("lb", "");
+    let apps = [("web", ",domain=shop.example"), ("bank", ",domain=bank.example"), ("all", "")]
+        .map(|(name, domain)| format!("{name}:{},listen={}{domain}", origin.port(), listen.port()));
+    let backend = cluster.invited_backend("a", &["shop.example"], &apps.each_ref().map(String::as_str));
+    let _old = cluster.backend("b", &[&apps[0]]);
+    lb.wait_ready_backends("web", 2);
+    lb.wait_problem(&["application bank of a", "invited only for shop.example, not for bank.example"]);
+    backend.wait_problem(&["refuses application all", "not for an application without a domain", "invite --domain"]);
+    let statuses = ["shop.example", "bank.example", "other"].map(|host| http_get(listen, host, "/").unwrap().0);
+    assert_eq!(statuses, [200, 404, 404]);
+    let text = command(&lb, &["members"]);
+    assert!(text.contains("a: may claim shop.example") && text.contains("b: with the cluster key"), "{text}");
+    let members = lb.json("/v1/members");
+    assert_eq!(members["members"][0]["domains"], json!(["shop.example"]));
+    assert_eq!([0, 1].map(|at| members["members"][at]["has_cluster_key"].as_bool()), [Some(false), Some(true)]);
+}
+
+#[test]
+#[ignore = "needs namespaces and nft"]
+fn missing_tunnel_is_named_and_sends_no_clear_text() {
+    let mut lab = Lab::public(&["lb", "web"]);
+    lab.filter("lb", &[format!("tcp dport {GOSSIP_PORT} reject with tcp reset")]);
+    let _origin = origin(&lab, "web", "0.0.0.0", "web");
+    let address = lab.address("lb").to_string();
+    lab.start_with("lb", "lb", "[lb]\nhold = '0s'\ntimeouts = { connect = '300ms' }", &["--advertise", &address]);
+    start(&mut lab, "web", "backend", &["--app", &format!("web:{APP_PORT}")]);
+    let lb = lab.node("lb");
+    lb.wait_problem(&[&format!("web has no tunnel: allow TCP {GOSSIP_PORT} to {address}")]);
+    wait_paths(lb, &["web tunnel suspected"]);
+    assert_eq!(ask(&lab), "", "the application's port is open, but must not be used");
+    lab.filter("lb", &[]);
+    wait_paths(lb, &["web tunnel ready"]);
+    assert_eq!(ask(&lab), "web");
+    assert!(!lb.problems().contains("has no tunnel"));
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn application_that_is_open_to_the_internet_is_named() {
+    let mut lab = Lab::public(&["lb", "web"]);
+    let open = origin(&lab, "web", &lab.address("web").to_string(), "open");
+    let _hidden = origin(&lab, "web", "127.0.0.1", "hidden");
+    start(&mut lab, "lb", "lb", &[]);
+    start(&mut lab, "web", "backend", &["--app", &format!("web:{APP_PORT}")]);
+    let (lb, address) = (lab.node("lb"), lab.at("web", APP_PORT));
+    lb.wait_problem(&[&format!("web is open to the internet at {address}: make it listen on 127.0.0.1")]);
+    lab.inside("web", || open.stop_listening());
+    lb.wait_no_problem();
+    wait_paths(lb, &["web tunnel ready"]);
+}
+
+#[test]
+#[ignore = "needs namespaces and nft"]
+fn firewall_on_a_private_network_moves_requests_to_the_tunnel() {
+    let mut lab = Lab::new(&["lb", "web"], false);
+    start(&mut lab, "lb", "lb", &[]);
+    let script = format!("exec {} demo-app --listen 0.0.0.0:$PORT --name web", lab.cluster.program.display());
+    start(&mut lab, "web", "backend", &["--app", "web:auto", "--", "sh", "-c", &script]);
+    let lb = lab.node("lb");
+    wait_paths(lb, &["web direct ready"]);
+    lab.filter("web", &["tcp flags syn / syn,ack drop".to_owned()]);
+    let apps = wait_paths(lb, &["web tunnel ready"]);
+    assert!(apps.to_string().contains("cannot connect to its port, so requests use the tunnel"), "{apps}");
+    std::thread::scope(|scope| {
+        let restart = scope.spawn(|| command(lab.node("web"), &["restart"]));
+        while !restart.is_finished() {
+            assert!(ask(&lab).contains("web"));
+            std::thread::sleep(std::time::Duration::from_millis(20));
+        }
+    });
+    lb.wait_no_problem();
+    lab.filter("web", &[]);
+    wait_paths(lb, &["web direct ready"]);
+}
+
+#[test]
+#[ignore = "needs namespaces and nft"]
+fn backends_with_one_address_each_get_requests() {
+    let mut lab = Lab::public(&["lb", "router1", "router2"]);
+    lab.cluster.seed = lab.at("lb", GOSSIP_PORT).to_string();
+    start(&mut lab, "lb", "lb", &[]);
+    let app = format!("web:{APP_PORT}");
+    let _origins = [("router1", "home1"), ("router2", "home2")].map(|(router, home)| {
+        lab.add_home(router, home, 60);
+        lab.start(home, "backend", &["--app", &app]);
+        origin(&lab, home, "127.0.0.1", home)
+    });
+    // The second node behind the first router has the same port at another loopback address.
+    let _origin = origin(&lab, "home1", "127.0.0.3", "home3");
+    let arguments = ["--bind", "0.0.0.0:7378", "--app", &format!("{app},address=127.0.0.3")];
+    let _third = lab.inside("home1", || lab.cluster.start("backend", "home3", "", &arguments));
+    wait_paths(lab.node("lb"), &["home1 tunnel ready", "home2 tunnel ready", "home3 tunnel ready"]);
+    for home in ["home1", "home2", "home3"] {
+        eventually(&format!("{home} answers"), || ask(&lab) == home);
+    }
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn balancer_reaches_its_own_application_on_loopback_directly() {
+    let mut lab = Lab::public(&["lb", "lb2"]);
+    let _origin = origin(&lab, "lb", "127.0.0.1", "own");
+    start(&mut lab, "lb", "lb", &["--app", &format!("web:{APP_PORT}")]);
+    start(&mut lab, "lb2", "lb", &[]);
+    wait_paths(lab.node("lb"), &["lb direct ready"]);
+    wait_paths(lab.node("lb2"), &["lb tunnel ready"]);
+    for host in ["lb", "lb2"] {
+        lab.node(host).wait_ready_backends("web", 1);
+        assert_eq!(lab.inside(host, || http_get(lab.at(host, 80), "localhost", "/")).unwrap(), (200, "own".to_owned()));
+    }
+}
+
+#[test]
+fn balancer_reaches_its_own_unix_socket() {
+    let cluster = Cluster::new();
+    let (listen, path) = (cluster.listen(), cluster.path("web.socket"));
+    let listener = std::os::unix::net::UnixListener::bind(&path).unwrap();
+    let app = format!("web/tcp,socket={},listen={}", path.display(), listen.port());
+    let lb = cluster.start("lb", "lb", &format!("[lb]\nbind = ['{}']", cluster.ip), &["--app", &app]);
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let _ = std::io::Write::write_all(&mut stream, b"own");
+        }
+    });
+    wait_paths(&lb, &["lb tunnel ready"]);
+    lb.wait_ready_backends("web", 1);
+    assert_eq!(support::node::receive(listen).unwrap(), "own");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn listed_backend_without_encryption_is_used_and_named() {
+    let mut lab = Lab::public(&["lb", "web"]);
+    let _origin = origin(&lab, "web", "0.0.0.0", "web");
+    let _tls = lab.inside("web", || TcpListener::bind(lab.any(8443)).unwrap());
+    let (ip, address) = (lab.address("web"), lab.at("web", APP_PORT));
+    let apps = [format!("web:{APP_PORT},backend={ip}"), format!("safe:8443/tls,backend={ip}")];
+    start(&mut lab, "lb", "lb", &["--app", &apps[0], "--app", &apps[1]]);
+    let lb = lab.node("lb");
+    lb.wait_problem(&[&format!("requests to web at {address} are not encrypted"), "lb.direct"]);
+    eventually("it is used", || ask(&lab) == "web");
+    assert!(!lb.problems().contains("requests to safe"));
+    fs::write(&lb.config, format!("[lb]\ndirect = ['{ip}']")).unwrap();
+    command(lb, &["reload"]);
+    eventually("the problem ends", || !lb.problems().contains("not encrypted"));
+}

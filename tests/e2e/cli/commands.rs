@@ -112,7 +112,19 @@ fn members_prints_table_or_json() {
             assert_eq!(member.get("ready").is_some(), name == "lb" && node.name == "lb");
             assert_eq!(
                 &keys(member) - &readiness,
-                BTreeSet::from(["id", "name", "role", "address", "state", "reach", "since", "key", "has_cluster_key", "domains", "apps"])
+                BTreeSet::from([
+                    "id",
+                    "name",
+                    "role",
+                    "address",
+                    "state",
+                    "reach",
+                    "since",
+                    "key",
+                    "has_cluster_key",
+                    "domains",
+                    "apps"
+                ])
             );
             assert_eq!(
                 (&member["name"], &member["role"], &member["state"]),

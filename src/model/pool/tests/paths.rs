@@ -165,6 +165,7 @@ fn nothing_may_name_an_alias() {
 
 #[test]
 fn machine_behind_the_balancers_router_reserves_no_port() {
-    let neighbour = Node { apps: vec![(App { port: port(443), ..web() }, AppState::Ready)], ..at_home(1, "203.0.113.9") };
+    let neighbour =
+        Node { apps: vec![(App { port: port(443), ..web() }, AppState::Ready)], ..at_home(1, "203.0.113.9") };
     assert!(pools(&[balancer(0, "203.0.113.9"), neighbour]).local_ports.is_empty());
 }

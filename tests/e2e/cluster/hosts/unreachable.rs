@@ -3,15 +3,21 @@
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
-use support::hosts::{APP_PORT, Lab};
+use support::hosts::{APP_PORT, GOSSIP_PORT, Lab};
 use support::node::run;
 use support::{eventually, promise};
 
 use super::{ASK_PAUSE, ask, assert_only_tried, wait_answers, wait_named, wait_well};
 
+/// Blocks the tunnel, which would take the place of the direct path.
+fn block_tunnel(lab: &Lab) {
+    lab.filter("lb", &[format!("tcp dport {GOSSIP_PORT} drop")]);
+}
+
 /// Starts a balancer with this configuration, and two backends. Returns when nothing is wrong.
 fn cluster(config: &str) -> Lab {
     let mut lab = Lab::new(&["lb", "web1", "web2", "client"], false);
+    block_tunnel(&lab);
     lab.start_with("lb", "lb", config, &[]);
     lab.start_backend("web1", &["web"], &[]);
     lab.start_backend("web2", &["web"], &[]);
@@ -89,6 +95,7 @@ fn application_on_another_port_is_named() {
 #[ignore = "needs namespaces and nft"]
 fn old_program_takes_over_again_if_a_firewall_blocks_the_new_port() {
     let mut lab = Lab::new(&["lb", "web", "client"], false);
+    block_tunnel(&lab);
     lab.start("lb", "lb", &[]);
     let script = format!("exec {} demo-app --listen 0.0.0.0:$PORT --name web", lab.cluster.program.display());
     lab.start("web", "backend", &["--app", "web:auto", "--", "sh", "-c", &script]);
