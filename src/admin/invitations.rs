@@ -7,6 +7,7 @@ use axum::body::Bytes;
 use axum::extract::{RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
+use scrimp_model::invitation::{Terms, parse_domains};
 use scrimp_report::InvitationReport;
 use tokio::sync::oneshot;
 
@@ -19,25 +20,48 @@ const LIMITS: [Duration; 2] = [Duration::from_secs(3600), Duration::from_secs(24
 /// A request about invitations, which only a balancer can fulfil. Each has a channel for its answer.
 #[derive(Debug)]
 pub enum InvitationRequest {
-    /// Creates an invitation that is valid for this time. The answer is its text, or the reason why there is none.
-    Create(Duration, oneshot::Sender<Result<String, String>>),
+    /// Creates an invitation with these terms. The answer is its text, or the reason why there is none.
+    Create(Terms, oneshot::Sender<Result<String, String>>),
     /// Lists the invitations that can still be used.
     List(oneshot::Sender<Vec<InvitationReport>>),
     /// Revokes the invitation with this id, or all for `None`. The answer is their number.
     Revoke(Option<String>, oneshot::Sender<usize>),
 }
 
-/// Creates an invitation. It is valid for the time in the query: `for=1h`. Reads the body only to refuse a long one.
+/// Creates an invitation. The query has its [`terms`]. Reads the body only to refuse a long one.
 pub(super) async fn create(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Response {
-    let [default, max] = LIMITS;
-    let valid_for = parameter(query.as_deref(), "for").map_or(Ok(default), humantime::parse_duration);
-    let Some(valid_for) = valid_for.ok().filter(|time| *time <= max) else {
-        return failure(StatusCode::BAD_REQUEST, "an invitation is valid for a duration such as 1h, at most 24h");
+    let terms = match terms(query.as_deref()) {
+        Ok(terms) => terms,
+        Err(error) => return failure(StatusCode::BAD_REQUEST, error),
     };
-    match ask(&shared, |answer| InvitationRequest::Create(valid_for, answer)).await {
+    match ask(&shared, |answer| InvitationRequest::Create(terms, answer)).await {
         Ok(Ok(message)) => Json(DoneView { message }).into_response(),
         Ok(Err(error)) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
         Err((status, error)) => failure(status, error),
+    }
+}
+
+/// Reads `for=1h`, `lb=true`, `reusable=NAME` and any number of `domain=DOMAIN`. Refuses other parameters: with a
+/// misspelled `domain`, the invitation would allow all domains.
+fn terms(query: Option<&str>) -> Result<Terms, String> {
+    let parts = query.unwrap_or_default().split('&').filter(|part| !part.is_empty());
+    let is_known = |part: &str| ["for=", "reusable=", "domain="].iter().any(|name| part.starts_with(name));
+    if parts.clone().any(|part| !is_known(part) && part != "lb=true") {
+        return Err("the parameters are for=DURATION, lb=true, reusable=NAME and domain=DOMAIN".to_owned());
+    }
+    let [default, max] = LIMITS;
+    let valid_for = parameter(query, "for").map_or(Ok(default), humantime::parse_duration).ok();
+    let valid_for =
+        valid_for.filter(|time| *time <= max).ok_or("an invitation is valid for a duration such as 1h, at most 24h")?;
+    let given: Vec<&str> = parts.filter_map(|part| part.strip_prefix("domain=")).collect();
+    match (parameter(query, "lb"), parameter(query, "reusable"), parse_domains(&given)?) {
+        (Some(_), None, None) => Ok(Terms::Balancer(valid_for)),
+        (Some(_), ..) => Err("the invitation of a balancer has no domains, and is never reusable".to_owned()),
+        (None, None, domains) => Ok(Terms::Backend(valid_for, domains)),
+        (None, Some(_), _) if given.is_empty() => Err("a reusable invitation needs a domain, or * for all".to_owned()),
+        (None, Some(name), domains) => {
+            name.parse().map(|name| Terms::Reusable(name, domains)).map_err(|error| format!("reusable: {error}"))
+        }
     }
 }
 

@@ -71,6 +71,21 @@ pub(super) async fn drain(args: args::Drain) -> Result<(), End> {
     }
 }
 
+/// Takes all applications out of use, runs `work`, and waits until they are offered again. `work` also runs if the drain
+/// fails, because a backend without a valid key reaches no balancer.
+pub(super) async fn while_paused<T>(node: &Client, work: impl Future<Output = T>) -> anyhow::Result<T> {
+    let mut signals = Signals::new()?;
+    tokio::select! {
+        drained = post(node, "drain?for=restart&", &[], scrimp_offer::DRAIN_TIMEOUT) => {
+            drained.err().into_iter().for_each(|error| log::complain(format_args!("scrimp: {error}; going on")));
+        }
+        () = signals.next() => {}
+    }
+    let outcome = work.await;
+    post(node, "undrain?", &[], UNDRAIN_TIMEOUT).await?;
+    Ok(outcome)
+}
+
 /// The signals that would end this process. Those that `nohup` ignores stay ignored, for the command too.
 struct Signals(Vec<Signal>);
 

@@ -1,4 +1,7 @@
-//! `scrimp invite` and `scrimp join`: a new machine gets the cluster key and the seeds from a balancer.
+//! `scrimp join`: a new machine gets its key and the seeds from a balancer, and starts.
+
+mod redeem;
+mod renew;
 
 use std::fs;
 use std::io::{BufRead as _, IsTerminal as _, Read as _};
@@ -10,15 +13,16 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, anyhow};
 use rustix::fs::{Access, access};
 use scrimp_config::{Purpose, Sources, args};
-use scrimp_gossip::{Invitation, Welcome};
+use scrimp_gossip::{Applicant, Grant, Invitation, Welcome};
 use scrimp_model::member::Role;
-use scrimp_report::{InvitationReport, log};
+use scrimp_model::pass::Pass;
+use scrimp_report::log;
 use scrimp_sys::users;
 use tokio::process::Command;
 use tokio::time::sleep;
 
 use super::service::Unit;
-use super::{End, ask, environment, keygen, print, read_seed};
+use super::{End, environment, inspect, keygen, print, read_seed};
 use crate::client::Client;
 
 /// Timeout for a started service to join. It finds out why no balancer answers within 2 s.
@@ -28,73 +32,39 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Clocks that differ by less than this are considered equal.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
 /// Maximum length of an invitation from standard input.
-const INPUT_BYTES_MAX: u64 = 1024;
+const INPUT_BYTES_MAX: u64 = 4096;
 
-pub(super) async fn invite(args: &args::Invite) -> Result<(), End> {
-    let node = ask::client(&args.client).await?;
-    match &args.revoke {
-        Some(id) => revoke(&node, id).await,
-        None if args.list => list(&node).await,
-        None => create(&node, args.valid_for).await,
-    }
-}
-
-async fn list(node: &Client) -> Result<(), End> {
-    let all: Vec<InvitationReport> = node.get("/v1/invitations").await.map_err(anyhow::Error::new)?;
-    if all.is_empty() {
-        return print("this balancer has no invitations that can be used");
-    }
-    print(&all.iter().map(|one| format!("{}  valid until {}\n", one.id, one.expires)).collect::<String>())
-}
-
-/// Revokes the invitation with an id, or all. The invitation itself can stand for its id.
-async fn revoke(node: &Client, given: &str) -> Result<(), End> {
-    let id = given.parse::<Invitation>().map_or_else(|_| given.to_owned(), |invitation| invitation.id());
-    if !id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
-        return Err(anyhow!("--revoke: expected all, or an id from `scrimp invite --list`").into());
-    }
-    print(&node.post(&format!("/v1/invitations/revoke?id={id}")).await.map_err(anyhow::Error::new)?)
-}
-
-async fn create(node: &Client, valid_for: Duration) -> Result<(), End> {
-    let path = format!("/v1/invite?for={}s", valid_for.as_secs().max(1));
-    let text = node.post(&path).await.map_err(anyhow::Error::new)?;
-    let invitation = text.parse::<Invitation>().map_err(anyhow::Error::msg)?;
-    let address = invitation.address();
-    if address.ip().is_loopback() {
-        log::complain(format_args!(
-            "Only this machine can use this line, because the balancer's address is {address}: set node.advertise."
-        ));
-    }
-    // Standard output has only the line, so that scripts can use it.
-    log::complain(format_args!(
-        "Run this line as root on the new machine, within {}. It works once. Add --app NAME:PORT,domain=DOMAIN if an \
-         application runs there, and --lb to make it a balancer. Keep the line secret: it gives access to the whole cluster. \
-         `scrimp invite --revoke {}` revokes it.",
-        humantime::format_duration(valid_for),
-        invitation.id()
-    ));
-    print(&format!("scrimp join {invitation}"))
-}
-
-pub(super) async fn join(args: &args::Join) -> Result<(), End> {
+pub(super) async fn run(args: &args::Join) -> Result<(), End> {
     let invitation = read_invitation(&args.invitation)?;
+    if args.renew {
+        return renew::run(args, &invitation).await;
+    }
     let role = if args.lb { Role::Balancer } else { Role::Backend };
-    // Find all problems of this machine first, because an invitation works only once.
+    // Find all problems of this machine first, because an invitation may work only once.
     scrimp_config::compose(role, &"default".parse().map_err(anyhow::Error::new)?, &[], &[], &args.apps)?;
     check_directory(Path::new(scrimp_config::ETC), role)?;
     if Client::new(scrimp_config::admin_socket(role), None).is_running().await {
         return Err(anyhow!("a {} runs on this machine already: stop it first", role.as_str()).into());
     }
-    let welcome = scrimp_gossip::accept(&invitation).await.map_err(anyhow::Error::msg)?;
+    let name = inspect(&args::Common { name: args.name.clone(), ..args::Common::default() })?.node.name;
+    let applicant = if args.lb { Applicant::Balancer(name) } else { Applicant::Backend(name) };
+    let welcome = redeem::redeem(&invitation, &applicant).await?;
     if let Some(problem) = clock_problem(welcome.time, SystemTime::now()) {
         log::complain(problem);
     }
-    write(Path::new(scrimp_config::ETC), role, &welcome, &args.apps)?;
-    if role == Role::Balancer {
-        name_missing_settings(&scrimp_config::not_copied(&welcome.settings))?;
+    write(Path::new(scrimp_config::ETC), &welcome, &args.apps)?;
+    match &welcome.grant {
+        Grant::Balancer { settings, .. } => name_missing_settings(&scrimp_config::not_copied(settings))?,
+        Grant::Backend(credentials) => print(&describe(&credentials.pass))?,
     }
     start(role).await
+}
+
+/// Says which name a backend has, and which domains it may offer.
+fn describe(pass: &Pass) -> String {
+    let list = |domains: &Vec<_>| domains.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let domains = pass.domains.as_ref().map_or_else(|| "any domain".to_owned(), list);
+    format!("This machine is the backend {}, and may offer {domains}.", pass.node.name)
 }
 
 /// Names the settings that the user must copy by hand. Fails if the balancer cannot start without them.
@@ -138,12 +108,17 @@ fn check_directory(directory: &Path, role: Role) -> anyhow::Result<()> {
         // A dangling symbolic link counts as existing.
         if file.symlink_metadata().is_ok() {
             return Err(anyhow!(
-                "{} exists, so this machine is configured already. Start it with `scrimp {command}`, or move the file away \
-                 to join another cluster. The invitation was not used",
+                "{} exists, so this machine is configured already. Start it with `scrimp {command}`, get a backend a new key \
+                 with --renew, or move the file away to join another cluster. The invitation was not used",
                 file.display()
             ));
         }
     }
+    check_writable(directory)
+}
+
+/// Checks that this user can write to the directory, or create it.
+fn check_writable(directory: &Path) -> anyhow::Result<()> {
     let existing = directory.ancestors().find(|directory| directory.exists()).unwrap_or(directory);
     access(existing, Access::WRITE_OK | Access::EXEC_OK)
         .map_err(|error| anyhow!("cannot write to {}: {error}: run this as root", directory.display()))
@@ -169,11 +144,20 @@ fn clock_problem(theirs: u64, ours: SystemTime) -> Option<String> {
 }
 
 /// Writes the key and the configuration. Leaves neither if one of them fails.
-fn write(directory: &Path, role: Role, welcome: &Welcome, apps: &[String]) -> Result<(), End> {
-    let is_plain = |seed: &String| !seed.contains(|c: char| c.is_whitespace() || c.is_control());
-    let seeds: Vec<String> = welcome.seeds.iter().filter_map(|seed| read_seed(seed).ok()).filter(is_plain).collect();
-    let text = scrimp_config::compose(role, &welcome.cluster, &seeds, &welcome.settings, apps)?;
-    let keys: Vec<String> = welcome.keys.iter().map(scrimp_config::key_line).collect();
+fn write(directory: &Path, Welcome { cluster, grant, seeds, .. }: &Welcome, apps: &[String]) -> Result<(), End> {
+    let (text, keys) = match grant {
+        Grant::Balancer { name, keys, settings } => {
+            let mut text = scrimp_config::compose(Role::Balancer, cluster, seeds, settings, apps)?;
+            if *name != scrimp_config::host_name() {
+                text += &format!("\n[node]\nname = \"{name}\"\n");
+            }
+            (text, keys.iter().map(scrimp_config::key_line).collect::<Vec<_>>().join("\n"))
+        }
+        Grant::Backend(credentials) => (
+            scrimp_config::compose(Role::Backend, cluster, seeds, &[], apps)?,
+            scrimp_config::backend_key_text(credentials),
+        ),
+    };
     let (key, main) = (directory.join("cluster.key"), directory.join("scrimp.toml"));
     if !directory.exists() {
         // The service has another user, who must be able to enter the directory whatever this process's umask is.
@@ -181,7 +165,7 @@ fn write(directory: &Path, role: Role, welcome: &Welcome, apps: &[String]) -> Re
         let opened = created.and_then(|()| fs::set_permissions(directory, fs::Permissions::from_mode(0o755)));
         opened.with_context(|| format!("cannot create {}", directory.display()))?;
     }
-    keygen::write(&key, &keys.join("\n"), 0o600)?;
+    keygen::write(&key, &keys, 0o600)?;
     users::share_with_group(&key, 0o640);
     keygen::write(&main, text.trim_end(), 0o644).inspect_err(|_| drop(fs::remove_file(&key)))?;
     print(&format!("wrote {} and {}", key.display(), main.display()))

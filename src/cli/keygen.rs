@@ -16,7 +16,7 @@ pub(super) fn run(args: &args::Keygen) -> Result<(), End> {
     let Some(file) = &args.file else { return print(&key) };
     write(file, &key, 0o600)?;
     users::share_with_group(file, 0o640);
-    print(&format!("wrote a new key to {}: copy this file to every node of the cluster", file.display()))
+    print(&format!("wrote a new key to {}: only balancers need it; `scrimp invite` adds machines", file.display()))
 }
 
 /// Writes a line to a new file with this mode. An existing file is never overwritten, because the cluster may use it.
@@ -29,7 +29,7 @@ pub(super) fn write(file: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(file);
     let mut opened = opened.map_err(|error| match error.kind() {
         ErrorKind::AlreadyExists => anyhow::anyhow!(
-            "{shown} exists, and was left as it is: copy it to the other nodes. To change the key of a cluster, see \
+            "{shown} exists, and was left as it is: `scrimp invite` adds machines. To change the key of a cluster, see \
              `scrimp keygen --help`"
         ),
         _ => anyhow::anyhow!("cannot write {shown}: {error}"),

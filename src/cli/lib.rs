@@ -12,6 +12,7 @@ mod colour;
 pub mod demo;
 mod drain;
 mod explain;
+mod invite;
 mod join;
 mod keygen;
 mod migrate;
@@ -85,8 +86,8 @@ pub async fn run(command: Command) -> Result<(), End> {
         Command::Migrate(args) => migrate::run(&args),
         Command::Seeds(args) => seeds::run(&args).await,
         Command::Keygen(args) => keygen::run(&args),
-        Command::Invite(args) => join::invite(&args).await,
-        Command::Join(args) => join::join(&args).await,
+        Command::Invite(args) => invite::run(&args).await,
+        Command::Join(args) => join::run(&args).await,
         Command::Remove(args) => ask::remove(&args).await,
         Command::Addresses => addresses().await,
         Command::Completions { shell } => completions(shell),

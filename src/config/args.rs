@@ -240,33 +240,36 @@ Examples:
   scrimp keygen /etc/scrimp/cluster.key        a new file that other users cannot read
   scrimp keygen >> /etc/scrimp/cluster.key     adds a key, to replace the old one
 
-Every node of the cluster needs the same file. To replace the key, add the new one as second line on
-all nodes, then make it the first line on all nodes, then remove the old one.")]
+Only balancers need this file. To replace the key, put a new one first on each balancer and reload,
+run `scrimp join --renew` on each backend, then delete the old line and reload.")]
     Keygen(Keygen),
-    /// Print the line with which one new machine joins the cluster
+    /// Print the line with which a new machine joins the cluster
     #[command(after_help = "\
 Run it on a balancer. The line works once and for an hour. A restart of the balancer revokes it,
-and so does adding or removing a cluster key.
+and so does adding or removing a cluster key. A reusable line works at every balancer, until
+`scrimp remove NAME`. If no balancer runs, it is made from the key file.
 
 Examples:
-  scrimp invite
-  scrimp invite --for 10m
+  scrimp invite --domain example.com
+  scrimp invite --lb --for 10m
+  scrimp invite --reusable web --domain example.com      for cloud-init and autoscaling
   scrimp invite --list
   scrimp invite --revoke all
   $(ssh root@10.0.0.1 scrimp invite) --app web:8080      on the new machine, to copy nothing")]
     Invite(Invite),
-    /// Join a cluster with a line from `scrimp invite`: get the key, write /etc/scrimp and start
+    /// Join a cluster with a line from `scrimp invite`: get a key, write /etc/scrimp and start
     #[command(after_help = "\
 Examples:
   scrimp join scrimp1-... --app web:8080,domain=example.com,health=/up
-  scrimp join scrimp1-... --lb
+  scrimp join scrimp1-... --lb                    with a line from `scrimp invite --lb`
   scrimp join scrimp1-... --lb --app web:8080     a balancer that also runs an application
+  scrimp join scrimp1-... --renew                 a new key for a backend that has joined before
   scrimp join - --lb < line
       keeps the invitation out of the process list and the shell's history
 
 A balancer gets the settings in which all balancers must agree, but no secret among them.
 SPEC is described in `scrimp backend --help`.
-Allow UDP and TCP port 7377 between the machines before.")]
+The balancers must accept UDP and TCP port 7377. A backend needs no open port.")]
     Join(Join),
     /// Expel a backend from the cluster for good, or end a reusable invitation
     #[command(after_help = "\
@@ -461,20 +464,47 @@ pub struct Invite {
     /// How long the line is valid, at most 24h
     #[arg(long = "for", value_name = "DURATION", default_value = "1h", value_parser = humantime::parse_duration)]
     pub valid_for: Duration,
-    /// List this balancer's invitations that can still be used
-    #[arg(long, conflicts_with_all = ["valid_for", "revoke"])]
+    /// Invite a balancer, which gets the cluster key
+    #[arg(long, conflicts_with_all = ["domains", "reusable"])]
+    pub lb: bool,
+    /// Allow only applications with this domain, such as example.com or '*.example.com'; '*' allows all; repeatable
+    #[arg(long = "domain", value_name = "DOMAIN", value_hint = ValueHint::Other)]
+    pub domains: Vec<String>,
+    /// Print a line for any number of backends, which works until `scrimp remove NAME`; needs --domain
+    #[arg(long, value_name = "NAME", requires = "domains", conflicts_with = "valid_for", value_hint = ValueHint::Other)]
+    pub reusable: Option<NodeName>,
+    /// Make the reusable line from this key file, without a balancer
+    #[arg(long, value_name = "FILE", requires = "reusable", value_hint = ValueHint::FilePath)]
+    pub key: Option<String>,
+    /// Make the reusable line without a balancer, with this seed; repeatable
+    #[arg(long = "seed", value_name = "URL", requires = "reusable", value_hint = ValueHint::Other)]
+    pub seeds: Vec<String>,
+    /// Make the reusable line without a balancer, for the cluster with this name
+    #[arg(long, value_name = "NAME", requires = "reusable", value_hint = ValueHint::Other)]
+    pub cluster: Option<String>,
+    /// List this balancer's one-time invitations that can still be used
+    #[arg(long, conflicts_with_all = ["valid_for", "revoke", "lb", "domains", "reusable"])]
     pub list: bool,
     /// Revoke the invitation with this id, or all of this balancer
-    #[arg(long, value_name = "ID|all", conflicts_with = "valid_for", value_hint = ValueHint::Other)]
+    #[arg(long, value_name = "ID|all", value_hint = ValueHint::Other)]
+    #[arg(conflicts_with_all = ["valid_for", "lb", "domains", "reusable"])]
     pub revoke: Option<String>,
     /// How to reach the running node.
     #[command(flatten)]
     pub client: Client,
 }
 
+impl Invite {
+    /// Whether the arguments ask for a line that is made without a balancer.
+    #[must_use]
+    pub fn is_offline(&self) -> bool {
+        self.key.is_some() || self.cluster.is_some() || !self.seeds.is_empty()
+    }
+}
+
 /// Arguments of `join`.
 #[derive(Clone, Args)]
-#[command(group(ArgGroup::new("role").required(true).multiple(true).args(["apps", "lb"])))]
+#[command(group(ArgGroup::new("role").required(true).multiple(true).args(["apps", "lb", "renew"])))]
 pub struct Join {
     /// The invitation, or - to read it from standard input
     #[arg(value_name = "INVITATION", value_hint = ValueHint::Other)]
@@ -485,6 +515,21 @@ pub struct Join {
     /// Make this machine a balancer
     #[arg(long)]
     pub lb: bool,
+    /// The name to ask for; a machine gets another one if a member has it [SCRIMP_NAME] [default: the host's name]
+    #[arg(long, value_name = "NAME", value_hint = ValueHint::Other)]
+    pub name: Option<String>,
+    /// Replace only the key of this backend: drain, reload and serve again under the same name
+    #[arg(long, conflicts_with_all = ["apps", "lb"])]
+    pub renew: bool,
+    /// With --renew: the backend's configuration file [SCRIMP_CONFIG]
+    #[arg(short, long, value_name = "FILE", conflicts_with_all = ["apps", "lb"], value_hint = ValueHint::FilePath)]
+    pub config: Option<PathBuf>,
+    /// With --renew: the backend's key file [SCRIMP_KEY]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["apps", "lb"], value_hint = ValueHint::FilePath)]
+    pub key: Option<String>,
+    /// With --renew: the backend's admin address [SCRIMP_ADMIN]
+    #[arg(long, value_name = "ADDR", conflicts_with_all = ["apps", "lb"], value_hint = ValueHint::Other)]
+    pub admin: Vec<String>,
 }
 
 impl std::fmt::Debug for Join {
@@ -593,7 +638,7 @@ pub struct Common {
     /// separated by commas]
     #[arg(long = "seed", value_name = "URL", value_hint = ValueHint::Other)]
     pub seeds: Vec<String>,
-    /// File with the cluster key [SCRIMP_KEY] [default: /etc/scrimp/cluster.key, if it exists]
+    /// File with the cluster key, or with a backend's own key [SCRIMP_KEY] [default: /etc/scrimp/cluster.key, if it exists]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub key: Option<String>,
     /// Name of the cluster [SCRIMP_CLUSTER] [default: default]
@@ -730,6 +775,9 @@ mod tests {
             "scrimp keygen",
             "scrimp keygen f",
             "scrimp invite --for 10m",
+            "scrimp invite --lb",
+            "scrimp invite --reusable web --domain a.example --domain b.example --key k --seed a:1",
+            "scrimp join - --renew",
             "scrimp join scrimp1-a --app web:8080 --app db:5432/tcp",
             "scrimp join - --lb",
             "scrimp join - --lb --app web:8080",

@@ -23,7 +23,7 @@ const BACKEND: &str = "backend";
 
 /// The content of a key file.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum KeyFile {
+pub enum KeyFile {
     /// The cluster keys, the one in use first.
     Cluster(Vec<ClusterKey>),
     /// The pass and the key of an invited backend.
@@ -116,7 +116,10 @@ pub(super) fn read_secret(file: &Path) -> Result<String, String> {
 }
 
 /// Reads the key file of a node.
-pub(super) fn read_key_file(file: &Path) -> Result<KeyFile, Vec<String>> {
+///
+/// # Errors
+/// If it cannot be read, is open to all users or is malformed. No error shows a key.
+pub fn read_key_file(file: &Path) -> Result<KeyFile, Vec<String>> {
     read_with(file, parse_key_file)
 }
 
@@ -154,7 +157,7 @@ fn parse_key_file(text: &str) -> Result<KeyFile, Vec<String>> {
     let problem = match parse_backend_key(words) {
         _ if lines(text).count() > 1 => "a backend key must be the only key in its file: remove the other lines",
         Some(credentials) => return Ok(KeyFile::Backend(credentials)),
-        None => "the backend key is damaged: move the file away, and run `scrimp join LINE --renew` with a new line",
+        None => "the backend key is damaged: move this machine's configuration away, and join with a new line",
     };
     Err(vec![format!(":{number}: {problem}")])
 }

@@ -150,7 +150,8 @@ fn parse_notices(node: &Node) -> Result<Notices, String> {
 }
 
 /// Returns the host's name as a node name. Invalid characters are replaced.
-pub(super) fn host_name() -> NodeName {
+#[must_use]
+pub fn host_name() -> NodeName {
     fit_name(&rustix::system::uname().nodename().to_string_lossy())
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use scrimp_model::document::{Documents, Indexes, Topic};
@@ -11,22 +11,21 @@ use scrimp_model::key::KeyId;
 use scrimp_model::member::{NodeId, Roster};
 use scrimp_model::name::ClusterName;
 use scrimp_model::pass::{Credentials, Removals};
-use scrimp_model::shared_settings::SharedSetting;
 use scrimp_report::log::Limiter;
 use scrimp_report::problem::{Alerting, Kind};
 use scrimp_report::{GossipCounters, JoinReport, KeyReport};
 use scrimp_sys::heartbeat;
 use scrimp_sys::inherited::PassedSocket;
-use scrimp_sys::time::{Time, sleep_until};
+use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use scrimp_tunnel::{SpareRequest, Tunnels};
 use tokio::net::UdpSocket;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
-use tracing::{debug, info, trace, warn};
+use tracing::{debug, trace, warn};
 
 use super::core::{Core, Dropped, Effect, Input, Settings};
 use super::identity::Identity;
-use super::invitation::{Invitation, Invitations};
+use super::inviter::Inviter;
 use super::message::{self, Tag};
 use super::peer_keys::PeerKeyTable;
 use super::request::Request;
@@ -92,6 +91,7 @@ pub(super) struct Driver {
     pub(super) credentials: watch::Receiver<Arc<Credentials>>,
     pub(super) removals: watch::Receiver<Arc<Removals>>,
     pub(super) tunnels: Arc<Tunnels>,
+    pub(super) inviter: Arc<Inviter>,
 }
 
 /// The keys in use. A change replaces both fields.
@@ -143,14 +143,13 @@ impl Driver {
         let (results_tx, results) = mpsc::channel(RESULTS_MAX);
         let (received_tx, received) = mpsc::channel(RECEIVED_MAX);
         let (documents, is_listening) = (watch::Sender::default(), watch::Sender::new(true));
-        let invitations = Arc::default();
         let server = stream::Server {
             cluster: config.cluster.clone(),
             credentials: self.credentials.clone(),
             removals: self.removals.clone(),
             tunnels: self.tunnels,
             documents: documents.subscribe(),
-            invitations: Arc::clone(&invitations),
+            inviter: self.inviter,
             counters: Arc::clone(&self.outputs.counters),
             received: received_tx,
         };
@@ -180,7 +179,6 @@ impl Driver {
             core: Core::new(settings, Instant::now(), wall, rand::random()),
             has_keys: !config.keys.is_empty(),
             opener,
-            invitations,
             keys,
             peers: PeerKeyTable::default(),
             documents,
@@ -216,7 +214,6 @@ struct Loop {
     /// Whether cluster keys are configured. Without one, a built-in key is used, which reports do not list.
     has_keys: bool,
     opener: Opener,
-    invitations: Arc<Mutex<Invitations>>,
     keys: watch::Sender<Keys>,
     peers: PeerKeyTable,
     documents: watch::Sender<BTreeMap<Topic, Arc<Documents>>>,
@@ -270,15 +267,6 @@ impl Loop {
                     self.rekey(&keys);
                     let _ = done.send(());
                 }
-                Event::Command(Command::Invite(seeds, settings, valid_for, done)) => {
-                    let _ = done.send(self.invite(seeds, settings, valid_for));
-                }
-                Event::Command(Command::ListInvitations(done)) => {
-                    let _ = done.send(stream::lock(&self.invitations).list(began));
-                }
-                Event::Command(Command::RevokeInvitations(id, done)) => {
-                    let _ = done.send(self.revoke_invitations(id.as_deref(), "by a command"));
-                }
                 Event::Command(Command::WaitForDelivery(done)) => self.wait_for_delivery(done),
                 Event::Command(Command::Sockets(done)) => drop(done.send(self.copy_sockets())),
                 Event::Command(Command::Pause(done, resumed)) => {
@@ -320,30 +308,6 @@ impl Loop {
         }
         // The leave messages are sent, so the thread can end.
         self.leaver.take().map(|done| done.send(()));
-    }
-
-    fn invite(
-        &self,
-        seeds: Vec<String>,
-        settings: Vec<SharedSetting>,
-        valid_for: Duration,
-    ) -> Result<Invitation, String> {
-        let (now, wall) = (Instant::now(), SystemTime::now());
-        let ends = now.checked_add(valid_for).zip(wall.checked_add(valid_for));
-        let (until, wall_until) = ends.ok_or("this time is too long")?;
-        let invitation = Invitation::new(self.core.identity().addr, wall_until, rand::random());
-        stream::lock(&self.invitations).add(&invitation, seeds, settings, now, until)?;
-        info!("invitation {} was created: one machine can use it until {}", invitation.id(), Time::from(wall_until));
-        Ok(invitation)
-    }
-
-    /// Revokes one invitation or all, and returns their number.
-    fn revoke_invitations(&self, id: Option<&str>, reason: &str) -> usize {
-        let revoked = stream::lock(&self.invitations).revoke(id, Instant::now());
-        for id in &revoked {
-            info!("invitation {id} was revoked {reason}");
-        }
-        revoked.len()
     }
 
     fn copy_sockets(&self) -> std::io::Result<Vec<PassedSocket>> {
@@ -525,10 +489,6 @@ impl Loop {
     /// Replaces the keys. Messages on their way can still be opened if their key is among the new ones.
     fn rekey(&mut self, keys: &[ClusterKey]) {
         let last = self.keys.get();
-        let is_kept = |key: &ClusterKey| keys.contains(key);
-        if last.keyring.secrets().count() != keys.len() || !last.keyring.secrets().all(is_kept) {
-            self.revoke_invitations(None, "because a cluster key was added or removed");
-        }
         let keyring = Arc::new(last.keyring.with(keys));
         self.opener.rekey(&keyring);
         let sealer = Arc::new(last.sealer.rekeyed(&keyring));

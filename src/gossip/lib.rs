@@ -9,7 +9,8 @@
 //! - `listener.rs` accepts TCP connections on a balancer. `stream.rs` answers them, and sends requests (`request.rs`).
 //!   They transfer large offers and documents, and find out why a seed does not answer.
 //! - `exchange.rs` keeps the documents of balancers in step. `states.rs` uses it for the state that they share.
-//! - `invitation.rs` gives the cluster key to a new machine through a Noise handshake (`noise.rs`).
+//! - `invitation.rs` gives a new machine its key through a Noise handshake (`noise.rs`). `inviter.rs` is the balancer's
+//!   side, and `redeem.rs` the machine's.
 //!
 //! The rest of the program uses [`Gossip`]. The benchmark `gossip` measures the failure detection in a simulated
 //! network.
@@ -27,11 +28,13 @@ mod driver;
 mod exchange;
 mod identity;
 mod invitation;
+mod inviter;
 mod listener;
 mod message;
 mod noise;
 mod peer_keys;
 mod record;
+mod redeem;
 mod replay;
 mod request;
 mod seal;
@@ -49,7 +52,10 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 pub use exchange::{Reader, exchange};
-pub use invitation::{Invitation, Welcome};
+pub use invitation::wire::{Applicant, Grant, Refusal, Welcome};
+pub use invitation::{Invitation, InvitationKind};
+pub use inviter::{Handout, Inviter};
+pub use redeem::{JoinFailure, redeem};
 use scrimp_model::app::Offer;
 use scrimp_model::deploy::Deploys;
 use scrimp_model::document::{DocumentDigest, Documents, Indexes, Topic};
@@ -57,8 +63,7 @@ use scrimp_model::key::ClusterKey;
 use scrimp_model::member::{Member, NodeId, Role, Roster};
 use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_model::pass::{Credentials, Removals};
-use scrimp_model::shared_settings::SharedSetting;
-use scrimp_report::{GossipCounters, InvitationReport, JoinReport, KeyReport, OfferFeedback};
+use scrimp_report::{GossipCounters, JoinReport, KeyReport, OfferFeedback};
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
 use scrimp_sys::watch::Watched as _;
@@ -68,7 +73,6 @@ pub use seal::KEYS_MAX;
 pub use seal::sealing;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 pub use states::exchange_states;
-pub use stream::accept;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 /// The settings of the gossip, from `[cluster]` and `[node]`.
@@ -116,6 +120,8 @@ pub struct Gossip {
     pub counters: Arc<GossipCounters>,
     /// The tunnel connections that backends have dialed to this node.
     pub tunnels: Arc<Tunnels>,
+    /// The invitations of this node. Only a balancer answers them.
+    pub inviter: Arc<Inviter>,
     /// The pass and the keys of this node.
     pub credentials: watch::Sender<Arc<Credentials>>,
     /// The names that were removed from the cluster.
@@ -142,9 +148,6 @@ enum Command {
     LocalAddresses(Vec<IpAddr>),
     Advertise(SocketAddr),
     Rekey(Vec<ClusterKey>, oneshot::Sender<()>),
-    Invite(Vec<String>, Vec<SharedSetting>, Duration, oneshot::Sender<Result<Invitation, String>>),
-    ListInvitations(oneshot::Sender<Vec<InvitationReport>>),
-    RevokeInvitations(Option<String>, oneshot::Sender<usize>),
     WaitForDelivery(oneshot::Sender<()>),
     Sockets(oneshot::Sender<std::io::Result<Vec<PassedSocket>>>),
     Pause(oneshot::Sender<()>, oneshot::Receiver<()>),
@@ -167,9 +170,6 @@ impl Drop for Pause {
         self.0.take().map(|resume| resume.send(()));
     }
 }
-
-const NO_KEY_TO_GIVE: &str = "this cluster has no key yet: run `scrimp keygen /etc/scrimp/cluster.key`, copy the file to all \
-                              its machines, and restart scrimp there";
 
 /// Capacity of the channel for commands. The gossip thread handles each one within microseconds.
 const COMMANDS_MAX: usize = 64;
@@ -230,6 +230,7 @@ impl Bound {
         let credentials = Credentials::self_issued(&self.config.keys, &self.config.name, advertise);
         let (credentials, removals) = (watch::Sender::new(Arc::new(credentials)), watch::Sender::default());
         let tunnels = Arc::<Tunnels>::default();
+        let inviter = Arc::new(Inviter::new(credentials.subscribe(), removals.subscribe(), published.roster.clone()));
         let driver = driver::Driver {
             bound: self,
             id,
@@ -239,6 +240,7 @@ impl Bound {
             credentials: credentials.subscribe(),
             removals: removals.subscribe(),
             tunnels: Arc::clone(&tunnels),
+            inviter: Arc::clone(&inviter),
         };
         std::thread::Builder::new()
             .name("gossip".to_owned())
@@ -253,6 +255,7 @@ impl Bound {
             spare_requests,
             counters,
             tunnels,
+            inviter,
             credentials,
             removals,
             indexes,
@@ -314,8 +317,7 @@ impl Gossip {
     }
 
     /// Rotates the cluster keys, and returns when the new ones are in use. The first one encrypts messages. No message
-    /// is lost, and members that share a key with this node can still decrypt its messages. Adding or removing a key
-    /// revokes all invitations.
+    /// is lost, and members that share a key with this node can still decrypt its messages.
     ///
     /// # Errors
     /// If there are too many keys, or if this would change a node without a key to one with keys or the other way
@@ -332,39 +334,6 @@ impl Gossip {
         self.command(Command::Rekey(keys, done)).await;
         let _ = finished.await;
         Ok(())
-    }
-
-    /// Creates an invitation that one new machine can use within `valid_for`. It will get the cluster keys, these
-    /// seeds and these settings.
-    ///
-    /// # Errors
-    /// If this node has no cluster key, or if too many invitations are unused and not yet expired.
-    pub async fn invite(
-        &self,
-        seeds: Vec<String>,
-        settings: Vec<SharedSetting>,
-        valid_for: Duration,
-    ) -> Result<Invitation, String> {
-        if !self.has_keys {
-            return Err(NO_KEY_TO_GIVE.to_owned());
-        }
-        let (done, invitation) = oneshot::channel();
-        self.command(Command::Invite(seeds, settings, valid_for, done)).await;
-        invitation.await.unwrap_or_else(|_| Err("the node is shutting down".to_owned()))
-    }
-
-    /// Returns the invitations that can still be used, the oldest first.
-    pub async fn invitations(&self) -> Vec<InvitationReport> {
-        let (done, list) = oneshot::channel();
-        self.command(Command::ListInvitations(done)).await;
-        list.await.unwrap_or_default()
-    }
-
-    /// Revokes the invitation with this id, or all for `None`. Returns how many were revoked.
-    pub async fn revoke_invitations(&self, id: Option<String>) -> usize {
-        let (done, count) = oneshot::channel();
-        self.command(Command::RevokeInvitations(id, done)).await;
-        count.await.unwrap_or_default()
     }
 
     /// Waits until each member has confirmed the newest offer of this node or did not answer. Returns `false` if the

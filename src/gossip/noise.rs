@@ -6,7 +6,7 @@
 //! replayed request gets a response that its sender cannot read.
 //!
 //! ```text
-//!  request    ephemeral public key (32 bytes), tag (16)
+//!  request    ephemeral public key (32 bytes), encrypted payload, tag (16)
 //!  response   ephemeral public key (32 bytes), encrypted payload, tag (16)
 //! ```
 //!
@@ -28,19 +28,28 @@ impl<'a> Handshake<'a> {
         Self(builder.psk(0, secret).and_then(|builder| builder.prologue(prologue)).expect("each is set once"))
     }
 
-    /// Creates a request.
-    pub(super) fn request(self) -> (Initiator, Vec<u8>) {
+    /// Creates a request with a short payload. Each holder of the secret can read that, also later.
+    pub(super) fn request(self, payload: &[u8]) -> (Initiator, Vec<u8>) {
         let mut state = self.0.build_initiator().expect("snow is built with these algorithms");
-        let request = write(&mut state, &[]).expect("the system has random bytes");
+        let request = write(&mut state, payload).expect("the system has random bytes");
         (Initiator(state), request)
     }
 
-    /// Answers a request, and calls `payload` only if the request is valid. Returns `None` if it is invalid, or if the
-    /// response would exceed the 65,535 bytes that Noise allows for a message.
-    pub(super) fn respond(self, request: &[u8], payload: impl FnOnce() -> Vec<u8>) -> Option<Vec<u8>> {
+    /// Opens a request and returns its payload. Returns `None` if the request is not from a holder of the secret.
+    pub(super) fn accept(self, request: &[u8]) -> Option<(Responder, Vec<u8>)> {
         let mut state = self.0.build_responder().expect("snow is built with these algorithms");
-        read(&mut state, request).filter(Vec::is_empty)?;
-        write(&mut state, &payload())
+        let payload = read(&mut state, request)?;
+        Some((Responder(state), payload))
+    }
+}
+
+/// The side that has received a valid request.
+pub(super) struct Responder(HandshakeState);
+
+impl Responder {
+    /// Creates the response. Returns `None` if it would exceed the 65,535 bytes that Noise allows for a message.
+    pub(super) fn respond(mut self, payload: &[u8]) -> Option<Vec<u8>> {
+        write(&mut self.0, payload)
     }
 }
 
@@ -88,12 +97,12 @@ mod tests {
         let theirs = bytes("1127b76e8f06360bbba719c2a7ebaeff4302cf01109c2f0882b14693e3f25cab");
         let with_key =
             |key| Handshake(Handshake::new(&secret, b"scrimp test").0.fixed_ephemeral_key_for_testing_only(key));
-        let (initiator, request) = with_key(&ours).request();
+        let (initiator, request) = with_key(&ours).request(&[]);
         assert_eq!(
             request,
             bytes("d07daf86ea923e6aadba77d16e03505bc5ee1d369f9dc7f3b8b3744661c2f412ee2440265b66d001e992ac13804deabb")
         );
-        let response = with_key(&theirs).respond(&request, || b"response".to_vec()).unwrap();
+        let response = with_key(&theirs).accept(&request).unwrap().0.respond(b"response").unwrap();
         assert_eq!(
             response,
             bytes(

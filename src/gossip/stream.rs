@@ -10,8 +10,8 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::Arc;
+use std::time::Duration;
 
 use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents, Topic, digest_of};
 use scrimp_model::name::{ClusterName, NodeName};
@@ -24,26 +24,17 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
-use tracing::info;
 
-use super::invitation::{self, Invitation, Invitations, Welcome};
+use super::invitation;
+use super::inviter::Inviter;
 use super::request::{REQUEST_BYTES_MAX, Request};
 
 pub(super) const RESPONSE_BYTES_MAX: usize = 1 + DOCUMENT_BYTES_MAX;
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a new machine to connect. It tries only once, so it waits for a lost packet to be retransmitted.
-const JOIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Maximum length of the request of a new machine.
-const INVITATION_BYTES_MAX: usize = 2048;
 
 /// The first byte of a response with a document.
 const FOUND: u8 = 0;
-
-/// Locks the invitations. A panic cannot leave them in an invalid state, so poisoning is ignored.
-pub(super) fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// A request that concerns the gossip's core.
 #[derive(Debug)]
@@ -62,7 +53,7 @@ pub(super) struct Server {
     pub(super) removals: watch::Receiver<Arc<Removals>>,
     pub(super) tunnels: Arc<Tunnels>,
     pub(super) documents: watch::Receiver<BTreeMap<Topic, Arc<Documents>>>,
-    pub(super) invitations: Arc<Mutex<Invitations>>,
+    pub(super) inviter: Arc<Inviter>,
     pub(super) counters: Arc<GossipCounters>,
     pub(super) received: mpsc::Sender<Received>,
 }
@@ -108,19 +99,9 @@ impl Server {
 
     /// Answers a new machine, if it has a valid invitation.
     pub(super) async fn answer_invitation(&self, mut stream: TcpStream, from: IpAddr) -> io::Result<()> {
-        let request = read_frame(&mut stream, INVITATION_BYTES_MAX).await?;
-        let response = self.welcome(&request, from).ok_or_else(|| refused("it has no valid invitation"))?;
+        let request = read_frame(&mut stream, invitation::REQUEST_BYTES_MAX).await?;
+        let response = self.inviter.answer(&request, from).ok_or_else(|| refused("it has no valid invitation"))?;
         write_frame(&mut stream, &response).await
-    }
-
-    /// Returns the response to a new machine with a valid invitation.
-    fn welcome(&self, request: &[u8], from: IpAddr) -> Option<Vec<u8>> {
-        let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        let keys = self.credentials.get().cluster_keys.clone();
-        let welcome = |seeds, settings| Welcome { cluster: self.cluster.clone(), keys, seeds, settings, time };
-        let response = lock(&self.invitations).answer(request, Instant::now(), welcome)?;
-        info!("{from} has used invitation {} and has the cluster key now", invitation::id_of(request));
-        Some(response)
     }
 }
 
@@ -211,55 +192,6 @@ fn explain_refusal(refusal: Option<Refusal>, credentials: &Credentials, port: u1
              cluster.key file and the same cluster.name{other}"
         ),
     }
-}
-
-/// Redeems an invitation: connects to the balancer over TCP, and returns the cluster's name, keys, seeds and settings.
-///
-/// # Errors
-/// If the balancer cannot be reached or refuses the invitation. The error says what to do.
-pub async fn accept(invitation: &Invitation) -> Result<Welcome, String> {
-    let address = invitation.address();
-    let port = address.port();
-    let silent = || {
-        format!(
-            "{address} does not answer: if the balancer there is up, allow TCP and UDP port {port} between the two machines"
-        )
-    };
-    let mut stream = match timeout(JOIN_CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-        Err(_) => return Err(silent()),
-        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => {
-            return Err(format!("{address} refuses connections: no balancer runs there, or a firewall rejects them"));
-        }
-        Ok(Err(error)) => return Err(format!("{} ({error})", silent())),
-        Ok(Ok(stream)) => stream,
-    };
-    let (initiator, request) = invitation.request();
-    let exchange = async {
-        write_frame(&mut stream, &request).await?;
-        read_frame(&mut stream, RESPONSE_BYTES_MAX).await
-    };
-    match timeout(EXCHANGE_TIMEOUT, exchange).await {
-        Err(_) => Err(format!("{address} accepts connections but does not respond: is it a balancer?")),
-        Ok(Err(_)) => Err(refusal(invitation, SystemTime::now())),
-        Ok(Ok(response)) => {
-            initiator.open(&response).as_deref().and_then(Welcome::decode).ok_or_else(|| {
-                format!("the answer from {address} is not from the balancer that has made this invitation")
-            })
-        }
-    }
-}
-
-/// Explains why a balancer may have refused an invitation. The balancer itself gives no reason.
-fn refusal(invitation: &Invitation, now: SystemTime) -> String {
-    let reason = match invitation.expired_for(now) {
-        Some(ago) => format!("it has expired {} min ago by the clock of this machine", ago.as_secs().div_ceil(60)),
-        None => {
-            "it was used before, or the balancer was restarted since, or it was revoked by a command or by a change of \
-                 the cluster keys"
-                .to_owned()
-        }
-    };
-    format!("{} refuses this invitation: {reason}. Run `scrimp invite` there for a new one", invitation.address())
 }
 
 /// Reads a frame of at most `bytes_max` bytes. Its memory grows only as its content arrives.

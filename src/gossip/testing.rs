@@ -17,7 +17,9 @@ use scrimp_report::{OfferFeedback, OfferProblem};
 use super::codec::Codec;
 use super::core::{Core, DATAGRAM_BYTES_MAX, Effect, Input, MEMBERS_MAX, Settings};
 use super::identity::Identity;
-use super::invitation::{Invitation, Invitations, Welcome};
+use super::invitation::Invitation;
+use super::invitation::issuer::{Facts, Issuer};
+use super::invitation::wire::{self, Applicant};
 use super::message::{self, Hop, Message, Stamp, Tag};
 use super::record::{Apps, Presence, Record, decode_apps, digest_of, encode_apps};
 use super::request::Request;
@@ -106,33 +108,34 @@ pub fn invite(bytes: &[u8]) {
     if let Some(invitation) = str::from_utf8(bytes).ok().and_then(|text| text.parse::<Invitation>().ok()) {
         assert_eq!(invitation.to_string().as_bytes(), bytes);
     }
-    if let Some(welcome) = Welcome::decode(bytes) {
-        assert_eq!(Welcome::decode(&welcome.clone().encode()), Some(welcome));
+    if let Some(answer) = wire::decode_answer(bytes) {
+        assert_eq!(wire::encode_answer(answer), bytes);
     }
-    let (now, hour) = (Instant::now(), Duration::from_secs(3600));
-    // Each run has its own secret, because the fuzzer remembers the values that are compared. With a secret that stays, it
+    let _ = super::invitation::decode::<wire::Claim>(bytes);
+    let roster = Roster { cluster: "fuzz".parse().expect("a valid name"), me: NodeId(1), members: Vec::new() };
+    let (now, wall, removals) = (Instant::now(), SystemTime::UNIX_EPOCH, scrimp_model::pass::Removals::default());
+    let facts =
+        Facts { now, wall, roster: &roster, removals: Some(&removals), addresses: &[], seeds: &[], settings: &[] };
+    // Each run has its own secrets, because the fuzzer remembers the values that are compared. With a secret that stays, it
     // sends the valid request of an earlier run.
-    let mut secret = [0; 16];
-    aws_lc_rs::rand::fill(&mut secret).expect("the system has random bytes");
-    let invitation = Invitation::new(address(1), SystemTime::UNIX_EPOCH + hour, secret);
-    let mut open = Invitations::default();
-    open.add(&invitation, Vec::new(), Vec::new(), now, now + hour).expect("no other invitation is open");
-    let welcome = |seeds, settings| Welcome {
-        cluster: "fuzz".parse().expect("a valid name"),
-        keys: vec![ClusterKey([1; 32])],
-        seeds,
-        settings,
-        time: 1,
-    };
-    let (initiator, request) = invitation.request();
+    let (mut secret, mut key) = ([0; 16], [0; 32]);
+    aws_lc_rs::rand::fill(&mut secret).and(aws_lc_rs::rand::fill(&mut key)).expect("the system has random bytes");
+    let mut issuer = Issuer::new(now);
+    issuer.set_keys(&[ClusterKey(key)], now);
+    let terms = scrimp_model::invitation::Terms::Backend(Duration::from_secs(3600), None);
+    let invitation = issuer.create(terms, secret, &facts).expect("no other invitation is open");
+    let mut answer = |request: &[u8]| Some(issuer.answer(&wire::Request::decode(request)?, &facts)?.response);
+    assert_eq!(answer(bytes), None, "a request without a secret was answered");
+    let (pending, request) =
+        wire::Request::create(&invitation, &Applicant::Backend("web".parse().expect("a valid name")));
     let changed = change(&request, bytes);
     if changed != request {
-        assert_eq!(open.answer(&changed, now, welcome), None, "a changed request was accepted");
+        assert_eq!(answer(&changed), None, "a changed request was accepted");
     }
-    let response = open.answer(&request, now, welcome).expect("the first valid request is answered");
+    let response = answer(&request).expect("the first valid request is answered");
     let changed = change(&response, bytes);
-    assert_eq!(initiator.open(&changed).is_some(), changed == response, "a changed response was accepted");
-    assert_eq!(open.answer(&request, now, welcome), None, "a repeated request was answered");
+    assert_eq!(pending.open(&changed).is_some(), changed == response, "a changed response was accepted");
+    assert_eq!(answer(&request), None, "a repeated request was answered");
 }
 
 /// Returns the message with changes: the first byte says how many of its bytes remain, the others how they and further

@@ -22,6 +22,7 @@ pub mod balance;
 pub mod certificate;
 pub mod deploy;
 pub mod document;
+pub mod invitation;
 pub mod key;
 pub mod member;
 pub mod name;

@@ -109,8 +109,6 @@ struct Balancer {
     /// The open connections of older processes.
     elsewhere: watch::Receiver<OpenInOldProcesses>,
     pool_settings: watch::Sender<PoolSettings>,
-    /// The settings in use in which all balancers must agree.
-    shared_settings: watch::Sender<Vec<SharedSetting>>,
     /// The applications whose backends run no scrimp.
     listed: watch::Sender<Arc<Vec<AppConfig>>>,
     /// The applications of this machine.
@@ -134,8 +132,7 @@ impl Balancer {
         let mut node = Node::start(config, Role::Balancer).await?;
         let is_successor = node.old.is_some();
         let pool_settings = watch::Sender::new(node.config.lb.pools.clone());
-        let shared_settings = watch::Sender::default();
-        share_settings(&node, &shared_settings);
+        share_settings(&node);
         let connect_failures = watch::Sender::new(Arc::default());
         let findings = watch::Sender::new(Arc::default());
         let hosts = watch::Sender::new(SecureHosts::default());
@@ -170,7 +167,7 @@ impl Balancer {
         let mut sources = node.sources(Role::Balancer);
         sources.lists = Some(lists);
         sources.pools = Some(pools.clone());
-        sources.invitations = Some(invitations::serve(&mut node, shared_settings.subscribe()));
+        sources.invitations = Some(invitations::serve(&mut node));
         sources.removals = Some(removal_requests);
         sources.local_apps = Some(offering.offered());
         let (requests, answer) = offering.answer_requests(node.closed.clone());
@@ -227,7 +224,6 @@ impl Balancer {
             pools,
             elsewhere,
             pool_settings,
-            shared_settings,
             listed,
             offering,
             is_successor,
@@ -253,7 +249,7 @@ impl Balancer {
         self.generate.send_replace(lb.generate.clone());
         self.alerts.send_replace(lb.alerts.clone());
         self.inbox.iter().for_each(|inbox| inbox.rekey(&acme::secrets(&self.node.config)));
-        share_settings(&self.node, &self.shared_settings);
+        share_settings(&self.node);
         Ok((format!("rules and limits are in use{keys}{note}"), report))
     }
 
@@ -319,10 +315,11 @@ impl Balancer {
 }
 
 /// Gives the settings in which balancers must agree to the other balancers, and to the invitations.
-fn share_settings(node: &Node, invitations: &watch::Sender<Vec<SharedSetting>>) {
+fn share_settings(node: &Node) {
     let settings = node.config.lb.shared();
     node.balancers.publish(|state| state.settings = settings.iter().map(SharedSetting::brief).collect());
-    invitations.send_replace(settings);
+    let seeds = node.config.cluster.seed_urls().map(str::to_owned).collect();
+    node.gossip.inviter.set_handout(scrimp_gossip::Handout { seeds, settings });
 }
 
 /// Returns the applications whose backends run no scrimp.

@@ -5,8 +5,9 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use scrimp_gossip::{Bound, Config, Gossip, accept};
+use scrimp_gossip::{Applicant, Bound, Config, Gossip, Grant, Handout, redeem};
 use scrimp_model::app::{App, AppState, Offer, Protocol};
+use scrimp_model::invitation::Terms;
 use scrimp_model::key::ClusterKey;
 use scrimp_model::key::KeyId;
 use scrimp_model::member::{MemberState, Role, Roster};
@@ -199,9 +200,11 @@ async fn recorded_invitation_gives_nothing_away() {
     let bound = Bound::bind(config("hidden-name", "lb", Role::Balancer, key(77))).unwrap();
     let lb_address = bound.address();
     let middle = TcpListener::bind("127.0.0.1:0").unwrap();
-    let lb = bound.start(middle.local_addr().unwrap(), Arc::default()).unwrap();
-    let (seeds, hour) = (vec!["10.0.0.1:7377".to_owned()], Duration::from_secs(3600));
-    let invitation = lb.invite(seeds.clone(), Vec::new(), hour).await.unwrap();
+    let (lb, addresses) = (bound.start(lb_address, Arc::default()).unwrap(), [middle.local_addr().unwrap()]);
+    let (seed, applicant) = ("10.0.0.1:7377".to_owned(), Applicant::Balancer("lb-2".parse().unwrap()));
+    lb.inviter.set_handout(Handout { seeds: vec![seed.clone()], settings: Vec::new() });
+    let invite = || lb.inviter.create(Terms::Balancer(Duration::from_secs(3600)), &[]).unwrap();
+    let invitation = invite();
     let recorder = std::thread::spawn(move || {
         let mut stream = middle.accept().unwrap().0;
         // A length of 4 bytes, and as many bytes as that says.
@@ -217,16 +220,17 @@ async fn recorded_invitation_gives_nothing_away() {
         let _ = second.read_to_end(&mut Vec::new());
         (request, response)
     });
-    let welcome = accept(&invitation).await.unwrap();
-    assert_eq!((welcome.cluster.as_str(), welcome.keys, welcome.seeds), ("hidden-name", key(77), seeds));
-    let second = accept(&invitation).await;
-    assert!(second.as_ref().is_err_and(|error| error.contains("is not from the balancer")), "{second:?}");
+    let (_, welcome) = redeem(&invitation, &applicant, &addresses).await.unwrap();
+    assert_eq!((welcome.cluster.as_str(), welcome.seeds.last()), ("hidden-name", Some(&seed)));
+    assert!(matches!(welcome.grant, Grant::Balancer { keys, .. } if keys == key(77)));
+    let second = redeem(&invitation, &applicant, &addresses).await.unwrap_err();
+    assert!(second[0].1.to_string().contains("is not from the balancer"), "{second:?}");
     let (request, response) = recorder.join().unwrap();
     for secret in [&[77; 8][..], b"hidden-name", b"10.0.0.1"] {
         assert!(![&request[..], &response].concat().windows(secret.len()).any(|part| part == secret), "{secret:?}");
     }
     assert_eq!(tell(lb_address, &request), b"", "the balancer answers a repeated request");
-    let unused = lb.invite(Vec::new(), Vec::new(), hour).await.unwrap();
+    let unused = invite();
     assert_eq!(tell(lb_address, &request), b"", "a request for another invitation is answered");
     assert_ne!(unused, invitation);
     assert!(lb.counters.questions_refused.get() >= 2);

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
-use scrimp_gossip::Invitation;
+use scrimp_gossip::{Applicant, Invitation, InvitationKind};
 use support::node::{Cluster, Node, run, scrimp};
 use support::{Origin, closed_address, eventually};
 
@@ -48,7 +48,8 @@ fn invite(lb: &Node) -> Invitation {
 /// Uses an invitation as `scrimp join` does, and returns whether that gives a key.
 fn gives_a_key(invitation: &Invitation) -> bool {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(scrimp_gossip::accept(invitation)).is_ok()
+    let InvitationKind::Once { addresses, .. } = invitation.kind() else { panic!("{invitation:?}") };
+    runtime.block_on(scrimp_gossip::redeem(invitation, &Applicant::Backend("web".parse().unwrap()), addresses)).is_ok()
 }
 
 #[test]

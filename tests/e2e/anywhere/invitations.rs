@@ -1,1 +1,283 @@
-//! Tests.
+//! Lines from `scrimp invite`: what they give, reusable ones, and `scrimp join --renew`.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::{Command, Stdio};
+
+use scrimp_gossip::{Applicant, Grant, Invitation, InvitationKind};
+use support::application::Application;
+use support::node::{Cluster, Node, http_get, run};
+use support::s3::S3;
+use support::traffic::{Load, Traffic};
+use support::{Origin, PATIENCE, Running, eventually_within, require};
+
+/// Runs a command for a node, and returns whether it succeeded and its output.
+fn command(node: &Node, words: &str) -> (bool, String) {
+    let admin = format!("unix:{}", node.socket.display());
+    let (status, text) = run(&words.split_whitespace().chain(["--admin", &admin]).collect::<Vec<_>>());
+    (status.success(), text)
+}
+
+#[track_caller]
+fn succeed(node: &Node, words: &str) -> String {
+    let (is_done, text) = command(node, words);
+    assert!(is_done, "{words}: {text}");
+    text
+}
+
+#[track_caller]
+fn line_in(text: &str) -> String {
+    text.split_whitespace().find(|word| word.starts_with("scrimp1-")).unwrap_or_else(|| panic!("{text}")).to_owned()
+}
+
+#[track_caller]
+fn invite(lb: &Node, flags: &str) -> String {
+    line_in(&succeed(lb, &format!("invite {flags}")))
+}
+
+fn app(origin: &Origin, domain: &str, listen: SocketAddr) -> String {
+    format!("--app {}:{},domain={domain}.example,listen={}", domain, origin.port(), listen.port())
+}
+
+#[track_caller]
+fn wait_answer(lb: &Node, listen: SocketAddr, domain: &str) {
+    eventually_within(
+        PATIENCE,
+        &format!("{domain} is served"),
+        || lb.log(),
+        || http_get(listen, &format!("{domain}.example"), "/").ok().filter(|(status, _)| *status == 200),
+    );
+}
+
+/// A new machine on loopback, with an `/etc` of its own.
+struct Machine<'a> {
+    cluster: &'a Cluster,
+    id: &'a str,
+}
+
+impl Machine<'_> {
+    fn join(&self, arguments: &str) -> Command {
+        let [etc, socket] = ["etc", "sock"].map(|end| self.cluster.path(&format!("{}.{end}", self.id)));
+        fs::create_dir_all(&etc).unwrap();
+        let script = format!("mount --bind {} /etc && exec {} join {arguments}", etc.display(), support::program());
+        let mut command = require::command("unshare");
+        command.args(["--mount", "sh", "-c", &script]).stdin(Stdio::null()).env("STATE_DIRECTORY", etc.join("state"));
+        command.env("SCRIMP_BIND", "127.0.0.1:0").env("SCRIMP_ADMIN", format!("unix:{}", socket.display()));
+        command.env("SCRIMP_NOTICES", "off").env("AWS_EC2_METADATA_DISABLED", "true");
+        command
+    }
+
+    fn start(&self, arguments: &str) -> Running {
+        let log = fs::File::create(self.cluster.path(&format!("{}.log", self.id))).unwrap();
+        Running(self.join(arguments).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap())
+    }
+
+    #[track_caller]
+    fn wait_log(&self, expected: &str) {
+        let log = || fs::read_to_string(self.cluster.path(&format!("{}.log", self.id))).unwrap();
+        eventually_within(PATIENCE, expected, log, || log().contains(expected).then_some(()));
+    }
+
+    #[track_caller]
+    fn is_refused(&self, arguments: &str, expected: &str) {
+        let mut join = self.start(arguments);
+        self.wait_log(expected);
+        let status = eventually_within(PATIENCE, "join ends", String::new, || join.0.try_wait().unwrap());
+        assert!(status.code() == Some(1) && self.file("cluster.key").is_empty());
+    }
+
+    fn file(&self, name: &str) -> String {
+        fs::read_to_string(self.cluster.path(&format!("{}.etc/scrimp/{name}", self.id))).unwrap_or_default()
+    }
+}
+
+fn machine<'a>(cluster: &'a Cluster, id: &'a str) -> Machine<'a> {
+    require::sandbox();
+    Machine { cluster, id }
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn line_of_a_backend_gives_no_cluster_key_and_no_members_name() {
+    let (cluster, origin) = (Cluster::new(), Origin::named("shop"));
+    let (lb, listen, new) = (cluster.balancer("lb", ""), cluster.listen(), machine(&cluster, "new"));
+    assert!(succeed(lb.wait_ready(), "invite").contains("may claim any domain"));
+    let line = invite(&lb, "--domain shop.example");
+    new.is_refused(&format!("{line} --lb"), "run `scrimp invite --lb`");
+    let _backend =
+        new.start(&format!("{line} --name lb {} {}", app(&origin, "shop", listen), app(&origin, "bank", listen)));
+    new.wait_log("This machine is the backend lb-");
+    wait_answer(&lb, listen, "shop");
+    assert_ne!(http_get(listen, "bank.example", "/").unwrap().0, 200);
+    let secret = fs::read_to_string(&cluster.key).unwrap();
+    assert!(["cluster.key", "scrimp.toml"].iter().all(|name| !new.file(name).contains(secret.trim())));
+}
+
+#[test]
+fn key_of_a_backend_makes_no_balancer_and_no_line() {
+    let cluster = Cluster::new();
+    let key = cluster.invited_key("web", &["shop.example"]);
+    let mut lb = cluster.start("lb", "thief", "", &["--key", &key]);
+    assert_eq!(lb.wait_end().code(), Some(78));
+    assert!(lb.log().contains("has the key of a backend"));
+    let backend = cluster.start("backend", "other", "", &["--key", &key, "--app", "web:1"]);
+    assert_eq!(backend.wait_ready().json("/v1/status")["node"]["name"], "web");
+    assert!(backend.log().contains("node.name other is ignored"));
+    for flags in ["", "--lb", "--reusable a --domain *", &format!("--reusable a --domain * --seed a:1 --key {key}")] {
+        let (is_done, text) = command(&backend, &format!("invite {flags}"));
+        assert!(!is_done && text.contains("run `scrimp invite` on a balancer"), "{flags}: {text}");
+    }
+}
+
+#[test]
+fn reusable_line_needs_domains_and_makes_no_balancer() {
+    for flags in ["--reusable web", "--reusable web --domain a.example --lb", "--lb --domain a.example"] {
+        assert_eq!(run(&format!("invite {flags}").split(' ').collect::<Vec<_>>()).0.code(), Some(2), "{flags}");
+    }
+}
+
+#[test]
+fn new_balancer_gets_the_cluster_key_and_the_shared_settings() {
+    let cluster = Cluster::new();
+    let lb = cluster.balancer("lb", "hsts = '1m'");
+    let invitation: Invitation = invite(lb.wait_ready(), "--lb").parse().unwrap();
+    let InvitationKind::Once { addresses, .. } = invitation.kind() else { panic!("{invitation:?}") };
+    let applicant = Applicant::Balancer("lb".parse().unwrap());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (_, welcome) = runtime.block_on(scrimp_gossip::redeem(&invitation, &applicant, addresses)).unwrap();
+    let Grant::Balancer { name, keys, settings } = welcome.grant else { panic!("no cluster key") };
+    assert!(name.as_str().starts_with("lb-") && keys == [cluster.cluster_key()]);
+    assert!(settings.iter().any(|setting| setting.key == "lb.hsts"));
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn offline_line_waits_for_a_balancer_and_ends_with_its_removal() {
+    let (cluster, origin) = (Cluster::new(), Origin::named("shop"));
+    let offline = |key: &std::path::Path| {
+        let words =
+            format!("invite --reusable fleet --domain shop.example --key {} --seed {}", key.display(), cluster.seed);
+        line_in(&run(&words.split(' ').collect::<Vec<_>>()).1)
+    };
+    let (line, listen) = (offline(&cluster.key), cluster.listen());
+    let arguments = |line: &str| format!("{line} --name web {}", app(&origin, "shop", listen));
+    let [a, b, late] = ["a", "b", "late"].map(|id| machine(&cluster, id));
+    let _backends = [&a, &b].map(|machine| machine.start(&arguments(&line)));
+    a.wait_log("Trying again");
+    let lb = cluster.balancer("lb", "");
+    lb.wait_ready_backends("shop", 2);
+    let names = lb.alive();
+    assert!(names[1] == "web" && names[2].starts_with("web-"), "{names:?}");
+    late.is_refused(
+        &arguments(&offline(&support::node::write_key(cluster.directory.path(), "foreign"))),
+        "key was replaced",
+    );
+    succeed(&lb, "remove fleet");
+    late.is_refused(&arguments(&line), "was ended by `scrimp remove fleet`");
+    // The seed store knows the removal, so a line that is made offline has the next generation.
+    let _backend = late.start(&arguments(&offline(&cluster.key)));
+    late.wait_log("This machine is the backend web,");
+    wait_answer(&lb, listen, "shop");
+}
+
+#[test]
+#[ignore = "needs namespaces and SeaweedFS"]
+fn backends_and_reusable_line_outlive_all_balancers() {
+    let (mut cluster, origin) = (Cluster::new(), Origin::named("shop"));
+    require::sandbox();
+    let s3 = S3::start();
+    cluster.seed = s3.url("site");
+    let (mut old, listen) = (cluster.balancer("old", ""), cluster.listen());
+    let line = invite(old.wait_ready(), "--reusable fleet --domain *.example");
+    let start = |id| machine(&cluster, id).start(&format!("{line} --name {id} {}", app(&origin, id, listen)));
+    let _backends = ["kept", "removed"].map(start);
+    for domain in ["kept", "removed"] {
+        wait_answer(&old, listen, domain);
+    }
+    succeed(&old, "remove removed");
+    old.kill();
+    // The new balancer shares only the key, the seed and the address for clients.
+    let mut new = Cluster::new();
+    (new.key, new.seed, new.ip) = (cluster.key.clone(), cluster.seed.clone(), cluster.ip);
+    let lb = new.balancer("new", "");
+    wait_answer(&lb, listen, "kept");
+    let _late = start("late");
+    wait_answer(&lb, listen, "late");
+    lb.wait_alive(&["kept", "late", "new"]);
+    assert_ne!(http_get(listen, "removed.example", "/").unwrap().0, 200);
+}
+
+#[track_caller]
+fn renew(backend: &Node, key: &str, line: &str) {
+    let text = succeed(backend, &format!("join {line} --renew --key {key} --config {}", backend.config.display()));
+    assert!(text.contains("the new backend key is in use"), "{text}");
+}
+
+fn set_keys(cluster: &Cluster, balancers: &[Node], keys: &str) {
+    fs::write(&cluster.key, keys).unwrap();
+    for lb in balancers {
+        succeed(lb, "reload");
+    }
+}
+
+/// `a` has a key of its own, and `b` moves from the shared key to one.
+fn rotate_under_load(lb_settings: &str) {
+    let (cluster, mut second) = (Cluster::new(), Cluster::new());
+    (second.key, second.seed) = (cluster.key.clone(), cluster.seed.clone());
+    let balancers = [cluster.balancer("lb-1", lb_settings), second.balancer("lb-2", lb_settings)];
+    let (listen, old) = (cluster.listen(), fs::read_to_string(&cluster.key).unwrap());
+    fs::copy(&cluster.key, cluster.path("b.key")).unwrap();
+    let keys = [cluster.invited_key("a", &[]), cluster.path("b.key").display().to_string()];
+    let mut applications = [(); 2].map(|()| Application::new(cluster.directory.path()));
+    let start = |((name, key), application): ((&str, &String), &mut Application)| {
+        application.start();
+        let app = format!("web:{},listen={}", application.port, listen.port());
+        cluster.start("backend", name, "", &["--key", key, "--app", &app])
+    };
+    let backends: Vec<Node> = ["a", "b"].into_iter().zip(&keys).zip(&mut applications).map(start).collect();
+    balancers.iter().for_each(|lb| lb.wait_ready_backends("web", 2));
+    let traffic = Traffic::start(&[listen, SocketAddr::from((second.ip, listen.port()))], Load::light());
+    traffic.wait_for(50);
+    let new = scrimp_config::keygen();
+    set_keys(&cluster, &balancers, &format!("{new}\n{old}"));
+    for (backend, key) in backends.iter().zip(&keys) {
+        renew(backend, key, &invite(&balancers[0], ""));
+        let text = fs::read_to_string(key).unwrap();
+        assert!(!text.contains(&new) && !text.contains(old.trim()));
+        assert_eq!(fs::metadata(key).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+    set_keys(&cluster, &balancers, &new);
+    traffic.wait_for(200);
+    for lb in &balancers {
+        lb.wait_alive(&["a", "b", "lb-1", "lb-2"]);
+        lb.wait_ready_backends("web", 2);
+    }
+    traffic.stop(&applications).check_all_answered();
+}
+
+#[test]
+fn new_cluster_key_loses_no_request_on_direct_paths() {
+    rotate_under_load("");
+}
+
+#[test]
+fn new_cluster_key_loses_no_request_in_the_tunnel() {
+    rotate_under_load("direct = []");
+}
+
+#[test]
+fn backend_is_renewed_after_the_old_key_was_deleted() {
+    let (cluster, origin) = (Cluster::new(), Origin::named("shop"));
+    let (balancers, listen) = ([cluster.balancer("lb", "")], cluster.listen());
+    let spec = format!("shop:{},domain=shop.example,listen={}", origin.port(), listen.port());
+    let (backend, [lb]) = (cluster.invited_backend("web", &["shop.example"], &[&spec]), &balancers);
+    wait_answer(lb, listen, "shop");
+    let (is_done, text) = command(lb, &format!("join {} --renew --key {}", invite(lb, ""), cluster.key.display()));
+    assert!(!is_done && text.contains("this may be a balancer"), "{text}");
+    set_keys(&cluster, &balancers, &scrimp_config::keygen());
+    lb.wait_alive(&["lb"]);
+    renew(&backend, &cluster.path("web.key").display().to_string(), &invite(lb, ""));
+    lb.wait_alive(&["lb", "web"]);
+    wait_answer(lb, listen, "shop");
+}

@@ -76,7 +76,7 @@ fn invited_machines_serve_within_15_s() {
     let used = "refuses this invitation: it was used before, or the balancer was restarted";
     refuse(&machines, LB_2, &format!("{line} --lb"), used);
     assert!(!directory(LB_2).exists());
-    let line = invite(&machines, "--for 10m");
+    let line = invite(&machines, "--lb --for 10m");
     machines.start(LB_2, &format!("{line} --lb"));
     wait_answer(&machines, LB_2);
 }
@@ -140,7 +140,7 @@ fn second_balancer_gets_the_settings_but_no_secret() {
     fs::write(&first, format!("[lb]\n{ALLOW}\nhsts = \"1m\"\nworkers = 1\n{https}{alerts}")).unwrap();
     machines.run(LB, "scrimp reload").unwrap();
     machines.start(LB_2, "scrimp demo-app --listen 0.0.0.0:8080 --name the-app");
-    machines.start(LB_2, &format!("{} --lb --app web:8080,domain=example.com", invite(&machines, "")));
+    machines.start(LB_2, &format!("{} --lb --app web:8080,domain=example.com", invite(&machines, "--lb")));
     wait_answer(&machines, LB);
     wait_answer(&machines, LB_2);
     let written = fs::read_to_string(second).unwrap();
@@ -156,7 +156,7 @@ fn second_balancer_gets_the_settings_but_no_secret() {
         .run(LB, "umask 077 && printf 'customer\\nc2NyaW1wIHNjcmltcCBzY3JpbXAgc2NyaW1w\\n' > /etc/scrimp/eab")
         .unwrap();
     restart(&mut machines, "[lb.https]\nauthority = \"zerossl\"\neab = \"/etc/scrimp/eab\"\n");
-    let line = invite(&machines, "");
+    let line = invite(&machines, "--lb");
     refuse(&machines, WEB, &format!("{line} --lb --app docker:"), "only a backend offers the applications");
     refuse(&machines, WEB, &format!("{line} --lb"), "correct this, then start the service scrimp-lb");
     assert!(fs::read_to_string(third).unwrap().contains("# Copy lb.https.eab from another balancer."));

@@ -1,0 +1,121 @@
+//! `scrimp invite`: prints the line with which new machines join the cluster, and lists and revokes such lines.
+
+use anyhow::anyhow;
+use scrimp_config::{KeyFile, args};
+use scrimp_gossip::{Invitation, InvitationKind};
+use scrimp_model::invitation::{Domains, parse_domains};
+use scrimp_model::member::Role;
+use scrimp_model::name::NodeName;
+use scrimp_model::pass::Removals;
+use scrimp_report::{InvitationReport, log};
+
+use super::{End, ask, inspect, print};
+use crate::client::Client;
+
+pub(super) async fn run(args: &args::Invite) -> Result<(), End> {
+    let domains = parse_domains(&args.domains).map_err(|error| anyhow!("--domain: {error}"))?;
+    let invitation = match (ask::client(&args.client).await, &args.reusable) {
+        (Ok(node), _) if args.list => return list(&node).await,
+        (Ok(node), _) if let Some(id) = &args.revoke => return revoke(&node, id).await,
+        (Ok(node), None) => create(&node, args).await?,
+        (Ok(node), Some(_)) if !args.is_offline() && node.is_running().await => create(&node, args).await?,
+        (_, Some(name)) => create_offline(args, name, domains.clone()).await?,
+        (Err(error), None) => return Err(error),
+    };
+    // Standard output has only the line, so that scripts can use it.
+    log::complain(instructions(&invitation, args));
+    if !args.lb && domains.is_none() {
+        log::complain("The machine may claim any domain, and get its requests. --domain DOMAIN limits that.");
+    }
+    print(&format!("scrimp join {invitation}"))
+}
+
+async fn list(node: &Client) -> Result<(), End> {
+    let all: Vec<InvitationReport> = node.get("/v1/invitations").await.map_err(anyhow::Error::new)?;
+    if all.is_empty() {
+        return print("this balancer has no invitations that can be used");
+    }
+    print(&all.iter().map(|one| format!("{}  valid until {}\n", one.id, one.expires)).collect::<String>())
+}
+
+/// Revokes the invitation with an id, or all. The invitation itself can stand for its id.
+async fn revoke(node: &Client, given: &str) -> Result<(), End> {
+    let invitation = given.parse::<Invitation>();
+    if let Ok(InvitationKind::Reusable { name, .. }) = invitation.as_ref().map(Invitation::kind) {
+        return Err(
+            anyhow!("this line is reusable: `scrimp remove {}` ends it, and expels its machines", name.name).into()
+        );
+    }
+    let id = invitation.map_or_else(|_| given.to_owned(), |invitation| invitation.id());
+    if !id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+        return Err(anyhow!("--revoke: expected all, or an id from `scrimp invite --list`").into());
+    }
+    print(&node.post(&format!("/v1/invitations/revoke?id={id}")).await.map_err(anyhow::Error::new)?)
+}
+
+/// Asks a running balancer for an invitation.
+async fn create(node: &Client, args: &args::Invite) -> anyhow::Result<Invitation> {
+    let mut query = vec![format!("for={}s", args.valid_for.as_secs().max(1))];
+    query.extend(args.lb.then(|| "lb=true".to_owned()));
+    query.extend(args.reusable.iter().map(|name| format!("reusable={name}")));
+    // A parsed domain has only characters that need no escaping.
+    let domains = parse_domains(&args.domains).map_err(anyhow::Error::msg)?;
+    query.extend(domains.iter().flatten().map(|domain| format!("domain={domain}")));
+    query.extend(domains.is_none().then(|| "domain=*".to_owned()));
+    node.post(&format!("/v1/invite?{}", query.join("&"))).await?.parse().map_err(anyhow::Error::msg)
+}
+
+/// Derives a reusable invitation from the key file, without a balancer.
+async fn create_offline(args: &args::Invite, name: &NodeName, domains: Domains) -> Result<Invitation, End> {
+    let (seeds, key, cluster) = (args.seeds.clone(), args.key.clone(), args.cluster.clone());
+    let config = inspect(&args::Common { seeds, key, cluster, ..(&args.client).into() })?;
+    let path = config.cluster.key_path.as_deref();
+    let path =
+        path.ok_or_else(|| anyhow!("no balancer runs here, and there is no cluster key: name its file with --key"))?;
+    let KeyFile::Cluster(keys) =
+        scrimp_config::read_key_file(path).map_err(|errors| End::Invalid(errors.join("\n")))?
+    else {
+        return Err(anyhow!("{} has the key of a backend: run `scrimp invite` on a balancer", path.display()).into());
+    };
+    let seeds: Vec<String> = config.cluster.seed_urls().map(str::to_owned).collect();
+    if seeds.is_empty() {
+        return Err(anyhow!("the line must say where the balancers are: add --seed URL, or set cluster.seeds").into());
+    }
+    log::complain(format_args!(
+        "No balancer was asked: the line is made from {}, for the cluster {}. If {name} was ever removed, the balancers \
+         refuse it: then choose another name, or make the line on a running balancer.",
+        path.display(),
+        config.cluster.name
+    ));
+    let (cluster, name) = (config.cluster.name.clone(), Removals::default().issue(name));
+    Ok(Invitation::reusable(&keys[0], cluster, seeds, name, domains).map_err(anyhow::Error::msg)?)
+}
+
+/// Explains how to use an invitation, and how to end it.
+fn instructions(invitation: &Invitation, args: &args::Invite) -> String {
+    const APP: &str = "--app NAME:PORT,domain=DOMAIN";
+    let id = invitation.id();
+    match invitation.kind() {
+        InvitationKind::Once { addresses, role, .. } => {
+            let (flags, gives) = match role {
+                Role::Balancer => (format!("--lb, and {APP} if an application runs there"), "the cluster key"),
+                Role::Backend => (format!("{APP} for each application"), "the key of one backend"),
+            };
+            let shown: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+            let is_local = addresses.iter().all(|address| address.ip().is_loopback());
+            format!(
+                "Run this line as root on the new machine, within {}. It works once. Add {flags}. Keep the line secret: it \
+                 gives {gives}. `scrimp invite --revoke {id}` revokes it.\nThe machine will connect to {}. {} set \
+                 node.advertise here.",
+                humantime::format_duration(args.valid_for),
+                shown.join(" or "),
+                if is_local { "Only this machine can use this line:" } else { "If it cannot reach that address," }
+            )
+        }
+        InvitationKind::Reusable { seeds, .. } => format!(
+            "Run this line as root on any number of machines, and add {APP}. Keep it secret: it works until you run `scrimp \
+             remove {id}`, which also expels its machines, or replace the cluster key.\nThe machines look for balancers at {}.",
+            seeds.join(", ")
+        ),
+    }
+}

@@ -1,0 +1,151 @@
+//! Finds the balancers that an invitation names, and gets a key from one of them.
+//!
+//! A machine with a reusable invitation may start before any balancer, so it tries until one answers.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::anyhow;
+use scrimp_gossip::{Applicant, Invitation, InvitationKind, JoinFailure, Refusal, Welcome};
+use scrimp_model::backoff::Backoff;
+use scrimp_model::name::ClusterName;
+use scrimp_report::log;
+use scrimp_seed::{SeedUrl, read_all};
+use tokio::time::sleep;
+
+/// The delay between two attempts.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
+/// Number of attempts in which a reusable invitation is refused without a reason, before it counts as invalid. A
+/// balancer also closes connections during a flood.
+const REFUSALS_MAX: u32 = 4;
+/// How long a one-time invitation waits for a balancer that has just started.
+const STARTING_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Redeems an invitation. The seeds of the result are valid, and begin with the address that has answered.
+pub(super) async fn redeem(invitation: &Invitation, applicant: &Applicant) -> anyhow::Result<Welcome> {
+    let (own, (address, welcome)) = match invitation.kind() {
+        InvitationKind::Once { addresses, .. } => (Vec::new(), redeem_once(invitation, applicant, addresses).await?),
+        InvitationKind::Reusable { cluster, seeds, .. } => {
+            let urls = parse_seeds(seeds);
+            let answer = redeem_reusable(invitation, applicant, cluster, &urls).await?;
+            (urls, answer)
+        }
+    };
+    Ok(Welcome { seeds: merge_seeds(address, own, parse_seeds(&welcome.seeds)), ..welcome })
+}
+
+async fn redeem_once(
+    invitation: &Invitation,
+    applicant: &Applicant,
+    addresses: &[SocketAddr],
+) -> anyhow::Result<(SocketAddr, Welcome)> {
+    let began = Instant::now();
+    let failures = loop {
+        match scrimp_gossip::redeem(invitation, applicant, addresses).await {
+            Ok(answer) => return Ok(answer),
+            Err(failures) if is_busy(&failures) && began.elapsed() < STARTING_TIMEOUT => sleep(RETRY.initial).await,
+            Err(failures) => break failures,
+        }
+    };
+    // The balancer itself gives no reason.
+    let reason = match invitation.expired_for(SystemTime::now()) {
+        Some(ago) => format!("it has expired {} min ago by the clock of this machine", ago.as_secs().div_ceil(60)),
+        None => {
+            "it was used before, or the balancer was restarted since, or it was revoked by a command or by a change of \
+                 the cluster keys"
+                .to_owned()
+        }
+    };
+    Err(anyhow!(describe(&failures, &format!("{reason}. Run `scrimp invite` there for a new one")).join("\n")))
+}
+
+async fn redeem_reusable(
+    invitation: &Invitation,
+    applicant: &Applicant,
+    cluster: &ClusterName,
+    urls: &[SeedUrl],
+) -> anyhow::Result<(SocketAddr, Welcome)> {
+    let (mut refusals, mut shown, mut delay) = (0, Vec::new(), RETRY.initial);
+    loop {
+        let (addresses, mut reasons) = find_balancers(urls, cluster).await;
+        let failures = match scrimp_gossip::redeem(invitation, applicant, &addresses).await {
+            Ok(answer) => return Ok(answer),
+            Err(failures) => failures,
+        };
+        let invalid = format!(
+            "the cluster key was replaced, or the cluster's name is not {cluster}. Run `scrimp invite --reusable` there for \
+             a new one"
+        );
+        reasons.extend(describe(&failures, &invalid));
+        let is_closed = failures.iter().any(|(_, failure)| *failure == JoinFailure::Closed);
+        refusals = if is_closed && !is_busy(&failures) { refusals + 1 } else { 0 };
+        let is_final = matches!(failures.last(), Some((_, JoinFailure::Refused(why))) if *why != Refusal::TryLater);
+        if is_final || refusals >= REFUSALS_MAX {
+            return Err(anyhow!(reasons.join("\n")));
+        }
+        if reasons != shown {
+            log::complain(format_args!("{}\nTrying again until a balancer admits this machine.", reasons.join("\n")));
+            shown = reasons;
+        }
+        sleep(delay).await;
+        delay = RETRY.after(delay);
+    }
+}
+
+fn is_busy(failures: &[(SocketAddr, JoinFailure)]) -> bool {
+    failures.iter().any(|(_, failure)| *failure == JoinFailure::Refused(Refusal::TryLater))
+}
+
+/// Returns a line for each failure. `invalid` explains why a balancer may close the connection.
+fn describe(failures: &[(SocketAddr, JoinFailure)], invalid: &str) -> Vec<String> {
+    let line = |(address, failure): &(SocketAddr, JoinFailure)| match failure {
+        JoinFailure::Closed => format!("{address} {failure}: {invalid}"),
+        _ => format!("{address} {failure}"),
+    };
+    failures.iter().map(line).collect()
+}
+
+/// Reads the seeds. Returns the addresses, those in stores first, and a line for each seed that has given none.
+async fn find_balancers(urls: &[SeedUrl], cluster: &ClusterName) -> (Vec<SocketAddr>, Vec<String>) {
+    let (mut addresses, mut fixed, mut problems) = (Vec::new(), Vec::new(), Vec::new());
+    for content in read_all(urls, cluster).await {
+        match content.result {
+            Ok(listing) if listing.is_empty() => {
+                problems.push(format!("{}: no balancer of {cluster} yet", content.url))
+            }
+            Ok(listing) => {
+                addresses.extend(listing.objects.into_iter().flat_map(|stored| stored.object.addresses));
+                fixed.extend(listing.fixed);
+            }
+            Err(error) => problems.push(format!("{}: {error}", content.url)),
+        }
+    }
+    (without_duplicates(addresses.into_iter().chain(fixed)), problems)
+}
+
+/// Parses seed URLs, and skips those that a configuration would refuse.
+fn parse_seeds(seeds: &[String]) -> Vec<SeedUrl> {
+    let is_plain = |url: &SeedUrl| !url.to_string().contains(|c: char| c.is_whitespace() || c.is_control());
+    seeds.iter().filter_map(|seed| seed.parse().ok()).filter(is_plain).collect()
+}
+
+/// Returns the seeds for the configuration. The stores and host names of the line replace the balancer's stores, whose
+/// URLs may name other credentials. Its IP addresses may be outdated, so the balancer's replace them.
+fn merge_seeds(answered: SocketAddr, of_line: Vec<SeedUrl>, of_balancer: Vec<SeedUrl>) -> Vec<String> {
+    let is_store = |url: &SeedUrl| !matches!(url, SeedUrl::Fixed(..));
+    let has_store = of_line.iter().any(is_store);
+    let of_balancer = of_balancer.into_iter().filter(|url| !(has_store && is_store(url)));
+    let of_line = of_line.into_iter().filter(|url| !matches!(url, SeedUrl::Fixed(scrimp_seed::FixedHost::Ip(_), _)));
+    let all = std::iter::once(answered.to_string()).chain(of_line.chain(of_balancer).map(|url| url.to_string()));
+    without_duplicates(all)
+}
+
+fn without_duplicates<T: PartialEq>(all: impl Iterator<Item = T>) -> Vec<T> {
+    let mut unique = Vec::new();
+    for one in all {
+        if !unique.contains(&one) {
+            unique.push(one);
+        }
+    }
+    unique
+}

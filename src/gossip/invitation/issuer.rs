@@ -1,0 +1,329 @@
+//! A balancer's decisions about invitations: which requests are valid, and which name and key a machine gets.
+//!
+//! One-time invitations are kept only in memory, so a restart revokes them. So does adding or removing a cluster key. The
+//! balancer forgets one when it has welcomed a machine with it. An invalid request gets no response, whatever the reason.
+//! This module does no I/O.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use scrimp_model::invitation::{Domains, Terms};
+use scrimp_model::key::ClusterKey;
+use scrimp_model::member::{Member, Role, Roster};
+use scrimp_model::name::NodeName;
+use scrimp_model::pass::{Credentials, Origin, Pass, Removals};
+use scrimp_model::shared_settings::SharedSetting;
+use scrimp_report::InvitationReport;
+
+use super::wire::{Claim, Grant, Refusal, Request, SEEDS_MAX, Welcome, encode_answer};
+use super::{Invitation, Ticket, encode};
+use crate::KEYS_MAX;
+
+/// Maximum number of unused one-time invitations.
+pub(super) const OPEN_MAX: usize = 64;
+/// Maximum length of a seed in a welcome. The largest welcome must fit into one Noise message of 65,535 bytes.
+pub(super) const SEED_BYTES_MAX: usize = 500;
+/// Maximum size of the encoded settings in a welcome.
+pub(super) const SETTINGS_BYTES_MAX: usize = 32_000;
+/// Time after the start in which reusable invitations wait, so that the balancer learns which names are taken.
+pub(super) const WARM_UP: Duration = Duration::from_secs(2);
+/// How long the name in a new pass is reserved. Then its machine is in the roster.
+const RESERVED_FOR: Duration = Duration::from_secs(60);
+/// Maximum number of machines that one reusable invitation admits within [`RESERVED_FOR`].
+pub(super) const RESERVED_MAX: usize = 256;
+
+const NO_KEY: &str = "this cluster has no key yet: run `scrimp keygen /etc/scrimp/cluster.key`, and restart scrimp";
+const NO_REMOVALS: &str =
+    "this balancer does not know yet which names were removed: `scrimp status` says what it waits for";
+
+/// What the balancer knows at the time of a request.
+pub(crate) struct Facts<'a> {
+    pub(crate) now: Instant,
+    pub(crate) wall: SystemTime,
+    pub(crate) roster: &'a Roster,
+    /// `None` until the balancer has read them.
+    pub(crate) removals: Option<&'a Removals>,
+    /// The addresses of this balancer.
+    pub(crate) addresses: &'a [SocketAddr],
+    /// The seeds for a new machine.
+    pub(crate) seeds: &'a [String],
+    /// The settings in which balancers must agree.
+    pub(crate) settings: &'a [SharedSetting],
+}
+
+/// The state of a balancer's invitations.
+pub(crate) struct Issuer {
+    started: Instant,
+    /// The cluster keys, the one in use first.
+    keys: Vec<ClusterKey>,
+    /// The last keys that were deleted. They only show that a backend which is out of the cluster had its name.
+    retired: Vec<ClusterKey>,
+    open: Vec<Open>,
+    reserved: Vec<Reserved>,
+}
+
+/// A one-time invitation that was not used yet.
+struct Open {
+    invitation: Invitation,
+    ticket: Ticket,
+    role: Role,
+    domains: Domains,
+    until: Instant,
+    report: InvitationReport,
+}
+
+/// A pass that was issued recently.
+struct Reserved {
+    request: [u8; 16],
+    pass: Pass,
+    until: Instant,
+}
+
+/// The terms of the invitation that a request has proved.
+struct Proved {
+    /// See [`Invitation::id`].
+    id: String,
+    role: Role,
+    origin: Origin,
+    domains: Domains,
+    /// The cluster key from which a backend's key is derived. A reusable invitation gives only keys that end together
+    /// with it. Otherwise the thief of an old cluster key could get a key that survives the rotation.
+    key: ClusterKey,
+}
+
+/// The result of a valid request.
+pub(crate) struct Answer {
+    pub(crate) response: Vec<u8>,
+    /// The machine that was admitted. `None` for a refusal or a replay.
+    pub(crate) admitted: Option<Admitted>,
+}
+
+/// A machine that has got a key, for the log.
+pub(crate) struct Admitted {
+    /// See [`Invitation::id`].
+    pub(crate) invitation: String,
+    pub(crate) role: Role,
+    pub(crate) name: NodeName,
+}
+
+impl Issuer {
+    pub(crate) fn new(started: Instant) -> Self {
+        Self { started, keys: Vec::new(), retired: Vec::new(), open: Vec::new(), reserved: Vec::new() }
+    }
+
+    /// Sets the cluster keys. If a key was added or removed, revokes all one-time invitations and returns their ids.
+    pub(crate) fn set_keys(&mut self, keys: &[ClusterKey], now: Instant) -> Vec<String> {
+        let keys = keys.iter().filter(|key| **key != ClusterKey::PUBLIC).cloned().collect();
+        let mut deleted = std::mem::replace(&mut self.keys, keys);
+        let count = deleted.len();
+        deleted.retain(|key| !self.keys.contains(key));
+        if deleted.is_empty() && count == self.keys.len() {
+            return Vec::new();
+        }
+        self.retired = deleted.into_iter().chain(self.retired.drain(..)).take(KEYS_MAX).collect();
+        self.revoke(None, now)
+    }
+
+    /// Creates an invitation. `random` becomes the secret of a one-time invitation. The error says what to do.
+    pub(crate) fn create(&mut self, terms: Terms, random: [u8; 16], facts: &Facts<'_>) -> Result<Invitation, String> {
+        let key = self.keys.first().ok_or(NO_KEY)?;
+        let (role, valid_for, domains) = match terms {
+            Terms::Reusable(name, domains) => {
+                let name = facts.removals.ok_or(NO_REMOVALS)?.issue(&name);
+                return Invitation::reusable(key, facts.roster.cluster.clone(), facts.seeds.to_vec(), name, domains);
+            }
+            Terms::Balancer(_) if encode(&facts.settings).len() > SETTINGS_BYTES_MAX => {
+                return Err("the settings of [lb] are too long for an invitation: copy the files by hand".to_owned());
+            }
+            Terms::Balancer(valid_for) => (Role::Balancer, valid_for, None),
+            Terms::Backend(valid_for, domains) => (Role::Backend, valid_for, domains),
+        };
+        self.expire(facts.now);
+        if self.open.len() >= OPEN_MAX {
+            return Err(format!(
+                "{OPEN_MAX} invitations were not used yet: use one of them, or run `scrimp invite --revoke all`"
+            ));
+        }
+        let ends = facts.now.checked_add(valid_for).zip(facts.wall.checked_add(valid_for));
+        let (until, expires) = ends.ok_or("this time is too long")?;
+        let invitation = Invitation::once(facts.addresses.to_vec(), role, expires, random);
+        let report = InvitationReport { id: invitation.id(), expires: expires.into() };
+        self.open.push(Open {
+            invitation: invitation.clone(),
+            ticket: invitation.ticket(),
+            role,
+            domains,
+            until,
+            report,
+        });
+        Ok(invitation)
+    }
+
+    /// Returns the one-time invitations that can still be used, the oldest first.
+    pub(crate) fn list(&self, now: Instant) -> Vec<InvitationReport> {
+        self.open.iter().filter(|open| open.until > now).map(|open| open.report.clone()).collect()
+    }
+
+    /// Revokes the one-time invitation with this id, or all for `None`. Returns the ids of those that were still valid.
+    pub(crate) fn revoke(&mut self, id: Option<&str>, now: Instant) -> Vec<String> {
+        self.expire(now);
+        let revoked = self.open.extract_if(.., |open| id.is_none_or(|id| open.report.id == id));
+        revoked.map(|open| open.report.id).collect()
+    }
+
+    fn expire(&mut self, now: Instant) {
+        self.open.retain(|open| open.until > now);
+        self.reserved.retain(|reserved| reserved.until > now);
+    }
+
+    /// Answers a request. Returns `None` if it is invalid.
+    pub(crate) fn answer(&mut self, request: &Request, facts: &Facts<'_>) -> Option<Answer> {
+        self.expire(facts.now);
+        let (proved, (responder, claim)) = self
+            .candidates(&request.ticket, facts)
+            .into_iter()
+            .find_map(|(secret, proved)| Some((proved, request.open(secret)?)))?;
+        let is_replay = self.replayed(request).is_some();
+        let grant = match self.grant(request, claim, &proved, facts) {
+            Ok(grant) => grant,
+            Err(refusal) => {
+                return Some(Answer { response: responder.respond(&encode_answer(Err(refusal)))?, admitted: None });
+            }
+        };
+        let response = responder.respond(&encode_answer(Ok(welcome(grant.clone(), facts))))?;
+        self.open.retain(|open| open.ticket != request.ticket);
+        let (role, name) = match grant {
+            _ if is_replay => return Some(Answer { response, admitted: None }),
+            Grant::Balancer { name, .. } => (Role::Balancer, name),
+            Grant::Backend(Credentials { pass, .. }) => {
+                let until = facts.now + RESERVED_FOR;
+                self.reserved.push(Reserved { request: request.id(), pass: Pass::clone(&pass), until });
+                (Role::Backend, pass.node.name.clone())
+            }
+        };
+        Some(Answer { response, admitted: Some(Admitted { invitation: proved.id, role, name }) })
+    }
+
+    /// Returns the secrets that a request with this ticket may have, each with the terms that it would prove.
+    fn candidates(&self, ticket: &Ticket, facts: &Facts<'_>) -> Vec<([u8; 16], Proved)> {
+        match ticket {
+            Ticket::Once(_) => {
+                let found = self.open.iter().filter(|open| open.ticket == *ticket).zip(self.keys.first());
+                let candidate = |(open, key): (&Open, &ClusterKey)| {
+                    let (id, domains) = (open.report.id.clone(), open.domains.clone());
+                    let proved = Proved { id, role: open.role, origin: Origin::Invitation, domains, key: key.clone() };
+                    (open.invitation.secret, proved)
+                };
+                found.map(candidate).collect()
+            }
+            Ticket::Reusable(name, domains) => {
+                let candidate = |key: &ClusterKey| {
+                    let (id, origin) = (name.name.to_string(), Origin::Reusable(name.clone()));
+                    let proved = Proved { id, role: Role::Backend, origin, domains: domains.clone(), key: key.clone() };
+                    (ticket.secret(&facts.roster.cluster, key), proved)
+                };
+                self.keys.iter().map(candidate).collect()
+            }
+        }
+    }
+
+    /// Returns the pass that the same request has got before.
+    fn replayed(&self, request: &Request) -> Option<&Pass> {
+        let id = request.id();
+        self.reserved.iter().find(|reserved| reserved.request == id).map(|reserved| &reserved.pass)
+    }
+
+    fn grant(&self, request: &Request, claim: Claim, proved: &Proved, facts: &Facts<'_>) -> Result<Grant, Refusal> {
+        let (wanted, old) = match claim {
+            Claim::Balancer(_) if proved.role != Role::Balancer => return Err(Refusal::OnlyBackend),
+            // A balancer may replace a dead one under the same name.
+            Claim::Balancer(wanted) => {
+                let name = free_name(&wanted, request.id(), |name| is_living(facts.roster, name));
+                return Ok(Grant::Balancer { name, keys: self.keys.clone(), settings: facts.settings.to_vec() });
+            }
+            Claim::Backend(wanted) => (wanted, None),
+            Claim::Renewal(old) => (old.node.name.clone(), Some(old)),
+        };
+        let removals = facts.removals.ok_or(Refusal::TryLater)?;
+        self.check_reusable(&proved.origin, removals, facts.now)?;
+        let is_taken = |name: &NodeName| self.is_taken(name, &proved.origin, facts.roster, removals);
+        let pass = |id, name: &NodeName, domains| Pass {
+            id,
+            node: removals.issue(name),
+            origin: proved.origin.clone(),
+            domains,
+        };
+        let pass = match (self.replayed(request), old) {
+            (Some(same), _) => same.clone(),
+            (None, None) => pass(request.id(), &free_name(&wanted, request.id(), is_taken), proved.domains.clone()),
+            (None, Some(old)) => {
+                let proves = |keys: &[ClusterKey]| !removals.revokes(&old) && request.proves(&old, keys);
+                // With the same id and terms, the backend stays the same member.
+                let id = if proves(&self.keys) {
+                    if old.origin == Origin::ClusterKey { request.id() } else { old.id }
+                } else if !is_taken(&wanted) || (proves(&self.retired) && !is_living(facts.roster, &wanted)) {
+                    request.id()
+                } else {
+                    return Err(Refusal::NameTaken(wanted.clone()));
+                };
+                pass(id, &wanted, proved.domains.clone().or(old.domains))
+            }
+        };
+        Ok(Grant::Backend(Credentials::invited(pass, &proved.key)))
+    }
+
+    /// Checks that a reusable invitation may admit a machine now.
+    fn check_reusable(&self, origin: &Origin, removals: &Removals, now: Instant) -> Result<(), Refusal> {
+        let Origin::Reusable(invitation) = origin else { return Ok(()) };
+        if removals.revokes_name(invitation) {
+            return Err(Refusal::Removed(invitation.name.clone()));
+        }
+        let admitted = self.reserved.iter().filter(|reserved| reserved.pass.origin == *origin).count();
+        if now < self.started + WARM_UP || admitted >= RESERVED_MAX { Err(Refusal::TryLater) } else { Ok(()) }
+    }
+
+    /// Whether a name belongs to a member, also one that is down, or to a machine that is about to join. The names of
+    /// reusable invitations are taken too, because `scrimp remove` would end the invitation together with the machine.
+    fn is_taken(&self, name: &NodeName, origin: &Origin, roster: &Roster, removals: &Removals) -> bool {
+        let names_invitation = |origin: &Origin| matches!(origin, Origin::Reusable(one) if is_same(&one.name, name));
+        let holds =
+            |pass: &Pass| !removals.revokes(pass) && (is_same(&pass.node.name, name) || names_invitation(&pass.origin));
+        let was_removed = |member: &Member| !member.state.is_active() && removals.issue(name).generation > 0;
+        let member_holds = |member: &Member| match &member.pass {
+            Some(pass) => holds(pass),
+            None => has_name(member, name) && !was_removed(member),
+        };
+        names_invitation(origin)
+            || roster.members.iter().any(member_holds)
+            || self.reserved.iter().any(|reserved| holds(&reserved.pass))
+    }
+}
+
+fn welcome(grant: Grant, facts: &Facts<'_>) -> Welcome {
+    let seeds = facts.seeds.iter().filter(|seed| seed.len() <= SEED_BYTES_MAX).take(SEEDS_MAX).cloned().collect();
+    let time = facts.wall.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    Welcome { cluster: facts.roster.cluster.clone(), grant, seeds, time }
+}
+
+/// Whether people would take two names for the same.
+fn is_same(a: &NodeName, b: &NodeName) -> bool {
+    a.as_str().eq_ignore_ascii_case(b.as_str())
+}
+
+fn has_name(member: &Member, name: &NodeName) -> bool {
+    member.name.as_ref().is_some_and(|own| is_same(own, name))
+}
+
+fn is_living(roster: &Roster, name: &NodeName) -> bool {
+    roster.members.iter().any(|member| member.state.is_active() && has_name(member, name))
+}
+
+/// Returns `wanted` if it is free, and else a name like `web-3fa9`. The digits are random, so that two balancers do not
+/// choose the same ones.
+fn free_name(wanted: &NodeName, [a, b, ..]: [u8; 16], is_taken: impl Fn(&NodeName) -> bool) -> NodeName {
+    let stem: String = wanted.as_str().chars().take(56).collect();
+    let numbers = u32::from(u16::from_be_bytes([a, b]))..u32::MAX;
+    let others = numbers.filter_map(|number| format!("{stem}-{number:04x}").parse().ok());
+    let mut names = std::iter::once(wanted.clone()).chain(others);
+    names.find(|name| !is_taken(name)).expect("there are more names than members")
+}

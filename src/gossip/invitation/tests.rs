@@ -1,0 +1,306 @@
+use std::time::Instant;
+
+use scrimp_model::app::Protocol;
+use scrimp_model::invitation::{Terms, parse_domains};
+use scrimp_model::member::{MemberState, Reach, Roster};
+use scrimp_model::name::{NodeName, Port};
+use scrimp_model::pass::{BackendKey, Credentials, Removals};
+use scrimp_model::shared_settings::{SharedSetting, SharedValue};
+
+use super::issuer::{Facts, Issuer, OPEN_MAX, RESERVED_MAX, SEED_BYTES_MAX, SETTINGS_BYTES_MAX, WARM_UP};
+use super::wire::{Applicant, Grant, Refusal, Request, SEEDS_MAX, Welcome};
+use super::*;
+use crate::KEYS_MAX;
+
+const HOUR: Duration = Duration::from_secs(3600);
+const OLD: ClusterKey = ClusterKey([7; 32]);
+const NEW: ClusterKey = ClusterKey([8; 32]);
+
+fn name(text: &str) -> NodeName {
+    text.parse().unwrap()
+}
+
+fn backend(text: &str) -> Applicant {
+    Applicant::Backend(name(text))
+}
+
+fn shop() -> Domains {
+    parse_domains(&["shop.example"]).unwrap()
+}
+
+/// The balancer `lb` with the member `n1`.
+struct Balancer {
+    issuer: Issuer,
+    now: Instant,
+    roster: Roster,
+    removals: Option<Removals>,
+    seeds: Vec<String>,
+    settings: Vec<SharedSetting>,
+}
+
+impl Balancer {
+    fn new() -> Self {
+        let started = Instant::now();
+        let mut issuer = Issuer::new(started);
+        issuer.set_keys(&[OLD], started);
+        let roster = Roster::of_one("10.0.0.2:80".parse().unwrap(), Protocol::Tcp, Port::MIN, Reach::Answers);
+        let removals = Some(Removals::default());
+        Self { issuer, now: started + WARM_UP, roster, removals, seeds: Vec::new(), settings: Vec::new() }
+    }
+
+    fn with<T>(&mut self, work: impl FnOnce(&mut Issuer, &Facts<'_>) -> T) -> T {
+        let Self { issuer, now, roster, removals, seeds, settings } = self;
+        let addresses = &["10.0.0.1:7377".parse().unwrap(), "[2001:db8::1]:65535".parse().unwrap()];
+        work(
+            issuer,
+            &Facts { now: *now, wall: UNIX_EPOCH, roster, removals: removals.as_ref(), addresses, seeds, settings },
+        )
+    }
+
+    fn create(&mut self, terms: Terms) -> Result<Invitation, String> {
+        self.with(|issuer, facts| issuer.create(terms, rand::random(), facts))
+    }
+
+    fn once(&mut self) -> Invitation {
+        self.create(Terms::Backend(HOUR, None)).unwrap()
+    }
+
+    fn reusable(&mut self) -> Invitation {
+        self.create(Terms::Reusable(name("fleet"), shop())).unwrap()
+    }
+
+    fn respond(&mut self, request: &[u8]) -> Option<Vec<u8>> {
+        Some(self.with(|issuer, facts| issuer.answer(&Request::decode(request)?, facts))?.response)
+    }
+
+    fn ask(&mut self, invitation: &Invitation, applicant: &Applicant) -> Option<Result<Welcome, Refusal>> {
+        let (pending, request) = Request::create(invitation, applicant);
+        assert!(request.len() <= REQUEST_BYTES_MAX);
+        Some(pending.open(&self.respond(&request)?).unwrap())
+    }
+
+    fn admit(&mut self, invitation: &Invitation, applicant: &Applicant) -> Credentials {
+        match self.ask(invitation, applicant).unwrap().unwrap().grant {
+            Grant::Backend(credentials) => credentials,
+            Grant::Balancer { .. } => panic!("a backend has got the cluster key"),
+        }
+    }
+
+    /// Admits a backend, and makes it the member.
+    fn join(&mut self, wanted: &str) -> Credentials {
+        let invitation = self.create(Terms::Backend(HOUR, shop())).unwrap();
+        let credentials = self.admit(&invitation, &backend(wanted));
+        let member = &mut self.roster.members[1];
+        (member.name, member.pass) = (Some(name(wanted)), Some(credentials.pass.clone()));
+        credentials
+    }
+
+    fn remove(&mut self, text: &str) {
+        *self.removals.as_mut().unwrap().0.entry(name(text)).or_default() += 1;
+    }
+}
+
+#[test]
+fn first_valid_request_gets_a_backend_key_and_the_second_gets_nothing() {
+    let mut lb = Balancer::new();
+    let invitation = lb.create(Terms::Backend(HOUR, shop())).unwrap();
+    let (pending, request) = Request::create(&invitation, &backend("web"));
+    let (second, another) = Request::create(&invitation, &backend("web"));
+    let response = lb.respond(&request).unwrap();
+    assert_eq!([lb.respond(&request), lb.respond(&another)], [None, None]);
+    assert_eq!(second.open(&response), None, "another holder of the invitation cannot read the response");
+    let Grant::Backend(got) = pending.open(&response).unwrap().unwrap().grant else { panic!() };
+    assert_eq!((&got.pass.node.name, &got.pass.domains), (&name("web"), &shop()));
+    assert_eq!((got.key, got.cluster_keys), (BackendKey::of(got.pass.digest(), &OLD), Vec::new()));
+}
+
+#[test]
+fn only_a_balancers_invitation_gives_the_cluster_key() {
+    let (mut lb, applicant) = (Balancer::new(), Applicant::Balancer(name("lb-2")));
+    for invitation in [lb.once(), lb.reusable()] {
+        assert_eq!(lb.ask(&invitation, &applicant), Some(Err(Refusal::OnlyBackend)));
+        lb.admit(&invitation, &backend("web"));
+    }
+    let invitation = lb.create(Terms::Balancer(HOUR)).unwrap();
+    let grant = lb.ask(&invitation, &applicant).unwrap().unwrap().grant;
+    assert_eq!(grant, Grant::Balancer { name: name("lb-2"), keys: vec![OLD], settings: Vec::new() });
+}
+
+#[test]
+fn expired_invitation_gets_nothing() {
+    let mut lb = Balancer::new();
+    let invitation = lb.once();
+    lb.now += HOUR;
+    assert_eq!(lb.ask(&invitation, &backend("web")), None);
+}
+
+#[test]
+fn changed_request_gets_nothing_and_uses_nothing_up() {
+    let mut lb = Balancer::new();
+    for invitation in [lb.once(), lb.reusable()] {
+        let (_, request) = Request::create(&invitation, &backend("web"));
+        for at in 0..request.len() {
+            let mut changed = request.clone();
+            changed[at] ^= 1;
+            assert_eq!([lb.respond(&changed), lb.respond(&request[..at])], [None, None], "byte {at}");
+        }
+        assert!(lb.respond(&request).is_some());
+    }
+}
+
+#[test]
+fn changed_response_is_refused() {
+    let mut lb = Balancer::new();
+    for length in [0, 31, 47, 48, 49, 70_000] {
+        let (pending, request) = Request::create(&lb.once(), &backend("web"));
+        let mut response = lb.respond(&request).unwrap();
+        response.resize(length, 0);
+        assert_eq!(pending.open(&response), None, "{length} bytes");
+    }
+}
+
+#[test]
+fn text_with_one_wrong_character_is_refused() {
+    let mut lb = Balancer::new();
+    for invitation in [lb.once(), lb.reusable()] {
+        let text = invitation.to_string();
+        assert_eq!(text.parse(), Ok(invitation));
+        for at in 0..text.len() {
+            let other = if &text[at..=at] == "A" { "B" } else { "A" };
+            let changed = format!("{}{other}{}", &text[..at], &text[at + 1..]);
+            assert!(changed.parse::<Invitation>().is_err(), "{changed}");
+            assert!(text[..at].parse::<Invitation>().is_err(), "the first {at} characters");
+        }
+    }
+}
+
+#[test]
+fn number_of_open_invitations_is_limited() {
+    let mut lb = Balancer::new();
+    assert_eq!((0..100).filter(|_| lb.create(Terms::Balancer(HOUR)).is_ok()).count(), OPEN_MAX);
+    lb.now += HOUR;
+    lb.once();
+}
+
+#[test]
+fn largest_welcome_fits_into_a_response() {
+    let mut lb = Balancer::new();
+    lb.issuer.set_keys(&vec![OLD; KEYS_MAX], lb.now);
+    let settings = |bytes| vec![SharedSetting { key: "k".repeat(bytes), value: SharedValue::Unset }];
+    lb.settings = settings(SETTINGS_BYTES_MAX);
+    assert!(lb.create(Terms::Balancer(HOUR)).is_err());
+    (lb.settings, lb.seeds) = (settings(SETTINGS_BYTES_MAX - 5), vec!["s".repeat(SEED_BYTES_MAX); SEEDS_MAX + 1]);
+    let invitation = lb.create(Terms::Balancer(HOUR)).unwrap();
+    let welcome = lb.ask(&invitation, &Applicant::Balancer(name(&"n".repeat(64)))).unwrap().unwrap();
+    assert_eq!(welcome.seeds.len(), SEEDS_MAX);
+}
+
+#[test]
+fn names_in_use_are_not_given_again() {
+    let mut lb = Balancer::new();
+    let (invitation, long) = (lb.reusable(), "n".repeat(64));
+    lb.roster.members[1].state = MemberState::Down;
+    assert_eq!(lb.admit(&invitation, &backend(&long)).pass.node.name, name(&long));
+    for taken in ["lb", "LB", "n1", "fleet", &long] {
+        let given = lb.admit(&invitation, &backend(taken)).pass.node.name.to_string();
+        assert!(given.rsplit_once('-').is_some_and(|(stem, _)| taken.starts_with(stem)), "{given}");
+    }
+}
+
+#[test]
+fn removed_name_is_given_in_its_next_generation() {
+    let mut lb = Balancer::new();
+    let old = lb.join("web");
+    for (generation, applicant) in [(1, Applicant::Renewal(old.clone())), (2, backend("web"))] {
+        lb.remove("web");
+        let invitation = lb.once();
+        let new = lb.admit(&invitation, &applicant);
+        assert_eq!(new.pass.node, IssuedName { name: name("web"), generation });
+        assert_ne!(new.pass.id, old.pass.id);
+    }
+}
+
+#[test]
+fn terms_of_a_reusable_invitation_cannot_be_changed() {
+    let mut lb = Balancer::new();
+    let Invitation { secret, .. } = lb.reusable();
+    lb.remove("fleet");
+    for (text, generation, domains) in [("fleet", 1, shop()), ("other", 0, shop()), ("fleet", 0, None)] {
+        let (cluster, name) = (lb.roster.cluster.clone(), IssuedName { name: name(text), generation });
+        let kind = InvitationKind::Reusable { cluster, seeds: Vec::new(), name, domains };
+        assert_eq!(lb.ask(&Invitation { kind, secret }, &backend("web")), None);
+    }
+}
+
+#[test]
+fn reusable_invitation_works_at_each_balancer_until_it_is_removed() {
+    let (old, mut lb) = (Balancer::new().reusable(), Balancer::new());
+    lb.admit(&old, &backend("web"));
+    lb.remove("fleet");
+    assert_eq!(lb.ask(&old, &backend("web")), Some(Err(Refusal::Removed(name("fleet")))));
+    let new = lb.reusable();
+    let pass = lb.admit(&new, &backend("web")).pass;
+    assert!(pass.node.name == name("web") && !lb.removals.unwrap().revokes(&pass));
+}
+
+#[test]
+fn balancer_that_knows_too_little_admits_no_backend() {
+    let mut lb = Balancer::new();
+    let (once, reusable) = (lb.once(), lb.reusable());
+    lb.now -= WARM_UP;
+    assert_eq!(lb.ask(&reusable, &backend("web")), Some(Err(Refusal::TryLater)));
+    let removals = lb.removals.take();
+    assert_eq!(lb.ask(&once, &backend("web")), Some(Err(Refusal::TryLater)));
+    assert!(lb.create(Terms::Reusable(name("fleet"), None)).is_err());
+    lb.removals = removals;
+    lb.admit(&once, &backend("web"));
+}
+
+#[test]
+fn reusable_invitation_of_an_old_key_gives_no_new_key() {
+    let mut lb = Balancer::new();
+    let invitation = lb.reusable();
+    lb.issuer.set_keys(&[NEW, OLD], lb.now);
+    let got = lb.admit(&invitation, &backend("web"));
+    assert_eq!(got.key, BackendKey::of(got.pass.digest(), &OLD));
+    lb.issuer.set_keys(&[NEW], lb.now);
+    assert_eq!(lb.ask(&invitation, &backend("web")), None);
+}
+
+#[test]
+fn replays_and_a_flood_crowd_out_no_other_invitation() {
+    let mut lb = Balancer::new();
+    let (flooded, other) = (lb.reusable(), lb.create(Terms::Reusable(name("other"), None)).unwrap());
+    let (_, request) = Request::create(&flooded, &backend("web"));
+    (0..10).for_each(|_| assert!(lb.respond(&request).is_some()));
+    let admitted = (0..RESERVED_MAX).filter(|_| lb.ask(&flooded, &backend("web")).unwrap().is_ok()).count();
+    assert_eq!(admitted, RESERVED_MAX - 1, "the replays count as one machine");
+    lb.admit(&other, &backend("db"));
+}
+
+#[test]
+fn renewal_keeps_the_pass_and_gets_the_new_key() {
+    let mut lb = Balancer::new();
+    let old = lb.join("web");
+    lb.issuer.set_keys(&[NEW, OLD], lb.now);
+    let invitation = lb.once();
+    let new = lb.admit(&invitation, &Applicant::Renewal(old.clone()));
+    assert_eq!((&new.pass, new.key), (&old.pass, BackendKey::of(old.pass.digest(), &NEW)));
+}
+
+#[test]
+fn renewal_needs_the_old_key_to_keep_a_members_name() {
+    let mut lb = Balancer::new();
+    let old = lb.join("web");
+    let forged = Applicant::Renewal(Credentials { key: BackendKey([1; 32]), ..old.clone() });
+    let taken = Some(Err(Refusal::NameTaken(name("web"))));
+    let invitation = lb.once();
+    assert_eq!(lb.ask(&invitation, &forged), taken);
+    // A deleted key may be stolen, so it never takes the name of a living member.
+    lb.issuer.set_keys(&[NEW], lb.now);
+    let invitation = lb.once();
+    assert_eq!(lb.ask(&invitation, &Applicant::Renewal(old.clone())), taken);
+    lb.roster.members[1].state = MemberState::Down;
+    assert_eq!(lb.ask(&invitation, &forged), taken);
+    assert_eq!(lb.admit(&invitation, &Applicant::Renewal(old)).pass.node.name, name("web"));
+}

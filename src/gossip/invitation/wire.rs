@@ -1,0 +1,203 @@
+//! The request of a machine with an invitation, and the balancer's response.
+//!
+//! ```text
+//!  request    0x52; ticket; first Noise message, with a Claim; for a renewal, the proof of the old key
+//!  response   second Noise message, with a Welcome or a Refusal
+//! ```
+//!
+//! The ticket is the prologue of the handshake. The proof is derived from the Noise message, which has the sender's
+//! ephemeral key. So another holder of a reusable invitation cannot use a proof that it has recorded. This module does no
+//! I/O.
+
+use scrimp_model::document::digest_of;
+use scrimp_model::key::{ClusterKey, derive};
+use scrimp_model::name::{ClusterName, NodeName};
+use scrimp_model::pass::{BackendKey, Credentials, Pass};
+use scrimp_model::shared_settings::SharedSetting;
+use serde::{Deserialize, Serialize};
+
+use super::{Invitation, Ticket, VERSION, decode, encode};
+use crate::{KEYS_MAX, noise};
+
+/// Maximum number of seeds in a [`Welcome`].
+pub(super) const SEEDS_MAX: usize = 64;
+
+/// What a machine wants to become.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Applicant {
+    /// A balancer, preferably with this name.
+    Balancer(NodeName),
+    /// A backend, preferably with this name.
+    Backend(NodeName),
+    /// A backend that has these credentials, and wants a new key for the same name.
+    Renewal(Credentials),
+}
+
+/// An [`Applicant`] without its secrets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Claim {
+    Balancer(NodeName),
+    Backend(NodeName),
+    Renewal(Pass),
+}
+
+/// A request, as it is sent after the version.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Request {
+    pub(super) ticket: Ticket,
+    message: Vec<u8>,
+    proof: Option<[u8; 32]>,
+}
+
+impl Request {
+    /// Creates a request, and the state that opens its response.
+    pub(crate) fn create(invitation: &Invitation, applicant: &Applicant) -> (Pending, Vec<u8>) {
+        let (claim, old_key) = match applicant {
+            Applicant::Balancer(name) => (Claim::Balancer(name.clone()), None),
+            Applicant::Backend(name) => (Claim::Backend(name.clone()), None),
+            Applicant::Renewal(old) => (Claim::Renewal(Pass::clone(&old.pass)), Some(&old.key)),
+        };
+        let ticket = invitation.ticket();
+        let (initiator, message) =
+            noise::Handshake::new(&pre_shared_key(invitation.secret), &encode(&ticket)).request(&encode(&claim));
+        let proof = old_key.map(|key| proof(key, &message));
+        (Pending(initiator), encode(&(VERSION, Self { ticket, message, proof })))
+    }
+
+    /// Decodes a request. Returns `None` if it is malformed.
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        decode(bytes.strip_prefix(&[VERSION])?)
+    }
+
+    /// Opens the request. Returns `None` if it was not made with this secret.
+    pub(super) fn open(&self, secret: [u8; 16]) -> Option<(noise::Responder, Claim)> {
+        let (responder, payload) =
+            noise::Handshake::new(&pre_shared_key(secret), &encode(&self.ticket)).accept(&self.message)?;
+        let claim = decode(&payload)?;
+        (matches!(claim, Claim::Renewal(_)) == self.proof.is_some()).then_some((responder, claim))
+    }
+
+    /// Whether the sender has the backend key of this pass under one of these cluster keys.
+    pub(super) fn proves(&self, pass: &Pass, keys: &[ClusterKey]) -> bool {
+        let is_equal = |a: [u8; 32], b: [u8; 32]| aws_lc_rs::constant_time::verify_slices_are_equal(&a, &b).is_ok();
+        let mut expected = keys.iter().map(|key| proof(&BackendKey::of(pass.digest(), key), &self.message));
+        self.proof.is_some_and(|given| expected.any(|expected| is_equal(given, expected)))
+    }
+
+    /// Returns an id that only a replay of this request has too. The sender cannot choose it.
+    pub(super) fn id(&self) -> [u8; 16] {
+        digest_of(&self.message)
+    }
+}
+
+fn pre_shared_key(secret: [u8; 16]) -> [u8; 32] {
+    derive(&secret, "invitation handshake", &[])
+}
+
+fn proof(old_key: &BackendKey, message: &[u8]) -> [u8; 32] {
+    derive(&old_key.0, "renewal", &[message])
+}
+
+/// A request that waits for its response.
+pub(crate) struct Pending(noise::Initiator);
+
+impl Pending {
+    /// Opens the response. Returns `None` if it is malformed, or not a balancer's response to this request.
+    pub(crate) fn open(self, response: &[u8]) -> Option<Result<Welcome, Refusal>> {
+        decode_answer(&self.0.open(response)?)
+    }
+}
+
+/// The data that a balancer sends to an invited machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Welcome {
+    /// The name of the cluster.
+    pub cluster: ClusterName,
+    /// The machine's name and keys.
+    pub grant: Grant,
+    /// The addresses of seeds. They are not validated yet.
+    pub seeds: Vec<String>,
+    /// The balancer's time in Unix seconds.
+    pub time: u64,
+}
+
+/// The part of a [`Welcome`] that depends on the role.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Grant {
+    /// The machine is a balancer.
+    Balancer {
+        /// Its name.
+        name: NodeName,
+        /// The cluster keys, the one in use first.
+        keys: Vec<ClusterKey>,
+        /// The settings in which balancers must agree. They are not validated yet.
+        settings: Vec<SharedSetting>,
+    },
+    /// The machine is a backend with this pass and key.
+    Backend(Credentials),
+}
+
+/// Why a balancer refuses a valid request. A one-time invitation stays valid.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Refusal {
+    /// The invitation is for a backend.
+    #[error("this line is for a backend, and was not used: run `scrimp invite --lb` for a balancer's line")]
+    OnlyBackend,
+    /// The reusable invitation with this name was removed.
+    #[error(
+        "the reusable line {0} was ended by `scrimp remove {0}`: make a new one with `scrimp invite --reusable` on a \
+         running balancer, or with another name"
+    )]
+    Removed(NodeName),
+    /// Another member has the name that a renewal wants to keep.
+    #[error(
+        "a member has the name {0}, and this machine's key does not prove that it is this member. The line was not used. \
+         If {0} is this machine, run `scrimp remove {0}` on a balancer, and try again"
+    )]
+    NameTaken(NodeName),
+    /// The balancer does not know the members or the removals yet, or has admitted too many machines just now.
+    #[error("the balancer has just started, or admits too many machines: `scrimp status` there may say more")]
+    TryLater,
+}
+
+/// A [`Grant`] on the wire. Keys have no `Serialize`, so that they cannot get into a report by mistake.
+#[derive(Serialize, Deserialize)]
+enum EncodedGrant {
+    Balancer(NodeName, Vec<[u8; 32]>, Vec<SharedSetting>),
+    Backend(Vec<u8>, [u8; 32]),
+}
+
+type EncodedAnswer = Result<(ClusterName, EncodedGrant, Vec<String>, u64), Refusal>;
+
+/// Encodes the payload of a response.
+pub(crate) fn encode_answer(answer: Result<Welcome, Refusal>) -> Vec<u8> {
+    let encoded: EncodedAnswer = answer.map(|Welcome { cluster, grant, seeds, time }| {
+        let grant = match grant {
+            Grant::Balancer { name, keys, settings } => {
+                EncodedGrant::Balancer(name, keys.into_iter().map(|key| key.0).collect(), settings)
+            }
+            Grant::Backend(credentials) => EncodedGrant::Backend(credentials.pass.encode(), credentials.key.0),
+        };
+        (cluster, grant, seeds, time)
+    });
+    encode(&encoded)
+}
+
+/// Decodes the payload of a response. Returns `None` if it is malformed or has too many parts.
+pub(crate) fn decode_answer(bytes: &[u8]) -> Option<Result<Welcome, Refusal>> {
+    let (cluster, grant, seeds, time) = match decode::<EncodedAnswer>(bytes)? {
+        Ok(welcome) => welcome,
+        Err(refusal) => return Some(Err(refusal)),
+    };
+    let grant = match grant {
+        EncodedGrant::Balancer(_, keys, _) if !(1..=KEYS_MAX).contains(&keys.len()) => return None,
+        EncodedGrant::Balancer(name, keys, settings) => {
+            Grant::Balancer { name, keys: keys.into_iter().map(ClusterKey).collect(), settings }
+        }
+        EncodedGrant::Backend(pass, key) => {
+            let pass = Pass::decode(&pass)?.into();
+            Grant::Backend(Credentials { pass, key: BackendKey(key), cluster_keys: Vec::new() })
+        }
+    };
+    (seeds.len() <= SEEDS_MAX).then_some(Ok(Welcome { cluster, grant, seeds, time }))
+}

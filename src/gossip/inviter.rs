@@ -1,0 +1,153 @@
+//! Connects a balancer's invitations with the clock, the log and the state of the node. All decisions are in
+//! `invitation/issuer.rs`.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Instant, SystemTime};
+
+use scrimp_model::invitation::Terms;
+use scrimp_model::member::{Member, Role, Roster};
+use scrimp_model::pass::{Credentials, Removals};
+use scrimp_model::shared_settings::SharedSetting;
+use scrimp_report::InvitationReport;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+use tracing::info;
+
+use crate::invitation::Invitation;
+use crate::invitation::issuer::{Admitted, Facts, Issuer};
+use crate::invitation::wire::Request;
+
+/// Maximum number of balancers whose addresses a new machine gets.
+const BALANCERS_MAX: usize = 8;
+
+/// Creates, lists, revokes and answers the invitations of a balancer. Any thread can use it.
+pub struct Inviter {
+    issuer: Mutex<Issuer>,
+    credentials: watch::Receiver<Arc<Credentials>>,
+    removals: watch::Receiver<Arc<Removals>>,
+    roster: watch::Receiver<Arc<Roster>>,
+    handout: watch::Sender<Arc<Handout>>,
+}
+
+/// The parts of a balancer's configuration that new machines get.
+#[derive(Debug, Default)]
+pub struct Handout {
+    /// The configured seeds.
+    pub seeds: Vec<String>,
+    /// The settings in which balancers must agree. Only balancers get them.
+    pub settings: Vec<SharedSetting>,
+}
+
+impl Inviter {
+    pub(crate) fn new(
+        credentials: watch::Receiver<Arc<Credentials>>,
+        removals: watch::Receiver<Arc<Removals>>,
+        roster: watch::Receiver<Arc<Roster>>,
+    ) -> Self {
+        let issuer = Mutex::new(Issuer::new(Instant::now()));
+        Self { issuer, credentials, removals, roster, handout: watch::Sender::default() }
+    }
+
+    /// Replaces what new machines get.
+    pub fn set_handout(&self, handout: Handout) {
+        self.handout.send_replace(Arc::new(handout));
+    }
+
+    /// Takes the present cluster keys from the credentials. Adding or removing a key revokes all one-time invitations.
+    pub fn update_keys(&self) {
+        drop(self.lock());
+    }
+
+    /// Creates an invitation. It names the advertised address, and the first of `local` that has the other IP version.
+    ///
+    /// # Errors
+    /// If this node has no cluster key, or if too many invitations are unused. The error says what to do.
+    pub fn create(&self, terms: Terms, local: &[IpAddr]) -> Result<Invitation, String> {
+        let allows = match &terms {
+            Terms::Balancer(time) => format!("one balancer can use it within {} s", time.as_secs()),
+            Terms::Backend(time, _) => format!("one backend can use it within {} s", time.as_secs()),
+            Terms::Reusable(..) => "any number of backends can use it".to_owned(),
+        };
+        let invitation = self.with_facts(local, |facts| self.lock().create(terms, rand::random(), facts))?;
+        info!("invitation {} was created: {allows}", invitation.id());
+        Ok(invitation)
+    }
+
+    /// Returns the one-time invitations that can still be used, the oldest first.
+    pub fn list(&self) -> Vec<InvitationReport> {
+        self.lock().list(Instant::now())
+    }
+
+    /// Revokes the one-time invitation with this id, or all for `None`. Returns how many were revoked.
+    pub fn revoke(&self, id: Option<&str>) -> usize {
+        let revoked = self.lock().revoke(id, Instant::now());
+        for id in &revoked {
+            info!("invitation {id} was revoked by a command");
+        }
+        revoked.len()
+    }
+
+    /// Returns the response to the request of a new machine, or `None` if the request is invalid.
+    pub(crate) fn answer(&self, request: &[u8], from: IpAddr) -> Option<Vec<u8>> {
+        let request = Request::decode(request)?;
+        let answer = self.with_facts(&[], |facts| self.lock().answer(&request, facts))?;
+        if let Some(Admitted { invitation, role, name }) = answer.admitted {
+            let key = if role == Role::Balancer { "the cluster key" } else { "a key of its own" };
+            info!("{from} has used invitation {invitation}: it is the {} {name}, and has {key} now", role.as_str());
+        }
+        Some(answer.response)
+    }
+
+    fn with_facts<T>(&self, local: &[IpAddr], decide: impl FnOnce(&Facts<'_>) -> T) -> T {
+        let (roster, removals, handout) = (self.roster.get(), self.removals.get(), self.handout.get());
+        let addresses = own_addresses(&roster, local);
+        decide(&Facts {
+            now: Instant::now(),
+            wall: SystemTime::now(),
+            roster: &roster,
+            removals: Some(&removals),
+            addresses: &addresses,
+            seeds: &seeds(&addresses, &roster, &handout.seeds),
+            settings: &handout.settings,
+        })
+    }
+
+    /// Locks the issuer, and gives it the present keys. A panic cannot leave it in an invalid state, so poisoning is
+    /// ignored.
+    fn lock(&self) -> MutexGuard<'_, Issuer> {
+        let mut issuer = self.issuer.lock().unwrap_or_else(PoisonError::into_inner);
+        for id in issuer.set_keys(&self.credentials.get().cluster_keys, Instant::now()) {
+            info!("invitation {id} was revoked because a cluster key was added or removed");
+        }
+        issuer
+    }
+}
+
+impl fmt::Debug for Inviter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Inviter").finish_non_exhaustive()
+    }
+}
+
+fn own_addresses(roster: &Roster, local: &[IpAddr]) -> Vec<SocketAddr> {
+    let Some(me) = roster.this_node().map(|member| member.address) else { return Vec::new() };
+    let other = local.iter().find(|ip| ip.is_ipv4() != me.is_ipv4()).map(|ip| SocketAddr::new(*ip, me.port()));
+    std::iter::once(me).chain(other).collect()
+}
+
+/// Returns the seeds for a new machine: the addresses of the balancers, this one first, and the configured seeds. So the
+/// machine can join while it has no access to a seed store yet.
+fn seeds(own: &[SocketAddr], roster: &Roster, configured: &[String]) -> Vec<String> {
+    let is_other_balancer =
+        |member: &&Member| member.id != roster.me && member.role == Some(Role::Balancer) && member.state.is_active();
+    let others = roster.members.iter().filter(is_other_balancer).map(|member| &member.address).take(BALANCERS_MAX - 1);
+    let mut seeds: Vec<String> = own.iter().chain(others).map(ToString::to_string).collect();
+    for url in configured {
+        if !seeds.contains(url) {
+            seeds.push(url.clone());
+        }
+    }
+    seeds
+}

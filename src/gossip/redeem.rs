@@ -1,0 +1,111 @@
+//! The new machine's side of an invitation: connects to a balancer, and gets its key.
+
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use scrimp_sys::address::is_private;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::invitation::Invitation;
+use crate::invitation::wire::{Applicant, Refusal, Request, Welcome};
+use crate::stream::{EXCHANGE_TIMEOUT, read_frame, write_frame};
+
+/// Timeout for connecting. It is long enough for a lost packet to be retransmitted.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// Delay between the attempts to connect to two addresses, as in Happy Eyeballs (RFC 8305).
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+/// Maximum number of addresses that are tried.
+const ADDRESSES_MAX: u32 = 32;
+/// Maximum length of a Noise message.
+const RESPONSE_BYTES_MAX: usize = 65_535;
+
+/// Why an address has given no key. The message begins after the address.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum JoinFailure {
+    /// No balancer answers there.
+    #[error("{0}")]
+    Unreachable(String),
+    /// The connection was closed without a response, as a balancer does for an invalid invitation.
+    #[error("refuses this invitation")]
+    Closed,
+    /// A balancer has accepted the invitation, but not this use of it.
+    #[error("refuses this machine: {0}")]
+    Refused(Refusal),
+}
+
+/// Redeems an invitation at the first of these addresses that accepts it. Returns that address and its welcome.
+///
+/// # Errors
+/// If none accepts it: the reason of each address that was tried.
+pub async fn redeem(
+    invitation: &Invitation,
+    applicant: &Applicant,
+    addresses: &[SocketAddr],
+) -> Result<(SocketAddr, Welcome), Vec<(SocketAddr, JoinFailure)>> {
+    let mut attempts = JoinSet::new();
+    for (at, address) in (0..ADDRESSES_MAX).zip(addresses.iter().copied()) {
+        attempts.spawn(async move {
+            sleep(ATTEMPT_DELAY * at).await;
+            (address, connect(address).await)
+        });
+    }
+    let mut failures = Vec::new();
+    // Only one request is open at a time, so that only one balancer issues a pass.
+    while let Some(Ok((address, connected))) = attempts.join_next().await {
+        let failure = match async { exchange(connected?, invitation, applicant).await }.await {
+            Ok(welcome) => return Ok((address, welcome)),
+            Err(failure) => failure,
+        };
+        // Another balancer may not know the reason yet, such as a removal.
+        let is_final = matches!(&failure, JoinFailure::Refused(refusal) if *refusal != Refusal::TryLater);
+        failures.push((address, failure));
+        if is_final {
+            break;
+        }
+    }
+    Err(failures)
+}
+
+async fn connect(address: SocketAddr) -> Result<TcpStream, JoinFailure> {
+    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+    connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())).map_err(|error| unreachable(address, &error))
+}
+
+fn unreachable(address: SocketAddr, error: &io::Error) -> JoinFailure {
+    if error.kind() == ErrorKind::ConnectionRefused {
+        return JoinFailure::Unreachable(
+            "refuses connections: no balancer runs there, or a firewall rejects them".into(),
+        );
+    }
+    let port = address.port();
+    let private = if is_private(address.ip()) {
+        ". It is a private address: if this machine is in another network, set node.advertise on the balancer to its \
+         public address, restart it, and make a new line"
+    } else {
+        ""
+    };
+    JoinFailure::Unreachable(format!(
+        "does not answer: if the balancer there is up, allow TCP and UDP port {port} to it ({error}){private}"
+    ))
+}
+
+async fn exchange(
+    mut stream: TcpStream,
+    invitation: &Invitation,
+    applicant: &Applicant,
+) -> Result<Welcome, JoinFailure> {
+    let (pending, request) = Request::create(invitation, applicant);
+    let exchange = async {
+        write_frame(&mut stream, &request).await?;
+        read_frame(&mut stream, RESPONSE_BYTES_MAX).await
+    };
+    let stranger = |text: &str| JoinFailure::Unreachable(text.to_owned());
+    let response = timeout(EXCHANGE_TIMEOUT, exchange).await;
+    let response = response.map_err(|_| stranger("accepts connections but does not respond: is it a balancer?"))?;
+    let answer = pending.open(&response.map_err(|_| JoinFailure::Closed)?);
+    let answer = answer.ok_or_else(|| stranger("sends an answer that is not from the balancer of this invitation"))?;
+    answer.map_err(JoinFailure::Refused)
+}
