@@ -177,7 +177,8 @@ impl Balancer {
         let managed = https.as_ref().map_or_else(Managed::none, Https::managed);
         sources.managed = managed.clone();
         let output = output.start(&node.config, pools.clone(), managed.clone(), &node.tunnels, &mut sources)?;
-        let aliases = AliasListeners::new(Arc::clone(&node.tunnels), node.relays.clone());
+        let udp_idle = node.config.lb.proxy.timeouts.udp_idle;
+        let aliases = AliasListeners::new(Arc::clone(&node.tunnels), node.relays.clone(), udp_idle);
         node.spawn_until_closed(aliases.clone().run(pools.clone()));
         let listeners = sources.listeners.clone();
         node.spawn(changes::routes::run(pools.clone(), listeners, Arc::clone(&events), node.stopping.clone()));
@@ -248,6 +249,7 @@ impl Balancer {
         self.certificates.send_replace(lb.certificates.clone());
         self.generate.send_replace(lb.generate.clone());
         self.alerts.send_replace(lb.alerts.clone());
+        self.aliases.set_udp_idle(lb.proxy.timeouts.udp_idle);
         self.inbox.iter().for_each(|inbox| inbox.rekey(&acme::secrets(&self.node.config)));
         share_settings(&self.node);
         Ok((format!("rules and limits are in use{keys}{note}"), report))

@@ -2,10 +2,13 @@
 //!
 //! nginx and HAProxy connect to them, and so does an old process after an upgrade. An alias listens only while its node has
 //! a tunnel. Otherwise the connect is refused, so that nginx can send even a POST to another backend.
+//!
+//! The alias of a UDP application is a UDP socket, which the proxy uses too: see [`udp`].
 
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,15 +21,15 @@ use scrimp_sys::sock_diag::KernelSockets;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use socket2::{Domain, SockRef, Socket, Type};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsStream;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::debug;
 
-use crate::Tunnels;
 use crate::relay::{self, reset_on_close};
+use crate::{Tunnels, udp};
 
 /// Timeout for the backend to connect to the application. The client is connected already, so its own does not apply.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,6 +39,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const QUIET: Duration = Duration::from_secs(1);
 /// Length of the listen queue. The kernel's `somaxconn` may lower it.
 const BACKLOG: i32 = 4096;
+/// Size of the receive buffer of a UDP alias.
+const UDP_BUFFER_BYTES: usize = 1 << 20;
 /// A connection takes 3 file descriptors. With one connection for every 4, the other parts of the node keep a quarter.
 const DESCRIPTORS_PER_CONNECTION: u64 = 4;
 
@@ -45,22 +50,44 @@ const CANNOT_LISTEN: Kind = Kind::new("tunnel-alias", Alerting::Local("tunnel"))
 #[derive(Debug, Clone)]
 pub struct AliasListeners {
     tunnels: Arc<Tunnels>,
-    sockets: watch::Sender<Vec<(SocketAddr, Arc<TcpListener>)>>,
+    sockets: watch::Sender<Vec<(SocketAddr, AliasSocket)>>,
     relays: TaskTracker,
+    udp_idle: watch::Sender<Duration>,
+}
+
+#[derive(Debug, Clone)]
+enum AliasSocket {
+    Tcp(Arc<TcpListener>),
+    Udp(Arc<UdpSocket>),
+}
+
+impl AsFd for AliasSocket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        match self {
+            Self::Tcp(socket) => socket.as_fd(),
+            Self::Udp(socket) => socket.as_fd(),
+        }
+    }
 }
 
 /// An alias that accepts connections until it is dropped.
 struct Listening {
-    socket: Arc<TcpListener>,
+    socket: AliasSocket,
     target: watch::Sender<Arc<TunnelTarget>>,
-    _task: AbortOnDropHandle<()>,
+    /// `None` for UDP. That task ends by itself when `target` is dropped.
+    _task: Option<AbortOnDropHandle<()>>,
 }
 
 impl AliasListeners {
     /// Creates the listeners. They open when [`AliasListeners::run`] runs. `relays` gets one task for each connection.
     #[must_use]
-    pub fn new(tunnels: Arc<Tunnels>, relays: TaskTracker) -> Self {
-        Self { tunnels, sockets: watch::Sender::default(), relays }
+    pub fn new(tunnels: Arc<Tunnels>, relays: TaskTracker, udp_idle: Duration) -> Self {
+        Self { tunnels, sockets: watch::Sender::default(), relays, udp_idle: watch::Sender::new(udp_idle) }
+    }
+
+    /// Sets the time after which an idle UDP flow ends. A tunnel connection keeps its value until its last flow has ended.
+    pub fn set_udp_idle(&self, udp_idle: Duration) {
+        self.udp_idle.send_replace(udp_idle);
     }
 
     /// Listens at the aliases in `pools`. Dropping the future closes the listeners, but not their connections.
@@ -69,20 +96,25 @@ impl AliasListeners {
         let (mut connected, mut open, mut room) = (self.tunnels.connected(), HashMap::new(), None);
         loop {
             let (pools_now, nodes) = (pools.get_and_update(), connected.get_and_update());
-            let streams = pools_now.endpoints.iter().filter(|(_, endpoint)| endpoint.protocol != Protocol::Udp);
-            let targets = streams.filter_map(|((_, alias), endpoint)| Some((*alias, endpoint.tunnel.as_ref()?)));
+            let targets = pools_now.endpoints.iter().filter_map(|((_, alias), endpoint)| {
+                Some(((*alias, endpoint.protocol == Protocol::Udp), endpoint.tunnel.as_ref()?))
+            });
             let (mut last, mut problems) = (std::mem::take(&mut open), Vec::new());
-            for (alias, target) in targets.filter(|(_, target)| nodes.contains(&target.node)) {
-                let known = last
-                    .remove(&alias)
-                    .inspect(|known: &Listening| drop(known.target.send_replace(Arc::clone(target))));
-                match known.map_or_else(|| self.listen(alias, target, room.get_or_insert_with(connection_limit)), Ok) {
-                    Ok(listening) => drop(open.insert(alias, listening)),
+            for (key @ (alias, is_udp), target) in targets.filter(|(_, target)| nodes.contains(&target.node)) {
+                let known =
+                    last.remove(&key).inspect(|known: &Listening| drop(known.target.send_replace(Arc::clone(target))));
+                let listening = match known {
+                    Some(known) => Ok(known),
+                    None if is_udp => self.listen_udp(alias, target),
+                    None => self.listen(alias, target, room.get_or_insert_with(connection_limit)),
+                };
+                match listening {
+                    Ok(listening) => drop(open.insert(key, listening)),
                     Err(error) => problems.push(cannot_listen(alias, target, &error)),
                 }
             }
             drop((last, pools_now));
-            self.sockets.send_replace(open.iter().map(|(alias, one)| (*alias, Arc::clone(&one.socket))).collect());
+            self.sockets.send_replace(open.iter().map(|((alias, _), one)| (*alias, one.socket.clone())).collect());
             let retry_at = (!problems.is_empty()).then(|| Instant::now() + RETRY_DELAY);
             CANNOT_LISTEN.set(problems);
             tokio::select! {
@@ -96,7 +128,14 @@ impl AliasListeners {
     fn listen(&self, alias: SocketAddr, target: &Arc<TunnelTarget>, room: &Arc<Semaphore>) -> io::Result<Listening> {
         let (socket, (target, newest)) = (Arc::new(bind(alias)?), watch::channel(Arc::clone(target)));
         let task = tokio::spawn(self.clone().accept(Arc::clone(&socket), newest, Arc::clone(room)));
-        Ok(Listening { socket, target, _task: AbortOnDropHandle::new(task) })
+        Ok(Listening { socket: AliasSocket::Tcp(socket), target, _task: Some(AbortOnDropHandle::new(task)) })
+    }
+
+    fn listen_udp(&self, alias: SocketAddr, target: &Arc<TunnelTarget>) -> io::Result<Listening> {
+        let (socket, (target, newest)) = (Arc::new(bind_udp(alias)?), watch::channel(Arc::clone(target)));
+        let (tunnels, idle) = (Arc::clone(&self.tunnels), self.udp_idle.subscribe());
+        self.relays.spawn(udp::forward(Arc::clone(&socket), tunnels, newest, idle));
+        Ok(Listening { socket: AliasSocket::Udp(socket), target, _task: None })
     }
 
     async fn accept(self, socket: Arc<TcpListener>, target: watch::Receiver<Arc<TunnelTarget>>, room: Arc<Semaphore>) {
@@ -179,9 +218,19 @@ fn bind(alias: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
+/// Like [`bind`], for a UDP application.
+fn bind_udp(alias: SocketAddr) -> io::Result<UdpSocket> {
+    let passed = inherited::take(Type::DGRAM, &alias.into());
+    let socket = passed.map_or_else(|| std::net::UdpSocket::bind(alias), |passed| Ok(passed.socket.into()))?;
+    // All flows share this buffer. The kernel's `rmem_max` may lower it.
+    let _ = SockRef::from(&socket).set_recv_buffer_size(UDP_BUFFER_BYTES);
+    socket.set_nonblocking(true)?;
+    UdpSocket::from_std(socket)
+}
+
 fn cannot_listen(alias: SocketAddr, target: &TunnelTarget, error: &io::Error) -> Problem {
     let text = format!("cannot listen at {alias} for the tunnel to {} at {}: {error}", target.app, target.node_address);
-    Problem::new(alias, text).with_remedy(format!("let no other program use TCP port {} of this machine", alias.port()))
+    Problem::new(alias, text).with_remedy(format!("let no other program use port {} of this machine", alias.port()))
 }
 
 /// Relays one connection. A failure reaches the client as a reset.

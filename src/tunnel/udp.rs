@@ -13,16 +13,18 @@ mod link;
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, getrlimit};
 use scrimp_model::app::Protocol;
 use scrimp_model::tunnel::TunnelTarget;
+use scrimp_sys::watch::Watched as _;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Interest};
 use tokio::net::UdpSocket;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
@@ -45,31 +47,50 @@ const DESCRIPTORS_PART: u64 = 8;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an alias refuses datagrams after the application has refused one, or the tunnel has failed.
 const REFUSAL_TIME: Duration = Duration::from_millis(250);
+/// How long answers are still delivered after an alias has stopped reading, for example in an upgrade.
+const LAST_ANSWERS_TIME: Duration = Duration::from_millis(500);
 
-/// Carries the datagrams that arrive at an alias to `target`, and its answers back. Never returns. `idle` returns the
-/// time after which a flow without datagrams ends.
-pub async fn forward(alias: &UdpSocket, tunnels: &Tunnels, target: &TunnelTarget, idle: impl Fn() -> Duration) {
-    loop {
-        if let Err(error) = connect_and_forward(alias, tunnels, target, &idle).await {
-            debug!("tunnel: UDP application {} at {}: {error}", target.app, target.node_address);
-            // The clients of the waiting datagrams will have gone to another backend.
-            let _refusing = Refusing::begin(alias);
+/// Carries the datagrams that arrive at an alias to `target`, and its answers back. A flow ends after the time `idle`
+/// without a datagram. Returns when `target` has lost its sender, after the last answers.
+pub(crate) async fn forward(
+    alias: Arc<UdpSocket>,
+    tunnels: Arc<Tunnels>,
+    mut target: watch::Receiver<Arc<TunnelTarget>>,
+    idle: watch::Receiver<Duration>,
+) {
+    while target.has_changed().is_ok() && !tunnels.is_closed() {
+        let current = target.get();
+        let outdated = async { drop(target.wait_for(|newest| *newest != current).await) };
+        if let Err(error) = connect_and_forward(&alias, &tunnels, &current, &idle, outdated).await
+            && !tunnels.is_closed()
+        {
+            debug!("a tunnel connection to {} at {} has failed: {error}", current.app, current.node_address);
+            let _refusing = Refusing::begin(&alias);
+            // Drop the waiting datagrams: their clients will repeat them.
             while alias.try_recv_from(&mut []).is_ok() {}
             sleep(REFUSAL_TIME).await;
         }
     }
 }
 
-/// Waits for a datagram, opens a connection, and uses it until the last flow has ended.
+/// Waits for a datagram, opens a connection, and uses it until the last flow has ended or `outdated` completes.
 async fn connect_and_forward(
     alias: &UdpSocket,
     tunnels: &Tunnels,
     target: &TunnelTarget,
-    idle: impl Fn() -> Duration,
+    idle: &watch::Receiver<Duration>,
+    outdated: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    alias.peek_sender().await?;
-    let mut stream = timeout(OPEN_TIMEOUT, Box::pin(tunnels.open(target))).await??;
-    let seconds = u32::try_from(idle().as_secs().saturating_add(1)).unwrap_or(u32::MAX);
+    let mut outdated = pin!(outdated);
+    let open = async {
+        alias.peek_sender().await?;
+        timeout(OPEN_TIMEOUT, Box::pin(tunnels.open(target))).await?
+    };
+    let mut stream = tokio::select! {
+        stream = open => Box::new(stream?),
+        () = &mut outdated => return Ok(()),
+    };
+    let seconds = u32::try_from(idle.get().as_secs().saturating_add(1)).unwrap_or(u32::MAX);
     stream.write_u32(seconds).await?;
     let (link, refused) = (Link::new(FLOWS_MAX), Notify::new());
     let deliver = |flow, datagram: &[u8]| {
@@ -87,11 +108,19 @@ async fn connect_and_forward(
             sleep(REFUSAL_TIME).await;
         }
     };
+    let use_alias = async {
+        tokio::select! {
+            failed = read_alias(alias, &link) => return failed,
+            () = async { while link.sweep(Duration::from_secs(seconds.into())).await {} } => return Ok(()),
+            () = pass_on_refusals => {}
+            () = outdated => {}
+        }
+        sleep(LAST_ANSWERS_TIME).await;
+        Ok(())
+    };
     tokio::select! {
         ended = link.run(&mut stream, deliver) => return ended.and(Err(ErrorKind::UnexpectedEof.into())),
-        ended = read_alias(alias, &link) => return ended,
-        () = pass_on_refusals => {}
-        () = async { while link.sweep(Duration::from_secs(seconds.into())).await {} } => {}
+        ended = use_alias => ended?,
     }
     let _ = timeout(REFUSAL_TIME, stream.shutdown()).await;
     Ok(())

@@ -105,8 +105,10 @@ fn malformed_and_replayed_requests_get_nothing() {
         assert_eq!(ask(address, &holder, &bytes), None, "{bytes:?}");
     }
     eventually("the refusals are counted", || refusals(&lb) == 5.0);
+    let recorded = record_request(&cluster, address);
     let mut replay = TcpStream::connect(address).unwrap();
-    replay.write_all(&record_request(&cluster, address)).unwrap();
+    replay.write_all(&recorded).unwrap();
+    let _ = replay.shutdown(std::net::Shutdown::Write);
     eventually("the replay is refused", || refusals(&lb) == 6.0);
     assert!(lb.log().lines().count() <= lines + 2, "{}", lb.log());
 }

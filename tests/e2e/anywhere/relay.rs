@@ -260,7 +260,7 @@ fn haproxy_sends_http_and_tcp_through_the_tunnel() {
 }
 
 /// Kills the process that has replaced a balancer. It is no child of the test.
-struct Successor(Pid);
+pub(super) struct Successor(pub(super) Pid);
 
 impl Drop for Successor {
     fn drop(&mut self) {

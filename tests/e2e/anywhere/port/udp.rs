@@ -7,10 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal};
 use scrimp_generate::TemplateSource;
 use support::nginx::Nginx;
 use support::node::{Cluster, Node};
 use support::{eventually, free_port, require};
+
+use crate::anywhere::relay::Successor;
 
 /// How long a client waits before it repeats a datagram.
 const RETRY: Duration = Duration::from_millis(100);
@@ -138,4 +141,21 @@ fn udp_goes_on_after_restarts_and_idle_flows_end() {
     backend.kill();
     let _backend = echo.offer(&cluster, "a", listen);
     ask(&client, "after a restart of the backend");
+}
+
+#[test]
+fn udp_goes_on_through_an_upgrade() {
+    let (cluster, echo) = (Cluster::new(), Echo::start("a"));
+    let (listen, mut lb) = (cluster.listen(), cluster.balancer("lb", "direct = []"));
+    let (_backend, client) = (echo.offer(&cluster, "a", listen), client(listen));
+    ask(&client, "before");
+    lb.signal(Signal::USR2);
+    eventually("a new process serves", || {
+        ask(&client, "during").0 == "a" && lb.log().contains(" has replaced this one")
+    });
+    let successor = || lb.log().split(" has replaced this one").next()?.rsplit("process ").next()?.parse().ok();
+    let _successor = Successor(successor().and_then(Pid::from_raw).unwrap());
+    assert!(lb.wait_end().success());
+    check_flows(listen, &[1]);
+    assert!(!lb.log().contains("cannot listen"), "{}", lb.log());
 }
