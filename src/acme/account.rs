@@ -1,4 +1,4 @@
-//! The cluster's ACME account: finds it, rolls its key over, or creates it.
+//! The cluster's ACME account: finds it, rolls its key over, or creates it. Also revokes certificates.
 //!
 //! The ACME library can neither roll over to a given key nor combine a given key with external account binding. So this
 //! module signs these requests itself (JWS, RFC 8555, 6.2).
@@ -15,6 +15,8 @@ use http::header::{CONTENT_TYPE, HeaderMap, LOCATION, USER_AGENT};
 use http::{Request, StatusCode};
 use instant_acme::{Account, BodyWrapper, Error, HttpClient as _, Key};
 use rustls_pki_types::PrivatePkcs8KeyDer;
+use scrimp_model::certificate::ManagedCertificate;
+use scrimp_report::Remark;
 use serde_json::{Value, json};
 
 use super::client::{Client, refused};
@@ -73,6 +75,24 @@ pub(super) async fn open(
         },
     };
     Account::builder_with_http(http).from_parts(id, keys.account(), directory.to_owned()).await
+}
+
+/// Revokes a certificate (RFC 8555, 7.6). The request is signed with the certificate's own key, so it also works if a
+/// thief has taken the account. Succeeds if the certificate was revoked before.
+pub(super) async fn revoke(client: Client, directory: &str, certificate: &ManagedCertificate) -> Result<(), String> {
+    /// The reason code `keyCompromise` (RFC 5280, 5.3.1). Browsers distribute such revocations first.
+    const KEY_COMPROMISE: u8 = 1;
+    let urls = client.get(directory).await.ok_or("cannot read the directory of the CA")?;
+    let leaf = certificate.chain.first().ok_or("its chain is empty")?;
+    let payload = json!({ "certificate": BASE64_URL_SAFE_NO_PAD.encode(leaf), "reason": KEY_COMPROMISE });
+    let (registry, signer) = (Registry { client, urls }, json!({ "jwk": jwk(&certificate.key) }));
+    let Err(error) = registry.post("revokeCert", &certificate.key, &signer, &payload).await else { return Ok(()) };
+    match refused(&error) {
+        Some(refused) if refused.kind == "alreadyRevoked" => Ok(()),
+        // The CA's message may be long or hold control characters.
+        Some(refused) => Err(Remark::from(refused.to_string()).to_string()),
+        None => Err(format!("the CA does not answer: {error}")),
+    }
 }
 
 /// A client for the account endpoints of one CA.

@@ -1,6 +1,6 @@
 //! The certificate chains in memory, one per name: validates new ones and keeps the newest. This module does no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -9,6 +9,7 @@ use rustls_pki_types::CertificateDer;
 use scrimp_model::certificate;
 use scrimp_model::certificate::{CertificateName, ManagedCertificate};
 use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, digest_of};
+use scrimp_seed::COLLECTED_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
 use super::keys::{Keys, public_key_of};
@@ -16,6 +17,9 @@ use super::keys::{Keys, public_key_of};
 /// An expired certificate is evicted once any certificate's `notBefore` is 30 days past its `notAfter`. The rule reads
 /// no clock, so a wrong clock evicts nothing, and all balancers evict the same certificates.
 const KEPT_AFTER_END: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// Number of deleted cluster keys that are remembered for the account.
+const DELETED_KEYS_MAX: usize = 4;
 
 /// A certificate without its key, as balancers exchange and store it. All of it is public.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,10 +77,17 @@ pub enum ChainError {
 pub(super) struct Chains {
     /// The keys in use. The first ones are for new certificates.
     keys: Vec<Arc<Keys>>,
+    /// The keys that were deleted while this process ran, the newest first. They prove nothing. But the account may still
+    /// have one of them, and with it a thief could get certificates.
+    deleted_keys: Vec<Arc<Keys>>,
     all: BTreeMap<CertificateName, Held>,
+    /// The certificates that a newer one has replaced, and that may still be valid. A change of the key revokes them.
+    replaced: BTreeMap<DocumentDigest, Held>,
+    /// The certificates that this process has revoked. A store may still have them.
+    revoked: BTreeSet<DocumentDigest>,
 }
 
-/// A certificate in use.
+/// A certificate with its key.
 #[derive(Clone)]
 struct Held {
     /// The certificate as other balancers fetch it.
@@ -95,15 +106,24 @@ impl fmt::Debug for Chains {
 
 impl Chains {
     pub(super) fn new(keys: Vec<Arc<Keys>>) -> Self {
-        Self { keys, all: BTreeMap::new() }
+        Self {
+            keys,
+            deleted_keys: Vec::new(),
+            all: BTreeMap::new(),
+            replaced: BTreeMap::new(),
+            revoked: BTreeSet::new(),
+        }
     }
 
     /// Replaces the keys. Existing certificates stay in use.
     pub(super) fn set_keys(&mut self, keys: Vec<Arc<Keys>>) {
-        for held in self.all.values_mut() {
+        for held in self.all.values_mut().chain(self.replaced.values_mut()) {
             let issued: Option<Issued> = postcard::from_bytes(&held.document).ok();
             held.is_old = !issued.is_some_and(|issued| keys.first().is_some_and(|keys| issued.is_from(keys)));
         }
+        let is_deleted = |old: &&Arc<Keys>| keys.iter().all(|kept| kept.thumbprint() != old.thumbprint());
+        let deleted = self.keys.iter().chain(&self.deleted_keys).filter(is_deleted);
+        self.deleted_keys = deleted.take(DELETED_KEYS_MAX).cloned().collect();
         self.keys = keys;
     }
 
@@ -133,9 +153,10 @@ impl Chains {
         let is_over = newest.is_some_and(|newest| newest > not_after + KEPT_AFTER_END);
         // Dates have whole seconds. Within the same second, a certificate with the new key is the newer one.
         let is_newer = |old: &Held| (old.managed.not_before, !old.is_old) >= (not_before, at == 0);
-        if is_over || self.all.get(name).is_some_and(is_newer) {
+        if is_over {
             return Ok(false);
         }
+        let is_replaced = self.all.get(name).is_some_and(is_newer);
         let document = postcard::to_allocvec(issued).unwrap_or_default();
         if document.len() > DOCUMENT_BYTES_MAX {
             return Err(ChainError::Unreadable);
@@ -147,9 +168,39 @@ impl Chains {
             document: document.into(),
             managed: Arc::new(managed),
         };
-        self.all.insert(name.clone(), held);
+        if is_replaced {
+            self.retire(held);
+            return Ok(false);
+        }
+        self.all.insert(name.clone(), held).into_iter().for_each(|last| self.retire(last));
         self.all.retain(|_, held| not_before <= held.managed.not_after + KEPT_AFTER_END);
+        self.replaced.retain(|_, held| not_before <= held.managed.not_after);
         Ok(true)
+    }
+
+    /// Keeps a certificate that is not in use, unless it is revoked or has expired before its successor began.
+    fn retire(&mut self, old: Held) {
+        let is_successor = |new: &Held| new.digest != old.digest && new.managed.not_before <= old.managed.not_after;
+        if self.all.get(&old.managed.name).is_some_and(is_successor) && !self.revoked.contains(&old.digest) {
+            self.replaced.insert(old.digest, old);
+        }
+    }
+
+    /// Returns the certificates from an old key whose name now has one from the new key.
+    pub(super) fn to_revoke(&self) -> impl Iterator<Item = (DocumentDigest, &Arc<ManagedCertificate>)> {
+        let is_due = |old: &&Held| old.is_old && self.all.get(&old.managed.name).is_some_and(|new| !new.is_old);
+        self.replaced.values().filter(is_due).map(|old| (old.digest, &old.managed))
+    }
+
+    /// Forgets a certificate that the CA has revoked.
+    pub(super) fn set_revoked(&mut self, digest: DocumentDigest) {
+        self.replaced.remove(&digest);
+        self.revoked.insert(digest);
+    }
+
+    /// Whether the certificate in use for a name comes from an old key.
+    pub(super) fn has_old_key(&self, name: &CertificateName) -> bool {
+        self.all.get(name).is_some_and(|held| held.is_old)
     }
 
     /// Returns the keys for new certificates and for the account.
@@ -157,9 +208,9 @@ impl Chains {
         self.keys.first()
     }
 
-    /// Returns the keys of old secrets.
-    pub(super) fn old_keys(&self) -> &[Arc<Keys>] {
-        self.keys.get(1..).unwrap_or_default()
+    /// Returns the other keys that the account may have.
+    pub(super) fn old_keys(&self) -> Vec<Arc<Keys>> {
+        self.keys.iter().skip(1).chain(&self.deleted_keys).cloned().collect()
     }
 
     /// Returns all certificates with their keys, sorted by name.
@@ -174,7 +225,7 @@ impl Chains {
 
     /// Returns a digest that changes with the certificates.
     pub(super) fn digest(&self) -> DocumentDigest {
-        digest_of(&self.all.values().flat_map(|held| held.digest).collect::<Vec<u8>>())
+        digest_of(&self.all.values().chain(self.replaced.values()).flat_map(|held| held.digest).collect::<Vec<u8>>())
     }
 
     /// Returns the leaf certificate of a name.
@@ -182,9 +233,16 @@ impl Chains {
         self.all.get(name)?.managed.chain.first().cloned()
     }
 
-    /// Serializes the certificates as JSON for a certificate store.
+    /// Serializes the certificates as JSON for a certificate store, with the replaced ones as far as they fit.
     pub(super) fn object(&self) -> Vec<u8> {
-        let certificates = self.all.values().filter_map(|held| postcard::from_bytes(&held.document).ok()).collect();
+        // The JSON is a little longer than the documents.
+        let mut bytes: usize = self.all.values().map(|held| held.document.len()).sum();
+        let replaced = self.replaced.values().take_while(|held| {
+            bytes += held.document.len();
+            bytes < COLLECTED_BYTES_MAX / 4 * 3
+        });
+        let certificates =
+            self.all.values().chain(replaced).filter_map(|held| postcard::from_bytes(&held.document).ok()).collect();
         serde_json::to_vec(&Object { version: 1, certificates }).unwrap_or_default()
     }
 
@@ -197,16 +255,16 @@ impl Chains {
 #[cfg(test)]
 mod tests {
     use rcgen::{CertificateParams, KeyPair};
+    use scrimp_model::key::ClusterKey;
 
     use super::*;
-    use crate::Secret;
 
     fn days(count: u64) -> Duration {
         Duration::from_secs(count * 86_400)
     }
 
     fn keys(secret: u8) -> Arc<Keys> {
-        Arc::new(Keys::new(&Secret([secret; 32]), &"test".parse().unwrap(), "https://ca.example/directory"))
+        Arc::new(Keys::new(&ClusterKey([secret; 32]), &"test".parse().unwrap(), "https://ca.example/directory"))
     }
 
     /// Returns 2026-01-01.
@@ -282,5 +340,30 @@ mod tests {
         chains.set_keys(vec![new]);
         assert_eq!(chains.dates().map(|(.., is_old)| is_old).collect::<Vec<_>>(), [false, true, false]);
         assert_eq!(chains.certificates().len(), 3, "a certificate stays in use after its key was removed");
+    }
+
+    #[test]
+    fn all_valid_certificates_of_an_old_key_are_revoked_once_even_after_a_restart() {
+        let (old, new) = (keys(1), keys(2));
+        let mut chains = Chains::new(vec![Arc::clone(&old)]);
+        let issued = [0, 60, 120].map(|day| issue(&old, "a.de", "a.de", day));
+        issued.iter().for_each(|issued| assert_eq!(chains.add(issued), Ok(true)));
+        chains.set_keys(vec![Arc::clone(&new), Arc::clone(&old)]);
+        assert_eq!(chains.to_revoke().count(), 0, "there is no new certificate yet");
+        assert_eq!(chains.add(&issue(&new, "a.de", "a.de", 130)), Ok(true));
+        assert_eq!(chains.to_revoke().count(), 2, "the first one has expired");
+
+        let mut restarted = Chains::new(vec![Arc::clone(&new), old]);
+        let object: Object = serde_json::from_slice(&chains.object()).unwrap();
+        object.certificates.iter().for_each(|issued| assert!(restarted.add(issued).is_ok()));
+        let due: Vec<_> = restarted.to_revoke().map(|(digest, _)| digest).collect();
+        assert_eq!(due.len(), 2);
+        due.into_iter().for_each(|digest| restarted.set_revoked(digest));
+        issued.iter().for_each(|issued| assert_eq!(restarted.add(issued), Ok(false)));
+        assert_eq!(restarted.to_revoke().count(), 0, "a store brings them back");
+
+        chains.set_keys(vec![new]);
+        assert_eq!((chains.to_revoke().count(), chains.old_keys().len()), (2, 1));
+        assert_eq!(chains.add(&issued[2]), Err(ChainError::Unproven));
     }
 }

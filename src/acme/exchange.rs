@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use scrimp_model::certificate::CertificateName;
 use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents};
+use scrimp_model::key::ClusterKey;
 use scrimp_model::member::NodeId;
 use scrimp_report::Remark;
 use scrimp_sys::watch::Watched as _;
@@ -13,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::chains::{ChainError, Chains, Object};
-use super::keys::{KeySource, Secret};
+use super::keys::KeySource;
 
 /// One name in a balancer's index.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +39,8 @@ pub struct Index {
     pub(super) entries: Vec<Entry>,
     /// Why the balancer cannot serve HTTPS. Such a balancer orders no certificates. Older versions omit this field.
     pub(super) no_https: Option<Remark>,
+    /// The [tag](super::keys::Keys::tag) of the key with which it answers challenges. Older versions omit this field.
+    pub(super) key: Option<String>,
 }
 
 /// The indexes of the other balancers, each with its digest.
@@ -49,6 +52,7 @@ pub(super) type Challenges = BTreeMap<CertificateName, [u8; 32]>;
 /// Encodes what this balancer offers to the others. Names that do not fit into the index are left out.
 pub(super) fn documents(chains: &Chains, challenges: &Challenges, mut index: Index) -> Documents {
     let mut documents = Documents::default();
+    index.key = chains.keys().map(|keys| keys.tag());
     for entry in &mut index.entries {
         entry.tls_challenge = challenges.get(&entry.name).copied();
         entry.certificate = chains.document(&entry.name).map(|(not_before, digest, document)| {
@@ -66,7 +70,7 @@ pub(super) fn documents(chains: &Chains, challenges: &Challenges, mut index: Ind
     documents
 }
 
-fn seconds(time: SystemTime) -> u64 {
+pub(super) fn seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO).as_secs()
 }
 
@@ -85,16 +89,20 @@ impl Inbox {
     /// # Errors
     /// If it is malformed.
     pub fn read(&self, index: &[u8]) -> Result<(Index, Vec<DocumentDigest>), String> {
-        // The zero stands for the last field, which older versions do not send. In other cases it is ignored.
-        let index: Index = postcard::from_bytes(&[index, &[0]].concat())
+        // The zeros stand for the last fields, which older versions do not send. In other cases they are ignored.
+        let index: Index = postcard::from_bytes(&[index, &[0, 0]].concat())
             .map_err(|error| format!("the index is malformed: {error}"))?;
         let chains = self.chains.get();
-        let is_newer = |name: &CertificateName, not_before: u64| {
-            chains.document(name).is_none_or(|(mine, ..)| seconds(mine) < not_before)
+        // Within the same second, a certificate with the new key is the newer one.
+        let is_newer = |name: &CertificateName, not_before: u64, digest: DocumentDigest| {
+            chains.document(name).is_none_or(|(mine, held, _)| {
+                held != digest && (seconds(mine), !chains.has_old_key(name)) < (not_before, true)
+            })
         };
         let wanted = index.entries.iter().filter_map(|entry| Some((&entry.name, entry.certificate?)));
-        let wanted =
-            wanted.filter(|(name, (not_before, _))| is_newer(name, *not_before)).map(|(_, (_, digest))| digest);
+        let wanted = wanted
+            .filter(|(name, (not_before, digest))| is_newer(name, *not_before, *digest))
+            .map(|(_, (_, digest))| digest);
         let wanted = wanted.collect();
         drop(chains);
         Ok((index, wanted))
@@ -147,8 +155,8 @@ impl Inbox {
         self.chains.get().dates().next().is_none()
     }
 
-    /// Replaces the secrets. New certificates use the first one.
-    pub fn rekey(&self, secrets: &[Secret]) {
+    /// Replaces the cluster keys. New certificates use the first one.
+    pub fn rekey(&self, secrets: &[ClusterKey]) {
         let keys = self.keys.derive(secrets);
         self.chains.send_modify(|chains| Arc::make_mut(chains).set_keys(keys));
     }

@@ -1,5 +1,5 @@
-//! Key derivation (HKDF-SHA256, RFC 5869): the P-256 keys of the account and of all certificates come from one secret,
-//! so no balancer has to send or store a private key. This module does no I/O.
+//! Key derivation (HKDF-SHA256, RFC 5869): the P-256 keys of the account and of all certificates come from the cluster
+//! key, so no balancer has to send or store a private key. This module does no I/O.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use aws_lc_rs::hkdf::{HKDF_SHA256, Prk, Salt};
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair as _};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use rustls_pki_types::PrivatePkcs8KeyDer;
+use scrimp_model::key::ClusterKey;
 use scrimp_model::name::ClusterName;
 use serde_json::{Value, json};
 
@@ -24,16 +25,6 @@ const PKCS8_HEAD: [u8; 35] = [
     1, 7, 4, 0x27, 0x30, 0x25, 2, 1, 1, 4, 0x20,
 ];
 
-/// The 256-bit secret from which all keys are derived. `Debug` masks it.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Secret(pub [u8; 32]);
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(MASKED)")
-    }
-}
-
 /// Derives the keys from secrets.
 #[derive(Debug, Clone)]
 pub(super) struct KeySource {
@@ -43,7 +34,7 @@ pub(super) struct KeySource {
 }
 
 impl KeySource {
-    pub(super) fn derive(&self, secrets: &[Secret]) -> Vec<Arc<Keys>> {
+    pub(super) fn derive(&self, secrets: &[ClusterKey]) -> Vec<Arc<Keys>> {
         secrets.iter().map(|secret| Arc::new(Keys::new(secret, &self.cluster, &self.directory))).collect()
     }
 }
@@ -63,7 +54,7 @@ impl fmt::Debug for Keys {
 }
 
 impl Keys {
-    pub(super) fn new(secret: &Secret, cluster: &ClusterName, directory: &str) -> Self {
+    pub(super) fn new(secret: &ClusterKey, cluster: &ClusterName, directory: &str) -> Self {
         let secret = Salt::new(HKDF_SHA256, b"scrimp acme").extract(&secret.0);
         let mut keys = Self { secret, scope: format!("{cluster} {directory}"), thumbprint: "".into() };
         // The members are in the order of RFC 7638.
@@ -91,6 +82,11 @@ impl Keys {
     /// order and its chain.
     pub(super) fn proof(&self, parts: [&str; 3]) -> String {
         BASE64_URL_SAFE_NO_PAD.encode(self.expand(&[b"proof ", parts.join("\n").as_bytes()]))
+    }
+
+    /// Returns a public text that is the same at all balancers with this cluster key, whichever CA they use.
+    pub(super) fn tag(&self) -> String {
+        BASE64_URL_SAFE_NO_PAD.encode(&self.expand(&[b"tag"])[..12])
     }
 
     /// Checks the result of [`Keys::proof`].
@@ -138,7 +134,7 @@ mod tests {
     use super::*;
 
     fn keys(byte: u8, cluster: &str, directory: &str) -> Keys {
-        Keys::new(&Secret([byte; 32]), &cluster.parse().unwrap(), directory)
+        Keys::new(&ClusterKey([byte; 32]), &cluster.parse().unwrap(), directory)
     }
 
     #[test]

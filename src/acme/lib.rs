@@ -12,8 +12,10 @@
 //! ```
 //!
 //! The balancers of a cluster share one ACME account. The account key and the key of each certificate are derived from
-//! a shared secret (`keys.rs`). So every balancer can compute the answer to an HTTP-01 challenge, and balancers
+//! the cluster key (`keys.rs`). So every balancer can compute the answer to an HTTP-01 challenge, and balancers
 //! exchange only public data (`exchange.rs`). One balancer orders each name; the roster decides which.
+//!
+//! When the cluster key changes, all certificates are replaced, and the old ones are revoked (`rotation.rs`).
 //!
 //! A name is ordered only after a domain check: a request to the name's own address must reach a balancer of this
 //! cluster. A wildcard also needs a TXT record (`dns_record.rs`), whose value the first order reveals.
@@ -34,6 +36,7 @@ mod peers;
 pub mod port_443;
 mod quota;
 mod redirects;
+mod rotation;
 mod schedule;
 pub mod secure_hosts;
 mod serving;
@@ -57,11 +60,12 @@ use exchange::{Challenges, Others};
 pub use exchange::{Inbox, Index};
 use finding::Finding;
 use keys::KeySource;
-pub use keys::Secret;
 use order::{OrderError, Session, Window};
 use redirects::TlsFinding;
+use rotation::Rotation;
 use scrimp_model::certificate::{CertificateName, Managed};
-use scrimp_model::document::Documents;
+use scrimp_model::document::{DocumentDigest, Documents};
+use scrimp_model::key::ClusterKey;
 use scrimp_model::member::Roster;
 use scrimp_model::name::ClusterName;
 use scrimp_model::pool::Pools;
@@ -87,10 +91,8 @@ pub struct Settings {
     pub authority: Authority,
     /// The credentials for external account binding (EAB), if the CA requires it.
     pub binding: Option<Binding>,
-    /// The secrets from which all keys are derived, the current one first. If empty, the cluster keys are used.
-    pub keys: Vec<Secret>,
-    /// The files with these secrets, and with the credentials for `binding`.
-    pub files: Vec<PathBuf>,
+    /// The file with the credentials for `binding`.
+    pub binding_file: Option<PathBuf>,
 }
 
 /// When a balancer gets certificates automatically.
@@ -230,7 +232,6 @@ async fn changed<T>(source: &mut Option<watch::Receiver<T>>) {
 pub struct Https {
     authority: Authority,
     binding: Option<Binding>,
-    uses_cluster_key: bool,
     keys: KeySource,
     /// The current certificates. [`Inbox`] adds those from other balancers and from certificate stores.
     chains: watch::Sender<Arc<Chains>>,
@@ -254,13 +255,14 @@ enum Done {
     Ordered(CertificateName, Result<Issued, OrderError>),
     Asked(CertificateName, Option<Window>),
     CheckedTls(CertificateName, TlsFinding),
+    Revoked(CertificateName, DocumentDigest, Result<(), String>),
 }
 
 impl Https {
-    /// Derives the keys from the secrets, of which the first one is for new certificates. Nothing is sent before
+    /// Derives the keys from the cluster keys, of which the first one is for new certificates. Nothing is sent before
     /// [`Https::run`].
     #[must_use]
-    pub fn new(settings: &Settings, secrets: &[Secret], cluster: &ClusterName) -> Self {
+    pub fn new(settings: &Settings, secrets: &[ClusterKey], cluster: &ClusterName) -> Self {
         let authority = settings.authority.clone();
         let keys = KeySource { cluster: cluster.clone(), directory: authority.directory().into() };
         let chains = Chains::new(keys.derive(secrets));
@@ -268,7 +270,6 @@ impl Https {
         Self {
             authority,
             binding: settings.binding.clone(),
-            uses_cluster_key: settings.keys.is_empty(),
             chains: watch::Sender::new(Arc::new(chains)),
             others: watch::Sender::new(Arc::default()),
             documents: watch::Sender::new(Arc::default()),
@@ -326,7 +327,7 @@ impl Https {
 
     /// Orders and renews certificates until `closed` is cancelled or the pools, files or roster lose their sender.
     pub async fn run(self, mut sources: Sources, closed: CancellationToken) {
-        let mut core = Core::new();
+        let (mut core, mut rotation) = (Core::new(), Rotation::default());
         let mut serving = Serving::new(!sources.is_open, sources.asks_first, Instant::now());
         let mut chains = self.chains.subscribe();
         chains.mark_changed();
@@ -345,26 +346,33 @@ impl Https {
             core.set_balancers(&sources.roster.get_and_update(), others.get_and_update(), now);
             serving.set_without_https(core.balancer_without_https(), &sources.roster.get(), Instant::now());
             core.set_names(self.wanted(&mut sources), now);
-            core.set_may_order(may_order.get_and_update() && *serving.port() == Port443::Ours);
+            if rotation.update(&self.chains.get(), &self.others.get(), core.has_heard_all(now), now) {
+                core.restart_all_domain_checks(now);
+            }
+            let is_allowed = may_order.get_and_update() && !rotation.delays_orders(now.instant);
+            core.set_may_order(is_allowed && *serving.port() == Port443::Ours);
             if chains.has_changed().unwrap_or(false) {
                 core.set_certificates(chains.get_and_update().dates(), now);
             }
+            session = session.filter(|open| self.chains.get().keys().is_some_and(|keys| Arc::ptr_eq(keys, &open.keys)));
             for action in core.start(now) {
                 self.begin(action, &core, &mut session, &mut tasks);
             }
+            self.revoke(&mut rotation, &mut tasks);
             if !core.is_ordering() {
                 session = None;
             }
             let everywhere = core.everywhere(now);
             self.check_tls(everywhere.clone(), &mut serving, &sources, &mut tasks);
             self.publish(&core, &serving, everywhere, &challenges.get_and_update());
-            self.publish_report(&core, &serving, &sources);
-            let due = core.due(self.now()).into_iter().chain(serving.due(Instant::now())).min();
+            self.publish_report(&core, &serving, &rotation, &sources);
+            let due = core.due(self.now()).into_iter().chain(serving.due(Instant::now()));
+            let due = due.chain(rotation.due(now.instant)).min();
             tokio::select! {
                 Some(done) = tasks.join_next() => {
                     let more = std::iter::from_fn(|| tasks.try_join_next());
                     let all: Vec<Done> = std::iter::once(done).chain(more).filter_map(Result::ok).collect();
-                    all.into_iter().for_each(|done| self.finish(&mut core, &mut serving, done));
+                    all.into_iter().for_each(|done| self.finish(&mut core, &mut serving, &mut rotation, done));
                 }
                 changed = sources.pools.changed() => if changed.is_err() { return },
                 changed = sources.files.changed() => if changed.is_err() { return },
@@ -414,6 +422,15 @@ impl Https {
         }
     }
 
+    /// Spawns the next revocation, if one is due.
+    fn revoke(&self, rotation: &mut Rotation, tasks: &mut JoinSet<Done>) {
+        let Some((digest, certificate)) = rotation.next_revocation(Instant::now()) else { return };
+        let (client, directory) = (Client::new(self.heard.clone()), self.authority.directory().to_owned());
+        tasks.spawn(async move {
+            Done::Revoked(certificate.name.clone(), digest, account::revoke(client, &directory, &certificate).await)
+        });
+    }
+
     /// Spawns the checks whether port 443 serves the certificates of the names in `everywhere`.
     fn check_tls(
         &self,
@@ -451,7 +468,7 @@ impl Https {
         Some(Arc::new(Session {
             directory: self.authority.directory().into(),
             keys: Arc::clone(chains.keys()?),
-            old_keys: chains.old_keys().to_vec(),
+            old_keys: chains.old_keys(),
             binding: self.binding.clone(),
             challenges: self.challenges.clone(),
             client: Client::new(self.heard.clone()),
@@ -463,10 +480,20 @@ impl Https {
         Now::new(Instant::now(), SystemTime::now(), self.heard.get())
     }
 
-    fn finish(&self, core: &mut Core, serving: &mut Serving, done: Done) {
+    fn finish(&self, core: &mut Core, serving: &mut Serving, rotation: &mut Rotation, done: Done) {
         let now = self.now();
         match done {
             Done::CheckedTls(name, finding) => serving.redirects.checked(&name, finding, Instant::now()),
+            Done::Revoked(name, digest, result) => {
+                match &result {
+                    Ok(()) => {
+                        info!("the certificate of {name} from the old cluster key is revoked");
+                        self.chains.send_modify(|chains| Arc::make_mut(chains).set_revoked(digest));
+                    }
+                    Err(error) => warn!("cannot revoke the old certificate of {name}: {error}"),
+                }
+                rotation.finish(digest, result.err(), now.instant);
+            }
             Done::Looked(name, finding) => core.looked(&name, finding, now),
             Done::Asked(name, window) => core.asked(&name, window, now),
             Done::Ordered(name, Ok(issued)) => {
@@ -544,14 +571,14 @@ impl Https {
         });
     }
 
-    fn publish_report(&self, core: &Core, serving: &Serving, sources: &Sources) {
+    fn publish_report(&self, core: &Core, serving: &Serving, rotation: &Rotation, sources: &Sources) {
         let mut report = core.report(self.now());
         let (pools, files, needs_public) = (sources.pools.get(), sources.files.get(), self.authority.is_public());
         for unwanted in report.iter_mut().filter(|one| one.expires.is_some() && one.renews.is_none()) {
             let reason = |name: &String| names::why_unwanted(name, &pools, &files, needs_public).to_owned();
             unwanted.not_renewed = unwanted.names.first().map(reason);
         }
-        report.iter_mut().for_each(|report| report.needs_old_key &= self.uses_cluster_key);
+        rotation.explain(&mut report, &sources.roster.get(), Instant::now());
         serving.explain(&mut report, Instant::now());
         self.report.send_if_modified(|old| {
             let is_new = **old != report;

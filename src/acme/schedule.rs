@@ -150,6 +150,11 @@ impl Core {
         }
     }
 
+    /// Repeats at once the domain checks that have failed. Another balancer has begun to give the right answer.
+    pub(super) fn restart_all_domain_checks(&mut self, now: Now) {
+        self.names.values_mut().for_each(|state| (state.looks, state.look_at) = (0, now.instant));
+    }
+
     /// Sets why this balancer cannot serve HTTPS, if it cannot. [`Core::set_balancers`] must follow.
     pub(super) fn set_no_https(&mut self, reason: Option<&str>) {
         self.no_https = reason.map(|reason| reason.to_owned().into());
@@ -214,7 +219,7 @@ impl Core {
             is_public: state.is_public(),
             problem: state.reason(name).filter(|_| state.is_mine && state.backend.is_some()).map(Remark::from),
         };
-        Index { entries: self.names.iter().map(entry).collect(), no_https: self.no_https.clone() }
+        Index { entries: self.names.iter().map(entry).collect(), no_https: self.no_https.clone(), key: None }
     }
 
     /// Sets the names that are offered now. Certificates of other names stay in use until they expire.
@@ -348,7 +353,7 @@ impl Core {
 
     /// Whether every balancer's index has arrived or timed out. A balancer that has just started must not order
     /// certificates that the others have.
-    fn has_heard_all(&self, now: Now) -> bool {
+    pub(super) fn has_heard_all(&self, now: Now) -> bool {
         self.balancers.iter().filter_map(|balancer| self.silent_until(balancer)).all(|end| now.instant >= end)
     }
 

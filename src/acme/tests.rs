@@ -10,11 +10,11 @@ use rcgen::{CertificateParams, KeyPair};
 use scrimp_gossip::Reader as _;
 use scrimp_model::certificate::CertificateName;
 use scrimp_model::document::Documents;
+use scrimp_model::key::ClusterKey;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
-use super::Secret;
 use super::chains::{Chains, Issued};
 use super::clock::{Heard, Now};
 use super::exchange::{Challenges, Inbox, Others, documents};
@@ -80,7 +80,7 @@ impl Balancer {
     fn new(id: u64) -> Self {
         let keys = KeySource { cluster: "test".parse().unwrap(), directory: "https://ca.example/dir".into() };
         let inbox = Inbox {
-            chains: watch::Sender::new(Arc::new(Chains::new(keys.derive(&[Secret([7; 32])])))),
+            chains: watch::Sender::new(Arc::new(Chains::new(keys.derive(&[ClusterKey([7; 32])])))),
             others: watch::Sender::new(Arc::<Others>::default()),
             may_order: watch::Sender::new(true),
             keys,

@@ -71,7 +71,7 @@ impl Unit {
     /// Returns a note for each key of the balancer that this unit's user can read. There are none if that is not known.
     pub(super) fn readable_keys(&self, config: &Config) -> Vec<String> {
         let Some(account) = self.account() else { return Vec::new() };
-        let of_https = config.lb.https.iter().flat_map(|https| &https.files);
+        let of_https = config.lb.https.iter().flat_map(|https| &https.binding_file);
         let keys = of_https.chain(config.lb.certificates.iter().map(|certificate| &certificate.key));
         let note = |key: &PathBuf| {
             let (unit, key) = (self.name, key.display());
@@ -165,7 +165,7 @@ fn files(config: &Config, role: Role) -> Vec<Named> {
         let lb = &config.lb;
         paths.extend(lb.certificates.iter().flat_map(|one| [one.chain.clone(), one.key.clone()]));
         paths.extend(lb.proxy.backend_tls.ca.clone());
-        paths.extend(lb.https.iter().flat_map(|https| https.files.clone()));
+        paths.extend(lb.https.iter().flat_map(|https| https.binding_file.clone()));
         if let (Mode::Generate, Some(TemplateSource::File(template))) =
             (lb.mode, lb.generate.as_ref().map(|generate| &generate.template))
         {

@@ -1,30 +1,20 @@
 //! Reads `[lb.https]`: the settings of automatic HTTPS with ACME.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use scrimp_acme::{Authority, Binding, Mode, Secret, Settings};
+use scrimp_acme::{Authority, Binding, Mode, Settings};
 
 use super::section::Section;
 use super::tree::Node;
 use super::{key, source, value};
 
-/// Reads `[lb.https]`. Returns `None` if it is off. The key file is read only if `needs_files`.
+/// Reads `[lb.https]`. Returns `None` if it is off. The file in `eab` is read only if `needs_files`.
 pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<Settings> {
     let modes = [("auto", Some(Mode::Auto)), ("on", Some(Mode::On)), ("off", None)];
     let mode = section.take("mode", |node| value::choice(node, &modes)).unwrap_or(Some(Mode::Auto));
     let authority = section.take("authority", |node| value::text(node, "the name or the URL of a CA")?.parse());
-    let file = section.take("key", |node: &Node| key::path_of_secret("key", node)).filter(|_| needs_files);
-    let mut files: Vec<PathBuf> = file.clone().into_iter().collect();
-    let secrets = file.and_then(|file| match key::read(&file) {
-        Ok(keys) => Some(keys.iter().map(|key| Secret(key.0)).collect()),
-        Err(errors) => {
-            errors.into_iter().for_each(|error| section.note(section.place("key"), error));
-            None
-        }
-    });
-    let file = section.take("eab", |node: &Node| key::path_of_secret("key", node)).filter(|_| needs_files);
-    files.extend(file.clone());
-    let binding = file.and_then(|file| match read_binding(&file) {
+    let binding_file = section.take("eab", |node: &Node| key::path_of_secret("key", node)).filter(|_| needs_files);
+    let binding = binding_file.as_ref().and_then(|file| match read_binding(file) {
         Ok(binding) => Some(binding),
         Err(error) => {
             section.note(section.place("eab"), error);
@@ -40,7 +30,7 @@ pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<Settin
         section.note(section.place("authority"), text);
     }
     section.finish();
-    mode.map(|mode| Settings { mode, authority, binding, keys: secrets.unwrap_or_default(), files })
+    mode.map(|mode| Settings { mode, authority, binding, binding_file })
 }
 
 /// Reads the credentials for ACME external account binding (EAB, RFC 8555, 7.3.4).

@@ -120,18 +120,9 @@ pub(super) fn read_secret(file: &Path) -> Result<String, String> {
 /// # Errors
 /// If it cannot be read, is open to all users or is malformed. No error shows a key.
 pub fn read_key_file(file: &Path) -> Result<KeyFile, Vec<String>> {
-    read_with(file, parse_key_file)
-}
-
-/// Reads the keys in a file. The first one is the one in use.
-pub(super) fn read(file: &Path) -> Result<Vec<ClusterKey>, Vec<String>> {
-    read_with(file, parse)
-}
-
-fn read_with<T>(file: &Path, parse: fn(&str) -> Result<T, Vec<String>>) -> Result<T, Vec<String>> {
     let shown = file.display();
     let text = read_secret(file).map_err(|error| vec![format!("{error}{}", remedy(file))])?;
-    parse(&text).map_err(|errors| errors.into_iter().map(|error| format!("{shown}{error}")).collect())
+    parse_key_file(&text).map_err(|errors| errors.into_iter().map(|error| format!("{shown}{error}")).collect())
 }
 
 /// Returns what to do about a key file that cannot be read.
@@ -282,15 +273,15 @@ mod tests {
     fn key_file_readable_by_others_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("cluster.key");
-        assert!(read(&file).unwrap_err()[0].contains("scrimp keygen /"));
+        assert!(read_key_file(&file).unwrap_err()[0].contains("scrimp keygen /"));
         std::fs::write(&file, keygen()).unwrap();
         for (mode, is_allowed) in [(0o600, true), (0o640, true), (0o644, false), (0o602, false)] {
             std::fs::set_permissions(&file, std::fs::Permissions::from_mode(mode)).unwrap();
-            match read(&file) {
+            match read_key_file(&file) {
                 Ok(_) => assert!(is_allowed, "{mode:o}"),
                 Err(errors) => assert!(!is_allowed && errors[0].contains("chmod o="), "{mode:o} {errors:?}"),
             }
         }
-        assert!(read(directory.path()).unwrap_err()[0].contains("is a directory"));
+        assert!(read_key_file(directory.path()).unwrap_err()[0].contains("is a directory"));
     }
 }

@@ -31,7 +31,6 @@ const SHARED: &[(&str, Get)] = &[
     ("lb.https.mode", |lb| Some(https_mode(lb))),
     ("lb.https.authority", |lb| Some(authority(&lb.https.as_ref()?.authority))),
     ("lb.https.eab", |lb| Some(SharedValue::secret(lb.https.as_ref()?.binding.is_some()))),
-    ("lb.https.key", |lb| Some(SharedValue::secret(!lb.https.as_ref()?.keys.is_empty()))),
     ("lb.alerts.webhook", |lb| Some(SharedValue::secret(lb.alerts.webhook.is_some()))),
     ("lb.alerts.after", |lb| Some(text(&humantime::format_duration(lb.alerts.after).to_string()))),
     ("lb.alerts.heartbeat", |lb| Some(SharedValue::secret(lb.alerts.heartbeat.is_some()))),

@@ -29,6 +29,11 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// If it cannot start, or if a part of it has stopped.
 pub async fn run(config: Config, program: &[OsString], read_config: ReadConfig) -> anyhow::Result<u8> {
     let mut node = Node::start(config, Role::Backend).await?;
+    if !program.is_empty() && !node.config.cluster.keys.is_empty() {
+        tracing::info!(
+            "the program can read the cluster key: give this backend its own with `scrimp join LINE --renew`"
+        );
+    }
     let apps = choose_ports(std::mem::take(&mut node.config.apps), |_| None)?;
     let offering = node.start_offering(apps, None);
     let events = Arc::clone(&node.events);

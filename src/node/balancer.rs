@@ -250,7 +250,7 @@ impl Balancer {
         self.generate.send_replace(lb.generate.clone());
         self.alerts.send_replace(lb.alerts.clone());
         self.aliases.set_udp_idle(lb.proxy.timeouts.udp_idle);
-        self.inbox.iter().for_each(|inbox| inbox.rekey(&acme::secrets(&self.node.config)));
+        self.inbox.iter().for_each(|inbox| inbox.rekey(&self.node.config.cluster.keys));
         share_settings(&self.node);
         Ok((format!("rules and limits are in use{keys}{note}"), report))
     }

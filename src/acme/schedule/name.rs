@@ -153,13 +153,16 @@ impl Name {
 
     /// Returns when the certificate should be renewed.
     pub(super) fn renew_at(&self) -> Option<SystemTime> {
-        self.suggested.or_else(|| Some(self.held?.renew_at))
+        // The CA does not know that the key has changed.
+        self.held.map(|held| self.suggested.filter(|_| !held.is_old).unwrap_or(held.renew_at))
     }
 
     /// Returns the time until the certificate is renewed, or `None` if there is none.
     pub(super) fn until_renewal(&self, now: Now) -> Option<Duration> {
         let wait = self.renew_at()?.duration_since(now.clock).unwrap_or_default();
-        let until_free = self.free_at.map(|at| at.saturating_duration_since(now.instant)).unwrap_or_default();
+        // A key that may be stolen must not wait.
+        let free_at = self.free_at.filter(|_| !self.is_limited());
+        let until_free = free_at.map(|at| at.saturating_duration_since(now.instant)).unwrap_or_default();
         Some(if now.is_from_ca { wait.max(until_free) } else { wait.max(CLOCK_INTERVAL) })
     }
 
@@ -231,8 +234,10 @@ impl Name {
                 report.needs_old_key = held.is_old;
                 let is_overdue = now.clock > renew_at + held.lifetime / 10;
                 if held.is_old && now.clock <= held.not_after {
+                    let reason = reason().map(|reason| format!("; it is not replaced yet, because {reason}"));
                     report.problem = Some(format!(
-                        "the certificate of {name} needs the old key: leave it in the key file until this message is gone"
+                        "the certificate of {name} needs the old key: leave it in the key file until this message is gone{}",
+                        reason.unwrap_or_default()
                     ));
                 } else if is_overdue {
                     let state = if now.clock > held.not_after { "expired" } else { "expires" };

@@ -327,7 +327,7 @@ fn only_so_many_orders_run_at_once() {
 /// Returns what balancer 2 says about one name.
 fn says(name: CertificateName, is_ordering: bool) -> Arc<Others> {
     let entry = Entry { name, certificate: None, tls_challenge: None, is_ordering, is_public: true, problem: None };
-    let index = Index { entries: vec![entry], no_https: None };
+    let index = Index { entries: vec![entry], ..Index::default() };
     Arc::new(Others::from([(NodeId(2), ([u8::from(is_ordering); 16], index.into()))]))
 }
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use scrimp_acme::store::{self, Stores};
-use scrimp_acme::{Https, Mode, Secret, port_443};
+use scrimp_acme::{Https, Mode, port_443};
 use scrimp_config::Config;
 use scrimp_generate::TemplateSource;
 use scrimp_model::pool::Pools;
@@ -25,20 +25,13 @@ pub(crate) fn prepare(config: &Config) -> Option<Https> {
     if settings.mode == Mode::Auto && (config.node.bind.ip().is_loopback() || is_for_streams) {
         return None;
     }
-    let secrets = secrets(config);
-    if secrets.is_empty() {
+    if config.cluster.keys.is_empty() {
         if settings.mode == Mode::On {
             warn!("lb.https is off, because it needs a cluster key: create one with `scrimp keygen`");
         }
         return None;
     }
-    Some(Https::new(settings, &secrets, &config.cluster.name))
-}
-
-/// Returns the secrets for the keys of the certificates, the one in use first.
-pub(crate) fn secrets(config: &Config) -> Vec<Secret> {
-    let own = config.lb.https.as_ref().map(|https| https.keys.clone()).unwrap_or_default();
-    if own.is_empty() { config.cluster.keys.iter().map(|key| Secret(key.0)).collect() } else { own }
+    Some(Https::new(settings, &config.cluster.keys, &config.cluster.name))
 }
 
 /// Starts the tasks that order certificates, store them and exchange them with the other balancers. `files` are the

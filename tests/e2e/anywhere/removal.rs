@@ -1,1 +1,423 @@
-//! Tests.
+//! `scrimp remove`: a backend is out at once and for good. A new cluster key revokes the old certificates.
+
+use std::fs;
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use rustls::pki_types::CertificateDer;
+use scrimp_model::certificate::issuer_key_and_serial;
+use scrimp_model::pass::{Credentials, IssuedName, Origin as PassOrigin, Pass};
+use support::application::Application;
+use support::node::{Cluster, Node, http_get, ready, run, write_key};
+use support::pebble::{Pebble, write_hosts};
+use support::tls::{any_client, connect, leaf, read_head};
+use support::traffic::{Load, Traffic};
+use support::{Origin, PATIENCE, eventually, eventually_within, free_port, promise};
+
+const TUNNEL: &str = "direct = []\n";
+
+/// Runs a command for a node, and returns its exit status and output.
+fn command(node: &Node, words: &str) -> (i32, String) {
+    let admin = format!("unix:{}", node.socket.display());
+    let (status, text) = run(&words.split_whitespace().chain(["--admin", &admin]).collect::<Vec<_>>());
+    (status.code().unwrap(), text)
+}
+
+#[track_caller]
+fn expect(node: &Node, words: &str, status: i32, fragments: &[&str]) {
+    let (code, text) = command(node, words);
+    assert!(code == status && fragments.iter().all(|one| text.contains(one)), "{words}: status {code}: {text}");
+}
+
+/// Returns the address at which the balancer with this number serves clients.
+fn ip(cluster: &Cluster, number: u8) -> Ipv4Addr {
+    let [a, b, c, _] = cluster.ip.octets();
+    Ipv4Addr::new(a, b, c, number)
+}
+
+/// Starts the balancer `lb-NUMBER`. `lb` is TOML that follows `[lb]`.
+fn balancer(cluster: &Cluster, number: u8, lb: &str, arguments: &[&str]) -> Node {
+    let config = format!("[lb]\nbind = [\"{}\"]\nworkers = 1\n{lb}", ip(cluster, number));
+    let node = cluster.start("lb", &format!("lb-{number}"), &config, arguments);
+    node.wait_ready();
+    node
+}
+
+fn web(port: u16, listen: SocketAddr) -> String {
+    format!("web:{port},listen={}", listen.port())
+}
+
+/// A backend `good` and a backend `bad`, whose applications answer with these names.
+struct Site {
+    listen: SocketAddr,
+    _parts: [(Node, Origin); 2],
+}
+
+impl Site {
+    fn start(cluster: &Cluster) -> Self {
+        let listen = cluster.listen();
+        let start = |name| {
+            let origin = Origin::named(name);
+            (cluster.invited_backend(name, &[], &[&web(origin.port(), listen)]), origin)
+        };
+        Self { listen, _parts: ["good", "bad"].map(start) }
+    }
+
+    fn answer(&self, cluster: &Cluster, number: u8) -> Option<String> {
+        let answer = http_get((ip(cluster, number), self.listen.port()).into(), "example.com", "/");
+        answer.ok().filter(|(status, _)| *status == 200).map(|(_, body)| body)
+    }
+
+    /// Sends requests from now until 20 are answered. None may reach `bad`.
+    #[track_caller]
+    fn check_only_good(&self, cluster: &Cluster, number: u8, lb: &Node) {
+        for _ in 0..20 {
+            let answer = eventually_within(PATIENCE, "an answer", || lb.log(), || self.answer(cluster, number));
+            assert_eq!(answer, "good");
+        }
+        assert!(lb.log().contains("bad is removed") || saved(cluster, number).contains("bad"), "{}", lb.log());
+    }
+}
+
+fn state_file(cluster: &Cluster, number: u8) -> std::path::PathBuf {
+    cluster.path(&format!("default.balancer.lb-{number}.removals"))
+}
+
+fn saved(cluster: &Cluster, number: u8) -> String {
+    fs::read_to_string(state_file(cluster, number)).unwrap_or_default()
+}
+
+fn remove_under_load(settings: &str) {
+    let cluster = Cluster::new();
+    let listen = cluster.listen();
+    let balancers = [1, 2].map(|number| balancer(&cluster, number, settings, &[]));
+    let applications = [(); 2].map(|()| {
+        let mut application = Application::new(cluster.directory.path());
+        application.start();
+        application
+    });
+    let _good = cluster.invited_backend("good", &[], &[&web(applications[0].port, listen)]);
+    let _bad = cluster.invited_backend("bad", &[], &[&web(applications[1].port, listen)]);
+    for lb in &balancers {
+        lb.wait_alive(&["bad", "good", "lb-1", "lb-2"]);
+        lb.wait_ready_backends("web", 2);
+    }
+    let addresses = [1, 2].map(|number| SocketAddr::from((ip(&cluster, number), listen.port())));
+    let traffic = Traffic::start(&addresses, Load { has_posts: false, slow_every: 100, ..Load::light() });
+    traffic.wait_for(200);
+    let start = Instant::now();
+    expect(&balancers[0], "remove bad", 0, &["removed bad", "confirmed it: lb-2", "After a break-in"]);
+    for lb in &balancers {
+        lb.wait_json("/v1/apps", "one backend", |apps| ready(apps, "web") == 1);
+    }
+    promise::time("removal on all balancers", start.elapsed(), Duration::from_secs(1));
+    let executed = || {
+        let mut counts = std::collections::HashMap::new();
+        applications[1].count_executions(&mut counts);
+        counts.into_keys().max().unwrap()
+    };
+    let sent = traffic.sent();
+    traffic.wait_for(200);
+    traffic.stop(&applications).check_all_answered();
+    assert!(executed() <= sent, "the removed backend got request {}, which was sent after {sent}", executed());
+}
+
+#[test]
+fn removal_under_load_loses_no_request_on_direct_paths() {
+    remove_under_load("");
+}
+
+#[test]
+fn removal_under_load_loses_no_request_in_the_tunnel() {
+    remove_under_load(TUNNEL);
+}
+
+/// Opens a TCP connection and an endless download through a balancer, calls `between`, and removes their backend.
+fn check_connections_are_cut(settings: &str, between: impl FnOnce(&Node, &mut Node)) {
+    let cluster = Cluster::new();
+    let (tcp, http, lb) = (cluster.listen(), cluster.listen(), cluster.balancer("lb", settings));
+    let echo = Origin::echo();
+    let download = Origin::http(|_| Some(b"HTTP/1.1 200 OK\r\ncontent-length: 1000000\r\n\r\n".to_vec()));
+    let apps = [format!("db:{}/tcp,listen={},drain-grace=1h", echo.port(), tcp.port()), web(download.port(), http)];
+    let mut backend = cluster.invited_backend("bad", &[], &[&apps[0], &apps[1]]);
+    ["db", "web"].into_iter().for_each(|app| lb.wait_ready_backends(app, 1));
+    let streams = [tcp, http].map(|address| {
+        let mut stream = TcpStream::connect(address).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.write_all(b"GET / HTTP/1.1\r\nhost: example.com\r\n\r\n").unwrap();
+        read_head(&mut stream).unwrap();
+        stream
+    });
+    between(&lb, &mut backend);
+    for mut stream in &streams {
+        stream.set_nonblocking(true).unwrap();
+        assert_eq!(stream.read(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock, "it has ended too early");
+        stream.set_nonblocking(false).unwrap();
+    }
+    expect(&lb, "remove bad", 0, &[]);
+    for mut stream in streams {
+        let end = stream.read(&mut [0]).map_err(|error| error.kind());
+        assert!(matches!(end, Ok(0) | Err(ErrorKind::ConnectionReset)), "{stream:?}: {end:?}");
+    }
+}
+
+#[test]
+fn removal_cuts_direct_connections() {
+    check_connections_are_cut("", |_, _| {});
+}
+
+#[test]
+fn removal_cuts_tunnel_connections() {
+    check_connections_are_cut(TUNNEL, |_, _| {});
+}
+
+#[test]
+fn removal_cuts_connections_of_a_backend_that_is_down() {
+    check_connections_are_cut("", |lb, backend| {
+        backend.kill();
+        lb.wait_json("/v1/members", "down", |members| members.to_string().contains("\"down\""));
+    });
+}
+
+#[test]
+fn removal_cuts_connections_of_a_replaced_process() {
+    /// Stops the new process, which is no child of the test.
+    struct Successor(i32);
+    impl Drop for Successor {
+        fn drop(&mut self) {
+            let _ = rustix::process::kill_process(rustix::process::Pid::from_raw(self.0).unwrap(), Signal::KILL);
+        }
+    }
+    let mut successor = None;
+    check_connections_are_cut("", |lb, _| {
+        lb.signal(Signal::USR2);
+        let process = || lb.log().split_once(" has replaced this one")?.0.rsplit(' ').next()?.parse().ok();
+        successor = Some(Successor(eventually_within(PATIENCE, "the upgrade", || lb.log(), process)));
+        lb.wait_alive(&["bad", "lb"]);
+    });
+}
+
+#[test]
+fn balancer_that_was_down_learns_the_removal_from_another_before_it_serves() {
+    let mut cluster = Cluster::new();
+    let gossip = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
+    cluster.seed.clone_from(&gossip[0]);
+    let start = |number: u8| balancer(&cluster, number, "", &["--bind", &gossip[usize::from(number) - 1]]);
+    let (mut first, mut second, site) = (start(1), start(2), Site::start(&cluster));
+    [&first, &second].into_iter().for_each(|lb| lb.wait_ready_backends("web", 2));
+    second.kill();
+    expect(&first, "remove bad", 0, &["These balancers are down: lb-2"]);
+    second = start(2);
+    site.check_only_good(&cluster, 2, &second);
+
+    // Its own copy is enough.
+    eventually("the copy is saved", || saved(&cluster, 2).contains("bad"));
+    first.kill();
+    second.kill();
+    second = start(2);
+    site.check_only_good(&cluster, 2, &second);
+
+    // Without a copy, it uses no invited backend.
+    second.kill();
+    fs::remove_file(state_file(&cluster, 2)).unwrap();
+    second = start(2);
+    second.wait_problem(&["waits for the list of removals", &gossip[0]]);
+    assert_eq!(site.answer(&cluster, 2), None);
+    let _first = start(1);
+    site.check_only_good(&cluster, 2, &second);
+}
+
+fn set_keys(cluster: &Cluster, lb: &Node, keys: &str) {
+    fs::write(&cluster.key, keys).unwrap();
+    expect(lb, "reload", 0, &[]);
+}
+
+#[test]
+fn store_keeps_removals_through_a_new_key_for_a_new_balancer() {
+    let cluster = Cluster::new();
+    let mut first = balancer(&cluster, 1, "", &[]);
+    expect(&first, "remove bad --force", 0, &["removed bad"]);
+    let object = cluster.path("seeds/clusters/default/removals/lb-1.json");
+    let before = fs::read_to_string(&object).unwrap();
+    set_keys(&cluster, &first, &scrimp_config::keygen());
+    eventually("the proof is renewed", || fs::read_to_string(&object).unwrap() != before);
+    first.kill();
+    fs::write(object.with_file_name("forged.json"), fs::read_to_string(&object).unwrap().replace("bad", "good"))
+        .unwrap();
+
+    // Both passes are from generation 0, and have the new key.
+    let site = Site::start(&cluster);
+    fs::rename(cluster.path("seeds"), cluster.path("unmounted")).unwrap();
+    let second = balancer(&cluster, 2, "", &[]);
+    second.wait_problem(&["does not exist on this machine"]);
+    assert_eq!(saved(&cluster, 2), "", "it has read nothing yet");
+    fs::rename(cluster.path("unmounted"), cluster.path("seeds")).unwrap();
+    site.check_only_good(&cluster, 2, &second);
+}
+
+#[test]
+fn state_directory_keeps_removals_if_the_key_changes_while_the_balancer_is_off() {
+    let mut cluster = Cluster::new();
+    let gossip = format!("127.0.0.1:{}", free_port());
+    cluster.seed.clone_from(&gossip);
+    let mut lb = balancer(&cluster, 1, "", &["--bind", &gossip]);
+    expect(&lb, "remove bad --force", 0, &[]);
+    lb.kill();
+    write_key(cluster.directory.path(), "cluster.key");
+    let (site, lb) = (Site::start(&cluster), balancer(&cluster, 1, "", &["--bind", &gossip]));
+    site.check_only_good(&cluster, 1, &lb);
+}
+
+#[test]
+fn remove_refuses_unknown_names_and_holders_of_the_cluster_key() {
+    let (cluster, origin) = (Cluster::new(), Origin::named("web"));
+    let lb = cluster.balancer("lb", "");
+    let holder = cluster.backend("holder", &[&web(origin.port(), cluster.listen())]);
+    lb.wait_ready_backends("web", 1);
+    expect(&lb, "remove nobody", 1, &["has not seen nobody", "--force"]);
+    for name in ["lb", "holder", "holder --force"] {
+        expect(&lb, &format!("remove {name}"), 1, &["has the cluster key", "--renew", "revokes"]);
+    }
+    expect(&holder, "remove lb", 1, &["on a balancer"]);
+    assert!(!lb.log().contains("is removed"), "{}", lb.log());
+}
+
+#[test]
+fn remove_fails_if_nothing_keeps_the_removal() {
+    let mut cluster = Cluster::new();
+    let gossip = format!("127.0.0.1:{}", free_port());
+    cluster.env = vec![("STATE_DIRECTORY".to_owned(), "/dev/null/state".to_owned())];
+    let lb = balancer(&cluster, 1, "", &["--bind", &gossip, "--seed", &gossip]);
+    expect(&lb, "remove bad --force", 1, &["Nothing keeps the removal", "/dev/null/state"]);
+    lb.wait_problem(&["cannot keep the list of removed backends"]);
+}
+
+#[test]
+fn removal_of_a_reusable_line_hits_all_its_machines() {
+    let cluster = Cluster::new();
+    let (listen, lb) = (cluster.listen(), cluster.balancer("lb", ""));
+    let start = |name: &str, generation| {
+        let line = IssuedName { name: "fleet".parse().unwrap(), generation };
+        let pass = Pass { origin: PassOrigin::Reusable(line), ..Pass::clone(&cluster.invited(name, &[]).pass) };
+        let (key, origin) = (Credentials::invited(pass, &cluster.cluster_key()), Origin::named("web"));
+        let arguments = ["--app", &web(origin.port(), listen), "--key", &cluster.write_backend_key(&key)];
+        (cluster.start("backend", name, "", &arguments), origin)
+    };
+    let _machines = ["a", "b", "c"].map(|name| start(name, 0));
+    lb.wait_ready_backends("web", 3);
+    expect(&lb, "remove a", 0, &["still in its user data", "`scrimp remove fleet`"]);
+    lb.wait_ready_backends("web", 2);
+    expect(&lb, "remove fleet", 0, &["reusable line fleet", "b, c"]);
+    lb.wait_ready_backends("web", 0);
+    let _from_a_new_line = start("d", 1);
+    lb.wait_ready_backends("web", 1);
+}
+
+/// A cluster with the site `shop.test` at its first balancer, and a CA.
+struct Shop {
+    cluster: Cluster,
+    pebble: Pebble,
+    /// The address at which the CA tells the state of certificates.
+    management: SocketAddr,
+    origin: Origin,
+}
+
+impl Shop {
+    fn start() -> Self {
+        let (mut cluster, management) = (Cluster::new(), SocketAddr::from((Ipv4Addr::LOCALHOST, free_port())));
+        let settings = serde_json::json!({ "managementListenAddress": management.to_string() });
+        let pebble = Pebble::start_with(ip(&cluster, 1), &[], &settings);
+        write_hosts(&["shop.test"], &[ip(&cluster, 1)]);
+        cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
+        Self { cluster, pebble, management, origin: Origin::named("shop") }
+    }
+
+    fn balancer(&self, number: u8, arguments: &[&str]) -> Node {
+        let https = format!("[lb.https]\nmode = \"on\"\nauthority = {:?}\n", self.pebble.directory());
+        balancer(&self.cluster, number, &https, arguments)
+    }
+
+    fn app(&self) -> String {
+        format!("web:{},domain=shop.test", self.origin.port())
+    }
+
+    /// Returns the certificate that a balancer serves, if it is from the CA.
+    fn served(&self, number: u8) -> Option<CertificateDer<'static>> {
+        let stream = connect((ip(&self.cluster, number), 443).into(), &any_client(), Some("shop.test")).ok()?;
+        (stream.conn.peer_certificates()?.len() > 1).then(|| leaf(&stream))
+    }
+
+    fn wait_served(&self, number: u8, lb: &Node) -> CertificateDer<'static> {
+        eventually_within(PATIENCE, "a certificate", || lb.log(), || self.served(number))
+    }
+
+    fn is_revoked(&self, certificate: &CertificateDer<'_>) -> bool {
+        let serial: String = issuer_key_and_serial(certificate).unwrap().1.iter().map(|b| format!("{b:02x}")).collect();
+        let mut stream = connect(self.management, &any_client(), Some("localhost")).unwrap();
+        write!(stream, "GET /cert-status-by-serial/{serial} HTTP/1.0\r\n\r\n").unwrap();
+        let mut answer = Vec::new();
+        let _ = stream.read_to_end(&mut answer);
+        let answer = String::from_utf8_lossy(&answer);
+        assert!(answer.contains("\"Status\""), "{answer}");
+        answer.contains("\"Revoked\"")
+    }
+}
+
+#[test]
+#[ignore = "needs pebble"]
+fn new_key_waits_for_all_balancers_and_then_revokes_the_old_certificate() {
+    let shop = Shop::start();
+    let (old_key, new_key) = (fs::read_to_string(&shop.cluster.key).unwrap(), scrimp_config::keygen());
+    fs::write(&shop.cluster.key, format!("{}\n{new_key}", old_key.trim())).unwrap();
+    let (first, second) = (shop.balancer(1, &[]), shop.balancer(2, &[]));
+    let _backend = shop.cluster.invited_backend("one", &["shop.test"], &[&shop.app()]);
+    let old = shop.wait_served(2, &second);
+    let keys = format!("{}\n{old_key}", new_key.trim());
+    set_keys(&shop.cluster, &first, &keys);
+    first.wait_problem(&["shop.test gets no new certificate yet", "balancer lb-2 has another cluster key first"]);
+    assert!(shop.served(1).as_ref() == Some(&old) && !shop.is_revoked(&old));
+
+    set_keys(&shop.cluster, &second, &keys);
+    eventually("the old certificate is revoked", || shop.is_revoked(&old));
+    let new = shop.served(1).unwrap();
+    assert!(new != old && shop.served(2).as_ref() == Some(&new));
+    for lb in [&first, &second] {
+        eventually("no problem with certificates", || !lb.problems().contains("certificate"));
+        assert!(!lb.log().contains("gets no certificate now") && !lb.log().contains("cannot revoke"), "{}", lb.log());
+    }
+    assert!(!shop.is_revoked(&new));
+}
+
+#[test]
+#[ignore = "needs pebble"]
+fn deleted_key_loses_its_account_and_its_certificate() {
+    let shop = Shop::start();
+    let lb = shop.balancer(1, &["--app", &shop.app()]);
+    let old = shop.wait_served(1, &lb);
+    set_keys(&shop.cluster, &lb, &scrimp_config::keygen());
+    eventually("the old certificate is revoked", || shop.is_revoked(&old));
+    assert!(!shop.is_revoked(&shop.served(1).unwrap()));
+    assert!(lb.log().contains("the account at the CA has the new key"), "{}", lb.log());
+}
+
+#[test]
+#[ignore = "needs pebble"]
+fn key_of_a_backend_gives_no_certificate() {
+    let shop = Shop::start();
+    let (lb, stolen) = (shop.balancer(1, &[]), shop.cluster.invited("one", &["shop.test"]));
+    let key = shop.cluster.write_backend_key(&stolen);
+    let _backend = shop.cluster.start("backend", "one", "", &["--app", &shop.app(), "--key", &key]);
+    shop.wait_served(1, &lb);
+    let stored = shop.cluster.path("seeds/clusters/default/certificates/lb-1.json");
+    eventually("the certificate is stored", || stored.exists());
+
+    // The thief uses the backend's secret as a cluster key, and can read the seed store.
+    let forged = write_key(shop.cluster.directory.path(), "forged.key");
+    fs::write(&forged, stolen.key.0.map(|byte| format!("{byte:02x}")).concat()).unwrap();
+    let thief = shop.balancer(2, &["--key", forged.to_str().unwrap(), "--app", &shop.app()]);
+    thief.wait_json("/v1/status", "a failed check", |status| status.to_string().contains("not a balancer of this"));
+    assert_eq!(shop.served(2), None);
+    assert_eq!(lb.alive(), ["lb-1", "one"]);
+}

@@ -656,11 +656,11 @@ fn check_closed_files(machine: &Machine) {
         assert!(fixes < 4, "the remedies do not help: {text}");
     }
     assert_eq!(fixes, 2, "first the directory and the key, then the file in the directory");
-    run("/run/bin/scrimp keygen /etc/scrimp/https.key && \
-         printf '[lb.https]\\nkey = \"https.key\"\\n' >> /etc/scrimp/scrimp.toml");
-    let note = "the program of scrimp-backend.service can read /etc/scrimp/https.key";
+    run("cd /etc/scrimp && echo 'customer c2NyaW1w' > eab && chown root:scrimp eab && chmod 0640 eab && \
+         printf '[lb.https]\\neab = \"eab\"\\n' >> /etc/scrimp/scrimp.toml");
+    let note = "the program of scrimp-backend.service can read /etc/scrimp/eab";
     assert!(machine.scrimp("check").1.contains(note), "{}", machine.scrimp("check").1);
-    run("groupadd scrimp-lb && usermod --append --groups scrimp-lb scrimp && chgrp scrimp-lb /etc/scrimp/https.key");
+    run("groupadd scrimp-lb && usermod --append --groups scrimp-lb scrimp && chgrp scrimp-lb /etc/scrimp/eab");
     let (code, text) = machine.scrimp("check");
     assert!(code == 0 && !text.contains(note), "{text}");
     run("mv /etc/scrimp/before /etc/scrimp/scrimp.toml");

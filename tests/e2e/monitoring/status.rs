@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use support::hosts::Lab;
-use support::node::{Cluster, Node, http_get, run, write_key};
+use support::node::{Cluster, Node, http_get, run};
 use support::pebble::{Pebble, write_hosts};
 use support::{Origin, PATIENCE, eventually, eventually_within, poll_slowly, promise, require};
 
@@ -181,9 +181,8 @@ fn dead_backends_fail_the_healthcheck_and_hold_a_request_only_once() {
 fn balancers_name_the_settings_in_which_they_differ() {
     const SECRET: &str = "not-for-others";
     let cluster = Cluster::new();
-    let key = write_key(cluster.directory.path(), SECRET);
     let start = |name, settings: &str| cluster.start("lb", name, &format!("[lb]\n{settings}"), &[]);
-    let https = format!("[lb.https]\nauthority = 'https://127.0.0.1:1/?{SECRET}'\nkey = {key:?}\n");
+    let https = format!("[lb.https]\nauthority = 'https://127.0.0.1:1/?{SECRET}'\n");
     let secrets = format!("{https}[lb.alerts]\nwebhook = 'http://127.0.0.1:1/{SECRET}'\n");
     let first = start("lb-1", &format!("hsts = '1m'\nallow = [{{ ports = [80, 443] }}]\nworkers = 1\n{secrets}"));
     let second = start("lb-2", "");
@@ -193,7 +192,7 @@ fn balancers_name_the_settings_in_which_they_differ() {
         });
     };
     for lb in [&first, &second] {
-        wait_keys(lb, &["lb.allow", "lb.hsts", "lb.https.authority", "lb.https.key", "lb.alerts.webhook"]);
+        wait_keys(lb, &["lb.allow", "lb.hsts", "lb.https.authority", "lb.alerts.webhook"]);
         lb.wait_problem(&["lb.hsts (not set on lb-2; \"max-age=60\" on lb-1)", "`scrimp reload`"]);
         let (status, text) = ask(lb, "status");
         assert!(status == 3 && !text.contains(SECRET) && !lb.log().contains(SECRET), "{text}");
@@ -203,7 +202,7 @@ fn balancers_name_the_settings_in_which_they_differ() {
     let same = format!("hsts = 'max-age=60'\nallow = [{{ ports = [443, 80] }}]\nhold = '1s'\n{secrets}");
     fs::write(&second.config, format!("[lb]\n{same}")).unwrap();
     assert_eq!(ask(&second, "reload").0, 0);
-    wait_keys(&first, &["lb.https.authority", "lb.https.key"]);
+    wait_keys(&first, &["lb.https.authority"]);
     drop(second);
     let second = start("lb-2", &same);
     wait_keys(&first, &[]);

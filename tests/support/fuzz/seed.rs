@@ -1,13 +1,17 @@
 //! Fuzzes the parsers of a seed store's objects, of their names, and of the store's URL.
 
+use scrimp_model::key::ClusterKey;
 use scrimp_seed::testing::node_of_listed;
-use scrimp_seed::{ADDRESSES_MAX, SeedObject, SeedUrl};
+use scrimp_seed::{ADDRESSES_MAX, SeedObject, SeedUrl, StoredRemovals};
 
 pub(super) fn check(bytes: &[u8]) {
     let Some((kind, bytes)) = bytes.split_first() else { return };
     let text = String::from_utf8_lossy(bytes);
     match kind % 3 {
-        0 => read_object(bytes),
+        0 => {
+            read_object(bytes);
+            read_removals(bytes);
+        }
         1 => {
             let _ = node_of_listed(&text);
         }
@@ -21,6 +25,13 @@ fn read_object(bytes: &[u8]) {
         assert!((1..=ADDRESSES_MAX).contains(&object.addresses.len()) && object.node == node);
         let again = SeedObject::read(&node, &object.to_json()).expect("an object written by us can be read");
         assert_eq!((&again.addresses, again.epoch), (&object.addresses, object.epoch));
+    }
+}
+
+fn read_removals(bytes: &[u8]) {
+    if let Some(stored) = StoredRemovals::from_json(bytes) {
+        assert!(!stored.is_proven(&"default".parse().unwrap(), &[ClusterKey([7; 32])]), "a proof was forged");
+        assert_eq!(StoredRemovals::from_json(stored.to_json().as_bytes()), Some(stored));
     }
 }
 

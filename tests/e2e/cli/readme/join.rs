@@ -132,8 +132,7 @@ fn second_balancer_gets_the_settings_but_no_secret() {
         fs::write(&first, settings).unwrap();
         start_balancer(machines);
     };
-    machines.run(LB, "scrimp keygen /etc/scrimp/balancers.key").unwrap();
-    let https = "[lb.https]\nauthority = \"https://10.0.0.1:1/acme\"\nkey = \"/etc/scrimp/balancers.key\"\n";
+    let https = "[lb.https]\nauthority = \"https://10.0.0.1:1/acme\"\n";
     restart(&mut machines, https);
     // The invitation has the settings of the last reload.
     let alerts = "[lb.alerts]\nwebhook = \"http://10.0.0.1:1/my-topic\"\n";
@@ -147,9 +146,9 @@ fn second_balancer_gets_the_settings_but_no_secret() {
     for line in [ALLOW, "hsts = \"max-age=60\"", "authority = \"https://10.0.0.1:1/acme\""] {
         assert!(written.contains(line), "{written}");
     }
-    assert!(["workers", "balancers.key", "my-topic"].iter().all(|word| !written.contains(word)), "{written}");
+    assert!(["workers", "my-topic"].iter().all(|word| !written.contains(word)), "{written}");
     let log = fs::read_to_string(machines.log(LB_2)).unwrap();
-    assert!(log.contains("Copy these settings from the other balancer: lb.https.key, lb.alerts.webhook\n"), "{log}");
+    assert!(log.contains("Copy these settings from the other balancer: lb.alerts.webhook\n"), "{log}");
 
     // A balancer that cannot start without a secret says so.
     machines

@@ -1,0 +1,134 @@
+//! Decides what a change of the cluster key means for orders and for the old certificates.
+//!
+//! 1. Orders wait until all balancers have the same key first. Otherwise one would answer a challenge with the wrong key.
+//! 2. The schedule replaces each certificate.
+//! 3. An old certificate is revoked when all balancers have its successor. Each of them asks the CA, so that none needs
+//!    to stay.
+//!
+//! Only running balancers count. One that is down fetches the new certificates when it returns. This module does no I/O.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use scrimp_model::backoff::Backoff;
+use scrimp_model::certificate::ManagedCertificate;
+use scrimp_model::document::DocumentDigest;
+use scrimp_model::member::{NodeId, Roster};
+use scrimp_report::CertificateReport;
+
+use crate::chains::Chains;
+use crate::clock::Now;
+use crate::exchange::{Index, Others, seconds};
+
+/// Longest wait of orders for a balancer with another key. A forgotten balancer must not let certificates expire.
+const ORDER_DELAY_MAX: Duration = Duration::from_secs(3600);
+/// Time from the moment when all balancers have a new certificate to the revocation. nginx and HAProxy reload in it.
+const REVOKE_DELAY: Duration = Duration::from_secs(5);
+/// The pauses after a revocation has failed.
+const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(3600));
+
+/// The state of a change of the key. It is empty at all other times.
+#[derive(Debug, Default)]
+pub(super) struct Rotation {
+    /// A balancer that has another key first, and since when there is one.
+    other_key: Option<(NodeId, Instant)>,
+    revocations: BTreeMap<DocumentDigest, Revocation>,
+    /// Whether a request is in progress. Only one runs at a time.
+    is_busy: bool,
+}
+
+/// A certificate that must be revoked.
+#[derive(Debug)]
+struct Revocation {
+    certificate: Arc<ManagedCertificate>,
+    /// The time of the next request. `None` while a balancer may still serve the certificate.
+    at: Option<Instant>,
+    failures: u32,
+    /// Why the last request has failed.
+    error: Option<String>,
+}
+
+impl Rotation {
+    /// Takes the certificates and the indexes of the other balancers. `has_heard_all` says that no index is missing.
+    /// Returns `true` when the last balancer has changed to this one's key.
+    pub(super) fn update(&mut self, chains: &Chains, others: &Others, has_heard_all: bool, now: Now) -> bool {
+        let own = chains.keys().map(|keys| keys.tag());
+        let differs = others.iter().find(|(_, (_, index))| index.key.is_some() && index.key != own);
+        let last = self.other_key.take();
+        self.other_key = differs.map(|(node, _)| (*node, last.map_or(now.instant, |(_, since)| since)));
+        let mut known = std::mem::take(&mut self.revocations);
+        for (digest, old) in chains.to_revoke().filter(|(_, old)| now.clock <= old.not_after) {
+            let new = || Revocation { certificate: Arc::clone(old), at: None, failures: 0, error: None };
+            let mut revocation = known.remove(&digest).unwrap_or_else(new);
+            let is_served = others.values().any(|(_, index)| may_serve(index, digest, old));
+            let is_unused = has_heard_all && differs.is_none() && !is_served;
+            revocation.at = is_unused.then(|| revocation.at.unwrap_or(now.instant + REVOKE_DELAY));
+            self.revocations.insert(digest, revocation);
+        }
+        last.is_some() && self.other_key.is_none()
+    }
+
+    /// Whether orders must wait for another balancer.
+    pub(super) fn delays_orders(&self, now: Instant) -> bool {
+        self.other_key.is_some_and(|(_, since)| now < since + ORDER_DELAY_MAX)
+    }
+
+    /// Returns the certificate to revoke now. [`Rotation::finish`] must follow.
+    pub(super) fn next_revocation(&mut self, now: Instant) -> Option<(DocumentDigest, Arc<ManagedCertificate>)> {
+        let mut due = self.revocations.iter().filter(|(_, one)| one.at.is_some_and(|at| at <= now));
+        let (digest, revocation) = due.next().filter(|_| !self.is_busy)?;
+        self.is_busy = true;
+        Some((*digest, Arc::clone(&revocation.certificate)))
+    }
+
+    /// Records the end of a request.
+    pub(super) fn finish(&mut self, digest: DocumentDigest, error: Option<String>, now: Instant) {
+        self.is_busy = false;
+        if let Some(revocation) = self.revocations.get_mut(&digest) {
+            revocation.at = Some(now + RETRY.delay(revocation.failures));
+            (revocation.failures, revocation.error) = (revocation.failures.saturating_add(1), error);
+        }
+    }
+
+    /// Returns when a revocation is due, or the wait of the orders ends.
+    pub(super) fn due(&self, now: Instant) -> Option<Instant> {
+        let orders = self.other_key.map(|(_, since)| since + ORDER_DELAY_MAX).filter(|end| now < *end);
+        self.revocations.values().filter_map(|one| one.at).filter(|_| !self.is_busy).chain(orders).min()
+    }
+
+    /// Adds to the reports what the change of the key waits for.
+    pub(super) fn explain(&self, reports: &mut [CertificateReport], roster: &Roster, now: Instant) {
+        let other_key = self.other_key.map(|(node, _)| {
+            let name = roster.members.iter().find(|member| member.id == node).and_then(|member| member.name.as_ref());
+            format!(
+                "balancer {} has another cluster key first: give all balancers the same key file and reload them; if \
+                 that machine is lost, delete the old key",
+                name.map_or_else(|| node.to_string(), ToString::to_string)
+            )
+        });
+        let revocations: BTreeMap<String, &Revocation> =
+            self.revocations.values().map(|one| (one.certificate.name.to_string(), one)).collect();
+        for report in reports {
+            let name = report.names.join(", ");
+            if let Some(revocation) = revocations.get(&name) {
+                let reason = other_key.as_ref().or(revocation.error.as_ref());
+                let reason =
+                    reason.map_or("leave the old key in the key file until this message is gone", String::as_str);
+                report.problem = Some(format!("the old certificate of {name} is not revoked yet: {reason}"));
+                report.needs_old_key = true;
+            } else if let Some(reason) = other_key.as_ref().filter(|_| self.delays_orders(now))
+                && (report.needs_old_key || report.waits.is_some())
+            {
+                report.problem = Some(format!("{name} gets no new certificate yet, because {reason}"));
+                report.waits = report.waits.take().map(|_| reason.clone());
+            }
+        }
+    }
+}
+
+/// Whether a balancer has the certificate `old` with this digest, or an earlier one for its name.
+fn may_serve(index: &Index, digest: DocumentDigest, old: &ManagedCertificate) -> bool {
+    let mut held = index.entries.iter().filter(|entry| entry.name == old.name).filter_map(|entry| entry.certificate);
+    held.any(|(not_before, held)| held == digest || not_before < seconds(old.not_before))
+}
