@@ -34,12 +34,12 @@ use scrimp_model::redact;
 use scrimp_model::tunnel::{LocalAddress, Location};
 use scrimp_report::LocalAppReport;
 use scrimp_sys::local_address::is_local;
+use scrimp_sys::probe::test_connect;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use scrimp_sys::{http_client, tls_client};
-use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpSocket, TcpStream, UnixStream};
+use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -431,21 +431,6 @@ async fn probe_udp(address: SocketAddr, target: &Target) -> Result<(), ProbeErro
     udp::ask_dns(address).await.map_err(failed)
 }
 
-/// Tests whether a connection to `address` can be opened. The application does not notice: the kernel sends an RST in
-/// place of the final ACK of the handshake.
-///
-/// # Errors
-/// If the connection fails.
-pub async fn test_connect(address: SocketAddr) -> io::Result<()> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // Delay the final ACK of the handshake. Closing the socket then sends an RST instead.
-    SockRef::from(&socket).set_tcp_quickack(false)?;
-    socket.set_zero_linger()?;
-    let stream = socket.connect(address).await?;
-    // If the port is on this machine and closed, a socket can connect to itself.
-    if stream.local_addr()? == address { Err(io::ErrorKind::ConnectionRefused.into()) } else { Ok(()) }
-}
-
 async fn get(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     target: &Target,
@@ -496,8 +481,9 @@ mod tests {
     use std::sync::Mutex;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use socket2::SockRef;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpSocket};
     use tokio::time::sleep;
 
     use super::*;

@@ -17,6 +17,7 @@ use std::time::Duration;
 use nix::sys::socket::{setsockopt, sockopt};
 use scrimp_model::app::{Protocol, Transport};
 use scrimp_model::tunnel::{LocalAddress, LocalApps};
+use scrimp_sys::probe::test_connect;
 use socket2::SockRef;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
@@ -34,12 +35,13 @@ const FULL_QUEUE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Serves a spare on which the balancer has begun to send.
 pub(crate) async fn serve(mut tls: Box<Stream>, apps: Arc<LocalApps>) {
-    let Ok(Open { app, port }) = wire::receive(&mut tls).await else { return };
+    let Ok(Open { app, port, is_probe }) = wire::receive(&mut tls).await else { return };
     let found = apps.get(&(app.clone(), port)).cloned();
     drop(apps);
     let outcome = match found {
-        None | Some((Protocol::Udp, LocalAddress::Unix(_))) => refuse(&mut tls, Status::Unknown).await,
+        None | Some((Protocol::Udp, LocalAddress::Unix(_))) => answer_and_close(&mut tls, Status::Unknown).await,
         Some((Protocol::Udp, LocalAddress::Ip(address))) => Box::pin(crate::udp::serve(&mut *tls, address)).await,
+        Some((_, LocalAddress::Ip(address))) if is_probe => probe(&mut tls, address).await,
         Some((protocol, LocalAddress::Ip(address))) => relay(&mut tls, protocol, connect_tcp(protocol, address)).await,
         Some((protocol, LocalAddress::Unix(path))) => relay(&mut tls, protocol, connect_unix(&path)).await,
     };
@@ -48,9 +50,25 @@ pub(crate) async fn serve(mut tls: Box<Stream>, apps: Arc<LocalApps>) {
     }
 }
 
-async fn refuse(tls: &mut Stream, status: Status) -> io::Result<()> {
+async fn answer_and_close(tls: &mut Stream, status: Status) -> io::Result<()> {
     answer(tls, status).await?;
     tls.shutdown().await
+}
+
+/// Answers whether an application accepts connections.
+async fn probe(tls: &mut Stream, address: SocketAddr) -> io::Result<()> {
+    match unless_abandoned(tls, test_connect(address)).await {
+        Ok(()) => answer_and_close(tls, Status::Connected).await,
+        Err(error) => answer_and_close(tls, Status::Refused).await.and(Err(error)),
+    }
+}
+
+/// Runs `connect` until the balancer gives up. The balancer sends nothing before the answer, so any input means that.
+async fn unless_abandoned<T>(tls: &mut Stream, connect: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    tokio::select! {
+        connected = connect => connected,
+        _ = tls.fill_buf() => Err(io::ErrorKind::TimedOut.into()),
+    }
 }
 
 /// Returns the source address for a connection to an application, or `None` if the kernel may choose it.
@@ -95,19 +113,14 @@ async fn relay<A: AsyncRead + AsyncWrite + AsFd + Unpin>(
     protocol: Protocol,
     connect: impl Future<Output = io::Result<A>>,
 ) -> io::Result<()> {
-    let connected = tokio::select! {
-        connected = connect => connected,
-        // The balancer sends nothing before the answer, so it has given up.
-        _ = tls.fill_buf() => return Ok(()),
-    };
-    let mut app = match connected {
+    let mut app = match unless_abandoned(tls, connect).await {
         Ok(app) => app,
-        Err(error) => return refuse(tls, Status::Refused).await.and(Err(error)),
+        Err(error) => return answer_and_close(tls, Status::Refused).await.and(Err(error)),
     };
     answer(tls, Status::Connected).await?;
     tls.get_mut().1.set_buffer_limit(None);
     match copy(tls, &mut app).await {
-        // The balancer closes idle HTTP connections without `close_notify`. HTTP itself shows if a request is complete.
+        // Health checks end without `close_notify`. HTTP itself shows whether a request is complete.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && protocol.transport() == Transport::Http => Ok(()),
         outcome => outcome.inspect_err(|_| {
             reset_on_close(&app);

@@ -266,6 +266,22 @@ async fn backend_connects_only_to_its_own_applications() {
 }
 
 #[tokio::test]
+async fn application_does_not_notice_a_probe() {
+    let pair = Pair::start(Protocol::Tcp).await;
+    for _ in 0..10 {
+        patiently(pair.tunnels.probe(&pair.target)).await.unwrap();
+    }
+    // A busy machine may close a connection later than the kernel's delayed acknowledgement.
+    let mut noticed = 0;
+    while tokio::time::timeout(Duration::from_millis(100), pair.app.accept()).await.is_ok() {
+        noticed += 1;
+    }
+    assert!(noticed < 5, "{noticed} of 10");
+    SockRef::from(&pair.app).shutdown(std::net::Shutdown::Both).unwrap();
+    assert_eq!(patiently(pair.tunnels.probe(&pair.target)).await.unwrap_err().kind(), ErrorKind::ConnectionRefused);
+}
+
+#[tokio::test]
 async fn unix_socket_is_refused_until_it_listens() {
     let (pair, directory) = (Pair::start(Protocol::Http).await, tempfile::tempdir().unwrap());
     let path = directory.path().join("web.sock");

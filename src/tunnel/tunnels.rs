@@ -83,7 +83,20 @@ impl Tunnels {
     /// The application has got no data. The kind is `ConnectionRefused` if the backend cannot connect to it or does not
     /// offer it, `HostUnreachable` if the backend has no tunnel, and `NotConnected` after [`Tunnels::close_spares`].
     pub async fn open(&self, target: &TunnelTarget) -> io::Result<Connection> {
-        let open = Open { app: target.app.clone(), port: target.port };
+        self.connect(target, false).await
+    }
+
+    /// Tests whether [`Tunnels::open`] would succeed. An application at a TCP port does not notice. This matters, because
+    /// MySQL locks out a client that closes many connections.
+    ///
+    /// # Errors
+    /// As for [`Tunnels::open`].
+    pub async fn probe(&self, target: &TunnelTarget) -> io::Result<()> {
+        self.connect(target, true).await.map(drop)
+    }
+
+    async fn connect(&self, target: &TunnelTarget, is_probe: bool) -> io::Result<Connection> {
+        let open = Open { app: target.app.clone(), port: target.port, is_probe };
         for _ in 0..ATTEMPTS_MAX {
             let mut spare = self.take(target.node).await?;
             let began = Instant::now();

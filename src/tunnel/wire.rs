@@ -44,16 +44,19 @@ impl Message for Hello {
 pub(crate) struct Open {
     pub(crate) app: AppName,
     pub(crate) port: Port,
+    /// Whether the backend only tests the connect, and closes the spare after its answer.
+    pub(crate) is_probe: bool,
 }
 
 impl Message for Open {
     fn encode(&self) -> Vec<u8> {
-        [&self.port.get().to_be_bytes(), self.app.as_str().as_bytes()].concat()
+        [&[self.is_probe.into()][..], &self.port.get().to_be_bytes(), self.app.as_str().as_bytes()].concat()
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let (port, app) = bytes.split_first_chunk()?;
-        Some(Self { app: str::from_utf8(app).ok()?.parse().ok()?, port: Port::new(u16::from_be_bytes(*port))? })
+        let [is_probe @ (0 | 1), high, low, app @ ..] = bytes else { return None };
+        let port = Port::new(u16::from_be_bytes([*high, *low]))?;
+        Some(Self { app: str::from_utf8(app).ok()?.parse().ok()?, port, is_probe: *is_probe == 1 })
     }
 }
 

@@ -43,7 +43,7 @@ pub(super) async fn run(
 ) -> TestResult {
     let result = match (&endpoint.tunnel, request) {
         (Some(target), Some(request)) => test_answer(tunnels.open(target), request).await,
-        (Some(target), None) => connect(tunnels.open(target), CONNECT_PROBE_TIMEOUT).await.map(|_| Reaction::Normal),
+        (Some(target), None) => connect(tunnels.probe(target), CONNECT_PROBE_TIMEOUT).await.map(|()| Reaction::Normal),
         (None, Some(request)) => test_answer(TcpStream::connect(address), request).await,
         (None, None) => connect(test_connect(address), CONNECT_PROBE_TIMEOUT).await.map(|()| Reaction::Normal),
     };
@@ -59,7 +59,7 @@ pub(super) async fn run(
 
 /// Returns whether the tunnel reaches an application whose direct probe has ended with `failure`.
 async fn is_blocked(failure: ConnectFailure, target: &TunnelTarget, tunnels: &Tunnels) -> bool {
-    if failure == ConnectFailure::Silent || connect(tunnels.open(target), CONNECT_PROBE_TIMEOUT).await.is_err() {
+    if failure == ConnectFailure::Silent || connect(tunnels.probe(target), CONNECT_PROBE_TIMEOUT).await.is_err() {
         return false;
     }
     // The application may have started between the two connects.
