@@ -1,14 +1,20 @@
 # A site on AWS: one balancer with a fixed address, and a group of cheap spot instances behind it that run your application.
 # AWS takes spot instances back with a notice of two minutes. scrimp then moves the requests to the others.
 #
-# First store a new cluster key, which only these machines can read, then create the stack:
-#   scrimp keygen | aws ssm put-parameter --type SecureString --name /scrimp/cluster.key --value file:///dev/stdin
+# First choose a name for a new bucket. Store a new cluster key for the balancer, and a reusable line for the backends:
+#   scrimp keygen cluster.key
+#   aws ssm put-parameter --type SecureString --name /scrimp/cluster.key --value file://cluster.key
+#   scrimp invite --reusable web --domain example.com --key cluster.key --seed 's3://BUCKET?region=REGION' |
+#     aws ssm put-parameter --type SecureString --name /scrimp/invitation --value file:///dev/stdin
+#   rm cluster.key
+# Then create the stack:
 #   aws cloudformation deploy --stack-name shop --template-file aws.yaml --capabilities CAPABILITY_IAM --parameter-overrides \
-#     Install=https://…/install.sh Domain=example.com Vpc=vpc-… Subnets=subnet-…,subnet-… Start='dnf install -y …'
+#     Install=https://…/install.sh Domain=example.com Bucket=BUCKET Vpc=vpc-… Subnets=subnet-…,subnet-… Start='dnf install -y …'
 # Then let your domain's DNS point to the Address that the stack shows. The balancer gets a certificate by itself.
 #
-# A machine's role can fetch the cluster key. So on a backend only root and scrimp reach the metadata service, which has the
-# role's credentials. Run your application as another user, and not in the group scrimp.
+# Only the balancer's role can fetch the cluster key. A backend's role can fetch the line, with which a machine can join and
+# offer the domain. So on a backend only root and scrimp reach the metadata service, which has the role's credentials. Run
+# your application as another user, and not in the group scrimp.
 AWSTemplateFormatVersion: "2010-09-09"
 Description: A scrimp balancer and a group of spot instances
 
@@ -36,6 +42,14 @@ Parameters:
     Default: /scrimp/cluster.key
     AllowedPattern: /\S+
     Description: The name of the parameter with the cluster key
+  Invitation:
+    Type: String
+    Default: /scrimp/invitation
+    AllowedPattern: /\S+
+    Description: The name of the parameter with the reusable line
+  Bucket:
+    Type: String
+    Description: The name of the new bucket, as in the reusable line
   Machines:
     Type: Number
     Default: 2
@@ -57,10 +71,11 @@ Resources:
     DeletionPolicy: Retain
     UpdateReplacePolicy: Retain
     Properties:
+      BucketName: !Ref Bucket
       PublicAccessBlockConfiguration:
         { BlockPublicAcls: true, BlockPublicPolicy: true, IgnorePublicAcls: true, RestrictPublicBuckets: true }
 
-  # What each machine may do: read the seeds and the cluster key, and let you open a shell without an open port, with
+  # What each machine may do: read the seeds, and let you open a shell without an open port, with
   # `aws ssm start-session --target i-…`.
   Member:
     Type: AWS::IAM::ManagedPolicy
@@ -71,9 +86,6 @@ Resources:
         Statement:
           - { Effect: Allow, Action: "s3:ListBucket", Resource: !GetAtt Seeds.Arn }
           - { Effect: Allow, Action: "s3:GetObject", Resource: !Sub "${Seeds.Arn}/clusters/*/seeds/*" }
-          - Effect: Allow
-            Action: "ssm:GetParameter"
-            Resource: !Sub "arn:${AWS::Partition}:ssm:${AWS::Region}:${AWS::AccountId}:parameter${Key}"
           - Effect: Allow
             Action:
               - "ssm:UpdateInstanceInformation"
@@ -97,6 +109,9 @@ Resources:
               - Effect: Allow
                 Action: ["s3:GetObject", "s3:PutObject", "s3:DeleteObject"]
                 Resource: !Sub "${Seeds.Arn}/clusters/*"
+              - Effect: Allow
+                Action: "ssm:GetParameter"
+                Resource: !Sub "arn:${AWS::Partition}:ssm:${AWS::Region}:${AWS::AccountId}:parameter${Key}"
 
   BackendRole:
     Type: AWS::IAM::Role
@@ -104,6 +119,14 @@ Resources:
       AssumeRolePolicyDocument:
         Version: "2012-10-17"
         Statement: [{ Effect: Allow, Principal: { Service: ec2.amazonaws.com }, Action: "sts:AssumeRole" }]
+      Policies:
+        - PolicyName: invitation
+          PolicyDocument:
+            Version: "2012-10-17"
+            Statement:
+              - Effect: Allow
+                Action: "ssm:GetParameter"
+                Resource: !Sub "arn:${AWS::Partition}:ssm:${AWS::Region}:${AWS::AccountId}:parameter${Invitation}"
 
   BalancerProfile:
     Type: AWS::IAM::InstanceProfile
@@ -161,15 +184,11 @@ Resources:
           umask 027
           aws ssm get-parameter --region ${AWS::Region} --name ${Key} --with-decryption --query Parameter.Value \
             --output text > /etc/scrimp/cluster.key
-          # The keys of the certificates come from this key, which the backends do not have.
-          scrimp keygen /etc/scrimp/https.key
           cat > /etc/scrimp/scrimp.toml << 'END'
           [cluster]
           seeds = ["s3://${Seeds}?region=${AWS::Region}"]
           [lb]
           allow = [{ domains = ["${Domain}"], ports = [80, 443] }]
-          [lb.https]
-          key = "/etc/scrimp/https.key"
           END
           systemctl enable --now scrimp-lb
 
@@ -191,19 +210,6 @@ Resources:
           Fn::Base64: !Sub |
             #!/bin/sh -ex
             until curl -fsSL ${Install} -o /run/install.sh && sh /run/install.sh; do sleep 5; done
-            ( umask 027
-            aws ssm get-parameter --region ${AWS::Region} --name ${Key} --with-decryption --query Parameter.Value \
-              --output text > /etc/scrimp/cluster.key
-            cat > /etc/scrimp/scrimp.toml << 'END'
-            [cluster]
-            seeds = ["s3://${Seeds}?region=${AWS::Region}"]
-            [[app]]
-            name = "web"
-            port = ${Port}
-            domains = ["${Domain}"]
-            health = "${Health}"
-            END
-            )
             until command -v nft || dnf install -y nftables; do sleep 5; done
             cat > /etc/scrimp/metadata.nft << 'END'
             table ip scrimp {
@@ -226,7 +232,10 @@ Resources:
             WantedBy=multi-user.target
             END
             systemctl enable --now scrimp-metadata
-            systemctl enable --now scrimp-backend
+            # This waits until the balancer answers, and starts the service. After an error the service may still join.
+            aws ssm get-parameter --region ${AWS::Region} --name ${Invitation} --with-decryption --query Parameter.Value \
+              --output text | scrimp join - --app 'web:${Port},domain=${Domain},health=${Health}' ||
+              systemctl is-active scrimp-backend
             ${Start}
 
   Backends:

@@ -1,16 +1,24 @@
 //! `scrimp invite`: prints the line with which new machines join the cluster, and lists and revokes such lines.
 
+use std::time::Duration;
+
 use anyhow::anyhow;
 use scrimp_config::{KeyFile, args};
 use scrimp_gossip::{Invitation, InvitationKind};
 use scrimp_model::invitation::{Domains, parse_domains};
+use scrimp_model::key::ClusterKey;
 use scrimp_model::member::Role;
-use scrimp_model::name::NodeName;
+use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_model::pass::Removals;
 use scrimp_report::{InvitationReport, log};
+use scrimp_seed::{Collection, SeedStore, StoredRemovals};
+use tokio::time::timeout;
 
 use super::{End, ask, inspect, print};
 use crate::client::Client;
+
+/// Timeout for reading a seed store. It may not exist yet.
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(args: &args::Invite) -> Result<(), End> {
     let domains = parse_domains(&args.domains).map_err(|error| anyhow!("--domain: {error}"))?;
@@ -81,14 +89,31 @@ async fn create_offline(args: &args::Invite, name: &NodeName, domains: Domains) 
     if seeds.is_empty() {
         return Err(anyhow!("the line must say where the balancers are: add --seed URL, or set cluster.seeds").into());
     }
+    let removals = stored_removals(&seeds, &config.cluster.name, &keys).await;
     log::complain(format_args!(
-        "No balancer was asked: the line is made from {}, for the cluster {}. If {name} was ever removed, the balancers \
-         refuse it: then choose another name, or make the line on a running balancer.",
+        "No balancer was asked: the line is made from {}, for the cluster {}. If {name} was removed before, and no seed \
+         store says so here, the balancers refuse the line: then choose another name, or ask a running balancer.",
         path.display(),
         config.cluster.name
     ));
-    let (cluster, name) = (config.cluster.name.clone(), Removals::default().issue(name));
+    let (cluster, name) = (config.cluster.name.clone(), removals.issue(name));
     Ok(Invitation::reusable(&keys[0], cluster, seeds, name, domains).map_err(anyhow::Error::msg)?)
+}
+
+/// Returns the removals in the seed stores that this machine can read now. They decide the generation of a name. If one is
+/// missed, the balancers refuse the line and say why.
+async fn stored_removals(seeds: &[String], cluster: &ClusterName, keys: &[ClusterKey]) -> Removals {
+    let mut removals = Removals::default();
+    for store in seeds.iter().filter_map(|seed| Some(SeedStore::open(&seed.parse().ok()?, cluster))) {
+        let Ok(Ok(objects)) = timeout(STORE_TIMEOUT, store.read_collection(Collection::Removals)).await else {
+            continue;
+        };
+        let stored = objects.iter().filter_map(|object| StoredRemovals::from_json(object));
+        for proven in stored.filter(|stored| stored.is_proven(cluster, keys)) {
+            removals.merge(&proven.removals);
+        }
+    }
+    removals
 }
 
 /// Explains how to use an invitation, and how to end it.

@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Instant, SystemTime};
 
@@ -27,6 +28,7 @@ pub struct Inviter {
     issuer: Mutex<Issuer>,
     credentials: watch::Receiver<Arc<Credentials>>,
     removals: watch::Receiver<Arc<Removals>>,
+    knows_removals: AtomicBool,
     roster: watch::Receiver<Arc<Roster>>,
     handout: watch::Sender<Arc<Handout>>,
 }
@@ -47,12 +49,24 @@ impl Inviter {
         roster: watch::Receiver<Arc<Roster>>,
     ) -> Self {
         let issuer = Mutex::new(Issuer::new(Instant::now()));
-        Self { issuer, credentials, removals, roster, handout: watch::Sender::default() }
+        Self {
+            issuer,
+            credentials,
+            removals,
+            knows_removals: AtomicBool::new(false),
+            roster,
+            handout: watch::Sender::default(),
+        }
     }
 
     /// Replaces what new machines get.
     pub fn set_handout(&self, handout: Handout) {
         self.handout.send_replace(Arc::new(handout));
+    }
+
+    /// Begins to admit backends. Before a balancer knows the removals, it might issue a name in a removed generation.
+    pub fn set_removals_known(&self) {
+        self.knows_removals.store(true, Ordering::Release);
     }
 
     /// Takes the present cluster keys from the credentials. Adding or removing a key revokes all one-time invitations.
@@ -101,13 +115,15 @@ impl Inviter {
     }
 
     fn with_facts<T>(&self, local: &[IpAddr], decide: impl FnOnce(&Facts<'_>) -> T) -> T {
+        // The removals are complete before the flag is set, so this order misses none.
+        let knows_removals = self.knows_removals.load(Ordering::Acquire);
         let (roster, removals, handout) = (self.roster.get(), self.removals.get(), self.handout.get());
         let addresses = own_addresses(&roster, local);
         decide(&Facts {
             now: Instant::now(),
             wall: SystemTime::now(),
             roster: &roster,
-            removals: Some(&removals),
+            removals: knows_removals.then_some(&removals),
             addresses: &addresses,
             seeds: &seeds(&addresses, &roster, &handout.seeds),
             settings: &handout.settings,

@@ -33,8 +33,7 @@ const RESERVED_FOR: Duration = Duration::from_secs(60);
 pub(super) const RESERVED_MAX: usize = 256;
 
 const NO_KEY: &str = "this cluster has no key yet: run `scrimp keygen /etc/scrimp/cluster.key`, and restart scrimp";
-const NO_REMOVALS: &str =
-    "this balancer does not know yet which names were removed: `scrimp status` says what it waits for";
+const NO_REMOVALS: &str = "this balancer does not know yet which names were removed: it must first reach another balancer or one of its seed stores";
 
 /// What the balancer knows at the time of a request.
 pub(crate) struct Facts<'a> {

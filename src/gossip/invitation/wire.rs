@@ -156,7 +156,9 @@ pub enum Refusal {
     )]
     NameTaken(NodeName),
     /// The balancer does not know the members or the removals yet, or has admitted too many machines just now.
-    #[error("the balancer has just started, or admits too many machines: `scrimp status` there may say more")]
+    #[error(
+        "the balancer has just started and waits for its seeds, or admits too many machines: see `scrimp status` there"
+    )]
     TryLater,
 }
 

@@ -185,14 +185,14 @@ fn commands_of_the_first_cluster_work() {
         let expected = match &line {
             curl if curl.starts_with("curl") => "the-app",
             apps if apps == "scrimp apps" => "web: http on port 80 for example.com",
-            invite if invite == "scrimp invite" => "scrimp join scrimp1-",
+            invite if invite.starts_with("scrimp invite") => "scrimp join scrimp1-",
             _ => "",
         };
         let context = || fs::read_to_string(machines.log(&machine)).unwrap_or_default();
         let output = eventually_within(PATIENCE, &format!("{line} prints {expected:?}"), context, || {
             machines.run(&machine, &line).filter(|output| output.contains(expected))
         });
-        if line == "scrimp invite" {
+        if line.starts_with("scrimp invite") {
             output.trim().clone_into(&mut invitation);
         }
     }
