@@ -776,7 +776,8 @@ fn random_datagrams_change_nothing() {
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         let mut answer = Vec::new();
         let _ = stream.read_to_end(&mut answer);
-        assert!(answer.is_empty(), "the node has answered invalid bytes");
+        // Bytes that begin like TLS get an alert.
+        assert!(matches!(answer[..], [] | [21, _, _, 0, 2, _, _]), "the node has answered invalid bytes: {answer:?}");
     }
     assert_eq!(lb.alive(), ["a", "lb"]);
     assert!(lb.log().lines().count() <= lines + 2, "{}", lb.log());
