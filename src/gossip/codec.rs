@@ -4,7 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use bytes::{Buf, BufMut};
-use foca::{Header, Member, Message, State};
+use foca::{Codec as _, Header, Member, Message, State};
 use scrimp_model::member::NodeId;
 use scrimp_model::pass::PassDigest;
 
@@ -87,23 +87,59 @@ impl foca::Codec<Identity> for Codec {
     }
 }
 
+/// Removes from a packet's header what its receiver knows anyway: the sender's address and id, and all about the receiver
+/// but its epoch. That saves a quarter of an idle node's traffic. Returns `None` for an announcement, whose sender may
+/// not know the receiver.
+pub(crate) fn shorten(mut packet: &[u8]) -> Option<Vec<u8>> {
+    let mut short = Vec::with_capacity(packet.len());
+    let header = Codec.decode_header(&mut packet).ok().filter(|header| header.message != Message::Announce)?;
+    short.put_u64(header.src.epoch);
+    put_pass(&mut short, header.src.pass);
+    short.put_u16(header.src_incarnation);
+    short.put_u64(header.dst.epoch);
+    put_message(&mut short, &header.message);
+    short.put_slice(packet);
+    Some(short)
+}
+
+/// Restores a packet that [`shorten`] has made. `sender` has the address and the id of its sender.
+pub(crate) fn expand(mut short: &[u8], sender: (SocketAddr, NodeId), me: Identity) -> Result<Vec<u8>, CodecError> {
+    let mut packet = Vec::with_capacity(short.len() + 2 * IDENTITY_BYTES_MAX);
+    let header = Header {
+        src: Identity { addr: sender.0, node: sender.1, epoch: short.try_get_u64()?, pass: get_pass(&mut short)? },
+        src_incarnation: short.try_get_u16()?,
+        dst: Identity { epoch: short.try_get_u64()?, ..me },
+        message: get_message(&mut short)?,
+    };
+    Codec.encode_header(&header, &mut packet)?;
+    packet.put_slice(short);
+    Ok(packet)
+}
+
 fn put_identity(buf: &mut impl BufMut, identity: &Identity) {
     put_address(buf, identity.addr);
     buf.put_u64(identity.epoch);
     buf.put_u64(identity.node.0);
-    buf.put_u8(identity.pass.is_some().into());
-    identity.pass.iter().for_each(|pass| buf.put_slice(&pass.0));
+    put_pass(buf, identity.pass);
+}
+
+fn put_pass(buf: &mut impl BufMut, pass: Option<PassDigest>) {
+    buf.put_u8(pass.is_some().into());
+    pass.iter().for_each(|pass| buf.put_slice(&pass.0));
+}
+
+fn get_pass(buf: &mut impl Buf) -> Result<Option<PassDigest>, CodecError> {
+    match buf.try_get_u8()? {
+        0 => Ok(None),
+        1 => Ok(Some(PassDigest(buf.try_get_u128()?.to_be_bytes()))),
+        other => Err(CodecError::Tag(other)),
+    }
 }
 
 fn get_identity(buf: &mut impl Buf) -> Result<Identity, CodecError> {
     let addr = get_address(buf)?;
     let (epoch, node) = (buf.try_get_u64()?, NodeId(buf.try_get_u64()?));
-    let pass = match buf.try_get_u8()? {
-        0 => None,
-        1 => Some(PassDigest(buf.try_get_u128()?.to_be_bytes())),
-        other => return Err(CodecError::Tag(other)),
-    };
-    Ok(Identity { addr, epoch, node, pass })
+    Ok(Identity { addr, epoch, node, pass: get_pass(buf)? })
 }
 
 /// Writes the address family (4 or 6), the IP address and the port.
@@ -182,7 +218,6 @@ fn get_message(buf: &mut impl Buf) -> Result<Message<Identity>, CodecError> {
 
 #[cfg(test)]
 mod tests {
-    use foca::Codec as _;
     use proptest::prelude::*;
 
     use super::*;
@@ -226,6 +261,9 @@ mod tests {
             let mut bytes = bytes::BytesMut::with_capacity(200);
             Codec.encode_header(&header, &mut bytes).unwrap();
             prop_assert_eq!(Codec.decode_header(&bytes[..]).unwrap(), header);
+            if let Some(short) = shorten(&bytes) {
+                prop_assert_eq!(expand(&short, (src.addr, src.node), Identity { epoch: 0, ..dst }).unwrap(), &bytes[..]);
+            }
             for length in 0..bytes.len() {
                 prop_assert!(Codec.decode_header(&bytes[..length]).is_err());
             }

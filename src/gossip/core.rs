@@ -546,6 +546,10 @@ impl Core {
     ) -> Result<(), Dropped> {
         match message {
             Message::Swim(packet) => self.handle_packet(now, &stamp, packet)?,
+            Message::ShortSwim(short) => {
+                let packet = crate::codec::expand(short, (stamp.addr, stamp.node), *self.foca.identity());
+                self.handle_packet(now, &stamp, &packet.map_err(|_| Dropped::Invalid)?)?;
+            }
             Message::RecordRequest => self.send_record(stamp.addr, stamp.node),
             Message::Record(bytes) => self.handle_record(now, stamp, bytes)?,
             Message::RecordAck(version) => self.handle_record_ack(now, stamp.node, version),

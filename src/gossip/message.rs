@@ -70,6 +70,8 @@ impl Tag {
 pub(crate) enum Message<'a> {
     /// A packet of foca, which implements the SWIM protocol.
     Swim(&'a [u8]),
+    /// A packet of foca with a shortened header: see [`super::codec::shorten`].
+    ShortSwim(&'a [u8]),
     /// Asks for the receiver's record.
     RecordRequest,
     /// Contains the sender's record. The receiver acknowledges it.
@@ -118,6 +120,7 @@ pub(crate) fn encode(stamp: &Stamp, message: Message<'_>) -> Vec<u8> {
         Message::JoinReply => 6,
         Message::NewerEpoch(_) => 7,
         Message::ObservedAddress(_) => 8,
+        Message::ShortSwim(_) => 34,
         Message::AddressRequest(_) => 32,
         Message::OtherAddress(..) => 33,
         Message::Feedback(_) => 9,
@@ -137,6 +140,7 @@ pub(crate) fn encode(stamp: &Stamp, message: Message<'_>) -> Vec<u8> {
         Message::SpareRequest(waiting) => bytes.put_u16(waiting),
         Message::NewerEpoch(number) | Message::Time(number) => bytes.put_u64(number),
         Message::ObservedAddress(addr) => put_address(&mut bytes, addr),
+        Message::ShortSwim(packet) => bytes.put_slice(packet),
         Message::AddressRequest(node) => bytes.put_u64(node.0),
         Message::OtherAddress(node, addr) => {
             bytes.put_u64(node.0);
@@ -171,6 +175,7 @@ pub(crate) fn decode(mut bytes: &[u8]) -> Option<(Stamp, Message<'_>)> {
         6 if bytes.is_empty() => Message::JoinReply,
         7 if bytes.len() == 8 => Message::NewerEpoch(bytes.get_u64()),
         8 => Message::ObservedAddress(get_address(&mut bytes).ok().filter(|_| bytes.is_empty())?),
+        34 => Message::ShortSwim(bytes),
         32 if bytes.len() == 8 => Message::AddressRequest(NodeId(bytes.get_u64())),
         33 if bytes.len() > 8 => {
             Message::OtherAddress(NodeId(bytes.get_u64()), get_address(&mut bytes).ok().filter(|_| bytes.is_empty())?)
@@ -206,6 +211,7 @@ mod tests {
             Message::JoinReply,
             Message::NewerEpoch(8),
             Message::ObservedAddress(addr),
+            Message::ShortSwim(b"abc"),
             Message::AddressRequest(NodeId(3)),
             Message::OtherAddress(NodeId(3), addr),
             Message::Feedback(b"ghi"),

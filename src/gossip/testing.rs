@@ -431,7 +431,11 @@ impl Live {
         let stamp = Stamp { node: from.node, to, addr: from.addr, version: script.number() as u32 };
         let number = script.number();
         let body = match script.byte() % 16 {
-            0..=7 => return message::encode(&stamp, Message::Swim(&self.packet(from, script))),
+            0..=7 => {
+                let packet = self.packet(from, script);
+                let short = super::codec::shorten(&packet).filter(|_| number.is_multiple_of(2));
+                return message::encode(&stamp, short.as_deref().map_or(Message::Swim(&packet), Message::ShortSwim));
+            }
             8 | 9 => {
                 let apps = apps(script);
                 let states = apps.iter().map(|_| state(script.byte())).collect();

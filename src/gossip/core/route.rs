@@ -16,6 +16,7 @@ use scrimp_sys::address::is_private;
 
 use super::forward::Link;
 use super::{Core, Effect, Identity, MemberState, Message, NodeId, Peer, Role, Stamp, Tag, message};
+use crate::codec::shorten;
 use crate::identity::Seat;
 
 /// After this many unanswered probes, datagrams go to the source address too. One probe is usually on its way.
@@ -131,7 +132,8 @@ impl Core {
     pub(super) fn encode(&self, node: NodeId, message: Message<'_>) -> Vec<u8> {
         let me = self.foca.identity();
         let stamp = Stamp { node: me.node, to: Tag::of(node), addr: me.addr, version: self.record.version };
-        message::encode(&stamp, message)
+        let short = if let Message::Swim(packet) = message { shorten(packet) } else { None };
+        message::encode(&stamp, short.as_deref().map_or(message, Message::ShortSwim))
     }
 
     /// Sends an encoded message to the addresses at which the node that advertises `addr` may be reached.
