@@ -382,7 +382,7 @@ fn start_pools(
     let known = node.old.as_ref().map(|(_, node)| node.members.clone());
     let sources = with_lists(&node.config).iter().map(|app| app.backends.len()).sum();
     let (pools_tx, pools) = watch::channel(Arc::default());
-    let (gossip, closed, own_ports) = (Arc::clone(&node.gossip), node.closed.clone(), node.own_ports.clone());
+    let (gossip, closed, machine) = (Arc::clone(&node.gossip), node.closed.clone(), pools::machine(node));
     let connected = node.tunnels.connected();
     node.spawn(async move {
         if known.is_some() || !inherited::unused_ports().is_empty() {
@@ -393,7 +393,7 @@ fn start_pools(
             };
             let _ = closed.run_until_cancelled(all).await;
         }
-        update_pools(gossip, inputs, own_ports, pools_tx, feedback, open_here, closed).await;
+        update_pools(gossip, inputs, machine, pools_tx, feedback, open_here, closed).await;
     });
     pools
 }

@@ -1,14 +1,17 @@
 //! Gives each tunnelled endpoint an alias: a loopback address that stands for it in pools and generated files.
 //!
 //! Two homes can have the same private address, and two machines the same router. So the node's address cannot identify
-//! such an endpoint. The alias follows from the names of balancer, node and application, and from the port: it stays the
-//! same across restarts. After a collision the later endpoint gets the next free address.
+//! such an endpoint. The alias follows from the names of node and application, the port, and a secret of the balancer. It
+//! stays the same across restarts. After a collision the later endpoint gets the next free address.
+//!
+//! Without the secret, a backend could choose a name that collides with another site. After a restart or an upgrade it
+//! might then get that site's alias, while nginx still has the old file.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{Ipv4Addr, SocketAddr};
 
 use super::Pools;
-use crate::document::digest_of;
+use crate::key::derive;
 use crate::name::{AppName, NodeName, Port};
 use crate::pass::PassDigest;
 use crate::tunnel::{ALIAS_PORT, ALIAS_PREFIX, TunnelTarget};
@@ -48,12 +51,13 @@ impl Aliases {
         self.by_holder.get(&holder(target)).copied()
     }
 
-    /// Returns the alias of `target`, which `node` offers to `balancer`. Returns `None` if none is free.
-    pub(super) fn assign(&mut self, balancer: &str, node: &NodeName, target: &TunnelTarget) -> Option<SocketAddr> {
+    /// Returns the alias of `target`, which `node` offers. Returns `None` if none is free.
+    pub(super) fn assign(&mut self, secret: u128, node: &NodeName, target: &TunnelTarget) -> Option<SocketAddr> {
         if let Some(alias) = self.get(target) {
             return Some(alias);
         }
-        let [high, low, ..] = digest_of(format!("{balancer} {node} {} {}", target.app, target.port).as_bytes());
+        let names = format!("{node} {} {}", target.app, target.port);
+        let [high, low, ..] = derive(&secret.to_be_bytes(), "alias", &[names.as_bytes()]);
         let first = u16::from_be_bytes([high, low]);
         let mut candidates = (first..=u16::MAX).chain(0..first).take(CANDIDATES_MAX).map(numbered);
         let alias = candidates.find(|alias| !self.taken.contains(alias))?;

@@ -21,6 +21,8 @@ pub struct Machine {
     pub addresses: Vec<IpAddr>,
     /// Ports at which this node itself answers, for gossip and the admin API.
     pub ports: Vec<(Port, IpProtocol)>,
+    /// The number from which the aliases of tunnelled endpoints are derived. No backend may know it.
+    pub alias_secret: u128,
 }
 
 /// An address to which a balancer may connect.

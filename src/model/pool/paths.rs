@@ -103,8 +103,8 @@ impl<'a> Paths<'a> {
             return Some(Way { address, tunnel: None, path: Path::Direct { fallback } });
         };
         let target = target?;
-        let balancer = self.me.and_then(|me| me.name.as_ref()).map_or("", NodeName::as_str);
-        Some(Way { address: self.aliases.assign(balancer, name, &target)?, tunnel: Some(target), path })
+        let address = self.aliases.assign(self.inputs.machine.alias_secret, name, &target)?;
+        Some(Way { address, tunnel: Some(target), path })
     }
 
     /// Returns the way to a backend from service discovery.

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use scrimp_gossip::Gossip;
-use scrimp_model::app::IpProtocol;
-use scrimp_model::name::Port;
+use scrimp_model::key::derive;
 use scrimp_model::outlier::Findings;
 use scrimp_model::pass::PassDigest;
 use scrimp_model::pool::{
@@ -22,6 +21,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::removals::Trust;
+use crate::Node;
 
 /// The receiving ends of the channels.
 pub(super) struct InputChannels {
@@ -79,12 +79,27 @@ impl InputChannels {
     }
 }
 
+/// Describes the machine of `node`, without its addresses.
+///
+/// The secret of the aliases is derived from the node's key, so that a node without a state directory keeps it too. It
+/// is saved, so that a new key changes no alias.
+pub(super) fn machine(node: &Node) -> Machine {
+    let file = node.config.state.file("aliases");
+    let alias_secret = file.read_lines(1).pop().unwrap_or_else(|| {
+        let bytes = derive(&node.credentials.get().key.0, "alias secret", &[]);
+        let secret = u128::from_be_bytes(std::array::from_fn(|at| bytes[at]));
+        file.write_lines([secret]);
+        secret
+    });
+    Machine { addresses: Vec::new(), ports: node.own_ports.clone(), alias_secret }
+}
+
 /// Computes the pools again when the roster or an input changes, and when `recheck_at` of the last pools is due. Tells
 /// the backends which of their applications are refused, and how much is open there while they drain.
 pub(super) async fn update_pools(
     gossip: Arc<Gossip>,
     mut inputs: InputChannels,
-    own_ports: Vec<(Port, IpProtocol)>,
+    machine: Machine,
     pools: watch::Sender<Arc<Pools>>,
     mut feedback: Feedback,
     open_here: watch::Sender<OpenHere>,
@@ -96,7 +111,7 @@ pub(super) async fn update_pools(
         let addresses = address::local_addresses().unwrap_or_default().into_iter().map(|local| local.ip).collect();
         let members = inputs.trust.apply(roster.get_and_update(), &pools.get());
         let next = {
-            let machine = Machine { addresses, ports: own_ports.clone() };
+            let machine = Machine { addresses, ..machine.clone() };
             pools.get().next(&members, &inputs.read(machine), Instant::now())
         };
         let next = Arc::new(next);
@@ -127,6 +142,7 @@ mod tests {
     use scrimp_gossip::Bound;
     use scrimp_model::app::Protocol;
     use scrimp_model::member::{Reach, Role, Roster};
+    use scrimp_model::name::Port;
 
     use super::*;
 
@@ -167,7 +183,7 @@ mod tests {
         let task = tokio::spawn(update_pools(
             Arc::new(gossip),
             inputs,
-            Vec::new(),
+            Machine::default(),
             pools_tx,
             Feedback::new(None, watch::channel(Some(HashMap::new())).1, Arc::default()),
             watch::Sender::new(None),

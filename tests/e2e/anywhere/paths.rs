@@ -5,8 +5,8 @@ use std::net::TcpListener;
 
 use serde_json::{Value, json};
 use support::hosts::{APP_PORT, GOSSIP_PORT, Lab};
-use support::node::{Cluster, DemoApp, Node, http_get, run};
-use support::{Origin, eventually, free_port, ok};
+use support::node::{Cluster, DemoApp, Node, http_get, run, write_key};
+use support::{Origin, PATIENCE, eventually, eventually_within, free_port, ok};
 
 /// Runs a command that asks `node`, and returns its output.
 fn command(node: &Node, words: &[&str]) -> String {
@@ -248,4 +248,21 @@ fn listed_backend_without_encryption_is_used_and_named() {
     fs::write(&lb.config, format!("[lb]\ndirect = ['{ip}']")).unwrap();
     command(lb, &["reload"]);
     eventually("the problem ends", || !lb.problems().contains("not encrypted"));
+}
+
+#[test]
+fn alias_stays_after_a_restart_with_a_new_cluster_key() {
+    let cluster = Cluster::new();
+    let (listen, origin, target) = (cluster.listen(), Origin::named("web"), cluster.path("nginx.conf"));
+    let generate = format!("{{ target = {target:?}, check = ['true'], reload = ['true'] }}");
+    let aliases = [(); 2].map(|()| {
+        write_key(cluster.directory.path(), "cluster.key");
+        let _ = fs::remove_file(&target);
+        let _lb = cluster.balancer("lb", &format!("direct = []\nmode = 'generate'\ngenerate = {generate}"));
+        let _backend = cluster.backend("a", &[&format!("web:{},listen={}", origin.port(), listen.port())]);
+        let read = || fs::read_to_string(&target).unwrap_or_default();
+        let alias = || read().split([' ', ';']).find(|word| word.ends_with(":7376")).map(str::to_owned);
+        eventually_within(PATIENCE, "the file has an alias", read, alias)
+    });
+    assert_eq!(aliases[0], aliases[1]);
 }

@@ -75,6 +75,8 @@ fn machines_with_one_address_have_their_own_endpoints() {
     assert_eq!((found(&first, "h.com", "/").unwrap().backends.len(), first.unhealthy()), (3, 0));
     let before = aliases(&first, &nodes);
     assert_eq!(aliases(&next_with(&Pools::default(), &nodes, &inputs), &nodes), before, "after a restart");
+    let other = PoolInputs { machine: Machine { alias_secret: 1, ..Machine::default() }, ..inputs.clone() };
+    assert_ne!(aliases(&next_with(&Pools::default(), &nodes, &other), &nodes), before, "with another secret");
     // The second node with this name does not get the alias of the first, in whatever order they come.
     nodes.remove(0);
     assert_eq!(aliases(&next_with(&first, &nodes, &inputs), &nodes), before[1..]);

@@ -116,6 +116,7 @@ fn offer_of_a_scrimp_port_is_refused() {
     let machine = Machine {
         addresses: vec!["10.1.0.9".parse().unwrap()],
         ports: vec![(port(9377), IpProtocol::Tcp), (port(7377), IpProtocol::Tcp), (port(7377), IpProtocol::Udp)],
+        ..Machine::default()
     };
     let inputs = PoolInputs { machine, ..PoolInputs::default() };
     for (ip, number, protocol, is_served) in [
@@ -185,7 +186,7 @@ fn port_of_a_local_application_stays_reserved_for_its_restart() {
     assert!(here.ports.contains_key(&(port(8080), IpProtocol::Udp)), "the UDP port is free");
     assert_eq!(refused(&here), ["2 other: port 8080 is not opened on the balancer's machine: application shop has it"]);
     // The backend may be at another address of the same machine.
-    let machine = Machine { addresses: vec![local.ip], ports: Vec::new() };
+    let machine = Machine { addresses: vec![local.ip], ..Machine::default() };
     let homed = PoolInputs { machine, ..PoolInputs::default() };
     assert_eq!(tcp(&at(&Pools::default(), "10.0.0.9", &homed, &[&local, &other], zero), 8080), "nobody");
     // When the backend is gone, its port stays reserved for 30 s.
