@@ -347,12 +347,13 @@ fn backend_finds_applications_on_loopback_and_at_sockets() {
     let socket = UnixListener::bind(&path).unwrap();
     thread::spawn(move || socket.incoming().flatten().for_each(|stream| drop(thread::spawn(|| answer_all(stream)))));
     let script = format!("exec {} demo-app --listen 127.0.0.1:$PORT --name auto", lab.cluster.program.display());
-    let unix = format!("unix,socket={},health=/,listen=84", path.display());
-    let apps = ["any:8001,listen=81", "ipv4:8002,listen=82", "ipv6:8003,listen=83", &unix, "auto:auto,listen=85"];
+    let unix = format!("unix,socket={},health=/,listen=8084", path.display());
+    let apps =
+        ["any:8001,listen=8081", "ipv4:8002,listen=8082", "ipv6:8003,listen=8083", &unix, "auto:auto,listen=8085"];
     let arguments: Vec<&str> = apps.iter().flat_map(|app| ["--app", app]).chain(["--", "sh", "-c", &script]).collect();
     lab.start("lb", "lb", &[]);
     lab.start("web", "backend", &arguments);
-    for (port, app) in (81..).zip(["any", "ipv4", "ipv6", "unix", "auto"]) {
+    for (port, app) in (8081..).zip(["any", "ipv4", "ipv6", "unix", "auto"]) {
         wait_via(lab.node("lb"), app, 1, if app == "any" { "direct" } else { "tunnel" });
         let address = lab.at("lb", port);
         lab.inside("lb", || wait_body(address, app));

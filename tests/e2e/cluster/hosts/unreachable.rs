@@ -93,7 +93,7 @@ fn application_on_another_port_is_named() {
 /// A firewall may let only the port pass that the program had when the site was set up.
 #[test]
 #[ignore = "needs namespaces and nft"]
-fn old_program_takes_over_again_if_a_firewall_blocks_the_new_port() {
+fn new_program_gets_the_tunnel_if_a_firewall_blocks_its_port() {
     let mut lab = Lab::new(&["lb", "web", "client"], false);
     block_tunnel(&lab);
     lab.start("lb", "lb", &[]);
@@ -111,8 +111,8 @@ fn old_program_takes_over_again_if_a_firewall_blocks_the_new_port() {
             std::thread::sleep(ASK_PAUSE);
         }
         let (status, text) = restart.join().unwrap();
-        let reason = "serves again: balancer lb cannot connect to application web";
-        assert!(status.code() == Some(1) && text.contains(reason), "{text}");
+        assert!(status.success(), "{text}");
     });
-    eventually("the old port is offered again", || port() == old);
+    eventually("only the new port is offered", || port() != old);
+    assert_eq!(lab.node("lb").json("/v1/apps")["apps"][0]["backends"][0]["via"], "tunnel");
 }
