@@ -136,7 +136,8 @@ impl Balancer {
         let connect_failures = watch::Sender::new(Arc::default());
         let findings = watch::Sender::new(Arc::default());
         let hosts = watch::Sender::new(SecureHosts::default());
-        let (removal_requests, trust) = removals::start(&mut node);
+        let lines = removals::SeenLines::default();
+        let (removal_requests, trust) = removals::start(&mut node, lines.clone());
         let open_ports = watch::Sender::default();
         let (listed_backends, listed_pools) = watch::channel(Arc::default());
         let (open, elsewhere) = watch::channel((!is_successor).then(HashMap::new));
@@ -167,7 +168,7 @@ impl Balancer {
         let mut sources = node.sources(Role::Balancer);
         sources.lists = Some(lists);
         sources.pools = Some(pools.clone());
-        sources.invitations = Some(invitations::serve(&mut node));
+        sources.invitations = Some(invitations::serve(&mut node, lines));
         sources.removals = Some(removal_requests);
         sources.local_apps = Some(offering.offered());
         let (requests, answer) = offering.answer_requests(node.closed.clone());

@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use super::removals::SeenLines;
 use crate::Node;
 
 /// Number of requests that can wait.
@@ -18,7 +19,7 @@ const REQUESTS_MAX: usize = 4;
 const REMOVALS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts to answer requests for invitations. Returns the channel for them.
-pub(crate) fn serve(node: &mut Node) -> mpsc::Sender<InvitationRequest> {
+pub(crate) fn serve(node: &mut Node, lines: SeenLines) -> mpsc::Sender<InvitationRequest> {
     let (requests, mut received) = mpsc::channel::<InvitationRequest>(REQUESTS_MAX);
     let (inviter, mut credentials) = (Arc::clone(&node.gossip.inviter), node.credentials.subscribe());
     node.spawn_until_closed(async move {
@@ -43,7 +44,8 @@ pub(crate) fn serve(node: &mut Node) -> mpsc::Sender<InvitationRequest> {
         while let Some(request) = received.recv().await {
             match request {
                 InvitationRequest::Create(terms, answer) => {
-                    if matches!(terms, Terms::Reusable(..)) {
+                    if let Terms::Reusable(name, ..) = &terms {
+                        lines.add(name);
                         let _ = timeout(REMOVALS_TIMEOUT, is_known.cancelled()).await;
                     }
                     let local = bind.and_then(|bind| reachable_addresses(bind).ok()).unwrap_or_default();

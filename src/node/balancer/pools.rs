@@ -166,7 +166,7 @@ mod tests {
         let (rosters, roster_rx) = watch::channel(roster(Reach::Answers));
         let (_settings, settings) = watch::channel(PoolSettings::default());
         let inputs = InputChannels {
-            trust: Trust { removals: watch::channel(Arc::default()).1, is_known: watch::channel(true).1 },
+            trust: Trust::new(watch::channel(Arc::default()).1, watch::channel(true).1),
             settings,
             connect_failures: watch::channel(Arc::default()).1,
             open_ports: watch::channel(Arc::default()).1,

@@ -14,9 +14,11 @@ mod peers;
 mod stores;
 mod wait;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+pub(crate) use command::SeenLines;
 use scrimp_admin::RemovalRequest;
 use scrimp_model::member::{Member, Roster};
 use scrimp_model::pass::{Origin, Pass, Removals};
@@ -68,28 +70,36 @@ impl Ledger {
 }
 
 /// Starts to keep and exchange the removals. Returns the channel for `scrimp remove`, and the input for the pools.
-pub(super) fn start(node: &mut Node) -> (mpsc::Sender<RemovalRequest>, Trust) {
+pub(super) fn start(node: &mut Node, lines: SeenLines) -> (mpsc::Sender<RemovalRequest>, Trust) {
     let is_known = watch::Sender::new(node.balancers.own().get().knows_removals);
     let ledger = Ledger { removals: node.removals.clone(), is_known };
     let stores = stores::start(node, &ledger);
     let peers = peers::start(node, &ledger, &stores);
     wait::start(node, &ledger, &peers, &stores);
-    let trust = Trust { removals: ledger.removals.subscribe(), is_known: ledger.is_known.subscribe() };
-    (command::serve(node, ledger, peers, stores), trust)
+    let trust = Trust::new(ledger.removals.subscribe(), ledger.is_known.subscribe());
+    (command::serve(node, ledger, peers, stores, lines), trust)
 }
 
 /// Tells the pools which members they may use.
 pub(super) struct Trust {
-    pub(super) removals: watch::Receiver<Arc<Removals>>,
-    pub(super) is_known: watch::Receiver<bool>,
+    removals: watch::Receiver<Arc<Removals>>,
+    is_known: watch::Receiver<bool>,
+    /// The roster of the last call of [`Trust::apply`].
+    last: Option<Arc<Roster>>,
 }
 
 impl Trust {
-    /// Cuts the connections of `pools` to removed backends. Returns the roster without the offers that must not be used.
+    pub(super) fn new(removals: watch::Receiver<Arc<Removals>>, is_known: watch::Receiver<bool>) -> Self {
+        Self { removals, is_known, last: None }
+    }
+
+    /// Cuts the connections of `pools` to expelled nodes. Returns the roster without the offers that must not be used.
     pub(super) fn apply(&mut self, mut roster: Arc<Roster>, pools: &Pools) -> Arc<Roster> {
         // The removals are complete before the wait ends, so this order misses none.
         let (is_known, removals) = (self.is_known.get_and_update(), self.removals.get_and_update());
-        pools.expel(|pass| removals.revokes(pass));
+        let last = self.last.replace(Arc::clone(&roster));
+        let dropped = last.as_ref().map(|last| dropped_passes(last, &roster)).unwrap_or_default();
+        pools.expel(|pass| removals.revokes(pass) || dropped.contains(&pass));
         let is_barred = |member: &Member| {
             member.pass.as_ref().is_some_and(|pass| if is_known { removals.revokes(pass) } else { is_removable(pass) })
         };
@@ -113,6 +123,15 @@ impl Trust {
         let mut is_known = self.is_known.clone();
         let _ = timeout(CLIENT_WAIT_MAX, is_known.wait_for(|is_known| *is_known)).await;
     }
+}
+
+/// Returns the passes of the active members that are suddenly missing. The gossip drops a member like this when its
+/// cluster key was deleted. A member that leaves or dies stays in the roster.
+fn dropped_passes<'a>(last: &'a Roster, next: &Roster) -> Vec<&'a Pass> {
+    let ids: HashSet<_> = next.members.iter().map(|member| member.id).collect();
+    let missing = last.members.iter().filter(|member| member.state.is_active() && !ids.contains(&member.id));
+    let is_replaced = |old: &&Member| next.members.iter().any(|new| new.pass == old.pass);
+    missing.filter(|member| !is_replaced(member)).filter_map(|member| member.pass.as_deref()).collect()
 }
 
 fn is_removable(pass: &Pass) -> bool {

@@ -136,6 +136,10 @@ fn removal_under_load_loses_no_request_in_the_tunnel() {
 
 /// Opens a TCP connection and an endless download through a balancer, calls `between`, and removes their backend.
 fn check_connections_are_cut(settings: &str, between: impl FnOnce(&Node, &mut Node)) {
+    check_cut_by(settings, between, |_, lb| expect(lb, "remove bad", 0, &[]));
+}
+
+fn check_cut_by(settings: &str, between: impl FnOnce(&Node, &mut Node), expel: impl FnOnce(&Cluster, &Node)) {
     let cluster = Cluster::new();
     let (tcp, http, lb) = (cluster.listen(), cluster.listen(), cluster.balancer("lb", settings));
     let echo = Origin::echo();
@@ -156,7 +160,7 @@ fn check_connections_are_cut(settings: &str, between: impl FnOnce(&Node, &mut No
         assert_eq!(stream.read(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock, "it has ended too early");
         stream.set_nonblocking(false).unwrap();
     }
-    expect(&lb, "remove bad", 0, &[]);
+    expel(&cluster, &lb);
     for mut stream in streams {
         let end = stream.read(&mut [0]).map_err(|error| error.kind());
         assert!(matches!(end, Ok(0) | Err(ErrorKind::ConnectionReset)), "{stream:?}: {end:?}");
@@ -166,6 +170,11 @@ fn check_connections_are_cut(settings: &str, between: impl FnOnce(&Node, &mut No
 #[test]
 fn removal_cuts_direct_connections() {
     check_connections_are_cut("", |_, _| {});
+}
+
+#[test]
+fn deleting_its_cluster_key_cuts_direct_connections() {
+    check_cut_by("", |_, _| {}, |cluster, lb| set_keys(cluster, lb, &scrimp_config::keygen()));
 }
 
 #[test]
@@ -313,6 +322,9 @@ fn removal_of_a_reusable_line_hits_all_its_machines() {
     lb.wait_ready_backends("web", 0);
     let _from_a_new_line = start("d", 1);
     lb.wait_ready_backends("web", 1);
+    // A line without a machine needs no `--force`.
+    expect(&lb, "invite --reusable unused --domain example.com", 0, &[]);
+    expect(&lb, "remove unused", 0, &[]);
 }
 
 /// A cluster with the site `shop.test` at its first balancer, and a CA.

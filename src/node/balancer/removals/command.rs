@@ -35,11 +35,40 @@ const AFTER_A_BREAK_IN: &str = "\
 After a break-in, also replace the secrets of its applications and any credentials for the seed store, and end the
 sessions of its visitors. It had no cluster key and no key of a certificate.";
 
+/// The names of the reusable invitations that this process has created or seen in use. They stay valid when their last
+/// machine is gone.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SeenLines(watch::Sender<BTreeSet<NodeName>>);
+
+impl SeenLines {
+    /// Further names need `--force`.
+    const NAMES_MAX: usize = 256;
+
+    pub(crate) fn add(&self, name: &NodeName) {
+        self.0.send_if_modified(|names| names.len() < Self::NAMES_MAX && names.insert(name.clone()));
+    }
+
+    async fn follow(self, mut roster: watch::Receiver<Arc<Roster>>) {
+        while roster.changed().await.is_ok() {
+            let roster = roster.get_and_update();
+            let lines = roster.members.iter().filter_map(|member| invitation_of(member.pass.as_deref()?));
+            lines.for_each(|line| self.add(&line.name));
+        }
+    }
+}
+
 /// Starts to answer requests, and returns the channel for them.
-pub(super) fn serve(node: &mut Node, ledger: Ledger, peers: PeerLists, places: Places) -> mpsc::Sender<RemovalRequest> {
+pub(super) fn serve(
+    node: &mut Node,
+    ledger: Ledger,
+    peers: PeerLists,
+    places: Places,
+    lines: SeenLines,
+) -> mpsc::Sender<RemovalRequest> {
     let (requests, mut received) = mpsc::channel(REQUESTS_MAX);
     let (roster, balancers) = (node.gossip.roster.clone(), node.balancers.clone());
-    let remover = Arc::new(Remover { ledger, peers, places, roster, balancers });
+    node.spawn_until_closed(lines.clone().follow(roster.clone()));
+    let remover = Arc::new(Remover { ledger, peers, places, roster, balancers, lines });
     node.spawn_until_closed(async move {
         while let Some(RemovalRequest { name, is_forced, answer }) = received.recv().await {
             // A removal must not wait for the confirmations of another one.
@@ -56,12 +85,14 @@ struct Remover {
     places: Places,
     roster: watch::Receiver<Arc<Roster>>,
     balancers: Balancers,
+    lines: SeenLines,
 }
 
 impl Remover {
     async fn remove(&self, name: &NodeName, is_forced: bool) -> Result<String, String> {
         let unknown = "nothing was removed: this balancer still waits for the earlier removals; see `scrimp status`";
         timeout(CONFIRM_TIMEOUT, self.ledger.wait_until_known()).await.map_err(|_| unknown)?;
+        let is_forced = is_forced || self.lines.0.get().contains(name);
         let (removal, mut text) = plan(name, is_forced, &self.roster.get(), &self.ledger.removals.get())?;
         self.ledger.merge(&removal);
         let mut places = self.places.subscribe();

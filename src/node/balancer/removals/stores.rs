@@ -133,7 +133,7 @@ impl Keeper {
         let parsed = objects.iter().filter_map(|object| StoredRemovals::from_json(object));
         let proven = parsed.filter(|stored| stored.is_proven(cluster, keys));
         let proven = proven.map(|stored| self.ledger.merge(&stored.removals)).count();
-        if proven == 0 && !objects.is_empty() {
+        if proven == 0 && !objects.is_empty() && self.ledger.removals.get().0.is_empty() {
             warn!(store = %url, "ignored the stored removals: they are damaged, or from another cluster key");
         }
         self.places.send_modify(|places| places[self.index].was_read = true);
