@@ -245,6 +245,7 @@ impl Config {
     #[must_use]
     pub fn gossip(&self, role: Role) -> scrimp_gossip::Config {
         scrimp_gossip::Config {
+            invited: self.cluster.invited.clone(),
             cluster: self.cluster.name.clone(),
             keys: self.cluster.keys.clone(),
             name: self.node.name.clone(),

@@ -13,6 +13,10 @@
 //! - `address`: the advertised address changes only after another member has confirmed the new one.
 //! - `route`: answers a node behind NAT at the source of its datagrams, and keeps that route open.
 //! - `forward`: balancers forward the gossip between backends that cannot reach each other.
+//! - `trust`: what the key of a message proves, which key a message gets, and the passes of invited backends.
+//! - `mesh`: balancers hand out the key with which backends talk to each other.
+//! - `hearsay`: what one member says about another is only a hint.
+//! - `keys`: key rotation and removals. A node without an accepted key leaves the roster at once.
 //! - `echo`: fast failure detection: balancers ping the backends and each other twice a second.
 //! - `clock`: detects clock skew between this machine and other members.
 //! - `firewall`: reports firewalls that block UDP between this node and another.
@@ -36,16 +40,20 @@ mod feedback;
 mod firewall;
 mod forward;
 mod guard;
+mod hearsay;
 mod index;
 mod join;
+mod keys;
 mod large_offer;
 mod leave;
+mod mesh;
 mod publish;
 mod records;
 mod route;
 mod spares;
 #[cfg(test)]
 mod tests;
+mod trust;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap, VecDeque};
@@ -61,8 +69,9 @@ use scrimp_model::app::{App, Offer};
 use scrimp_model::deploy::Deploys;
 use scrimp_model::document::{DocumentDigest, Indexes, Topic};
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
-use scrimp_model::name::{ClusterName, NodeName};
-use scrimp_report::{JoinReport, OfferFeedback};
+use scrimp_model::name::ClusterName;
+use scrimp_model::pass::{Credentials, Removals};
+use scrimp_report::{JoinReport, KeyReport, OfferFeedback};
 use scrimp_tunnel::SpareRequest;
 
 use self::address::ObservedAddresses;
@@ -73,11 +82,15 @@ use self::feedback::PeerFeedback;
 use self::guard::Suspicions;
 use self::index::Index;
 use self::join::{ISOLATED_AFTER, Joining};
+use self::keys::KeyProblems;
+use self::mesh::Mesh;
 use self::route::{Arrival, Path, Route};
+use self::trust::PeerTrust;
 use super::codec::Codec;
-use super::identity::{Identity, plain};
+use super::identity::{Identity, RunSecret, plain};
+use super::keyring::{Keyring, Seal, Sender};
 use super::message::{self, Hop, Message, STAMP_BYTES_MAX, Stamp, Tag};
-use super::record::{Apps, AppsDigest, Presence, Record};
+use super::record::{Apps, AppsDigest, Holder, Presence, Record};
 use super::seal;
 
 /// The longest UDP payload that is sent: IPv6's minimum MTU of 1,280 bytes, minus 48 bytes of headers, minus a margin
@@ -98,15 +111,18 @@ pub(crate) struct Settings {
     pub(crate) identity: Identity,
     /// Whether the node determines its own address (`node.advertise = "auto"`).
     pub(crate) is_auto: bool,
-    pub(crate) name: NodeName,
+    /// The secret from which the node id in `identity` is derived.
+    pub(crate) secret: RunSecret,
     pub(crate) role: Role,
 }
 
 /// An event for the core.
 #[derive(Debug)]
 pub(crate) enum Input<'a> {
+    /// A datagram under a cluster key arrived from this address. This node, an invited backend, cannot open it.
+    Knock(SocketAddr),
     /// An authentic message arrived from this address.
-    Message { from: SocketAddr, bytes: &'a [u8] },
+    Message { from: SocketAddr, sender: Sender, bytes: &'a [u8] },
     /// The seed store named these addresses.
     Seeds(Vec<SocketAddr>),
     /// Members have had these addresses, and may be back.
@@ -135,8 +151,10 @@ pub(crate) enum Input<'a> {
     Contacted { addr: SocketAddr, outcome: String },
     /// A node with the cluster key probed this node over TCP from this address, because it gets no answer over UDP.
     AskedOverTcp(IpAddr),
-    /// The cluster keys of this node changed. The core then messages all members, which tells them the new keys.
-    Rekeyed,
+    /// The pass or the keys of this node changed.
+    Credentials(Arc<Credentials>),
+    /// This balancer knows these removals now.
+    Removals(Arc<Removals>),
     /// This node shuts down and should leave the cluster gracefully.
     Leave,
     /// [`Core::next_deadline`] has passed.
@@ -147,7 +165,11 @@ pub(crate) enum Input<'a> {
 #[derive(Debug, PartialEq)]
 pub(crate) enum Effect {
     /// Seal the message and send it.
-    Send { to: SocketAddr, message: Vec<u8> },
+    Send { to: SocketAddr, seal: Seal, message: Vec<u8> },
+    /// Seal and open with these keys from now on.
+    Keys(Arc<Keyring>),
+    /// Publish the changed report on the cluster keys of all members.
+    KeyReport(Arc<KeyReport>),
     /// Send these encoded applications over TCP to a balancer, unless that is in progress.
     SendApps { to: SocketAddr, apps: Arc<[u8]> },
     /// Find out over TCP why a seed does not answer.
@@ -196,6 +218,12 @@ enum Timer {
     RequestApps(NodeId),
     Echo(NodeId),
     RepeatIndex,
+    /// Sends the mesh key to a backend, after this many attempts.
+    SendMesh(NodeId, u32),
+    /// Shows the pass to unknown balancers, after this many attempts.
+    GreetBalancers(u32),
+    ExpireMeshKeys,
+    CheckKeys,
     /// Periodic work: resends messages, compares clocks, and expires old reports.
     Upkeep,
     /// The next step of leaving, by its number.
@@ -219,6 +247,9 @@ struct Peer {
     /// When its last reply to an echo request arrived.
     last_reply: Option<Instant>,
     route: Route,
+    trust: PeerTrust,
+    /// The version of this balancer's news about the mesh that it has acknowledged.
+    mesh_version: u32,
     /// The member that named it first, until a message arrives from the node itself.
     introducer: Option<NodeId>,
     /// The highest record version that its messages have named.
@@ -253,6 +284,17 @@ pub(crate) struct Core {
     record: Record,
     /// `record`, encoded.
     record_bytes: Vec<u8>,
+    /// `record`, encoded for backends.
+    outline_bytes: Vec<u8>,
+    keyring: Arc<Keyring>,
+    removals: Arc<Removals>,
+    mesh: Mesh,
+    key_problems: KeyProblems,
+    published_keys: Arc<KeyReport>,
+    /// The sender of the message that is being handled, and what its key proves. `None` for a forwarded message.
+    present: Option<(NodeId, Sender)>,
+    /// When this node last answered an [`Input::Knock`].
+    last_knock: Option<Instant>,
     /// All other nodes that this node knows.
     peers: HashMap<NodeId, Peer>,
     joining: Joining,
@@ -345,15 +387,22 @@ fn foca_config(has: impl Fn(Extension) -> bool) -> foca::Config {
 impl Core {
     /// Creates the core of a node that knows no other nodes. `wall` is the time of the wall clock at `now`; only dates
     /// shown to users depend on it.
-    pub(crate) fn new(settings: Settings, now: Instant, wall: SystemTime, random_seed: u64) -> Self {
+    pub(crate) fn new(
+        settings: Settings,
+        keyring: Arc<Keyring>,
+        now: Instant,
+        wall: SystemTime,
+        random_seed: u64,
+    ) -> Self {
         let mut rng = StdRng::seed_from_u64(random_seed);
         let record = Record {
             node: settings.identity.node,
             version: 1,
-            name: settings.name.clone(),
+            name: keyring.credentials.pass.node.name.clone(),
             role: settings.role,
             presence: Presence::Staying,
             other_address: None,
+            holder: Holder::of(&keyring),
             deploys: Deploys::default(),
             states: Vec::new(),
             apps: Apps::Inline(Vec::new()),
@@ -366,6 +415,14 @@ impl Core {
             timer_count: 0,
             effects: VecDeque::new(),
             record_bytes: record.encode(),
+            outline_bytes: record.encode_outline(),
+            keyring,
+            removals: Arc::default(),
+            mesh: Mesh::default(),
+            key_problems: KeyProblems::default(),
+            published_keys: Arc::default(),
+            present: None,
+            last_knock: None,
             record,
             peers: HashMap::new(),
             joining: Joining::new(now),
@@ -403,7 +460,7 @@ impl Core {
         self.correct_for_stall(now);
         let outcome = self.decide(now, input);
         self.drain_foca(now);
-        self.arrival = None;
+        (self.arrival, self.present) = (None, None);
         let identity = *self.foca.identity();
         // A changed address does not count as a renewal, because the node chose it itself.
         if identity != identity_before && identity.addr == identity_before.addr {
@@ -437,7 +494,8 @@ impl Core {
         match input {
             // After the leave message, any received message could make this node join again.
             Input::Message { .. } if self.leaving == Some(true) => {}
-            Input::Message { from, bytes } => return self.receive(now, from, bytes),
+            Input::Message { from, sender, bytes } => return self.receive(now, from, sender, bytes),
+            Input::Knock(from) => self.answer_knock(now, from),
             Input::Seeds(found) => self.set_seeds(now, &found),
             Input::RequestJoin(addresses) => self.request_join(&addresses),
             Input::Remember(vanished) => self.remember(now, vanished),
@@ -452,7 +510,8 @@ impl Core {
             Input::Apps(bytes) => self.handle_apps(now, bytes),
             Input::Contacted { addr, outcome } => self.note_contact(now, addr, outcome),
             Input::AskedOverTcp(ip) => self.note_asker(now, ip),
-            Input::Rekeyed => self.distribute_record(now),
+            Input::Credentials(credentials) => self.set_credentials(now, credentials),
+            Input::Removals(removals) => self.set_removals(now, &removals),
             Input::Leave => self.start_leaving(now),
             Input::Wake => self.fire_due(now),
         }
@@ -485,12 +544,17 @@ impl Core {
             Timer::RequestApps(node) => self.request_apps(now, node),
             Timer::Echo(node) => self.send_echo_request(now, node),
             Timer::RepeatIndex => self.repeat_index(),
+            Timer::SendMesh(node, attempts) => self.send_mesh(now, node, attempts),
+            Timer::GreetBalancers(attempts) => self.greet_balancers(now, attempts),
+            Timer::ExpireMeshKeys => self.choose_mesh_keys(now),
+            Timer::CheckKeys => self.check_keys(now),
             Timer::Upkeep => {
                 self.schedule(now, UPKEEP_INTERVAL, Timer::Upkeep);
                 self.repeat_ignored_record();
                 self.repeat_feedback(now);
                 self.repeat_index();
                 self.forget_askers(now);
+                self.review_key_problems(now);
                 self.ask_time();
             }
             Timer::Leave(round) => self.continue_leaving(now, round),
@@ -516,9 +580,10 @@ impl Core {
 
     // === messages ===
 
-    fn receive(&mut self, now: Instant, from: SocketAddr, bytes: &[u8]) -> Result<(), Dropped> {
+    fn receive(&mut self, now: Instant, from: SocketAddr, sender: Sender, bytes: &[u8]) -> Result<(), Dropped> {
         match message::split_hop(bytes) {
-            Some((Hop::To(node), bytes)) => return self.forward(now, node, bytes),
+            Some((Hop::To(node), bytes)) => return self.forward(now, sender, node, bytes),
+            Some((Hop::Through(_), _)) if !sender.is_trusted() => return Err(Dropped::Invalid),
             Some((Hop::Through(balancer), bytes)) => return self.receive_forwarded(now, from, balancer, bytes),
             None => {}
         }
@@ -530,8 +595,16 @@ impl Core {
             }
             return Err(Dropped::Invalid);
         }
+        if let Message::Pass(bytes) = message {
+            return self.handle_pass(now, from, sender, &stamp, bytes);
+        }
+        self.authorize(now, from, sender, &stamp, message)?;
+        self.present = Some((stamp.node, sender));
         match message {
-            _ if stamp.to == Tag::of(self.settings.identity.node) => self.handle_message(now, from, stamp, message),
+            _ if stamp.to == Tag::of(self.settings.identity.node) => {
+                self.note_key(now, stamp.node, sender);
+                self.handle_message(now, from, stamp, message)
+            }
             Message::Swim(packet) if stamp.to == Tag::ANY => self.answer_join_request(now, from, &stamp, packet),
             _ => Err(Dropped::Misaddressed),
         }
@@ -566,6 +639,11 @@ impl Core {
             Message::Time(seconds) => self.handle_time(now, stamp.node, seconds),
             Message::Feedback(bytes) => self.handle_feedback(now, stamp.node, bytes)?,
             Message::Index(topic, digest) => self.handle_index(now, stamp.node, topic, digest),
+            Message::Pass(_) => return Err(Dropped::Invalid),
+            Message::PassRequest => self.greet(plain(from)),
+            Message::Refused(refusal) => self.handle_refusal(now, &stamp, refusal),
+            Message::Mesh(bytes) => self.handle_mesh(now, &stamp, bytes)?,
+            Message::MeshAck(version) => self.handle_mesh_ack(stamp.node, version),
         }
         self.note_sender(now, &stamp);
         self.note_arrival(now);
@@ -576,12 +654,13 @@ impl Core {
     fn handle_packet(&mut self, now: Instant, stamp: &Stamp, packet: &[u8]) -> Result<(), Dropped> {
         let mut updates = packet;
         let header = read_header(stamp, &mut updates)?;
-        let new_members = self.find_new_members(stamp, updates)?;
+        let (header_bytes, packet) = (packet.len() - updates.len(), self.sift(now, &header.src, packet, updates)?);
+        let new_members = self.find_new_members(stamp, &packet[header_bytes..])?;
         if header.message == foca::Message::Announce {
             self.report_newer_epoch(&header.src);
             self.accept_announcement(header)?;
         } else {
-            self.feed_foca(packet)?;
+            self.feed_foca(&packet)?;
         }
         self.drain_foca(now);
         self.note_introducer(now, stamp, &new_members);
@@ -653,7 +732,7 @@ impl Core {
         };
         if node == NodeId(0) {
             self.joining.last_request = Some(now);
-            self.emit_directly(to.addr, to.node, self.encode(node, Message::Swim(packet)));
+            self.emit_directly(to.addr, to.node, &self.encode(node, Message::Swim(packet)));
             return;
         }
         self.send(to.addr, node, Message::Swim(packet));
@@ -681,7 +760,7 @@ impl Core {
 
     /// Returns the entry of a node, and creates it if the node is unknown.
     fn peer_entry(&mut self, now: Instant, node: NodeId, addr: SocketAddr) -> &mut Peer {
-        let wall = self.wall_time(now);
+        let (wall, sender) = (self.wall_time(now), self.present_sender(node));
         self.peers.entry(node).or_insert_with(|| Peer {
             addr,
             record: None,
@@ -692,6 +771,8 @@ impl Core {
             last_heard: None,
             last_reply: None,
             route: Route::default(),
+            trust: PeerTrust { sender, ..PeerTrust::default() },
+            mesh_version: 0,
             introducer: None,
             announced_version: 0,
             push_attempts: None,

@@ -7,8 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use scrimp_model::document::{Documents, Indexes, Topic};
-use scrimp_model::key::KeyId;
-use scrimp_model::member::{NodeId, Roster};
+use scrimp_model::member::{NodeId, Role, Roster};
 use scrimp_model::name::ClusterName;
 use scrimp_model::pass::{Credentials, Removals};
 use scrimp_report::log::Limiter;
@@ -24,15 +23,13 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tracing::{debug, trace, warn};
 
 use super::core::{Core, Dropped, Effect, Input, Settings};
-use super::identity::Identity;
+use super::identity::{Identity, RunSecret};
 use super::inviter::Inviter;
-use super::message::{self, Tag};
-use super::peer_keys::PeerKeyTable;
+use super::keyring::{Keyring, Seal};
 use super::request::Request;
-use super::seal::{Channel, KeySet, Keyring, OpenError, Opener, Sealer};
+use super::seal::{Cipher, OpenError, Opened};
 use super::stream::{self, Received};
 use super::{Bound, Command, listener};
-use scrimp_model::key::ClusterKey;
 
 /// Maximum number of datagrams that are read before the timers run. Answers that have already arrived must be handled
 /// before a timer declares their sender silent.
@@ -84,7 +81,7 @@ impl Outputs {
 
 pub(super) struct Driver {
     pub(super) bound: Bound,
-    pub(super) id: NodeId,
+    pub(super) secret: RunSecret,
     pub(super) advertise: SocketAddr,
     pub(super) commands: mpsc::Receiver<Command>,
     pub(super) outputs: Outputs,
@@ -92,13 +89,6 @@ pub(super) struct Driver {
     pub(super) removals: watch::Receiver<Arc<Removals>>,
     pub(super) tunnels: Arc<Tunnels>,
     pub(super) inviter: Arc<Inviter>,
-}
-
-/// The keys in use. A change replaces both fields.
-#[derive(Clone)]
-struct Keys {
-    keyring: Arc<Keyring>,
-    sealer: Arc<Sealer>,
 }
 
 /// An event of the main loop.
@@ -112,6 +102,7 @@ enum Event {
         outcome: String,
     },
     Received(Received),
+    RemovalsChanged,
     Deadline,
     /// All handles to the gossip were dropped.
     HandlesDropped,
@@ -136,10 +127,7 @@ impl Driver {
         // tokio considers a new socket not writable until its first event, and `try_send_to` would fail.
         udp.writable().await?;
         let config = self.bound.config;
-        let keyring = Arc::new(Keyring::new(config.cluster.clone(), &config.keys));
-        let opener = Opener::new(Channel::Datagram, &keyring);
-        let sealer = Arc::new(Sealer::new(&keyring));
-        let keys = watch::Sender::new(Keys { keyring, sealer });
+        let keyring = Arc::new(Keyring::new(config.cluster.clone(), self.credentials.get()));
         let (results_tx, results) = mpsc::channel(RESULTS_MAX);
         let (received_tx, received) = mpsc::channel(RECEIVED_MAX);
         let (documents, is_listening) = (watch::Sender::default(), watch::Sender::new(true));
@@ -160,14 +148,13 @@ impl Driver {
         tokio::spawn(heartbeat::beat());
         let wall = SystemTime::now();
         let epoch = wall.duration_since(UNIX_EPOCH).map_or(1, |since| u64::try_from(since.as_millis()).unwrap_or(1));
-        let pass = scrimp_model::pass::Credentials::self_issued(&config.keys, &config.name, self.advertise).pass;
-        let pass = (config.role == scrimp_model::member::Role::Backend).then(|| pass.digest());
-        let identity = Identity { pass, ..Identity::new(self.advertise, epoch, self.id) };
+        let pass = (config.role == Role::Backend).then_some(keyring.pass);
+        let identity = Identity { pass, ..Identity::new(self.advertise, epoch, self.secret.node()) };
         let settings = Settings {
             cluster: config.cluster,
             identity,
             is_auto: config.is_auto,
-            name: config.name,
+            secret: self.secret,
             role: config.role,
         };
         let gossip = Loop {
@@ -176,11 +163,9 @@ impl Driver {
             tcp: self.bound.tcp,
             is_listening,
             credentials: self.credentials,
-            core: Core::new(settings, Instant::now(), wall, rand::random()),
-            has_keys: !config.keys.is_empty(),
-            opener,
-            keys,
-            peers: PeerKeyTable::default(),
+            removals: self.removals,
+            core: Core::new(settings, Arc::clone(&keyring), Instant::now(), wall, rand::random()),
+            cipher: Cipher::new(keyring),
             documents,
             sending_apps: HashSet::new(),
             commands: self.commands,
@@ -209,13 +194,10 @@ struct Loop {
     /// Whether the listener accepts connections. It ends when this is dropped.
     is_listening: watch::Sender<bool>,
     credentials: watch::Receiver<Arc<Credentials>>,
+    removals: watch::Receiver<Arc<Removals>>,
     is_ipv6: bool,
     core: Core,
-    /// Whether cluster keys are configured. Without one, a built-in key is used, which reports do not list.
-    has_keys: bool,
-    opener: Opener,
-    keys: watch::Sender<Keys>,
-    peers: PeerKeyTable,
+    cipher: Cipher,
     documents: watch::Sender<BTreeMap<Topic, Arc<Documents>>>,
     /// The balancers to which this node is sending its applications.
     sending_apps: HashSet<SocketAddr>,
@@ -237,7 +219,6 @@ struct Loop {
 impl Loop {
     async fn run(mut self) {
         trace!("started: gossip");
-        self.publish_keys();
         self.run_effects();
         while !self.has_left {
             let event = self.next_event().await;
@@ -263,8 +244,8 @@ impl Loop {
                 Event::Command(Command::WaitForFeedback(done)) => self.feedback_waiters.push(done),
                 Event::Command(Command::LocalAddresses(all)) => self.decide(Input::LocalAddresses(all)),
                 Event::Command(Command::Advertise(address)) => self.decide(Input::Advertise(address)),
-                Event::Command(Command::Rekey(keys, done)) => {
-                    self.rekey(&keys);
+                Event::Command(Command::Rekey(done)) => {
+                    self.decide(Input::Credentials(self.credentials.get()));
                     let _ = done.send(());
                 }
                 Event::Command(Command::WaitForDelivery(done)) => self.wait_for_delivery(done),
@@ -291,6 +272,7 @@ impl Loop {
                     self.outputs.counters.offers_pulled.inc();
                     self.decide(Input::Apps(&bytes));
                 }
+                Event::RemovalsChanged => self.decide(Input::Removals(self.removals.get())),
                 Event::Deadline => {}
                 Event::HandlesDropped => return,
             }
@@ -322,39 +304,33 @@ impl Loop {
             command = self.commands.recv() => command.map_or(Event::HandlesDropped, Event::Command),
             Some(event) = self.results.recv() => event,
             Some(received) = self.received.recv() => Event::Received(received),
+            Ok(()) = self.removals.changed() => Event::RemovalsChanged,
             _ = self.udp.readable() => Event::Readable,
             () = sleep_until(deadline) => Event::Deadline,
         }
     }
 
+    /// Passes an event to the core, counts it if the core drops it, and carries out the effects.
     fn decide(&mut self, input: Input<'_>) {
-        self.handle(input);
-        self.run_effects();
-    }
-
-    /// Passes an event to the core. Returns `false` if the core dropped it, which is counted.
-    fn handle(&mut self, input: Input<'_>) -> bool {
         let counters = &self.outputs.counters;
         match self.core.handle(Instant::now(), input) {
-            Ok(()) => return true,
+            Ok(()) => {}
             Err(Dropped::Invalid) => counters.dropped_invalid.inc(),
             Err(Dropped::Misaddressed) => counters.dropped_misaddressed.inc(),
             Err(Dropped::Excess) => counters.dropped_excess.inc(),
         }
-        false
+        self.run_effects();
     }
 
     fn run_effects(&mut self) {
         while let Some(effect) = self.core.next_effect() {
             match effect {
-                Effect::Send { to, message } => self.send(to, &message),
+                Effect::Send { to, seal, message } => self.send(to, seal, &message),
+                Effect::Keys(keyring) => self.cipher.rekey(keyring),
+                Effect::KeyReport(report) => drop(self.outputs.keys.send_replace(report)),
                 Effect::SendApps { to, apps } => self.send_apps(to, apps),
                 Effect::DiagnoseSeed(addr) => self.diagnose_seed(addr),
-                Effect::Roster(roster) => {
-                    self.peers.keep_members(&roster);
-                    drop(self.outputs.roster.send_replace(roster));
-                    self.publish_keys();
-                }
+                Effect::Roster(roster) => drop(self.outputs.roster.send_replace(roster)),
                 Effect::Indexes(indexes) => drop(self.outputs.indexes.send_replace(indexes)),
                 Effect::Join(join) => {
                     /// Problems between this node and others. Lost datagrams cause some of them for a few seconds.
@@ -365,12 +341,12 @@ impl Loop {
                 }
                 Effect::DialSpares(request) => drop(self.outputs.spare_requests.send(request)),
                 Effect::RecordDelivered => self.notify_delivery(),
-                Effect::NewSession => self.begin_session(),
+                Effect::NewSession => self.cipher.begin_sessions(),
                 Effect::Renewed => self.outputs.counters.renewals.inc(),
                 Effect::AddressConflict(addr) => {
                     self.warn("address conflict", Instant::now(), || {
                         format!(
-                            "another node seems to use the address {addr} too: other members see one node that keeps \
+                            "another node seems to use the address {addr} too, or this node's backend key: other members see one node that keeps \
                              restarting. Give each node its own address (node.bind, node.advertise), or stop one of them"
                         )
                     });
@@ -437,15 +413,12 @@ impl Loop {
             return;
         }
         let key_byte = envelope.get(1).copied().unwrap_or_default();
-        match self.opener.open(envelope) {
-            Ok(opened) => {
-                // Record the sender's keys only if the core accepts the message, and before the reply is sent, so that
-                // the reply is encrypted with a key that the sender has.
-                if self.handle(Input::Message { from, bytes: opened.message }) && self.peers.note(&opened) {
-                    self.publish_keys();
-                }
-                self.run_effects();
-                self.peers.forget_joining();
+        match self.cipher.open(envelope) {
+            Ok(Opened { sender, message }) => self.decide(Input::Message { from, sender, bytes: message }),
+            Err(OpenError::NotForThisNode) => counters.dropped_unknown_key.inc(),
+            Err(OpenError::NoClusterKey) => {
+                counters.dropped_unknown_key.inc();
+                self.decide(Input::Knock(from));
             }
             Err(OpenError::Malformed) => counters.dropped_malformed.inc(),
             Err(OpenError::Replayed) => counters.dropped_replayed.inc(),
@@ -469,53 +442,14 @@ impl Loop {
             let why = why();
             format!(
                 "dropped a datagram from {from} with another cluster key or cluster name{why}; if it is a node of this \
-                 cluster, give it the same cluster.key file and the same cluster.name"
+                 cluster, give it the same cluster.key file and the same cluster.name, or a new line from `scrimp invite`"
             )
         });
     }
 
-    fn publish_keys(&self) {
-        let own = if self.has_keys { self.keys.get().keyring.ids() } else { KeySet::default() };
-        let report = self.peers.report(own.as_slice(), &self.outputs.roster.get());
-        self.outputs.keys.send_if_modified(|last| {
-            let is_new = **last != report;
-            if is_new {
-                *last = Arc::new(report);
-            }
-            is_new
-        });
-    }
-
-    /// Replaces the keys. Messages on their way can still be opened if their key is among the new ones.
-    fn rekey(&mut self, keys: &[ClusterKey]) {
-        let last = self.keys.get();
-        let keyring = Arc::new(last.keyring.with(keys));
-        self.opener.rekey(&keyring);
-        let sealer = Arc::new(last.sealer.rekeyed(&keyring));
-        self.keys.send_replace(Keys { keyring, sealer });
-        self.publish_keys();
-        // Tell all members which keys this node accepts, before an administrator removes one elsewhere.
-        self.decide(Input::Rekeyed);
-    }
-
-    fn begin_session(&self) {
-        let keyring = self.keys.get().keyring;
-        let sealer = Arc::new(Sealer::new(&keyring));
-        self.keys.send_replace(Keys { keyring, sealer });
-    }
-
-    fn send(&mut self, to: SocketAddr, message: &[u8]) {
-        let sealer = self.keys.get().sealer;
-        // A new run of the node at that address may have other keys than the last one.
-        let is_join_request = message::decode(message).is_some_and(|(stamp, _)| stamp.to == Tag::ANY);
-        let accepted = if is_join_request { None } else { self.peers.accepted_keys(to) };
-        for key in sealer.keys_for(accepted).as_slice() {
-            self.send_sealed(to, &sealer, *key, message);
-        }
-    }
-
-    fn send_sealed(&self, to: SocketAddr, sealer: &Sealer, key: KeyId, message: &[u8]) {
-        let envelope = sealer.seal(Channel::Datagram, key, message);
+    fn send(&mut self, to: SocketAddr, seal: Seal, message: &[u8]) {
+        // A backend has no mesh key until a balancer has admitted it.
+        let Some(envelope) = self.cipher.seal(seal, message) else { return };
         let to = match to.ip() {
             IpAddr::V4(ip) if self.is_ipv6 => SocketAddr::new(ip.to_ipv6_mapped().into(), to.port()),
             _ => to,

@@ -3,8 +3,10 @@
 //!
 //! This module does no I/O.
 
+use std::fmt;
 use std::net::SocketAddr;
 
+use scrimp_model::key::derive;
 use scrimp_model::member::NodeId;
 use scrimp_model::pass::PassDigest;
 
@@ -30,6 +32,24 @@ pub(crate) enum Seat {
     Address(SocketAddr),
     /// A backend is known by its pass, because backends in two homes may have the same address.
     Pass(PassDigest),
+}
+
+/// The random secret of one run of a node. Its node id is derived from it, and only balancers see it. So a backend can
+/// prove that an id is its own.
+#[derive(Clone, Copy)]
+pub(crate) struct RunSecret(pub(crate) [u8; 16]);
+
+impl RunSecret {
+    pub(crate) fn node(&self) -> NodeId {
+        let [a, b, c, d, e, f, g, h, ..] = derive(&self.0, "node id", &[]);
+        NodeId(u64::from_be_bytes([a, b, c, d, e, f, g, h]))
+    }
+}
+
+impl fmt::Debug for RunSecret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RunSecret(MASKED)")
+    }
 }
 
 impl Identity {

@@ -3,8 +3,8 @@
 //!
 //! - `core.rs` and `core/` are the state machine that makes all decisions, including failure detection. It does no I/O.
 //! - `driver.rs` owns the sockets, passes events to the core and carries out its effects.
-//! - `seal.rs` encrypts ("seals") and decrypts ("opens") messages with a cluster key (`cluster_key.rs`), and drops
-//!   replays (`replay.rs`). `peer_keys.rs` tracks which keys each member accepts, for key rotation.
+//! - `seal.rs` encrypts ("seals") and decrypts ("opens") messages with the keys of `keyring.rs`, and drops replays
+//!   (`replay.rs`).
 //! - `message.rs`, `record.rs`, `codec.rs` and `identity.rs` are the wire format.
 //! - `listener.rs` accepts TCP connections on a balancer. `stream.rs` answers them, and sends requests (`request.rs`).
 //!   They transfer large offers and documents, and find out why a seed does not answer.
@@ -21,7 +21,6 @@
 //!  TCP ────────────────► listener ────────────► stream ──────────────► tunnel: spares
 //! ```
 
-mod cluster_key;
 mod codec;
 mod core;
 mod driver;
@@ -29,10 +28,10 @@ mod exchange;
 mod identity;
 mod invitation;
 mod inviter;
+mod keyring;
 mod listener;
 mod message;
 mod noise;
-mod peer_keys;
 mod record;
 mod redeem;
 mod replay;
@@ -55,6 +54,7 @@ pub use exchange::{Reader, exchange};
 pub use invitation::wire::{Applicant, Grant, Refusal, Welcome};
 pub use invitation::{Invitation, InvitationKind};
 pub use inviter::{Handout, Inviter};
+pub use keyring::KEYS_MAX;
 pub use redeem::{JoinFailure, redeem};
 use scrimp_model::app::Offer;
 use scrimp_model::deploy::Deploys;
@@ -68,7 +68,6 @@ use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
 use scrimp_sys::watch::Watched as _;
 use scrimp_tunnel::{SpareRequest, Tunnels};
-pub use seal::KEYS_MAX;
 #[cfg(feature = "testing")]
 pub use seal::sealing;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
@@ -83,6 +82,8 @@ pub struct Config {
     /// The cluster keys. The first one seals messages, and all of them open messages. Without a key, only loopback
     /// addresses are allowed.
     pub keys: Vec<ClusterKey>,
+    /// The credentials of an invited backend, which has no cluster keys.
+    pub invited: Option<Credentials>,
     /// This node's name.
     pub name: NodeName,
     /// This node's role.
@@ -91,6 +92,12 @@ pub struct Config {
     pub bind: SocketAddr,
     /// Whether the node chooses its advertised address, and may change it at runtime (`node.advertise = "auto"`).
     pub is_auto: bool,
+}
+
+impl Config {
+    fn has_key(&self) -> bool {
+        !self.keys.is_empty() || self.invited.is_some()
+    }
 }
 
 /// The bound sockets of a gossip that is not running yet.
@@ -147,7 +154,7 @@ enum Command {
     Documents(Topic, Arc<Documents>),
     LocalAddresses(Vec<IpAddr>),
     Advertise(SocketAddr),
-    Rekey(Vec<ClusterKey>, oneshot::Sender<()>),
+    Rekey(oneshot::Sender<()>),
     WaitForDelivery(oneshot::Sender<()>),
     Sockets(oneshot::Sender<std::io::Result<Vec<PassedSocket>>>),
     Pause(oneshot::Sender<()>, oneshot::Receiver<()>),
@@ -181,7 +188,7 @@ impl Bound {
     /// If the address cannot be bound, or if there is no key and the address is not a loopback one.
     pub fn bind(config: Config) -> anyhow::Result<Self> {
         anyhow::ensure!(
-            !config.keys.is_empty() || config.bind.ip().is_loopback(),
+            config.has_key() || config.bind.ip().is_loopback(),
             "there is no cluster key, and {} is not a loopback address: make a key with `scrimp keygen` and give it \
              to every node (cluster.key), or bind to 127.0.0.1",
             config.bind
@@ -222,18 +229,20 @@ impl Bound {
     /// thread cannot be started.
     pub fn start(self, advertise: SocketAddr, counters: Arc<GossipCounters>) -> anyhow::Result<Gossip> {
         self.check_advertise(advertise)?;
-        let id = NodeId(rand::random());
+        let secret = identity::RunSecret(rand::random());
+        let id = secret.node();
         let (commands, commands_rx) = mpsc::channel(COMMANDS_MAX);
         let (outputs, published) = driver::Outputs::new(&self.config.cluster, id, Arc::clone(&counters));
         let spare_requests = outputs.spare_requests.clone();
-        let has_keys = !self.config.keys.is_empty();
-        let credentials = Credentials::self_issued(&self.config.keys, &self.config.name, advertise);
+        let has_keys = self.config.has_key();
+        let self_issued = || Credentials::self_issued(&self.config.keys, &self.config.name, advertise);
+        let credentials = self.config.invited.clone().unwrap_or_else(self_issued);
         let (credentials, removals) = (watch::Sender::new(Arc::new(credentials)), watch::Sender::default());
         let tunnels = Arc::<Tunnels>::default();
         let inviter = Arc::new(Inviter::new(credentials.subscribe(), removals.subscribe(), published.roster.clone()));
         let driver = driver::Driver {
             bound: self,
-            id,
+            secret,
             advertise,
             commands: commands_rx,
             outputs,
@@ -272,7 +281,7 @@ impl Bound {
              (`scrimp addresses` lists this machine's)"
         );
         anyhow::ensure!(
-            !self.config.keys.is_empty() || ip.is_loopback(),
+            self.config.has_key() || ip.is_loopback(),
             "there is no cluster key, and {advertise} is not a loopback address: make a key with `scrimp keygen`"
         );
         Ok(())
@@ -316,22 +325,24 @@ impl Gossip {
         self.command(Command::Deploys(deploys)).await;
     }
 
-    /// Rotates the cluster keys, and returns when the new ones are in use. The first one encrypts messages. No message
-    /// is lost, and members that share a key with this node can still decrypt its messages.
+    /// Replaces the pass and the keys, and returns when the new ones are in use. Members that still share a key with this
+    /// node lose no message. The others leave its roster.
     ///
     /// # Errors
     /// If there are too many keys, or if this would change a node without a key to one with keys or the other way
     /// round. The old keys stay in use.
-    pub async fn rekey(&self, keys: Vec<ClusterKey>) -> anyhow::Result<()> {
+    pub async fn rekey(&self, credentials: Credentials) -> anyhow::Result<()> {
+        let keys = &credentials.cluster_keys;
         anyhow::ensure!(keys.len() <= KEYS_MAX, "{} cluster keys, but at most {KEYS_MAX} are allowed", keys.len());
-        match (self.has_keys, keys.is_empty()) {
+        match (self.has_keys, *keys == [ClusterKey::PUBLIC]) {
             (true, true) => anyhow::bail!("a node that runs with a cluster key needs a restart to run without one"),
             (false, false) => anyhow::bail!("a node that runs without a cluster key needs a restart to use one"),
             (false, true) => return Ok(()),
             (true, false) => {}
         }
+        self.credentials.send_replace(Arc::new(credentials));
         let (done, finished) = oneshot::channel();
-        self.command(Command::Rekey(keys, done)).await;
+        self.command(Command::Rekey(done)).await;
         let _ = finished.await;
         Ok(())
     }

@@ -105,6 +105,25 @@ pub(crate) enum Message<'a> {
     Time(u64),
     /// Tells a balancer the digest of the sender's newest index of documents about a topic.
     Index(Topic, DocumentDigest),
+    /// Shows a balancer the secret of the sender's run and the sender's pass.
+    Pass(&'a [u8]),
+    /// Asks an invited backend for its pass.
+    PassRequest,
+    /// Tells an invited backend that the sender, a balancer, does not accept its key.
+    Refused(Refusal),
+    /// Tells a backend the mesh key and the other balancers.
+    Mesh(&'a [u8]),
+    /// Acknowledges this version of the news about the mesh.
+    MeshAck(u32),
+}
+
+/// Why a balancer does not accept the key of a backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    /// The backend was removed with `scrimp remove`.
+    Removed,
+    /// The cluster key from which its key is derived was deleted.
+    KeyDeleted,
 }
 
 /// Encodes a header and a message.
@@ -129,14 +148,27 @@ pub(crate) fn encode(stamp: &Stamp, message: Message<'_>) -> Vec<u8> {
         Message::TimeRequest => 10,
         Message::Time(_) => 11,
         Message::Index(..) => 12,
+        Message::Pass(_) => 48,
+        Message::PassRequest => 49,
+        Message::Refused(Refusal::Removed) => 50,
+        Message::Refused(Refusal::KeyDeleted) => 51,
+        Message::Mesh(_) => 52,
+        Message::MeshAck(_) => 53,
     });
     bytes.put_u64(stamp.node.0);
     bytes.put_u32(stamp.to.0);
     put_address(&mut bytes, stamp.addr);
     bytes.put_u32(stamp.version);
     match message {
-        Message::Swim(body) | Message::Record(body) | Message::Feedback(body) => bytes.put_slice(body),
-        Message::RecordAck(number) | Message::EchoRequest(number) | Message::EchoReply(number) => bytes.put_u32(number),
+        Message::Swim(body)
+        | Message::Pass(body)
+        | Message::Mesh(body)
+        | Message::Record(body)
+        | Message::Feedback(body) => bytes.put_slice(body),
+        Message::RecordAck(number)
+        | Message::MeshAck(number)
+        | Message::EchoRequest(number)
+        | Message::EchoReply(number) => bytes.put_u32(number),
         Message::SpareRequest(waiting) => bytes.put_u16(waiting),
         Message::NewerEpoch(number) | Message::Time(number) => bytes.put_u64(number),
         Message::ObservedAddress(addr) => put_address(&mut bytes, addr),
@@ -151,7 +183,11 @@ pub(crate) fn encode(stamp: &Stamp, message: Message<'_>) -> Vec<u8> {
             bytes.put_slice(&digest);
         }
         Message::AppsRequest => {}
-        Message::RecordRequest | Message::JoinReply | Message::TimeRequest => {}
+        Message::RecordRequest
+        | Message::PassRequest
+        | Message::Refused(_)
+        | Message::JoinReply
+        | Message::TimeRequest => {}
     }
     bytes
 }
@@ -186,6 +222,12 @@ pub(crate) fn decode(mut bytes: &[u8]) -> Option<(Stamp, Message<'_>)> {
         10 if bytes.is_empty() => Message::TimeRequest,
         11 if bytes.len() == 8 => Message::Time(bytes.get_u64()),
         12 => Message::Index(Topic::from_byte(*bytes.first()?)?, bytes.get(1..)?.try_into().ok()?),
+        48 => Message::Pass(bytes),
+        49 if bytes.is_empty() => Message::PassRequest,
+        50 if bytes.is_empty() => Message::Refused(Refusal::Removed),
+        51 if bytes.is_empty() => Message::Refused(Refusal::KeyDeleted),
+        52 => Message::Mesh(bytes),
+        53 if bytes.len() == 4 => Message::MeshAck(bytes.get_u32()),
         _ => return None,
     };
     Some((stamp, message))
@@ -219,6 +261,12 @@ mod tests {
             Message::SpareRequest(12),
             Message::TimeRequest,
             Message::Time(10),
+            Message::Pass(b"jkl"),
+            Message::PassRequest,
+            Message::Refused(Refusal::Removed),
+            Message::Refused(Refusal::KeyDeleted),
+            Message::Mesh(b"mno"),
+            Message::MeshAck(12),
             Message::Index(Topic::Certificates, [11; 16]),
         ] {
             assert_eq!(decode(&encode(&stamp, message)), Some((stamp, message)));

@@ -2,19 +2,24 @@
 //! new version.
 //!
 //! The record fits into one datagram. It contains the name, the role, the state of each application and, if they fit,
-//! the applications. Otherwise it contains a digest of them, and the node sends them over TCP.
+//! the applications. Otherwise it contains a digest of them, and the node sends them over TCP. Only
+//! balancers get these, because settings can hold password hashes. Backends get an outline.
 //!
 //! This module does no I/O.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use scrimp_model::app::{App, AppState, OFFER_BYTES_MAX, Offer};
+use scrimp_model::app::{App, AppState, OFFER_BYTES_MAX, Offer, Protocol};
 use scrimp_model::deploy::Deploys;
 pub(crate) use scrimp_model::document::digest_of;
+use scrimp_model::key::KeyId;
 use scrimp_model::member::{NodeId, Role};
-use scrimp_model::name::NodeName;
+use scrimp_model::name::{AppName, NodeName, Port, Weight};
+use scrimp_model::pass::Pass;
 use serde::{Deserialize, Serialize};
+
+use crate::keyring::{KEYS_MAX, Keyring};
 
 /// The longest record that contains its applications. With the message header and the encryption overhead it remains
 /// below the limit of 1,200 bytes for a datagram.
@@ -38,12 +43,31 @@ pub(crate) struct Record {
     pub(crate) presence: Presence,
     /// The address of a balancer in the IP family that it does not advertise.
     pub(crate) other_address: Option<SocketAddr>,
+    /// Its pass and its keys, if it has the cluster key. An invited backend shows its pass only to balancers.
+    pub(crate) holder: Option<Holder>,
     /// The deploys of its program.
     pub(crate) deploys: Deploys,
     /// The state of each application, in the order of the applications.
     pub(crate) states: Vec<AppState>,
     /// The applications.
     pub(crate) apps: Apps,
+}
+
+/// What a node with the cluster key says about its keys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Holder {
+    /// The pass that it has issued to itself.
+    pub(crate) pass: Pass,
+    /// Its cluster keys, the preferred one first.
+    pub(crate) keys: Vec<KeyId>,
+}
+
+impl Holder {
+    /// Describes the node with this keyring. Returns `None` for an invited backend.
+    pub(crate) fn of(keyring: &Keyring) -> Option<Self> {
+        let pass = Pass::clone(&keyring.credentials.pass);
+        (!keyring.is_invited()).then(|| Self { pass, keys: keyring.ids().collect() })
+    }
 }
 
 /// Whether a node stays in the cluster. Gossip encodes the position in this list.
@@ -61,6 +85,8 @@ pub(crate) enum Presence {
 pub(crate) enum Apps {
     Inline(Vec<App>),
     Digest(AppsDigest),
+    /// The name, the protocol, the port, the listen port and the weight of as many applications as fit.
+    Outline(Vec<(AppName, Protocol, Port, Port, Weight)>),
 }
 
 impl Record {
@@ -76,11 +102,41 @@ impl Record {
         }
     }
 
+    /// Encodes the record for a backend: without the domains and settings of its applications.
+    pub(crate) fn encode_outline(&self) -> Vec<u8> {
+        let apps = if let Apps::Inline(apps) = &self.apps { apps.as_slice() } else { &[] };
+        let empty = Self { apps: Apps::Outline(Vec::new()), states: Vec::new(), ..self.clone() };
+        // Each of the two lengths may take one more byte.
+        let mut bytes = postcard_bytes(&empty).len() + 2;
+        let all = apps.iter().map(|app| (app.name.clone(), app.protocol, app.port, app.listen, app.weight));
+        let fitting = all.zip(self.states.iter().copied()).take_while(|entry| {
+            bytes += postcard_bytes(entry).len();
+            bytes <= RECORD_BYTES_MAX
+        });
+        let (outline, states) = fitting.unzip();
+        postcard_bytes(&Self { apps: Apps::Outline(outline), states, ..empty })
+    }
+
+    /// Returns the applications that the record contains or outlines.
+    pub(crate) fn contained_apps(&self) -> Option<Vec<App>> {
+        let outlined =
+            |(name, protocol, port, listen, weight)| App { weight, ..App::new(name, protocol, port, listen) };
+        match &self.apps {
+            Apps::Inline(apps) => Some(apps.clone()),
+            Apps::Outline(apps) => Some(apps.iter().cloned().map(outlined).collect()),
+            Apps::Digest(_) => None,
+        }
+    }
+
     /// Decodes a received record. Returns `None` if it is malformed or breaks a limit.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (mut record, rest): (Self, _) = postcard::take_from_bytes(bytes).ok()?;
         if !rest.is_empty()
             || !record.other_address.is_none_or(crate::codec::can_be_node)
+            || record
+                .holder
+                .as_ref()
+                .is_some_and(|holder| holder.keys.len() > KEYS_MAX || holder.pass.domains.is_some())
             || !record.deploys.is_within_limits()
         {
             return None;
@@ -137,11 +193,10 @@ pub(super) fn postcard_bytes(value: &impl Serialize) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use scrimp_model::app::Protocol;
     use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, DeployOutcome, Takeover};
-    use scrimp_model::name::Port;
 
     use super::*;
+    use crate::keyring::samples;
 
     pub(crate) fn app(name: &str, domains: usize) -> App {
         let mut app = App {
@@ -160,6 +215,7 @@ mod tests {
             role: Role::Backend,
             presence: Presence::Staying,
             other_address: None,
+            holder: None,
             deploys: Deploys::default(),
             states: vec![AppState::Ready; apps.len()],
             apps: Apps::Inline(apps),
@@ -208,11 +264,14 @@ mod tests {
         let name = |at: usize| format!("a{at:062}");
         let mut record = record((0..256).map(|at| app(&name(at), 0)).collect());
         record.name = name(0).parse().unwrap();
+        let credentials = samples::holder(&name(0), &samples::keys(&[1, 2, 3, 4]));
+        record.holder = Holder::of(&Keyring::new("a".parse().unwrap(), credentials));
         let (port, apps) = (Port::new(u16::MAX).unwrap(), vec![name(0).parse().unwrap(); DEPLOY_APPS_MAX]);
         record.deploys.watched = vec![Takeover { old: port, new: port }; DEPLOY_APPS_MAX];
         record.deploys.last = Some(Deploy { number: u32::MAX, apps, outcome: DeployOutcome::Failed });
         assert!(record.encode().len() <= RECORD_BYTES_MAX, "{} bytes", record.encode().len());
         assert_eq!(Record::decode(&record.encode()).unwrap().deploys, record.deploys);
+        assert!(record.encode_outline().len() <= RECORD_BYTES_MAX);
         record.deploys.watched.push(Takeover { old: port, new: port });
         assert_eq!(Record::decode(&record.encode()), None);
     }

@@ -7,10 +7,14 @@
 //! - `site`: NAT routers, firewalls and IP families
 //! - `store`: the seed store
 //! - `node`: a host and its node
+//! - `envelope`: its keys
 //! - `baseline`: plain foca with its preset for local networks, for comparison
 //! - [`scenario`]: the cases of the benchmark `gossip`
 
 mod baseline;
+mod envelope;
+#[cfg(test)]
+mod key_tests;
 #[cfg(test)]
 mod nat_tests;
 mod network;
@@ -32,23 +36,21 @@ use rand::{RngExt as _, SeedableRng as _};
 use scrimp_model::app::Offer;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::member::{MemberState, NodeId, Role};
-use scrimp_model::pass::PassDigest;
 use scrimp_model::pool::Pools;
 
 use self::baseline::Plain;
+use self::envelope::Envelope;
 use self::network::Network;
-use self::node::{
-    Action, Counters, CpuTimer, Envelope, Host, Inbox, NodeCore, ONE_KEY_BYTES, Pace, PeerView, is_echo, message,
-};
+use self::node::{Action, Counters, CpuTimer, Host, Inbox, NodeCore, Pace, PeerView, is_echo};
 use self::queue::{Completion, Event, Queue};
 use self::site::Sites;
 use self::store::{Health, Store};
 use super::core::{Core, Effect, Extension, Input, Settings};
 use super::driver::DATAGRAMS_PER_ITERATION;
-use super::identity::Identity;
-use super::seal::{self, Keyring};
+use super::identity::{Identity, RunSecret};
+use super::keyring::{Keyring, Seal, samples};
+use super::seal::{self, OpenError, Opened};
 use super::stream::CONNECT_TIMEOUT;
-use scrimp_model::key::ClusterKey;
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -130,6 +132,10 @@ struct Simulation {
     events: u64,
     /// Whether messages are encrypted.
     seals: bool,
+    /// Whether new backends are invited. Otherwise they have the cluster key.
+    invites: bool,
+    /// The host and the run of each node that was started.
+    ids: HashMap<NodeId, (u32, u32)>,
     /// Whether CPU time is measured.
     measures_work: bool,
     /// Whether balancers build pools from their rosters.
@@ -152,30 +158,9 @@ fn host_of(addr: SocketAddr) -> u32 {
     }
 }
 
-/// Scrambles host and run into a node id that looks random, as real ones are. The multiplication by an odd number can
-/// be reversed, so the id still identifies the host and the run.
-const SCRAMBLE: u64 = 0x9e37_79b9_7f4a_7c15;
-const UNSCRAMBLE: u64 = inverse(SCRAMBLE);
-
-/// Returns the inverse of an odd number modulo 2^64.
-const fn inverse(odd: u64) -> u64 {
-    // Newton's method: each step doubles the number of correct bits. An odd number is its own inverse modulo 8.
-    let (mut found, mut step) = (odd, 0);
-    while step < 5 {
-        found = found.wrapping_mul(2_u64.wrapping_sub(odd.wrapping_mul(found)));
-        step += 1;
-    }
-    found
-}
-
-fn node_id(host: u32, run: u32) -> NodeId {
-    // Messages are addressed by the lower half of the id. After the rotation that half depends on both host and run.
-    NodeId((u64::from(run) << 32 | u64::from(host)).wrapping_mul(SCRAMBLE).rotate_left(32))
-}
-
-fn host_and_run(node: NodeId) -> (u32, u32) {
-    let number = node.0.rotate_right(32).wrapping_mul(UNSCRAMBLE);
-    (number as u32, (number >> 32) as u32)
+/// Returns the secret of a run, from which its node id follows.
+fn secret_of(run: u32) -> RunSecret {
+    RunSecret(u128::from(run).to_be_bytes())
 }
 
 impl Simulation {
@@ -208,6 +193,8 @@ impl Simulation {
             largest_datagram: 0,
             events: 0,
             seals: false,
+            invites: mode == Mode::Scrimp,
+            ids: HashMap::new(),
             measures_work: false,
             keeps_pools: false,
             actions: Vec::new(),
@@ -225,19 +212,25 @@ impl Simulation {
         let machine = start.twin_of.unwrap_or(host);
         let addr = self.sites.advertised(machine);
         let has_pass = start.role == Role::Backend && self.mode == Mode::Scrimp;
-        let pass = has_pass.then(|| PassDigest(u128::from(machine).to_be_bytes()));
-        let identity = Identity { pass, ..Identity::new(addr, epoch, node_id(host, run)) };
+        let name = format!("n{machine}");
+        let is_invited = has_pass && self.invites;
+        let credentials =
+            if is_invited { samples::invited(&name, 1) } else { samples::holder(&name, &samples::keys(&[1])) };
+        let keyring = Arc::new(Keyring::new("test".parse().expect("a valid name"), credentials));
+        let secret = secret_of(run);
+        let identity = Identity { pass: has_pass.then_some(keyring.pass), ..Identity::new(addr, epoch, secret.node()) };
+        self.ids.insert(identity.node, (host, run));
         let random_seed = self.rng.random();
         let settings = Settings {
             cluster: "test".parse().expect("a valid name"),
             identity,
             is_auto: true,
-            name: format!("n{host}").parse().expect("a valid name"),
+            secret,
             role: start.role,
         };
         let core = match self.mode {
             Mode::Scrimp => {
-                let core = Core::new(settings, self.now, wall, random_seed);
+                let core = Core::new(settings, Arc::clone(&keyring), self.now, wall, random_seed);
                 NodeCore::Scrimp(Box::new(core.without(self.without)))
             }
             Mode::PlainFoca => NodeCore::PlainFoca(Box::new(Plain::new(identity, self.cluster_size, random_seed))),
@@ -259,7 +252,7 @@ impl Simulation {
             delayed: Vec::new(),
             wake_at: None,
             has_turn_planned: false,
-            envelope: self.seals.then(|| Envelope::new(keyring(&[1]))),
+            envelope: Envelope::new(keyring, self.seals),
             identity,
             counters: Counters::default(),
             view: Vec::new(),
@@ -353,12 +346,9 @@ impl Simulation {
         }
     }
 
-    /// Changes the cluster keys of a host, if messages are encrypted.
+    /// Gives a host these cluster keys. Messages must be encrypted.
     fn change_keys(&mut self, host: u32, keys: &[u8]) {
-        if let Some(envelope) = self.host_mut(host).and_then(|node| node.envelope.as_mut()) {
-            envelope.change(&cluster_keys(keys));
-            self.input(host, Input::Rekeyed);
-        }
+        self.input(host, Input::Credentials(samples::holder(&format!("n{host}"), &samples::keys(keys))));
     }
 
     fn host(&self, host: u32) -> Option<&Host> {
@@ -476,24 +466,16 @@ impl Simulation {
         let Some(node) = self.host_mut(host) else { return };
         let timer = CpuTimer::start(measures_work);
         node.counters.datagrams_in += 1;
-        let outcome = match &mut node.envelope {
-            None => Some(node.core.handle(now, message(from, &bytes))),
-            Some(envelope) => envelope.open(&mut bytes).map(|opened| {
-                let outcome = node.core.handle(now, message(from, opened.message));
-                outcome.inspect(|()| {
-                    envelope.peers.note(&opened);
-                })
-            }),
+        let outcome = match node.envelope.open(&mut bytes) {
+            Ok(Opened { sender, message }) => node.core.handle(now, Input::Message { from, sender, bytes: message }),
+            Err(error) => {
+                node.counters.refused += 1;
+                if error == OpenError::NoClusterKey { node.core.handle(now, Input::Knock(from)) } else { Ok(()) }
+            }
         };
-        match outcome {
-            Some(outcome) => node.counters.count_outcome(outcome),
-            None => node.counters.refused += 1,
-        }
+        node.counters.count_outcome(outcome);
         node.counters.work += timer.elapsed();
         self.act(host);
-        if let Some(envelope) = self.host_mut(host).and_then(|node| node.envelope.as_mut()) {
-            envelope.peers.forget_joining();
-        }
     }
 
     fn wake(&mut self, host: u32, due: Instant) {
@@ -589,7 +571,8 @@ impl Simulation {
     fn perform(&mut self, host: u32, run: u32, action: Action) {
         let Some(node) = self.hosts[host as usize].as_deref_mut() else { return };
         match action {
-            Action::Core(Effect::Send { to, message }) => self.send(host, to, message),
+            Action::Core(Effect::Send { to, seal, message }) => self.send(host, to, seal, message),
+            Action::Core(Effect::Keys(keyring)) => node.envelope.rekey(keyring),
             Action::Core(Effect::SendApps { to, apps }) => self.send_apps(host, to, apps),
             Action::Core(Effect::DiagnoseSeed(addr)) => {
                 let completion = Completion::Contacted { addr, outcome: "asked".to_owned() };
@@ -597,11 +580,10 @@ impl Simulation {
             }
             Action::Core(Effect::Roster(roster)) => {
                 node.update_pools(self.now, &roster);
-                node.envelope.iter_mut().for_each(|envelope| envelope.keep_members(&roster));
                 node.roster = Some(roster);
                 self.update_views(host);
             }
-            Action::Core(Effect::Indexes(_) | Effect::DialSpares(_)) => {}
+            Action::Core(Effect::Indexes(_) | Effect::KeyReport(_) | Effect::DialSpares(_)) => {}
             Action::Core(Effect::Join(join)) => {
                 let has_become_alone = join.alone && node.join.as_ref().is_some_and(|last| !last.alone);
                 node.join = Some(join);
@@ -613,9 +595,7 @@ impl Simulation {
             Action::Core(Effect::RecordDelivered) => node.times_heard += 1,
             // `act` counts identity changes, because plain foca does not report them.
             Action::Core(Effect::Renewed) => {}
-            Action::Core(Effect::NewSession) => {
-                node.envelope.iter_mut().for_each(Envelope::begin_session);
-            }
+            Action::Core(Effect::NewSession) => node.envelope.begin_sessions(),
             Action::Core(Effect::AddressConflict(_)) => node.counters.times_contested += 1,
             Action::Core(Effect::Left) => {
                 node.has_left = true;
@@ -628,24 +608,17 @@ impl Simulation {
         }
     }
 
-    fn send(&mut self, from: u32, to: SocketAddr, message: Vec<u8>) {
+    fn send(&mut self, from: u32, to: SocketAddr, seal: Seal, message: Vec<u8>) {
         self.largest_datagram = self.largest_datagram.max(message.len() + seal::OVERHEAD_BYTES);
         let measures_work = self.measures_work;
         let Some(node) = self.host_mut(from) else { return };
         let is_echo = is_echo(&message) && matches!(node.core, NodeCore::Scrimp(_));
         let timer = CpuTimer::start(measures_work);
-        let (added, sealed) = match &node.envelope {
-            Some(envelope) => (0, envelope.seal(to, &message)),
-            None => (ONE_KEY_BYTES, vec![message]),
-        };
+        let length = message.len() + seal::overhead_bytes(seal);
+        let Some(bytes) = node.envelope.seal(seal, message) else { return };
         node.counters.work += timer.elapsed();
-        for bytes in sealed {
-            let length = (bytes.len() + added) as u64;
-            if let Some(node) = self.host_mut(from) {
-                node.counters.count_out(length, is_echo);
-            }
-            self.carry(from, to, bytes);
-        }
+        node.counters.count_out(length as u64, is_echo);
+        self.carry(from, to, bytes);
     }
 
     fn carry(&mut self, sender: u32, addr: SocketAddr, bytes: Vec<u8>) {
@@ -742,7 +715,7 @@ impl Simulation {
         next.resize(self.hosts.len(), PeerView::default());
         let mut ghosts = 0;
         for member in &roster.members {
-            let (host, run) = host_and_run(member.id);
+            let Some(&(host, run)) = self.ids.get(&member.id) else { continue };
             let Some(seen) = next.get_mut(host as usize).filter(|_| host != observer) else { continue };
             let is_latest = self.latest_runs.get(host as usize) == Some(&run);
             if is_latest {
@@ -766,7 +739,7 @@ impl Simulation {
 
     /// Updates how a host with plain foca sees one other host.
     fn update_plain_view(&mut self, observer: u32, node: NodeId, state: MemberState) {
-        let (host, run) = host_and_run(node);
+        let Some(&(host, run)) = self.ids.get(&node) else { return };
         if host == observer || self.latest_runs.get(host as usize) != Some(&run) {
             return;
         }
@@ -850,12 +823,4 @@ impl Simulation {
                 .filter(|(_, node)| node.role == Role::Balancer)
                 .all(|(balancer, _)| backends.iter().all(|backend| self.seen(balancer, *backend).offer > 0))
     }
-}
-
-fn keyring(keys: &[u8]) -> Keyring {
-    Keyring::new("test".parse().expect("a valid name"), &cluster_keys(keys))
-}
-
-fn cluster_keys(keys: &[u8]) -> Vec<ClusterKey> {
-    keys.iter().map(|byte| ClusterKey([*byte; 32])).collect()
 }

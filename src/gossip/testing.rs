@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::pin::pin;
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -11,19 +12,20 @@ use foca::{Codec as _, Header, Member, State};
 use scrimp_model::app::{App, AppState, Offer, Protocol};
 use scrimp_model::member::{NodeId, Role, Roster};
 use scrimp_model::name::Port;
-use scrimp_model::pass::PassDigest;
+use scrimp_model::pass::{Credentials, Pass, Removals};
 use scrimp_report::{OfferFeedback, OfferProblem};
 
 use super::codec::Codec;
 use super::core::{Core, DATAGRAM_BYTES_MAX, Effect, Input, MEMBERS_MAX, Settings};
-use super::identity::Identity;
+use super::identity::{Identity, RunSecret};
 use super::invitation::Invitation;
 use super::invitation::issuer::{Facts, Issuer};
 use super::invitation::wire::{self, Applicant};
-use super::message::{self, Hop, Message, Stamp, Tag};
-use super::record::{Apps, Presence, Record, decode_apps, digest_of, encode_apps};
+use super::keyring::{Keyring, MeshKey, Seal, Sender, samples};
+use super::message::{self, Hop, Message, Refusal, Stamp, Tag};
+use super::record::{Apps, Holder, Presence, Record, decode_apps, digest_of, encode_apps, postcard_bytes};
 use super::request::Request;
-use super::seal::{Channel, Keyring, OVERHEAD_BYTES, Opener, Sealer};
+use super::seal::{Cipher, OVERHEAD_BYTES};
 use super::stream::{RESPONSE_BYTES_MAX, read_frame};
 use scrimp_model::key::ClusterKey;
 
@@ -52,6 +54,9 @@ pub fn decode(bytes: &[u8]) {
     }
     assert!(decode_apps(bytes, &[0; 16]).is_err(), "applications with another digest were accepted");
     decode_frame(bytes);
+    if let Some(pass) = Pass::decode(bytes) {
+        assert_eq!(pass.encode(), bytes, "a pass has two encodings");
+    }
 }
 
 fn decode_packet(mut packet: &[u8]) {
@@ -92,9 +97,12 @@ fn decode_frame(mut bytes: &[u8]) {
     }
 }
 
-fn keyring(keys: &[u8]) -> Keyring {
-    let keys: Vec<ClusterKey> = keys.iter().map(|key| ClusterKey([*key; 32])).collect();
-    Keyring::new("fuzz".parse().expect("a valid name"), &keys)
+fn keyring(credentials: Arc<Credentials>) -> Arc<Keyring> {
+    Arc::new(Keyring::new("fuzz".parse().expect("a valid name"), credentials))
+}
+
+fn holder(keys: &[u8]) -> Arc<Keyring> {
+    keyring(samples::holder("node-0", &samples::keys(keys)))
 }
 
 // ---- invitations
@@ -113,7 +121,7 @@ pub fn invite(bytes: &[u8]) {
     }
     let _ = super::invitation::decode::<wire::Claim>(bytes);
     let roster = Roster { cluster: "fuzz".parse().expect("a valid name"), me: NodeId(1), members: Vec::new() };
-    let (now, wall, removals) = (Instant::now(), SystemTime::UNIX_EPOCH, scrimp_model::pass::Removals::default());
+    let (now, wall, removals) = (Instant::now(), SystemTime::UNIX_EPOCH, Removals::default());
     let facts =
         Facts { now, wall, roster: &roster, removals: Some(&removals), addresses: &[], seeds: &[], settings: &[] };
     // Each run has its own secrets, because the fuzzer remembers the values that are compared. With a secret that stays, it
@@ -154,11 +162,12 @@ fn change(message: &[u8], bytes: &[u8]) -> Vec<u8> {
 
 // ---- envelopes
 
-/// Two nodes that seal envelopes, one of them with foreign keys, and a node that opens them and changes its keys.
+/// Three nodes that seal envelopes, one of them invited and one with foreign keys, and a node that opens them and changes its keys.
 pub struct Envelopes {
-    ours: Sealer,
-    stranger: Sealer,
-    opener: Opener,
+    ours: Cipher,
+    invited: Cipher,
+    stranger: Cipher,
+    opener: Cipher,
     keys: &'static [u8],
     opened: VecDeque<Vec<u8>>,
 }
@@ -172,9 +181,10 @@ impl Default for Envelopes {
     fn default() -> Self {
         let keys = RINGS[0];
         Self {
-            ours: Sealer::new(&keyring(&[1, 2])),
-            stranger: Sealer::new(&keyring(&[3])),
-            opener: Opener::new(Channel::Datagram, &keyring(keys)),
+            ours: Cipher::new(holder(&[1, 2])),
+            invited: Cipher::new(keyring(samples::invited("web", 1))),
+            stranger: Cipher::new(holder(&[3])),
+            opener: Cipher::new(holder(keys)),
             keys,
             opened: VecDeque::new(),
         }
@@ -193,16 +203,19 @@ impl Envelopes {
         let flags = script.byte();
         if flags & 1 == 1 {
             self.keys = RINGS[usize::from(script.byte()) % RINGS.len()];
-            self.opener.rekey(&keyring(self.keys));
+            self.opener.rekey(holder(self.keys));
         }
         let is_ours = flags & 2 == 0;
         let key = if !is_ours { 3 } else { 1 + (flags >> 2 & 1) };
-        let channel = if flags & 8 == 0 { Channel::Datagram } else { Channel::Stream };
         let changes: Vec<(usize, u8)> = (0..flags >> 5).map(|_| (usize::from(script.short()), script.byte())).collect();
         let cut = if flags & 16 == 0 { usize::MAX } else { usize::from(script.short()) };
 
-        let sealer = if is_ours { &self.ours } else { &self.stranger };
-        let mut envelope = sealer.seal(channel, ClusterKey([key; 32]).id(), script.0);
+        let (sealer, seal) = match key {
+            1 if flags & 8 != 0 => (&mut self.invited, Seal::ToBalancer),
+            1 | 2 => (&mut self.ours, Seal::Cluster(ClusterKey([key; 32]).id())),
+            _ => (&mut self.stranger, Seal::Cluster(ClusterKey([key; 32]).id())),
+        };
+        let mut envelope = sealer.seal(seal, script.0).expect("the node has the key");
         assert!(envelope.len() <= script.0.len() + OVERHEAD_BYTES);
         // Never compare the damaged envelope with the original: the fuzzer observes comparisons and would learn to
         // forge.
@@ -214,7 +227,7 @@ impl Envelopes {
         }
         let is_whole = damage.iter().all(|bits| *bits == 0) && cut >= envelope.len();
         envelope.truncate(cut);
-        let is_right = is_whole && channel == Channel::Datagram && self.keys.contains(&key);
+        let is_right = is_whole && self.keys.contains(&key);
         match self.opener.open(&mut envelope.clone()) {
             Ok(opened) => assert!(is_right && *opened.message == *script.0, "an invalid envelope was opened"),
             Err(refusal) => assert!(!is_right, "{refusal:?}"),
@@ -267,6 +280,12 @@ impl Script<'_> {
     }
 }
 
+/// The ids and passes of the nodes that send most messages. The secret of each repeats its number.
+static FEW: LazyLock<Vec<(NodeId, Arc<Pass>)>> = LazyLock::new(|| {
+    let pass = |number| Arc::clone(&samples::invited(node_name(number).as_str(), 1).pass);
+    (0..8).map(|number| (RunSecret([number; 16]).node(), pass(number))).collect()
+});
+
 /// The maximum number of steps in a run.
 const STEPS_MAX: usize = 256;
 
@@ -277,6 +296,7 @@ pub struct Live {
     me: Identity,
     others: usize,
     has_left: bool,
+    keyring: Arc<Keyring>,
 }
 
 /// Runs a node with the instructions in `bytes`: it receives valid and invalid messages, time passes, and its own
@@ -303,19 +323,20 @@ pub fn live(bytes: &[u8]) {
 impl Live {
     fn new(kind: u8) -> Self {
         let now = Instant::now();
-        let pass = (!kind.is_multiple_of(2)).then_some(PassDigest([7; 16]));
+        let keyring = if kind % 4 == 3 { keyring(samples::invited("node-0", 1)) } else { holder(&[1]) };
+        let pass = (!kind.is_multiple_of(2)).then_some(keyring.pass);
         let me = Identity { pass, ..Identity::new(address(0), 1000, NodeId(7)) };
         let role = if kind.is_multiple_of(2) { Role::Balancer } else { Role::Backend };
         let settings = Settings {
             cluster: "fuzz".parse().expect("a valid name"),
             identity: me,
             is_auto: kind < 128,
-            name: node_name(0),
+            secret: RunSecret([0; 16]),
             role,
         };
         let wall = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
-        let mut live =
-            Self { core: Core::new(settings, now, wall, u64::from(kind)), now, me, others: 0, has_left: false };
+        let core = Core::new(settings, Arc::clone(&keyring), now, wall, u64::from(kind));
+        let mut live = Self { core, now, me, others: 0, has_left: false, keyring };
         live.act(64);
         live
     }
@@ -363,6 +384,12 @@ impl Live {
             14 => Input::Contacted { addr: address(script.byte()), outcome: "fuzzed".to_owned() },
             _ => match script.byte() % 32 {
                 0 => Input::Leave,
+                1 => Input::Removals(Arc::new(Removals([(node_name(script.byte()), 1)].into()))),
+                2 => Input::Knock(address(script.byte())),
+                3 if !self.keyring.is_invited() => Input::Credentials(samples::holder(
+                    "node-0",
+                    &samples::keys(RINGS[usize::from(script.byte()) % RINGS.len()]),
+                )),
                 _ => Input::LocalAddresses((0..script.byte() % 4).map(|_| address(script.byte() % 8).ip()).collect()),
             },
         };
@@ -372,8 +399,22 @@ impl Live {
 
     fn receive(&mut self, bytes: &[u8]) {
         let from = address(bytes.last().copied().unwrap_or_default());
-        let _ = self.core.handle(self.now, Input::Message { from, bytes });
+        let _ = self.core.handle(self.now, Input::Message { from, sender: self.sender(bytes), bytes });
         self.act(64 + 8 * self.others);
+    }
+
+    /// Returns a key that the node can open. Every second one of the few nodes is an invited backend.
+    fn sender(&self, bytes: &[u8]) -> Sender {
+        let inner = message::split_hop(bytes).map_or(bytes, |(_, inner)| inner);
+        let node = message::decode(inner).map(|(stamp, _)| stamp.node);
+        let invited = FEW.iter().skip(1).step_by(2).find(|(id, _)| Some(*id) == node);
+        let is_balancer = self.me.pass.is_none();
+        match (invited, self.keyring.ids().next()) {
+            (Some((_, pass)), Some(key)) if is_balancer => Sender::Invited(pass.digest(), key),
+            (Some(_), _) => Sender::Mesh,
+            (None, Some(key)) => Sender::Holder(key),
+            (None, None) => Sender::Balancer,
+        }
     }
 
     /// Advances the clock by `after`, or to the node's next deadline if that is later, and wakes the node.
@@ -448,12 +489,27 @@ impl Live {
                     role: if script.byte().is_multiple_of(2) { Role::Backend } else { Role::Balancer },
                     presence: if script.byte() == 1 { Presence::Leaving } else { Presence::Staying },
                     other_address: number.is_multiple_of(3).then(|| address(253)),
+                    holder: Holder::of(&self.keyring),
                     deploys: Default::default(),
                     states,
                     apps,
                 };
-                return message::encode(&stamp, Message::Record(&record.encode()));
+                let bytes = if number % 8 == 5 { record.encode_outline() } else { record.encode() };
+                return message::encode(&stamp, Message::Record(&bytes));
             }
+            10 if number % 8 == 2 => {
+                let at = FEW.iter().position(|(node, _)| *node == from.node).unwrap_or_default();
+                let proof = [&[at as u8; 16][..], &FEW[at].1.encode(), &script.bytes()].concat();
+                return message::encode(&stamp, Message::Pass(&proof));
+            }
+            10 if number % 8 == 4 => {
+                let key = MeshKey([script.byte(); 32]);
+                let news =
+                    postcard_bytes(&(script.byte(), key, script.number(), vec![(self.node(script.byte()), from.addr)]));
+                return message::encode(&stamp, Message::Mesh(&[news, script.bytes()].concat()));
+            }
+            10 if number % 8 == 6 => [Message::PassRequest, Message::Refused(Refusal::Removed), Message::MeshAck(1)]
+                [usize::from(script.byte() % 3)],
             10 if number % 2 == 1 => Message::AppsRequest,
             10 => Message::RecordRequest,
             11 => Message::RecordAck(number as u32),
@@ -516,7 +572,7 @@ impl Live {
             return Identity::new(address, script.number(), NodeId(1000 + u64::from(many)));
         }
         let address = if script.byte() == 1 { address(script.byte()) } else { address(node % 8 + 1) };
-        let pass = (node % 2 == 1).then_some(PassDigest([node % 8; 16]));
+        let pass = (node % 2 == 1).then(|| FEW[usize::from(node % 8)].1.digest());
         Identity { pass, ..Identity::new(address, script.number(), self.node(node)) }
     }
 
@@ -524,7 +580,7 @@ impl Live {
         match number {
             254 => self.me.node,
             253 => NodeId(0),
-            few => NodeId(100 + u64::from(few % 8)),
+            few => FEW[usize::from(few % 8)].0,
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
+use serde::{Deserialize, Serialize};
 
 /// The cluster key: 32 secret bytes. Only balancers need it.
 #[derive(Clone, PartialEq, Eq)]
@@ -27,7 +28,7 @@ impl fmt::Debug for ClusterKey {
 }
 
 /// A short name of a cluster key for places where the key itself must not appear.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct KeyId(pub [u8; 4]);
 
 impl fmt::Display for KeyId {

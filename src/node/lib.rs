@@ -156,9 +156,7 @@ impl Node {
             }
             None => None,
         };
-        let credentials = config.credentials(advertise);
         let gossip = Arc::new(bound.start(advertise, counters)?);
-        gossip.credentials.send_replace(Arc::new(credentials));
         gossip.removals.send_replace(Arc::new(balancer::removals::saved(&config.state).unwrap_or_default()));
         let balancers = Balancers::default();
         if let Some((_, node)) = &old {

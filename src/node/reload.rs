@@ -8,6 +8,7 @@ use scrimp_config::{AppConfig, Config, check_reload, restart_needed};
 use scrimp_model::key::ClusterKey;
 use scrimp_model::key::KeyId;
 use scrimp_model::member::{Member, Role};
+use scrimp_model::pass::Credentials;
 use scrimp_report::ConfigReport;
 use scrimp_sys::watch::Watched as _;
 use tracing::{info, warn};
@@ -68,15 +69,18 @@ impl Node {
         if *keys == self.config.cluster.keys && new.cluster.invited == self.config.cluster.invited {
             return Ok(String::new());
         }
-        self.gossip.rekey(keys.clone()).await.map_err(|error| format!("cluster.key: {error}"))?;
+        let ids: Vec<KeyId> = keys.iter().map(ClusterKey::id).collect();
+        // Afterwards these members are no longer in the roster.
+        let lost = self.lost_without(&ids);
+        // A new name in the configuration needs a restart.
+        let self_issued = || Credentials::self_issued(keys, &self.config.node.name, self.first_address);
+        let credentials = new.cluster.invited.clone().unwrap_or_else(self_issued);
+        self.gossip.rekey(credentials).await.map_err(|error| format!("cluster.key: {error}"))?;
         self.config.cluster.keys.clone_from(keys);
         self.config.cluster.invited.clone_from(&new.cluster.invited);
-        self.credentials.send_replace(Arc::new(self.config.credentials(self.first_address)));
         if new.cluster.invited.is_some() {
             return Ok("; the new backend key is in use".to_owned());
         }
-        let ids: Vec<KeyId> = keys.iter().map(ClusterKey::id).collect();
-        let lost = self.lost_without(&ids);
         if !lost.is_empty() {
             warn!("these members have none of this node's cluster keys now: {}", lost.join(", "));
         }

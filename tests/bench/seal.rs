@@ -38,7 +38,7 @@ fn main() {
     for bytes in [100, 1100] {
         println!("messages of {bytes} bytes");
         let message = vec![7; bytes];
-        let sender = Sender::new("bench", &keys);
+        let mut sender = Sender::new("bench", &keys);
         let mut receiver = Receiver::new("bench", &keys);
         let seal: Vec<Vec<u8>> = (0..ROUNDS).map(|_| sender.seal(&message)).collect();
         measure("seal", &seal[..1], |_| drop(black_box(sender.seal(&message))));
@@ -51,7 +51,7 @@ fn main() {
             };
             recorded.iter().cloned().enumerate().map(change).collect::<Vec<_>>()
         };
-        let other_key = Sender::new("bench", &keys[1..]);
+        let mut other_key = Sender::new("bench", &keys[1..]);
         let other_key = (0..64).map(|_| other_key.seal(&message)).collect::<Vec<_>>();
         let mut one_key = Receiver::new("bench", &keys[..1]);
         let mut other_cluster = Receiver::new("other", &keys);

@@ -28,6 +28,7 @@ fn key(byte: u8) -> Vec<ClusterKey> {
 fn config(cluster: &str, name: &str, role: Role, keys: Vec<ClusterKey>) -> Config {
     Config {
         is_auto: false,
+        invited: None,
         cluster: cluster.parse().unwrap(),
         keys,
         name: name.parse().unwrap(),
@@ -40,6 +41,12 @@ fn start(name: &str, role: Role, keys: Vec<ClusterKey>) -> (Gossip, SocketAddr) 
     let bound = Bound::bind(config("test", name, role, keys)).unwrap();
     let address = bound.address();
     (bound.start(address, Arc::new(GossipCounters::default())).unwrap(), address)
+}
+
+/// Gives a node other cluster keys.
+async fn rekey(node: &Gossip, keys: Vec<ClusterKey>) -> anyhow::Result<()> {
+    let me = node.roster.clone().wait_for(|roster| roster.this_node().is_some()).await?.this_node().unwrap().clone();
+    node.rekey(scrimp_model::pass::Credentials::self_issued(&keys, &me.name.unwrap(), me.address)).await
 }
 
 fn offer(apps: usize, domains: usize) -> Offer {
@@ -264,18 +271,18 @@ async fn cluster_keys_change_without_losing_members() {
     wait_for_key(&lb, "all members use the old key", old).await;
     let both = [key(2), key(1)].concat();
     // One node has the new key before all others. It continues to use the old one with them.
-    a.rekey(both.clone()).await.unwrap();
+    rekey(&a, both.clone()).await.unwrap();
     for node in [&lb, &b] {
         let mut keys = node.keys.clone();
         let knows = |keys: &Arc<KeyReport>| keys.members.get(&a.id).is_some_and(|member| member.opens == [new, old]);
         timeout(TIMEOUT, keys.wait_for(knows)).await.map(drop).expect("the others learn that the node has the new key");
     }
     wait_for_key(&a, "the other members still use the old key", old).await;
-    lb.rekey(both.clone()).await.unwrap();
-    b.rekey(both).await.unwrap();
+    rekey(&lb, both.clone()).await.unwrap();
+    rekey(&b, both).await.unwrap();
     for node in nodes {
         wait_for_key(node, "all members use the new key", new).await;
-        node.rekey(key(2)).await.unwrap();
+        rekey(node, key(2)).await.unwrap();
         assert_eq!(node.keys.get().own, [new]);
     }
     // A large offer is fetched over TCP, now with the new key.
@@ -288,11 +295,11 @@ async fn cluster_keys_change_without_losing_members() {
         let roster = node.roster.get();
         assert!(roster.members.iter().all(|member| member.state == MemberState::Alive), "{roster:?}");
     }
-    assert!(lb.rekey(Vec::new()).await.unwrap_err().to_string().contains("needs a restart to run without one"));
+    assert!(rekey(&lb, Vec::new()).await.unwrap_err().to_string().contains("needs a restart to run without one"));
     let five: Vec<ClusterKey> = (1..=5).flat_map(key).collect();
-    assert!(lb.rekey(five).await.unwrap_err().to_string().contains("at most 4"));
+    assert!(rekey(&lb, five).await.unwrap_err().to_string().contains("at most 4"));
     let (open, _) = start("open", Role::Backend, Vec::new());
-    assert!(open.rekey(key(1)).await.unwrap_err().to_string().contains("needs a restart to use one"));
+    assert!(rekey(&open, key(1)).await.unwrap_err().to_string().contains("needs a restart to use one"));
     assert_eq!(open.keys.get().own, []);
 }
 
@@ -312,10 +319,10 @@ async fn replay_for_another_run_does_not_change_known_keys() {
     lb.seeds(vec![relay.address]).await;
     wait_for(&lb, "the backend is known", |roster| apps_of(roster, "web") == 1).await;
     // The first balancer is late with the new key: it prefers the old one as long as the receiver has it.
-    lb.rekey([key(1), key(2)].concat()).await.unwrap();
+    rekey(&lb, [key(1), key(2)].concat()).await.unwrap();
     for keys in [[key(2), key(1)].concat(), key(2)] {
         for node in [&web, &other] {
-            node.rekey(keys.clone()).await.unwrap();
+            rekey(node, keys.clone()).await.unwrap();
         }
         let ids: Vec<KeyId> = keys.iter().map(ClusterKey::id).collect();
         let knows = |report: &Arc<KeyReport>| {
@@ -389,6 +396,7 @@ fn resident_kib() -> u64 {
 fn without_key_only_loopback_addresses_are_allowed() {
     let config = |bind: &str| Config {
         is_auto: false,
+        invited: None,
         cluster: "test".parse().unwrap(),
         keys: Vec::new(),
         name: "x".parse().unwrap(),
@@ -408,6 +416,7 @@ fn error_for_taken_port_names_the_setting() {
     let holder = UdpSocket::bind("127.0.0.1:0").unwrap();
     let config = Config {
         is_auto: false,
+        invited: None,
         cluster: "test".parse().unwrap(),
         keys: key(1),
         name: "x".parse().unwrap(),

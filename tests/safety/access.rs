@@ -348,7 +348,8 @@ fn application_with_an_unknown_protection_keeps_its_path() {
     let _newer = runtime.block_on(async {
         let (cluster, name) = ("default".parse().unwrap(), "newer".parse().unwrap());
         let (keys, bind) = (vec![key], "127.0.0.1:0".parse().unwrap());
-        let config = scrimp_gossip::Config { is_auto: false, cluster, keys, name, role: Role::Backend, bind };
+        let config =
+            scrimp_gossip::Config { is_auto: false, invited: None, cluster, keys, name, role: Role::Backend, bind };
         let bound = Bound::bind(config).unwrap();
         let address = bound.address();
         let newer = bound.start(address, Arc::default()).unwrap();

@@ -10,7 +10,7 @@ use crate::{PATIENCE, short_or_full};
 /// Offset of the counter in an envelope (`src/gossip/seal.rs`).
 const COUNTER_AT: usize = 18;
 /// Offset of the ciphertext in an envelope.
-const SEALED_AT: usize = 26;
+const SEALED_AT: usize = 22;
 
 /// An eavesdropper between two nodes: forwards datagrams and records the first 200.
 pub struct Relay {
@@ -124,7 +124,7 @@ impl Flood<'_> {
                 if random.bool() {
                     random.fill(&mut bytes[2..COUNTER_AT]);
                 }
-                let counter = random.u64(1 << 32..1 << 63);
+                let counter = random.u32(1 << 24..);
                 bytes[COUNTER_AT..SEALED_AT].copy_from_slice(&counter.to_be_bytes());
                 random.fill(&mut bytes[SEALED_AT..]);
             }

@@ -48,7 +48,7 @@ impl Core {
         // With only one other member, no third node can confirm that it is alive.
         let peers = self.peers.values().filter(|_| self.foca.num_members() > 1);
         // Two backends need no route to each other, because balancers forward their gossip.
-        let peers = peers.filter(|peer| !self.is_between_backends(peer));
+        let peers = peers.filter(|peer| !self.is_between_backends(peer) && !peer.trust.is_expelled);
         askers.chain(peers.filter_map(|peer| peer.silence_problem(self.foca.identity().addr)))
     }
 }

@@ -13,7 +13,9 @@ use foca::Codec as _;
 use scrimp_sys::address::is_private;
 
 use super::route::{Arrival, Path};
+use super::trust::allow_from_backend;
 use super::{Codec, Core, Dropped, Extension, Identity, Message, NodeId, Peer, Role, Tag, message};
+use crate::keyring::Sender;
 use crate::message::Hop;
 
 /// A direct request that has no answer after this time counts as blocked. It is shorter than the 200 ms after which foca
@@ -103,7 +105,7 @@ impl Core {
             _ => None,
         };
         if let Some((balancer, addr)) = balancer.and_then(|id| Some((id, self.peers.get(&id)?.addr))) {
-            self.emit_directly(addr, balancer, message::wrap(Hop::To(node), bytes));
+            self.emit_directly(addr, balancer, &message::wrap(Hop::To(node), bytes));
         }
     }
 
@@ -121,10 +123,14 @@ impl Core {
     }
 
     /// Passes a message from one backend to another. The message proves nothing to this balancer.
-    pub(super) fn forward(&mut self, now: Instant, to: NodeId, bytes: &[u8]) -> Result<(), Dropped> {
+    pub(super) fn forward(&mut self, now: Instant, from: Sender, to: NodeId, bytes: &[u8]) -> Result<(), Dropped> {
         let (stamp, _) = message::decode(bytes).ok_or(Dropped::Invalid)?;
         if self.settings.role != Role::Balancer || stamp.to != Tag::of(to) || stamp.node == to {
             return Err(Dropped::Invalid);
+        }
+        let is_its_own = |peer: &Peer| peer.trust.sender == Some(from) && from != Sender::Mesh;
+        if !from.is_trusted() && !self.peers.get(&stamp.node).is_some_and(is_its_own) {
+            return Err(Dropped::Misaddressed);
         }
         let target = self.peers.get(&to).filter(|peer| peer.is_backend() && peer.route.source.is_some());
         // News of a member may reach a backend before the member has reached this balancer.
@@ -134,7 +140,7 @@ impl Core {
         if !sender.route.link.admit(now, share) {
             return Err(Dropped::Excess);
         }
-        self.emit_directly(addr, to, message::wrap(Hop::Through(self.settings.identity.node), bytes));
+        self.emit_directly(addr, to, &message::wrap(Hop::Through(self.settings.identity.node), bytes));
         Ok(())
     }
 
@@ -154,6 +160,7 @@ impl Core {
         if stamp.to != Tag::of(self.settings.identity.node) {
             return Err(Dropped::Misaddressed);
         }
+        allow_from_backend(message)?;
         self.arrival = Some(Arrival { node: stamp.node, path: Path::Through(balancer) });
         self.handle_message(now, from, stamp, message)
     }

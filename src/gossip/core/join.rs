@@ -134,8 +134,11 @@ impl Core {
         let mut untried = Vec::new();
         for addr in found.iter().take(SEEDS_MAX) {
             let node = self.joining.seeds.get(addr).and_then(|seed| seed.member);
-            let is_member =
-                self.foca.iter_members().map(foca::Member::id).any(|id| id.addr == *addr || Some(id.node) == node);
+            let members = self.foca.iter_members().map(foca::Member::id);
+            // Hearsay must not keep an invited backend away from a balancer.
+            let is_proved = |id: &&Identity| self.peers.get(&id.node).is_some_and(|peer| peer.trust.is_proved());
+            let mut members = members.filter(|id| !self.keyring.is_invited() || is_proved(id));
+            let is_member = members.any(|id| id.addr == *addr || Some(id.node) == node);
             if !is_member && (!self.is_alone() || !self.joining.seeds.contains_key(addr)) {
                 untried.push(*addr);
             }
@@ -384,6 +387,7 @@ impl Core {
         contacts.sort_by_key(|contact| contact.address);
         let mut problems: Vec<Problem> = self.address_problem().into_iter().chain(self.clock_problem()).collect();
         problems.extend(self.peers.values().filter_map(Peer::fetch_problem).chain(self.firewall_problems()));
+        problems.extend(self.key_problems());
         problems.sort_by_cached_key(ToString::to_string);
         let answered = self.joining.answered.iter().copied().collect();
         JoinReport { alone, contacts, answered, problems, feedback: self.feedback(), traffic: self.traffic() }

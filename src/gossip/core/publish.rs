@@ -41,6 +41,8 @@ impl Core {
             self.published.1 = Some(join);
         }
         self.publish_indexes();
+        self.publish_keys();
+        self.update_mesh(now);
     }
 
     /// Adds members that are down. Their records have version 0, so the real record of one that returns is newer.
@@ -56,6 +58,7 @@ impl Core {
                 role,
                 presence,
                 other_address: None,
+                holder: None,
                 deploys,
                 states: Vec::new(),
                 apps,
@@ -124,7 +127,7 @@ impl Core {
     /// for too long, or that was never more than a name in another node's message.
     fn update_member(&mut self, wall: SystemTime, node: NodeId, state: MemberState) -> Option<Member> {
         let needs_verification = self.settings.role == Role::Balancer && self.has(Extension::EchoRequests);
-        let peer = self.peers.get_mut(&node)?;
+        let peer = self.peers.get_mut(&node).filter(|peer| !peer.trust.is_expelled)?;
         let has_left = peer.record.as_ref().is_some_and(|record| record.presence == Presence::Leaving);
         let state = if has_left { MemberState::Left } else { state };
         if !state.is_active() && (!peer.was_in_roster || peer.record.is_none()) {
@@ -160,7 +163,7 @@ impl Core {
     fn own_member(&self) -> Member {
         let apps = match &self.record.apps {
             Apps::Inline(apps) => apps.as_slice(),
-            Apps::Digest(_) => &[],
+            Apps::Digest(_) | Apps::Outline(_) => &[],
         };
         Member {
             id: self.settings.identity.node,
@@ -172,7 +175,7 @@ impl Core {
             reach: Reach::Unknown,
             is_stopping: self.record.presence == Presence::Stopping,
             deploys: self.record.deploys.clone(),
-            pass: None,
+            pass: Some(Arc::clone(&self.keyring.credentials.pass)),
             is_behind_nat: false,
             offer: build_offer(apps, &self.record.states),
         }
@@ -206,7 +209,7 @@ impl Peer {
             reach: reach.unwrap_or_default(),
             is_stopping: self.record.as_ref().is_some_and(|record| record.presence == Presence::Stopping),
             deploys: self.record.as_ref().map(|record| record.deploys.clone()).unwrap_or_default(),
-            pass: None,
+            pass: self.trust.pass.clone(),
             is_behind_nat: self.is_behind_nat(),
             offer,
         }

@@ -6,6 +6,7 @@
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use scrimp_model::backoff::Backoff;
@@ -34,9 +35,8 @@ const PUSH_BURST: u32 = 64;
 
 impl Core {
     pub(super) fn send_record(&mut self, addr: SocketAddr, node: NodeId) {
-        let bytes = std::mem::take(&mut self.record_bytes);
+        let bytes = if self.may_see_offer(node) { self.record_bytes.clone() } else { self.outline_bytes.clone() };
         self.send(addr, node, Message::Record(&bytes));
-        self.record_bytes = bytes;
     }
 
     /// Sends this node's record to a new member, and requests the member's record if it does not arrive.
@@ -52,6 +52,7 @@ impl Core {
         if is_unknown {
             self.schedule(now, REQUEST_BACKOFF.initial, Timer::RequestRecord(id.node));
         }
+        self.offer_mesh(now, id.node);
         // A backend that was away for a long time may come back with a known record.
         self.start_echo(now, id.node);
     }
@@ -64,13 +65,15 @@ impl Core {
             peer.is_record_unreadable = record.is_none();
             self.schedule_publish(now);
         }
-        let record = record.filter(|record| record.node == stamp.node).ok_or(Dropped::Invalid)?;
+        let record = record.filter(|record| record.node == stamp.node).and_then(|record| self.verify_record(record));
+        let record = record.ok_or(Dropped::Invalid)?;
         if !self.peers.contains_key(&stamp.node) && self.peers.len() >= 2 * MEMBERS_MAX {
             return Err(Dropped::Excess);
         }
         // A machine that was restored from a memory snapshot reuses versions that the others have already seen.
+        let is_balancer = self.settings.role == Role::Balancer;
         let known = match &self.peer_entry(now, stamp.node, stamp.addr).record {
-            Some(known) if known.version == record.version && *known != record => {
+            Some(known) if is_balancer && known.version == record.version && *known != record => {
                 Some(record.version.saturating_add(1))
             }
             known => known.as_ref().map(|known| known.version),
@@ -80,16 +83,22 @@ impl Core {
             return Ok(());
         }
         let peer = self.peer_entry(now, stamp.node, stamp.addr);
-        if let Apps::Inline(apps) = &record.apps {
-            peer.apps = Some((AppsDigest::default(), apps.clone()));
+        if let Some(apps) = record.contained_apps() {
+            peer.apps = Some((AppsDigest::default(), apps));
         }
-        peer.record = Some(record);
+        if let Some(holder) = &record.holder {
+            peer.trust.pass = Some(Arc::new(holder.pass.clone()));
+        }
+        let is_first = peer.record.replace(record).is_none();
         peer.request_delay = peer.request_delay.filter(|_| peer.is_record_outdated());
         peer.refresh_offer();
         self.begin_requesting_apps(now, stamp.node);
         self.start_echo(now, stamp.node);
         self.send_feedback(stamp.node, false);
         self.send_index(stamp.node);
+        if is_first {
+            self.offer_mesh(now, stamp.node);
+        }
         self.schedule_publish(now);
         Ok(())
     }
@@ -140,7 +149,7 @@ impl Core {
     /// Sends this node's record to all members under a new version.
     pub(super) fn distribute_record(&mut self, now: Instant) {
         self.record.version += 1;
-        self.record_bytes = self.record.encode();
+        (self.record_bytes, self.outline_bytes) = (self.record.encode(), self.record.encode_outline());
         // A timer left over from the last version would count as an attempt for this one.
         self.timers.retain(|Reverse((_, _, slot))| !matches!(slot.0, Timer::PushRecord(_)));
         self.peers.values_mut().for_each(|peer| peer.push_attempts = None);
@@ -188,7 +197,7 @@ impl Core {
     /// the member ignores the record until it has a new version.
     pub(super) fn handle_record_ack(&mut self, now: Instant, node: NodeId, version: u32) {
         let own = self.record.version;
-        if version > own && version - own <= VERSION_JUMP_MAX {
+        if version > own && version - own <= VERSION_JUMP_MAX && self.is_from_holder(node) {
             self.record.version = version;
             self.distribute_record(now);
         }

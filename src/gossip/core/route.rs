@@ -15,8 +15,8 @@ use rand::RngExt as _;
 use scrimp_sys::address::is_private;
 
 use super::forward::Link;
-use super::{Core, Effect, Identity, MemberState, Message, NodeId, Peer, Role, Stamp, Tag, message};
 use crate::codec::shorten;
+use super::{Core, Identity, MemberState, Message, NodeId, Peer, Role, Stamp, Tag, message};
 use crate::identity::Seat;
 
 /// After this many unanswered probes, datagrams go to the source address too. One probe is usually on its way.
@@ -77,7 +77,7 @@ impl Route {
 impl Peer {
     /// Returns whether the node is known to be a backend.
     pub(super) fn is_backend(&self) -> bool {
-        matches!(self.route.seat, Some(Seat::Pass(_))) || (self.record.is_some() && !self.is_balancer())
+        !self.is_balancer() && (matches!(self.route.seat, Some(Seat::Pass(_))) || self.record.is_some())
     }
 
     /// Returns the source of its datagrams if that is not its advertised address.
@@ -120,13 +120,13 @@ impl Core {
     pub(super) fn send(&mut self, addr: SocketAddr, node: NodeId, message: Message<'_>) {
         let bytes = self.encode(node, message);
         self.forward_if_needed(node, message, &bytes);
-        self.emit_directly(addr, node, bytes);
+        self.emit_directly(addr, node, &bytes);
     }
 
     /// Sends a message to exactly this address.
     pub(super) fn send_at(&mut self, addr: SocketAddr, node: NodeId, message: Message<'_>) {
         let bytes = self.encode(node, message);
-        self.emit(addr, node, bytes);
+        self.emit(addr, node, &bytes);
     }
 
     pub(super) fn encode(&self, node: NodeId, message: Message<'_>) -> Vec<u8> {
@@ -137,20 +137,15 @@ impl Core {
     }
 
     /// Sends an encoded message to the addresses at which the node that advertises `addr` may be reached.
-    pub(super) fn emit_directly(&mut self, addr: SocketAddr, node: NodeId, bytes: Vec<u8>) {
+    pub(super) fn emit_directly(&mut self, addr: SocketAddr, node: NodeId, bytes: &[u8]) {
         match self.addresses(addr, node) {
             [Some(one), Some(other)] => {
-                self.emit(one, node, bytes.clone());
+                self.emit(one, node, bytes);
                 self.emit(other, node, bytes);
             }
             [Some(one), None] | [None, Some(one)] => self.emit(one, node, bytes),
             [None, None] => {}
         }
-    }
-
-    /// Sends one datagram. `node` is the node that opens it, or 0 if that is unknown.
-    fn emit(&mut self, to: SocketAddr, _node: NodeId, message: Vec<u8>) {
-        self.effects.push_back(Effect::Send { to, message });
     }
 
     /// Returns the advertised address and the source address of a node, each only if datagrams should go there.

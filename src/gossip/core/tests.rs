@@ -1,13 +1,17 @@
 //! Tests of a single core, which receives one message after another. The simulation tests several cores together.
 
+use std::sync::LazyLock;
+
 use bytes::{BufMut as _, BytesMut};
 use foca::{Header, Member, State};
 use scrimp_model::app::{APPS_MAX, AppState, DOMAINS_MAX};
 use scrimp_model::deploy::{DEPLOY_APPS_MAX, RequestCounts, TakeoverTraffic, TrafficReport};
+use scrimp_model::key::KeyId;
 use scrimp_report::OfferProblem;
 
 use super::guard::UNHEARD_MEMBERS_MAX;
 use super::*;
+use crate::keyring::samples;
 use crate::simulation::scenario::offer;
 
 const ME: NodeId = NodeId(7);
@@ -23,16 +27,22 @@ fn balancer(now: Instant) -> Core {
         cluster: "test".parse().unwrap(),
         identity: identity(7, 1),
         is_auto: true,
-        name: "lb".parse().unwrap(),
+        secret: RunSecret([7; 16]),
         role: Role::Balancer,
     };
-    Core::new(settings, now, SystemTime::UNIX_EPOCH, 1)
+    let keyring = Keyring::new(settings.cluster.clone(), samples::holder("lb", &samples::keys(&[1])));
+    Core::new(settings, Arc::new(keyring), now, SystemTime::UNIX_EPOCH, 1)
+}
+
+fn holder() -> Sender {
+    static KEY: LazyLock<KeyId> = LazyLock::new(|| samples::keys(&[1])[0].id());
+    Sender::Holder(*KEY)
 }
 
 /// Lets the core receive a message from a node that has the cluster key and knows the id of the core.
 fn receive(core: &mut Core, now: Instant, from: Identity, message: Message<'_>) -> Result<(), Dropped> {
     let stamp = Stamp { node: from.node, to: Tag::of(ME), addr: from.addr, version: 1 };
-    core.handle(now, Input::Message { from: from.addr, bytes: &message::encode(&stamp, message) })
+    core.handle(now, Input::Message { from: from.addr, sender: holder(), bytes: &message::encode(&stamp, message) })
 }
 
 /// Encodes a packet of foca that names these members.
@@ -61,6 +71,7 @@ fn record_of(id: Identity, version: u32, apps: &Offer) -> Record {
         role: Role::Backend,
         presence: Presence::Staying,
         other_address: None,
+        holder: None,
         deploys: Deploys::default(),
         states,
         apps: Apps::Inline(apps),
@@ -248,7 +259,7 @@ fn unreadable_record_is_a_problem_until_a_valid_one_arrives() {
 fn sent_messages(core: &mut Core) -> Vec<(SocketAddr, Vec<u8>)> {
     let effects = std::iter::from_fn(|| core.next_effect());
     let sent = effects.filter_map(|effect| match effect {
-        Effect::Send { to, message } => Some((to, message)),
+        Effect::Send { to, message, .. } => Some((to, message)),
         _ => None,
     });
     sent.collect()
@@ -397,7 +408,7 @@ fn seed_that_is_this_node_is_no_problem() {
     let requests = sent_messages(&mut core);
     let (_, request) = requests.iter().find(|(to, _)| *to == public).unwrap();
     assert_eq!(core.join_report().contacts.len(), 1);
-    assert!(core.handle(now, Input::Message { from: public, bytes: request }).is_err());
+    assert!(core.handle(now, Input::Message { from: public, sender: holder(), bytes: request }).is_err());
     assert_eq!(core.join_report().contacts, []);
     for seconds in 1..30 {
         core.handle(now + Duration::from_secs(seconds), Input::Wake).unwrap();

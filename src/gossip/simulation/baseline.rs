@@ -11,12 +11,14 @@ use std::time::{Duration, Instant};
 use foca::{AccumulatingRuntime, Foca, NoCustomBroadcast, OwnedNotification};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
+use scrimp_model::key::KeyId;
 use scrimp_model::member::MemberState;
 
 use super::node::Action;
 use crate::codec::Codec;
 use crate::core::{Effect, Input};
 use crate::identity::Identity;
+use crate::keyring::Seal;
 
 const ANNOUNCE_DELAY: Duration = Duration::from_secs(1);
 /// The node continues for this long after its goodbye, so that others receive it.
@@ -124,7 +126,8 @@ impl Plain {
 
     fn drain(&mut self, now: Instant) {
         while let Some((to, packet)) = self.runtime.to_send() {
-            self.actions.push_back(Action::Core(Effect::Send { to: to.addr, message: packet.to_vec() }));
+            let seal = Seal::Cluster(KeyId::default());
+            self.actions.push_back(Action::Core(Effect::Send { to: to.addr, seal, message: packet.to_vec() }));
         }
         while let Some((after, timer)) = self.runtime.to_schedule() {
             self.timer_count += 1;

@@ -8,18 +8,14 @@ use std::time::{Duration, Instant};
 use rustix::time::{ClockId, clock_gettime};
 use scrimp_model::app::AppState;
 use scrimp_model::backend::{BackendHealth, HealthReason};
-use scrimp_model::key::KeyId;
 use scrimp_model::member::{Member, MemberState, NodeId, Role, Roster};
 use scrimp_model::pool::{PoolInputs, Pools};
 use scrimp_report::JoinReport;
 
 use super::baseline::Plain;
+use super::envelope::Envelope;
 use crate::core::{Core, Dropped, Effect, Input};
 use crate::identity::Identity;
-use crate::peer_keys::PeerKeyTable;
-use crate::seal;
-use crate::seal::{Channel, Keyring, Opened, Opener, Sealer};
-use scrimp_model::key::ClusterKey;
 
 /// The size of a UDP socket's receive buffer. The gossip asks for more, but Linux grants at most `rmem_max` (212,992
 /// bytes by default) and doubles it.
@@ -150,51 +146,6 @@ impl Inbox {
     }
 }
 
-/// The encryption overhead for a node with a single key, whose messages contain no list of keys.
-pub(super) const ONE_KEY_BYTES: usize = seal::OVERHEAD_BYTES - size_of::<KeyId>() * seal::KEYS_MAX;
-
-/// Encrypts and decrypts messages like the driver.
-pub(super) struct Envelope {
-    keyring: Keyring,
-    sealer: Sealer,
-    opener: Opener,
-    pub(super) peers: PeerKeyTable,
-}
-
-impl Envelope {
-    pub(super) fn new(keyring: Keyring) -> Self {
-        let (sealer, opener) = (Sealer::new(&keyring), Opener::new(Channel::Datagram, &keyring));
-        Self { keyring, sealer, opener, peers: PeerKeyTable::default() }
-    }
-
-    /// Changes the cluster keys.
-    pub(super) fn change(&mut self, keys: &[ClusterKey]) {
-        self.keyring = self.keyring.with(keys);
-        self.sealer = self.sealer.rekeyed(&self.keyring);
-        self.opener.rekey(&self.keyring);
-    }
-
-    /// Seals under a new session.
-    pub(super) fn begin_session(&mut self) {
-        self.sealer = Sealer::new(&self.keyring);
-    }
-
-    /// Seals a message: once, or once under each key if the keys of the receiver are unknown.
-    pub(super) fn seal(&self, to: SocketAddr, message: &[u8]) -> Vec<Vec<u8>> {
-        let keys = self.sealer.keys_for(self.peers.accepted_keys(to));
-        keys.as_slice().iter().map(|key| self.sealer.seal(Channel::Datagram, *key, message)).collect()
-    }
-
-    /// Opens a datagram. Returns `None` if it is refused.
-    pub(super) fn open<'a>(&mut self, datagram: &'a mut [u8]) -> Option<Opened<'a>> {
-        self.opener.open(datagram).ok()
-    }
-
-    pub(super) fn keep_members(&mut self, roster: &Roster) {
-        self.peers.keep_members(roster);
-    }
-}
-
 /// Statistics of a host.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Counters {
@@ -278,11 +229,6 @@ fn is_out(member: &Member) -> bool {
     member.state == MemberState::Left || HealthReason::of(member).health() != BackendHealth::Healthy
 }
 
-/// Creates the input for a message.
-pub(super) fn message(from: SocketAddr, bytes: &[u8]) -> Input<'_> {
-    Input::Message { from, bytes }
-}
-
 /// Returns whether an encoded message is an echo request or an echo reply.
 pub(super) fn is_echo(message: &[u8]) -> bool {
     matches!(message, [4 | 5, ..])
@@ -302,7 +248,7 @@ pub(super) struct Host {
     /// The time of the planned wake event.
     pub(super) wake_at: Option<Instant>,
     pub(super) has_turn_planned: bool,
-    pub(super) envelope: Option<Envelope>,
+    pub(super) envelope: Envelope,
     pub(super) identity: Identity,
     pub(super) counters: Counters,
     /// How it sees each host. The entry of the host itself is unused.

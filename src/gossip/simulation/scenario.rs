@@ -1029,7 +1029,7 @@ pub(super) fn ghosts(setup: &Setup, size: u32) -> Vec<Measure> {
 /// order. One node is late. It learns the new key only after the others prefer it, just before they remove the old one.
 pub(super) fn key_rotation(setup: &Setup, size: u32) -> Vec<Measure> {
     let mut sim = setup.simulation(size);
-    sim.seals = true;
+    (sim.seals, sim.invites) = (true, false);
     form_cluster(&mut sim, size, BALANCERS);
     sim.network = ordinary(0.01);
     sim.network.doubled = 0.0;

@@ -154,8 +154,15 @@ mod tests {
     fn start_gossip() -> Gossip {
         let bind = ([127, 0, 0, 1], 0).into();
         let (cluster, name) = ("test".parse().unwrap(), "lb".parse().unwrap());
-        let config =
-            scrimp_gossip::Config { cluster, keys: Vec::new(), name, role: Role::Balancer, bind, is_auto: false };
+        let config = scrimp_gossip::Config {
+            cluster,
+            invited: None,
+            keys: Vec::new(),
+            name,
+            role: Role::Balancer,
+            bind,
+            is_auto: false,
+        };
         let bound = Bound::bind(config).unwrap();
         let address = bound.address();
         bound.start(address, Arc::default()).unwrap()

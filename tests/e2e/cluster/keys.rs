@@ -308,20 +308,15 @@ fn flood_of_invalid_datagrams_changes_nothing() {
 }
 
 /// Returns a valid datagram with this counter, in the session of the node that has sent `envelope`.
-fn forge(key: &str, envelope: &[u8], counter: u64) -> Vec<u8> {
+fn forge(key: &str, envelope: &[u8], counter: u32) -> Vec<u8> {
     use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, LessSafeKey, Nonce, UnboundKey};
-    use aws_lc_rs::hmac::{HMAC_SHA256, Key, sign};
     let secret: Vec<u8> = (0..32).map(|at| u8::from_str_radix(&key[2 * at..2 * at + 2], 16).unwrap()).collect();
-    let extracted = sign(&Key::new(HMAC_SHA256, b"scrimp cluster key"), &secret);
-    let session = &envelope[2..18];
-    let info = [b"scrimp session key", session, b"default", &[1]].concat();
-    let session_key = sign(&Key::new(HMAC_SHA256, extracted.as_ref()), &info);
-    let session_key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM_SIV, session_key.as_ref()).unwrap());
+    let session_key = scrimp_model::key::derive(&secret, "gossip session", &[&envelope[..18], b"default"]);
+    let session_key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM_SIV, &session_key).unwrap());
     let header = [&envelope[..18], &counter.to_be_bytes()].concat();
-    let nonce = [&[0; 4][..], &counter.to_be_bytes()].concat();
-    let mut sealed = vec![0, 99];
-    // The last byte names the channel: datagrams.
-    let additional = Aad::from([&header[..], &[0]].concat());
+    let nonce = [&[0; 8][..], &counter.to_be_bytes()].concat();
+    let mut sealed = vec![99];
+    let additional = Aad::from(&header);
     let nonce = Nonce::try_assume_unique_for_key(&nonce).unwrap();
     session_key.seal_in_place_append_tag(nonce, additional, &mut sealed).unwrap();
     [header, sealed].concat()
@@ -345,7 +340,7 @@ fn node_restored_from_a_snapshot_rejoins() {
     let length = listener.recv(&mut datagram).unwrap();
     lb.wait_alive(&["lb", "restored"]);
     let address = lb.json("/v1/status")["node"]["address"].as_str().unwrap().to_owned();
-    listener.send_to(&forge(key.trim(), &datagram[..length], 1 << 40), &address).unwrap();
+    listener.send_to(&forge(key.trim(), &datagram[..length], 1 << 30), &address).unwrap();
     eventually("the node's datagrams are dropped as replays", || dropped(&lb, "replayed") > 3);
     lb.wait_json("/v1/members", "the node is down", |members| members.to_string().contains("\"down\""));
     let context = || format!("{:?} {:?}\n{}", lb.alive(), restored.alive(), restored.log());

@@ -111,6 +111,7 @@ fn unknown_required_setting_refuses_only_its_application() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let newer = runtime.block_on(async {
         let config = scrimp_gossip::Config {
+            invited: None,
             is_auto: false,
             cluster: status["cluster"].as_str().unwrap().parse().unwrap(),
             keys: vec![key],

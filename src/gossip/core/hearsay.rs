@@ -1,0 +1,116 @@
+//! Limits what one member can say about another, in a cluster whose backends do not have the cluster key.
+//!
+//! SWIM passes each update on, so any update may come from a stolen backend. It can spread suspicions. It cannot mark a
+//! member as down, replace it or move it while this node hears that member under the member's own key. This module
+//! does no I/O.
+
+use std::borrow::Cow;
+use std::time::{Duration, Instant};
+
+use bytes::{Buf as _, BufMut as _};
+use foca::{Codec as _, State};
+
+use super::{Codec, Core, Dropped, Identity, NodeId, Peer, Presence};
+use crate::keyring::Sender;
+
+/// A member's own message outweighs hearsay for this long. Balancers hear backends at least once a second, and no member
+/// is marked as down sooner than 2 s after its end.
+const VOUCHED_FOR: Duration = Duration::from_secs(2);
+
+/// The highest epoch that is believed without proof (the year 3084). A node can exceed it, so a false one cannot lock
+/// the node out.
+pub(super) const HINTED_EPOCH_MAX: u64 = 1 << 45;
+
+/// While a balancer knows this many nodes only from hearsay, it takes no further ones from invited backends. It needs
+/// them only to find other balancers, because backends come by themselves.
+const UNPROVED_MAX: usize = 256;
+
+impl Core {
+    /// Returns a packet of foca without the updates that this node does not believe. `updates` is the part after the
+    /// header, and `src` the sender. Refuses the packet if its sender would take the place of another member.
+    pub(super) fn sift<'a>(
+        &self,
+        now: Instant,
+        src: &Identity,
+        packet: &'a [u8],
+        mut updates: &[u8],
+    ) -> Result<Cow<'a, [u8]>, Dropped> {
+        if !self.has_mesh() {
+            return Ok(packet.into());
+        }
+        let is_its_seat = match self.present_sender(src.node) {
+            Some(Sender::Holder(_) | Sender::Balancer) => true,
+            Some(Sender::Invited(pass, _)) => src.pass == Some(pass),
+            Some(Sender::Mesh) | None => src.pass.is_some() && self.may_take_place(now, src),
+        };
+        if !is_its_seat {
+            return Err(Dropped::Misaddressed);
+        }
+        let header = &packet[..packet.len() - updates.len()];
+        let count = updates.try_get_u16().unwrap_or(0);
+        let (mut kept, mut kept_count) = (Vec::new(), 0);
+        for _ in 0..count {
+            let rest = updates;
+            let update = Codec.decode_member(&mut updates).map_err(|_| Dropped::Invalid)?;
+            if self.is_credible(now, src, &update) {
+                kept.put_slice(&rest[..rest.len() - updates.len()]);
+                kept_count += 1_u16;
+            }
+        }
+        Ok(if kept_count == count { packet.into() } else { [header, &kept_count.to_be_bytes(), &kept].concat().into() })
+    }
+
+    /// Whether this node believes what `src` says about a member.
+    fn is_credible(&self, now: Instant, src: &Identity, update: &foca::Member<Identity>) -> bool {
+        let (id, me) = (update.id(), self.foca.identity());
+        if id == src || id == me {
+            return true;
+        }
+        let pass = self.peers.get(&id.node).and_then(|peer| peer.trust.invited());
+        if pass.is_some() && pass != id.pass && update.state() != State::Down {
+            return false;
+        }
+        if id.epoch >= HINTED_EPOCH_MAX || id.node == me.node && id.epoch > me.epoch || !self.may_take_place(now, id) {
+            return false;
+        }
+        let Some(peer) = self.peers.get(&id.node) else { return self.has_room_for_hint(src.node) };
+        let is_vouched_for = peer.is_vouched_for(now);
+        if !is_vouched_for && !peer.is_balancer() {
+            return true;
+        }
+        let all = self.foca.iter_membership_state().map(foca::Member::id).chain([src]);
+        let known: Vec<&Identity> = all.filter(|known| known.node == id.node).collect();
+        let is_in_place = known.is_empty() || known.iter().any(|one| (one.addr, one.pass) == (id.addr, id.pass));
+        // A node with a new pass, or a balancer with a new address, leaves its former seat.
+        let is_former = known.iter().any(|one| one.seat() != id.seat() && one.epoch > id.epoch);
+        is_in_place && (update.state() != State::Down || !is_vouched_for || is_former)
+    }
+
+    /// Whether an identity may replace the one that has its place in foca's list. A member that is still heard gives way
+    /// only to its own next run, or to a holder of the cluster key.
+    fn may_take_place(&self, now: Instant, id: &Identity) -> bool {
+        let known = self.foca.iter_membership_state().map(foca::Member::id).find(|known| known.seat() == id.seat());
+        let holder = known.filter(|known| known.node != id.node).and_then(|known| self.peers.get(&known.node));
+        let Some(holder) = holder.filter(|holder| holder.is_vouched_for(now)) else { return true };
+        let sender = self.peers.get(&id.node).and_then(|peer| peer.trust.sender);
+        sender.is_some_and(|sender| match sender {
+            Sender::Invited(pass, _) => holder.trust.invited() == Some(pass),
+            _ => sender.is_trusted(),
+        })
+    }
+
+    /// Whether this node takes an unknown member from `introducer`.
+    fn has_room_for_hint(&self, introducer: NodeId) -> bool {
+        !matches!(self.present_sender(introducer), Some(Sender::Invited(..)))
+            || self.peers.values().filter(|peer| peer.trust.sender.is_none()).count() < UNPROVED_MAX
+    }
+}
+
+impl Peer {
+    /// Whether the node has just sent a message under a key that other backends do not have, and is not leaving.
+    pub(super) fn is_vouched_for(&self, now: Instant) -> bool {
+        self.trust.is_proved()
+            && self.last_heard.is_some_and(|heard| now - heard < VOUCHED_FOR)
+            && self.record.as_ref().is_none_or(|record| record.presence != Presence::Leaving)
+    }
+}

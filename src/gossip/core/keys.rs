@@ -1,0 +1,217 @@
+//! Changes of keys: key rotation, a new pass, and removals. A node whose key is no longer accepted is expelled: it
+//! leaves the roster at once, so that it gets no more requests. This module does no I/O.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use scrimp_model::key::{ClusterKey, KeyId};
+use scrimp_model::pass::{Credentials, Removals};
+use scrimp_report::problem::Problem;
+use scrimp_report::{KeyReport, MemberKeys};
+
+use super::trust::PeerTrust;
+use super::{Core, Effect, Identity, Message, NodeId, Peer, Stamp, Timer};
+use crate::keyring::{Keyring, Sender};
+use crate::message::Refusal;
+use crate::record::Holder;
+
+/// Time in which a holder that says it has one of the remaining cluster keys must use it. It gets the new record of
+/// this node six times meanwhile.
+const PROOF_TIMEOUT: Duration = Duration::from_secs(2);
+/// A refusal is reported for this long after the balancer has repeated it. A refused node asks at least every 5 s.
+const REFUSAL_SHOWN: Duration = Duration::from_secs(20);
+/// Two runs with one pass are reported if both have been heard for this long. An upgrade overlaps for less.
+const OVERLAP_MAX: Duration = Duration::from_secs(5);
+
+/// The problems with keys that this node reports.
+#[derive(Debug, Default)]
+pub(super) struct KeyProblems {
+    /// The last refusal of this node's key: when, by the balancer at which address, and why.
+    refused: Option<(Instant, SocketAddr, Refusal)>,
+    /// The passes that several machines use.
+    clones: Vec<Problem>,
+}
+
+impl Core {
+    /// Replaces the pass and the keys of this node.
+    pub(super) fn set_credentials(&mut self, now: Instant, credentials: Arc<Credentials>) {
+        if credentials == self.keyring.credentials {
+            return;
+        }
+        let mut next = Keyring::new(self.settings.cluster.clone(), credentials);
+        next.mesh.clone_from(&self.keyring.mesh);
+        if next.is_invited() || self.keyring.is_invited() {
+            self.change_class(&next);
+        }
+        // The refusals need the old keys.
+        let has_no_key = |peer: &Peer| peer.lacks_key(&next) && !peer.claimed_keys().iter().any(|id| next.has(*id));
+        self.expel_all(now, Refusal::KeyDeleted, has_no_key);
+        self.schedule(now, PROOF_TIMEOUT, Timer::CheckKeys);
+        self.record.name = next.credentials.pass.node.name.clone();
+        self.record.holder = Holder::of(&next);
+        self.set_keyring(next);
+        self.key_problems.refused = None;
+        let last = *self.foca.identity();
+        if last.pass.is_some_and(|pass| pass != self.keyring.pass) {
+            self.change_identity(now, Identity { pass: Some(self.keyring.pass), epoch: last.epoch + 1, ..last });
+        }
+        let balancers = self.peers.values().filter(|peer| peer.is_active_balancer());
+        let mut balancers: Vec<SocketAddr> = balancers.map(Peer::address).collect();
+        balancers.sort();
+        balancers.into_iter().for_each(|addr| self.greet(addr));
+        self.distribute_record(now);
+        self.publish_keys();
+        self.update_mesh(now);
+    }
+
+    pub(super) fn set_keyring(&mut self, keyring: Keyring) {
+        self.keyring = Arc::new(keyring);
+        self.effects.push_back(Effect::Keys(Arc::clone(&self.keyring)));
+    }
+
+    /// Chooses other keys for all members, because this backend gets or loses the cluster key.
+    fn change_class(&mut self, next: &Keyring) {
+        for peer in self.peers.values_mut().filter(|peer| peer.trust.is_proved()) {
+            let is_balancer = peer.is_balancer() || peer.trust.sender == Some(Sender::Balancer);
+            peer.trust.sender = (is_balancer && next.is_invited()).then_some(Sender::Balancer);
+        }
+    }
+
+    /// Expels the holders that have not used any of the remaining cluster keys.
+    pub(super) fn check_keys(&mut self, now: Instant) {
+        let keyring = Arc::clone(&self.keyring);
+        self.expel_all(now, Refusal::KeyDeleted, |peer| peer.lacks_key(&keyring));
+    }
+
+    /// Expels the backends that were removed, and replaces the mesh key.
+    pub(super) fn set_removals(&mut self, now: Instant, removals: &Arc<Removals>) {
+        self.removals = Arc::clone(removals);
+        self.expel_all(now, Refusal::Removed, |peer| {
+            peer.trust.pass.as_ref().is_some_and(|pass| removals.revokes(pass))
+        });
+        self.update_mesh(now);
+    }
+
+    /// Expels the nodes that match, and tells them why if this node has their key.
+    fn expel_all(&mut self, now: Instant, refusal: Refusal, matches: impl Fn(&Peer) -> bool) {
+        let found = self.peers.iter().filter(|(_, peer)| matches(peer));
+        let found: BTreeMap<NodeId, SocketAddr> = found.map(|(node, peer)| (*node, peer.addr)).collect();
+        for (node, addr) in found {
+            if self.peers.get(&node).is_some_and(|peer| peer.trust.invited().is_some()) {
+                self.send(addr, node, Message::Refused(refusal));
+            }
+            self.expel(now, node);
+        }
+    }
+
+    /// Takes a node out of the roster until it uses a key that this node accepts.
+    pub(super) fn expel(&mut self, now: Instant, node: NodeId) {
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        peer.forget_claims();
+        peer.trust = PeerTrust { is_expelled: true, ..PeerTrust::default() };
+        (peer.push_attempts, peer.was_in_roster) = (None, false);
+        self.schedule_publish(now);
+    }
+
+    /// Notes that a balancer refuses the key of this node.
+    pub(super) fn handle_refusal(&mut self, now: Instant, stamp: &Stamp, refusal: Refusal) {
+        self.key_problems.refused = Some((now, stamp.addr, refusal));
+        self.schedule_publish(now);
+    }
+
+    /// Forgets a refusal by the balancer at this address, which accepts this node again.
+    pub(super) fn note_acceptance(&mut self, now: Instant, by: SocketAddr) {
+        if self.key_problems.refused.take_if(|(_, addr, _)| *addr == by).is_some() {
+            self.schedule_publish(now);
+        }
+    }
+
+    /// Expires an old refusal if another balancer accepts this node, and looks for machines that share a pass.
+    pub(super) fn review_key_problems(&mut self, now: Instant) {
+        let is_accepted = self.peers.values().any(|peer| peer.is_balancer() && peer.is_vouched_for(now));
+        let expired = self.key_problems.refused.take_if(|(at, ..)| is_accepted && now - *at > REFUSAL_SHOWN);
+        let clones = self.find_clones(now);
+        if expired.is_some() || clones != self.key_problems.clones {
+            self.key_problems.clones = clones;
+            self.schedule_publish(now);
+        }
+    }
+
+    fn find_clones(&self, now: Instant) -> Vec<Problem> {
+        let is_running = |peer: &&Peer| peer.last_heard.is_some_and(|heard| now - heard < 2 * OVERLAP_MAX);
+        let mut runs = HashMap::<_, Vec<&Peer>>::new();
+        for peer in self.peers.values().filter(is_running) {
+            peer.trust.invited().into_iter().for_each(|pass| runs.entry(pass).or_default().push(peer));
+        }
+        let mut clones: Vec<Problem> = runs.values().filter_map(|runs| clone_problem(runs)).collect();
+        clones.sort_by_cached_key(ToString::to_string);
+        clones
+    }
+
+    /// Describes for the user that this node's key is refused, or that several machines use one key.
+    pub(super) fn key_problems(&self) -> impl Iterator<Item = Problem> {
+        let refused = self.key_problems.refused.map(|(_, by, refusal)| match refusal {
+            Refusal::Removed => {
+                Problem::new("key", format!("this node was removed from the cluster, says the balancer at {by}"))
+                    .with_remedy("to join again, run `scrimp invite` on a balancer and its line with --renew here")
+            }
+            Refusal::KeyDeleted => {
+                Problem::new("key", format!("the balancer at {by} no longer accepts the key of this node"))
+                    .with_remedy("run `scrimp invite` on a balancer and its line with --renew here")
+            }
+        });
+        refused.into_iter().chain(self.key_problems.clones.iter().cloned())
+    }
+
+    /// Publishes which cluster keys this node and the others have, if that has changed.
+    pub(super) fn publish_keys(&mut self) {
+        let is_public = self.keyring.credentials.cluster_keys == [ClusterKey::PUBLIC];
+        let own = if is_public { Vec::new() } else { self.keyring.ids().collect() };
+        let members = self.peers.iter().filter(|(_, peer)| peer.was_in_roster && peer.state.0.is_active());
+        let members = members.filter_map(|(node, peer)| Some((*node, peer.keys(&self.keyring)?))).collect();
+        let report = KeyReport { own, members };
+        if *self.published_keys != report {
+            self.published_keys = Arc::new(report);
+            self.effects.push_back(Effect::KeyReport(Arc::clone(&self.published_keys)));
+        }
+    }
+}
+
+/// Returns a problem if two of these runs of one pass have been running at the same time.
+fn clone_problem(runs: &[&Peer]) -> Option<Problem> {
+    let overlap = |a: &Peer, b: &Peer| {
+        let (began, heard) = (a.trust.admitted.max(b.trust.admitted)?, a.last_heard.min(b.last_heard)?);
+        (heard > began + OVERLAP_MAX).then(|| (a.address().min(b.address()), a.address().max(b.address())))
+    };
+    let pairs = runs.iter().enumerate().flat_map(|(at, a)| runs[..at].iter().map(move |b| (*a, *b)));
+    let (one, other) = pairs.filter_map(|(a, b)| overlap(a, b)).min()?;
+    let name = &runs.first()?.trust.pass.as_ref()?.node.name;
+    let text = format!("two machines use the key of {name}, at {one} and at {other}");
+    Some(Problem::new(name, text).with_remedy(format!(
+        "if one is a copy of the other, give it its own key with `scrimp invite`; else run `scrimp remove {name}`"
+    )))
+}
+
+impl Peer {
+    /// Returns the cluster keys that a holder names in its record, the preferred one first.
+    pub(super) fn claimed_keys(&self) -> &[KeyId] {
+        let holder = self.record.as_ref().and_then(|record| record.holder.as_ref());
+        holder.filter(|_| matches!(self.trust.sender, Some(Sender::Holder(_)))).map_or(&[], |holder| &holder.keys)
+    }
+
+    /// Whether its last message was sealed with a key that does not follow from `keyring`.
+    fn lacks_key(&self, keyring: &Keyring) -> bool {
+        matches!(self.trust.sender, Some(Sender::Holder(id) | Sender::Invited(_, id)) if !keyring.has(id))
+    }
+
+    /// Returns its cluster keys. An invited backend counts as having the one from which its own key is derived.
+    fn keys(&self, own: &Keyring) -> Option<MemberKeys> {
+        let opens = match self.trust.sender? {
+            Sender::Invited(_, id) => vec![id],
+            _ => self.claimed_keys().to_vec(),
+        };
+        Some(MemberKeys { sealed_with: opens.iter().copied().find(|id| own.has(*id))?, opens })
+    }
+}

@@ -1,0 +1,211 @@
+//! Balancers tell backends the mesh key and which members are balancers.
+//!
+//! A balancer repeats this news until each backend has acknowledged it. A cluster without invited backends needs no
+//! mesh key, and gets none. A backend uses the key of the balancers that know most removals, and accepts its previous
+//! keys for 3 s more. It shows its pass to each balancer that it has not met. This module does no I/O.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use scrimp_model::backoff::Backoff;
+use serde::{Deserialize, Serialize};
+
+use super::{Core, Dropped, Message, NodeId, Peer, Role, Stamp, Timer};
+use crate::codec::can_be_node;
+use crate::keyring::{KEYS_MAX, Keyring, MeshKey, Sender};
+use crate::record::postcard_bytes;
+
+/// Backoff between repetitions of the news, and between greetings to a balancer.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+/// How long a replaced mesh key is accepted. Each backend is sent the new one six times meanwhile.
+const PREVIOUS_ACCEPTED: Duration = Duration::from_secs(3);
+/// Maximum number of balancers in the news. So many fit into a datagram with IPv6 addresses.
+const BALANCERS_MAX: usize = 32;
+/// The news of a balancer that is not a member is kept for this long.
+const KEPT_WITHOUT_MEMBER: Duration = Duration::from_secs(60);
+
+/// What a balancer tells backends.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct News {
+    /// Grows by 1 with each change.
+    version: u32,
+    key: MeshKey,
+    /// The number of removals that the balancer knows.
+    removals: u64,
+    /// The other active balancers.
+    balancers: Vec<(NodeId, SocketAddr)>,
+}
+
+/// The state of the mesh. A balancer uses the first field, a backend the others.
+#[derive(Debug, Default)]
+pub(super) struct Mesh {
+    /// The news of this balancer. `None` until it has admitted an invited backend.
+    own: Option<News>,
+    /// The last news of each balancer, and when it arrived.
+    received: BTreeMap<NodeId, (Instant, News)>,
+    /// The keys that balancers hand out now, the one in use first.
+    current: Vec<MeshKey>,
+    /// The keys before the last change, and until when they are accepted.
+    previous: Vec<(MeshKey, Instant)>,
+}
+
+impl Core {
+    /// Whether the cluster has members without the cluster key.
+    pub(super) fn has_mesh(&self) -> bool {
+        self.keyring.is_invited() || self.mesh.own.is_some() || !self.mesh.current.is_empty()
+    }
+
+    // === balancers ===
+
+    /// Tells a backend the news, which it may have forgotten.
+    pub(super) fn offer_mesh(&mut self, now: Instant, node: NodeId) {
+        let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.needs_mesh()) else { return };
+        peer.mesh_version = 0;
+        if self.mesh.own.is_some() {
+            self.schedule_mesh(now, node);
+        } else if peer.trust.invited().is_some() {
+            self.change_news(now, self.news(1));
+        }
+    }
+
+    /// Tells all backends the news if it has changed.
+    pub(super) fn update_mesh(&mut self, now: Instant) {
+        let Some(last) = &self.mesh.own else { return self.choose_mesh_keys(now) };
+        let news = self.news(last.version);
+        if news != *last {
+            self.change_news(now, News { version: news.version + 1, ..news });
+        }
+    }
+
+    fn news(&self, version: u32) -> News {
+        let balancers = self.peers.iter().filter(|(_, peer)| peer.is_active_balancer() && peer.was_in_roster);
+        let balancers: BTreeMap<NodeId, SocketAddr> = balancers.map(|(node, peer)| (*node, peer.addr)).collect();
+        News {
+            version,
+            key: MeshKey::of(&self.keyring.credentials.cluster_keys, &self.removals),
+            removals: self.removals.0.values().copied().map(u64::from).sum(),
+            balancers: balancers.into_iter().take(BALANCERS_MAX).collect(),
+        }
+    }
+
+    fn change_news(&mut self, now: Instant, news: News) {
+        self.mesh.own = Some(news);
+        self.timers.retain(|Reverse((_, _, slot))| !matches!(slot.0, Timer::SendMesh(..)));
+        let mut nodes: Vec<NodeId> = self.peers.keys().copied().collect();
+        nodes.sort();
+        nodes.into_iter().for_each(|node| self.schedule(now, Duration::ZERO, Timer::SendMesh(node, 0)));
+    }
+
+    fn schedule_mesh(&mut self, now: Instant, node: NodeId) {
+        self.timers.retain(|Reverse((_, _, slot))| !matches!(slot.0, Timer::SendMesh(other, _) if other == node));
+        self.schedule(now, Duration::ZERO, Timer::SendMesh(node, 0));
+    }
+
+    /// Sends the news to a backend that has not acknowledged it, and schedules a retry.
+    pub(super) fn send_mesh(&mut self, now: Instant, node: NodeId, attempts: u32) {
+        let (Some(news), Some(peer)) = (&self.mesh.own, self.peers.get(&node)) else { return };
+        let is_there = peer.state.0.is_active() || peer.is_vouched_for(now);
+        if peer.needs_mesh() && is_there && peer.mesh_version < news.version {
+            self.send(peer.addr, node, Message::Mesh(&postcard_bytes(news)));
+            self.schedule(now, BACKOFF.delay(attempts), Timer::SendMesh(node, attempts.saturating_add(1)));
+        }
+    }
+
+    pub(super) fn handle_mesh_ack(&mut self, node: NodeId, version: u32) {
+        self.peers.get_mut(&node).into_iter().for_each(|peer| peer.mesh_version = version.max(peer.mesh_version));
+    }
+
+    // === backends ===
+
+    /// Takes the news of a balancer.
+    pub(super) fn handle_mesh(&mut self, now: Instant, stamp: &Stamp, bytes: &[u8]) -> Result<(), Dropped> {
+        let (news, rest) = postcard::take_from_bytes::<News>(bytes).map_err(|_| Dropped::Invalid)?;
+        let is_valid = news.balancers.len() <= BALANCERS_MAX && news.balancers.iter().all(|(_, at)| can_be_node(*at));
+        if !rest.is_empty() || !is_valid || self.settings.role == Role::Balancer {
+            return Err(Dropped::Invalid);
+        }
+        self.send(stamp.addr, stamp.node, Message::MeshAck(news.version));
+        self.note_acceptance(now, stamp.addr);
+        let received = &mut self.mesh.received;
+        let is_new = match received.get(&stamp.node) {
+            Some((_, last)) => last.version < news.version,
+            None => received.len() < 4 * BALANCERS_MAX,
+        };
+        if is_new {
+            received.insert(stamp.node, (now, news));
+            self.choose_mesh_keys(now);
+            self.timers.retain(|Reverse((_, _, slot))| !matches!(slot.0, Timer::GreetBalancers(_)));
+            self.greet_balancers(now, 0);
+        }
+        Ok(())
+    }
+
+    /// Returns the news of the balancers that are not known to be down.
+    fn valid_news(&self) -> impl Iterator<Item = &News> {
+        let is_there = |node: &NodeId| self.peers.get(node).is_none_or(|peer| peer.state.0.is_active());
+        self.mesh.received.iter().filter(move |(node, _)| is_there(node)).map(|(_, (_, news))| news)
+    }
+
+    /// Whether this node, a backend, has been told that `node` is a balancer.
+    pub(super) fn is_known_balancer(&self, node: NodeId) -> bool {
+        let names = |(sender, (_, news)): (&NodeId, &(Instant, News))| {
+            *sender == node || news.balancers.iter().any(|(other, _)| *other == node)
+        };
+        self.mesh.received.iter().any(names)
+    }
+
+    /// Shows the pass to each balancer that has not admitted this backend or is not a member, and schedules a retry.
+    pub(super) fn greet_balancers(&mut self, now: Instant, attempts: u32) {
+        let has_met = |node: &NodeId| {
+            self.mesh.received.contains_key(node) && self.foca.iter_membership_state().any(|one| one.id().node == *node)
+        };
+        let named = self.valid_news().flat_map(|news| news.balancers.iter().copied());
+        let unmet: BTreeMap<NodeId, SocketAddr> = named.filter(|(node, _)| !has_met(node)).collect();
+        if self.keyring.is_invited() && !unmet.is_empty() {
+            unmet.into_values().for_each(|addr| self.greet(addr));
+            self.schedule(now, BACKOFF.delay(attempts + 1), Timer::GreetBalancers(attempts.saturating_add(1).min(16)));
+        }
+    }
+
+    /// Chooses the mesh keys from the news of the balancers. Without a balancer, the last keys stay.
+    pub(super) fn choose_mesh_keys(&mut self, now: Instant) {
+        let peers = &self.peers;
+        self.mesh.received.retain(|node, (at, _)| match peers.get(node) {
+            Some(peer) => !peer.trust.is_expelled,
+            None => now - *at < KEPT_WITHOUT_MEMBER,
+        });
+        let most = self.valid_news().map(|news| news.removals).max();
+        let mut keys: Vec<MeshKey> =
+            self.valid_news().filter(|news| Some(news.removals) == most).map(|news| news.key).collect();
+        keys.sort();
+        keys.dedup();
+        keys.truncate(KEYS_MAX);
+        if !keys.is_empty() && keys != self.mesh.current {
+            let replaced = std::mem::replace(&mut self.mesh.current, keys);
+            self.mesh.previous.splice(..0, replaced.into_iter().map(|key| (key, now + PREVIOUS_ACCEPTED)));
+            self.mesh.previous.truncate(KEYS_MAX);
+            self.schedule(now, PREVIOUS_ACCEPTED, Timer::ExpireMeshKeys);
+        }
+        self.mesh.previous.retain(|(_, until)| now < *until);
+        let previous = self.mesh.previous.iter().map(|(key, _)| key);
+        let accepted: Vec<MeshKey> = self.mesh.current.iter().chain(previous).copied().collect();
+        if accepted != self.keyring.mesh {
+            let mut keyring = Keyring::clone(&self.keyring);
+            keyring.mesh = accepted;
+            self.set_keyring(keyring);
+        }
+    }
+}
+
+impl Peer {
+    /// Whether it is a backend to which a balancer may give the mesh key.
+    fn needs_mesh(&self) -> bool {
+        match self.trust.sender {
+            Some(Sender::Invited(..)) => true,
+            Some(Sender::Holder(_)) => self.record.as_ref().is_some_and(|record| record.role == Role::Backend),
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,286 @@
+//! Decides what the key of a message proves, and chooses the key for each message that is sent.
+//!
+//! An invited backend shows its pass to each balancer, together with the secret from which its node id is derived. From
+//! then on the balancer believes messages with that id only under that backend's key. A message under the mesh key
+//! never speaks for a node that has proved itself with a better key. This module does no I/O.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use scrimp_model::pass::{Pass, PassDigest};
+
+use super::hearsay::HINTED_EPOCH_MAX;
+use super::route::{Arrival, Path};
+use super::{Core, Dropped, Effect, Identity, MEMBERS_MAX, Message, NodeId, Peer, Role, Stamp, Tag};
+use crate::identity::{RunSecret, plain};
+use crate::keyring::{Seal, Sender};
+use crate::message::{self, Refusal};
+use crate::record::{Apps, Record};
+
+/// Maximum number of runs with one pass that a balancer remembers.
+const RUNS_MAX: usize = 4;
+/// Minimum time between two join requests that unauthenticated datagrams cause.
+const KNOCK_PAUSE: Duration = Duration::from_millis(50);
+
+/// What another node has proved.
+#[derive(Debug, Default)]
+pub(super) struct PeerTrust {
+    /// The key of its last message. `None` if the node is known only from other nodes, or is expelled.
+    pub(super) sender: Option<Sender>,
+    /// Its pass, if a key has proved it.
+    pub(super) pass: Option<Arc<Pass>>,
+    /// When this balancer has accepted the pass of an invited backend.
+    pub(super) admitted: Option<Instant>,
+    /// Whether this node no longer accepts its key. It is not in the roster then, whatever other members say.
+    pub(super) is_expelled: bool,
+}
+
+impl PeerTrust {
+    /// Returns the digest of its pass if it is an invited backend that this balancer has admitted.
+    pub(super) fn invited(&self) -> Option<PassDigest> {
+        match self.sender {
+            Some(Sender::Invited(pass, _)) => Some(pass),
+            _ => None,
+        }
+    }
+
+    /// Whether it has used a key that other backends do not have.
+    pub(super) fn is_proved(&self) -> bool {
+        self.sender.is_some_and(|sender| sender != Sender::Mesh)
+    }
+}
+
+/// Checks that a node without the cluster key may send this kind of message.
+pub(super) fn allow_from_backend(message: Message<'_>) -> Result<(), Dropped> {
+    match message {
+        Message::Feedback(_) | Message::Index(..) | Message::PassRequest | Message::Refused(_) | Message::Mesh(_) => {
+            Err(Dropped::Invalid)
+        }
+        Message::ObservedAddress(_) => Err(Dropped::Misaddressed),
+        Message::NewerEpoch(epoch) if epoch > HINTED_EPOCH_MAX => Err(Dropped::Misaddressed),
+        _ => Ok(()),
+    }
+}
+
+impl Core {
+    /// Checks that the key of a message allows its sender to send it under the id in `stamp`.
+    pub(super) fn authorize(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        sender: Sender,
+        stamp: &Stamp,
+        message: Message<'_>,
+    ) -> Result<(), Dropped> {
+        let is_balancer = self.settings.role == Role::Balancer;
+        let peer = self.peers.get(&stamp.node);
+        match sender {
+            Sender::Holder(_) | Sender::Balancer => return Ok(()),
+            Sender::Invited(..) if !is_balancer => return Err(Dropped::Misaddressed),
+            Sender::Invited(..) if peer.is_some_and(|peer| peer.trust.sender == Some(sender)) => {}
+            Sender::Invited(..) => {
+                // The answer to this request is a join request. To ask again then could go on forever.
+                if stamp.to != Tag::ANY {
+                    self.send_sealed(plain(from), stamp.node, sender.answer(), Message::PassRequest);
+                }
+                return Err(Dropped::Misaddressed);
+            }
+            Sender::Mesh => {
+                // A backend that had the cluster key moves to the mesh key when it gets a key of its own.
+                let is_proved =
+                    |peer: &Peer| peer.trust.is_proved() && (peer.is_balancer() || peer.is_vouched_for(now));
+                if is_balancer || self.is_known_balancer(stamp.node) || peer.is_some_and(is_proved) {
+                    return Err(Dropped::Misaddressed);
+                }
+            }
+        }
+        allow_from_backend(message)
+    }
+
+    /// Records the key of a message that is addressed to this run. Other messages may be replays.
+    pub(super) fn note_key(&mut self, now: Instant, node: NodeId, sender: Sender) {
+        let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.trust.sender != Some(sender)) else { return };
+        let last = peer.trust.sender.replace(sender);
+        if last.is_some_and(|last| last == Sender::Mesh || sender == Sender::Mesh) {
+            peer.forget_claims();
+        }
+        if std::mem::take(&mut peer.trust.is_expelled) {
+            self.schedule_publish(now);
+        }
+    }
+
+    /// Returns the key of the message that is being handled, if that message is from `node`.
+    pub(super) fn present_sender(&self, node: NodeId) -> Option<Sender> {
+        self.present.filter(|(from, _)| *from == node).map(|(_, sender)| sender)
+    }
+
+    /// Whether the message that is being handled is from `node`, and that node has the cluster key.
+    pub(super) fn is_from_holder(&self, node: NodeId) -> bool {
+        self.present_sender(node).is_some_and(Sender::is_trusted)
+    }
+
+    /// Replaces the claims in a received record by what the sender's key proves. Returns `None` if the key does not
+    /// allow such a record.
+    pub(super) fn verify_record(&self, mut record: Record) -> Option<Record> {
+        if self.settings.role == Role::Balancer && matches!(record.apps, Apps::Outline(_)) {
+            return None;
+        }
+        if !self.is_from_holder(record.node) {
+            (record.role, record.holder) = (Role::Backend, None);
+            if let Some(pass) = self.peers.get(&record.node).and_then(|peer| peer.trust.pass.as_ref()) {
+                record.name = pass.node.name.clone();
+            }
+        }
+        Some(record)
+    }
+
+    // === passes ===
+
+    /// Admits an invited backend that shows its pass, or tells it that it was removed.
+    pub(super) fn handle_pass(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        sender: Sender,
+        stamp: &Stamp,
+        bytes: &[u8],
+    ) -> Result<(), Dropped> {
+        let (Sender::Invited(digest, _), Role::Balancer) = (sender, self.settings.role) else {
+            return Err(Dropped::Misaddressed);
+        };
+        let (secret, pass) = bytes.split_first_chunk().ok_or(Dropped::Invalid)?;
+        let is_its_own = |pass: &Pass| pass.digest() == digest && RunSecret(*secret).node() == stamp.node;
+        let pass = Pass::decode(pass).filter(is_its_own).ok_or(Dropped::Invalid)?;
+        if self.removals.revokes(&pass) {
+            self.send_sealed(plain(from), stamp.node, sender.answer(), Message::Refused(Refusal::Removed));
+            // The pass may be a replay from before the run got a new one.
+            if self.peers.get(&stamp.node).is_some_and(|peer| peer.trust.sender.is_none()) {
+                self.expel(now, stamp.node);
+            }
+            return Ok(());
+        }
+        match self.peers.get(&stamp.node) {
+            Some(peer) if peer.trust.sender == Some(sender) => return Ok(()),
+            None if self.peers.len() >= 2 * MEMBERS_MAX => return Err(Dropped::Excess),
+            _ => self.limit_runs(digest),
+        }
+        let peer = self.peer_entry(now, stamp.node, stamp.addr);
+        peer.record.iter_mut().for_each(|record| record.name = pass.node.name.clone());
+        peer.trust =
+            PeerTrust { sender: Some(sender), pass: Some(Arc::new(pass)), admitted: Some(now), is_expelled: false };
+        (peer.last_heard, peer.introducer) = (Some(now), None);
+        self.note_arrival(now);
+        self.offer_mesh(now, stamp.node);
+        // Until now the two could not read each other's records.
+        let member = self.foca.iter_members().map(|member| *member.id()).find(|id| id.node == stamp.node);
+        if let Some(id) = member {
+            self.member_up(now, id);
+            self.send_sealed(plain(from), id.node, sender.answer(), Message::RecordRequest);
+        }
+        self.schedule_publish(now);
+        Ok(())
+    }
+
+    /// Makes room for another run with this pass: forgets the one that has been silent longest.
+    fn limit_runs(&mut self, pass: PassDigest) {
+        let runs = self.peers.iter().filter(|(_, peer)| peer.trust.invited() == Some(pass));
+        let runs: Vec<_> = runs.map(|(node, peer)| (peer.last_heard, *node)).collect();
+        if let Some((_, oldest)) = runs.iter().min().filter(|_| runs.len() >= RUNS_MAX) {
+            self.peers.remove(oldest);
+        }
+    }
+
+    /// Shows this backend's pass to the balancer at an address, and asks to join.
+    pub(super) fn greet(&mut self, addr: SocketAddr) {
+        if self.keyring.is_invited() && self.leaving.is_none() {
+            self.announce(Identity::unknown_at(addr));
+        }
+    }
+
+    /// Greets a balancer that seems to have restarted. It does not know this backend's key until it sees the pass.
+    pub(super) fn answer_knock(&mut self, now: Instant, from: SocketAddr) {
+        let addr = plain(from);
+        let is_there = |peer: &Peer| peer.addr == addr || peer.address() == addr;
+        if self.last_knock.is_none_or(|last| now - last >= KNOCK_PAUSE)
+            && self.peers.values().any(|peer| is_there(peer) && peer.trust.sender == Some(Sender::Balancer))
+        {
+            self.last_knock = Some(now);
+            self.greet(addr);
+        }
+    }
+
+    // === sending ===
+
+    /// Sends one datagram, or one under each key that may be right. `node` is the node that opens it, or 0 if that is
+    /// unknown. The pass of an invited backend precedes each of its join requests.
+    pub(super) fn emit(&mut self, to: SocketAddr, node: NodeId, message: &[u8]) {
+        let is_join_request = message::decode(message).is_some_and(|(stamp, _)| stamp.to == Tag::ANY);
+        for seal in if is_join_request { self.seals_to_join(to) } else { self.seals(node) } {
+            if is_join_request && seal == Seal::ToBalancer {
+                let proof = [&self.settings.secret.0[..], &self.keyring.credentials.pass.encode()].concat();
+                self.send_sealed(to, NodeId(0), seal, Message::Pass(&proof));
+            }
+            self.effects.push_back(Effect::Send { to, seal, message: message.to_vec() });
+        }
+    }
+
+    fn send_sealed(&mut self, to: SocketAddr, node: NodeId, seal: Seal, message: Message<'_>) {
+        self.effects.push_back(Effect::Send { to, seal, message: self.encode(node, message) });
+    }
+
+    /// Returns the keys for a message: one, or each cluster key if this node does not know the receiver's. An answer has
+    /// the key of its request.
+    fn seals(&self, node: NodeId) -> Vec<Seal> {
+        let peer = self.peers.get(&node);
+        let known = self.present_sender(node).map(Sender::answer).or_else(|| self.seal_of(peer?));
+        let is_invited = self.keyring.is_invited();
+        match known {
+            Some(Seal::Mesh) | None if is_invited && self.is_known_balancer(node) => vec![Seal::ToBalancer],
+            Some(seal) => vec![seal],
+            None if is_invited && peer.is_some_and(Peer::is_backend) => vec![Seal::Mesh],
+            None => self.seals_for_strangers(),
+        }
+    }
+
+    fn seals_for_strangers(&self) -> Vec<Seal> {
+        if self.keyring.is_invited() { vec![Seal::ToBalancer] } else { self.keyring.ids().map(Seal::Cluster).collect() }
+    }
+
+    /// Returns the keys for a join request. It may reach a stranger, or the node that was last heard at the address.
+    fn seals_to_join(&self, to: SocketAddr) -> Vec<Seal> {
+        let mut seals = self.seals_for_strangers();
+        let runs = self.peers.iter().filter(|(_, peer)| peer.address() == to);
+        let last = runs.max_by_key(|(node, peer)| (peer.last_heard, **node)).and_then(|(_, peer)| self.seal_of(peer));
+        seals.extend(last.filter(|seal| !seals.contains(seal)));
+        seals
+    }
+
+    /// Whether a message to a node may contain the offer of this one: it is for a balancer, and no backend without the
+    /// cluster key can read it.
+    pub(super) fn may_see_offer(&self, node: NodeId) -> bool {
+        let is_backend = self.peers.get(&node).is_some_and(Peer::is_backend);
+        let is_forwarded = matches!(self.arrival, Some(Arrival { path: Path::Through(_), .. }));
+        let is_secret = |seal: &Seal| matches!(seal, Seal::Cluster(_) | Seal::ToBalancer);
+        !is_backend && !is_forwarded && self.seals(node).iter().all(is_secret)
+    }
+
+    /// Returns the key for a known node. Two holders use the sender's first cluster key that both have.
+    fn seal_of(&self, peer: &Peer) -> Option<Seal> {
+        let sender = peer.trust.sender?;
+        let common = self.keyring.ids().find(|id| peer.claimed_keys().contains(id));
+        Some(match (sender, common) {
+            (Sender::Holder(_), Some(id)) if !peer.is_record_outdated() => Seal::Cluster(id),
+            _ => sender.answer(),
+        })
+    }
+}
+
+impl Peer {
+    /// Forgets all that the node has said about itself.
+    pub(super) fn forget_claims(&mut self) {
+        (self.record, self.apps, self.offer, self.echo, self.trust.pass) = (None, None, None, None, None);
+        (self.announced_version, self.feedback) = Default::default();
+        self.indexes.clear();
+    }
+}

@@ -1,0 +1,175 @@
+//! The keys of the gossip, and what each of them proves.
+//!
+//! | from | to | key |
+//! |---|---|---|
+//! | a holder of the cluster key | another holder | the cluster key |
+//! | an invited backend | a balancer | that backend's key |
+//! | a balancer | an invited backend | that backend's key |
+//! | a backend | another backend, unless both are holders | the mesh key, which balancers hand out |
+//!
+//! This module does no I/O.
+
+use std::fmt;
+use std::sync::Arc;
+
+use scrimp_model::key::{ClusterKey, KeyId, derive};
+use scrimp_model::name::ClusterName;
+use scrimp_model::pass::{BackendKey, Credentials, PassDigest, Removals};
+use serde::{Deserialize, Serialize};
+
+use crate::record::postcard_bytes;
+
+/// Maximum number of cluster keys per node: enough for the current, the next, the previous and a spare one.
+pub const KEYS_MAX: usize = 4;
+
+/// The key with which a message is sealed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Seal {
+    /// This cluster key.
+    Cluster(KeyId),
+    /// This node's backend key.
+    ToBalancer,
+    /// The key of the backend with this pass, derived from this cluster key.
+    ToBackend(PassDigest, KeyId),
+    /// The mesh key in use.
+    Mesh,
+}
+
+/// What the key of an opened message proves about its sender.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sender {
+    /// It holds this cluster key.
+    Holder(KeyId),
+    /// It is the backend with this pass. Its key is derived from this cluster key.
+    Invited(PassDigest, KeyId),
+    /// It is a balancer, because it has the key of this node, an invited backend.
+    Balancer,
+    /// It is some backend. It may claim to be any other backend.
+    Mesh,
+}
+
+impl Sender {
+    /// Returns the key for an answer.
+    pub(crate) fn answer(self) -> Seal {
+        match self {
+            Self::Holder(key) => Seal::Cluster(key),
+            Self::Invited(pass, key) => Seal::ToBackend(pass, key),
+            Self::Balancer => Seal::ToBalancer,
+            Self::Mesh => Seal::Mesh,
+        }
+    }
+
+    /// Whether the sender has the cluster key. Other senders are believed only about themselves, or not even that.
+    pub(crate) fn is_trusted(self) -> bool {
+        matches!(self, Self::Holder(_) | Self::Balancer)
+    }
+}
+
+/// The secret that all backends share.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct MeshKey(pub(crate) [u8; 32]);
+
+impl MeshKey {
+    /// Derives the mesh key. Each removal changes it, and so does adding or deleting a cluster key.
+    pub(crate) fn of(cluster_keys: &[ClusterKey], removals: &Removals) -> Self {
+        let mut secrets: Vec<[u8; 32]> = cluster_keys.iter().map(|key| key.0).collect();
+        secrets.sort_unstable();
+        secrets.dedup();
+        Self(derive(secrets.as_flattened(), "mesh key", &[&postcard_bytes(removals)]))
+    }
+}
+
+impl fmt::Debug for MeshKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("MeshKey(MASKED)")
+    }
+}
+
+/// All keys of a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Keyring {
+    pub(crate) cluster: ClusterName,
+    pub(crate) credentials: Arc<Credentials>,
+    /// The digest of this node's pass.
+    pub(crate) pass: PassDigest,
+    /// The cluster keys without duplicates, the preferred one first.
+    cluster_keys: Vec<(KeyId, ClusterKey)>,
+    /// The accepted mesh keys, the one in use first. Empty on a balancer.
+    pub(crate) mesh: Vec<MeshKey>,
+}
+
+impl Keyring {
+    /// Creates a keyring without mesh keys.
+    pub(crate) fn new(cluster: ClusterName, credentials: Arc<Credentials>) -> Self {
+        let mut cluster_keys = Vec::new();
+        for entry in credentials.cluster_keys.iter().take(KEYS_MAX).map(|key| (key.id(), key.clone())) {
+            if !cluster_keys.contains(&entry) {
+                cluster_keys.push(entry);
+            }
+        }
+        Self { cluster, pass: credentials.pass.digest(), credentials, cluster_keys, mesh: Vec::new() }
+    }
+
+    /// Whether this node has no cluster key.
+    pub(crate) fn is_invited(&self) -> bool {
+        self.cluster_keys.is_empty()
+    }
+
+    /// Returns the ids of the cluster keys, the preferred one first.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = KeyId> {
+        self.cluster_keys.iter().map(|(id, _)| *id)
+    }
+
+    /// Whether this node has the cluster key with this id.
+    pub(crate) fn has(&self, id: KeyId) -> bool {
+        self.cluster_key(id).is_some()
+    }
+
+    fn cluster_key(&self, id: KeyId) -> Option<&ClusterKey> {
+        self.cluster_keys.iter().find(|(known, _)| *known == id).map(|(_, key)| key)
+    }
+
+    /// Returns the secret of a seal, `None` if this node does not have it.
+    pub(crate) fn secret(&self, seal: Seal) -> Option<[u8; 32]> {
+        match seal {
+            Seal::Cluster(id) => self.cluster_key(id).map(|key| key.0),
+            Seal::ToBalancer => self.is_invited().then_some(self.credentials.key.0),
+            Seal::ToBackend(pass, id) => self.cluster_key(id).map(|key| BackendKey::of(pass, key).0),
+            Seal::Mesh => self.mesh.first().map(|key| key.0),
+        }
+    }
+
+    /// Whether this node still accepts messages that a sender has sealed with `secret`.
+    pub(crate) fn accepts(&self, sender: Sender, secret: &[u8; 32]) -> bool {
+        match sender {
+            Sender::Mesh => self.mesh.contains(&MeshKey(*secret)),
+            _ => self.secret(sender.answer()).as_ref() == Some(secret),
+        }
+    }
+}
+
+/// Keys and credentials for tests, simulations and the fuzzer.
+#[cfg(any(test, feature = "testing"))]
+pub(crate) mod samples {
+    use std::sync::Arc;
+
+    use scrimp_model::key::ClusterKey;
+    use scrimp_model::pass::{Credentials, Origin, Pass, Removals};
+
+    /// Returns one cluster key for each byte.
+    pub(crate) fn keys(bytes: &[u8]) -> Vec<ClusterKey> {
+        bytes.iter().map(|byte| ClusterKey([*byte; 32])).collect()
+    }
+
+    /// Returns the credentials of a node with these cluster keys.
+    pub(crate) fn holder(name: &str, keys: &[ClusterKey]) -> Arc<Credentials> {
+        Arc::new(Credentials::self_issued(keys, &name.parse().expect("a valid name"), ([10, 0, 0, 1], 7377).into()))
+    }
+
+    /// Returns the credentials of a backend that was invited under the cluster key that repeats the byte `key`.
+    pub(crate) fn invited(name: &str, key: u8) -> Arc<Credentials> {
+        let node = Removals::default().issue(&name.parse().expect("a valid name"));
+        let pass = Pass { id: [key; 16], node, origin: Origin::Invitation, domains: None };
+        Arc::new(Credentials::invited(pass, &ClusterKey([key; 32])))
+    }
+}

@@ -1,0 +1,137 @@
+//! Tests of envelopes.
+
+use scrimp_model::key::{ClusterKey, KeyId};
+use scrimp_model::pass::{Credentials, Removals};
+
+use super::*;
+use crate::keyring::MeshKey;
+use crate::keyring::samples::{holder, invited, keys};
+
+fn keyring(cluster: &str, credentials: Arc<Credentials>, mesh: &[u8]) -> Arc<Keyring> {
+    let mut keyring = Keyring::new(cluster.parse().unwrap(), credentials);
+    keyring.mesh = mesh.iter().map(|byte| MeshKey([*byte; 32])).collect();
+    Arc::new(keyring)
+}
+
+fn balancer(cluster_keys: &[u8]) -> Cipher {
+    Cipher::new(keyring("a", holder("lb", &keys(cluster_keys)), &[]))
+}
+
+fn backend(name: &str, mesh: &[u8]) -> Cipher {
+    Cipher::new(keyring("a", invited(name, 1), mesh))
+}
+
+fn id(byte: u8) -> KeyId {
+    ClusterKey([byte; 32]).id()
+}
+
+fn open(cipher: &mut Cipher, envelope: &[u8]) -> Result<Sender, OpenError> {
+    let mut envelope = envelope.to_vec();
+    cipher.open(&mut envelope).inspect(|opened| assert_eq!(opened.message, b"hello")).map(|opened| opened.sender)
+}
+
+/// Returns for each kind of key a seal, an envelope, its receiver, and what the key proves there.
+fn each_kind() -> Vec<(Seal, Vec<u8>, Cipher, Sender)> {
+    let web = invited("web", 1).pass.digest();
+    let all = [
+        (balancer(&[1]), Seal::Cluster(id(1)), balancer(&[2, 1]), Sender::Holder(id(1))),
+        (backend("web", &[]), Seal::ToBalancer, balancer(&[2, 1]), Sender::Invited(web, id(1))),
+        (balancer(&[2, 1]), Seal::ToBackend(web, id(1)), backend("web", &[]), Sender::Balancer),
+        (backend("web", &[5]), Seal::Mesh, backend("db", &[6, 5]), Sender::Mesh),
+    ];
+    all.into_iter().map(|(mut from, seal, to, sender)| (seal, from.seal(seal, b"hello").unwrap(), to, sender)).collect()
+}
+
+#[test]
+fn message_opens_only_once_and_names_its_sender() {
+    for (seal, envelope, mut receiver, sender) in each_kind() {
+        assert_eq!(envelope.len(), 5 + overhead_bytes(seal));
+        assert!(!envelope.windows(5).any(|part| part == b"hello"));
+        assert_eq!(open(&mut receiver, &envelope), Ok(sender));
+        assert_eq!(open(&mut receiver, &envelope), Err(OpenError::Replayed));
+    }
+}
+
+#[test]
+fn damaged_or_truncated_envelope_is_refused() {
+    for (seal, envelope, mut receiver, _) in each_kind() {
+        for bit in 0..envelope.len() * 8 {
+            let mut damaged = envelope.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            assert!(open(&mut receiver, &damaged).is_err(), "{seal:?}, bit {bit}");
+        }
+        for length in 0..envelope.len() {
+            assert!(open(&mut receiver, &envelope[..length]).is_err(), "{seal:?}, {length} bytes");
+        }
+        assert!(receiver.receiving.is_empty(), "an envelope that is not authentic created a session");
+        assert!(open(&mut receiver, &envelope).is_ok());
+    }
+}
+
+#[test]
+fn envelope_opens_only_with_its_key_and_cluster() {
+    let envelope = balancer(&[1]).seal(Seal::Cluster(id(1)), b"hello").unwrap();
+    assert_eq!(open(&mut balancer(&[2]), &envelope), Err(OpenError::UnknownKey));
+    assert_eq!(open(&mut backend("web", &[1]), &envelope), Err(OpenError::NoClusterKey));
+    let mut other_cluster = Cipher::new(keyring("b", holder("lb", &keys(&[1])), &[]));
+    assert_eq!(open(&mut other_cluster, &envelope), Err(OpenError::Unauthenticated));
+}
+
+#[test]
+fn backend_key_is_of_no_use_for_another_node() {
+    let (mut thief, web) = (backend("thief", &[5]), invited("web", 1).pass.digest());
+    for seal in [Seal::Cluster(id(1)), Seal::ToBackend(web, id(1))] {
+        assert_eq!(thief.seal(seal, b"hello"), None);
+    }
+    for (seal, envelope, ..) in each_kind().into_iter().filter(|(seal, ..)| *seal != Seal::Mesh) {
+        assert!(open(&mut thief, &envelope).is_err(), "{seal:?}");
+    }
+    let changed = Credentials { pass: Arc::clone(&invited("web", 1).pass), ..Credentials::clone(&invited("thief", 1)) };
+    let forged = Cipher::new(keyring("a", Arc::new(changed), &[])).seal(Seal::ToBalancer, b"hello").unwrap();
+    assert_eq!(open(&mut balancer(&[1]), &forged), Err(OpenError::Unauthenticated));
+}
+
+#[test]
+fn replay_is_refused_after_key_changes() {
+    let (mut sender, mut receiver) = (backend("web", &[]), balancer(&[1]));
+    let rekey = |cipher: &mut Cipher, bytes: &[u8]| cipher.rekey(keyring("a", holder("lb", &keys(bytes)), &[]));
+    let recorded = sender.seal(Seal::ToBalancer, b"hello").unwrap();
+    assert!(open(&mut receiver, &recorded).is_ok());
+    rekey(&mut receiver, &[2]);
+    let next = sender.seal(Seal::ToBalancer, b"hello").unwrap();
+    assert!(open(&mut receiver, &next).is_err(), "a session has outlived its key");
+    rekey(&mut receiver, &[2, 1]);
+    assert_eq!(open(&mut receiver, &recorded), Err(OpenError::Replayed), "the key was removed and added again");
+    assert!(open(&mut receiver, &next).is_ok());
+}
+
+#[test]
+fn session_ends_before_its_counter_repeats() {
+    let (mut sender, mut receiver, seal) = (balancer(&[1]), balancer(&[1]), Seal::Cluster(id(1)));
+    sender.seal(seal, b"hello").unwrap();
+    sender.sending.get_mut(&seal).unwrap().counter = u32::MAX - 1;
+    for _ in 0..2 {
+        assert!(open(&mut receiver, &sender.seal(seal, b"hello").unwrap()).is_ok());
+    }
+    assert_eq!(receiver.receiving.len(), 2);
+}
+
+#[test]
+fn number_of_sessions_is_limited() {
+    let (mut sender, mut receiver) = (balancer(&[1]), balancer(&[1]));
+    let seal = Seal::Cluster(id(1));
+    for _ in 0..SESSIONS_MAX + 10 {
+        sender.begin_sessions();
+        assert!(open(&mut receiver, &sender.seal(seal, b"hello").unwrap()).is_ok());
+    }
+    assert_eq!(receiver.receiving.len(), SESSIONS_MAX);
+}
+
+#[test]
+fn mesh_key_changes_with_removals_and_keys_but_not_their_order() {
+    let (none, one) = (Removals::default(), Removals([("web".parse().unwrap(), 1)].into()));
+    let key = MeshKey::of(&keys(&[2, 1]), &none);
+    assert_eq!(key, MeshKey::of(&keys(&[1, 2]), &none));
+    assert_ne!(key, MeshKey::of(&keys(&[2]), &none));
+    assert_ne!(key, MeshKey::of(&keys(&[2, 1]), &one));
+}
