@@ -153,13 +153,18 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
     let listed = pools.iter().flat_map(|pools| pools.listed.iter()).flat_map(|app| &app.backends);
     let listed = listed.map(|backend| (&backend.member, backend.priority));
     let members = roster.members.iter().filter(|member| member.state != MemberState::Left).map(|member| (member, 0));
+    let backend = roster.this_node().filter(|me| me.role == Some(Role::Backend));
+    let own_apps = backend.into_iter().flat_map(|me| &me.offer).flat_map(|offer| &offer.apps).map(|(app, _)| app);
     for (member, priority) in members.chain(listed) {
         for (app, state) in member.offer.iter().flat_map(|offer| &offer.apps) {
-            let key = (&app.name, app.listen, app.protocol, &app.domains, &app.path);
+            // A backend knows the domains and settings only of its own applications.
+            let is_same = |own: &&App| (&own.name, own.listen, own.protocol) == (&app.name, app.listen, app.protocol);
+            let known = own_apps.clone().filter(|_| member.id != roster.me).find(is_same).unwrap_or(app);
+            let key = (&app.name, app.listen, app.protocol, &known.domains, &known.path);
             let view = context.backend(member, app, *state).map(|view| BackendView { priority, ..view });
             let (backends, lists) = entries.entry(key).or_default();
             backends.extend(view);
-            lists.push(app.clients());
+            lists.push(known.clients());
         }
     }
     let apps = entries.into_iter().map(|((name, listen, protocol, domains, path), (backends, lists))| AppView {

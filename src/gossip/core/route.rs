@@ -15,8 +15,8 @@ use rand::RngExt as _;
 use scrimp_sys::address::is_private;
 
 use super::forward::Link;
-use crate::codec::shorten;
 use super::{Core, Identity, MemberState, Message, NodeId, Peer, Role, Stamp, Tag, message};
+use crate::codec::shorten;
 use crate::identity::Seat;
 
 /// After this many unanswered probes, datagrams go to the source address too. One probe is usually on its way.
