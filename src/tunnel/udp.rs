@@ -45,6 +45,9 @@ const FLOWS_MAX: usize = 8192;
 const DESCRIPTORS_PART: u64 = 8;
 /// Timeout for the tunnel connection to open. The datagrams wait in the socket meanwhile.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time without an acknowledgement after which the connection is replaced. All flows share it, and keepalive does not
+/// notice a dead path while data waits.
+const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an alias refuses datagrams after the application has refused one, or the tunnel has failed.
 const REFUSAL_TIME: Duration = Duration::from_millis(250);
 /// How long answers are still delivered after an alias has stopped reading, for example in an upgrade.
@@ -90,6 +93,7 @@ async fn connect_and_forward(
         stream = open => Box::new(stream?),
         () = &mut outdated => return Ok(()),
     };
+    let _ = SockRef::from(&stream.get_ref().0.tcp).set_tcp_user_timeout(Some(ACK_TIMEOUT));
     let seconds = u32::try_from(idle.get().as_secs().saturating_add(1)).unwrap_or(u32::MAX);
     stream.write_u32(seconds).await?;
     let (link, refused) = (Link::new(FLOWS_MAX), Notify::new());
