@@ -11,7 +11,7 @@ use support::hosts::Lab;
 use support::{Origin, PATIENCE, Wire, eventually, ok, promise};
 
 const HTTP: u16 = 80;
-const TCP: u16 = 81;
+const TCP: u16 = 8081;
 
 /// A balancer, and a backend behind NAT with an HTTP application and a TCP application on 127.0.0.1.
 struct Home {
