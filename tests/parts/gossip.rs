@@ -361,10 +361,10 @@ async fn replay_for_another_run_does_not_change_known_keys() {
     assert!(with_removed_key <= join_requests, "{with_removed_key} datagrams were sealed with the removed key");
 }
 
-/// A node with the address of another one, for example from a copied configuration, cannot join and reports why. The
-/// other node is not affected.
+/// A backend with the address of another one, for example from a copied configuration, counts as behind NAT. The other
+/// node is not affected.
 #[tokio::test]
-async fn node_with_address_of_another_cannot_join() {
+async fn backend_with_address_of_another_is_reached_at_its_source() {
     let (lb, lb_address) = start("lb", Role::Balancer, key(1));
     let (web, web_address) = start("web", Role::Backend, key(1));
     web.offer(offer(1, 1)).await;
@@ -374,15 +374,12 @@ async fn node_with_address_of_another_cannot_join() {
     let copy = copy.start(web_address, Arc::default()).unwrap();
     copy.offer(offer(2, 1)).await;
     copy.seeds(vec![lb_address]).await;
-    let mut join = copy.join.clone();
-    let report = join.wait_for(|join| join.contacts.iter().any(|contact| contact.outcome.contains("node.advertise")));
-    timeout(TIMEOUT, report).await.map(drop).expect("the node reports the wrong address");
-    for node in [&lb, &web] {
-        let roster = node.roster.get();
-        assert!(roster.members.iter().all(|member| member.state == MemberState::Alive), "{roster:?}");
-        let at_address: Vec<_> = roster.members.iter().filter(|member| member.address == web_address).collect();
-        assert!(at_address.len() == 1 && at_address[0].id == web.id, "{roster:?}");
-    }
+    wait_for(&lb, "the copy has joined", |roster| apps_of(roster, "copy") == 2).await;
+    let roster = lb.roster.get();
+    assert!(roster.members.iter().all(|member| member.state.is_active()), "{roster:?}");
+    assert!(roster.members.iter().all(|member| member.is_behind_nat == (member.id == copy.id)), "{roster:?}");
+    let at_address: Vec<_> = roster.members.iter().filter(|member| member.address == web_address).collect();
+    assert!(at_address.len() == 1 && at_address[0].id == web.id, "{roster:?}");
 }
 
 /// Returns the resident memory of this process.

@@ -197,7 +197,7 @@ impl Peer {
     /// wrong address by mistake or on purpose.
     fn member(&self, node: NodeId, needs_verification: bool) -> Member {
         let reach = self.echo.as_ref().map(|echo| echo.reach);
-        let is_verified = self.route.is_verified || (self.route.has_answered && self.is_behind_nat());
+        let is_verified = self.route.is_verified || (self.route.has_answered && self.translated().is_some());
         let offer = self.offer.clone().filter(|_| is_verified || !needs_verification);
         Member {
             id: node,

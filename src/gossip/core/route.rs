@@ -97,10 +97,10 @@ impl Peer {
         self.translated().unwrap_or(self.addr)
     }
 
-    /// Returns whether its address is that of a router. A balancer's own address of the other IP family is not.
+    /// Returns whether its address is that of a router, or may be. A balancer's address of the other IP family is not.
     pub(super) fn is_behind_nat(&self) -> bool {
         let own = self.record.as_ref().and_then(|record| record.other_address);
-        self.translated().is_some_and(|source| Some(source) != own)
+        !self.route.is_verified && self.other_source().is_some_and(|source| Some(source) != own)
     }
 
     /// Returns whether datagrams go only to its advertised address, so that a reply proves that address.

@@ -27,10 +27,12 @@ impl Pools {
 }
 
 /// Returns the addresses of the members that are up. Each stands for one address, never for a network. The address of
-/// a member that is gone may soon belong to a stranger. Strangers may share the address of a NAT router.
+/// a member that is gone may soon belong to a stranger. Strangers may share the address of a NAT router. A member without a
+/// role is known only from other members, so its address is not proved.
 pub(super) fn member_addresses(roster: &Roster) -> BTreeSet<IpAddr> {
     let is_up = |member: &&Member| {
-        !member.is_behind_nat
+        member.role.is_some()
+            && !member.is_behind_nat
             && member.state != MemberState::Left
             && HealthReason::of(member).health() != BackendHealth::Down
     };

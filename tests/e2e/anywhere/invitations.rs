@@ -281,3 +281,15 @@ fn backend_is_renewed_after_the_old_key_was_deleted() {
     lb.wait_alive(&["lb", "web"]);
     wait_answer(lb, listen, "shop");
 }
+
+/// The balancer is behind a router and knows only its private address.
+#[test]
+#[ignore = "needs namespaces"]
+fn line_with_a_private_address_names_the_setting_on_both_sides() {
+    let cluster = Cluster::new();
+    let new = machine(&cluster, "new");
+    let lb = cluster.start("lb", "lb", "", &["--advertise", "192.168.1.5:7377"]);
+    let text = succeed(lb.wait_ready(), "invite");
+    assert!(text.contains("192.168.1.5:7377") && text.contains("set node.advertise"), "{text}");
+    new.is_refused(&line_in(&text), "set node.advertise on the balancer");
+}
