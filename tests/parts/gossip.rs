@@ -240,7 +240,7 @@ async fn recorded_invitation_gives_nothing_away() {
     let unused = invite();
     assert_eq!(tell(lb_address, &request), b"", "a request for another invitation is answered");
     assert_ne!(unused, invitation);
-    assert!(lb.counters.questions_refused.get() >= 2);
+    support::eventually("the refusals are counted", || lb.counters.questions_refused.get() >= 2);
 }
 
 #[tokio::test]

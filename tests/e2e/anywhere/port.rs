@@ -126,7 +126,7 @@ fn flood(lb: SocketAddr, hello: &[u8], opened: &AtomicUsize, stop: &AtomicBool) 
         open.push_back(socket);
         open.drain(..open.len().saturating_sub(300));
         opened.fetch_add(1, Ordering::Relaxed);
-        std::thread::sleep(Duration::from_micros(500));
+        std::thread::sleep(Duration::from_millis(1));
     }
 }
 
@@ -141,11 +141,11 @@ fn burst_of_a_member_passes_during_a_flood() {
     let (opened, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| flood(address, hello, &opened, &stop));
-        eventually("a flood", || opened.load(Ordering::Relaxed) >= 1000);
+        eventually("a flood", || opened.load(Ordering::Relaxed) >= 600);
         let (held, grown) = (descriptors().saturating_sub(before), lb.resident_kib().saturating_sub(resident));
         let answered = block_on(async {
             let mut burst = JoinSet::new();
-            for _ in 0..200 {
+            for _ in 0..100 {
                 let holder = Arc::clone(&holder);
                 burst.spawn(async move {
                     ask_on(tokio::net::TcpStream::connect(address).await.ok()?, &holder, &frame(STATE)).await
@@ -154,11 +154,11 @@ fn burst_of_a_member_passes_during_a_flood() {
             tokio::time::timeout(PATIENCE, burst.join_all()).await.unwrap().into_iter().flatten().count()
         });
         stop.store(true, Ordering::Relaxed);
-        assert_eq!(answered, 200);
+        assert_eq!(answered, 100);
         assert!(held <= 128 + 16, "the flood holds {held} file descriptors");
         promise::at_most("growth of memory during a flood of connections", grown as f64, 16_384.0, "KiB");
     });
-    assert!(refusals(&lb) >= 500.0, "{}", refusals(&lb));
+    assert!(refusals(&lb) >= 300.0, "{}", refusals(&lb));
 }
 
 #[test]

@@ -732,7 +732,8 @@ fn random_datagrams_change_nothing() {
     lb.wait_ready_backends("db", 1);
     lb.wait_alive(&["a", "lb"]);
     let gossip: SocketAddr = gossip_address(&lb).parse().unwrap();
-    let (members, lines) = (lb.json("/v1/members"), lb.log().lines().count());
+    let members = lb.wait_json("/v1/members", "the balancer is ready", |all| all["members"][1]["ready"] == true);
+    let lines = lb.log().lines().count();
     let apps_before = offers(&lb);
     let clients = Clients::start(listen);
 
