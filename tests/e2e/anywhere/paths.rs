@@ -2,11 +2,13 @@
 
 use std::fs;
 use std::net::TcpListener;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
 use support::hosts::{APP_PORT, GOSSIP_PORT, Lab};
-use support::node::{Cluster, DemoApp, Node, http_get, run, write_key};
-use support::{Origin, PATIENCE, eventually, eventually_within, free_port, ok};
+use support::node::{Cluster, Node, http_get, run, write_key};
+use support::{Origin, PATIENCE, eventually, eventually_within, ok};
 
 /// Runs a command that asks `node`, and returns its output.
 fn command(node: &Node, words: &[&str]) -> String {
@@ -83,18 +85,23 @@ fn balancers_must_agree_in_lb_direct() {
 #[test]
 fn stopped_application_is_found_through_the_tunnel() {
     let cluster = Cluster::new();
-    let (listen, port) = (cluster.listen(), free_port());
-    let app = DemoApp::start("web", port);
+    let (gate, probes) = (Arc::new(Mutex::new(())), Arc::new(AtomicUsize::new(0)));
+    let (passed, counted) = (Arc::clone(&gate), Arc::clone(&probes));
+    let origin = Origin::http(move |request| {
+        drop(passed.lock());
+        counted.fetch_add(usize::from(request.line.starts_with("OPTIONS")), Ordering::SeqCst);
+        Some(ok("web"))
+    });
+    let (listen, port) = (cluster.listen(), origin.port());
     let lb = cluster.balancer("lb", "direct = []");
     let _backend = cluster.backend("a", &[&format!("web:{port},listen={}", listen.port())]);
     lb.wait_ready_backends("web", 1);
+    eventually("the application has answered a probe", || probes.load(Ordering::SeqCst) > 0);
     assert_eq!(http_get(listen, "localhost", "/").unwrap().0, 200);
-    // The first probe shows that the application answers probes. It is sent when the endpoint is new.
-    lb.wait_json("/v1/status", "some time has passed", |status| status["uptime_seconds"].as_u64() >= Some(3));
-    app.stop();
+    let stopped = gate.lock().unwrap();
     let request = std::thread::spawn(move || http_get(listen, "localhost", "/"));
     lb.wait_problem(&[&format!("cannot connect to web of a at 127.0.0.1:{port}"), "answers nothing"]);
-    app.signal(rustix::process::Signal::CONT);
+    drop(stopped);
     assert_eq!(request.join().unwrap().unwrap().0, 200);
     wait_paths(&lb, &["a tunnel ready"]);
 }

@@ -1,8 +1,10 @@
 //! Applications to which balancers cannot connect. Each is named within 10 s, with the remedy, and no request waits for it.
 
 use std::net::TcpListener;
+use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
+use serde_json::Value;
 use support::hosts::{APP_PORT, GOSSIP_PORT, Lab};
 use support::node::run;
 use support::{eventually, promise};
@@ -90,29 +92,49 @@ fn application_on_another_port_is_named() {
     wait_well(&lab, "lb");
 }
 
-/// A firewall may let only the port pass that the program had when the site was set up.
-#[test]
-#[ignore = "needs namespaces and nft"]
-fn new_program_gets_the_tunnel_if_a_firewall_blocks_its_port() {
-    let mut lab = Lab::new(&["lb", "web", "client"], false);
-    block_tunnel(&lab);
+/// Restarts a program behind a firewall that lets only its old port pass. No request may fail meanwhile. Returns the
+/// status and the output of the command, and the old port.
+fn restart_behind_firewall(lab: &mut Lab) -> (ExitStatus, String, Value) {
     lab.start("lb", "lb", &[]);
     let script = format!("exec {} demo-app --listen 0.0.0.0:$PORT --name web", lab.cluster.program.display());
     lab.start("web", "backend", &["--app", "web:auto", "--", "sh", "-c", &script]);
     lab.node("lb").wait_ready_backends("web", 1);
-    let port = || lab.node("web").json("/v1/status")["local_apps"][0]["port"].clone();
-    let old = port();
+    let old = offered_port(lab);
     lab.filter("web", &[format!("tcp dport 20000-32767 tcp dport != {old} drop")]);
     let admin = format!("unix:{}", lab.node("web").socket.display());
-    std::thread::scope(|scope| {
+    let (status, text) = std::thread::scope(|scope| {
         let restart = scope.spawn(|| run(&["restart", "--admin", &admin]));
         while !restart.is_finished() {
-            assert_eq!(ask(&lab).as_deref(), Some("web"));
+            assert_eq!(ask(lab).as_deref(), Some("web"));
             std::thread::sleep(ASK_PAUSE);
         }
-        let (status, text) = restart.join().unwrap();
-        assert!(status.success(), "{text}");
+        restart.join().unwrap()
     });
-    eventually("only the new port is offered", || port() != old);
-    assert_eq!(lab.node("lb").json("/v1/apps")["apps"][0]["backends"][0]["via"], "tunnel");
+    (status, text, old)
+}
+
+fn offered_port(lab: &Lab) -> Value {
+    lab.node("web").json("/v1/status")["local_apps"][0]["port"].clone()
+}
+
+#[test]
+#[ignore = "needs namespaces and nft"]
+fn new_program_gets_the_tunnel_if_a_firewall_blocks_its_port() {
+    let mut lab = Lab::new(&["lb", "web", "client"], false);
+    let (status, text, old) = restart_behind_firewall(&mut lab);
+    assert!(status.success(), "{text}");
+    eventually("only the new port is offered", || offered_port(&lab) != old);
+    lab.node("lb")
+        .wait_json("/v1/apps", "it uses the tunnel", |apps| apps["apps"][0]["backends"][0]["via"] == "tunnel");
+}
+
+#[test]
+#[ignore = "needs namespaces and nft"]
+fn old_program_takes_over_again_if_a_firewall_blocks_both_paths() {
+    let mut lab = Lab::new(&["lb", "web", "client"], false);
+    block_tunnel(&lab);
+    let (status, text, old) = restart_behind_firewall(&mut lab);
+    let reason = "serves again: balancer lb cannot connect to application web";
+    assert!(status.code() == Some(1) && text.contains(reason), "{text}");
+    eventually("the old port is offered again", || offered_port(&lab) == old);
 }
