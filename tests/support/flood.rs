@@ -137,7 +137,7 @@ impl Flood<'_> {
                 bytes = vec![0; random.usize(..1400)];
                 random.fill(&mut bytes);
                 if let (Some(first), true) = (bytes.first_mut(), random.bool()) {
-                    *first = 0x51;
+                    *first = 0x58;
                 }
             }
         }

@@ -715,7 +715,7 @@ impl Noise {
         let length = self.0.usize(..1400);
         let mut bytes: Vec<u8> = (0..length).map(|_| self.0.u8(..)).collect();
         if let (Some(first), 0) = (bytes.first_mut(), self.0.u8(..4)) {
-            *first = 0x51;
+            *first = 0x58;
         }
         bytes
     }
