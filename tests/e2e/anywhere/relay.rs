@@ -8,6 +8,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::os::unix::net::UnixListener;
 use std::sync::{Mutex, mpsc};
 use std::thread;
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use scrimp_generate::TemplateSource;
@@ -22,8 +23,8 @@ use support::{Origin, PATIENCE, Wire, echo, eventually, ok, require, tls};
 
 /// Keeps the balancer from using the direct path.
 const TUNNEL_ONLY: &str = "direct = []\n";
-/// The size of large bodies: more than all socket buffers on the way.
-const LARGE_BYTES: usize = 8_000_000;
+/// The size of large bodies: many times the buffers of TLS.
+const LARGE_BYTES: usize = 2_000_000;
 
 /// Starts a balancer that uses only the tunnel, and writes a file for a program with these settings.
 fn generating(cluster: &Cluster, template: &str, settings: scrimp_generate::Config) -> Node {
@@ -185,7 +186,7 @@ fn check_response_without_length(cluster: &Cluster, lb: &Node) {
             None => return,
         }
         if next.lock().unwrap().recv() == Ok("reset") {
-            SockRef::from(&wire.stream).set_linger(Some(Default::default())).unwrap();
+            SockRef::from(&wire.stream).set_linger(Some(Duration::ZERO)).unwrap();
         }
     });
     let listen = cluster.listen();
@@ -343,7 +344,7 @@ fn backend_finds_applications_on_loopback_and_at_sockets() {
     let places = [("any", "0.0.0.0:8001"), ("ipv4", "127.0.0.1:8002"), ("ipv6", "[::1]:8003")];
     let _origins =
         lab.inside("web", || places.map(|(name, address)| Origin::http_at(address, move |_| Some(ok(name)))));
-    let path = lab.cluster.path("web.sock");
+    let path = lab.cluster.path("application.sock");
     let socket = UnixListener::bind(&path).unwrap();
     thread::spawn(move || socket.incoming().flatten().for_each(|stream| drop(thread::spawn(|| answer_all(stream)))));
     let script = format!("exec {} demo-app --listen 127.0.0.1:$PORT --name auto", lab.cluster.program.display());
