@@ -87,7 +87,7 @@ impl Agent {
         }
     }
 
-    /// Passes a request to the dialer of its sender. Ignores it if the sender is no balancer.
+    /// Passes a request to the dialer of its sender. Ignores it if the sender is not a balancer.
     fn forward(&self, dialers: &HashMap<SocketAddr, watch::Sender<Orders>>, request: SpareRequest) {
         let roster = self.roster.get();
         let sender = balancers(&roster).find(|balancer| balancer.id == request.node);

@@ -162,7 +162,7 @@ struct Relay<'a, T, A> {
     upload: Flow,
     /// From the application to the balancer.
     download: Flow,
-    /// Why the application takes no more data. What it has sent before is still delivered.
+    /// The error of the last write to the application. Data that it has sent before is still delivered.
     write_error: Option<io::Error>,
 }
 
@@ -208,7 +208,7 @@ impl<T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin> Re
                 },
             }
         }
-        // The kernel reports a reset only once. If the write has got it, the end of the data is no half close.
+        // The kernel reports a reset only once. If the write took it, the end of the data is not a half close.
         if let Some(reset) = self.write_error.take_if(|error| error.kind() == io::ErrorKind::ConnectionReset) {
             return Poll::Ready(Err(reset));
         }

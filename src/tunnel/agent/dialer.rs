@@ -41,7 +41,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of connections from which the usual limit of 1,024 file descriptors is raised.
 const MANY_CONNECTIONS: usize = 128;
 
-/// What the agent wants from a dialer.
+/// The instructions of the agent for a dialer.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Orders {
     /// Whether to dial spares without a request.

@@ -40,7 +40,7 @@ pub(super) enum Loss {
     Closed,
     /// The backend's kernel has closed it, because the process has ended.
     Exited,
-    /// It was reset, or it has timed out. The path to the backend may have changed.
+    /// The connection was reset, or has timed out. The path to the backend may have changed.
     Broken,
 }
 
