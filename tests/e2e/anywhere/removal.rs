@@ -14,7 +14,7 @@ use support::node::{Cluster, Node, http_get, ready, run, write_key};
 use support::pebble::{Pebble, write_hosts};
 use support::tls::{any_client, connect, leaf, read_head};
 use support::traffic::{Load, Traffic};
-use support::{Origin, PATIENCE, eventually, eventually_within, free_port, promise};
+use support::{Origin, PATIENCE, eventually, eventually_within, free_port, poll_slowly, promise};
 
 const TUNNEL: &str = "direct = []\n";
 
@@ -365,6 +365,12 @@ impl Shop {
         eventually_within(PATIENCE, "a certificate", || lb.log(), || self.served(number))
     }
 
+    /// A renewal begins after up to 5 s, and the revocation follows 5 s after it.
+    fn wait_revoked(&self, certificate: &CertificateDer<'_>) {
+        let is_revoked = || self.is_revoked(certificate).then_some(());
+        poll_slowly(3 * PATIENCE, "the old certificate is revoked", String::new, is_revoked);
+    }
+
     fn is_revoked(&self, certificate: &CertificateDer<'_>) -> bool {
         let serial: String = issuer_key_and_serial(certificate).unwrap().1.iter().map(|b| format!("{b:02x}")).collect();
         let mut stream = connect(self.management, &any_client(), Some("localhost")).unwrap();
@@ -392,7 +398,7 @@ fn new_key_waits_for_all_balancers_and_then_revokes_the_old_certificate() {
     assert!(shop.served(1).as_ref() == Some(&old) && !shop.is_revoked(&old));
 
     set_keys(&shop.cluster, &second, &keys);
-    eventually("the old certificate is revoked", || shop.is_revoked(&old));
+    shop.wait_revoked(&old);
     let new = shop.served(1).unwrap();
     assert!(new != old && shop.served(2).as_ref() == Some(&new));
     for lb in [&first, &second] {
@@ -409,7 +415,7 @@ fn deleted_key_loses_its_account_and_its_certificate() {
     let lb = shop.balancer(1, &["--app", &shop.app()]);
     let old = shop.wait_served(1, &lb);
     set_keys(&shop.cluster, &lb, &scrimp_config::keygen());
-    eventually("the old certificate is revoked", || shop.is_revoked(&old));
+    shop.wait_revoked(&old);
     assert!(!shop.is_revoked(&shop.served(1).unwrap()));
     assert!(lb.log().contains("the account at the CA has the new key"), "{}", lb.log());
 }
