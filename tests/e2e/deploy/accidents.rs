@@ -594,7 +594,7 @@ fn packaged_balancer_and_backend_share_a_machine() {
     assert!(machine.command("useradd --system --gid scrimp scrimp-backend").status().unwrap().success());
     let backend = machine.start("scrimp-backend.service");
     // The commands find both nodes without `--admin`.
-    machine.wait_for_output("apps", &["web: http on port 80 for example.com", "10.99.0.1:8080  ready "]);
+    machine.wait_for_output("apps", &["web: http on port 80 for example.com", "10.99.0.1:8080  direct  ready "]);
     let members = machine.wait_for_output("members", &[":7377", ":7378"]);
     assert!(members.contains(" balancer ") && members.contains(" backend "), "{members}");
     let status =
