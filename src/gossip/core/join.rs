@@ -301,8 +301,9 @@ impl Core {
         }
     }
 
+    /// Returns `false` while no seed is known: the first reply is then from one of several remembered members.
     pub(super) fn have_all_seeds_answered(&self) -> bool {
-        self.joining.seeds.values().all(|seed| seed.member.is_some())
+        !self.joining.seeds.is_empty() && self.joining.seeds.values().all(|seed| seed.member.is_some())
     }
 
     /// Tells a restarted node whose clock went back which epoch its seat is known with. Members ignore an older

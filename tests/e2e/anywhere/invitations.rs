@@ -291,5 +291,5 @@ fn line_with_a_private_address_names_the_setting_on_both_sides() {
     let lb = cluster.start("lb", "lb", "", &["--advertise", "192.168.1.5:7377"]);
     let text = succeed(lb.wait_ready(), "invite");
     assert!(text.contains("192.168.1.5:7377") && text.contains("set node.advertise"), "{text}");
-    new.is_refused(&line_in(&text), "set node.advertise on the balancer");
+    new.is_refused(&format!("{} --app web:8080", line_in(&text)), "set node.advertise on the balancer");
 }
