@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 
 use scrimp_gossip::{Applicant, Grant, Invitation, InvitationKind};
 use support::application::Application;
+use support::hosts::Lab;
 use support::node::{Cluster, Node, http_get, run};
 use support::s3::S3;
 use support::traffic::{Load, Traffic};
@@ -42,8 +43,9 @@ fn app(origin: &Origin, domain: &str, listen: SocketAddr) -> String {
 
 #[track_caller]
 fn wait_answer(lb: &Node, listen: SocketAddr, domain: &str) {
+    // A backend without a balancer reads the seed store at least every 15 s.
     eventually_within(
-        PATIENCE,
+        2 * PATIENCE,
         &format!("{domain} is served"),
         || lb.log(),
         || http_get(listen, &format!("{domain}.example"), "/").ok().filter(|(status, _)| *status == 200),
@@ -258,12 +260,12 @@ fn rotate_under_load(lb_settings: &str) {
 
 #[test]
 fn new_cluster_key_loses_no_request_on_direct_paths() {
-    rotate_under_load("");
+    rotate_under_load("timeouts.connect = '10s'");
 }
 
 #[test]
 fn new_cluster_key_loses_no_request_in_the_tunnel() {
-    rotate_under_load("direct = []");
+    rotate_under_load("direct = []\ntimeouts.connect = '10s'");
 }
 
 #[test]
@@ -292,4 +294,38 @@ fn line_with_a_private_address_names_the_setting_on_both_sides() {
     let text = succeed(lb.wait_ready(), "invite");
     assert!(text.contains("192.168.1.5:7377") && text.contains("set node.advertise"), "{text}");
     new.is_refused(&format!("{} --app web:8080", line_in(&text)), "set node.advertise on the balancer");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn machine_with_only_ipv6_uses_the_line_of_a_balancer_with_both() {
+    let mut lab = Lab::new(&["lb", "web"], false);
+    lab.ip("lb", "address add fd77::1/64 dev eth0 nodad\n");
+    lab.ip("web", "address flush dev eth0\naddress add fd77::2/64 dev eth0 nodad\n");
+    lab.start("lb", "lb", &["--bind", "[::]:7377"]);
+    let invitation: Invitation = invite(lab.node("lb").wait_ready(), "").parse().unwrap();
+    let InvitationKind::Once { addresses, .. } = invitation.kind() else { panic!("{invitation:?}") };
+    assert!(addresses.contains(&lab.at("lb", 7377)), "{addresses:?}");
+    let applicant = Applicant::Backend("web".parse().unwrap());
+    let (answered, _) = lab.inside("web", || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        support::until_ok("the balancer admits", || {
+            runtime.block_on(scrimp_gossip::redeem(&invitation, &applicant, addresses))
+        })
+    });
+    assert_eq!(answered.to_string(), "[fd77::1]:7377");
+}
+
+#[test]
+fn cloud_templates_give_backends_a_line_and_no_cluster_key() {
+    let read = |name: &str| fs::read_to_string(support::repository("deploy/cloud").join(name)).unwrap();
+    let (cloud_init, aws) = (read("cloud-init.yaml"), read("aws.yaml"));
+    let section = |from: &str, to: &str| aws.split_once(from).unwrap().1.split_once(to).unwrap().0.to_owned();
+    let (policy, role) =
+        (section("\n  Member:", "\n  BalancerRole:"), section("\n  BackendRole:", "\n  BalancerProfile:"));
+    let machine = section("\n  Backend:", "\n  Backends:");
+    assert!([&cloud_init, &machine].iter().all(|text| text.contains("scrimp join - --app")));
+    for text in [cloud_init, policy, role, machine] {
+        assert!(!text.contains("cluster.key") && !text.contains("${Key}"), "{text}");
+    }
 }
