@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use scrimp_model::backoff::Backoff;
 use serde::{Deserialize, Serialize};
 
-use super::{Core, Dropped, Message, NodeId, Peer, Role, Stamp, Timer};
+use super::{Core, Dropped, Identity, Message, NodeId, Peer, Role, Stamp, Timer};
 use crate::codec::can_be_node;
 use crate::keyring::{KEYS_MAX, Keyring, MeshKey, Sender};
 use crate::record::postcard_bytes;
@@ -128,6 +128,10 @@ impl Core {
         }
         self.send(stamp.addr, stamp.node, Message::MeshAck(news.version));
         self.note_acceptance(now, stamp.addr);
+        // The join request may have been lost, or have overtaken the pass.
+        if self.joining.has_joined && self.foca.iter_membership_state().all(|member| member.id().node != stamp.node) {
+            self.announce(Identity::new(stamp.addr, 0, stamp.node));
+        }
         let received = &mut self.mesh.received;
         let is_new = match received.get(&stamp.node) {
             Some((_, last)) => last.version < news.version,

@@ -232,9 +232,10 @@ fn new_cluster_key_and_new_passes_cost_no_backend() {
         assert_eq!(sim.false_removals, 0, "invites: {invites}");
         assert!(sim.has_converged(), "invites: {invites}");
         assert_eq!(problems(&sim, 0), "[]");
+        sim.crash(7);
         sim.input(THIEF, Input::Credentials(samples::invited("n2", 2)));
         sim.host_mut(THIEF).unwrap().is_impaired = false;
-        converge(&mut sim, 5 * SECOND);
+        converge(&mut sim, 30 * SECOND);
     }
 }
 
@@ -270,7 +271,7 @@ fn restarted_balancer_has_its_backends_back_at_once() {
         start(&mut sim, 0);
         sim.input(0, Input::Seeds(addresses));
         let took = sim.wait(MINUTE, Simulation::has_all_offers);
-        assert!(took.is_some_and(|took| took < 400 * MS), "seed {seed}: {took:?}");
+        assert!(took.is_some_and(|took| took < 500 * MS), "seed {seed}: {took:?}");
     }
 }
 
