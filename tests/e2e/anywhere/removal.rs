@@ -392,6 +392,7 @@ fn new_key_waits_for_all_balancers_and_then_revokes_the_old_certificate() {
     let (first, second) = (shop.balancer(1, &[]), shop.balancer(2, &[]));
     let _backend = shop.cluster.invited_backend("one", &["shop.test"], &[&shop.app()]);
     let old = shop.wait_served(2, &second);
+    assert_eq!(shop.wait_served(1, &first), old);
     let keys = format!("{}\n{old_key}", new_key.trim());
     set_keys(&shop.cluster, &first, &keys);
     first.wait_problem(&["shop.test gets no new certificate yet", "balancer lb-2 has another cluster key first"]);
