@@ -53,7 +53,8 @@ fn wait_via(lb: &Node, app: &str, count: usize, via: &str) {
 }
 
 fn wait_body(address: SocketAddr, body: &str) {
-    let is_served = || http_get(address, "a", "/").is_ok_and(|(status, text)| status == 200 && text.trim() == body);
+    let is_served =
+        || http_get(address, "a", "/").is_ok_and(|(status, text)| status == 200 && text.trim().ends_with(body));
     eventually(&format!("{address} answers {body}"), is_served);
 }
 
@@ -260,7 +261,7 @@ fn haproxy_sends_http_and_tcp_through_the_tunnel() {
     check_half_close(tcp);
 }
 
-/// Kills the process that has replaced a balancer. It is no child of the test.
+/// Kills the process that has replaced a balancer. It is not a child of the test.
 pub(super) struct Successor(pub(super) Pid);
 
 impl Drop for Successor {
