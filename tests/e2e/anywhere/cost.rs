@@ -9,7 +9,7 @@ use support::hosts::{DISTANT_ENDS, DistantLink, Lab};
 use support::{Origin, PATIENCE, Wire, ok, promise};
 
 const HTTP: u16 = 80;
-const TCP: u16 = 81;
+const TCP: u16 = 8081;
 const LARGE_BYTES: usize = 32 << 20;
 const ROUNDS: usize = 5;
 

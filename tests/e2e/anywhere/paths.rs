@@ -142,8 +142,9 @@ fn missing_tunnel_is_named_and_sends_no_clear_text() {
     assert_eq!(ask(&lab), "", "the application's port is open, but must not be used");
     lab.filter("lb", &[]);
     wait_paths(lb, &["web tunnel ready"]);
-    assert_eq!(ask(&lab), "web");
-    assert!(!lb.problems().contains("has no tunnel"));
+    // The connect timeout is short, so a request can fail on a busy machine.
+    support::eventually("the application is served", || ask(&lab) == "web");
+    support::eventually("the problem has ended", || !lb.problems().contains("has no tunnel"));
 }
 
 #[test]

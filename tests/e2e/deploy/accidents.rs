@@ -239,7 +239,7 @@ fn keygen_creates_a_private_file_and_overwrites_none() {
     let file = directory.path().join("etc/scrimp/cluster.key");
     let words = ["keygen", file.to_str().unwrap()];
     let (status, text) = run(&words);
-    assert!(status.success() && text.contains("copy this file to every node"), "{text}");
+    assert!(status.success() && text.contains("only balancers need it"), "{text}");
     let key = fs::read_to_string(&file).unwrap();
     assert!(key.len() == 65 && !text.contains(key.trim()), "{text}");
     // The group scrimp exists where a package is installed. Only root and its members can give a file to it.
