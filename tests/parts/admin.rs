@@ -286,8 +286,8 @@ async fn members_have_the_documented_json() {
     assert_eq!(
         view["members"][2],
         json!({"id": "0000000000000003", "name": "node-3", "role": "backend", "address": "10.0.0.3:7377",
-               "state": "suspect", "reach": "silent", "since": "2023-11-14T22:13:20Z", "key": null,
-               "apps": ["web", "new"]})
+               "state": "suspect", "reach": "silent", "since": "2023-11-14T22:13:20Z", "key": null, "domains": null,
+               "has_cluster_key": null, "apps": ["web", "new"]})
     );
     assert_eq!(view["members"].as_array().unwrap().len(), 4);
     let text = table::members(&server.client().members().await.unwrap(), SystemTime::now(), 100);
@@ -365,7 +365,7 @@ async fn apps_have_the_documented_json() {
         web["backends"][0],
         json!({"node": "node-2", "address": "10.0.0.2:8080", "state": "ready", "reason": null, "since": since,
                "weight": 100, "policy": null, "active": 3, "requests": 70, "failures": 2,
-               "recent_failures": 2, "errors": 0, "recent_errors": 0})
+               "recent_failures": 2, "errors": 0, "recent_errors": 0, "via": "direct"})
     );
     assert_eq!(web["backends"][1]["state"], "suspected");
     let reason = web["backends"][1]["reason"].as_str().unwrap();
