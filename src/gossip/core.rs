@@ -486,6 +486,7 @@ impl Core {
     }
 
     /// Returns the identity under which other nodes know this one now.
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn identity(&self) -> Identity {
         *self.foca.identity()
     }

@@ -127,7 +127,9 @@ pub fn invite(bytes: &[u8]) {
     // Each run has its own secrets, because the fuzzer remembers the values that are compared. With a secret that stays, it
     // sends the valid request of an earlier run.
     let (mut secret, mut key) = ([0; 16], [0; 32]);
-    aws_lc_rs::rand::fill(&mut secret).and(aws_lc_rs::rand::fill(&mut key)).expect("the system has random bytes");
+    aws_lc_rs::rand::fill(&mut secret)
+        .and_then(|()| aws_lc_rs::rand::fill(&mut key))
+        .expect("the system has random bytes");
     let mut issuer = Issuer::new(now);
     issuer.set_keys(&[ClusterKey(key)], now);
     let terms = scrimp_model::invitation::Terms::Backend(Duration::from_secs(3600), None);

@@ -687,7 +687,7 @@ mod tests {
         // Unlike a drop, this also stops the copy in a child process that another test has just forked.
         SockRef::from(&other).shutdown(std::net::Shutdown::Both).unwrap();
         let error = probe(&target_of(port), advertised, limit).await.unwrap_err().to_string();
-        assert!(error.starts_with(&format!("connection refused at 127.0.0.2:{port}")), "{error}");
+        assert!(error.contains(&format!("127.0.0.2:{port}: connection refused")), "{error}");
     }
 
     #[tokio::test]

@@ -348,6 +348,7 @@ async fn connection_belongs_to_the_runtime_that_opens_it() {
 }
 
 #[tokio::test]
+#[ignore = "needs root for a socket filter"]
 async fn dead_spares_are_replaced_within_the_same_connect() {
     let pair = Pair::start(Protocol::Http).await;
     let (mut before, mut app_before) = pair.open().await;

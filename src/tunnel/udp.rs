@@ -123,7 +123,7 @@ async fn connect_and_forward(
         Ok(())
     };
     tokio::select! {
-        ended = link.run(&mut stream, deliver) => return ended.and(Err(ErrorKind::UnexpectedEof.into())),
+        ended = link.run(&mut stream, deliver) => return ended.and_then(|()| Err(ErrorKind::UnexpectedEof.into())),
         ended = use_alias => ended?,
     }
     let _ = timeout(REFUSAL_TIME, stream.shutdown()).await;

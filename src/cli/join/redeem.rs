@@ -111,7 +111,7 @@ async fn find_balancers(urls: &[SeedUrl], cluster: &ClusterName) -> (Vec<SocketA
     for content in read_all(urls, cluster).await {
         match content.result {
             Ok(listing) if listing.is_empty() => {
-                problems.push(format!("{}: no balancer of {cluster} yet", content.url))
+                problems.push(format!("{}: no balancer of {cluster} yet", content.url));
             }
             Ok(listing) => {
                 addresses.extend(listing.objects.into_iter().flat_map(|stored| stored.object.addresses));

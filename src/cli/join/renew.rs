@@ -60,7 +60,8 @@ async fn running_node(args: &args::Client) -> anyhow::Result<Option<(Client, Nod
 
 /// Returns the credentials that prove the backend's name. Fails if the key file may be that of a balancer.
 fn old_credentials(keys: KeyFile, config: &Config, running: Option<&NodeView>) -> anyhow::Result<Credentials> {
-    let is_backend = running.map_or(config.role == Some(Role::Backend), |node| node.role == Role::Backend.as_str());
+    let is_backend =
+        running.map_or_else(|| config.role == Some(Role::Backend), |node| node.role == Role::Backend.as_str());
     match keys {
         KeyFile::Backend(old) if running.is_none_or(|node| is_backend && node.name == old.pass.node.name.as_str()) => {
             Ok(old)

@@ -173,7 +173,7 @@ fn dead_backend_leaves_rotation_within_2_seconds_with_nat() {
 }
 
 #[test]
-#[ignore = "slow: 150 members"]
+#[ignore = "long: 150 members"]
 fn loss_removes_none_of_150_members_with_nat() {
     assert_met("nat-false-removals-30-150-lb1", 1);
     assert_met("nat-false-removals-30-150-lb2", 1);

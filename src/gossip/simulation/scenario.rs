@@ -424,7 +424,8 @@ pub(super) fn stop_using_dead(setup: &Setup, size: u32) -> Vec<Measure> {
 }
 
 pub(super) fn false_removals(setup: &Setup, size: u32, loss: f64, time: Duration) -> Vec<Measure> {
-    let mut sim = converged_cluster(setup, size, setup.homes.unwrap_or(BALANCERS.min(size / 2)), ordinary(loss));
+    let mut sim =
+        converged_cluster(setup, size, setup.homes.unwrap_or_else(|| BALANCERS.min(size / 2)), ordinary(loss));
     sim.run(time);
     sim.network.loss = Network::ordinary().loss;
     let converged = sim.converge(NEVER);

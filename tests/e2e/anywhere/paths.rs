@@ -143,8 +143,8 @@ fn missing_tunnel_is_named_and_sends_no_clear_text() {
     lab.filter("lb", &[]);
     wait_paths(lb, &["web tunnel ready"]);
     // The connect timeout is short, so a request can fail on a busy machine.
-    support::eventually("the application is served", || ask(&lab) == "web");
-    support::eventually("the problem has ended", || !lb.problems().contains("has no tunnel"));
+    eventually("the application is served", || ask(&lab) == "web");
+    eventually("the problem has ended", || !lb.problems().contains("has no tunnel"));
 }
 
 #[test]

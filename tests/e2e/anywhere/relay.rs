@@ -203,9 +203,9 @@ fn check_response_without_length(cluster: &Cluster, lb: &Node) {
             received.extend(byte);
         }
         if end == "kill" {
-            backend.kill()
+            backend.kill();
         } else {
-            orders.send(end).unwrap()
+            orders.send(end).unwrap();
         }
         let is_orderly = client.read_to_end(&mut received).is_ok();
         let text = String::from_utf8_lossy(&received).to_ascii_lowercase();
