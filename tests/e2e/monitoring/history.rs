@@ -237,6 +237,8 @@ fn history_and_events_survive_a_restart() {
 fn damaged_or_foreign_file_changes_nothing() {
     let mut site = Site::start("", "");
     site.ask(4, "/", 200);
+    // The history does not count a backend that comes and goes between two samples.
+    site.wait_sums(4, 0);
     site.backend.end();
     site.wait_event(") left");
     site.lb.end();
