@@ -138,7 +138,8 @@ impl Core {
         let Some(echo) = &mut peer.echo else {
             return;
         };
-        if echo.number != number {
+        // 0 means that no request is open, so anyone could guess it.
+        if number == 0 || echo.number != number {
             return;
         }
         echo.unanswered_since = None;

@@ -83,9 +83,12 @@ impl Core {
                 foca::State::Suspect => MemberState::Suspect,
                 foca::State::Down => MemberState::Down,
             };
-            // A node that moved has several identities. The active one counts, then the newest.
+            // A node that moved has several identities. An active one counts, then one with its proved pass, then the newest.
+            let pass = self.peers.get(&id.node).and_then(|peer| peer.trust.invited());
+            let rank =
+                |id: Identity, state: MemberState| (state.is_active(), pass.is_some() && id.pass == pass, id.epoch);
             let best = seen.entry(id.node).or_insert((id, state));
-            if (state.is_active(), id.epoch) > (best.1.is_active(), best.0.epoch) {
+            if rank(id, state) > rank(best.0, best.1) {
                 *best = (id, state);
             }
         }

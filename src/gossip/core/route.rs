@@ -99,7 +99,7 @@ impl Peer {
 
     /// Returns whether its address is that of a router, or may be. A balancer's address of the other IP family is not.
     pub(super) fn is_behind_nat(&self) -> bool {
-        let own = self.record.as_ref().and_then(|record| record.other_address);
+        let own = self.record.as_ref().and_then(|record| record.other_address).filter(|_| self.is_balancer());
         !self.route.is_verified && self.other_source().is_some_and(|source| Some(source) != own)
     }
 
