@@ -102,7 +102,8 @@ fn stall_handshakes(count: u32, source: impl Fn(u32) -> [u8; 4], bytes: &[u8], i
     let visitor = early.unwrap_or_else(|| connect_from(VISITOR, site.web).unwrap());
     let mut visitor = tls::handshake(visitor, &tls::any_client(), Some("a.example")).unwrap();
     assert_eq!(tls::get(&mut visitor, "a.example", "/").unwrap().1, "welcome");
-    assert!(!stalled.last().is_some_and(is_ended), "the newest handshake stays");
+    // Workers accept side by side, so the last connection need not begin its handshake last.
+    assert!(!stalled.iter().rev().take(5).all(is_ended), "new handshakes stay");
     site.lb.wait_problem(&["connections are short", "TLS handshakes", "lb.limits.connections"]);
 }
 

@@ -319,7 +319,10 @@ fn failed_restart_shows_the_last_output_safely() {
     site.install(r"seq 100000; printf 'a secret \033[2J\n' >&2; exit 3");
     let text = site.restart(&[], 1, &["nothing has changed", "| 100000\n", r"| a secret \u{1b}[2J"]);
     assert!(text.lines().count() < 30 && !text.contains('\x1b'), "{text}");
-    eventually("the log has all of the output", || site.backend.log().contains("\n100000\na secret \x1b[2J\n"));
+    // A line of scrimp's own log can come between the two.
+    for line in ["100000\n", "a secret \x1b[2J\n"] {
+        eventually("the log has all of the output", || site.backend.log().contains(line));
+    }
     site.wait_deploys(&["failed"]);
     assert!(!site.backend.json("/v1/events").to_string().contains("secret"));
 }
