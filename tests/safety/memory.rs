@@ -90,7 +90,8 @@ fn default_budget_is_a_quarter_of_the_machine() {
 /// Opens `count` connections to a TLS port that send `bytes` and nothing more. Checks that a visitor is served, whose own
 /// handshake began first if `is_early`.
 fn stall_handshakes(count: u32, source: impl Fn(u32) -> [u8; 4], bytes: &[u8], is_early: bool) {
-    let site = Site::start(true, "", "connections = 100");
+    // With several workers, handshakes do not begin in the order of their connections.
+    let site = Site::start(true, "workers = 1", "connections = 100");
     let early = is_early.then(|| connect_from(VISITOR, site.web).unwrap());
     let stall = |number| {
         let mut stream = connect_from(source(number), site.web).unwrap();
@@ -102,8 +103,7 @@ fn stall_handshakes(count: u32, source: impl Fn(u32) -> [u8; 4], bytes: &[u8], i
     let visitor = early.unwrap_or_else(|| connect_from(VISITOR, site.web).unwrap());
     let mut visitor = tls::handshake(visitor, &tls::any_client(), Some("a.example")).unwrap();
     assert_eq!(tls::get(&mut visitor, "a.example", "/").unwrap().1, "welcome");
-    // Workers accept side by side, so the last connection need not begin its handshake last.
-    assert!(!stalled.iter().rev().take(5).all(is_ended), "new handshakes stay");
+    assert!(!stalled.last().is_some_and(is_ended), "the newest handshake stays");
     site.lb.wait_problem(&["connections are short", "TLS handshakes", "lb.limits.connections"]);
 }
 
