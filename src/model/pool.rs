@@ -66,7 +66,7 @@ use std::time::Instant;
 pub use allow::{Allow, AllowRule};
 use claims::Assignment;
 use destination::ClusterMap;
-pub use destination::{Machine, forbidden, plain};
+pub use destination::{Machine, forbidden, plain, receives};
 pub use ejection::Ejection;
 use endpoint::Endpoints;
 pub use endpoint::{ConnectFailures, EVIDENCE, Endpoint, EndpointKey, Unreachable};

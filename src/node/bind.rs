@@ -8,7 +8,6 @@ use scrimp_config::Config;
 use scrimp_gossip::Bound;
 use scrimp_model::app::IpProtocol;
 use scrimp_model::member::Role;
-use scrimp_model::name::Port;
 use scrimp_sys::inherited;
 use socket2::Type;
 use tracing::{info, warn};
@@ -30,14 +29,13 @@ pub(super) fn bind_admin(config: &Config) -> anyhow::Result<Option<Admin>> {
     }
 }
 
-/// Lists the ports at which this node itself answers. No offer may lead there.
-pub(super) fn own_ports(gossip: SocketAddr, admin: Option<&Admin>) -> Vec<(Port, IpProtocol)> {
+/// Lists the bound addresses at which a balancer itself answers. No offer may lead there.
+pub(super) fn own_sockets(gossip: SocketAddr, admin: Option<&Admin>) -> Vec<(SocketAddr, IpProtocol)> {
     let admin = admin.into_iter().flat_map(Admin::addresses).filter_map(|address| match address {
-        AdminAddr::Tcp(address) => Some((address.port(), IpProtocol::Tcp)),
+        AdminAddr::Tcp(address) => Some((address, IpProtocol::Tcp)),
         AdminAddr::Unix(_) => None,
     });
-    let all = [(gossip.port(), IpProtocol::Tcp), (gossip.port(), IpProtocol::Udp)].into_iter().chain(admin);
-    all.filter_map(|(port, protocol)| Some((Port::new(port)?, protocol))).collect()
+    [(gossip, IpProtocol::Tcp), (gossip, IpProtocol::Udp)].into_iter().chain(admin).collect()
 }
 
 /// Binds the port of the gossip. If a balancer and a backend run on one machine and no port is configured, the second

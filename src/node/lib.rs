@@ -38,7 +38,6 @@ use scrimp_gossip::Gossip;
 use scrimp_model::app::IpProtocol;
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::Role;
-use scrimp_model::name::Port;
 use scrimp_model::pass::{Credentials, Removals};
 use scrimp_offer::offering::{Offering, OpenHere};
 use scrimp_offer::{DRAIN_TIMEOUT, notices};
@@ -55,7 +54,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
-use crate::bind::{bind_admin, bind_gossip, own_ports};
+use crate::bind::{bind_admin, bind_gossip, own_sockets};
 use crate::reload::files_in_use;
 use crate::signals::Signals;
 use crate::upgrade::sockets;
@@ -121,8 +120,8 @@ struct Node {
     old: Option<(Takeover, OldNode)>,
     /// The start of the first of all processes that have replaced each other.
     first_started: SystemTime,
-    /// The ports of the gossip and the admin API, each with whether it is for UDP.
-    own_ports: Vec<(Port, IpProtocol)>,
+    /// The bound addresses of the gossip and the admin API.
+    own_sockets: Vec<(SocketAddr, IpProtocol)>,
 }
 
 /// An event that the main loop of a node handles.
@@ -179,7 +178,7 @@ impl Node {
         if !config.cluster.has_key() {
             warn!("no cluster key: other users of this machine can read the gossip; it never leaves this machine");
         }
-        let own_ports = own_ports(bind, admin.as_ref());
+        let own_sockets = own_sockets(bind, admin.as_ref());
         let (reload, reload_requests) = mpsc::channel(RELOADS_MAX);
         let (seeds_tx, seeds) = watch::channel(Arc::default());
         let mut node = Self {
@@ -211,7 +210,7 @@ impl Node {
             admin,
             first_started: old.as_ref().map_or(started, |(_, node)| node.started),
             old,
-            own_ports,
+            own_sockets,
             config,
         };
         node.watch("gossip", node.gossip.stopped());

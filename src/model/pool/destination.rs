@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use super::Refused;
 use crate::app::{App, IpProtocol};
 use crate::member::{Member, MemberState, NodeId, Role, Roster};
-use crate::name::{AppName, Port};
+use crate::name::AppName;
 use crate::tunnel::{ALIAS_PORT, is_alias};
 
 /// The machine of a balancer.
@@ -19,8 +19,8 @@ use crate::tunnel::{ALIAS_PORT, is_alias};
 pub struct Machine {
     /// The addresses of its network interfaces.
     pub addresses: Vec<IpAddr>,
-    /// Ports at which this node itself answers, for gossip and the admin API.
-    pub ports: Vec<(Port, IpProtocol)>,
+    /// The bound addresses at which this node itself answers, for gossip and the admin API.
+    pub sockets: Vec<(SocketAddr, IpProtocol)>,
     /// The number from which the aliases of tunnelled endpoints are derived. No backend may know it.
     pub alias_secret: u128,
 }
@@ -63,8 +63,8 @@ pub(super) struct ClusterMap<'a> {
     machine: &'a Machine,
     /// Addresses of all balancers.
     balancers: HashSet<IpAddr>,
-    /// Gossip addresses of all members that are not behind NAT.
-    gossip: HashSet<SocketAddr>,
+    /// Gossip sockets of all members that are not behind NAT. A backend has one only for UDP.
+    gossip: HashSet<(SocketAddr, IpProtocol)>,
 }
 
 impl<'a> ClusterMap<'a> {
@@ -73,11 +73,16 @@ impl<'a> ClusterMap<'a> {
         // A balancer that is down may come back at any time. One that has left is not expected.
         let is_balancer = |member: &&Member| member.role == Some(Role::Balancer) && member.state != MemberState::Left;
         let active = roster.members.iter().filter(|member| member.state.is_active() && !member.is_behind_nat);
+        let gossip = |member: &Member| {
+            let address = SocketAddr::new(ip(member), member.address.port());
+            let tcp = (member.role != Some(Role::Backend)).then_some((address, IpProtocol::Tcp));
+            tcp.into_iter().chain([(address, IpProtocol::Udp)])
+        };
         Self {
             me: roster.this_node().map(ip),
             machine,
             balancers: roster.members.iter().filter(is_balancer).map(ip).collect(),
-            gossip: active.map(|member| SocketAddr::new(ip(member), member.address.port())).collect(),
+            gossip: active.flat_map(gossip).collect(),
         }
     }
 
@@ -85,6 +90,21 @@ impl<'a> ClusterMap<'a> {
     pub(super) fn is_here(&self, ip: IpAddr) -> bool {
         let ip = plain(ip);
         self.me == Some(ip) || self.machine.addresses.contains(&ip)
+    }
+
+    /// Returns the addresses at which this node has bound the port of `app`, for its protocol.
+    fn own_binds(&self, app: &App) -> impl Iterator<Item = IpAddr> {
+        let port = (app.port.get(), app.protocol.transport().ip_protocol());
+        let sockets = self.machine.sockets.iter().filter(move |(bound, protocol)| (bound.port(), *protocol) == port);
+        sockets.map(|(bound, _)| plain(bound.ip()))
+    }
+
+    /// Whether the port of `app` at the [`plain`] address `ip` leads to a socket of this node.
+    fn is_own_socket(&self, ip: IpAddr, app: &App) -> bool {
+        // An advertised address without an interface is a router's, which may forward to any address of this machine.
+        let is_forwarded = self.me == Some(ip) && !ip.is_loopback() && !self.machine.addresses.contains(&ip);
+        (ip.is_loopback() || self.is_here(ip))
+            && self.own_binds(app).any(|bound| receives(bound, ip) || is_forwarded && !bound.is_loopback())
     }
 
     /// Returns the validated address at which `member` offers `app`.
@@ -102,8 +122,10 @@ impl<'a> ClusterMap<'a> {
         if ip.is_loopback() && !self.me.is_some_and(|me| me.is_loopback()) {
             return refuse(format!("{ip} is a loopback address, which leads each machine to itself"), ADVERTISE);
         }
-        let port = (app.port, app.protocol.transport().ip_protocol());
-        let is_scrimp = self.gossip.contains(&address) || (self.machine.ports.contains(&port) && self.is_here(ip));
+        // The offer of a local-only application does not say to which address of its machine the tunnel leads.
+        let is_scrimp = self.gossip.contains(&(address, app.protocol.transport().ip_protocol()))
+            || self.is_own_socket(ip, app)
+            || app.settings.is_local_only && self.is_here(ip) && self.own_binds(app).next().is_some();
         // Behind a router, the application's port is not that of `ip`.
         if is_scrimp && !member.is_behind_nat {
             return refuse(format!("{address} is a port of scrimp itself, for gossip or the admin API"), NAME_PORT);
@@ -126,13 +148,12 @@ impl<'a> ClusterMap<'a> {
     pub(super) fn listed_destination(&self, member: &Member, app: &App) -> Result<Destination, Refusal> {
         let ip = plain(member.address.ip());
         let is_own = ip.is_loopback() || self.is_here(ip);
-        let port = (app.port, app.protocol.transport().ip_protocol());
         let reason = match forbidden(ip) {
             Some(kind) => format!("{ip} {kind}"),
             None if is_alias(SocketAddr::new(ip, app.port.get())) || app.listen.get() == ALIAS_PORT => {
                 format!("port {ALIAS_PORT} is reserved for the tunnel")
             }
-            None if is_own && self.machine.ports.contains(&port) => {
+            None if self.is_own_socket(ip, app) => {
                 format!("{ip}:{} is a port of scrimp itself", app.port)
             }
             None if is_own && app.port == app.listen => {
@@ -190,6 +211,14 @@ fn is_cloud_service(ip: IpAddr) -> bool {
         // Amazon has all of fd00:ec2::/32.
         IpAddr::V6(ip) => V6.contains(&ip) || ip.segments()[..2] == [0xfd00, 0xec2],
     }
+}
+
+/// Whether a socket that is bound to `bound` receives at `ip`, an address of its machine. A socket at `::` counts for
+/// IPv4 too, which is the default of Linux.
+#[must_use]
+pub fn receives(bound: IpAddr, ip: IpAddr) -> bool {
+    let (bound, ip) = (bound.to_canonical(), ip.to_canonical());
+    bound == ip || bound.is_unspecified() && (bound.is_ipv6() || ip.is_ipv4())
 }
 
 /// Returns the IPv4 address that an IPv6 address stands for: mapped, compatible, or translated by NAT64. Any other

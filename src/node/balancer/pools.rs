@@ -91,7 +91,7 @@ pub(super) fn machine(node: &Node) -> Machine {
         file.write_lines([secret]);
         secret
     });
-    Machine { addresses: Vec::new(), ports: node.own_ports.clone(), alias_secret }
+    Machine { addresses: Vec::new(), sockets: node.own_sockets.clone(), alias_secret }
 }
 
 /// Computes the pools again when the roster or an input changes, and when `recheck_at` of the last pools is due. Tells

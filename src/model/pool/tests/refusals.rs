@@ -115,7 +115,9 @@ fn offer_of_a_scrimp_port_is_refused() {
     let at_port = |number, protocol| App { port: port(number), ..stream("a", protocol, 5000) };
     let machine = Machine {
         addresses: vec!["10.1.0.9".parse().unwrap()],
-        ports: vec![(port(9377), IpProtocol::Tcp), (port(7377), IpProtocol::Tcp), (port(7377), IpProtocol::Udp)],
+        sockets: [("0.0.0.0:9377", IpProtocol::Tcp), ("[::]:7377", IpProtocol::Tcp), ("[::]:7377", IpProtocol::Udp)]
+            .map(|(address, protocol)| (address.parse().unwrap(), protocol))
+            .to_vec(),
         ..Machine::default()
     };
     let inputs = PoolInputs { machine, ..PoolInputs::default() };
@@ -130,11 +132,63 @@ fn offer_of_a_scrimp_port_is_refused() {
         ("10.0.0.8", 7377, Protocol::Tcp, false),
         ("10.0.0.8", 7377, Protocol::Udp, false),
         ("10.0.0.8", 9377, Protocol::Tcp, true),
+        // The gossip of a backend has no TCP port.
+        ("10.0.0.1", 7377, Protocol::Udp, false),
+        ("10.0.0.1", 7377, Protocol::Tcp, true),
     ] {
         let offer = node(1, &[at_port(number, protocol)]).at(ip);
         let nodes = [balancer(0, "10.0.0.9"), balancer(8, "10.0.0.8"), offer];
         let pools = next_with(&Pools::default(), &nodes, &inputs);
         assert_eq!(pools.routes.len(), usize::from(is_served), "{ip} {number} {protocol}: {:?}", refused(&pools));
+    }
+}
+
+/// Returns the inputs of a balancer with three interfaces, and with a TCP socket at port 8080 of `bound`.
+fn with_own_socket(bound: &str) -> PoolInputs {
+    let machine = Machine {
+        addresses: ["10.0.0.9", "10.1.0.9", "fd00::9"].map(|ip| ip.parse().unwrap()).to_vec(),
+        sockets: vec![(SocketAddr::new(bound.parse().unwrap(), 8080), IpProtocol::Tcp)],
+        ..Machine::default()
+    };
+    PoolInputs { machine, ..PoolInputs::default() }
+}
+
+#[test]
+fn scrimp_port_is_refused_only_at_its_bound_address() {
+    let web = app("web", &[], "/");
+    for (bound, listed, is_served) in [
+        ("127.0.0.1", "127.0.0.1", false),
+        ("127.0.0.1", "::ffff:127.0.0.1", false),
+        ("::ffff:127.0.0.1", "127.0.0.1", false),
+        ("127.0.0.1", "127.0.0.2", true),
+        ("127.0.0.1", "10.0.0.9", true),
+        ("10.0.0.9", "10.1.0.9", true),
+        ("0.0.0.0", "127.0.0.2", false),
+        ("0.0.0.0", "::ffff:10.1.0.9", false),
+        ("0.0.0.0", "fd00::9", true),
+        ("0.0.0.0", "10.0.0.1", true),
+        ("::", "127.0.0.2", false),
+        ("::", "fd00::9", false),
+        // A router has the advertised address.
+        ("10.0.0.9", "203.0.113.9", false),
+        ("127.0.0.1", "203.0.113.9", true),
+    ] {
+        let backends = vec![node(1, std::slice::from_ref(&web)).at(listed).listed()];
+        let list = Arc::new(vec![ListedApp { app: web.clone(), backends }]);
+        let inputs = PoolInputs { listed: list, ..with_own_socket(bound) };
+        let pools = next_with(&Pools::default(), &[balancer(0, "203.0.113.9")], &inputs);
+        assert_eq!(pools.endpoints.len(), usize::from(is_served), "{bound} {listed}: {:?}", refused(&pools));
+    }
+}
+
+#[test]
+fn tunnel_to_a_scrimp_port_on_loopback_is_refused() {
+    for is_local_only in [false, true] {
+        let mut web = app("web", &[], "/");
+        web.settings_mut().is_local_only = is_local_only;
+        let nodes = [balancer(0, "10.0.0.9"), node(1, &[web]).at("10.1.0.9")];
+        let pools = next_with(&Pools::default(), &nodes, &with_own_socket("127.0.0.1"));
+        assert_eq!(refused(&pools).len(), usize::from(is_local_only), "{:?}", refused(&pools));
     }
 }
 
