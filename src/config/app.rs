@@ -33,7 +33,7 @@ pub struct AppConfig {
     /// Whether the port is chosen when the program is started. Until then, `app.port` has no meaning.
     pub has_auto_port: bool,
     /// The address that health checks and the tunnel connect to, at the application's port. With `None`, the node
-    /// tries its own address and the loopback addresses.
+    /// tries the loopback addresses and its own address.
     pub address: Option<IpAddr>,
     /// The Unix socket at which the application listens, in place of a port. Then `app.port` is [`SOCKET_PORT`].
     pub socket: Option<PathBuf>,

@@ -46,12 +46,14 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::trace;
 
+use crate::location::Listener;
+
 /// An application of this node and its health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
     /// The application. Probes go to its `port`.
     pub app: App,
-    /// The address for the probes. With `None`, the node's own address and the loopback addresses are tried.
+    /// The address for the probes. With `None`, the loopback addresses and the node's own address are tried.
     pub address: Option<IpAddr>,
     /// The Unix socket for the probes, in place of the address and the port.
     pub socket: Option<PathBuf>,
@@ -218,8 +220,8 @@ pub async fn run(
             () = shutdown.cancelled() => return,
             () = sleep_until(wake) => {}
             Some(done) = prober.probes.join_next() => {
-                if let Ok((key, location, outcome)) = done {
-                    prober.record(&key, location, outcome, Instant::now());
+                if let Ok((key, place, outcome)) = done {
+                    prober.record(&key, place, outcome, Instant::now());
                 }
             }
             changed = targets.changed(), if may_change => match changed {
@@ -244,12 +246,19 @@ fn key(target: &Target) -> Key {
     )
 }
 
+/// The results of the last searches for an application.
+#[derive(Debug, Clone, Default)]
+struct Place {
+    location: Option<Location>,
+    listener: Option<Listener>,
+}
+
 #[derive(Debug)]
 struct Watched {
     target: Target,
     health: Health,
     /// Kept while the application is down, so that its path stays the same during a restart.
-    location: Option<Location>,
+    place: Place,
     is_probed: bool,
     spread: f64,
 }
@@ -257,7 +266,7 @@ struct Watched {
 #[derive(Debug, Default)]
 struct Prober {
     watched: HashMap<Key, Watched>,
-    probes: JoinSet<(Key, Option<Location>, Result<(), ProbeError>)>,
+    probes: JoinSet<(Key, Place, Result<(), ProbeError>)>,
 }
 
 impl Prober {
@@ -269,7 +278,8 @@ impl Prober {
             let spread = (at + 1) as f64 / targets.len() as f64;
             let is_same = |old: &Key| (&old.0, old.1, &old.2, old.4) == (&key.0, key.1, &key.2, key.4);
             let earlier = known.as_ref().or_else(|| last.iter().find(|(old, _)| is_same(old)).map(|(_, old)| old));
-            let location = earlier.and_then(|earlier| earlier.location.clone()).or_else(|| location::of_socket(target));
+            let unknown = || Place { location: location::of_socket(target), listener: None };
+            let place = earlier.map_or_else(unknown, |earlier| earlier.place.clone());
             let (health, is_probed) = match known {
                 Some(known) if known.target.interval == target.interval => (known.health, known.is_probed),
                 Some(known) => {
@@ -286,7 +296,7 @@ impl Prober {
                     (Health { down_since, ..new }, false)
                 }
             };
-            self.watched.insert(key, Watched { target: target.clone(), health, location, is_probed, spread });
+            self.watched.insert(key, Watched { target: target.clone(), health, place, is_probed, spread });
         }
     }
 
@@ -303,23 +313,23 @@ impl Prober {
                 return Some(watched.health.next_probe());
             }
             watched.is_probed = true;
-            let (target, limit) = (watched.target.clone(), watched.health.limit());
+            let (target, last, limit) = (watched.target.clone(), watched.place.clone(), watched.health.limit());
             self.probes.spawn(async move {
-                let key = key(&target);
+                let (key, listener) = (key(&target), last.listener);
                 // Run the probe in its own task, so that a panic counts as a failed probe.
-                let result = tokio::spawn(async move { find_and_check(&target, advertised, limit).await });
-                let panicked = |error| (None, Err(ProbeError::Failed(format!("the health check panicked: {error}"))));
-                let (location, outcome) = result.await.unwrap_or_else(panicked);
-                (key, location, outcome)
+                let result = tokio::spawn(async move { find_and_check(&target, advertised, listener, limit).await });
+                let panicked = |error| (last, Err(ProbeError::Failed(format!("the health check panicked: {error}"))));
+                let (place, outcome) = result.await.unwrap_or_else(panicked);
+                (key, place, outcome)
             });
         }
         None
     }
 
-    fn record(&mut self, key: &Key, location: Option<Location>, outcome: Result<(), ProbeError>, now: Instant) {
+    fn record(&mut self, key: &Key, place: Place, outcome: Result<(), ProbeError>, now: Instant) {
         if let Some(watched) = self.watched.get_mut(key) {
             watched.is_probed = false;
-            watched.location = location.or_else(|| watched.location.take());
+            watched.place = Place { location: place.location.or_else(|| watched.place.location.take()), ..place };
             watched.health.record(outcome, now, watched.spread);
         }
     }
@@ -342,7 +352,7 @@ fn report(watched: &Watched) -> LocalAppReport {
         Check::None => (AppState::Ready, None),
         _ => (watched.health.state(), watched.health.reason().map(str::to_owned)),
     };
-    let (Target { app, address, .. }, location) = (&watched.target, watched.location.clone());
+    let (Target { app, address, .. }, location) = (&watched.target, watched.place.location.clone());
     LocalAppReport { app: app.clone(), address: *address, location, state, reason, since: None }
 }
 
@@ -352,19 +362,21 @@ fn report(watched: &Watched) -> LocalAppReport {
 /// # Errors
 /// If the application is unhealthy, or does not answer in time.
 pub async fn probe(target: &Target, advertised: Option<IpAddr>, limit: Duration) -> Result<(), ProbeError> {
-    find_and_check(target, advertised, limit).await.1
+    find_and_check(target, advertised, None, limit).await.1
 }
 
 /// Like [`probe`]. Also returns where the application listens, if it was found: it may be unhealthy all the same.
+/// `listener` is the result of the last search.
 async fn find_and_check(
     target: &Target,
     advertised: Option<IpAddr>,
+    mut listener: Option<Listener>,
     limit: Duration,
-) -> (Option<Location>, Result<(), ProbeError>) {
+) -> (Place, Result<(), ProbeError>) {
     trace!("started: health check of {}", target.app.name);
     let mut found = None;
     let work = async {
-        let location = found.insert(location::find(target, advertised, limit / 2).await?);
+        let location = found.insert(location::find(target, advertised, &mut listener, limit / 4).await?);
         check(target, &location.address).await
     };
     let result = timeout(limit, work).await.unwrap_or_else(|_| {
@@ -372,7 +384,7 @@ async fn find_and_check(
         let query = if target.check == Check::Dns { " to a DNS query" } else { "" };
         Err(ProbeError::TimedOut(format!("no answer{query} from {place} within {} ms", limit.as_millis())))
     });
-    (found, result)
+    (Place { location: found, listener }, result)
 }
 
 /// Checks the application at `address`, without a timeout.
@@ -417,12 +429,9 @@ async fn check_path(
 }
 
 async fn probe_udp(address: SocketAddr, target: &Target) -> Result<(), ProbeError> {
-    let port = target.app.port;
     // Another address belongs to a container, whose sockets this machine does not list.
-    if is_local(address.ip()) && !udp::is_bound(port).unwrap_or(true) {
-        return Err(ProbeError::Failed(format!(
-            "no program has UDP port {port}: does the application run? If a container has the port, set health = \"none\""
-        )));
+    if is_local(address.ip()) && !udp::is_bound(address).unwrap_or(true) {
+        return Err(udp::not_bound(address.port()));
     }
     if target.check == Check::Udp {
         return Ok(());
@@ -673,21 +682,27 @@ mod tests {
 
     #[tokio::test]
     async fn application_is_found_at_the_own_address_or_on_loopback() {
-        let limit = Duration::from_secs(20);
-        let advertised = Some(IpAddr::from([127, 0, 0, 2]));
-        let target_of = |port| target("a", port, Check::Tcp);
-        let found =
-            |address, is_local_only| (Some(Location { address: LocalAddress::Ip(address), is_local_only }), Ok(()));
-        let local = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = local.local_addr().unwrap();
-        assert_eq!(find_and_check(&target_of(address.port()), advertised, limit).await, found(address, true));
-        let other = TcpListener::bind("127.0.0.2:0").await.unwrap();
-        let (address, port) = other.local_addr().map(|address| (address, address.port())).unwrap();
-        assert_eq!(find_and_check(&target_of(port), advertised, limit).await, found(address, false));
-        // Unlike a drop, this also stops the copy in a child process that another test has just forked.
-        SockRef::from(&other).shutdown(std::net::Shutdown::Both).unwrap();
-        let error = probe(&target_of(port), advertised, limit).await.unwrap_err().to_string();
-        assert!(error.contains(&format!("127.0.0.2:{port}: connection refused")), "{error}");
+        let (limit, advertised) = (Duration::from_secs(20), Some(IpAddr::from([127, 0, 0, 2])));
+        for (bound, configured, expected, is_local_only) in [
+            ("127.0.0.1", None, "127.0.0.1", true),
+            ("127.0.0.2", None, "127.0.0.2", false),
+            ("0.0.0.0", None, "127.0.0.2", false),
+            ("0.0.0.0", Some("127.0.0.1"), "127.0.0.1", true),
+            ("0.0.0.0", Some("127.0.0.2"), "127.0.0.2", false),
+        ] {
+            // The kernel chooses no port below 32,768, so no other test has this one at another address.
+            let bind = |port| std::net::TcpListener::bind((bound, port)).ok();
+            let listener = (0..100).find_map(|_| bind(fastrand::u16(5000..10_000))).unwrap();
+            let port = listener.local_addr().unwrap().port();
+            let target = Target { address: configured.map(|ip| ip.parse().unwrap()), ..target("a", port, Check::Tcp) };
+            let address = LocalAddress::Ip(SocketAddr::new(expected.parse().unwrap(), port));
+            let (place, outcome) = find_and_check(&target, advertised, None, limit).await;
+            assert_eq!((place.location, outcome), (Some(Location { address, is_local_only }), Ok(())), "{bound}");
+            // Unlike a drop, this also stops the copy in a child process that another test has just forked.
+            SockRef::from(&listener).shutdown(std::net::Shutdown::Both).unwrap();
+            let error = probe(&target, advertised, limit).await.unwrap_err().to_string();
+            assert!(error.contains("refused"), "{error}");
+        }
     }
 
     #[tokio::test]

@@ -1,45 +1,74 @@
 //! Finds the address at which an application listens on its own machine.
 //!
-//! The search goes to `socket` or `address` if one is set. Otherwise it goes to the node's own address, then to 127.0.0.1 and ::1.
-//! The own address comes first, so that the tunnel and the direct path reach the same program.
+//! With `socket` or `address`, the application is there and nowhere else. Without them, it is at the first of 127.0.0.1,
+//! ::1 and the node's own address at which a program listens. From then on, another of these addresses counts only if its
+//! socket belongs to the same user. So no other user gets the requests by opening the same port at another address.
+//!
+//! The direct path leads to the node's own address. An application is local-only unless that address counts.
 
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use scrimp_model::app::Protocol;
 use scrimp_model::backend::ConnectFailure;
+use scrimp_model::pool::receives;
 use scrimp_model::tunnel::{LocalAddress, Location};
 use scrimp_sys::local_address::{is_local, source_for};
-use scrimp_sys::procfs;
+use scrimp_sys::procfs::{self, Socket};
 use tokio::time::timeout;
 
-use crate::{ProbeError, Target, test_connect};
+use crate::{ProbeError, Target, test_connect, udp};
 
 const LOOPBACKS: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 
-/// Finds the application. `advertised` is the node's address. The test of the own address takes at most `limit`; the
-/// caller limits the other tests.
+/// The place at which the last search found an application.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Listener {
+    ip: IpAddr,
+    /// The id of the socket's user. `None` for a port without a socket, which a NAT rule leads to a container.
+    user: Option<u32>,
+}
+
+/// Finds the application, and updates `last`. `advertised` is the node's address. Each connect test takes at most `limit`.
 ///
 /// # Errors
-/// If nothing listens at its port.
-pub(super) async fn find(target: &Target, advertised: Option<IpAddr>, limit: Duration) -> Result<Location, ProbeError> {
+/// If nothing listens at its port, or only another user's program at another address.
+pub(super) async fn find(
+    target: &Target,
+    advertised: Option<IpAddr>,
+    last: &mut Option<Listener>,
+    limit: Duration,
+) -> Result<Location, ProbeError> {
     if let Some(location) = of_socket(target) {
         return Ok(location);
     }
-    // An `address` that is not this machine's belongs to a container. Only a balancer can test a port that leads to it.
-    let own = advertised.and_then(own_address).filter(|_| target.address.is_none_or(is_local));
-    let at = |ip| SocketAddr::new(ip, target.app.port.get());
-    let (ip, is_local_only) = match (target.address, own) {
-        (Some(address), own) if own.is_none_or(|own| own == address) => (address, false),
-        (address, own) if target.app.protocol == Protocol::Udp => {
-            let sockets = procfs::udp_listeners(target.app.port.get()).unwrap_or_default();
-            let bound: Vec<IpAddr> = sockets.iter().map(|socket| socket.address.ip().to_canonical()).collect();
-            choose_udp(address, own, &bound)
-        }
-        (address, own) => search_tcp(address.map(at), own.map(at), at, limit).await?,
+    let own = advertised.and_then(own_address);
+    let (port, is_udp) = (target.app.port.get(), target.app.protocol == Protocol::Udp);
+    let at = |ip| Location { address: LocalAddress::Ip(SocketAddr::new(ip, port)), is_local_only: own != Some(ip) };
+    if let Some(address) = target.address {
+        return Ok(at(address));
+    }
+    let sockets = if is_udp { procfs::udp_listeners(port) } else { procfs::tcp_listeners(port) }.map_err(|error| {
+        ProbeError::Failed(format!(
+            "cannot read the sockets in /proc/self/net: {error}: set the application's `address`"
+        ))
+    })?;
+    if is_udp && sockets.is_empty() {
+        // A container's port may have no socket on this machine, and UDP has no connect test.
+        return if last.is_none() { Ok(at(own.unwrap_or(LOOPBACKS[0]))) } else { Err(udp::not_bound(port)) };
+    }
+    let search = Search { port, is_udp, sockets, own, limit };
+    let listener = *last.insert(search.listener(*last).await?);
+    // The tunnel also uses the own address if it can, so that both paths reach the same socket.
+    let Some(own) = own.filter(|own| *own != listener.ip && search.user(*own) == listener.user) else {
+        return Ok(at(listener.ip));
     };
-    Ok(Location { address: LocalAddress::Ip(at(ip)), is_local_only })
+    Ok(match search.test(own).await {
+        Test::Open => at(own),
+        // A firewall may forbid this machine to connect to itself, but not the balancers.
+        Test::Silent => Location { is_local_only: false, ..at(listener.ip) },
+        Test::Closed => at(listener.ip),
+    })
 }
 
 /// Returns the place of an application at a Unix socket, which needs no search.
@@ -53,85 +82,113 @@ fn own_address(advertised: IpAddr) -> Option<IpAddr> {
     if is_local(advertised) { Some(advertised) } else { source_for(SocketAddr::new(advertised, 9)).ok() }
 }
 
-/// Returns the address at which the application accepts connections, and whether `own` refuses them.
-async fn search_tcp(
-    configured: Option<SocketAddr>,
-    own: Option<SocketAddr>,
-    at: impl Fn(IpAddr) -> SocketAddr,
+/// The state of a port at one address.
+#[derive(PartialEq, Eq)]
+enum Test {
+    Open,
+    /// A socket listens, but a connect fails: its queue is full, or a firewall is in the way.
+    Silent,
+    Closed,
+}
+
+/// One search for the application at `port`.
+struct Search {
+    port: u16,
+    is_udp: bool,
+    /// All sockets that listen at the port.
+    sockets: Vec<Socket>,
+    own: Option<IpAddr>,
     limit: Duration,
-) -> Result<(IpAddr, bool), ProbeError> {
-    let test_own = async || match own {
-        Some(own) => timeout(limit, test_connect(own)).await.unwrap_or_else(|late| Err(late.into())),
-        None => Err(io::ErrorKind::AddrNotAvailable.into()),
-    };
-    let at_own = || configured.or(own).map(|address| (address.ip(), false));
-    let first = test_own().await;
-    if let (Ok(()), Some(found)) = (&first, at_own()) {
-        return Ok(found);
-    }
-    let others = configured.map_or_else(|| LOOPBACKS.map(&at).to_vec(), |configured| vec![configured]);
-    for other in others.iter().filter(|other| Some(**other) != own) {
-        if test_connect(*other).await.is_err() {
-            continue;
-        }
-        // After another error, a firewall may forbid this machine to connect to itself, but not the balancers.
-        if !is_refused(&first) {
-            return Ok((other.ip(), false));
-        }
-        // The application may have opened all addresses between the two tests.
-        return Ok(match (test_own().await, at_own()) {
-            (Ok(()), Some(found)) => found,
-            _ => (other.ip(), true),
-        });
-    }
-    let address = configured.or(own).unwrap_or_else(|| at(LOOPBACKS[0]));
-    // The application may listen only at the own address, with a full listen queue.
-    if configured.is_none() && first.is_err_and(|error| error.kind() == io::ErrorKind::TimedOut) {
-        return Err(ProbeError::TimedOut(format!("no answer from {address} within {} ms", limit.as_millis())));
-    }
-    Err(ProbeError::Failed(format!(
-        "cannot connect to {address}: connection refused: does it run, and is its port {}?",
-        address.port()
-    )))
 }
 
-fn is_refused(result: &io::Result<()>) -> bool {
-    result.as_ref().is_err_and(|error| ConnectFailure::of(error) == Some(ConnectFailure::Refused))
-}
+impl Search {
+    /// Returns the application's listener, given the `last` one.
+    async fn listener(&self, last: Option<Listener>) -> Result<Listener, ProbeError> {
+        let mut addresses = Vec::from(LOOPBACKS);
+        addresses.extend(self.own.filter(|own| !LOOPBACKS.contains(own)));
+        addresses.sort_by_key(|ip| last.is_none_or(|last| last.ip != *ip));
+        let port = self.port;
+        let mut foreign = None;
+        for ip in addresses {
+            let user = self.user(ip);
+            if last.is_some_and(|last| last.ip != ip && last.user != user) {
+                foreign = foreign.or(user.map(|user| (SocketAddr::new(ip, port), user)));
+            } else if self.test(ip).await != Test::Closed {
+                return Ok(Listener { ip, user });
+            }
+        }
+        let address = SocketAddr::new(last.map(|last| last.ip).or(self.own).unwrap_or(LOOPBACKS[0]), port);
+        Err(ProbeError::Failed(match foreign {
+            Some((other, user)) => format!(
+                "nothing listens at {address} any more, and {other} belongs to another user ({user}): if that is the \
+                 application, set its `address`, or restart scrimp"
+            ),
+            None => format!("cannot connect to {address}: connection refused: does it run, and is its port {port}?"),
+        }))
+    }
 
-/// Returns the address of a UDP application whose sockets are `bound` to these addresses, and whether none of them
-/// receives at `own`. A container's port may have no socket on this machine.
-fn choose_udp(configured: Option<IpAddr>, own: Option<IpAddr>, bound: &[IpAddr]) -> (IpAddr, bool) {
-    // A socket at `::` usually receives IPv4 too.
-    let receives =
-        |ip: &IpAddr| bound.iter().any(|at| at == ip || at.is_unspecified() && (at.is_ipv6() || ip.is_ipv4()));
-    let found = configured.or_else(|| own.into_iter().chain(LOOPBACKS).find(receives));
-    let ip = found.or(own).unwrap_or(LOOPBACKS[0]);
-    let is_elsewhere = if bound.is_empty() { ip.is_loopback() } else { receives(&ip) };
-    (ip, is_elsewhere && own.is_some_and(|own| own != ip && !receives(&own)))
+    /// Returns the user of the socket that receives at `ip`. The kernel prefers an exact address, and then IPv4.
+    fn user(&self, ip: IpAddr) -> Option<u32> {
+        let receivers = self.sockets.iter().filter(|socket| receives(socket.address.ip(), ip));
+        let rank = |socket: &&Socket| (socket.address.ip().to_canonical().is_unspecified(), socket.address.is_ipv6());
+        receivers.min_by_key(rank).map(|socket| socket.user)
+    }
+
+    async fn test(&self, ip: IpAddr) -> Test {
+        let has_socket = self.user(ip).is_some();
+        if self.is_udp {
+            return if has_socket { Test::Open } else { Test::Closed };
+        }
+        match timeout(self.limit, test_connect(SocketAddr::new(ip, self.port))).await {
+            Ok(Ok(())) => Test::Open,
+            // The kernel's list does not show that a socket at `::` takes no IPv4.
+            Ok(Err(error)) if ConnectFailure::of(&error) == Some(ConnectFailure::Refused) => Test::Closed,
+            _ if has_socket => Test::Silent,
+            _ => Test::Closed,
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn udp_application_is_found_by_its_sockets() {
-        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-        for (configured, bound, expected, is_local_only) in [
-            (None, vec!["0.0.0.0"], "10.0.0.2", false),
-            (None, vec!["::"], "10.0.0.2", false),
-            (None, vec!["127.0.0.1", "10.0.0.2"], "10.0.0.2", false),
-            (None, vec!["127.0.0.1"], "127.0.0.1", true),
-            (None, vec!["::1"], "::1", true),
-            (None, vec![], "10.0.0.2", false),
-            (Some("127.0.0.1"), vec!["0.0.0.0"], "127.0.0.1", false),
-            (Some("127.0.0.53"), vec!["127.0.0.53"], "127.0.0.53", true),
-            (Some("127.0.0.1"), vec![], "127.0.0.1", true),
+    const OWN: &str = "10.0.0.2";
+
+    /// Returns a search among UDP sockets, each with its address and user.
+    fn search(bound: &[(&str, u32)]) -> Search {
+        let socket =
+            |&(ip, user): &(&str, u32)| Socket { address: SocketAddr::new(ip.parse().unwrap(), 53), inode: 1, user };
+        let sockets = bound.iter().map(socket).collect();
+        Search { port: 53, is_udp: true, sockets, own: OWN.parse().ok(), limit: Duration::ZERO }
+    }
+
+    #[tokio::test]
+    async fn application_changes_its_address_only_with_the_same_user() {
+        for (last, bound, expected) in [
+            (None, vec![("0.0.0.0", 1)], Some("127.0.0.1")),
+            (None, vec![("::1", 1)], Some("::1")),
+            (None, vec![(OWN, 1)], Some(OWN)),
+            (None, vec![(OWN, 2), ("127.0.0.1", 1)], Some("127.0.0.1")),
+            (None, vec![("127.0.0.53", 1)], None),
+            (Some(OWN), vec![(OWN, 1), ("127.0.0.1", 2)], Some(OWN)),
+            (Some(OWN), vec![("127.0.0.1", 2)], None),
+            (Some(OWN), vec![("127.0.0.1", 1)], Some("127.0.0.1")),
+            (Some("::1"), vec![("::1", 1), ("127.0.0.1", 2)], Some("::1")),
+            (Some("127.0.0.1"), vec![(OWN, 2)], None),
+            (Some("127.0.0.1"), vec![("127.0.0.1", 2)], Some("127.0.0.1")),
+            // The node's address has changed.
+            (Some("10.0.0.3"), vec![(OWN, 1)], Some(OWN)),
         ] {
-            let bound: Vec<IpAddr> = bound.into_iter().map(ip).collect();
-            let found = choose_udp(configured.map(ip), Some(ip("10.0.0.2")), &bound);
-            assert_eq!(found, (ip(expected), is_local_only), "{configured:?} {bound:?}");
+            let last = last.map(|ip| Listener { ip: ip.parse().unwrap(), user: Some(1) });
+            let found = search(&bound).listener(last).await.ok().map(|listener| listener.ip.to_string());
+            assert_eq!(found.as_deref(), expected, "{last:?} {bound:?}");
         }
+    }
+
+    #[test]
+    fn most_exact_socket_decides_the_user() {
+        let search = search(&[("::", 1), ("0.0.0.0", 2), ("::ffff:10.0.0.2", 3)]);
+        assert_eq!(["::1", "127.0.0.1", OWN].map(|ip| search.user(ip.parse().unwrap())), [Some(1), Some(2), Some(3)]);
     }
 }

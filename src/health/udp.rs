@@ -4,16 +4,25 @@
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use scrimp_model::name::Port;
+use scrimp_model::pool::receives;
 use scrimp_sys::procfs;
 use tokio::net::UdpSocket;
 
-/// Returns whether a program on this machine waits for datagrams at `port`. The program does not notice.
+use crate::ProbeError;
+
+/// Returns whether a program on this machine waits for datagrams at `address`. The program does not notice.
 ///
 /// # Errors
 /// If the kernel's list cannot be read.
-pub(super) fn is_bound(port: Port) -> io::Result<bool> {
-    Ok(!procfs::udp_listeners(port.get())?.is_empty())
+pub(super) fn is_bound(address: SocketAddr) -> io::Result<bool> {
+    Ok(procfs::udp_listeners(address.port())?.iter().any(|socket| receives(socket.address.ip(), address.ip())))
+}
+
+/// Returns the error for a port at which no program waits for datagrams.
+pub(super) fn not_bound(port: u16) -> ProbeError {
+    ProbeError::Failed(format!(
+        "no program has UDP port {port}: does the application run? If a container has the port, set health = \"none\""
+    ))
 }
 
 /// Sends an NS query for the root zone, which needs no recursion. Any response counts, also a refusal.
@@ -56,10 +65,10 @@ mod tests {
 
     fn check_bound_port(address: &str) {
         let server = std::net::UdpSocket::bind(address).unwrap();
-        let port = Port::new(server.local_addr().unwrap().port()).unwrap();
-        assert!(is_bound(port).unwrap());
+        let address = server.local_addr().unwrap();
+        assert!(is_bound(address).unwrap());
         server.connect(("127.0.0.1", 9)).ok();
         drop(server);
-        scrimp_sys::testing::until("the port is not bound", || !is_bound(port).unwrap());
+        scrimp_sys::testing::until("the port is not bound", || !is_bound(address).unwrap());
     }
 }

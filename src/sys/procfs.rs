@@ -22,11 +22,13 @@ pub struct Socket {
     pub address: SocketAddr,
     /// The inode number, which identifies the socket. It is 0 if no process has the socket, as in TIME_WAIT.
     pub inode: u64,
+    /// The id of the user that owns the socket.
+    pub user: u32,
 }
 
 impl From<TcpNetEntry> for Socket {
     fn from(entry: TcpNetEntry) -> Self {
-        Self { address: entry.local_address, inode: entry.inode }
+        Self { address: entry.local_address, inode: entry.inode, user: entry.uid }
     }
 }
 

@@ -1,7 +1,7 @@
 //! The choice between the direct path and the tunnel, and what the status says about it.
 
 use std::fs;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -160,6 +160,59 @@ fn application_that_is_open_to_the_internet_is_named() {
     lab.inside("web", || open.stop_listening());
     lb.wait_no_problem();
     wait_paths(lb, &["web tunnel ready"]);
+}
+
+/// Opens the port of the application at `ip` of the host `web`, as the user `nobody`. It answers no request.
+fn listen_as_other_user(lab: &Lab, ip: &str) -> socket2::Socket {
+    lab.inside("web", || {
+        let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+        std::os::unix::fs::fchown(&socket, Some(65_534), None).unwrap();
+        socket.bind(&SocketAddr::new(ip.parse().unwrap(), APP_PORT).into()).unwrap();
+        socket.listen(128).unwrap();
+        socket
+    })
+}
+
+#[test]
+#[ignore = "needs root for the socket of another user"]
+fn other_user_cannot_take_over_an_application() {
+    for is_on_loopback in [true, false] {
+        let mut lab = Lab::new(&["lb", "web"], false);
+        let own = lab.address("web").to_string();
+        let (ip, other, via) =
+            if is_on_loopback { ("127.0.0.1", &*own, "tunnel") } else { (&*own, "127.0.0.1", "direct") };
+        let checks = Arc::new(AtomicUsize::new(0));
+        let counted = Arc::clone(&checks);
+        let origin = lab.inside("web", || {
+            Origin::http_at(&format!("{ip}:{APP_PORT}"), move |request| {
+                counted.fetch_add(usize::from(request.line.contains("/up")), Ordering::SeqCst);
+                Some(ok("web"))
+            })
+        });
+        // Loopback comes first, also if the other user is there before scrimp.
+        let early = is_on_loopback.then(|| listen_as_other_user(&lab, other));
+        start(&mut lab, "lb", "lb", &[]);
+        start(&mut lab, "web", "backend", &["--app", &format!("web:{APP_PORT},health=/up")]);
+        wait_paths(lab.node("lb"), &[&format!("web {via} ready")]);
+        let _thief = early.unwrap_or_else(|| listen_as_other_user(&lab, other));
+        let before = checks.load(Ordering::SeqCst);
+        eventually("the health checks stay with the application", || checks.load(Ordering::SeqCst) >= before + 2);
+        eventually("the application is served", || ask(&lab) == "web");
+        lab.inside("web", || origin.stop_listening());
+        lab.node("web").wait_problem(&[&format!("{other}:{APP_PORT} belongs to another user (65534)")]);
+    }
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn loopback_address_keeps_an_application_off_the_direct_path() {
+    let mut lab = Lab::new(&["lb", "web"], false);
+    let _origin = origin(&lab, "web", "127.0.0.1", "web");
+    let _other = origin(&lab, "web", &lab.address("web").to_string(), "other");
+    start(&mut lab, "lb", "lb", &[]);
+    start(&mut lab, "web", "backend", &["--app", &format!("web:{APP_PORT},address=127.0.0.1")]);
+    wait_paths(lab.node("lb"), &["web tunnel ready"]);
+    eventually("the application is served", || ask(&lab) == "web");
 }
 
 #[test]
