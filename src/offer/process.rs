@@ -6,6 +6,9 @@
 //! The program inherits scrimp's output, or writes to it through an [`Output`]. It also inherits its input, unless that
 //! is a terminal: the kernel would suspend a program outside the terminal's foreground group at its first read.
 //!
+//! The program gets none of scrimp's own variables, and cannot read them or scrimp's memory in `/proc`. It has scrimp's
+//! user, so it can still read the key file and use the admin socket.
+//!
 //! If scrimp is killed with SIGKILL, the program keeps running. Under systemd, the service's control group ends it.
 
 mod output;
@@ -20,7 +23,7 @@ use std::time::Duration;
 
 pub use output::Output;
 pub use port::{free_port, is_free};
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{DumpableBehavior, Pid, Signal, kill_process_group, set_dumpable_behavior};
 use scrimp_model::name::Port;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
@@ -101,7 +104,12 @@ impl Program {
     fn spawn(words: &[OsString], variables: &[(String, String)], is_captured: bool) -> Result<Self, CommandError> {
         let (name, arguments) = words.split_first().ok_or(CommandError::Empty)?;
         let input = if io::stdin().is_terminal() { Stdio::null() } else { Stdio::inherit() };
+        // Otherwise each process of the same user can read this one's environment and memory. This also ends core dumps.
+        set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(|error| explain(Path::new(name), error.into()))?;
         let mut command = Command::new(name);
+        for private in scrimp_config::private_variables() {
+            command.env_remove(private);
+        }
         let variables = variables.iter().map(|(name, value)| (name, value));
         command.args(arguments).envs(variables).stdin(input).process_group(0).kill_on_drop(true);
         let output = Output::default();

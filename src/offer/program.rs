@@ -4,7 +4,7 @@
 mod restart;
 mod verdict;
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -80,6 +80,11 @@ impl ProgramSupervisor {
             end_old: CancellationToken::new(),
         };
         if !words.is_empty() {
+            let private = scrimp_config::private_variables();
+            if !private.is_empty() {
+                let names = private.join(OsStr::new(", "));
+                info!("the program does not get {}: set its own variables in its command", names.display());
+            }
             keeper.start_program()?;
         }
         Ok(keeper)

@@ -271,3 +271,30 @@ fn stop_signal_waits_for_requests_at_the_old_program() {
     site.backend.wait_end();
     assert_eq!(slow.join().unwrap(), (200, "1".to_owned()), "{}", site.backend.log());
 }
+
+#[test]
+#[ignore = "needs setpriv"]
+fn program_gets_no_secret_variable() {
+    support::require::program("setpriv");
+    let mut cluster = Cluster::new();
+    if rustix::process::geteuid().is_root() {
+        // With its capabilities, root can read each process.
+        cluster.under = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"].map(str::to_owned).into();
+    }
+    let key = cluster.key.display().to_string();
+    let variables = [("SCRIMP_KEY", &*key), ("AWS_SECRET_ACCESS_KEY", "secret"), ("SHOP_COLOUR", "green")];
+    cluster.env = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    let seen = cluster.path("seen");
+    let script = r#"{ env; cat /proc/$PPID/environ; echo; echo finished; } > "$0" 2>&1; exec sleep 1000"#;
+    let command = ["--app", "web:auto", "--", "env", "AWS_PROFILE=shop", "sh", "-c", script, seen.to_str().unwrap()];
+    let backend = cluster.start("backend", "a", "", &command);
+    let read = || String::from_utf8_lossy(&fs::read(&seen).unwrap_or_default()).into_owned();
+    eventually("the program has written its variables", || read().ends_with("finished\n"));
+    let text = read();
+    for (name, is_visible) in
+        [("SHOP_COLOUR=", true), ("AWS_PROFILE=", true), ("SCRIMP_", false), ("AWS_SECRET_ACCESS_KEY=", false)]
+    {
+        assert_eq!(text.contains(name), is_visible, "{name}");
+    }
+    eventually("the log names the variable", || backend.log().contains("AWS_SECRET_ACCESS_KEY"));
+}
