@@ -12,6 +12,7 @@ use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::{AppName, DomainPattern, Port};
 use scrimp_model::pass::Origin;
 use scrimp_model::pool::{AutoHttps, Path, Pool, Pools, Refused, Route, Unreachable};
+use scrimp_model::tunnel::LocalAddress;
 use scrimp_report::{CertificateReport, ConfigReport, GenerateReport, JoinReport, KeyReport, LocalAppReport};
 use scrimp_sys::time::Time;
 use scrimp_sys::watch::Watched;
@@ -399,6 +400,10 @@ fn local_app(report: &LocalAppReport) -> LocalAppView {
     LocalAppView {
         name: report.app.name.to_string(),
         port: report.app.port.get(),
+        socket: match report.location.as_ref().map(|location| &location.address) {
+            Some(LocalAddress::Unix(path)) => Some(path.display().to_string()),
+            _ => None,
+        },
         state: report.state.as_str().to_owned(),
         reason: report.reason.clone(),
     }

@@ -213,8 +213,11 @@ pub struct EmptyRouteView {
 pub struct LocalAppView {
     /// Its name.
     pub name: String,
-    /// The port at which it runs.
+    /// The port at which it runs. It is 1 for a Unix socket.
     pub port: u16,
+    /// The path of its Unix socket. Left out for an application at a port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub socket: Option<String>,
     /// `starting`, `ready` or `draining`.
     pub state: String,
     /// The reason why it is not ready.

@@ -15,6 +15,7 @@ use comfy_table::CellAlignment;
 use comfy_table::presets::NOTHING;
 pub use overview::{Choice, event, explain, period, top};
 use scrimp_admin::view::{AppView, AppsView, BackendView, BalancerView, KeyView, MemberView, MembersView, StatusView};
+use scrimp_model::tunnel::SOCKET_PORT;
 use scrimp_report::{CertificateReport, ListReport, ListenReport, StoreReport};
 use scrimp_sys::time::Time;
 use textwrap::{WordSeparator, WordSplitter, WrapAlgorithm};
@@ -74,7 +75,8 @@ pub fn status(view: &StatusView, now: SystemTime, width: usize) -> String {
         program.progress.iter().for_each(|progress| fact("restart", progress));
     }
     for (at, app) in view.local_apps.iter().flatten().enumerate() {
-        fact(if at == 0 { "apps" } else { "" }, &format!("{} on port {}, {}", app.name, app.port, app.state));
+        let place = app.socket.as_ref().map_or_else(|| format!("port {}", app.port), |path| format!("socket {path}"));
+        fact(if at == 0 { "apps" } else { "" }, &format!("{} on {place}, {}", app.name, app.state));
     }
     text.push_str(&problems(&view.problems, view.problem_count, width));
     clean(&text)
@@ -252,9 +254,12 @@ fn backends(all: &[BackendView], now: SystemTime, width: usize) -> String {
     for backend in all {
         let is_counted = backend.recent_failures.is_some();
         let count = |count: u64| if is_counted { count.to_string() } else { "-".to_owned() };
+        // An offer does not have the path of a socket.
+        let ip = backend.address.strip_suffix(&format!(":{SOCKET_PORT}"));
+        let socket = ip.filter(|_| backend.settings.is_local_only).map(|ip| format!("{ip}:socket"));
         table.row([
             &backend.node,
-            &backend.address,
+            socket.as_ref().unwrap_or(&backend.address),
             backend.via.as_deref().unwrap_or("-"),
             &backend.state,
             &backend.since.map_or_else(|| "-".to_owned(), |since| age(since, now)),

@@ -291,6 +291,10 @@ fn balancer_reaches_its_own_unix_socket() {
     wait_paths(&lb, &["lb tunnel ready"]);
     lb.wait_ready_backends("web", 1);
     assert_eq!(support::node::receive(listen).unwrap(), "own");
+    let apps = command(&lb, &["apps"]);
+    assert!(apps.contains("127.0.0.1:socket"), "{apps}");
+    let status = command(&lb, &["status"]);
+    assert!(status.contains(&format!("web on socket {}", path.display())), "{status}");
 }
 
 #[test]
