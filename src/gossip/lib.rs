@@ -41,7 +41,7 @@ mod seal;
 pub mod simulation;
 mod states;
 mod stream;
-#[cfg(feature = "testing")]
+#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
 use std::collections::{BTreeMap, HashMap};

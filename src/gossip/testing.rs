@@ -46,6 +46,9 @@ pub fn decode(bytes: &[u8]) {
             _ => {}
         }
     }
+    if let Some((hop, inner)) = message::split_hop(bytes) {
+        assert_eq!(message::wrap(hop, inner), bytes, "a hop has two encodings");
+    }
     decode_packet(bytes);
     decode_record(bytes);
     if let Ok(apps) = decode_apps(bytes, &digest_of(bytes)) {
@@ -515,6 +518,7 @@ impl Live {
             10 if number % 2 == 1 => Message::AppsRequest,
             10 => Message::RecordRequest,
             11 => Message::RecordAck(number as u32),
+            12 if number % 8 == 7 => Message::SpareRequest(script.short()),
             12 => Message::EchoRequest(number as u32),
             13 => Message::EchoReply(number as u32),
             14 if number % 4 == 1 => Message::AddressRequest(self.node(script.byte())),
@@ -642,4 +646,34 @@ fn apps(script: &mut Script<'_>) -> Vec<App> {
         .collect();
     apps.sort();
     apps
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// After a change of a format, the fuzzer would start from inputs that every decoder refuses.
+    #[test]
+    fn first_inputs_of_the_fuzzer_are_valid() {
+        let check = |target: &str, prefix: &str, is_valid: fn(&[u8]) -> bool| {
+            let directory = format!("{}/../../tests/fuzz/corpus/{target}", env!("CARGO_MANIFEST_DIR"));
+            let files = std::fs::read_dir(directory).unwrap().map(Result::unwrap);
+            let files: Vec<_> = files.filter(|file| file.file_name().to_string_lossy().starts_with(prefix)).collect();
+            assert!(!files.is_empty(), "{target} has no input {prefix}");
+            for file in files {
+                let bytes = std::fs::read(file.path()).unwrap();
+                assert!(is_valid(&bytes), "{file:?} is malformed");
+                if target == "gossip" { decode(&bytes[1..]) } else { invite(&bytes) }
+            }
+        };
+        check("invitation", "line-", |bytes| str::from_utf8(bytes).unwrap().parse::<Invitation>().is_ok());
+        check("invitation", "request-", |bytes| wire::Request::decode(bytes).is_some());
+        check("invitation", "claim-", |bytes| crate::invitation::decode::<wire::Claim>(bytes).is_some());
+        check("invitation", "answer-", |bytes| wire::decode_answer(bytes).is_some());
+        check("gossip", "decode-pass", |bytes| Pass::decode(&bytes[1..]).is_some());
+        check("gossip", "decode-stamp", |bytes| message::decode(&bytes[1..]).is_some());
+        check("gossip", "decode-hop", |bytes| {
+            message::split_hop(&bytes[1..]).is_some_and(|(_, inner)| message::decode(inner).is_some())
+        });
+    }
 }

@@ -124,5 +124,6 @@ pub fn check(bytes: &[u8]) {
     }
     check_as::<Hello>(bytes);
     check_as::<Open>(bytes);
+    let _ = std::pin::pin!(receive_answer(&mut &*bytes)).poll(&mut Context::from_waker(Waker::noop()));
     crate::tls::check_server_name(bytes);
 }
