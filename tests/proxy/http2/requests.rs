@@ -412,38 +412,39 @@ fn idle_clients_make_way_when_the_memory_for_uploads_is_short() {
     let (origin, _) = origin();
     let proxy = HttpProxy::with(&[origin.address], |config| {
         without_timeouts(config);
-        config.limits.memory = Some(64 << 20);
+        config.limits.memory = Some(16 << 20);
     });
-    // Uploads until the window has `goal` bytes, or for the time `limit`.
-    let upload = |goal: u32, limit: Duration| {
+    // Uploads until the window has grown, or for the time `limit`.
+    let upload = |limit: Duration| {
         let mut client = proxy.http2_client();
         client.post(1, "/", &[]);
         // A window that is used up in some milliseconds is too small for the distance.
         let (start, mut sent, mut window) = (Instant::now(), 0, SMALL);
-        while start.elapsed() < limit && window < goal {
-            window = read_window(&mut client);
+        while start.elapsed() < limit && window == SMALL {
             let more = |stream| client.window_updates.get(&stream).copied().unwrap_or_default();
             let allowed = (window as usize + more(1)).min(65_535 + more(0));
             let frames = allowed.saturating_sub(sent) / 16_000;
             (0..frames).for_each(|_| client.data(1, 0, [b'x'; 16_000]));
             sent += frames * 16_000;
+            window = read_window(&mut client);
         }
         client.data(1, END_STREAM, []);
         let answer = client.answer(1);
         assert_eq!((answer.status, answer.reset), (200, None));
         (client, window)
     };
-    let (mut first, window) = upload(8 << 20, PATIENCE);
+    let (mut first, window) = upload(PATIENCE);
     assert!(window > SMALL, "the window does not grow");
-    assert!(first.is_alive());
-    // Each window takes at most half of the free memory, so that the later ones stay smaller.
-    let (began, mut others) = (Instant::now(), Vec::new());
     let has_goaway = |client: &Client| client.goaways.iter().any(|goaway| goaway.1 == NO_ERROR);
-    while !first.until_within(Duration::from_millis(200), has_goaway) {
-        assert!(began.elapsed() < 2 * PATIENCE, "no GOAWAY after {} other uploads", others.len());
-        others.push(upload(2 << 20, Duration::from_secs(2)));
+    // The proxy looks at an idle client each second.
+    assert!(!first.until_within(Duration::from_millis(1500), has_goaway), "GOAWAY although the memory is not short");
+    assert!(first.is_alive());
+    // About ten windows make the memory short. Any idle client may be the one that ends the shortage.
+    let (began, mut idle) = (Instant::now(), vec![first]);
+    while !idle.iter_mut().any(|client| client.until_within(Duration::from_millis(1), has_goaway)) {
+        assert!(began.elapsed() < 2 * PATIENCE, "no GOAWAY after {} uploads", idle.len());
+        idle.push(upload(Duration::from_secs(1)).0);
     }
-    assert!(!others.is_empty(), "GOAWAY although the memory is not short");
 }
 
 #[test]
