@@ -222,6 +222,31 @@ pub fn wrong_clock(seconds: i64) -> Vec<(String, String)> {
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec()
 }
 
+/// The path on which a balancer reaches its backends. A scenario takes it as a parameter to run on both.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Via {
+    Direct,
+    Tunnel,
+}
+
+impl Via {
+    /// Returns the value of the field `via` in `/v1/apps`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Direct => "direct",
+            Self::Tunnel => "tunnel",
+        }
+    }
+
+    /// Returns the lines of `[lb]` that select this path on a private network.
+    pub fn setting(self) -> &'static str {
+        match self {
+            Self::Direct => "",
+            Self::Tunnel => "direct = []\n",
+        }
+    }
+}
+
 /// A running node. It is killed on drop.
 pub struct Node {
     pub name: String,
@@ -325,6 +350,15 @@ impl Node {
         });
     }
 
+    /// Like [`Node::wait_ready_backends`], and then waits until each ready backend of `app` has the path `via`.
+    pub fn wait_ready_via(&self, app: &str, count: usize, via: Via) {
+        self.wait_ready_backends(app, count);
+        let word = via.name();
+        self.wait_json("/v1/apps", &format!("{count} backends of {app} have the path {word}"), |apps| {
+            ready_backends(apps, app).filter(|backend| backend["via"] == word).count() == count
+        });
+    }
+
     /// Returns the value of a metric. `name` includes the labels, if it has any: `x_total{kind="y"}`.
     pub fn metric(&self, name: &str) -> Option<f64> {
         let (_, text) = self.get("/metrics")?;
@@ -404,10 +438,13 @@ impl DemoApp {
 
 /// Counts the ready backends of an application in a response of `/v1/apps`.
 pub fn ready(apps: &Value, app: &str) -> usize {
-    let all = apps["apps"].as_array().into_iter().flatten().filter(|entry| entry["name"] == app);
+    ready_backends(apps, app).count()
+}
+
+fn ready_backends<'a>(apps: &'a Value, app: &'a str) -> impl Iterator<Item = &'a Value> {
+    let all = apps["apps"].as_array().into_iter().flatten().filter(move |entry| entry["name"] == app);
     all.flat_map(|entry| entry["backends"].as_array().into_iter().flatten())
         .filter(|backend| backend["state"] == "ready")
-        .count()
 }
 
 /// Connects to `address` and returns everything that arrives until the connection is closed.

@@ -6,6 +6,7 @@ use std::thread;
 use std::time::Instant;
 
 use support::hosts::{DISTANT_ENDS, DistantLink, Lab};
+use support::node::Via;
 use support::{Origin, PATIENCE, Wire, ok, promise};
 
 const HTTP: u16 = 80;
@@ -23,10 +24,10 @@ struct Site {
 impl Site {
     /// Starts a site with the direct path, and one with the tunnel.
     fn both(is_distant: bool) -> [Self; 2] {
-        [("[\"0.0.0.0/0\"]", "direct"), ("[]", "tunnel")].map(|(direct, via)| Self::new(direct, via, is_distant))
+        [("[\"0.0.0.0/0\"]", Via::Direct), ("[]", Via::Tunnel)].map(|(direct, via)| Self::new(direct, via, is_distant))
     }
 
-    fn new(direct: &str, via: &str, is_distant: bool) -> Self {
+    fn new(direct: &str, via: Via, is_distant: bool) -> Self {
         let mut lab = Lab::public(&["lb", "web"]);
         let link = is_distant.then(|| lab.add_distant_link(["lb", "web"]));
         let addresses = if is_distant { DISTANT_ENDS.map(Into::into) } else { [lab.address("lb"), lab.address("web")] };
@@ -40,11 +41,8 @@ impl Site {
         let raw = format!("raw:8000/tcp,listen={TCP}");
         lab.start("web", "backend", &["--advertise", &web, "--app", "web:8000", "--app", &raw]);
         for app in ["web", "raw"] {
-            lab.node("lb").wait_ready_backends(app, 1);
+            lab.node("lb").wait_ready_via(app, 1, via);
         }
-        lab.node("lb").wait_json("/v1/apps", "the path is chosen", |apps| {
-            apps.to_string().matches(&format!("\"via\":\"{via}\"")).count() >= 2
-        });
         Self { link, _origin: origin, lab }
     }
 
@@ -154,13 +152,13 @@ fn tunnel_costs_little_time_over_a_distance() {
 #[test]
 #[ignore = "benchmark: compares the memory of idle nodes; needs namespaces"]
 fn idle_tunnels_cost_little_memory() {
-    let [direct, tunnel] = ["[\"private\"]", "[]"].map(|direct| {
+    let [direct, tunnel] = [Via::Direct, Via::Tunnel].map(|via| {
         let backends: Vec<String> = (0..10).map(|number| format!("web-{number}")).collect();
         let hosts: Vec<&str> = backends.iter().map(String::as_str).chain(["lb"]).collect();
         let mut lab = Lab::new(&hosts, false);
-        lab.start_with("lb", "lb", &format!("[lb]\ndirect = {direct}"), &[]);
+        lab.start_with("lb", "lb", &format!("[lb]\n{}", via.setting()), &[]);
         backends.iter().for_each(|host| lab.start_backend(host, &["web"], &[]));
-        lab.node("lb").wait_ready_backends("web", backends.len());
+        lab.node("lb").wait_ready_via("web", backends.len(), via);
         ["lb", "web-0"].map(|host| lab.node(host).resident_kib() as f64)
     });
     for (number, node) in ["balancer", "backend"].into_iter().enumerate() {

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use scrimp_gossip::{Applicant, Grant, Invitation, InvitationKind};
 use support::application::Application;
 use support::hosts::Lab;
-use support::node::{Cluster, Node, http_get, run};
+use support::node::{Cluster, Node, Via, http_get, run};
 use support::s3::S3;
 use support::traffic::{Load, Traffic};
 use support::{Origin, PATIENCE, Running, eventually_within, require};
@@ -190,24 +190,45 @@ fn backends_and_reusable_line_outlive_all_balancers() {
     require::sandbox();
     let s3 = S3::start();
     cluster.seed = s3.url("site");
-    let (mut old, listen) = (cluster.balancer("old", ""), cluster.listen());
-    let line = invite(old.wait_ready(), "--reusable fleet --domain *.example");
+    let listen = cluster.listen();
+    // A balancer shares only the key and the seed. It has its own address and an empty state directory.
+    let balancer = |name: &str| {
+        let mut own = Cluster::new();
+        (own.key, own.seed) = (cluster.key.clone(), cluster.seed.clone());
+        let lb =
+            own.start("lb", name, &format!("[lb]\nbind = [\"{}\"]", own.ip), &["--bind", &format!("{}:7377", own.ip)]);
+        (lb, SocketAddr::from((own.ip, listen.port())), own)
+    };
+    let wait_served = |balancers: &[(Node, SocketAddr, Cluster)], domain| {
+        balancers.iter().for_each(|(lb, listen, _)| wait_answer(lb, *listen, domain));
+    };
+    let old = ["old-1", "old-2"].map(balancer);
+    let line = invite(old[0].0.wait_ready(), "--reusable fleet --domain *.example");
     let start = |id| machine(&cluster, id).start(&format!("{line} --name {id} {}", app(&origin, id, listen)));
-    let _backends = ["kept", "removed"].map(start);
-    for domain in ["kept", "removed"] {
-        wait_answer(&old, listen, domain);
-    }
-    succeed(&old, "remove removed");
-    old.kill();
-    // The new balancer shares only the key, the seed and the address for clients.
-    let mut new = Cluster::new();
-    (new.key, new.seed, new.ip) = (cluster.key.clone(), cluster.seed.clone(), cluster.ip);
-    let lb = new.balancer("new", "");
-    wait_answer(&lb, listen, "kept");
+    let [_kept, removed] = ["kept", "removed"].map(start);
+    ["kept", "removed"].into_iter().for_each(|domain| wait_served(&old, domain));
+    // The command also succeeds while a slow bucket lacks the removal, but it says so.
+    let is_stored = || {
+        Some(command(&old[1].0, "remove removed --force"))
+            .filter(|(is_done, text)| *is_done && !text.contains("is not stored"))
+    };
+    eventually_within(2 * PATIENCE, "the bucket has the removal", || old[1].0.log(), is_stored);
+    drop((removed, old));
+
+    let new = ["new-1", "new-2"].map(balancer);
+    // The new run of the removed machine has its key, and knows nothing of the removal.
+    let (key, spec) = (cluster.path("removed.etc/scrimp/cluster.key"), app(&origin, "removed", listen));
+    let arguments: Vec<&str> = spec.split(' ').chain(["--key", key.to_str().unwrap()]).collect();
+    let removed = cluster.start("backend", "removed-again", "", &arguments);
+    wait_served(&new, "kept");
     let _late = start("late");
-    wait_answer(&lb, listen, "late");
-    lb.wait_alive(&["kept", "late", "new"]);
-    assert_ne!(http_get(listen, "removed.example", "/").unwrap().0, 200);
+    wait_served(&new, "late");
+    let is_refused = || removed.problems().contains("this node was removed").then_some(());
+    eventually_within(2 * PATIENCE, "a new balancer refuses the removed machine", || removed.log(), is_refused);
+    for (lb, listen, _) in &new {
+        lb.wait_alive(&["kept", "late", "new-1", "new-2"]);
+        assert_ne!(http_get(*listen, "removed.example", "/").unwrap().0, 200);
+    }
 }
 
 #[track_caller]
@@ -224,7 +245,9 @@ fn set_keys(cluster: &Cluster, balancers: &[Node], keys: &str) {
 }
 
 /// `a` has a key of its own, and `b` moves from the shared key to one.
-fn rotate_under_load(lb_settings: &str) {
+fn rotate_under_load(via: Via) {
+    // On a busy machine, `b` can drain before a balancer uses `a` again. Requests then wait for one of them.
+    let lb_settings = &format!("{}hold = '15s'\ntimeouts.connect = '10s'", via.setting());
     let (cluster, mut second) = (Cluster::new(), Cluster::new());
     (second.key, second.seed) = (cluster.key.clone(), cluster.seed.clone());
     let balancers = [cluster.balancer("lb-1", lb_settings), second.balancer("lb-2", lb_settings)];
@@ -238,7 +261,7 @@ fn rotate_under_load(lb_settings: &str) {
         cluster.start("backend", name, "", &["--key", key, "--app", &app])
     };
     let backends: Vec<Node> = ["a", "b"].into_iter().zip(&keys).zip(&mut applications).map(start).collect();
-    balancers.iter().for_each(|lb| lb.wait_ready_backends("web", 2));
+    balancers.iter().for_each(|lb| lb.wait_ready_via("web", 2, via));
     let traffic = Traffic::start(&[listen, SocketAddr::from((second.ip, listen.port()))], Load::light());
     traffic.wait_for(50);
     let new = scrimp_config::keygen();
@@ -253,19 +276,19 @@ fn rotate_under_load(lb_settings: &str) {
     traffic.wait_for(200);
     for lb in &balancers {
         lb.wait_alive(&["a", "b", "lb-1", "lb-2"]);
-        lb.wait_ready_backends("web", 2);
+        lb.wait_ready_via("web", 2, via);
     }
     traffic.stop(&applications).check_all_answered();
 }
 
 #[test]
 fn new_cluster_key_loses_no_request_on_direct_paths() {
-    rotate_under_load("timeouts.connect = '10s'");
+    rotate_under_load(Via::Direct);
 }
 
 #[test]
 fn new_cluster_key_loses_no_request_in_the_tunnel() {
-    rotate_under_load("direct = []\ntimeouts.connect = '10s'");
+    rotate_under_load(Via::Tunnel);
 }
 
 #[test]

@@ -17,7 +17,7 @@ use support::application::Application;
 use support::haproxy::Haproxy;
 use support::hosts::Lab;
 use support::nginx::Nginx;
-use support::node::{self, Cluster, Node, http_get};
+use support::node::{Cluster, Node, Via, http_get};
 use support::traffic::{Load, Traffic};
 use support::{Origin, PATIENCE, Wire, echo, eventually, ok, require, tls};
 
@@ -41,15 +41,6 @@ fn with_nginx(cluster: &Cluster) -> (Nginx, Node) {
     let nginx = Nginx::start();
     let lb = generating(cluster, "nginx", nginx.config(TemplateSource::Nginx));
     (nginx, lb)
-}
-
-/// Waits until `count` backends of `app` are ready, and the balancer reaches all of them by the path `via`.
-fn wait_via(lb: &Node, app: &str, count: usize, via: &str) {
-    lb.wait_json("/v1/apps", &format!("{app} is reached by {via}"), |apps| {
-        let routes = apps["apps"].as_array().into_iter().flatten().filter(|route| route["name"] == app);
-        let mut backends = routes.flat_map(|route| route["backends"].as_array()).flatten();
-        node::ready(apps, app) == count && backends.all(|backend| backend["via"] == via)
-    });
 }
 
 fn wait_body(address: SocketAddr, body: &str) {
@@ -129,7 +120,7 @@ fn proxy_sends_http_websockets_and_tcp_through_the_tunnel() {
     let apps =
         [format!("web:{},listen={}", web.port(), http.port()), format!("db:{}/tcp,listen={}", db.port(), tcp.port())];
     let _backend = cluster.backend("b1", &[&apps[0], &apps[1]]);
-    ["web", "db"].iter().for_each(|app| wait_via(&lb, app, 1, "tunnel"));
+    ["web", "db"].iter().for_each(|app| lb.wait_ready_via(app, 1, Via::Tunnel));
     check_bodies(http);
     open_websocket(http);
     check_half_close(tcp);
@@ -147,7 +138,7 @@ fn proxy_sends_http2_through_the_tunnel() {
     let (lb, listen) = (cluster.balancer("lb", TUNNEL_ONLY), cluster.listen());
     let spec = format!("h2:{}/h2c,address={},listen={}", h2c.port(), h2c.ip(), listen.port());
     let _backend = cluster.backend("b1", &[&spec]);
-    wait_via(&lb, "h2", 1, "tunnel");
+    lb.wait_ready_via("h2", 1, Via::Tunnel);
     check_bodies(listen);
 }
 
@@ -169,7 +160,7 @@ fn certificate_of_a_tunnelled_application_is_verified() {
         let is_expected = |(seen, text): (u16, String)| seen == status && (status != 200 || text.len() == LARGE_BYTES);
         eventually(&format!("{app} gets {status}"), || http_get(listen, "a", "/").is_ok_and(is_expected));
         if status == 200 {
-            wait_via(&lb, app, 1, "tunnel");
+            lb.wait_ready_via(app, 1, Via::Tunnel);
         }
     }
     eventually("the log names the certificate", || lb.log().contains("failed the TLS handshake"));
@@ -192,7 +183,7 @@ fn check_response_without_length(cluster: &Cluster, lb: &Node) {
     });
     let listen = cluster.listen();
     let mut backend = cluster.backend("b1", &[&format!("web:{},listen={}", origin.port(), listen.port())]);
-    wait_via(lb, "web", 1, "tunnel");
+    lb.wait_ready_via("web", 1, Via::Tunnel);
     wait_body(listen, "web");
     for end in ["close", "reset", "kill"] {
         let (mut client, mut received) = (connect(listen), Vec::new());
@@ -236,7 +227,7 @@ fn refused_post_goes_to_another_backend() {
         let app = format!("name = \"web\"\nport = {}\nlisten = {}", origin.port(), listen.port());
         cluster.start("backend", name, &format!("[[app]]\n{app}\nhealth = {{ interval = \"1h\" }}"), &[])
     });
-    wait_via(&lb, "web", 2, "tunnel");
+    lb.wait_ready_via("web", 2, Via::Tunnel);
     eventually("the port is open", || TcpStream::connect(listen).is_ok());
     gone.stop_listening();
     for _ in 0..6 {
@@ -256,7 +247,7 @@ fn haproxy_sends_http_and_tcp_through_the_tunnel() {
     let apps =
         [format!("web:{},listen={}", web.port(), http.port()), format!("db:{}/tcp,listen={}", db.port(), tcp.port())];
     let _backend = cluster.backend("b1", &[&apps[0], &apps[1]]);
-    ["web", "db"].iter().for_each(|app| wait_via(&lb, app, 1, "tunnel"));
+    ["web", "db"].iter().for_each(|app| lb.wait_ready_via(app, 1, Via::Tunnel));
     check_bodies(http);
     check_half_close(tcp);
 }
@@ -286,7 +277,7 @@ fn nginx_loses_nothing_through_an_upgrade_and_a_drain() {
     let _long = backend("b3", "long", web.port(), socket);
     let file = || fs::read_to_string(nginx.config(TemplateSource::Nginx).target).unwrap_or_default();
     eventually("the file has all aliases", || file().matches("server 127.77.").count() >= 3);
-    wait_via(&lb, "web", 2, "tunnel");
+    lb.wait_ready_via("web", 2, Via::Tunnel);
     check_bodies(socket);
     eventually("nginx serves", || TcpStream::connect(listen).is_ok());
     let mut websocket = open_websocket(socket);
@@ -356,7 +347,7 @@ fn backend_finds_applications_on_loopback_and_at_sockets() {
     lab.start("lb", "lb", &[]);
     lab.start("web", "backend", &arguments);
     for (port, app) in (8081..).zip(["any", "ipv4", "ipv6", "unix", "auto"]) {
-        wait_via(lab.node("lb"), app, 1, if app == "any" { "direct" } else { "tunnel" });
+        lab.node("lb").wait_ready_via(app, 1, if app == "any" { Via::Direct } else { Via::Tunnel });
         let address = lab.at("lb", port);
         lab.inside("lb", || wait_body(address, app));
     }

@@ -15,7 +15,7 @@ use std::{fs, iter};
 use rustix::process::Signal;
 use serde_json::Value;
 use support::hosts::{GOSSIP_PORT, Lab, MemberView};
-use support::node::http_get;
+use support::node::{Via, http_get};
 use support::{eventually_within, node, promise, short_or_full};
 
 /// Goal: a backend whose machine has died gets no requests after this time.
@@ -311,12 +311,16 @@ fn heal(lab: &Lab, hosts: &[&str]) {
 /// Starts two balancers and a number of backends for the application `web`, and waits until all nodes agree on the
 /// members. There is also a host `client` without a node.
 fn cluster(backends: usize) -> (Lab, Vec<String>) {
+    cluster_via(backends, Via::Direct)
+}
+
+/// Like [`cluster`], with balancers that use the path `via`.
+fn cluster_via(backends: usize, via: Via) -> (Lab, Vec<String>) {
     let webs: Vec<String> = (1..=backends).map(|number| format!("web{number:02}")).collect();
     let mut hosts = vec!["lb1", "lb2", "client"];
     hosts.extend(webs.iter().map(String::as_str));
     let mut lab = Lab::new(&hosts, false);
-    start_balancer(&mut lab, "lb1");
-    start_balancer(&mut lab, "lb2");
+    BALANCERS.into_iter().for_each(|lb| start_balancer(&mut lab, lb, via));
     for web in &webs {
         start_backend(&mut lab, web, &["web"]);
     }
@@ -326,6 +330,7 @@ fn cluster(backends: usize) -> (Lab, Vec<String>) {
     let names: Vec<&str> = webs.iter().map(String::as_str).collect();
     for lb in BALANCERS {
         wait_rotation(&lab, lb, "web", &names);
+        lab.node(lb).wait_ready_via("web", backends, via);
     }
     println!("{} nodes formed one cluster after {} ms", hosts.len(), began.elapsed().as_millis());
     (lab, webs)
@@ -333,8 +338,8 @@ fn cluster(backends: usize) -> (Lab, Vec<String>) {
 
 const BALANCERS: [&str; 2] = ["lb1", "lb2"];
 
-fn start_balancer(lab: &mut Lab, host: &str) {
-    lab.start(host, "lb", &["--advertise", "interface:eth0"]);
+fn start_balancer(lab: &mut Lab, host: &str, via: Via) {
+    lab.start_with(host, "lb", &format!("[lb]\n{}", via.setting()), &["--advertise", "interface:eth0"]);
 }
 
 fn start_backend(lab: &mut Lab, host: &str, apps: &[&str]) {
@@ -488,8 +493,9 @@ fn pause_backend(lab: &Lab, webs: &[String], pause: Duration) {
         for (lb, back) in BALANCERS.iter().zip(&mut back) {
             expect_in_use(lab, &mut found, lb, "web", &rest);
             let members = lab.members(lb);
-            let is_alive =
-                members.iter().any(|seen| seen.name == paused && seen.state == "alive" && seen.reach == "answers");
+            // A suspicion from the pause may still be on its way. It takes no backend out of use.
+            let is_well = |seen: &MemberView| seen.state == "alive" || back.is_some() && seen.is_active();
+            let is_alive = members.iter().any(|seen| seen.name == paused && is_well(seen) && seen.reach == "answers");
             let is_back = is_alive && is_in_rotation(lab, lb, "web", paused) == Some(true);
             match back {
                 None if is_back => *back = Some(at),
@@ -543,10 +549,20 @@ fn pause_balancer(lab: &Lab, webs: &[String], pause: Duration) {
         for seen in lab.members(paused).iter().filter(|seen| is_down(seen)) {
             found.note(format!("the resumed balancer considers {} down", seen.name), || format!("{seen:?}"));
         }
-        let is_back = BALANCERS.into_iter().all(|lb| alive(lab, lb).is_some_and(|alive| alive == all));
+        let sees_all_alive = |lb| alive(lab, lb).is_some_and(|alive| alive == all);
         match back {
-            None if is_back => back = Some(at),
-            Some(since) => found.expect(is_back, "all nodes were alive, then not", || format!("back at {since:?}")),
+            None if BALANCERS.into_iter().all(sees_all_alive) => back = Some(at),
+            // A probe that the pause has interrupted can still end in a suspicion, which the member refutes.
+            Some(since) => {
+                for lb in BALANCERS {
+                    let members = lab.members(lb);
+                    let has_all =
+                        all.iter().all(|host| members.iter().any(|seen| seen.name == *host && seen.is_active()));
+                    found.expect(has_all, format!("{lb} loses a node again"), || {
+                        format!("back at {since:?}: {members:?}")
+                    });
+                }
+            }
             None => {}
         }
         back.is_some()
@@ -581,7 +597,17 @@ fn node_paused_for_60_s_marks_no_peer_down() {
 #[test]
 #[ignore = "needs namespaces"]
 fn power_loss_of_backends_fails_no_request() {
-    let (mut lab, webs) = cluster(8);
+    cut_power(Via::Direct);
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn power_loss_of_backends_fails_no_request_in_the_tunnel() {
+    cut_power(Via::Tunnel);
+}
+
+fn cut_power(via: Via) {
+    let (mut lab, webs) = cluster_via(8, via);
     let mut found = Findings::new();
     let load = load_on_both(&lab, 8);
     // Kill every third backend, one after another. Several, because the time until a death is noticed depends on where
@@ -681,7 +707,17 @@ fn own_id(lab: &Lab, host: &str) -> String {
 #[test]
 #[ignore = "needs namespaces"]
 fn restarted_backend_returns_soon_and_only_once() {
-    let (mut lab, webs) = cluster(4);
+    restart_in_both_ways(Via::Direct);
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn restarted_backend_returns_soon_and_only_once_in_the_tunnel() {
+    restart_in_both_ways(Via::Tunnel);
+}
+
+fn restart_in_both_ways(via: Via) {
+    let (mut lab, webs) = cluster_via(4, via);
     let mut found = Findings::new();
     restart(&mut lab, &mut found, &webs[0], Restart::AtOnce, "restarted at once");
     restart(&mut lab, &mut found, &webs[1], Restart::OnceDown, "restarted once down");
@@ -714,8 +750,8 @@ const RIGHT: [&str; 4] = ["lb2", "b1", "b2", "b3"];
 fn partitioned_cluster_serves_on_both_sides_and_reunites() {
     let hosts: Vec<&str> = LEFT.into_iter().chain(RIGHT).collect();
     let mut lab = Lab::new(&[hosts.as_slice(), &["client"]].concat(), false);
-    start_balancer(&mut lab, "lb1");
-    start_balancer(&mut lab, "lb2");
+    start_balancer(&mut lab, "lb1", Via::Direct);
+    start_balancer(&mut lab, "lb2", Via::Direct);
     for (side, app) in [(&LEFT, "left,listen=8081"), (&RIGHT, "right,listen=8082")] {
         for host in &side[1..] {
             start_backend(&mut lab, host, &["both,listen=80", app]);
@@ -780,8 +816,8 @@ fn independently_started_clusters_merge() {
     let hosts = [left, right].concat();
     let mut lab = Lab::new(&hosts, false);
     partition(&lab, [&left, &right]);
-    start_balancer(&mut lab, "lb1");
-    start_balancer(&mut lab, "lb2");
+    start_balancer(&mut lab, "lb1", Via::Direct);
+    start_balancer(&mut lab, "lb2", Via::Direct);
     start_backend(&mut lab, "a1", &["web"]);
     start_backend(&mut lab, "b1", &["web"]);
     wait_one_view(&lab, &left);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use support::application::Application;
-use support::node::{self, Cluster, Node};
+use support::node::{self, Cluster, Node, Via};
 use support::traffic::{Account, Load, Traffic};
 use support::{Origin, PATIENCE, promise, require, short_or_full, traffic};
 
@@ -19,28 +19,27 @@ fn requests_min() -> u64 {
 /// The default of `lb.hold`: how long a balancer holds a request for which it has no backend.
 const HOLD: Duration = Duration::from_secs(5);
 
-/// The setting with which balancers reach all backends through the tunnel.
-const TUNNEL_ONLY: &str = "direct = []";
-
 /// Two balancers, and backends with an application each.
 struct Site {
     balancers: Vec<Node>,
     listen: [SocketAddr; 2],
+    via: Via,
     cluster: Cluster,
 }
 
 impl Site {
-    fn new() -> Self {
-        Self::with_settings("")
+    fn new(via: Via) -> Self {
+        Self::with_settings(via, "")
     }
 
     /// Starts balancers that hold requests for 15 s, which is enough for a restart on a busy machine.
-    fn with_long_hold() -> Self {
-        Self::with_settings("hold = \"15s\"")
+    fn with_long_hold(via: Via) -> Self {
+        Self::with_settings(via, "hold = \"15s\"")
     }
 
     /// Starts balancers with these settings of `[lb]`.
-    fn with_settings(settings: &str) -> Self {
+    fn with_settings(via: Via, settings: &str) -> Self {
+        let settings = format!("{}{settings}", via.setting());
         let cluster = Cluster::new();
         let first = cluster.listen();
         let [_, b, c, d] = cluster.ip.octets();
@@ -50,7 +49,7 @@ impl Site {
             cluster.start("lb", name, &format!("[lb]\nbind = [\"{}\"]\n{settings}", listen.ip()), &[])
         });
         let balancers = balancers.collect();
-        Self { balancers, listen, cluster }
+        Self { balancers, listen, via, cluster }
     }
 
     /// Starts a backend with an application that runs beside it.
@@ -98,12 +97,13 @@ struct Backend<'a> {
 }
 
 impl Backend<'_> {
-    /// Waits until both balancers use this backend.
+    /// Waits until both balancers use this backend, on the path of the site.
     fn wait_ready(&self) {
+        let via = self.site.via.name();
         for balancer in &self.site.balancers {
-            balancer.wait_json("/v1/apps", &format!("{} is ready", self.name), |apps| {
+            balancer.wait_json("/v1/apps", &format!("{} is ready and has the path {via}", self.name), |apps| {
                 let backends = apps["apps"].as_array().into_iter().flatten().flat_map(|app| app["backends"].as_array());
-                backends.flatten().any(|backend| backend["node"] == self.name && backend["state"] == "ready")
+                backends.flatten().any(|one| one["node"] == self.name && one["state"] == "ready" && one["via"] == via)
             });
         }
     }
@@ -194,13 +194,13 @@ fn refused_requests_that_were_executed_are_found() {
 #[test]
 #[ignore = "slow: six backends leave under load, and requests take up to 3 s"]
 fn fabio_991_departures_of_backends_fail_no_request() {
-    check_departures(&Site::new());
+    check_departures(&Site::new(Via::Direct));
 }
 
 #[test]
 #[ignore = "slow: six backends leave under load, and requests take up to 3 s"]
 fn departures_through_the_tunnel_fail_no_request() {
-    check_departures(&Site::with_settings(TUNNEL_ONLY));
+    check_departures(&Site::new(Via::Tunnel));
 }
 
 fn check_departures(site: &Site) {
@@ -243,17 +243,17 @@ struct Kill(Instant, Instant);
 #[test]
 #[ignore = "slow: six kills under load"]
 fn kills_of_backends_fail_only_open_posts() {
-    check_kills(&Site::new(), false);
+    check_kills(&Site::new(Via::Direct));
 }
 
 #[test]
 #[ignore = "slow: six kills under load"]
 fn kills_through_the_tunnel_fail_only_open_posts() {
-    check_kills(&Site::with_settings(TUNNEL_ONLY), true);
+    check_kills(&Site::new(Via::Tunnel));
 }
 
-/// Kills applications and nodes under load. With `is_tunnelled`, the requests also pass through the node.
-fn check_kills(site: &Site, is_tunnelled: bool) {
+/// Kills applications and nodes under load. In the tunnel, the requests also pass through the node.
+fn check_kills(site: &Site) {
     let mut backends = ["b1", "b2", "b3", "b4"].map(|name| site.backend(name));
     let goal = requests_min();
     // Half of the time between two kills.
@@ -274,7 +274,7 @@ fn check_kills(site: &Site, is_tunnelled: bool) {
         if kills_application {
             backend.application.end(Signal::KILL);
         }
-        if kills_application || is_tunnelled {
+        if kills_application || site.via == Via::Tunnel {
             kills.push(Kill(began, Instant::now()));
         }
         thread::sleep(pause);
@@ -321,29 +321,49 @@ fn leave_alone<'a>(mut backend: Backend<'a>, load: Load, end: fn(&mut Backend<'a
 
 #[test]
 fn restart_of_the_only_application_fails_no_request() {
+    restart_only_application(Via::Direct);
+}
+
+#[test]
+fn restart_of_the_only_application_fails_no_request_in_the_tunnel() {
+    restart_only_application(Via::Tunnel);
+}
+
+fn restart_only_application(via: Via) {
     // The application is killed, so that an open POST would fail.
     let load = Load { has_posts: false, slow_every: 0, ..Load::light() };
     let end = |backend: &mut Backend<'_>| backend.application.end(Signal::KILL);
-    leave_alone(Site::with_long_hold().backend("b1"), load, end, |backend| backend.application.start());
+    leave_alone(Site::with_long_hold(via).backend("b1"), load, end, |backend| backend.application.start());
 }
 
 #[test]
 fn restart_of_the_only_node_fails_no_request() {
+    restart_only_node(Via::Direct);
+}
+
+#[test]
+fn restart_of_the_only_node_fails_no_request_in_the_tunnel() {
+    restart_only_node(Via::Tunnel);
+}
+
+fn restart_only_node(via: Via) {
     let load = Load { slow_every: 0, ..Load::light() };
-    leave_alone(Site::with_long_hold().backend("b1"), load, Backend::end_node, Backend::start);
+    leave_alone(Site::with_long_hold(via).backend("b1"), load, Backend::end_node, Backend::start);
 }
 
 #[test]
 fn restart_of_the_only_command_fails_no_request() {
-    let load = Load { slow_every: 0, ..Load::light() };
-    leave_alone(Site::with_long_hold().backend_with_command("b1"), load, Backend::end_node, Backend::start);
+    restart_only_command(Via::Direct);
 }
 
 #[test]
-fn restart_of_the_only_tunnelled_node_fails_no_request() {
-    let (site, load) =
-        (Site::with_settings(&format!("hold = \"15s\"\n{TUNNEL_ONLY}")), Load { slow_every: 0, ..Load::light() });
-    leave_alone(site.backend_with_command("b1"), load, Backend::end_node, Backend::start);
+fn restart_of_the_only_command_fails_no_request_in_the_tunnel() {
+    restart_only_command(Via::Tunnel);
+}
+
+fn restart_only_command(via: Via) {
+    let load = Load { slow_every: 0, ..Load::light() };
+    leave_alone(Site::with_long_hold(via).backend_with_command("b1"), load, Backend::end_node, Backend::start);
 }
 
 #[test]
@@ -351,7 +371,7 @@ fn restart_of_the_only_tunnelled_node_fails_no_request() {
 fn clients_of_a_missing_backend_get_503_after_5_s() {
     let count = short_or_full(2000, 10_000);
     require::descriptors(count as u64 + 100);
-    let site = Site::new();
+    let site = Site::new(Via::Direct);
     let memory_kib = || site.balancers.iter().map(Node::resident_kib).sum::<u64>();
     let mut backend = site.backend("b1");
     backend.application.end(Signal::KILL);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use scrimp_generate::TemplateSource;
-use support::node::{Cluster, Node, http_get};
+use support::node::{Cluster, Node, Via, http_get};
 use support::{
     Origin, PATIENCE, Running, eventually, eventually_within, free_port, haproxy, hosts, nginx, node, require,
 };
@@ -113,7 +113,7 @@ fn wait_drain_fails_with(node: &Node, reason: &str) {
 
 /// Drains a machine that has 0, 1 and 1,000 requests open, and kills it as soon as the command returns. Other clients send
 /// requests all the time. Prints when the command returned.
-fn drain_and_kill(mode: &str, cluster: &Cluster, lb: &Node, listen: SocketAddr) {
+fn drain_and_kill(mode: &str, via: Via, cluster: &Cluster, lb: &Node, listen: SocketAddr) {
     // 1,000 requests need 2,000 descriptors here.
     require::descriptors(2200);
     let (a, b) = (Machine::new("a"), Machine::new("b"));
@@ -143,6 +143,7 @@ fn drain_and_kill(mode: &str, cluster: &Cluster, lb: &Node, listen: SocketAddr) 
             let mut node = cluster.backend("a", &[&spec("web", &a), &own]);
             await_answers("a.example", "a", 50);
             await_answers("x", "a", 1);
+            lb.wait_ready_via("own", 1, via);
             let slow = a.begin_slow(listen, "a.example", count);
             let (status, text) = drain(&format!("{mode}, {count} open"), &node, &a, lb);
             node.kill();
@@ -194,37 +195,71 @@ fn drain(what: &str, node: &Node, machine: &Machine, lb: &Node) -> (Option<i32>,
 #[test]
 #[ignore = "needs more than 1,024 file descriptors"]
 fn traefik_41_drained_machine_can_be_killed() {
+    drain_behind_proxy(Via::Direct);
+}
+
+#[test]
+#[ignore = "needs more than 1,024 file descriptors"]
+fn drained_machine_can_be_killed_in_the_tunnel() {
+    drain_behind_proxy(Via::Tunnel);
+}
+
+fn drain_behind_proxy(via: Via) {
     let cluster = Cluster::new();
-    let lb = cluster.balancer("lb", "");
-    drain_and_kill("proxy", &cluster, &lb, cluster.listen());
+    let lb = cluster.balancer("lb", via.setting());
+    drain_and_kill("proxy", via, &cluster, &lb, cluster.listen());
 }
 
 /// Starts a balancer that writes `target`.
-fn generating(cluster: &Cluster, config: &scrimp_generate::Config, template: &str) -> Node {
+fn generating(cluster: &Cluster, config: &scrimp_generate::Config, template: &str, via: Via) -> Node {
+    if via == Via::Tunnel {
+        // All balancers take their aliases from the same loopback addresses.
+        require::sandbox();
+    }
     let (target, check) = (&config.target, config.check.as_ref().unwrap());
     let reload = config.reload.as_ref().map(|reload| format!("reload = {reload:?}\n")).unwrap_or_default();
     let generate = format!("template = {template:?}\ntarget = {target:?}\ncheck = {check:?}\n{reload}");
-    cluster.start("lb", "lb", &format!("[lb]\nmode = \"generate\"\n[lb.generate]\n{generate}"), &[])
+    cluster.start("lb", "lb", &format!("[lb]\nmode = \"generate\"\n{}[lb.generate]\n{generate}", via.setting()), &[])
 }
 
 #[test]
 #[ignore = "needs nginx"]
 fn drained_machine_behind_nginx_can_be_killed() {
+    drain_behind_nginx(Via::Direct);
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn drained_machine_behind_nginx_can_be_killed_in_the_tunnel() {
+    drain_behind_nginx(Via::Tunnel);
+}
+
+fn drain_behind_nginx(via: Via) {
     let (cluster, mut nginx) = (Cluster::new(), nginx::Nginx::prepare());
     let (listen, config) = (cluster.listen(), nginx.config(TemplateSource::Nginx));
     // The balancer keeps an earlier file until it knows backends. Otherwise nginx would listen on port 80.
     std::fs::write(&config.target, "# from before\n").unwrap();
     nginx.launch();
-    let lb = generating(&cluster, &config, "nginx");
-    drain_and_kill("nginx", &cluster, &lb, SocketAddr::from(([127, 0, 0, 1], listen.port())));
+    let lb = generating(&cluster, &config, "nginx", via);
+    drain_and_kill("nginx", via, &cluster, &lb, SocketAddr::from(([127, 0, 0, 1], listen.port())));
 }
 
 #[test]
 #[ignore = "needs haproxy"]
 fn drained_machine_behind_haproxy_can_be_killed() {
+    drain_behind_haproxy(Via::Direct);
+}
+
+#[test]
+#[ignore = "needs haproxy"]
+fn drained_machine_behind_haproxy_can_be_killed_in_the_tunnel() {
+    drain_behind_haproxy(Via::Tunnel);
+}
+
+fn drain_behind_haproxy(via: Via) {
     let (cluster, haproxy) = (Cluster::new(), haproxy::Haproxy::start());
-    let lb = generating(&cluster, &haproxy.config(), "haproxy");
-    drain_and_kill("HAProxy", &cluster, &lb, SocketAddr::from(([127, 0, 0, 1], cluster.listen().port())));
+    let lb = generating(&cluster, &haproxy.config(), "haproxy", via);
+    drain_and_kill("HAProxy", via, &cluster, &lb, SocketAddr::from(([127, 0, 0, 1], cluster.listen().port())));
 }
 
 // ---- balancers that do not confirm ----------------------------------------------------------------------------------
@@ -232,18 +267,28 @@ fn drained_machine_behind_haproxy_can_be_killed() {
 #[test]
 #[ignore = "needs namespaces"]
 fn drain_does_not_wait_for_dead_or_isolated_balancers() {
+    drain_with_lost_balancers(Via::Direct);
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn drain_does_not_wait_for_dead_or_isolated_balancers_in_the_tunnel() {
+    drain_with_lost_balancers(Via::Tunnel);
+}
+
+fn drain_with_lost_balancers(via: Via) {
     let mut lab = hosts::Lab::new(&["lb", "dead", "cut", "web"], false);
     let balancers = ["lb", "dead", "cut"];
-    balancers.iter().for_each(|host| lab.start(host, "lb", &[]));
+    balancers.iter().for_each(|host| lab.start_with(host, "lb", &format!("[lb]\n{}", via.setting()), &[]));
     lab.start_backend("web", &["web"], &[]);
-    balancers.iter().for_each(|host| lab.node(host).wait_ready_backends("web", 1));
+    balancers.iter().for_each(|host| lab.node(host).wait_ready_via("web", 1, via));
     let drain = |lab: &hosts::Lab, what: &str| {
         let began = Instant::now();
         let (status, text) = command(lab.node("web"), &["drain"]);
         println!("{what}: returned {status:?} after {} ms", began.elapsed().as_millis());
         assert_eq!(status, Some(0), "{text}");
         assert_eq!(command(lab.node("web"), &["undrain"]).0, Some(0));
-        lab.node("lb").wait_ready_backends("web", 1);
+        lab.node("lb").wait_ready_via("web", 1, via);
     };
     drain(&lab, "three balancers");
     lab.nodes.get_mut("dead").unwrap().kill();
@@ -254,11 +299,20 @@ fn drain_does_not_wait_for_dead_or_isolated_balancers() {
 
 #[test]
 fn drain_names_the_balancer_at_its_deadline() {
+    miss_deadline(Via::Direct);
+}
+
+#[test]
+fn drain_names_the_balancer_at_its_deadline_in_the_tunnel() {
+    miss_deadline(Via::Tunnel);
+}
+
+fn miss_deadline(via: Via) {
     let cluster = Cluster::new();
     let (listen, a) = (cluster.listen(), Machine::new("a"));
-    let lb = cluster.balancer("lb", "");
+    let lb = cluster.balancer("lb", via.setting());
     let node = cluster.backend("a", &[&format!("web:{},listen={}", a.origin.port(), listen.port())]);
-    lb.wait_ready_backends("web", 1);
+    lb.wait_ready_via("web", 1, via);
     a.hold(true);
     let slow = a.begin_slow(listen, "x", 1);
     wait_drain_fails_with(&node, "balancer lb still has 1 open");
@@ -267,7 +321,7 @@ fn drain_names_the_balancer_at_its_deadline() {
     assert_eq!(command(&node, &["drain"]).0, Some(0));
     assert_eq!(node::ready(&lb.json("/v1/apps"), "web"), 0);
     assert_eq!(command(&node, &["undrain"]).0, Some(0));
-    lb.wait_ready_backends("web", 1);
+    lb.wait_ready_via("web", 1, via);
     let (status, text) = command(&lb, &["drain"]);
     assert!(status == Some(1) && text.contains("there is nothing to drain"), "{status:?} {text}");
 }
@@ -359,16 +413,25 @@ fn balancers_share_the_connections_that_a_backend_allows() {
 
 #[test]
 fn nomad_6955_stopping_backend_waits_for_open_requests() {
+    stop_with_open_request(Via::Direct);
+}
+
+#[test]
+fn stopping_backend_waits_for_open_requests_in_the_tunnel() {
+    stop_with_open_request(Via::Tunnel);
+}
+
+fn stop_with_open_request(via: Via) {
     let cluster = Cluster::new();
     let (listen, a) = (cluster.listen(), Machine::new("a"));
-    let lb = cluster.balancer("lb", "");
+    let lb = cluster.balancer("lb", via.setting());
     let spec = format!("web:{},listen={}", a.origin.port(), listen.port());
     let (started, ended) = (cluster.path("started"), cluster.path("ended"));
     let script =
         format!("trap ': > {}; exit 0' TERM; : > {}; while :; do sleep 0.01; done", ended.display(), started.display());
     let mut node = cluster.start("backend", "a", "", &["--app", &spec, "--", "sh", "-c", &script]);
     eventually("the program handles SIGTERM", || started.exists());
-    lb.wait_ready_backends("web", 1);
+    lb.wait_ready_via("web", 1, via);
     a.hold(true);
     let slow = a.begin_slow(listen, "x", 1);
     node.signal(Signal::TERM);
@@ -383,15 +446,24 @@ fn nomad_6955_stopping_backend_waits_for_open_requests() {
 
 #[test]
 fn docker_rollout_21_drain_runs_a_command_and_waits_for_the_application() {
+    drain_with_command(Via::Direct);
+}
+
+#[test]
+fn drain_runs_a_command_and_waits_for_the_application_in_the_tunnel() {
+    drain_with_command(Via::Tunnel);
+}
+
+fn drain_with_command(via: Via) {
     let cluster = Cluster::new();
     let (listen, port) = (cluster.listen(), free_port());
-    let lb = cluster.balancer("lb", "");
+    let lb = cluster.balancer("lb", via.setting());
     let address = format!("127.0.0.1:{port}");
     let start = || Running(node::scrimp().args(["demo-app", "--listen", &address, "--name", "a"]).spawn().unwrap());
     let mut app = start();
     // Between two health checks, the restart goes unnoticed.
     let node = cluster.backend("a", &[&format!("web:{port},listen={}", listen.port())]);
-    lb.wait_ready_backends("web", 1);
+    lb.wait_ready_via("web", 1, via);
     let kill = format!("kill {0}; while kill -0 {0}; do sleep 0.01; done; exit 7", app.0.id());
     thread::scope(|scope| {
         let drained = scope.spawn(|| command(&node, &["drain", "--", "sh", "-c", &kill]));

@@ -6,7 +6,7 @@ use std::{fs, thread};
 
 use support::hosts::Lab;
 use support::metadata::Metadata;
-use support::node::{Cluster, Node, run};
+use support::node::{Cluster, Node, Via, http_get, run};
 use support::{Origin, eventually, free_port, promise, require};
 
 const SPOT: &str = "/latest/meta-data/spot/instance-action";
@@ -170,16 +170,34 @@ fn notice_and_manual_drain_do_not_undo_each_other() {
 
 #[test]
 fn only_backend_serves_until_another_one_is_ready() {
-    let (cluster, origin) = (cluster(), Origin::greeting("web"));
-    let app = web(&cluster, &origin);
+    notice_at_only_backend(Via::Direct);
+}
+
+#[test]
+fn only_backend_serves_until_another_one_is_ready_in_the_tunnel() {
+    notice_at_only_backend(Via::Tunnel);
+}
+
+fn notice_at_only_backend(via: Via) {
+    let (cluster, origins) = (cluster(), ["web", "other"].map(Origin::named));
+    let listen = cluster.listen();
+    let [app, app_of_other] =
+        origins.each_ref().map(|origin| format!("web:{},listen={}", origin.port(), listen.port()));
     let file = cluster.path("notice");
-    let lb = cluster.balancer("lb", "");
+    let lb = cluster.balancer("lb", via.setting());
     fs::write(&file, "").unwrap();
     let node = backend(&cluster, "web", &format!("notices = \"file:{}\"", file.display()), &app);
     wait_seen(&[&lb], "web", "ready", 100);
     node.wait_problem(&["it serves until then, because no other backend could"]);
-    let _other = backend(&cluster, "other", "", &app);
+    lb.wait_ready_via("web", 1, via);
+    let answer = || http_get(listen, "x", "/").unwrap();
+    assert_eq!(answer(), (200, "web".to_owned()));
+    let _other = backend(&cluster, "other", "", &app_of_other);
     wait_seen(&[&lb], "web", "draining", 100);
+    lb.wait_ready_via("web", 1, via);
+    eventually("only the other backend answers", || {
+        (0..10).map(|_| answer()).inspect(|(status, _)| assert_eq!(*status, 200)).all(|(_, name)| name == "other")
+    });
 }
 
 #[test]

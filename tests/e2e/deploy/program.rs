@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use support::application::Application;
-use support::node::{self, Cluster, Node, http_get};
+use support::node::{self, Cluster, Node, Via, http_get};
 use support::traffic::{Load, Traffic};
 use support::{SOON, eventually, free_port, promise};
 
@@ -28,19 +28,19 @@ struct Site {
 
 impl Site {
     /// Starts a site whose backend gives the application a free port.
-    fn new(arguments: &[&str]) -> Self {
-        Self::start("auto", Application::command_without_port, "", arguments)
+    fn new(via: Via, arguments: &[&str]) -> Self {
+        Self::start(via, "auto", Application::command_without_port, "", arguments)
     }
 
     /// Starts a site whose application has a fixed port.
-    fn with_fixed_port() -> Self {
-        Self::start("", Application::command, LONG_HOLD, &[])
+    fn with_fixed_port(via: Via) -> Self {
+        Self::start(via, "", Application::command, LONG_HOLD, &[])
     }
 
     /// Starts a site. `port` is that of the application; empty: its own. `lb` has settings of the balancer.
-    fn start(port: &str, command: fn(&Application) -> Vec<String>, lb: &str, arguments: &[&str]) -> Self {
+    fn start(via: Via, port: &str, command: fn(&Application) -> Vec<String>, lb: &str, arguments: &[&str]) -> Self {
         let cluster = Cluster::new();
-        let (lb, listen) = (cluster.balancer("lb", lb), cluster.listen());
+        let (lb, listen) = (cluster.balancer("lb", &format!("{}{lb}", via.setting())), cluster.listen());
         let application = Application::new(cluster.directory.path());
         let port = if port.is_empty() { application.port.to_string() } else { port.to_owned() };
         let app = format!("web:{port},listen={}", listen.port());
@@ -52,7 +52,7 @@ impl Site {
             ["--app", &app, "--", "sh", "-c", &script, "sh"].into_iter().chain(command.iter().map(String::as_str));
         let arguments: Vec<&str> = arguments.iter().copied().chain(words).collect();
         let backend = cluster.start("backend", "a", "", &arguments);
-        lb.wait_ready_backends("web", 1);
+        lb.wait_ready_via("web", 1, via);
         Self { lb, listen, application, backend, cluster }
     }
 
@@ -90,7 +90,16 @@ fn kill(node: &Node) {
 
 #[test]
 fn killed_program_is_started_again_without_a_failed_get() {
-    let site = Site::start("auto", Application::command_without_port, LONG_HOLD, &["--restart", "on-failure"]);
+    kill_program(Via::Direct);
+}
+
+#[test]
+fn killed_program_is_started_again_without_a_failed_get_in_the_tunnel() {
+    kill_program(Via::Tunnel);
+}
+
+fn kill_program(via: Via) {
+    let site = Site::start(via, "auto", Application::command_without_port, LONG_HOLD, &["--restart", "on-failure"]);
     let traffic = Traffic::start(&[site.listen], Load { has_posts: false, slow_every: 0, ..Load::light() });
     traffic.wait_for(50);
     kill(&site.backend);
@@ -160,7 +169,17 @@ fn program_finds_its_ports_in_its_environment() {
 #[test]
 #[ignore = "slow: a request of 8 s, and two trials of 4 s"]
 fn restarts_of_the_only_program_fail_no_request() {
-    let site = Site::new(&[]);
+    restart_under_load(Via::Direct);
+}
+
+#[test]
+#[ignore = "slow: a request of 8 s, and two trials of 4 s"]
+fn restarts_of_the_only_program_fail_no_request_in_the_tunnel() {
+    restart_under_load(Via::Tunnel);
+}
+
+fn restart_under_load(via: Via) {
+    let site = Site::new(via, &[]);
     let traffic = Traffic::start(&[site.listen], Load { slow_every: 100, ..Load::light() });
     // This request takes longer than the trial of the new program.
     let long = std::thread::spawn({
@@ -186,7 +205,7 @@ fn restarts_of_the_only_program_fail_no_request() {
 
 #[test]
 fn failed_restart_changes_nothing() {
-    let site = Site::new(&[]);
+    let site = Site::new(Via::Direct, &[]);
     let traffic = Traffic::start(&[site.listen], Load { slow_every: 0, ..Load::light() });
     let old = pid(&site.backend);
     site.replace_program("exit 3");
@@ -204,7 +223,16 @@ fn failed_restart_changes_nothing() {
 
 #[test]
 fn old_program_takes_over_again_if_the_new_one_crashes() {
-    let site = Site::new(&[]);
+    crash_new_program(Via::Direct);
+}
+
+#[test]
+fn old_program_takes_over_again_if_the_new_one_crashes_in_the_tunnel() {
+    crash_new_program(Via::Tunnel);
+}
+
+fn crash_new_program(via: Via) {
+    let site = Site::new(via, &[]);
     let traffic = Traffic::start(&[site.listen], Load { has_posts: false, slow_every: 0, ..Load::light() });
     let old = pid(&site.backend);
     // The new program crashes 0.5 s after it has taken over.
@@ -221,7 +249,16 @@ fn old_program_takes_over_again_if_the_new_one_crashes() {
 
 #[test]
 fn restart_at_a_fixed_port_holds_requests() {
-    let mut site = Site::with_fixed_port();
+    restart_at_fixed_port(Via::Direct);
+}
+
+#[test]
+fn restart_at_a_fixed_port_holds_requests_in_the_tunnel() {
+    restart_at_fixed_port(Via::Tunnel);
+}
+
+fn restart_at_fixed_port(via: Via) {
+    let mut site = Site::with_fixed_port(via);
     let traffic = Traffic::start(&[site.listen], Load { slow_every: 0, ..Load::light() });
     traffic.wait_for(50);
     let old = pid(&site.backend);
@@ -242,7 +279,7 @@ fn restart_at_a_fixed_port_holds_requests() {
 #[test]
 fn program_with_a_fixed_port_beside_auto_is_restarted_in_place() {
     let (fixed, listen) = (free_port(), free_port());
-    let site = Site::new(&["--app", &format!("admin:{fixed}/tcp,listen={listen}")]);
+    let site = Site::new(Via::Direct, &["--app", &format!("admin:{fixed}/tcp,listen={listen}")]);
     let takeovers = || site.backend.log().matches("takes over from process").count();
     // From its next start on, the program also serves the fixed port.
     site.replace_program(&format!("PORT={fixed} \"$@\" &"));
@@ -255,7 +292,16 @@ fn program_with_a_fixed_port_beside_auto_is_restarted_in_place() {
 
 #[test]
 fn stop_signal_waits_for_requests_at_the_old_program() {
-    let mut site = Site::new(&[]);
+    stop_during_restart(Via::Direct);
+}
+
+#[test]
+fn stop_signal_waits_for_requests_at_the_old_program_in_the_tunnel() {
+    stop_during_restart(Via::Tunnel);
+}
+
+fn stop_during_restart(via: Via) {
+    let mut site = Site::new(via, &[]);
     let slow = std::thread::spawn({
         let listen = site.listen;
         move || http_get(listen, "x", "/1/3000").unwrap()

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
 use rustix::process::{Pid, Signal, kill_process};
 use support::application::Application;
-use support::node::{self, Cluster, Node, http_get};
+use support::node::{self, Cluster, Node, Via, http_get};
 use support::traffic::{Load, Traffic};
 use support::{Origin, PATIENCE, Wire, eventually, program, require, short_or_full};
 
@@ -300,9 +300,20 @@ fn answer_at_length(mut stream: TcpStream, is_last: &AtomicBool) {
 #[test]
 #[ignore = "slow: reloads and upgrades under load, and a download of 100 MB"]
 fn caddy_7222_reloads_and_upgrades_fail_no_request() {
+    reload_and_upgrade(Via::Direct);
+}
+
+#[test]
+#[ignore = "slow: reloads and upgrades under load, and a download of 100 MB"]
+fn reloads_and_upgrades_fail_no_request_in_the_tunnel() {
+    reload_and_upgrade(Via::Tunnel);
+}
+
+fn reload_and_upgrade(via: Via) {
     let mut site = Site::start();
-    let mut lb = Service::start(&mut site, "");
+    let mut lb = Service::start(&mut site, via.setting());
     let mut long = LongConnections::open(&site, &lb.node);
+    [("web", 2), ("long", 1), ("echo", 1)].into_iter().for_each(|(app, count)| lb.node.wait_ready_via(app, count, via));
     let config = fs::read_to_string(&lb.node.config).unwrap();
     site.use_during(|| {
         for round in 0..short_or_full(10, 200) {
@@ -336,20 +347,20 @@ fn caddy_7222_reloads_and_upgrades_fail_no_request() {
     let (is_drained, text) = long.drain("20s");
     assert!(is_drained, "{text}");
     site.check_nobody_left();
-    lb.node.wait_ready_backends("web", 2);
+    lb.node.wait_ready_via("web", 2, via);
     assert!(lb.node.wait_end().success(), "the first process ends when its connections have ended");
 }
 
 #[test]
 fn upgrades_fail_no_request_through_the_tunnel() {
     let mut site = Site::start();
-    let mut lb = Service::start(&mut site, "direct = []");
+    let mut lb = Service::start(&mut site, Via::Tunnel.setting());
     let mut long = LongConnections::open(&site, &lb.node);
     let origin = Origin::named("uploaded");
     let _slow = site
         .cluster
         .backend("slow", &[&format!("slow:{},listen={},domain=slow.example", origin.port(), site.listen.port())]);
-    lb.node.wait_ready_backends("slow", 1);
+    lb.node.wait_ready_via("slow", 1, Via::Tunnel);
     let mut upload = TcpStream::connect(site.listen).unwrap();
     upload
         .write_all(b"POST / HTTP/1.1\r\nhost: slow.example\r\ncontent-length: 2\r\nconnection: close\r\n\r\na")
@@ -481,16 +492,26 @@ fn stopped_balancer_answers_a_client_that_was_idle() {
 #[test]
 #[ignore = "needs bash"]
 fn restarts_with_sockets_from_systemd_fail_no_request() {
+    restart_with_sockets(Via::Direct);
+}
+
+#[test]
+#[ignore = "needs bash"]
+fn restarts_with_sockets_from_systemd_fail_no_request_in_the_tunnel() {
+    restart_with_sockets(Via::Tunnel);
+}
+
+fn restart_with_sockets(via: Via) {
     let mut site = Site::start();
     let sockets = Sockets::keep(&[&TcpListener::bind(site.listen).unwrap()]);
     site.cluster.under = sockets.under();
     let start = || {
-        let lb = site.cluster.balancer("lb", "");
+        let lb = site.cluster.balancer("lb", via.setting());
         lb.wait_ready();
         lb
     };
     let mut lb = start();
-    lb.wait_ready_backends("web", 2);
+    lb.wait_ready_via("web", 2, via);
     site.use_during(|| {
         for round in 0..short_or_full(3, 20) {
             let began = Instant::now();
