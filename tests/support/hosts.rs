@@ -263,10 +263,10 @@ impl Lab {
     /// Starts a backend that runs an HTTP server, which answers with the host's name. `apps` are specs without the
     /// port: `web` or `web,listen=81`.
     pub fn start_backend(&mut self, host: &str, apps: &[&str], more: &[&str]) {
-        let (any, health) = (self.any(APP_PORT).to_string(), if self.is_ipv6() { "::1" } else { "127.0.0.1" });
+        let any = self.any(APP_PORT).to_string();
         let specs = apps.iter().map(|app| {
             let (name, rest) = app.split_at(app.find(',').unwrap_or(app.len()));
-            format!("{name}:{APP_PORT},address={health},health=/{rest}")
+            format!("{name}:{APP_PORT},health=/{rest}")
         });
         let program = self.cluster.program.display().to_string();
         let mut arguments: Vec<String> = specs.flat_map(|spec| ["--app".to_owned(), spec]).collect();
