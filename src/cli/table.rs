@@ -256,7 +256,7 @@ fn backends(all: &[BackendView], now: SystemTime, width: usize) -> String {
         let count = |count: u64| if is_counted { count.to_string() } else { "-".to_owned() };
         // An offer does not have the path of a socket.
         let ip = backend.address.strip_suffix(&format!(":{SOCKET_PORT}"));
-        let socket = ip.filter(|_| backend.settings.is_local_only).map(|ip| format!("{ip}:socket"));
+        let socket = ip.filter(|_| backend.via.as_deref() != Some("direct")).map(|ip| format!("{ip}:socket"));
         table.row([
             &backend.node,
             socket.as_ref().unwrap_or(&backend.address),
