@@ -63,6 +63,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+pub use alias::Aliases;
 pub use allow::{Allow, AllowRule};
 use claims::Assignment;
 use destination::ClusterMap;
@@ -283,6 +284,8 @@ pub struct Pools {
     pub endpoints: HashMap<EndpointKey, Endpoint>,
     /// The address in the key of each endpoint, by node, application and offered port: see [`Pools::address_of`].
     pub addresses: Addresses,
+    /// The aliases of tunnelled endpoints, also of former ones. The next pools share this table unless they add an alias.
+    pub aliases: Arc<Aliases>,
     /// The tunnelled endpoints that strangers can also reach at their node's address, sorted.
     pub exposed: Vec<EndpointKey>,
     /// Earlier loads of endpoints whose node was gone or down, or whose path has changed, as long as they have open connections.
@@ -361,7 +364,7 @@ impl Pools {
         let endpoints = Endpoints::new(&self.endpoints, &inputs.connect_failures, now);
         let members = offers::members(roster);
         let mut offers = Offers {
-            paths: Paths::new(self, inputs, roster.this_node(), &members),
+            paths: Paths::new(self, inputs, roster.this_node()),
             addresses: Addresses::new(),
             allow: &inputs.settings.allow,
             can_hold: inputs.settings.can_hold,
@@ -403,6 +406,7 @@ impl Pools {
             refused,
             local_ports,
             own_address,
+            aliases: offers.paths.finish(&endpoints),
             endpoints,
             addresses: offers.addresses,
             exposed,

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use output::{FINISH_TIMEOUT, Output, Running};
-use pools::{InputChannels, update_pools};
+use pools::{InputChannels, Publisher, update_pools};
 use scrimp_acme::{Https, Inbox, certificate_files, secure_hosts};
 use scrimp_admin::ReloadAnswer;
 use scrimp_config::{AppConfig, Config, Mode};
@@ -382,7 +382,7 @@ fn start_pools(
 ) -> watch::Receiver<Arc<Pools>> {
     let known = node.old.as_ref().map(|(_, node)| node.members.clone());
     let sources = with_lists(&node.config).iter().map(|app| app.backends.len()).sum();
-    let (pools_tx, pools) = watch::channel(Arc::default());
+    let (pools_tx, pools) = Publisher::new(&node.config.state);
     let (gossip, closed, machine) = (Arc::clone(&node.gossip), node.closed.clone(), pools::machine(node));
     let connected = node.tunnels.connected();
     node.spawn(async move {

@@ -1,15 +1,18 @@
 //! The listeners at the aliases of tunnelled applications. Each relays its connections through the tunnel.
 //!
 //! nginx and HAProxy connect to them, and so does an old process after an upgrade. An alias listens only while its node has
-//! a tunnel. Otherwise the connect is refused, so that nginx can send even a POST to another backend.
+//! a tunnel. Otherwise the connect is refused, so that nginx can send even a POST to another backend. An alias stays
+//! open for 10 s after its endpoint has left the pools, because nginx uses it until it has reloaded.
 //!
 //! The alias of a UDP application is a UDP socket, which the proxy uses too: see [`udp`].
+
+pub(crate) mod room;
 
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use scrimp_model::app::Protocol;
@@ -22,17 +25,22 @@ use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsStream;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::debug;
 
+use self::room::{Place, Room};
 use crate::relay::{self, reset_on_close};
+use crate::socket::KEEPALIVE;
 use crate::{Tunnels, udp};
 
 /// Timeout for the backend to connect to the application. The client is connected already, so its own does not apply.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an alias stays open after its endpoint has left the pools. It allows for a check and a reload of nginx.
+const LINGER: Duration = Duration::from_secs(10);
+/// Interval of the checks whether the client of a relay is gone.
+const CLIENT_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Time until a failed bind or accept is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Time without data from an application after which its responses count as complete.
@@ -50,9 +58,21 @@ const CANNOT_LISTEN: Kind = Kind::new("tunnel-alias", Alerting::Local("tunnel"))
 #[derive(Debug, Clone)]
 pub struct AliasListeners {
     tunnels: Arc<Tunnels>,
-    sockets: watch::Sender<Vec<(SocketAddr, AliasSocket)>>,
+    sockets: watch::Sender<Vec<Published>>,
     relays: TaskTracker,
     udp_idle: watch::Sender<Duration>,
+    /// Set for the first TCP alias, because that raises the limit of file descriptors.
+    pub(crate) room: Arc<OnceLock<Arc<Room>>>,
+    /// [`LINGER`], except in tests.
+    pub(crate) linger: Duration,
+}
+
+/// An open alias, as those outside of [`AliasListeners::run`] see it.
+#[derive(Debug, Clone)]
+struct Published {
+    alias: SocketAddr,
+    socket: AliasSocket,
+    is_in_pools: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -74,6 +94,8 @@ impl AsFd for AliasSocket {
 struct Listening {
     socket: AliasSocket,
     target: watch::Sender<Arc<TunnelTarget>>,
+    /// `None` while its endpoint is in the pools.
+    closes_at: Option<Instant>,
     /// `None` for UDP. That task ends by itself when `target` is dropped.
     _task: Option<AbortOnDropHandle<()>>,
 }
@@ -82,7 +104,8 @@ impl AliasListeners {
     /// Creates the listeners. They open when [`AliasListeners::run`] runs. `relays` gets one task for each connection.
     #[must_use]
     pub fn new(tunnels: Arc<Tunnels>, relays: TaskTracker, udp_idle: Duration) -> Self {
-        Self { tunnels, sockets: watch::Sender::default(), relays, udp_idle: watch::Sender::new(udp_idle) }
+        let (sockets, udp_idle) = (watch::Sender::default(), watch::Sender::new(udp_idle));
+        Self { tunnels, sockets, relays, udp_idle, room: Arc::default(), linger: LINGER }
     }
 
     /// Sets the time after which an idle UDP flow ends. A tunnel connection keeps its value until its last flow has ended.
@@ -93,7 +116,7 @@ impl AliasListeners {
     /// Listens at the aliases in `pools`. Dropping the future closes the listeners, but not their connections.
     pub async fn run(self, mut pools: watch::Receiver<Arc<Pools>>) {
         let _sockets = ClearOnDrop(&self);
-        let (mut connected, mut open, mut room) = (self.tunnels.connected(), HashMap::new(), None);
+        let (mut connected, mut open) = (self.tunnels.connected(), HashMap::<_, Listening>::new());
         loop {
             let (pools_now, nodes) = (pools.get_and_update(), connected.get_and_update());
             let targets = pools_now.endpoints.iter().filter_map(|((_, alias), endpoint)| {
@@ -104,55 +127,77 @@ impl AliasListeners {
                 let known =
                     last.remove(&key).inspect(|known: &Listening| drop(known.target.send_replace(Arc::clone(target))));
                 let listening = match known {
-                    Some(known) => Ok(known),
+                    Some(known) => Ok(Listening { closes_at: None, ..known }),
                     None if is_udp => self.listen_udp(alias, target),
-                    None => self.listen(alias, target, room.get_or_insert_with(connection_limit)),
+                    None => self.listen(alias, target),
                 };
                 match listening {
                     Ok(listening) => drop(open.insert(key, listening)),
                     Err(error) => problems.push(cannot_listen(alias, target, &error)),
                 }
             }
-            drop((last, pools_now));
-            self.sockets.send_replace(open.iter().map(|((alias, _), one)| (*alias, one.socket.clone())).collect());
-            let retry_at = (!problems.is_empty()).then(|| Instant::now() + RETRY_DELAY);
+            drop(pools_now);
+            let now = Instant::now();
+            for (key, mut former) in last {
+                if nodes.contains(&former.target.get().node) && now < *former.closes_at.get_or_insert(now + self.linger)
+                {
+                    open.insert(key, former);
+                }
+            }
+            let sockets = open.iter().map(|((alias, _), one)| Published {
+                alias: *alias,
+                socket: one.socket.clone(),
+                is_in_pools: one.closes_at.is_none(),
+            });
+            self.sockets.send_replace(sockets.collect());
+            let retry_at = (!problems.is_empty()).then(|| now + RETRY_DELAY);
+            let due = open.values().filter_map(|one| one.closes_at).chain(retry_at).min();
             CANNOT_LISTEN.set(problems);
             tokio::select! {
                 Ok(()) = pools.changed() => {}
                 Ok(()) = connected.changed() => {}
-                () = sleep_until(retry_at) => {}
+                () = sleep_until(due) => {}
             }
         }
     }
 
-    fn listen(&self, alias: SocketAddr, target: &Arc<TunnelTarget>, room: &Arc<Semaphore>) -> io::Result<Listening> {
+    fn listen(&self, alias: SocketAddr, target: &Arc<TunnelTarget>) -> io::Result<Listening> {
         let (socket, (target, newest)) = (Arc::new(bind(alias)?), watch::channel(Arc::clone(target)));
-        let task = tokio::spawn(self.clone().accept(Arc::clone(&socket), newest, Arc::clone(room)));
-        Ok(Listening { socket: AliasSocket::Tcp(socket), target, _task: Some(AbortOnDropHandle::new(task)) })
+        let task = tokio::spawn(self.clone().accept(Arc::clone(&socket), newest));
+        Ok(Listening {
+            socket: AliasSocket::Tcp(socket),
+            target,
+            closes_at: None,
+            _task: Some(AbortOnDropHandle::new(task)),
+        })
     }
 
     fn listen_udp(&self, alias: SocketAddr, target: &Arc<TunnelTarget>) -> io::Result<Listening> {
         let (socket, (target, newest)) = (Arc::new(bind_udp(alias)?), watch::channel(Arc::clone(target)));
         let (tunnels, idle) = (Arc::clone(&self.tunnels), self.udp_idle.subscribe());
         self.relays.spawn(udp::forward(Arc::clone(&socket), tunnels, newest, idle));
-        Ok(Listening { socket: AliasSocket::Udp(socket), target, _task: None })
+        Ok(Listening { socket: AliasSocket::Udp(socket), target, closes_at: None, _task: None })
     }
 
-    async fn accept(self, socket: Arc<TcpListener>, target: watch::Receiver<Arc<TunnelTarget>>, room: Arc<Semaphore>) {
-        while let Ok(permit) = Arc::clone(&room).acquire_owned().await {
+    async fn accept(self, socket: Arc<TcpListener>, target: watch::Receiver<Arc<TunnelTarget>>) {
+        let room = self.room.get_or_init(room_for_descriptors);
+        loop {
             let Ok((client, _)) = socket.accept().await else {
                 sleep(RETRY_DELAY).await;
                 continue;
             };
+            // The reset also comes if this process exits, so that a cut response does not look complete.
+            reset_on_close(&client);
             let (tunnels, target) = (Arc::clone(&self.tunnels), target.get());
+            // Further clients wait in the listen queue meanwhile.
+            let place = room.enter(target.node).await;
             self.relays.spawn(async move {
-                if let Err(error) = serve(&tunnels, &target, client).await {
+                if let Err(error) = serve(&tunnels, &target, client, &place).await {
                     debug!(
                         "a connection to {} at {} through the tunnel has failed: {error}",
                         target.app, target.node_address
                     );
                 }
-                drop(permit);
             });
         }
     }
@@ -162,7 +207,13 @@ impl AliasListeners {
     /// # Errors
     /// If all file descriptors are in use.
     pub fn sockets(&self) -> io::Result<Vec<PassedSocket>> {
-        self.sockets.get().iter().map(|(_, socket)| PassedSocket::copy(socket, false)).collect()
+        // The new process would wait for the endpoints of the others.
+        self.sockets
+            .get()
+            .iter()
+            .filter(|one| one.is_in_pools)
+            .map(|one| PassedSocket::copy(&one.socket, false))
+            .collect()
     }
 
     /// Waits until the requests that are open now have their answers, and no application has sent data for 1 s. nginx
@@ -170,7 +221,7 @@ impl AliasListeners {
     pub async fn wait_until_quiet(&self) {
         let (began, mut kernel) = (Instant::now(), KernelSockets::default());
         while !self.relays.is_empty() {
-            let aliases: Vec<SocketAddr> = self.sockets.get().iter().map(|(alias, _)| *alias).collect();
+            let aliases: Vec<SocketAddr> = self.sockets.get().iter().map(|one| one.alias).collect();
             kernel.update(aliases.iter().copied());
             let is_busy = aliases.iter().map(|alias| kernel.to(*alias)).any(|traffic| {
                 traffic.oldest_wait.is_some_and(|sent| sent <= began + QUIET)
@@ -193,10 +244,10 @@ impl Drop for ClearOnDrop<'_> {
     }
 }
 
-/// Returns one permit for each connection that may be open. Further ones wait in the listen queues.
-fn connection_limit() -> Arc<Semaphore> {
+/// Returns as many places as the file descriptors allow.
+fn room_for_descriptors() -> Arc<Room> {
     let connections = scrimp_sys::descriptors::raise_limit() / DESCRIPTORS_PER_CONNECTION;
-    Arc::new(Semaphore::new(usize::try_from(connections).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS)))
+    Arc::new(Room::new(usize::try_from(connections).unwrap_or(usize::MAX)))
 }
 
 /// Takes the socket of the process before this one, or opens a new one.
@@ -209,6 +260,7 @@ fn bind(alias: SocketAddr) -> io::Result<TcpListener> {
             // Accepted connections inherit these options.
             socket.set_tcp_nodelay(true)?;
             socket.set_out_of_band_inline(true)?;
+            socket.set_tcp_keepalive(&KEEPALIVE)?;
             socket.bind(&alias.into())?;
             socket.listen(BACKLOG)?;
             socket
@@ -234,23 +286,17 @@ fn cannot_listen(alias: SocketAddr, target: &TunnelTarget, error: &io::Error) ->
 }
 
 /// Relays one connection. A failure reaches the client as a reset.
-async fn serve(tunnels: &Tunnels, target: &TunnelTarget, mut client: TcpStream) -> io::Result<()> {
-    // The reset also comes if this process exits, so that a cut response does not look complete.
-    reset_on_close(&client);
-    match timeout(OPEN_TIMEOUT, tunnels.open(target)).await? {
+async fn serve(tunnels: &Tunnels, target: &TunnelTarget, mut client: TcpStream, place: &Place) -> io::Result<()> {
+    match timeout(OPEN_TIMEOUT, place.hold(tunnels.open(target))).await? {
         Ok(mut tls) => {
-            match &mut tls {
-                TlsStream::Server(tls) => tls.get_mut().1.set_buffer_limit(None),
-                TlsStream::Client(tls) => tls.get_mut().1.set_buffer_limit(None),
-            }
-            let copied = relay::copy(&mut tls, &mut client).await;
+            let copied = place.hold(relay::copy_for_client(&mut tls, &mut client, CLIENT_CHECK_INTERVAL)).await;
             copied.inspect_err(|_| reset_on_close(&tls.get_ref().0.tcp))?;
         }
         // A newer process has taken over since the accept, and listens at the same address.
         Err(error) if error.kind() == io::ErrorKind::NotConnected => {
             let mut successor = TcpStream::connect(client.local_addr()?).await?;
             successor.set_nodelay(true)?;
-            let copied = tokio::io::copy_bidirectional(&mut client, &mut successor).await;
+            let copied = place.hold(tokio::io::copy_bidirectional(&mut client, &mut successor)).await;
             copied.inspect_err(|_| reset_on_close(&successor))?;
         }
         Err(error) => return Err(error),

@@ -29,6 +29,8 @@ mod tunnels;
 pub mod udp;
 mod wire;
 
+use std::sync::Once;
+
 use scrimp_model::member::NodeId;
 
 pub use self::agent::Agent;
@@ -48,4 +50,11 @@ pub struct SpareRequest {
     pub node: NodeId,
     /// The number of clients that wait for a connection.
     pub waiting: u16,
+}
+
+/// Raises a backend's limit of file descriptors as far as possible. Call this only when many are needed, because programs
+/// that the node starts later inherit the limit, and some cannot cope with a high one.
+fn raise_descriptor_limit() {
+    static RAISED: Once = Once::new();
+    RAISED.call_once(|| _ = scrimp_sys::descriptors::raise_limit());
 }

@@ -21,8 +21,10 @@ use scrimp_sys::probe::test_connect;
 use socket2::SockRef;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
+use tokio::time::timeout;
 use tracing::debug;
 
+use crate::Connection;
 use crate::wire::{self, Open, Status, answer};
 
 /// The backend's end of a tunnel connection.
@@ -119,7 +121,8 @@ async fn relay<A: AsyncRead + AsyncWrite + AsFd + Unpin>(
     };
     answer(tls, Status::Connected).await?;
     tls.get_mut().1.set_buffer_limit(None);
-    match copy(tls, &mut app).await {
+    let mut relay = Relay::new(&mut *tls, &mut app);
+    match poll_fn(|cx| relay.poll(cx)).await {
         // Health checks end without `close_notify`. HTTP itself shows whether a request is complete.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && protocol.transport() == Transport::Http => Ok(()),
         outcome => outcome.inspect_err(|_| {
@@ -129,15 +132,32 @@ async fn relay<A: AsyncRead + AsyncWrite + AsFd + Unpin>(
     }
 }
 
-/// Copies between a tunnel connection and a local one until both directions have ended. The buffer of `tls` must have no
-/// limit: each write must take all bytes.
-pub(crate) async fn copy<T, A>(tls: &mut T, app: &mut A) -> io::Result<()>
-where
-    T: AsyncBufRead + AsyncWrite + Unpin,
-    A: AsyncRead + AsyncWrite + Unpin,
-{
-    let mut relay = Relay { tls, app, upload: Flow::Open, download: Flow::Open, write_error: None };
-    poll_fn(|cx| relay.poll(cx)).await
+/// Copies between a tunnel connection and the client of an alias, until both directions have ended or the client is gone.
+/// Otherwise a backend could hold the connection for ever, by neither sending nor reading.
+///
+/// A client that has only ended its data may wait for any time. It is gone when the kernel has closed its connection, which
+/// is checked every `interval`. That needs TCP keepalive: a close looks like a half close until a packet is sent.
+pub(crate) async fn copy_for_client(
+    tls: &mut Connection,
+    client: &mut TcpStream,
+    interval: Duration,
+) -> io::Result<()> {
+    match tls {
+        Connection::Server(tls) => tls.get_mut().1.set_buffer_limit(None),
+        Connection::Client(tls) => tls.get_mut().1.set_buffer_limit(None),
+    }
+    let (mut relay, mut last_reads) = (Relay::new(tls, client), None);
+    loop {
+        match timeout(interval, poll_fn(|cx| relay.poll(cx))).await {
+            Ok(outcome) => return outcome,
+            Err(_) if relay.app.peer_addr().is_ok() => {}
+            // The kernel delivers the rest.
+            Err(_) if relay.download == Flow::Closed => return Ok(()),
+            // The backend does not take the client's last data.
+            Err(elapsed) if last_reads == Some(relay.reads) => return Err(elapsed.into()),
+            Err(_) => last_reads = Some(relay.reads),
+        }
+    }
 }
 
 /// Makes a socket send a reset when it is closed.
@@ -164,9 +184,17 @@ struct Relay<'a, T, A> {
     download: Flow,
     /// The error of the last write to the application. Data that it has sent before is still delivered.
     write_error: Option<io::Error>,
+    /// The number of reads from the application.
+    reads: u64,
 }
 
-impl<T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin> Relay<'_, T, A> {
+impl<'a, T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin> Relay<'a, T, A> {
+    /// The buffer of `tls` must have no limit: each write must take all bytes.
+    fn new(tls: &'a mut T, app: &'a mut A) -> Self {
+        Self { tls, app, upload: Flow::Open, download: Flow::Open, write_error: None, reads: 0 }
+    }
+
+    /// Copies until both directions have ended.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let upload = self.poll_upload(cx)?;
         ready!(self.poll_download(cx))?;
@@ -199,6 +227,7 @@ impl<T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin> Re
             ready!(Pin::new(&mut *self.tls).poll_flush(cx))?;
             let mut buffer = ReadBuf::uninit(&mut room);
             ready!(Pin::new(&mut self.app).poll_read(cx, &mut buffer))?;
+            self.reads += 1;
             match buffer.filled() {
                 [] => self.download = Flow::Closing,
                 bytes => match Pin::new(&mut *self.tls).poll_write(cx, bytes)? {

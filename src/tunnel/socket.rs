@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 
 /// Some routers forget a connection after 20 s of silence. A lost probe is repeated before that, after 19 s. A peer that
 /// answers no probe is given up after 55 s.
-const KEEPALIVE: TcpKeepalive =
+pub(crate) const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(15)).with_interval(Duration::from_secs(4)).with_retries(10);
 
 /// Sets `TCP_NODELAY` and TCP keepalive.

@@ -1,5 +1,7 @@
 //! Tests of a balancer's tunnels and a backend's agent, connected over loopback.
 
+mod aliases;
+
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -141,7 +143,11 @@ impl Pair {
 
     /// Makes a spare by hand, and returns the backend's end of it.
     async fn add_spare(&self) -> relay::Stream {
-        let (stream, accepted) = handshake(&invited("web-1"), &holder(&[KEY]), &Removals::default()).await;
+        self.add_spare_of("web-1").await
+    }
+
+    async fn add_spare_of(&self, name: &str) -> relay::Stream {
+        let (stream, accepted) = handshake(&invited(name), &holder(&[KEY]), &Removals::default()).await;
         self.tunnels.add_spare(accepted.unwrap());
         stream.unwrap()
     }
@@ -342,7 +348,7 @@ async fn connection_belongs_to_the_runtime_that_opens_it() {
         });
     });
     patiently(is_opened).await.unwrap();
-    pair.tunnels.cut(pair.target.node);
+    pair.tunnels.restrict(Arc::new(holder(&[KEY])), Arc::new(removed("web-1")));
     // This blocks the runtime that has accepted the connection.
     assert_eq!(end.recv_timeout(PATIENCE), Ok(ErrorKind::ConnectionReset));
 }
@@ -446,6 +452,20 @@ async fn surplus_spares_of_one_node_are_closed() {
         spares.push(pair.add_spare().await);
     }
     assert_eq!(error_of(&mut spares[0]).await, ErrorKind::UnexpectedEof);
+}
+
+#[tokio::test]
+async fn passes_outside_the_roster_keep_few_spares_and_displace_no_member() {
+    let (pair, mut spares) = (Pair::start(Protocol::Http).await, Vec::new());
+    for name in (0..20).map(|number| format!("guest-{number}")).chain(vec!["last".to_owned(); 5]) {
+        spares.push(pair.add_spare_of(&name).await);
+    }
+    let connected = scrimp_sys::watch::Watched::get(&pair.tunnels.connected());
+    assert_eq!((connected.len(), connected.contains(&pair.target.node)), (17, true));
+    for closed in [0, 4, 20] {
+        assert_eq!(error_of(&mut spares[closed]).await, ErrorKind::UnexpectedEof);
+    }
+    pair.open().await;
 }
 
 #[tokio::test]

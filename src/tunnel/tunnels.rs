@@ -3,6 +3,7 @@
 mod link;
 mod spare;
 
+use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::future::poll_fn;
 use std::io;
@@ -26,8 +27,11 @@ use crate::socket::{Connection, Handle, InUse};
 use crate::tls::Accepted;
 use crate::wire::{Open, Status};
 
-/// Maximum number of nodes with a tunnel. The gossip accepts no more members either.
-const NODES_MAX: usize = 4096;
+/// Maximum number of guests with a tunnel. A guest has a valid pass, but is not in the roster. A new member is a guest for
+/// a moment. If it loses its spares meanwhile, it is asked for new ones.
+const GUESTS_MAX: usize = 16;
+/// Maximum number of spares of a guest. A backend dials no more without a request.
+const GUEST_SPARES_MAX: usize = 4;
 /// Maximum number of spares that one connect tries. A backend may close all of its usual 4 at the same moment.
 const ATTEMPTS_MAX: usize = 8;
 
@@ -42,7 +46,10 @@ pub struct Tunnels {
 
 #[derive(Debug, Default)]
 struct State {
+    /// Has the members, the guests, and the nodes that still have connections in use.
     links: HashMap<PassDigest, Link>,
+    /// The passes in the roster, except for those that have left.
+    members: HashSet<PassDigest>,
     /// The arguments of the last call of [`Tunnels::restrict`].
     rules: Option<(Arc<Credentials>, Arc<Removals>)>,
     is_closed: bool,
@@ -67,14 +74,42 @@ impl Tunnels {
         let node = accepted.pass.digest();
         let Ok(spare) = Spare::new(accepted) else { return };
         let mut state = self.lock();
-        let is_full = state.links.len() >= NODES_MAX && !state.links.contains_key(&node);
-        if state.is_closed || is_full || !state.accepts(&spare.pass, node, &spare.source.key) {
+        if state.is_closed || !state.accepts(&spare.pass, node, &spare.source.key) {
             return;
         }
         state.last_spare_id += 1;
         let id = state.last_spare_id;
         let watcher = || AbortOnDropHandle::new(tokio::spawn(watch_spare(Arc::downgrade(self), node, id)));
         self.change(node, state.links.entry(node).or_default(), |link| link.add(spare, id, watcher));
+        if !state.members.contains(&node) {
+            self.limit_guests(&mut state);
+        }
+    }
+
+    /// Closes the surplus spares of guests, and the tunnels of all guests but the newest. Connections in use stay open.
+    fn limit_guests(&self, State { links, members, .. }: &mut State) {
+        let mut guests: Vec<_> =
+            links.iter_mut().filter(|(node, link)| link.is_connected() && !members.contains(*node)).collect();
+        guests.sort_by_key(|(_, link)| Reverse(link.newest_spare()));
+        for (rank, (node, link)) in guests.into_iter().enumerate() {
+            if rank < GUESTS_MAX {
+                link.keep_spares(GUEST_SPARES_MAX);
+            } else {
+                self.change(*node, link, Link::close);
+            }
+        }
+        links.retain(|node, link| members.contains(node) || !link.is_unused());
+    }
+
+    /// Notes who is a member. Returns the members that should have a tunnel.
+    fn follow(&self, roster: &Roster) -> HashMap<PassDigest, Member> {
+        let present = roster.members.iter().filter(|member| member.state != MemberState::Left);
+        let members = present.filter_map(|member| Some(member.pass.as_ref()?.digest())).collect();
+        let mut state = self.lock();
+        state.members = members;
+        self.limit_guests(&mut state);
+        drop(state);
+        members_with_apps(roster)
     }
 
     /// Connects to an application. The connection belongs to the caller's runtime. Has no timeout.
@@ -144,22 +179,23 @@ impl Tunnels {
     }
 
     /// Returns the nodes that have a tunnel. A node is in the set from its first spare. It leaves the set when its
-    /// process has ended, or when it has had no spare for 5 s.
+    /// process has ended, when it is removed, or when it has had no spare for 5 s.
     #[must_use]
     pub fn connected(&self) -> watch::Receiver<Arc<HashSet<PassDigest>>> {
         self.connected.subscribe()
-    }
-
-    /// Closes the spares of a node, and resets its connections that are in use.
-    pub fn cut(&self, node: PassDigest) {
-        self.with_link(node, |link| link.cut(|_, _| true));
     }
 
     /// Cuts the connections of removed nodes and of deleted cluster keys, and takes no more of them.
     pub fn restrict(&self, credentials: Arc<Credentials>, removals: Arc<Removals>) {
         let (mut state, rules) = (self.lock(), (credentials, removals));
         for (node, link) in &mut state.links {
-            self.change(*node, link, |link| link.cut(|pass, source| !is_valid(&rules, pass, *node, &source.key)));
+            self.change(*node, link, |link| {
+                link.cut(|pass, source| !is_valid(&rules, pass, *node, &source.key));
+                // No further spare will come, so no client must wait for one.
+                if link.pass().is_some_and(|pass| rules.1.revokes(pass)) {
+                    link.close();
+                }
+            });
         }
         state.rules = Some(rules);
     }
@@ -181,7 +217,7 @@ impl Tunnels {
     /// Asks members for spares when they have none left, and follows their addresses. `send` may lose requests. Ends
     /// when the roster's channel is closed.
     pub async fn run(self: Arc<Self>, mut roster: watch::Receiver<Arc<Roster>>, send: impl Fn(Vec<SpareRequest>)) {
-        let mut members = members_with_apps(&roster.get_and_update());
+        let mut members = self.follow(&roster.get_and_update());
         loop {
             let (requests, due) = self.review(&members, Instant::now());
             if !requests.is_empty() {
@@ -189,7 +225,7 @@ impl Tunnels {
             }
             tokio::select! {
                 changed = roster.changed() => match changed {
-                    Ok(()) => members = members_with_apps(&roster.get_and_update()),
+                    Ok(()) => members = self.follow(&roster.get_and_update()),
                     Err(_) => return,
                 },
                 () = self.shortage.notified() => {}

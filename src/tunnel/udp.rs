@@ -13,6 +13,7 @@ mod link;
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::{AsRawFd as _, RawFd};
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -33,16 +34,18 @@ use tracing::debug;
 pub use self::frame::check_frames;
 use self::frame::{Flow, REFUSED};
 use self::link::Link;
-use crate::Tunnels;
 use crate::relay::source_for;
 use crate::wire::{Status, answer};
+use crate::{Tunnels, raise_descriptor_limit};
 
 /// Buffer size, larger than any datagram.
 const DATAGRAM_BYTES: usize = 64 * 1024;
 /// Maximum number of flows in one connection. Each takes one of the backend's 28,232 ephemeral ports.
 const FLOWS_MAX: usize = 8192;
-/// The flows of one connection may take one in 8 file descriptors of the backend.
+/// The flows of one connection may take one in 8 file descriptors of the backend's hard limit.
 const DESCRIPTORS_PART: u64 = 8;
+/// Number of open file descriptors from which the usual soft limit of 1,024 is raised.
+const MANY_DESCRIPTORS: RawFd = 128;
 /// Timeout for the tunnel connection to open. The datagrams wait in the socket meanwhile.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time without an acknowledgement after which the connection is replaced. All flows share it, and keepalive does not
@@ -171,7 +174,7 @@ struct LocalFlow {
 pub(crate) async fn serve(mut stream: impl AsyncRead + AsyncWrite + Unpin, address: SocketAddr) -> io::Result<()> {
     answer(&mut stream, Status::Connected).await?;
     let idle = Duration::from_secs(stream.read_u32().await?.into());
-    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / DESCRIPTORS_PART;
+    let descriptors = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX) / DESCRIPTORS_PART;
     let link = Arc::new(Link::<LocalFlow>::new(descriptors.min(FLOWS_MAX as u64) as usize));
     let deliver = |flow, datagram: &[u8]| {
         let (mut flows, now) = (link.flows(), Instant::now());
@@ -198,6 +201,10 @@ impl LocalFlow {
     fn open(flow: Flow, address: SocketAddr, link: &Arc<Link<Self>>) -> io::Result<Self> {
         let any = if address.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
         let socket = std::net::UdpSocket::bind(source_for(Protocol::Udp, address).unwrap_or(any))?;
+        // The kernel gives out the lowest free number.
+        if socket.as_raw_fd() >= MANY_DESCRIPTORS {
+            raise_descriptor_limit();
+        }
         socket.connect(address)?;
         socket.set_nonblocking(true)?;
         let socket = Arc::new(UdpSocket::from_std(socket)?);

@@ -1,23 +1,27 @@
 //! Gives each tunnelled endpoint an alias: a loopback address that stands for it in pools and generated files.
 //!
 //! Two homes can have the same private address, and two machines the same router. So the node's address cannot identify
-//! such an endpoint. The alias follows from the names of node and application, the port, and a secret of the balancer. It
-//! stays the same across restarts. After a collision the later endpoint gets the next free address.
+//! such an endpoint.
 //!
-//! Without the secret, a backend could choose a name that collides with another site. After a restart or an upgrade it
-//! might then get that site's alias, while nginx still has the old file.
+//! nginx may still have an old file, so an alias must not pass to another endpoint. It stays reserved after its endpoint
+//! has gone, and the node saves the table for its next process. A new endpoint gets the first free address from a point
+//! that follows from its pass, application and port, and from a secret of the balancer. So a balancer that has lost the
+//! table gives the same aliases again unless two collide, and a backend cannot aim at a collision.
 
 use std::collections::{HashMap, HashSet};
+use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 
-use super::Pools;
 use crate::key::derive;
-use crate::name::{AppName, NodeName, Port};
+use crate::name::{AppName, Port};
 use crate::pass::PassDigest;
 use crate::tunnel::{ALIAS_PORT, ALIAS_PREFIX, TunnelTarget};
 
 /// Maximum number of addresses that are tried for one endpoint, of 65,536.
 const CANDIDATES_MAX: usize = 1024;
+/// Size of the table from which it forgets the aliases that have been unused for longest. Its text then has about 400 KB.
+const RESERVED_MAX: usize = 8192;
 
 /// A [`TunnelTarget`] without the node's address, which may change.
 type Holder = (PassDigest, AppName, Port);
@@ -26,48 +30,101 @@ fn holder(target: &TunnelTarget) -> Holder {
     (target.node, target.app.clone(), target.port)
 }
 
-/// The aliases of the last pools and of the next ones.
-#[derive(Default)]
-pub(super) struct Aliases {
-    by_holder: HashMap<Holder, SocketAddr>,
-    taken: HashSet<SocketAddr>,
+/// The aliases of present and former endpoints. Its text has one line for each: number, pass, application and port.
+#[derive(Debug, Clone, Default)]
+pub struct Aliases {
+    /// The last 16 bits of each address.
+    numbers: HashMap<Holder, u16>,
+    /// The one that has been unused for longest comes first.
+    holders: Vec<Holder>,
+    taken: HashSet<u16>,
 }
 
 impl Aliases {
-    /// Keeps the aliases in `last` that belong to one of `nodes`.
-    pub(super) fn new(last: &Pools, nodes: &HashSet<PassDigest>) -> Self {
+    /// Reads the text of a table. Skips invalid lines, and those that repeat an alias or an endpoint.
+    #[must_use]
+    pub fn parse(text: &str) -> Self {
+        let parse_line = |line: &str| {
+            let mut words = line.split(' ');
+            let number: u16 = words.next()?.parse().ok()?;
+            let node = PassDigest(u128::from_str_radix(words.next()?, 16).ok()?.to_be_bytes());
+            let holder: Holder = (node, words.next()?.parse().ok()?, Port::new(words.next()?.parse().ok()?)?);
+            Some((holder, number))
+        };
         let mut aliases = Self::default();
-        for ((_, alias), endpoint) in &last.endpoints {
-            if let Some(target) = endpoint.tunnel.as_ref().filter(|target| nodes.contains(&target.node)) {
-                aliases.by_holder.insert(holder(target), *alias);
-                aliases.taken.insert(*alias);
-            }
-        }
+        text.lines().filter_map(parse_line).for_each(|(holder, number)| aliases.insert(holder, number));
         aliases
+    }
+
+    fn insert(&mut self, holder: Holder, number: u16) {
+        if !self.numbers.contains_key(&holder) && self.taken.insert(number) {
+            self.holders.push(holder.clone());
+            self.numbers.insert(holder, number);
+        }
     }
 
     /// Returns the alias that `target` has already.
     pub(super) fn get(&self, target: &TunnelTarget) -> Option<SocketAddr> {
-        self.by_holder.get(&holder(target)).copied()
+        self.numbers.get(&holder(target)).copied().map(numbered)
     }
 
-    /// Returns the alias of `target`, which `node` offers. Returns `None` if none is free.
-    pub(super) fn assign(&mut self, secret: u128, node: &NodeName, target: &TunnelTarget) -> Option<SocketAddr> {
+    /// Returns the alias of `target`, or `None` if none is free. Replaces a shared table only if the alias is new.
+    pub(super) fn assign(self: &mut Arc<Self>, secret: u128, target: &TunnelTarget) -> Option<SocketAddr> {
         if let Some(alias) = self.get(target) {
             return Some(alias);
         }
-        let names = format!("{node} {} {}", target.app, target.port);
+        let names = format!("{} {} {}", target.node, target.app, target.port);
         let [high, low, ..] = derive(&secret.to_be_bytes(), "alias", &[names.as_bytes()]);
         let first = u16::from_be_bytes([high, low]);
-        let mut candidates = (first..=u16::MAX).chain(0..first).take(CANDIDATES_MAX).map(numbered);
-        let alias = candidates.find(|alias| !self.taken.contains(alias))?;
-        self.by_holder.insert(holder(target), alias);
-        self.taken.insert(alias);
-        Some(alias)
+        let mut candidates = (first..=u16::MAX).chain(0..first).take(CANDIDATES_MAX);
+        let number = candidates.find(|number| !self.taken.contains(number))?;
+        Arc::make_mut(self).insert(holder(target), number);
+        Some(numbered(number))
+    }
+
+    /// Notes which aliases are in use. Forgets the oldest of the others while the table is too large.
+    pub(super) fn trim<'a>(&mut self, used: impl Iterator<Item = &'a TunnelTarget>) {
+        let used: HashSet<Holder> = used.map(holder).collect();
+        let (last, mut first): (Vec<_>, Vec<_>) = self.holders.drain(..).partition(|holder| used.contains(holder));
+        let surplus = self.numbers.len().saturating_sub(RESERVED_MAX).min(first.len());
+        for number in first.drain(..surplus).filter_map(|holder| self.numbers.remove(&holder)) {
+            self.taken.remove(&number);
+        }
+        self.holders.extend(first.into_iter().chain(last));
+    }
+}
+
+impl fmt::Display for Aliases {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut entries = self.holders.iter().filter_map(|holder| self.numbers.get_key_value(holder));
+        entries.try_for_each(|((node, app, port), number)| writeln!(f, "{number} {node} {app} {port}"))
     }
 }
 
 fn numbered(number: u16) -> SocketAddr {
     let ([a, b], [c, d]) = (ALIAS_PREFIX, number.to_be_bytes());
     SocketAddr::from((Ipv4Addr::new(a, b, c, d), ALIAS_PORT))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn target(node: u128) -> TunnelTarget {
+        let (node, node_address) = (PassDigest(node.to_be_bytes()), ([10, 0, 0, 1], 80).into());
+        TunnelTarget { node, app: "web".parse().unwrap(), port: Port::new(80).unwrap(), node_address }
+    }
+
+    #[test]
+    fn full_table_forgets_the_alias_that_was_unused_for_longest() {
+        let targets: Vec<TunnelTarget> = (0..=RESERVED_MAX as u128).map(target).collect();
+        let mut aliases = Arc::<Aliases>::default();
+        assert!(targets.iter().all(|target| aliases.assign(0, target).is_some()));
+        let mut aliases = Aliases::parse(&format!("damaged\n{aliases}"));
+        aliases.trim(targets.iter());
+        assert_eq!(aliases.taken.len(), RESERVED_MAX + 1, "all are in use");
+        aliases.trim(targets[..1].iter());
+        assert_eq!([0, 1, 2].map(|at| aliases.get(&targets[at]).is_some()), [true, false, true]);
+        assert_eq!([aliases.taken.len(), aliases.holders.len()], [RESERVED_MAX; 2]);
+    }
 }

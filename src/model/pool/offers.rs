@@ -72,7 +72,7 @@ impl Offers<'_> {
         allow: Option<&Allow>,
         priority: u16,
     ) {
-        let way = match self.way(member, node_name, app, allow.is_none()) {
+        let way = match self.way(member, app, allow.is_none()) {
             Ok(Some(way)) => way,
             Ok(None) => return,
             Err(refusal) => return self.refuse(member, app, HealthReason::of(member), refusal),
@@ -139,12 +139,12 @@ impl Offers<'_> {
     }
 
     /// Validates an application's address and domains, and chooses its path. Returns `None` if it has no path yet.
-    fn way(&mut self, member: &Member, name: &NodeName, app: &App, is_listed: bool) -> Result<Option<Way>, Refusal> {
+    fn way(&mut self, member: &Member, app: &App, is_listed: bool) -> Result<Option<Way>, Refusal> {
         if is_listed {
             return Ok(Some(self.paths.listed(&self.map, app, self.map.listed_destination(member, app)?)));
         }
         check_domains(member, app)?;
-        Ok(self.paths.choose(&self.map, (member, name), app, self.map.destination(member, app)?))
+        Ok(self.paths.choose(&self.map, member, app, self.map.destination(member, app)?))
     }
 
     fn claim(&mut self, app: &App, host: Option<DomainPattern>, path: PathPrefix) -> &mut Claim {

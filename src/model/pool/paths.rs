@@ -16,11 +16,11 @@ use std::sync::Arc;
 
 use super::alias::Aliases;
 use super::destination::{ClusterMap, Destination};
-use super::{PoolInputs, Pools};
+use super::{Endpoint, EndpointKey, PoolInputs, Pools};
 use crate::app::{App, PRIVATE_NETWORKS, Protocol, Transport};
 use crate::backend::ConnectFailure;
 use crate::member::{Member, NodeId};
-use crate::name::{AppName, NodeName, Port};
+use crate::name::{AppName, Port};
 use crate::pass::PassDigest;
 use crate::tunnel::{LocalAddress, SOCKET_PORT, TunnelTarget};
 
@@ -59,18 +59,25 @@ pub(super) struct Paths<'a> {
     last: &'a Pools,
     inputs: &'a PoolInputs,
     me: Option<&'a Member>,
-    aliases: Aliases,
+    aliases: Arc<Aliases>,
     /// The nodes that had an endpoint with [`Path::Blocked`].
     firewalled: HashSet<PassDigest>,
 }
 
 impl<'a> Paths<'a> {
-    /// `me` is this balancer, and `members` are those whose offers count.
-    pub(super) fn new(last: &'a Pools, inputs: &'a PoolInputs, me: Option<&'a Member>, members: &[&Member]) -> Self {
-        let nodes = members.iter().filter_map(|member| Some(member.pass.as_ref()?.digest())).collect();
+    /// `me` is this balancer.
+    pub(super) fn new(last: &'a Pools, inputs: &'a PoolInputs, me: Option<&'a Member>) -> Self {
         let blocked = last.endpoints.values().filter(|endpoint| endpoint.path == Path::Blocked);
         let firewalled = blocked.filter_map(|endpoint| Some(endpoint.tunnel.as_ref()?.node)).collect();
-        Self { last, inputs, me, aliases: Aliases::new(last, &nodes), firewalled }
+        Self { last, inputs, me, aliases: Arc::clone(&last.aliases), firewalled }
+    }
+
+    /// Returns the aliases of the next pools, which have these endpoints.
+    pub(super) fn finish(mut self, endpoints: &HashMap<EndpointKey, Endpoint>) -> Arc<Aliases> {
+        if !Arc::ptr_eq(&self.aliases, &self.last.aliases) {
+            Arc::make_mut(&mut self.aliases).trim(endpoints.values().filter_map(|endpoint| endpoint.tunnel.as_deref()));
+        }
+        self.aliases
     }
 
     /// Returns the way to an application of a member. Returns `None` if it needs the tunnel, and the member's pass is not
@@ -78,7 +85,7 @@ impl<'a> Paths<'a> {
     pub(super) fn choose(
         &mut self,
         map: &ClusterMap<'_>,
-        (member, name): (&Member, &NodeName),
+        member: &Member,
         app: &App,
         destination: Destination,
     ) -> Option<Way> {
@@ -103,7 +110,7 @@ impl<'a> Paths<'a> {
             return Some(Way { address, tunnel: None, path: Path::Direct { fallback } });
         };
         let target = target?;
-        let address = self.aliases.assign(self.inputs.machine.alias_secret, name, &target)?;
+        let address = self.aliases.assign(self.inputs.machine.alias_secret, &target)?;
         Some(Way { address, tunnel: Some(target), path })
     }
 

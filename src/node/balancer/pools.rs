@@ -9,12 +9,13 @@ use scrimp_model::key::derive;
 use scrimp_model::outlier::Findings;
 use scrimp_model::pass::PassDigest;
 use scrimp_model::pool::{
-    ConnectFailures, EndpointKey, ListedApp, Machine, PoolInputs, PoolSettings, Pools, SecureHosts,
+    Aliases, ConnectFailures, EndpointKey, ListedApp, Machine, PoolInputs, PoolSettings, Pools, SecureHosts,
 };
 use scrimp_model::tunnel::LocalApps;
 use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback};
 use scrimp_offer::offering::OpenHere;
 use scrimp_sys::address;
+use scrimp_sys::state_file::{StateDirectory, StateFile};
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
@@ -79,19 +80,40 @@ impl InputChannels {
     }
 }
 
-/// Describes the machine of `node`, without its addresses.
-///
-/// The secret of the aliases is derived from the node's key, so that a node without a state directory keeps it too. It
-/// is saved, so that a new key changes no alias.
+/// Describes the machine of `node`, without its addresses. The secret of the aliases is derived from the node's key, so
+/// that a node without a state directory keeps it too.
 pub(super) fn machine(node: &Node) -> Machine {
-    let file = node.config.state.file("aliases");
-    let alias_secret = file.read_lines(1).pop().unwrap_or_else(|| {
-        let bytes = derive(&node.credentials.get().key.0, "alias secret", &[]);
-        let secret = u128::from_be_bytes(std::array::from_fn(|at| bytes[at]));
-        file.write_lines([secret]);
-        secret
-    });
+    let bytes = derive(&node.credentials.get().key.0, "alias secret", &[]);
+    let alias_secret = u128::from_be_bytes(std::array::from_fn(|at| bytes[at]));
     Machine { addresses: Vec::new(), sockets: node.own_sockets.clone(), alias_secret }
+}
+
+/// Publishes the pools, and keeps their aliases for the next process.
+pub(super) struct Publisher {
+    pools: watch::Sender<Arc<Pools>>,
+    aliases: StateFile,
+}
+
+impl Publisher {
+    /// Begins with pools that have only the saved aliases.
+    pub(super) fn new(state: &StateDirectory) -> (Self, watch::Receiver<Arc<Pools>>) {
+        let aliases = state.file("aliases");
+        let empty = Pools { aliases: Arc::new(Aliases::parse(&aliases.read())), ..Pools::default() };
+        let (pools, receiver) = watch::channel(Arc::new(empty));
+        (Self { pools, aliases }, receiver)
+    }
+
+    fn last(&self) -> Arc<Pools> {
+        self.pools.get()
+    }
+
+    /// Saves new aliases first, so that no generated file has one that the next process does not know.
+    fn publish(&self, next: Arc<Pools>) {
+        if !Arc::ptr_eq(&self.last().aliases, &next.aliases) {
+            self.aliases.write(&next.aliases.to_string());
+        }
+        self.pools.send_replace(next);
+    }
 }
 
 /// Computes the pools again when the roster or an input changes, and when `recheck_at` of the last pools is due. Tells
@@ -100,7 +122,7 @@ pub(super) async fn update_pools(
     gossip: Arc<Gossip>,
     mut inputs: InputChannels,
     machine: Machine,
-    pools: watch::Sender<Arc<Pools>>,
+    pools: Publisher,
     mut feedback: Feedback,
     open_here: watch::Sender<OpenHere>,
     closed: CancellationToken,
@@ -109,13 +131,13 @@ pub(super) async fn update_pools(
     loop {
         // This machine's addresses may have changed since the last time.
         let addresses = address::local_addresses().unwrap_or_default().into_iter().map(|local| local.ip).collect();
-        let members = inputs.trust.apply(roster.get_and_update(), &pools.get());
+        let members = inputs.trust.apply(roster.get_and_update(), &pools.last());
         let next = {
             let machine = Machine { addresses, ..machine.clone() };
-            pools.get().next(&members, &inputs.read(machine), Instant::now())
+            pools.last().next(&members, &inputs.read(machine), Instant::now())
         };
         let next = Arc::new(next);
-        pools.send_replace(Arc::clone(&next));
+        pools.publish(Arc::clone(&next));
         loop {
             let (mut all, is_waiting) = feedback.compute(&members, &next, Instant::now());
             let open = all.remove(&members.me).and_then(|own| own.open);
@@ -183,7 +205,7 @@ mod tests {
             secure_hosts: watch::channel(SecureHosts::default()).1,
             listed: watch::channel(Arc::default()).1,
         };
-        let (pools_tx, mut pools) = watch::channel(Arc::default());
+        let (pools_tx, mut pools) = Publisher::new(&StateDirectory { path: "/dev/null".into(), prefix: "lb".into() });
         let closed = CancellationToken::new();
         let mut gossip = start_gossip();
         gossip.roster = roster_rx;

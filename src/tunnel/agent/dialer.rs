@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -22,9 +22,9 @@ use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 use tracing::debug;
 
-use crate::DIALS_MAX;
 use crate::relay::{self, Stream};
 use crate::tls::{self, Purpose};
+use crate::{DIALS_MAX, raise_descriptor_limit};
 
 /// Number of spares at a balancer that uses the tunnel. Until then, one spare shows that the tunnel works.
 const SPARES: usize = 4;
@@ -205,11 +205,4 @@ fn poll_spares(spares: &mut VecDeque<Spare>, cx: &mut Context<'_>) -> Poll<(Spar
 async fn dial(balancer: SocketAddr, credentials: Arc<Credentials>) -> io::Result<Box<Stream>> {
     let tcp = timeout(CONNECT_TIMEOUT, TcpStream::connect(balancer)).await??;
     timeout(HANDSHAKE_TIMEOUT, tls::connect(tcp, &credentials, Purpose::Spare)).await?.map(Box::new)
-}
-
-/// Raises the limit of file descriptors as far as possible. This is done late, because programs that this node starts
-/// inherit the limit, and some cannot cope with a high one.
-fn raise_descriptor_limit() {
-    static RAISED: Once = Once::new();
-    RAISED.call_once(|| _ = scrimp_sys::descriptors::raise_limit());
 }

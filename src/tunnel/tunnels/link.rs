@@ -74,6 +74,20 @@ impl Link {
         !self.spares.is_empty()
     }
 
+    pub(super) fn pass(&self) -> Option<&Pass> {
+        self.pass.as_deref()
+    }
+
+    /// Returns the id of the newest spare. Later spares have larger ids.
+    pub(super) fn newest_spare(&self) -> Option<u64> {
+        self.spares.back().map(|watched| watched.id)
+    }
+
+    /// Closes all spares but the newest `count`, which must not be 0.
+    pub(super) fn keep_spares(&mut self, count: usize) {
+        self.spares.drain(..self.spares.len().saturating_sub(count));
+    }
+
     /// Whether the link has nothing that must be remembered.
     pub(super) fn is_unused(&self) -> bool {
         !self.is_connected() && self.handles().next().is_none()

@@ -319,12 +319,15 @@ fn listed_backend_without_encryption_is_used_and_named() {
 fn alias_stays_after_a_restart_with_a_new_cluster_key() {
     let cluster = Cluster::new();
     let (listen, origin, target) = (cluster.listen(), Origin::named("web"), cluster.path("nginx.conf"));
+    let app = format!("web:{},listen={}", origin.port(), listen.port());
     let generate = format!("{{ target = {target:?}, check = ['true'], reload = ['true'] }}");
+    // The pass of a backend with the cluster key follows from its name and address.
+    let bind = cluster.listen().to_string();
     let aliases = [(); 2].map(|()| {
         write_key(cluster.directory.path(), "cluster.key");
         let _ = fs::remove_file(&target);
         let _lb = cluster.balancer("lb", &format!("direct = []\nmode = 'generate'\ngenerate = {generate}"));
-        let _backend = cluster.backend("a", &[&format!("web:{},listen={}", origin.port(), listen.port())]);
+        let _backend = cluster.start("backend", "a", "", &["--app", &app, "--bind", &bind]);
         let read = || fs::read_to_string(&target).unwrap_or_default();
         let alias = || read().split([' ', ';']).find(|word| word.ends_with(":7376")).map(str::to_owned);
         eventually_within(PATIENCE, "the file has an alias", read, alias)

@@ -12,7 +12,7 @@ use std::time::Duration;
 use scrimp_model::document::Topic;
 use scrimp_model::key::ClusterKey;
 use scrimp_model::pass::{Credentials, Origin, Pass};
-use scrimp_tunnel::tls::{self, Purpose};
+use scrimp_tunnel::tls::{self, Purpose, Refusal};
 use socket2::{Domain, Socket, Type};
 use support::hosts::{GOSSIP_PORT, Lab};
 use support::nginx::block_on;
@@ -94,6 +94,22 @@ fn only_the_cluster_key_gets_documents() {
     let pass = Arc::new(Pass { origin: Origin::ClusterKey, ..Pass::clone(&backend.pass) });
     assert_eq!(ask(address, &Credentials { pass, ..backend }, &frame(STATE)), None, "a backend with a changed pass");
     assert_eq!(ask(address, &key_holder(ClusterKey([7; 32])), &frame(STATE)), None, "another cluster key");
+}
+
+#[test]
+fn removed_key_gets_no_tunnel() {
+    let cluster = Cluster::new();
+    let (lb, address) = balancer_with_state(&cluster);
+    let [bad, good] = ["bad", "good"].map(|name| cluster.invited(name, &[]));
+    let dial = |credentials: &Credentials| {
+        block_on(async {
+            let stream = tokio::net::TcpStream::connect(address).await.unwrap();
+            tls::connect(stream, credentials, Purpose::Spare).await.map(drop).map_err(|error| Refusal::of(&error))
+        })
+    };
+    assert_eq!(dial(&bad), Ok(()));
+    super::removal::expect(&lb, "remove bad --force", 0, &[]);
+    assert_eq!([dial(&bad), dial(&good)], [Err(Some(Refusal::Removed)), Ok(())]);
 }
 
 #[test]

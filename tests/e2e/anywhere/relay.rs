@@ -303,6 +303,20 @@ fn nginx_loses_nothing_through_an_upgrade_and_a_drain() {
 
 #[test]
 #[ignore = "needs nginx"]
+fn removal_cuts_the_connections_of_nginx() {
+    let (cluster, web) = (Cluster::new(), web_origin());
+    let ((_nginx, lb), listen) = (with_nginx(&cluster), cluster.listen());
+    let _backend = cluster.invited_backend("bad", &[], &[&format!("web:{},listen={}", web.port(), listen.port())]);
+    wait_via(&lb, "web", 1, "tunnel");
+    wait_body(listen, "web");
+    let mut websocket = open_websocket(listen);
+    super::removal::expect(&lb, "remove bad", 0, &[]);
+    let end = websocket.stream.read(&mut [0]).map_err(|error| error.kind());
+    assert!(matches!(end, Ok(0) | Err(io::ErrorKind::ConnectionReset)), "{end:?}");
+}
+
+#[test]
+#[ignore = "needs nginx"]
 fn stopping_balancer_finishes_the_requests_of_nginx() {
     let cluster = Cluster::new();
     let (_nginx, mut lb) = with_nginx(&cluster);

@@ -26,7 +26,7 @@ fn command(node: &Node, words: &str) -> (i32, String) {
 }
 
 #[track_caller]
-fn expect(node: &Node, words: &str, status: i32, fragments: &[&str]) {
+pub(super) fn expect(node: &Node, words: &str, status: i32, fragments: &[&str]) {
     let (code, text) = command(node, words);
     assert!(code == status && fragments.iter().all(|one| text.contains(one)), "{words}: status {code}: {text}");
 }

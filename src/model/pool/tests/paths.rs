@@ -93,6 +93,24 @@ fn thousands_of_endpoints_keep_distinct_aliases() {
 }
 
 #[test]
+fn alias_never_passes_to_another_endpoint() {
+    let apps: Vec<App> = (0..100).map(|n| local(app(&format!("a{n}"), &[&format!("h{n}.com")], "/"))).collect();
+    let nodes: Vec<Node> = (1..=20).map(|id| node(id, &apps)).collect();
+    let (early, late) = nodes.split_at(10);
+    let aliases = |pools: &Pools| pools.addresses.values().copied().collect::<HashSet<_>>();
+    let first = pools(early);
+    assert!(!aliases(&first).is_disjoint(&aliases(&pools(late))), "some of these collide");
+    let restarted = Pools { aliases: Arc::new(Aliases::parse(&first.aliases.to_string())), ..Pools::default() };
+    for last in [&next(&first, &[]), &restarted] {
+        let second = next(last, late);
+        assert!(aliases(&first).is_disjoint(&aliases(&second)));
+        let third = next(&second, early);
+        assert_eq!(third.addresses, first.addresses);
+        assert!(Arc::ptr_eq(&second.aliases, &third.aliases), "there is nothing new to save");
+    }
+}
+
+#[test]
 fn blocked_port_uses_the_tunnel_until_it_opens() {
     let nodes = [node(1, &[web()])];
     let inputs = connected(&nodes);

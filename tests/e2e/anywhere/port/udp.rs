@@ -9,11 +9,13 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal};
 use scrimp_generate::TemplateSource;
+use support::hosts::Lab;
 use support::nginx::Nginx;
 use support::node::{Cluster, Node};
 use support::{eventually, free_port, require};
 
 use crate::anywhere::relay::Successor;
+use crate::anywhere::removal::expect;
 
 /// How long a client waits before it repeats a datagram.
 const RETRY: Duration = Duration::from_millis(100);
@@ -158,4 +160,42 @@ fn udp_goes_on_through_an_upgrade() {
     assert!(lb.wait_end().success());
     check_flows(listen, &[1]);
     assert!(!lb.log().contains("cannot listen"), "{}", lb.log());
+}
+
+#[test]
+fn removal_ends_the_flows_of_a_backend() {
+    let (cluster, bad, good) = (Cluster::new(), Echo::start("bad"), Echo::start("good"));
+    let (listen, lb) = (cluster.listen(), cluster.balancer("lb", "direct = []\n[lb.timeouts]\nudp-idle = \"1h\""));
+    let (_bad, client) = (bad.offer(&cluster, "bad", listen), client(listen));
+    let sender = ask(&client, "before").1;
+    let _good = good.offer(&cluster, "good", listen);
+    lb.wait_ready_backends("echo", 2);
+    expect(&lb, "remove bad", 0, &[]);
+    eventually("the backend closes the socket of the flow", || UdpSocket::bind(sender).is_ok());
+    assert_eq!(ask(&client, "after").0, "good");
+}
+
+#[test]
+#[ignore = "needs prlimit"]
+fn backend_raises_its_soft_limit_for_many_flows() {
+    require::program("prlimit");
+    let (mut cluster, echo) = (Cluster::new(), Echo::start("a"));
+    let (listen, _lb) = (cluster.listen(), cluster.balancer("lb", "direct = []\n[lb.timeouts]\nudp-idle = \"1h\""));
+    cluster.under = ["prlimit", "--nofile=192:4096"].map(str::to_owned).into();
+    let _backend = echo.offer(&cluster, "a", listen);
+    let clients: Vec<UdpSocket> = (0..200).map(|_| client(listen)).collect();
+    let senders = |text| clients.iter().map(|client| ask(client, text).1).collect::<Vec<_>>();
+    assert!(senders("first") == senders("second"), "a flow has lost its socket");
+}
+
+#[test]
+#[ignore = "needs namespaces and nft"]
+fn udp_reaches_a_backend_behind_nat() {
+    let mut lab = Lab::public(&["lb", "router"]);
+    lab.add_home("router", "home", 30);
+    let echo = lab.inside("home", || Echo::start("home"));
+    lab.start("lb", "lb", &[]);
+    lab.start("home", "backend", &["--app", &format!("echo:{}/udp,listen=5353", echo.port)]);
+    lab.node("lb").wait_ready_backends("echo", 1);
+    lab.inside("lb", || check_flows((Ipv4Addr::LOCALHOST, 5353).into(), &[1400, 65_000]));
 }

@@ -1,0 +1,152 @@
+//! Tests of the listeners at aliases, with the test in the place of nginx.
+
+use std::time::Instant;
+
+use scrimp_model::member::Member;
+use scrimp_model::pool::{PoolInputs, Pools};
+use scrimp_sys::watch::Watched as _;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::*;
+use crate::AliasListeners;
+use crate::aliases::room::Room;
+
+const MOMENT: Duration = Duration::from_millis(20);
+
+/// Listeners with 4 places, for the nodes `web-1` and `web-2`. Only the first has a tunnel.
+struct Front {
+    aliases: [SocketAddr; 2],
+    pools: watch::Sender<Arc<Pools>>,
+    listeners: AliasListeners,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl Front {
+    async fn start(pair: &Pair, linger: Duration) -> Self {
+        let (address, listen) = (([127, 0, 0, 1], PORT.get()).into(), Port::new(80).unwrap());
+        let mut roster = Roster::of_one(address, Protocol::Http, listen, Reach::Answers);
+        let template = roster.members.remove(1);
+        let nodes = [(1, "web-1"), (2, "web-2")].map(|(id, name)| Member {
+            id: NodeId(id),
+            name: Some(name.parse().unwrap()),
+            pass: Some(invited(name).pass),
+            is_behind_nat: true,
+            ..template.clone()
+        });
+        roster.members.extend(nodes.clone());
+        let mut inputs = PoolInputs::default();
+        // Tests that run at the same time get other aliases.
+        inputs.machine.alias_secret = pair.target.node_address.port().into();
+        let pools = Pools::default().next(&roster, &inputs, Instant::now());
+        let aliases = nodes.map(|node| pools.addresses[&(node.id, pair.target.app.clone(), PORT)]);
+        let mut listeners = AliasListeners::new(Arc::clone(&pair.tunnels), TaskTracker::new(), PATIENCE);
+        listeners.linger = linger;
+        listeners.room.set(Arc::new(Room::new(4))).unwrap();
+        let pools = watch::Sender::new(Arc::new(pools));
+        let task = AbortOnDropHandle::new(tokio::spawn(listeners.clone().run(pools.subscribe())));
+        let front = Self { aliases, pools, listeners, _task: task };
+        front.wait_for_endpoints(1).await;
+        front
+    }
+
+    /// Waits until this many endpoints of the pools have an open alias.
+    async fn wait_for_endpoints(&self, count: usize) {
+        wait_until(async || self.listeners.sockets().unwrap().len() == count).await;
+    }
+
+    async fn connect(&self, pair: &Pair, node: usize) -> (TcpStream, TcpStream) {
+        let mut client = TcpStream::connect(self.aliases[node]).await.unwrap();
+        let mut app = patiently(pair.app.accept()).await.unwrap().0;
+        exchange(&mut client, &mut app).await;
+        (client, app)
+    }
+
+    async fn wait_until_refused(&self) {
+        wait_until(async || TcpStream::connect(self.aliases[0]).await.is_err()).await;
+    }
+}
+
+async fn wait_until(condition: impl AsyncFn() -> bool) {
+    patiently(async {
+        while !condition().await {
+            sleep(MOMENT).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn node_that_holds_all_places_gives_way_to_another() {
+    let pair = Pair::start(Protocol::Http).await;
+    let (front, mut held) = (Front::start(&pair, PATIENCE).await, Vec::new());
+    for _ in 0..4 {
+        held.push(front.connect(&pair, 0).await);
+    }
+    let mut waiting = TcpStream::connect(front.aliases[0]).await.unwrap();
+    assert!(timeout(5 * MOMENT, pair.app.accept()).await.is_err(), "the limit holds");
+    tokio::spawn(relay::serve(Box::new(pair.add_spare_of("web-2").await), pair.apps.get()));
+    front.wait_for_endpoints(2).await;
+    let other = front.connect(&pair, 1).await;
+    assert_eq!(error_of(&mut held[3].0).await, ErrorKind::ConnectionReset);
+    for (client, app) in &mut held[..3] {
+        exchange(client, app).await;
+    }
+    drop(other);
+    exchange(&mut waiting, &mut patiently(pair.app.accept()).await.unwrap().0).await;
+}
+
+#[tokio::test]
+async fn alias_outlasts_its_endpoint_for_a_while() {
+    let (pair, linger) = (Pair::start(Protocol::Http).await, Duration::from_millis(500));
+    let (front, began) = (Front::start(&pair, linger).await, Instant::now());
+    front.pools.send_replace(Arc::default());
+    front.wait_until_refused().await;
+    assert!(began.elapsed() >= linger);
+}
+
+#[tokio::test]
+async fn former_alias_serves_until_its_node_is_removed() {
+    let pair = Pair::start(Protocol::Http).await;
+    let front = Front::start(&pair, 10 * PATIENCE).await;
+    front.pools.send_replace(Arc::default());
+    front.wait_for_endpoints(0).await;
+    front.connect(&pair, 0).await;
+    pair.tunnels.restrict(Arc::new(holder(&[KEY])), Arc::new(removed("web-1")));
+    assert!(pair.tunnels.connected().get().is_empty(), "the tunnel ends at once");
+    front.wait_until_refused().await;
+}
+
+/// Returns a client, its application, and the relay between them.
+async fn relayed(pair: &Pair) -> (TcpStream, TcpStream, tokio::task::JoinHandle<std::io::Result<()>>) {
+    let ((listener, address), (mut tls, app)) = (listen().await, pair.open().await);
+    let client = TcpStream::connect(address).await.unwrap();
+    let mut accepted = listener.accept().await.unwrap().0;
+    (client, app, tokio::spawn(async move { relay::copy_for_client(&mut tls, &mut accepted, MOMENT).await }))
+}
+
+#[tokio::test]
+async fn relay_outlasts_a_half_close_but_not_its_client() {
+    let pair = Pair::start(Protocol::Tcp).await;
+    let (mut client, mut app, relay) = relayed(&pair).await;
+    client.shutdown().await.unwrap();
+    assert_eq!(patiently(app.read(&mut [0])).await.unwrap(), 0);
+    sleep(10 * MOMENT).await;
+    app.write_u8(5).await.unwrap();
+    assert_eq!(patiently(client.read_u8()).await.unwrap(), 5);
+    relay::reset_on_close(&client);
+    drop(client);
+    patiently(relay).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn relay_to_a_backend_that_does_not_read_ends_with_its_client() {
+    let pair = Pair::start(Protocol::Tcp).await;
+    let ((mut client, _app, relay), bytes) = (relayed(&pair).await, vec![0; 1 << 20]);
+    while let Ok(written) = timeout(10 * MOMENT, client.write_all(&bytes)).await {
+        written.unwrap();
+    }
+    relay::reset_on_close(&client);
+    drop(client);
+    let _ = patiently(relay).await.unwrap();
+}
