@@ -112,6 +112,7 @@ mod tests {
         assert_eq!([first.len(), second.len(), fill(1).len()], [7, 3, 0]);
         assert!(first.iter().enumerate().all(|(at, place)| place.evicted.is_cancelled() == (at >= 4)));
         drop((first, second));
-        assert_eq!((room.lock().count, room.lock().nodes.len()), (0, 0));
+        let taken = room.lock();
+        assert_eq!((taken.count, taken.nodes.len()), (0, 0));
     }
 }
