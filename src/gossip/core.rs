@@ -2,8 +2,8 @@
 //! [`Core::handle`] together with the time, carries out the effects from [`Core::next_effect`], and wakes the core at
 //! [`Core::next_deadline`].
 //!
-//! The crate foca keeps the list of members (SWIM with suspicion: Das, Gupta and Motivala, 2002). The submodules do
-//! what foca leaves to its user:
+//! The crate foca keeps the list of members (SWIM with suspicion: Das, Gupta and Motivala, 2002). `swim` connects
+//! it. The other submodules do what foca leaves to its user:
 //!
 //! - `join`: sends join requests to the seeds with backoff, because foca does nothing without members. An isolated node
 //!   rejoins as a newcomer. A node whose clock went back learns the epoch to exceed.
@@ -16,6 +16,7 @@
 //! - `trust`: what the key of a message proves, which key a message gets, and the passes of invited backends.
 //! - `mesh`: balancers hand out the key with which backends talk to each other.
 //! - `hearsay`: what one member says about another is only a hint.
+//! - `hints`: limits the seats in foca's list that are taken on the word of backends.
 //! - `keys`: key rotation and removals. A node without an accepted key leaves the roster at once.
 //! - `echo`: fast failure detection: balancers ping the backends and each other twice a second.
 //! - `clock`: detects clock skew between this machine and other members.
@@ -41,6 +42,7 @@ mod firewall;
 mod forward;
 mod guard;
 mod hearsay;
+mod hints;
 mod index;
 mod join;
 mod keys;
@@ -51,18 +53,20 @@ mod publish;
 mod records;
 mod route;
 mod spares;
+mod swim;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod thief_tests;
 mod trust;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
-use std::num::{NonZeroU8, NonZeroUsize};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use foca::{AccumulatingRuntime, Codec as _, Foca, NoCustomBroadcast, OwnedNotification, PeriodicParams};
+use foca::{AccumulatingRuntime, Foca, NoCustomBroadcast};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use scrimp_model::app::{App, Offer};
@@ -80,18 +84,21 @@ use self::echo::Echo;
 pub(crate) use self::extension::Extension;
 use self::feedback::PeerFeedback;
 use self::guard::Suspicions;
+use self::hints::Hints;
+#[cfg(test)]
+pub(crate) use self::hints::{BACKEND_HINTS_MAX, BALANCER_HINTS_MAX};
 use self::index::Index;
-use self::join::{ISOLATED_AFTER, Joining};
+use self::join::Joining;
 use self::keys::KeyProblems;
 use self::mesh::Mesh;
 use self::route::{Arrival, Path, Route};
+use self::swim::{foca_config, read_header};
 use self::trust::PeerTrust;
 use super::codec::Codec;
 use super::identity::{Identity, RunSecret, plain};
 use super::keyring::{Keyring, Seal, Sender};
-use super::message::{self, Hop, Message, STAMP_BYTES_MAX, Stamp, Tag};
+use super::message::{self, Hop, Message, Stamp, Tag};
 use super::record::{Apps, AppsDigest, Holder, Presence, Record};
-use super::seal;
 
 /// The longest UDP payload that is sent: IPv6's minimum MTU of 1,280 bytes, minus 48 bytes of headers, minus a margin
 /// for tunnels. QUIC uses the same number (RFC 9000, 14).
@@ -308,6 +315,7 @@ pub(crate) struct Core {
     /// Counts the calls of [`Core::tend_routes`].
     route_rounds: u32,
     suspicions: Suspicions,
+    hints: Hints,
     clocks: Clocks,
     index: Index,
     /// The nodes that probed this node over TCP because UDP got no answer, and when they last did.
@@ -345,42 +353,6 @@ impl PartialOrd for TimerSlot {
 impl Ord for TimerSlot {
     fn cmp(&self, _: &Self) -> std::cmp::Ordering {
         std::cmp::Ordering::Equal
-    }
-}
-
-/// Returns foca's settings.
-///
-/// With foca's presets each member of a small cluster sends an update only one to four times. At 10 % loss a suspected
-/// member then often misses the suspicion, cannot refute it and is marked as down. Here each member sends an update 30
-/// times, so a suspected member is sent about 30 copies in a cluster of any size. At 30 % loss it misses all of them
-/// once in 1,000,000,000 suspicions. With 20 transmissions it would be once in 1,000,000, and a cluster of 50 members
-/// has that many suspicions in a day.
-fn foca_config(has: impl Fn(Extension) -> bool) -> foca::Config {
-    let every = |seconds: u64| {
-        Some(PeriodicParams {
-            frequency: Duration::from_secs(seconds),
-            num_members: const { NonZeroUsize::new(1).unwrap() },
-        })
-    };
-    // The values for disabled extensions are those of foca's preset for a local network of 50 members.
-    let transmissions = const { [NonZeroU8::new(6).unwrap(), NonZeroU8::new(30).unwrap()] };
-    let [announce, announce_to_down] = if has(Extension::Announcements) { [5, 5] } else { [30, 65] };
-    foca::Config {
-        probe_period: Duration::from_millis(500),
-        probe_rtt: Duration::from_millis(200),
-        num_indirect_probes: const { NonZeroUsize::new(3).unwrap() },
-        max_transmissions: transmissions[usize::from(has(Extension::Transmissions))],
-        suspect_to_down_after: guard::SUSPICION_TIMEOUT,
-        // If members forget a dead one too early, old updates that still circulate make it look alive again.
-        remove_down_after: Some(Duration::from_secs(24 * 3600)),
-        max_packet_size: const { NonZeroUsize::new(DATAGRAM_BYTES_MAX - seal::OVERHEAD_BYTES - STAMP_BYTES_MAX).unwrap() },
-        notify_down_members: true,
-        periodic_announce: every(announce),
-        periodic_announce_to_down_members: every(announce_to_down),
-        periodic_gossip: Some(PeriodicParams {
-            frequency: Duration::from_millis(200),
-            num_members: const { NonZeroUsize::new(3).unwrap() },
-        }),
     }
 }
 
@@ -432,6 +404,7 @@ impl Core {
             repeated_probe: None,
             route_rounds: 0,
             suspicions: Suspicions::default(),
+            hints: Hints::default(),
             clocks: Clocks::new(now, wall),
             index: Index::default(),
             askers: BTreeMap::new(),
@@ -555,27 +528,11 @@ impl Core {
                 self.repeat_feedback(now);
                 self.repeat_index();
                 self.forget_askers(now);
+                self.forget_hints();
                 self.review_key_problems(now);
                 self.ask_time();
             }
             Timer::Leave(round) => self.continue_leaving(now, round),
-        }
-    }
-
-    fn fire_foca(&mut self, now: Instant, timer: foca::Timer<Identity>) {
-        match &timer {
-            foca::Timer::ChangeSuspectToDown { member_id, incarnation, .. }
-                if let Some(wait) = self.postpone_down(now, *member_id, *incarnation) =>
-            {
-                self.schedule(now, wait, Timer::Foca(timer));
-            }
-            foca::Timer::ProbeRandomMember(_) if self.is_isolated(now, ISOLATED_AFTER) => self.rejoin(now),
-            foca::Timer::ProbeRandomMember(_) => {
-                drop(self.foca.handle_timer(timer, &mut self.runtime));
-                self.tend_routes(now);
-            }
-            // foca recognises late and repeated timers itself and only reports them as errors.
-            _ => drop(self.foca.handle_timer(timer, &mut self.runtime)),
         }
     }
 
@@ -647,42 +604,9 @@ impl Core {
             Message::MeshAck(version) => self.handle_mesh_ack(stamp.node, version),
         }
         self.note_sender(now, &stamp);
+        self.note_address(now, &stamp);
         self.note_arrival(now);
         Ok(())
-    }
-
-    /// Handles a packet of foca whose sender knows the id of this node.
-    fn handle_packet(&mut self, now: Instant, stamp: &Stamp, packet: &[u8]) -> Result<(), Dropped> {
-        let mut updates = packet;
-        let header = read_header(stamp, &mut updates)?;
-        let (header_bytes, packet) = (packet.len() - updates.len(), self.sift(now, &header.src, packet, updates)?);
-        let new_members = self.find_new_members(stamp, &packet[header_bytes..])?;
-        if header.message == foca::Message::Announce {
-            self.report_newer_epoch(&header.src);
-            self.accept_announcement(header)?;
-        } else {
-            self.feed_foca(&packet)?;
-        }
-        self.drain_foca(now);
-        self.note_introducer(now, stamp, &new_members);
-        Ok(())
-    }
-
-    /// Passes an announcement to foca. Its sender may know neither the advertised address of this node nor its pass.
-    fn accept_announcement(&mut self, header: foca::Header<Identity>) -> Result<(), Dropped> {
-        let mut packet = Vec::new();
-        let header = foca::Header { dst: *self.foca.identity(), ..header };
-        Codec.encode_header(&header, &mut packet).map_err(|_| Dropped::Invalid)?;
-        self.feed_foca(&packet)
-    }
-
-    fn feed_foca(&mut self, packet: &[u8]) -> Result<(), Dropped> {
-        // Late packets and outdated identities are normal; only malformed packets count as invalid.
-        use foca::Error::{CustomBroadcast, DataTooBig, Decode, MalformedPacket};
-        match self.foca.handle_data(packet, &mut self.runtime) {
-            Err(CustomBroadcast(_) | DataTooBig | Decode(_) | MalformedPacket) => Err(Dropped::Invalid),
-            _ => Ok(()),
-        }
     }
 
     /// Updates the entry of a message's sender. Requests its record if the message names a newer version.
@@ -697,66 +621,6 @@ impl Core {
             peer.request_delay = Some(records::REQUEST_BACKOFF.initial);
             self.schedule(now, records::REQUEST_BACKOFF.initial, Timer::RequestRecord(stamp.node));
         }
-    }
-
-    /// Processes the output of foca: first packets, then timers, then notifications.
-    fn drain_foca(&mut self, now: Instant) {
-        while let Some((to, packet)) = self.runtime.to_send() {
-            self.send_packet(now, &to, &packet);
-        }
-        while let Some((after, timer)) = self.runtime.to_schedule() {
-            if let foca::Timer::ChangeSuspectToDown { member_id, incarnation, .. } = &timer {
-                self.suspicions.begin(now, member_id.node, *incarnation);
-            }
-            let after = after * self.joining.delay_factor(now, &timer);
-            self.schedule(now, after, Timer::Foca(timer));
-        }
-        while let Some(news) = self.runtime.to_notify() {
-            self.handle_notification(now, &news);
-        }
-    }
-
-    fn send_packet(&mut self, now: Instant, to: &Identity, packet: &[u8]) {
-        let Ok(header) = Codec.decode_header(packet) else {
-            return;
-        };
-        let is_active = || self.foca.iter_members().any(|member| member.id() == to);
-        let node = match header.message {
-            _ if to.seat() == self.foca.identity().seat() => return,
-            // foca 2.0.0 tells a member that it is dead when the timer of a suspicion expires, even if the member has
-            // refuted the suspicion in time. In a lossy network healthy members would change their identity again and
-            // again.
-            foca::Message::TurnUndead if is_active() && self.has(Extension::TurnUndeadFilter) => return,
-            // Another run may use the address of a dead member by now.
-            foca::Message::Announce if !is_active() && to.epoch > 0 => NodeId(0),
-            _ => to.node,
-        };
-        if node == NodeId(0) {
-            self.joining.last_request = Some(now);
-            self.emit_directly(to.addr, to.node, &self.encode(node, Message::Swim(packet)));
-            return;
-        }
-        self.send(to.addr, node, Message::Swim(packet));
-        self.repeat_probe(&header);
-    }
-
-    fn handle_notification(&mut self, now: Instant, news: &OwnedNotification<Identity>) {
-        match news {
-            OwnedNotification::MemberUp(id) | OwnedNotification::Rename(_, id) => {
-                self.joining.last_new_member = now;
-                self.askers.clear();
-                self.member_up(now, *id);
-            }
-            OwnedNotification::Active => self.note_joined(now),
-            // Without members, or under a new identity that no member has accepted yet, foca is idle.
-            OwnedNotification::Rejoin(_) => {
-                self.count_renewal(now);
-                self.begin_joining(now);
-            }
-            OwnedNotification::Idle => self.begin_joining(now),
-            OwnedNotification::MemberDown(_) | OwnedNotification::Defunct => {}
-        }
-        self.schedule_publish(now);
     }
 
     /// Returns the entry of a node, and creates it if the node is unknown.
@@ -791,11 +655,4 @@ impl Core {
     fn wall_time(&self, now: Instant) -> SystemTime {
         self.started.1 + (now - self.started.0)
     }
-}
-
-/// Decodes the header of foca's packet. Refuses a header whose source is not the sender of the message.
-fn read_header(stamp: &Stamp, packet: &mut &[u8]) -> Result<foca::Header<Identity>, Dropped> {
-    let header = Codec.decode_header(packet).map_err(|_| Dropped::Invalid)?;
-    let is_its_own = header.src.node == stamp.node && header.src.addr == stamp.addr;
-    if is_its_own { Ok(header) } else { Err(Dropped::Invalid) }
 }

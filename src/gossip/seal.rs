@@ -36,8 +36,11 @@ const TAG_BYTES: usize = 16;
 /// Maximum number of bytes that encryption adds to a message.
 pub(crate) const OVERHEAD_BYTES: usize = overhead_bytes(Seal::ToBalancer);
 
-/// Maximum number of remembered sessions in each direction. The least recently used session of another node is evicted.
+/// Maximum number of remembered sessions in each direction.
 const SESSIONS_MAX: usize = 8192;
+/// A key with more sessions than this loses its own when room is needed. A process has one session for each key, so a
+/// backend's pass never has that many in use.
+const SESSIONS_SHARE: usize = SESSIONS_MAX / 8;
 
 /// Returns how many bytes encryption with this key adds to a message.
 pub(crate) const fn overhead_bytes(seal: Seal) -> usize {
@@ -175,13 +178,15 @@ pub(crate) struct Cipher {
     keyring: Arc<Keyring>,
     sending: HashMap<Seal, SendSession>,
     receiving: HashMap<SessionId, ReceiveSession>,
+    /// The number of sessions in `receiving` for each key. Each pass counts as a key.
+    shares: HashMap<Kind, usize>,
     /// The number of messages opened so far.
     opened: u64,
 }
 
 impl Cipher {
     pub(crate) fn new(keyring: Arc<Keyring>) -> Self {
-        Self { keyring, sending: HashMap::new(), receiving: HashMap::new(), opened: 0 }
+        Self { keyring, sending: HashMap::new(), receiving: HashMap::new(), shares: HashMap::new(), opened: 0 }
     }
 
     /// Replaces the keys. The sessions of keys that remain continue.
@@ -261,8 +266,9 @@ impl Cipher {
                 window.mark(header.counter.into());
                 let session =
                     ReceiveSession { sender, secret, key, is_accepted: true, window, last_opened: self.opened };
+                self.make_room();
                 self.receiving.insert(header.session, session);
-                self.forget_oldest();
+                *self.shares.entry(kind).or_default() += 1;
                 return Ok(sender);
             }
         }
@@ -270,11 +276,21 @@ impl Cipher {
         Err(if is_missing { kind.missing(&self.keyring) } else { OpenError::Unauthenticated })
     }
 
-    /// Evicts the least recently used session if there are more than `SESSIONS_MAX`.
-    fn forget_oldest(&mut self) {
-        if self.receiving.len() > SESSIONS_MAX {
-            let oldest = self.receiving.iter().min_by_key(|(_, session)| session.last_opened).map(|(id, _)| *id);
-            oldest.map(|id| self.receiving.remove(&id));
+    /// Evicts the least recently used session if the table is full. Its datagrams can then be replayed, so it is taken
+    /// from the key with most sessions if that key exceeds its share.
+    fn make_room(&mut self) {
+        if self.receiving.len() < SESSIONS_MAX {
+            return;
+        }
+        let largest = self.shares.iter().filter(|(_, count)| **count > SESSIONS_SHARE).max_by_key(|(_, count)| **count);
+        let sessions = self.receiving.iter().filter(|(id, _)| largest.is_none_or(|(kind, _)| id.kind == *kind));
+        let Some(oldest) = sessions.min_by_key(|(_, session)| session.last_opened).map(|(id, _)| *id) else { return };
+        self.receiving.remove(&oldest);
+        if let Entry::Occupied(mut share) = self.shares.entry(oldest.kind) {
+            *share.get_mut() -= 1;
+            if *share.get() == 0 {
+                share.remove();
+            }
         }
     }
 }

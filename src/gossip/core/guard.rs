@@ -130,7 +130,10 @@ impl Core {
         };
         // Repeated at each check, because a request may be lost.
         if next.stage == Stage::Asked && !has_replied() {
-            self.send(suspect.addr, suspect.node, Message::EchoRequest(0));
+            // The address in the seat may be hearsay.
+            let peer = self.peers.get(&suspect.node).filter(|peer| peer.route.seat == Some(suspect.seat()));
+            let addr = peer.map_or(suspect.addr, |peer| peer.addr);
+            self.send(addr, suspect.node, Message::EchoRequest(0));
         }
         self.suspicions.0.insert(key, next);
         Some(wait)
@@ -141,29 +144,27 @@ impl Core {
         None
     }
 
-    /// Returns the members that a packet names and that this node does not know. Refuses the packet if there are too
-    /// many.
-    pub(super) fn find_new_members(&self, stamp: &Stamp, mut updates: &[u8]) -> Result<NewMembers, Dropped> {
+    /// Returns the members that a packet of `src` names and that this node does not know. Refuses the packet if there
+    /// are too many, or if they need more seats than are free.
+    pub(super) fn find_new_members(&self, src: &Identity, mut updates: &[u8]) -> Result<NewMembers, Dropped> {
         let me = self.foca.identity();
-        let mut new_members = NewMembers::new();
         // The packet continues with a number and that many members. foca checks the rest.
-        for _ in 0..updates.try_get_u16().unwrap_or(0) {
-            let Ok(member) = Codec.decode_member(&mut updates) else {
-                return Err(Dropped::Invalid);
-            };
+        let count = usize::from(updates.try_get_u16().unwrap_or(0));
+        let free = MEMBERS_MAX.saturating_sub(self.foca.iter_membership_state().len());
+        // The search is only needed near the limit.
+        let needs_seat = |id: &Identity| count >= free && id != me && self.occupant(id.seat()).is_none();
+        let (mut new_members, mut new_seats) = (NewMembers::new(), usize::from(needs_seat(src)));
+        for _ in 0..count {
+            let member = Codec.decode_member(&mut updates).map_err(|_| Dropped::Invalid)?;
             let id = member.id();
+            new_seats += usize::from(needs_seat(id));
             if id.node != me.node && id.seat() != me.seat() && !self.peers.contains_key(&id.node) {
                 new_members.push((id.node, id.addr));
             }
         }
-        let is_new = !self.peers.contains_key(&stamp.node);
-        if new_members.is_empty() && !is_new {
-            return Ok(new_members);
-        }
-        let known = self.foca.iter_membership_state().len();
-        let unheard = self.peers.values().filter(|peer| peer.introducer == Some(stamp.node)).count();
-        let fits = known + new_members.len() + usize::from(is_new) <= MEMBERS_MAX
-            && unheard + new_members.len() <= UNHEARD_MEMBERS_MAX;
+        let unheard = || self.peers.values().filter(|peer| peer.introducer == Some(src.node)).count();
+        let fits =
+            new_seats <= free && (new_members.is_empty() || unheard() + new_members.len() <= UNHEARD_MEMBERS_MAX);
         if fits { Ok(new_members) } else { Err(Dropped::Excess) }
     }
 

@@ -1,8 +1,8 @@
 //! Limits what one member can say about another, in a cluster whose backends do not have the cluster key.
 //!
 //! SWIM passes each update on, so any update may come from a stolen backend. It can spread suspicions. It cannot mark a
-//! member as down, replace it or move it while this node hears that member under the member's own key. This module
-//! does no I/O.
+//! member as down or replace it while this node hears that member under the member's own key, and it cannot move a
+//! member that has ever used that key. This module does no I/O.
 
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::{Buf as _, BufMut as _};
 use foca::{Codec as _, State};
 
-use super::{Codec, Core, Dropped, Identity, NodeId, Peer, Presence};
+use super::{Codec, Core, Dropped, Identity, Peer, Presence};
 use crate::keyring::Sender;
 
 /// A member's own message outweighs hearsay for this long. Balancers hear backends at least once a second, and no member
@@ -21,15 +21,11 @@ const VOUCHED_FOR: Duration = Duration::from_secs(2);
 /// the node out.
 pub(super) const HINTED_EPOCH_MAX: u64 = 1 << 45;
 
-/// While a balancer knows this many nodes only from hearsay, it takes no further ones from invited backends. It needs
-/// them only to find other balancers, because backends come by themselves.
-const UNPROVED_MAX: usize = 256;
-
 impl Core {
     /// Returns a packet of foca without the updates that this node does not believe. `updates` is the part after the
     /// header, and `src` the sender. Refuses the packet if its sender would take the place of another member.
     pub(super) fn sift<'a>(
-        &self,
+        &mut self,
         now: Instant,
         src: &Identity,
         packet: &'a [u8],
@@ -43,16 +39,17 @@ impl Core {
             Some(Sender::Invited(pass, _)) => src.pass == Some(pass),
             Some(Sender::Mesh) | None => src.pass.is_some() && self.may_take_place(now, src),
         };
-        if !is_its_seat {
+        if !is_its_seat || !self.grant_seat(src, src, &[]) {
             return Err(Dropped::Misaddressed);
         }
         let header = &packet[..packet.len() - updates.len()];
         let count = updates.try_get_u16().unwrap_or(0);
-        let (mut kept, mut kept_count) = (Vec::new(), 0);
+        let (mut kept, mut kept_count, mut pending) = (Vec::new(), 0, vec![*src]);
         for _ in 0..count {
             let rest = updates;
             let update = Codec.decode_member(&mut updates).map_err(|_| Dropped::Invalid)?;
-            if self.is_credible(now, src, &update) {
+            if self.is_credible(now, src, &update) && self.grant_seat(src, update.id(), &pending) {
+                pending.push(*update.id());
                 kept.put_slice(&rest[..rest.len() - updates.len()]);
                 kept_count += 1_u16;
             }
@@ -66,14 +63,17 @@ impl Core {
         if id == src || id == me {
             return true;
         }
-        let pass = self.peers.get(&id.node).and_then(|peer| peer.trust.invited());
-        if pass.is_some() && pass != id.pass && update.state() != State::Down {
+        let contradicts = |peer: &Peer| {
+            peer.trust.invited().is_some_and(|pass| Some(pass) != id.pass)
+                || peer.trust.address().is_some_and(|addr| addr != id.addr)
+        };
+        if update.state() != State::Down && self.peers.get(&id.node).is_some_and(contradicts) {
             return false;
         }
         if id.epoch >= HINTED_EPOCH_MAX || id.node == me.node && id.epoch > me.epoch || !self.may_take_place(now, id) {
             return false;
         }
-        let Some(peer) = self.peers.get(&id.node) else { return self.has_room_for_hint(src.node) };
+        let Some(peer) = self.peers.get(&id.node) else { return true };
         let is_vouched_for = peer.is_vouched_for(now);
         if !is_vouched_for && !peer.is_balancer() {
             return true;
@@ -89,7 +89,7 @@ impl Core {
     /// Whether an identity may replace the one that has its place in foca's list. A member that is still heard gives way
     /// only to its own next run, or to a holder of the cluster key.
     fn may_take_place(&self, now: Instant, id: &Identity) -> bool {
-        let known = self.foca.iter_membership_state().map(foca::Member::id).find(|known| known.seat() == id.seat());
+        let known = self.occupant(id.seat());
         let holder = known.filter(|known| known.node != id.node).and_then(|known| self.peers.get(&known.node));
         let Some(holder) = holder.filter(|holder| holder.is_vouched_for(now)) else { return true };
         let sender = self.peers.get(&id.node).and_then(|peer| peer.trust.sender);
@@ -97,12 +97,6 @@ impl Core {
             Sender::Invited(pass, _) => holder.trust.invited() == Some(pass),
             _ => sender.is_trusted(),
         })
-    }
-
-    /// Whether this node takes an unknown member from `introducer`.
-    fn has_room_for_hint(&self, introducer: NodeId) -> bool {
-        !matches!(self.present_sender(introducer), Some(Sender::Invited(..)))
-            || self.peers.values().filter(|peer| peer.trust.sender.is_none()).count() < UNPROVED_MAX
     }
 }
 

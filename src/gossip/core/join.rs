@@ -310,7 +310,7 @@ impl Core {
     /// epoch, and the node's own renewals add only 1 ms each, so alone it could not join until the clock has caught up.
     pub(super) fn report_newer_epoch(&mut self, src: &Identity) {
         use foca::Identity as _;
-        let newer = self.foca.iter_membership_state().map(foca::Member::id).find(|known| known.seat() == src.seat());
+        let newer = self.occupant(src.seat());
         if let Some(newer) = newer.filter(|known| *known != src && known.win_addr_conflict(src))
             && self.has(Extension::NewerEpochNotice)
         {

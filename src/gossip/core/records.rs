@@ -263,11 +263,16 @@ impl Peer {
         Some(Problem::new(addr, format!("cannot fetch the offer of {}{addr}: {error}", name())))
     }
 
-    /// Sets the node's current identity. After a change of its address, the new one is not verified yet.
+    /// Sets the node's identity in foca's list. That may be hearsay, so an address that the node has proved stays.
     pub(super) fn set_identity(&mut self, id: Identity) {
         self.route.seat = Some(id.seat());
-        if self.addr != id.addr {
-            self.addr = id.addr;
+        self.set_address(self.trust.address().unwrap_or(id.addr));
+    }
+
+    /// Sets the node's advertised address. A new one is not verified yet.
+    pub(super) fn set_address(&mut self, addr: SocketAddr) {
+        if self.addr != addr {
+            self.addr = addr;
             self.route.forget_address();
             self.echo.iter_mut().for_each(Echo::drop_request);
         }

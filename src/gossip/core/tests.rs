@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use bytes::{BufMut as _, BytesMut};
-use foca::{Header, Member, State};
+use foca::{Codec as _, Header, Member, State};
 use scrimp_model::app::{APPS_MAX, AppState, DOMAINS_MAX};
 use scrimp_model::deploy::{DEPLOY_APPS_MAX, RequestCounts, TakeoverTraffic, TrafficReport};
 use scrimp_model::key::KeyId;
@@ -12,17 +12,18 @@ use scrimp_report::OfferProblem;
 use super::guard::UNHEARD_MEMBERS_MAX;
 use super::*;
 use crate::keyring::samples;
+use crate::seal;
 use crate::simulation::scenario::offer;
 
-const ME: NodeId = NodeId(7);
+pub(super) const ME: NodeId = NodeId(7);
 
-fn identity(number: u32, epoch: u64) -> Identity {
+pub(super) fn identity(number: u32, epoch: u64) -> Identity {
     let addr = SocketAddr::from((std::net::Ipv4Addr::from(0x0a00_0000 + number), 7377));
     Identity::new(addr, epoch, NodeId(u64::from(number)))
 }
 
 /// Creates the core of a balancer with the id 7.
-fn balancer(now: Instant) -> Core {
+pub(super) fn balancer(now: Instant) -> Core {
     let settings = Settings {
         cluster: "test".parse().unwrap(),
         identity: identity(7, 1),
@@ -40,13 +41,13 @@ fn holder() -> Sender {
 }
 
 /// Lets the core receive a message from a node that has the cluster key and knows the id of the core.
-fn receive(core: &mut Core, now: Instant, from: Identity, message: Message<'_>) -> Result<(), Dropped> {
+pub(super) fn receive(core: &mut Core, now: Instant, from: Identity, message: Message<'_>) -> Result<(), Dropped> {
     let stamp = Stamp { node: from.node, to: Tag::of(ME), addr: from.addr, version: 1 };
     core.handle(now, Input::Message { from: from.addr, sender: holder(), bytes: &message::encode(&stamp, message) })
 }
 
 /// Encodes a packet of foca that names these members.
-fn packet(from: Identity, kind: foca::Message<Identity>, members: &[Identity]) -> Vec<u8> {
+pub(super) fn packet(from: Identity, kind: foca::Message<Identity>, members: &[Identity]) -> Vec<u8> {
     let header = Header { src: from, src_incarnation: 0, dst: identity(7, 1), message: kind };
     let mut packet = BytesMut::with_capacity(1 << 16);
     Codec.encode_header(&header, &mut packet).unwrap();
@@ -56,12 +57,12 @@ fn packet(from: Identity, kind: foca::Message<Identity>, members: &[Identity]) -
 }
 
 /// Lets the core receive a packet in which `from` names these members.
-fn introduce(core: &mut Core, now: Instant, from: Identity, members: &[Identity]) -> Result<(), Dropped> {
+pub(super) fn introduce(core: &mut Core, now: Instant, from: Identity, members: &[Identity]) -> Result<(), Dropped> {
     let packet = packet(from, foca::Message::Gossip, members);
     receive(core, now, from, Message::Swim(&packet))
 }
 
-fn record_of(id: Identity, version: u32, apps: &Offer) -> Record {
+pub(super) fn record_of(id: Identity, version: u32, apps: &Offer) -> Record {
     let (apps, states) = apps.apps.iter().cloned().unzip();
     let name = format!("n{}", id.node.0).parse().unwrap();
     Record {
@@ -79,7 +80,7 @@ fn record_of(id: Identity, version: u32, apps: &Offer) -> Record {
 }
 
 /// Returns the newest roster after 30 ms.
-fn roster(core: &mut Core, now: Instant) -> Arc<Roster> {
+pub(super) fn roster(core: &mut Core, now: Instant) -> Arc<Roster> {
     core.handle(now + Duration::from_millis(30), Input::Wake).unwrap();
     let mut found = core.published.0.clone();
     while let Some(effect) = core.next_effect() {

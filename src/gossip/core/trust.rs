@@ -34,6 +34,8 @@ pub(super) struct PeerTrust {
     pub(super) admitted: Option<Instant>,
     /// Whether this node no longer accepts its key. It is not in the roster then, whatever other members say.
     pub(super) is_expelled: bool,
+    /// The address that it advertised in its last message under a key that other backends do not have.
+    pub(super) advertised: Option<SocketAddr>,
 }
 
 impl PeerTrust {
@@ -43,6 +45,11 @@ impl PeerTrust {
             Some(Sender::Invited(pass, _)) => Some(pass),
             _ => None,
         }
+    }
+
+    /// Returns the advertised address that its key proves. Hearsay does not change it.
+    pub(super) fn address(&self) -> Option<SocketAddr> {
+        self.advertised.filter(|_| self.is_proved())
     }
 
     /// Whether it has used a key that other backends do not have.
@@ -110,6 +117,18 @@ impl Core {
         }
     }
 
+    /// Takes the address of a node from the message that is being handled, if its key proves the sender. Where all
+    /// members have the cluster key, their word about each other is as good.
+    pub(super) fn note_address(&mut self, now: Instant, stamp: &Stamp) {
+        let is_proof = self.has_mesh() && self.present_sender(stamp.node).is_some_and(|sender| sender != Sender::Mesh);
+        let Some(peer) = self.peers.get_mut(&stamp.node).filter(|_| is_proof) else { return };
+        peer.trust.advertised = Some(stamp.addr);
+        if peer.addr != stamp.addr {
+            peer.set_address(stamp.addr);
+            self.schedule_publish(now);
+        }
+    }
+
     /// Returns the key of the message that is being handled, if that message is from `node`.
     pub(super) fn present_sender(&self, node: NodeId) -> Option<Sender> {
         self.present.filter(|(from, _)| *from == node).map(|(_, sender)| sender)
@@ -167,8 +186,14 @@ impl Core {
         }
         let peer = self.peer_entry(now, stamp.node, stamp.addr);
         peer.record.iter_mut().for_each(|record| record.name = pass.node.name.clone());
-        peer.trust =
-            PeerTrust { sender: Some(sender), pass: Some(Arc::new(pass)), admitted: Some(now), is_expelled: false };
+        peer.trust = PeerTrust {
+            sender: Some(sender),
+            pass: Some(Arc::new(pass)),
+            admitted: Some(now),
+            is_expelled: false,
+            advertised: Some(stamp.addr),
+        };
+        peer.set_address(stamp.addr);
         (peer.last_heard, peer.introducer) = (Some(now), None);
         self.note_arrival(now);
         self.offer_mesh(now, stamp.node);

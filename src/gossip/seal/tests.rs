@@ -128,6 +128,33 @@ fn number_of_sessions_is_limited() {
 }
 
 #[test]
+fn flood_of_sessions_evicts_only_those_of_its_key() {
+    let (mut thief, web) = (backend("thief", &[5]), invited("web", 1).pass.digest());
+    let to_balancer = vec![(backend("web", &[]), Seal::ToBalancer), (balancer(&[1]), Seal::Cluster(id(1)))];
+    let to_backend = vec![(balancer(&[1]), Seal::ToBackend(web, id(1)))];
+    for (mut receiver, flood, mut honest) in
+        [(balancer(&[1]), Seal::ToBalancer, to_balancer), (backend("web", &[5]), Seal::Mesh, to_backend)]
+    {
+        let mut recorded = Vec::new();
+        for sessions in [SESSIONS_MAX + 10, 10] {
+            for (sender, seal) in &mut honest {
+                sender.begin_sessions();
+                recorded.push(sender.seal(*seal, b"hello").unwrap());
+                assert!(open(&mut receiver, recorded.last().unwrap()).is_ok());
+            }
+            for _ in 0..sessions {
+                thief.begin_sessions();
+                assert!(open(&mut receiver, &thief.seal(flood, b"hello").unwrap()).is_ok());
+            }
+        }
+        for envelope in recorded {
+            assert_eq!(open(&mut receiver, &envelope), Err(OpenError::Replayed), "{flood:?}");
+        }
+        assert_eq!((receiver.receiving.len(), receiver.shares.values().sum::<usize>()), (SESSIONS_MAX, SESSIONS_MAX));
+    }
+}
+
+#[test]
 fn mesh_key_changes_with_removals_and_keys_but_not_their_order() {
     let (none, one) = (Removals::default(), Removals([("web".parse().unwrap(), 1)].into()));
     let key = MeshKey::of(&keys(&[2, 1]), &none);

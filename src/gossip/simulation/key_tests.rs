@@ -4,12 +4,13 @@ use bytes::BufMut as _;
 use foca::{Codec as _, Header, State};
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::Member;
-use scrimp_model::pass::Removals;
+use scrimp_model::pass::{PassDigest, Removals};
 
 use super::scenario::offer;
 use super::site::Site;
 use super::*;
 use crate::codec::Codec;
+use crate::core::{BACKEND_HINTS_MAX, BALANCER_HINTS_MAX};
 use crate::message::{self, Hop, Message, Stamp, Tag};
 use crate::record::{Apps, Presence, Record};
 
@@ -173,6 +174,65 @@ fn hearsay_cannot_kill_move_or_replace_a_member() {
                 assert!(is_usable, "round {round}, {observer} about {host}: {seen:?}");
             }
         }
+    }
+    assert_eq!(sim.false_removals, 0);
+}
+
+/// The victims are an invited backend, a backend with the cluster key and a balancer.
+#[test]
+fn hearsay_cannot_move_a_member_that_is_silent_for_a_moment() {
+    for (victim, other_pass) in [(VICTIM, false), (VICTIM, true), (6, false), (6, true), (1, false)] {
+        let mut sim = cluster(9);
+        sim.invites = false;
+        start(&mut sim, 6);
+        converge(&mut sim, 2 * SECOND);
+        sim.run(5 * SECOND);
+        let (thief, real) = (identity(&sim, THIEF), identity(&sim, victim));
+        let pass = if other_pass { Some(PassDigest([9; 16])) } else { real.pass };
+        let lie = Identity { addr: address_of(99), epoch: real.epoch + 1000, pass, ..real };
+        sim.pause(victim);
+        for round in 0..70 {
+            if round == 25 {
+                sim.resume(victim);
+            }
+            for to in [0, 4] {
+                let dst = identity(&sim, to);
+                forge(&mut sim, thief, to, Message::Swim(&packet(thief, dst, &[(lie, State::Alive)])));
+            }
+            sim.run(100 * MS);
+            let seen = member(&sim, 0, victim).unwrap();
+            let is_in_use = victim == 1 || !sim.seen(0, victim).is_removed && seen.offer.is_some();
+            assert!(seen.address == real.addr && (is_in_use || round < 35), "{lie:?}, round {round}: {seen:?}");
+        }
+    }
+}
+
+#[test]
+fn flood_of_false_members_is_bounded_and_keeps_no_backend_out() {
+    let mut sim = cluster(10);
+    sim.host_mut(THIEF).unwrap().is_impaired = true;
+    let made_up = |number: u32| Identity {
+        pass: Some(PassDigest(u128::from(number).to_be_bytes())),
+        ..Identity::new(address_of(number), 1, NodeId(number.into()))
+    };
+    // Under the mesh key the thief can use a new name for each packet.
+    for first in (1000..4000).step_by(20) {
+        let lies: Vec<_> = (first + 1..first + 20).map(|number| (made_up(number), State::Alive)).collect();
+        for (src, to) in [(made_up(first), 4), (identity(&sim, THIEF), 0)] {
+            let dst = identity(&sim, to);
+            forge(&mut sim, src, to, Message::Swim(&packet(src, dst, &lies)));
+        }
+        sim.run(MS);
+    }
+    sim.run(2 * SECOND);
+    start(&mut sim, 6);
+    sim.run(2 * SECOND);
+    let listed = |host| sim.host(host).unwrap().roster.as_ref().unwrap().members.len() - 7;
+    assert!(listed(0) <= 2 * BALANCER_HINTS_MAX, "{}", listed(0));
+    assert!((1000..=BACKEND_HINTS_MAX + 2 * BALANCER_HINTS_MAX).contains(&listed(4)), "{}", listed(4));
+    for (balancer, host) in [0, 1].into_iter().flat_map(|balancer| (3..7).map(move |host| (balancer, host))) {
+        let seen = member(&sim, balancer, host).unwrap();
+        assert!(seen.offer.is_some() && !sim.seen(balancer, host).is_removed, "{balancer} about {host}: {seen:?}");
     }
     assert_eq!(sim.false_removals, 0);
 }

@@ -147,6 +147,30 @@ fn homes_outlive_one_of_two_balancers() {
     }
 }
 
+/// Indirect probes do not replace forwarding: their three helpers may not reach the target either, and they carry no
+/// records.
+#[test]
+fn backends_that_cannot_reach_each_other_need_forwarding() {
+    let homes = [Site::Open, HOME, HOME, HOME, HOME, HOME, HOME];
+    let families = [Site::DualStack, Site::Ipv6, Site::Ipv6, Site::Ipv6, Site::Ipv6, Site::Ipv6, Site::Open];
+    for sites in [homes, families] {
+        assert_calm(&mut cluster(0, 1, &sites), 20 * SECOND);
+        let mut sim = Simulation::new(0, Mode::Scrimp, 10);
+        sim.without = Some(Extension::Forwarding);
+        for (host, site) in (0..).zip(sites) {
+            sim.sites.of.insert(host, site);
+            start(&mut sim, host, 1);
+        }
+        sim.run(15 * SECOND);
+        let version = sim.view_version;
+        sim.run(20 * SECOND);
+        let members = sim.alive().flat_map(|(_, node)| &node.roster.as_ref().unwrap().members);
+        let (nameless, changes) = (members.filter(|member| member.name.is_none()).count(), sim.view_version - version);
+        println!("{sites:?} without forwarding: {nameless} entries without a name, {changes} changes in 20 s");
+        assert!(nameless > 0 && changes > 0, "{sites:?}");
+    }
+}
+
 #[test]
 fn private_network_needs_no_forwarding() {
     let mut sim = cluster(0, 1, &[Site::Open; 6]);
@@ -183,4 +207,9 @@ fn loss_removes_none_of_150_members_with_nat() {
 fn loss_removes_no_backend_behind_nat() {
     assert_met("nat-false-removals-30-10-lb1", 1);
     assert_met("nat-false-removals-30-10-lb2", 1);
+}
+
+#[test]
+fn no_member_changes_its_state_with_nat() {
+    assert_met("nat-calm-10", 2);
 }

@@ -171,6 +171,7 @@ pub fn cases() -> Vec<Case> {
             move |setup: &Setup| false_removals(&setup.with_homes(balancers), size, 0.3, setup.pick(time, time / 12));
         cases.push(case(format!("nat-false-removals-30-{size}-lb{balancers}"), run).without_baseline());
     }
+    cases.push(case("nat-calm-10", |setup| calm(&setup.with_homes(1), 10)).without_baseline());
     cases.push(case("bursts-50", |setup| bursts(setup, 50)));
     cases.push(case("restart-storm-50", |setup| restart_storm(setup, 50, setup.pick(5 * MINUTE, 2 * MINUTE))));
     cases.push(case("throttled-50", |setup| throttled(setup, 50, setup.pick(HOUR, 5 * MINUTE))));
@@ -250,7 +251,7 @@ pub fn ablations() -> Vec<Ablation> {
     };
     let effects = [
         (EchoRequests, "stop-using-dead-50", "power off until out of rotation"),
-        (Forwarding, "nat-false-removals-30-10-lb2", "identity changes"),
+        (Forwarding, "nat-calm-10", "changes in member lists"),
         (TurnUndeadFilter, "false-removals-30-50", "identity changes"),
         (Transmissions, "false-removals-30-50", "healthy members marked as down"),
         (Announcements, "partition-50", "converged after the partition ended"),
@@ -432,6 +433,15 @@ pub(super) fn false_removals(setup: &Setup, size: u32, loss: f64, time: Duration
     let mut measures = removals(&sim);
     measures.push(took("converged after the loss ended", 20.0, converged));
     measures
+}
+
+/// Nothing fails and nothing is lost, so nobody should be suspected.
+pub(super) fn calm(setup: &Setup, size: u32) -> Vec<Measure> {
+    let mut sim = converged_cluster(setup, size, setup.homes.unwrap_or(BALANCERS), Network::default());
+    sim.run(10 * SECOND);
+    let before = sim.view_version;
+    sim.run(setup.pick(10 * MINUTE, MINUTE));
+    vec![count("changes in member lists", Goal::ZERO, sim.view_version - before)]
 }
 
 pub(super) fn bursts(setup: &Setup, size: u32) -> Vec<Measure> {

@@ -475,7 +475,7 @@ fn network_outage_empties_no_pool() {
 }
 
 /// Each extension of foca's protocol is needed: without it a case misses a goal. The other tests show that the same
-/// cases meet their goals with all extensions. Forwarding changes no goal here; `nat_tests` has its tests.
+/// cases meet their goals with all extensions.
 #[test]
 #[ignore = "slow: 14 s of processor time"]
 fn disabling_any_extension_breaks_a_goal() {
@@ -485,6 +485,7 @@ fn disabling_any_extension_breaks_a_goal() {
         println!("without {extension:?}: {:?}", broken.unwrap_or_else(|| panic!("{extension:?} has no effect")));
     };
     broken(Extension::EchoRequests, &|setup| scenario::stop_using_dead(setup, 10));
+    broken(Extension::Forwarding, &|setup| scenario::calm(&setup.with_homes(1), 10));
     broken(Extension::TurnUndeadFilter, &|setup| scenario::false_removals(setup, 10, 0.3, MINUTE));
     broken(Extension::Transmissions, &|setup| scenario::false_removals(setup, 20, 0.3, 2 * MINUTE));
     broken(Extension::Announcements, &|setup| scenario::partition(setup, 10));

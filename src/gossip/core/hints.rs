@@ -1,0 +1,84 @@
+//! Limits how many seats in foca's list are taken on the word of backends.
+//!
+//! Such a seat is a hint. It may be made up, also if an honest backend names it, because SWIM passes each update on.
+//! The limits never keep out a node that speaks under its own key, or one that a balancer names. This module does no
+//! I/O.
+
+use std::collections::{HashMap, HashSet};
+
+use scrimp_model::pass::PassDigest;
+
+use super::{Core, Identity, Role};
+use crate::identity::Seat;
+use crate::keyring::Sender;
+
+/// Maximum number of hints on a balancer. It needs them only to find other balancers, and its backends after a restart.
+pub(crate) const BALANCER_HINTS_MAX: usize = 256;
+/// Maximum number of hints that a balancer takes from one pass: a few more than fit into a datagram.
+pub(super) const HINTS_PER_PASS_MAX: usize = 32;
+/// Maximum number of hints on a backend, which learns most members of a large cluster from other backends. The mesh key
+/// does not tell them apart, so they have no shares.
+pub(crate) const BACKEND_HINTS_MAX: usize = 1024;
+/// Hints give one node at most this many seats. A node takes another one with a new pass, or a balancer with a new
+/// address.
+pub(super) const SEATS_PER_NODE_MAX: usize = 4;
+
+/// The seats that are hints. On a balancer each has the pass of the backend that named it.
+#[derive(Debug, Default)]
+pub(super) struct Hints(HashMap<Seat, Option<PassDigest>>);
+
+impl Core {
+    /// Returns the identity that has a seat in foca's list.
+    pub(super) fn occupant(&self, seat: Seat) -> Option<&Identity> {
+        self.foca.iter_membership_state().map(foca::Member::id).find(|known| known.seat() == seat)
+    }
+
+    /// Returns whether `id`, which `src` names, may have its seat, and counts a new seat that is a hint. `pending` are
+    /// the identities that were accepted from the same packet, which foca has not seen yet.
+    pub(super) fn grant_seat(&mut self, src: &Identity, id: &Identity, pending: &[Identity]) -> bool {
+        let (me, seat, sender) = (self.foca.identity(), id.seat(), self.present_sender(src.node));
+        if seat == me.seat() || id.node == me.node {
+            return seat == me.seat();
+        }
+        let is_balancer = self.settings.role == Role::Balancer;
+        let is_proved = id == src && sender.is_some_and(|sender| sender != Sender::Mesh);
+        let is_from_balancer = src.pass.is_none() && sender.is_some_and(Sender::is_trusted);
+        if is_proved || is_from_balancer {
+            // Two balancers would confirm each other's hints.
+            if is_proved || !is_balancer {
+                self.hints.0.remove(&seat);
+            }
+            return true;
+        }
+        let occupant = self.occupant(seat).map(|known| known.node);
+        if occupant == Some(id.node) {
+            return true;
+        }
+        let all = self.foca.iter_membership_state().map(foca::Member::id).chain(pending);
+        if all.filter(|known| known.node == id.node).count() >= SEATS_PER_NODE_MAX {
+            return false;
+        }
+        let hints = &mut self.hints.0;
+        if occupant.is_some() || hints.contains_key(&seat) {
+            return true;
+        }
+        let has_room = if is_balancer {
+            hints.len() < BALANCER_HINTS_MAX
+                && hints.values().filter(|pass| **pass == src.pass).count() < HINTS_PER_PASS_MAX
+        } else {
+            hints.len() < BACKEND_HINTS_MAX
+        };
+        if has_room {
+            hints.insert(seat, src.pass.filter(|_| is_balancer));
+        }
+        has_room
+    }
+
+    /// Forgets the hints whose seats are not in foca's list.
+    pub(super) fn forget_hints(&mut self) {
+        if !self.hints.0.is_empty() {
+            let seats: HashSet<Seat> = self.foca.iter_membership_state().map(|member| member.id().seat()).collect();
+            self.hints.0.retain(|seat, _| seats.contains(seat));
+        }
+    }
+}

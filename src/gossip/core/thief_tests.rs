@@ -1,0 +1,178 @@
+//! Tests of a single balancer that gets false claims from a backend that was broken into.
+
+use bytes::BufMut as _;
+use foca::{Codec as _, State};
+use scrimp_model::pass::PassDigest;
+
+use super::hints::{BALANCER_HINTS_MAX, HINTS_PER_PASS_MAX, SEATS_PER_NODE_MAX};
+use super::tests::{ME, balancer, identity, introduce, packet, receive, record_of, roster};
+use super::*;
+use crate::keyring::samples;
+use crate::simulation::scenario::offer;
+
+const MS: Duration = Duration::from_millis(1);
+
+/// An invited backend.
+struct Backend {
+    id: Identity,
+    /// The source of its datagrams.
+    from: SocketAddr,
+    sender: Sender,
+    proof: Vec<u8>,
+}
+
+impl Backend {
+    fn new(number: u8) -> Self {
+        let (pass, secret) = (Arc::clone(&samples::invited(&format!("n{number}"), 1).pass), RunSecret([number; 16]));
+        let id = Identity { node: secret.node(), pass: Some(pass.digest()), ..identity(number.into(), 1) };
+        let sender = Sender::Invited(pass.digest(), samples::keys(&[1])[0].id());
+        Self { id, from: id.addr, sender, proof: [&secret.0[..], &pass.encode()].concat() }
+    }
+
+    fn join(self, core: &mut Core, now: Instant) -> Self {
+        self.send(core, now, Message::Pass(&self.proof));
+        self.tell(core, now, State::Alive, &[]);
+        self
+    }
+
+    fn send(&self, core: &mut Core, now: Instant, message: Message<'_>) {
+        let stamp = Stamp { node: self.id.node, to: Tag::of(ME), addr: self.id.addr, version: 1 };
+        let bytes = message::encode(&stamp, message);
+        core.handle(now, Input::Message { from: self.from, sender: self.sender, bytes: &bytes }).unwrap();
+    }
+
+    /// Says that these members are in this state.
+    fn tell(&self, core: &mut Core, now: Instant, state: State, members: &[Identity]) {
+        let mut packet = packet(self.id, foca::Message::Gossip, &[]);
+        packet.truncate(packet.len() - 2);
+        packet.put_u16(members.len() as u16);
+        members.iter().for_each(|id| Codec.encode_member(&foca::Member::new(*id, 0, state), &mut packet).unwrap());
+        self.send(core, now, Message::Swim(&packet));
+    }
+
+    /// Returns its entry in the roster 30 ms after `now`.
+    fn member(&self, core: &mut Core, now: Instant) -> Member {
+        roster(core, now).members.iter().find(|member| member.id == self.id.node).unwrap().clone()
+    }
+}
+
+fn seats(core: &Core) -> usize {
+    core.foca.iter_membership_state().len()
+}
+
+#[test]
+fn one_node_id_gets_few_seats() {
+    for state in [State::Alive, State::Down] {
+        let now = Instant::now();
+        let mut core = balancer(now);
+        let thief = Backend::new(1).join(&mut core, now);
+        for (first, node, expected) in [(1000, ME, 1), (2000, NodeId(99), 1 + SEATS_PER_NODE_MAX)] {
+            let lies: Vec<Identity> = (first..first + 200).map(|at| Identity { node, ..identity(at, 1) }).collect();
+            lies.chunks(20).for_each(|lies| thief.tell(&mut core, now, state, lies));
+            assert_eq!(seats(&core), expected, "{node:?}, {state:?}");
+        }
+    }
+}
+
+#[test]
+fn seats_of_one_node_id_count_towards_the_limit_of_members() {
+    let now = Instant::now();
+    let (mut core, faulty) = (balancer(now), identity(1, 1));
+    let lies: Vec<Identity> = (1000..5200).map(|at| Identity { node: faulty.node, ..identity(at, 1) }).collect();
+    let refused = lies.chunks(32).filter(|lies| introduce(&mut core, now, faulty, lies).is_err()).count();
+    assert!(refused > 0 && seats(&core) <= MEMBERS_MAX, "{} seats", seats(&core));
+}
+
+#[test]
+fn false_members_of_one_pass_crowd_out_nobody() {
+    let now = Instant::now();
+    let mut core = balancer(now);
+    let flood = |core: &mut Core, by: &Backend, first: u32| {
+        let lies: Vec<Identity> = (first..first + 300).map(|number| identity(number, 1)).collect();
+        lies.chunks(20).for_each(|lies| by.tell(core, now, State::Alive, lies));
+    };
+    let thief = Backend::new(1).join(&mut core, now);
+    flood(&mut core, &thief, 1000);
+    assert_eq!(seats(&core), 1 + HINTS_PER_PASS_MAX);
+    // Another balancer repeats the lies. That makes no room for more.
+    let repeated: Vec<Identity> = (1000..1020).map(|number| identity(number, 1)).collect();
+    introduce(&mut core, now, identity(2, 1), &repeated).unwrap();
+    flood(&mut core, &thief, 2000);
+    assert_eq!(seats(&core), 2 + HINTS_PER_PASS_MAX);
+    Backend::new(3).join(&mut core, now).tell(&mut core, now, State::Alive, &[identity(4, 1)]);
+    assert!(core.occupant(identity(4, 1).seat()).is_some(), "an honest backend cannot name a balancer");
+    // Honest backends pass lies on too.
+    for number in 10..20 {
+        let backend = Backend::new(number).join(&mut core, now);
+        flood(&mut core, &backend, 1000 * u32::from(number));
+    }
+    assert_eq!(seats(&core), 13 + BALANCER_HINTS_MAX);
+    Backend::new(20).join(&mut core, now);
+    introduce(&mut core, now, identity(2, 1), &[identity(5, 1)]).unwrap();
+    assert_eq!(seats(&core), 15 + BALANCER_HINTS_MAX, "a real member was kept out");
+}
+
+#[test]
+fn dead_identities_in_one_seat_share_a_timer() {
+    let now = Instant::now();
+    let mut core = balancer(now);
+    let thief = Backend::new(1).join(&mut core, now);
+    (1..100).for_each(|epoch| thief.tell(&mut core, now, State::Down, &[identity(1000, epoch)]));
+    let timers = core.timers.iter().map(|Reverse((_, _, slot))| &slot.0);
+    assert_eq!(timers.filter(|timer| matches!(timer, Timer::Foca(foca::Timer::RemoveDown(_)))).count(), 1);
+}
+
+#[test]
+fn echo_reply_without_a_request_proves_nothing() {
+    let now = Instant::now();
+    let mut core = balancer(now);
+    let thief = Backend::new(1).join(&mut core, now);
+    thief.send(&mut core, now, Message::Record(&record_of(thief.id, 1, &offer(1, 1, 1)).encode()));
+    // The first request is not sent yet.
+    thief.send(&mut core, now, Message::EchoReply(0));
+    let seen = thief.member(&mut core, now);
+    assert!(seen.name.is_some() && seen.offer.is_none() && seen.reach == Reach::Unknown, "{seen:?}");
+}
+
+#[test]
+fn backend_cannot_claim_the_address_of_its_router() {
+    let (now, router) = (Instant::now(), SocketAddr::from(([203, 0, 113, 1], 40_000)));
+    let mut core = balancer(now);
+    let thief = Backend { from: router, ..Backend::new(1) }.join(&mut core, now);
+    let record = Record { other_address: Some(router), ..record_of(thief.id, 1, &offer(1, 1, 1)) };
+    thief.send(&mut core, now, Message::Record(&record.encode()));
+    let seen = thief.member(&mut core, now);
+    assert!(seen.name.is_some() && seen.address == router && seen.is_behind_nat, "{seen:?}");
+}
+
+/// A balancer that has just started hears the lie before it hears the victim.
+#[test]
+fn identity_with_the_proved_pass_outranks_a_newer_one() {
+    let now = Instant::now();
+    let mut core = balancer(now);
+    let (thief, victim) = (Backend::new(1).join(&mut core, now), Backend::new(2));
+    let lie = Identity { addr: thief.id.addr, epoch: 1000, pass: Some(PassDigest([9; 16])), ..victim.id };
+    thief.tell(&mut core, now, State::Suspect, &[lie]);
+    let victim = victim.join(&mut core, now);
+    let seen = victim.member(&mut core, now);
+    assert_eq!((seen.address, seen.state), (victim.id.addr, MemberState::Alive));
+}
+
+#[test]
+fn earlier_lie_does_not_move_a_node_that_has_used_its_key() {
+    let now = Instant::now();
+    let mut core = balancer(now);
+    let (thief, invited) = (Backend::new(1).join(&mut core, now), Backend::new(2));
+    let (holder, other_balancer) = (Backend::new(3).id, identity(4, 1));
+    let victims = [invited.id, holder, other_balancer];
+    thief.tell(&mut core, now, State::Alive, &victims.map(|id| Identity { addr: thief.id.addr, epoch: 1000, ..id }));
+    roster(&mut core, now);
+    let now = now + 30 * MS;
+    invited.join(&mut core, now);
+    for id in [holder, other_balancer] {
+        receive(&mut core, now, id, Message::RecordRequest).unwrap();
+    }
+    let roster = roster(&mut core, now);
+    let address = |id: Identity| roster.members.iter().find(|member| member.id == id.node).unwrap().address;
+    assert_eq!(victims.map(address), victims.map(|id| id.addr));
+}
