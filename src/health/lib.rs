@@ -778,7 +778,9 @@ mod tests {
             }
         });
         // A probe may take as long as the interval: long enough for a busy machine.
-        let slow = |target| Target { interval: Duration::from_secs(5), ..target };
+        // The address avoids the connect tests of a search, which the server would count on a busy machine.
+        let address = Some(IpAddr::from([127, 0, 0, 1]));
+        let slow = |target| Target { interval: Duration::from_secs(5), address, ..target };
         let targets = (0..200).map(|i| slow(target(&format!("a{i}"), port, http("/")))).collect();
         let (_targets, mut reports, _) = start(targets);
         let all_up =
