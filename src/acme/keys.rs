@@ -1,4 +1,4 @@
-//! Key derivation (HKDF-SHA256, RFC 5869): the P-256 keys of the account and of all certificates come from the cluster
+//! Key derivation: the P-256 keys of the account and of all certificates come from the cluster
 //! key, so no balancer has to send or store a private key. This module does no I/O.
 
 use std::fmt;
@@ -6,11 +6,10 @@ use std::sync::Arc;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::digest::{SHA256, digest};
-use aws_lc_rs::hkdf::{HKDF_SHA256, Prk, Salt};
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair as _};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use rustls_pki_types::PrivatePkcs8KeyDer;
-use scrimp_model::key::ClusterKey;
+use scrimp_model::key::{ClusterKey, derive};
 use scrimp_model::name::ClusterName;
 use serde_json::{Value, json};
 
@@ -41,7 +40,7 @@ impl KeySource {
 
 /// The keys that a cluster uses with one CA.
 pub(super) struct Keys {
-    secret: Prk,
+    secret: ClusterKey,
     /// The cluster and the directory of the CA, so that each pair has an account of its own.
     scope: String,
     thumbprint: Box<str>,
@@ -55,8 +54,7 @@ impl fmt::Debug for Keys {
 
 impl Keys {
     pub(super) fn new(secret: &ClusterKey, cluster: &ClusterName, directory: &str) -> Self {
-        let secret = Salt::new(HKDF_SHA256, b"scrimp acme").extract(&secret.0);
-        let mut keys = Self { secret, scope: format!("{cluster} {directory}"), thumbprint: "".into() };
+        let mut keys = Self { secret: secret.clone(), scope: format!("{cluster} {directory}"), thumbprint: "".into() };
         // The members are in the order of RFC 7638.
         let digest = digest(&SHA256, jwk(&keys.account()).to_string().as_bytes());
         keys.thumbprint = BASE64_URL_SAFE_NO_PAD.encode(digest).into();
@@ -65,7 +63,7 @@ impl Keys {
 
     /// Returns the key of the account.
     pub(super) fn account(&self) -> PrivatePkcs8KeyDer<'static> {
-        self.derive(&[b"account ", self.scope.as_bytes()])
+        self.private_key("acme account", &self.scope)
     }
 
     /// Returns the thumbprint of the account's key, which is part of the answer to every challenge (RFC 8555, 8.1).
@@ -75,18 +73,18 @@ impl Keys {
 
     /// Returns the key of the certificate that results from an order.
     pub(super) fn certificate(&self, order: &str) -> PrivatePkcs8KeyDer<'static> {
-        self.derive(&[b"certificate ", order.as_bytes()])
+        self.private_key("acme certificate", order)
     }
 
     /// Returns a MAC that proves that a certificate comes from a balancer with these keys. `parts` are its name, its
     /// order and its chain.
     pub(super) fn proof(&self, parts: [&str; 3]) -> String {
-        BASE64_URL_SAFE_NO_PAD.encode(self.expand(&[b"proof ", parts.join("\n").as_bytes()]))
+        BASE64_URL_SAFE_NO_PAD.encode(derive(&self.secret.0, "acme proof", &[parts.join("\n").as_bytes()]))
     }
 
     /// Returns a public text that is the same at all balancers with this cluster key, whichever CA they use.
     pub(super) fn tag(&self) -> String {
-        BASE64_URL_SAFE_NO_PAD.encode(&self.expand(&[b"tag"])[..12])
+        BASE64_URL_SAFE_NO_PAD.encode(&derive(&self.secret.0, "acme tag", &[])[..12])
     }
 
     /// Checks the result of [`Keys::proof`].
@@ -94,23 +92,15 @@ impl Keys {
         verify_slices_are_equal(self.proof(parts).as_bytes(), proof.as_bytes()).is_ok()
     }
 
-    fn derive(&self, purpose: &[&[u8]]) -> PrivatePkcs8KeyDer<'static> {
+    fn private_key(&self, purpose: &str, context: &str) -> PrivatePkcs8KeyDer<'static> {
         let mut scalar = [0; 32];
         for counter in 0..=u8::MAX {
-            let info = [purpose, &[b" ", std::slice::from_ref(&counter)]].concat();
-            scalar = self.expand(&info);
+            scalar = derive(&self.secret.0, purpose, &[&[counter], context.as_bytes()]);
             if scalar != [0; 32] && scalar < P256_ORDER {
                 break;
             }
         }
         [&PKCS8_HEAD[..], &scalar].concat().into()
-    }
-
-    fn expand(&self, info: &[&[u8]]) -> [u8; 32] {
-        let mut bytes = [0; 32];
-        // The only possible error is an output of more than 8,160 bytes.
-        self.secret.expand(info, HKDF_SHA256).and_then(|key| key.fill(&mut bytes)).expect("32 bytes are few");
-        bytes
     }
 }
 
@@ -141,9 +131,9 @@ mod tests {
     fn derived_keys_never_change() {
         // Balancers of different versions share the account and the certificates.
         let keys = keys(7, "default", "https://ca.example/directory");
-        assert_eq!(keys.thumbprint(), "fGkCmN0rk4GGMNBarbzplMamDpmolTQ_hBSnPZpi8lg");
+        assert_eq!(keys.thumbprint(), "_0rPi9t1ogm7uKh5sJLVPkxFJahrfU-IM8mUPZtnVeY");
         let public = public_key_of(&keys.certificate("https://ca.example/order/1"));
-        assert_eq!(BASE64_URL_SAFE_NO_PAD.encode(&public[1..9]), "tZi4oCGs2lM");
+        assert_eq!(BASE64_URL_SAFE_NO_PAD.encode(&public[1..9]), "VukXDwgFXrk");
     }
 
     #[test]

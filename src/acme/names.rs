@@ -6,14 +6,15 @@ use std::net::{IpAddr, SocketAddr};
 
 use scrimp_model::app::Transport;
 use scrimp_model::certificate::{CertificateName, covers};
-use scrimp_model::member::NodeId;
 use scrimp_model::name::{DomainPattern, Hostname};
 use scrimp_model::pool::{Pools, Route};
 use scrimp_report::CertificateReport;
 use scrimp_sys::local_address::is_public as is_on_internet;
 
+use super::quota::Claimant;
+
 /// The names that get a certificate, each with a backend that offers it.
-pub(super) type Names = BTreeMap<CertificateName, NodeId>;
+pub(super) type Names = BTreeMap<CertificateName, Claimant>;
 
 /// The ports at which browsers look for a name.
 const WEB_PORTS: [u16; 2] = [80, 443];
@@ -66,7 +67,7 @@ pub(super) fn wanted(
             .filter(|ip| !is_link_local(*ip) && (!needs_public || is_on_internet(*ip)))
             .partition(IpAddr::is_ipv4);
         let chosen = [ipv4, ipv6].into_iter().flat_map(|all| all.into_iter().take(ADDRESSES_MAX));
-        names.extend(chosen.map(|ip| (CertificateName::Address(ip), backend.node)));
+        names.extend(chosen.map(|ip| (CertificateName::Address(ip), Claimant::of(backend))));
     }
     names
 }
@@ -77,7 +78,7 @@ fn domains(pools: &Pools, files: &[CertificateReport], needs_public: bool) -> Na
         if let Some(backend) = route.pool.backends.first()
             && obstacle(domain, files, needs_public).is_none()
         {
-            names.entry(CertificateName::Host(domain.clone())).or_insert(backend.node);
+            names.entry(CertificateName::Host(domain.clone())).or_insert(Claimant::of(backend));
         }
     }
     names
@@ -128,8 +129,9 @@ mod tests {
     use std::time::{Instant, SystemTime};
 
     use scrimp_model::app::{App, AppState, Offer, Protocol};
-    use scrimp_model::member::{Member, MemberState, Reach, Role, Roster};
+    use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
     use scrimp_model::name::Port;
+    use scrimp_model::pass::{IssuedName, Origin, Pass};
     use scrimp_model::pool::{Allow, AllowRule, PoolInputs, PoolSettings};
 
     use super::*;
@@ -150,8 +152,12 @@ mod tests {
 
     /// Returns the pools of one backend.
     fn pools(apps: Vec<(App, AppState)>, allow: Allow) -> Pools {
+        pools_of(NodeId(1), None, apps, allow)
+    }
+
+    fn pools_of(id: NodeId, pass: Option<Arc<Pass>>, apps: Vec<(App, AppState)>, allow: Allow) -> Pools {
         let member = Member {
-            id: NodeId(1),
+            id,
             name: Some("web".parse().unwrap()),
             role: Some(Role::Backend),
             address: ([10, 0, 0, 1], 7377).into(),
@@ -160,7 +166,7 @@ mod tests {
             reach: Reach::Answers,
             is_stopping: false,
             deploys: Default::default(),
-            pass: None,
+            pass,
             is_behind_nat: false,
             offer: Some(Arc::new(Offer { apps })),
         };
@@ -196,9 +202,22 @@ mod tests {
         let apps = apps.map(|(domain, state)| app(domain, state)).to_vec();
         let allowed = vec!["shop.de".parse().unwrap(), "new.de".parse().unwrap()];
         let pools = pools(apps, Allow { rules: vec![AllowRule { domains: allowed, ..AllowRule::default() }] });
-        assert_eq!(domains(&pools, &[], true), Names::from([("shop.de".parse().unwrap(), NodeId(1))]));
+        assert_eq!(domains(&pools, &[], true), Names::from([("shop.de".parse().unwrap(), Claimant(1))]));
         let file = CertificateReport { names: vec!["shop.de".to_owned()], ..CertificateReport::default() };
         assert_eq!(domains(&pools, &[file], true), Names::new(), "it has a certificate in a file");
+    }
+
+    #[test]
+    fn new_run_of_a_limited_backend_gets_no_new_share() {
+        let claimant = |run: u8, allowed: &str| {
+            let node = IssuedName { name: "web".parse().unwrap(), generation: 0 };
+            let allowed = Some(vec![allowed.parse().unwrap()]);
+            let pass = Arc::new(Pass { id: [run; 16], node, origin: Origin::Invitation, domains: allowed });
+            let apps = vec![app("a.shop.de", AppState::Ready)];
+            domains(&pools_of(NodeId(run.into()), Some(pass), apps, Allow::default()), &[], true).pop_first().unwrap().1
+        };
+        assert_eq!(claimant(1, "*.shop.de"), claimant(2, "*.shop.de"));
+        assert_ne!(claimant(1, "*.shop.de"), claimant(2, "a.shop.de"));
     }
 
     #[test]

@@ -3,10 +3,11 @@
 //! This module does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::{Duration, Instant};
 
+use scrimp_model::backend::Backend;
 use scrimp_model::certificate::CertificateName;
-use scrimp_model::member::NodeId;
 
 /// Maximum number of orders within [`PERIOD`], by all balancers. Let's Encrypt allows 300, and some balancers may order at
 /// the same time.
@@ -16,17 +17,31 @@ pub(super) const PERIOD: Duration = Duration::from_secs(3 * 3600);
 /// it is the second.
 const SHARE: usize = 3;
 
+/// A backend, as far as fair shares are concerned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Claimant(pub(super) u64);
+
+impl Claimant {
+    /// All backends that were invited for the same domains count as one. Otherwise each restart, and each use of a
+    /// reusable invitation, would give a thief a new share.
+    pub(super) fn of(backend: &Backend) -> Self {
+        let pass = backend.load.pass();
+        let domains = pass.as_ref().and_then(|pass| pass.domains.as_ref());
+        Self(domains.map_or(backend.node.0, |domains| BuildHasherDefault::<DefaultHasher>::new().hash_one(domains)))
+    }
+}
+
 /// The orders within [`PERIOD`].
 #[derive(Debug, Default)]
 pub(super) struct Quota {
     /// When each order was made, and which backend offers the name. The oldest ones come first.
-    orders: VecDeque<(Instant, CertificateName, NodeId)>,
-    counts: BTreeMap<NodeId, usize>,
+    orders: VecDeque<(Instant, CertificateName, Claimant)>,
+    counts: BTreeMap<Claimant, usize>,
 }
 
 impl Quota {
     /// Adds an order. A name counts only once, because this balancer also sees the results of its own orders.
-    pub(super) fn add(&mut self, name: &CertificateName, backend: NodeId, now: Instant) {
+    pub(super) fn add(&mut self, name: &CertificateName, backend: Claimant, now: Instant) {
         if !self.orders.iter().any(|(_, known, _)| known == name) {
             self.orders.push_back((now, name.clone(), backend));
             *self.counts.entry(backend).or_default() += 1;
@@ -43,12 +58,12 @@ impl Quota {
     }
 
     /// Returns the number of orders for a backend.
-    pub(super) fn count(&self, backend: NodeId) -> usize {
+    pub(super) fn count(&self, backend: Claimant) -> usize {
         self.counts.get(&backend).copied().unwrap_or(0)
     }
 
     /// Whether there can be another order for a backend.
-    pub(super) fn allows(&self, backend: NodeId) -> bool {
+    pub(super) fn allows(&self, backend: Claimant) -> bool {
         self.count(backend) < SHARE * ORDERS_MAX.saturating_sub(self.orders.len())
     }
 }
@@ -63,14 +78,14 @@ mod tests {
         let mut fill = |backend: u64| {
             let names = (0..1000).map(|number| format!("a{number}.b{backend}.de").parse().unwrap());
             for name in names {
-                if quota.allows(NodeId(backend)) {
-                    quota.add(&name, NodeId(backend), start);
+                if quota.allows(Claimant(backend)) {
+                    quota.add(&name, Claimant(backend), start);
                 }
             }
-            quota.count(NodeId(backend))
+            quota.count(Claimant(backend))
         };
         assert_eq!([1, 2, 3, 4].map(&mut fill), [203, 51, 12, 3]);
         quota.expire(start + PERIOD);
-        assert_eq!((quota.count(NodeId(1)), quota.orders.len()), (0, 0));
+        assert_eq!((quota.count(Claimant(1)), quota.orders.len()), (0, 0));
     }
 }

@@ -30,7 +30,7 @@ use super::exchange::{Entry, Index, Others};
 use super::finding::Finding;
 use super::names::Names;
 use super::order::{ManualStep, OrderError, Window};
-use super::quota::{self, Quota};
+use super::quota::{self, Claimant, Quota};
 use crate::dns_record::Record;
 
 /// Maximum number of concurrent domain checks.
@@ -256,7 +256,7 @@ impl Core {
             if state.held != Some(dates) {
                 // Another balancer has ordered it.
                 if state.is_limited() && now.clock < not_before + BACKDATE_MAX + quota::PERIOD {
-                    self.quota.add(name, state.backend.unwrap_or(NodeId(0)), now.instant);
+                    self.quota.add(name, state.backend.unwrap_or(Claimant(0)), now.instant);
                 }
                 (state.held, state.suggested, state.ask_at) = (Some(dates), None, now.instant + ARI_FIRST_DELAY);
                 (state.looks, state.is_ready, state.failure) = (0, false, None);
@@ -290,7 +290,7 @@ impl Core {
 
     /// Picks the next domain check: the longest waiting name of the backend with the fewest checks in progress.
     fn next_domain_check(&mut self, now: Now) -> Option<CertificateName> {
-        let looking: Vec<NodeId> = self.in_progress(Task::Look).collect();
+        let looking: Vec<Claimant> = self.in_progress(Task::Look).collect();
         let candidates = self.names.iter().filter(|(_, state)| state.look_due(now).is_some_and(|at| at <= now.instant));
         let rank = |state: &Name| (looking.iter().filter(|node| state.backend == Some(**node)).count(), state.look_at);
         let (name, _) =
@@ -364,11 +364,11 @@ impl Core {
     }
 
     /// Returns the backends of the names with such a task.
-    fn in_progress(&self, task: Task) -> impl Iterator<Item = NodeId> {
+    fn in_progress(&self, task: Task) -> impl Iterator<Item = Claimant> {
         self.names
             .values()
             .filter(move |state| state.task == Some(task))
-            .map(|state| state.backend.unwrap_or(NodeId(0)))
+            .map(|state| state.backend.unwrap_or(Claimant(0)))
     }
 
     /// Whether there are orders in progress or about to begin.

@@ -22,6 +22,7 @@ use super::finding::{Answer, Finding};
 use super::keys::KeySource;
 use super::names::Names;
 use super::order::OrderError;
+use super::quota::Claimant;
 use crate::schedule::{Action, Core};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -143,7 +144,7 @@ impl World {
             random: fastrand::Rng::with_seed(seed),
             now,
             lifetime,
-            names: (0..4).map(|number| (format!("a{number}.de").parse().unwrap(), NodeId(9))).collect(),
+            names: (0..4).map(|number| (format!("a{number}.de").parse().unwrap(), Claimant(9))).collect(),
             balancers: (1..=balancers).map(Balancer::new).collect(),
             store: BTreeMap::new(),
             is_store_up: true,

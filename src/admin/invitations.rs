@@ -57,7 +57,7 @@ fn terms(query: Option<&str>) -> Result<Terms, String> {
     match (parameter(query, "lb"), parameter(query, "reusable"), parse_domains(&given)?) {
         (Some(_), None, None) => Ok(Terms::Balancer(valid_for)),
         (Some(_), ..) => Err("the invitation of a balancer has no domains, and is never reusable".to_owned()),
-        (None, None, domains) => Ok(Terms::Backend(valid_for, domains)),
+        (None, None, domains) => Ok(Terms::Backend(valid_for, (!given.is_empty()).then_some(domains))),
         (None, Some(_), _) if given.is_empty() => Err("a reusable invitation needs a domain, or * for all".to_owned()),
         (None, Some(name), domains) => {
             name.parse().map(|name| Terms::Reusable(name, domains)).map_err(|error| format!("reusable: {error}"))

@@ -69,7 +69,7 @@ async fn create(node: &Client, args: &args::Invite) -> anyhow::Result<Invitation
     // A parsed domain has only characters that need no escaping.
     let domains = parse_domains(&args.domains).map_err(anyhow::Error::msg)?;
     query.extend(domains.iter().flatten().map(|domain| format!("domain={domain}")));
-    query.extend(domains.is_none().then(|| "domain=*".to_owned()));
+    query.extend((domains.is_none() && !args.domains.is_empty()).then(|| "domain=*".to_owned()));
     node.post(&format!("/v1/invite?{}", query.join("&"))).await?.parse().map_err(anyhow::Error::msg)
 }
 

@@ -15,8 +15,9 @@ pub type Domains = Option<Vec<DomainPattern>>;
 pub enum Terms {
     /// One machine can become a balancer within this time.
     Balancer(Duration),
-    /// One machine can become a backend within this time.
-    Backend(Duration, Domains),
+    /// One machine can become a backend within this time. With `None`, a new backend may offer all applications, and a
+    /// renewed one keeps its domains.
+    Backend(Duration, Option<Domains>),
     /// Any number of machines can become backends, until this name is removed.
     Reusable(NodeName, Domains),
 }

@@ -137,6 +137,14 @@ pub struct Member {
     pub offer: Option<Arc<Offer>>,
 }
 
+impl Member {
+    /// Whether its pass allows only certain domains. Other sites do not trust such a backend.
+    #[must_use]
+    pub fn is_limited(&self) -> bool {
+        self.pass.as_ref().is_some_and(|pass| pass.domains.is_some())
+    }
+}
+
 /// All members including this node, sorted by name, then address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Roster {

@@ -75,7 +75,9 @@ pub struct Outlier {
 /// The state of outlier detection for all applications.
 #[derive(Debug)]
 pub struct Detector {
-    apps: BTreeMap<AppName, AppRecords>,
+    /// Two sites may use the same name. The number is the address of the [`AppLoad`](crate::backend::AppLoad), which
+    /// tells them apart. The records keep it allocated.
+    apps: BTreeMap<(AppName, usize), AppRecords>,
     random: fastrand::Rng,
 }
 
@@ -97,7 +99,7 @@ impl Detector {
     pub fn update(&mut self, pools: &Pools, now: Instant) -> Findings {
         self.collect(pools, now);
         let mut findings = Findings::default();
-        for (name, app) in &mut self.apps {
+        for ((name, _), app) in &mut self.apps {
             app.judge(&mut self.random, now);
             for (address, record) in &app.backends {
                 let key = || (name.clone(), *address);
@@ -111,7 +113,7 @@ impl Detector {
 
     /// Keeps a record for each endpoint that is judged, and adds its new responses.
     fn collect(&mut self, pools: &Pools, now: Instant) {
-        for (name, app) in &mut self.apps {
+        for ((name, _), app) in &mut self.apps {
             app.backends.retain(|address, record| {
                 let endpoint = pools.endpoints.get(&(name.clone(), *address));
                 let stays = endpoint.is_some_and(|endpoint| record.is_of(endpoint));
@@ -125,7 +127,8 @@ impl Detector {
         for ((name, address), endpoint) in &pools.endpoints {
             let new = endpoint.load.outcomes.take();
             if is_judged(endpoint) {
-                let backends = &mut self.apps.entry(name.clone()).or_default().backends;
+                let key = (name.clone(), Arc::as_ptr(endpoint.load.app()).addr());
+                let backends = &mut self.apps.entry(key).or_default().backends;
                 backends.entry(*address).or_insert_with(|| Record::new(endpoint, now)).window.add(new, now);
             }
         }

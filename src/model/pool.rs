@@ -34,7 +34,7 @@
 //! A backend is reached directly or through the tunnel ([`Path`]). It is suspected while it lacks a tunnel that it needs.
 //!
 //! Offers are also refused if they lead to an address that a balancer must not connect to (`destination`), if
-//! `lb.allow` or the node's pass forbids them, if they require a setting that this version does not know, or if an
+//! `lb.allow` or the node's pass (`limited`) forbids them, if they require a setting that this version does not know, or if an
 //! application on the balancer's own machine has the listen port ([`Pools::local_ports`]).
 //!
 //! The setting `clients` decides who may use a pool ([`Pools::admits`]).
@@ -50,6 +50,7 @@ mod destination;
 mod ejection;
 mod endpoint;
 mod https;
+mod limited;
 mod local_ports;
 mod offers;
 mod paths;
@@ -73,6 +74,7 @@ use endpoint::Endpoints;
 pub use endpoint::{ConnectFailures, EVIDENCE, Endpoint, EndpointKey, Unreachable};
 pub use https::{AutoHttps, SecureHosts};
 use ipnet::IpNet;
+use limited::LimitedOffers;
 pub use local_ports::{LocalApp, LocalPorts, RESTART};
 use offers::Offers;
 use paths::Paths;
@@ -345,7 +347,8 @@ impl Pools {
     pub fn has_healthy_besides(&self, backend: &Backend) -> bool {
         let pools = self.routes.iter().map(|route| &route.pool);
         let healthy = pools.filter(|pool| pool.app == backend.app && !pool.is_last_resort);
-        healthy.flat_map(|pool| pool.all_backends()).any(|other| other.address != backend.address)
+        let mut others = healthy.flat_map(|pool| pool.all_backends()).filter(|other| other.address != backend.address);
+        others.any(|other| Arc::ptr_eq(other.load.app(), backend.load.app()))
     }
 
     /// Returns the routes of a listen port for HTTP or TCP.
@@ -367,6 +370,7 @@ impl Pools {
             paths: Paths::new(self, inputs, roster.this_node()),
             addresses: Addresses::new(),
             allow: &inputs.settings.allow,
+            limited: LimitedOffers::new(inputs, &members),
             can_hold: inputs.settings.can_hold,
             map,
             endpoints,

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant, SystemTime};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use scrimp_model::certificate::CertificateName;
-use scrimp_model::member::NodeId;
 use scrimp_report::CertificateReport;
 
 use super::{ARI_FIRST_DELAY, CLOCK_INTERVAL, RETRY_AFTER_END, RETRY_OFTEN, TURN, minutes};
 use crate::clock::Now;
 use crate::finding::Finding;
 use crate::order::ManualStep;
+use crate::quota::Claimant;
 
 /// A task in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub(super) enum Task {
 #[derive(Debug)]
 pub(super) struct Name {
     /// A backend that offers the name, or `None` if none does any more.
-    pub(super) backend: Option<NodeId>,
+    pub(super) backend: Option<Claimant>,
     /// Whether this balancer orders the certificate.
     pub(super) is_mine: bool,
     /// How many balancers have had their turn without success.
@@ -101,7 +101,7 @@ impl Dates {
 }
 
 impl Name {
-    pub(super) fn new(backend: Option<NodeId>, is_mine: bool, now: Instant) -> Self {
+    pub(super) fn new(backend: Option<Claimant>, is_mine: bool, now: Instant) -> Self {
         Self {
             backend,
             is_mine,

@@ -40,7 +40,7 @@ fn name(text: &str) -> CertificateName {
 }
 
 fn offers(names: &[&str]) -> Names {
-    names.iter().map(|text| (name(text), NodeId(1))).collect()
+    names.iter().map(|text| (name(text), Claimant(1))).collect()
 }
 
 fn roster(balancers: &[u64]) -> Roster {
@@ -220,12 +220,12 @@ fn authority_decides_when_it_is_asked_again() {
 
 #[test]
 fn backend_with_many_names_delays_only_itself() {
-    let mut names: Names = (0..1000).map(|number| (name(&format!("a{number}.de")), NodeId(1))).collect();
+    let mut names: Names = (0..1000).map(|number| (name(&format!("a{number}.de")), Claimant(1))).collect();
     let mut world = World::new(&names);
     world.run(minutes(1));
     let first = world.orders.len();
     assert!((200..quota::ORDERS_MAX).contains(&first), "{first}");
-    names.insert(name("zzz.de"), NodeId(2));
+    names.insert(name("zzz.de"), Claimant(2));
     world.core.set_names(names, world.now);
     world.run(minutes(1));
     assert!(world.certificates.contains_key(&name("zzz.de")), "another backend need not wait");
@@ -235,7 +235,7 @@ fn backend_with_many_names_delays_only_itself() {
 
 #[test]
 fn orders_of_other_balancers_count_for_the_limit() {
-    let names: Names = (0..1000).map(|number| (name(&format!("a{number}.de")), NodeId(1))).collect();
+    let names: Names = (0..1000).map(|number| (name(&format!("a{number}.de")), Claimant(1))).collect();
     let mut world = World::new(&names);
     let dates = (world.now.clock - minutes(30), world.now.clock + 45 * DAY);
     let ordered: Vec<CertificateName> = (0..180).map(|number| name(&format!("a{number}.de"))).collect();
@@ -248,7 +248,7 @@ fn orders_of_other_balancers_count_for_the_limit() {
 
 #[test]
 fn silent_authority_gets_few_requests_and_delays_no_name_for_long() {
-    let names: Names = (0..100).map(|number| (name(&format!("a{number}.de")), NodeId(1))).collect();
+    let names: Names = (0..100).map(|number| (name(&format!("a{number}.de")), Claimant(1))).collect();
     let mut world = World::new(&names);
     (world.is_authority_up, world.is_outage) = (false, true);
     world.run(minutes(6 * 60));
@@ -287,7 +287,7 @@ fn wrong_clock_causes_no_renewal() {
 #[test]
 fn balancers_share_the_names_and_replace_each_other() {
     let names: Vec<String> = (0..100).map(|number| format!("a{number}.de")).collect();
-    let offers: Names = names.iter().map(|text| (name(text), NodeId(9))).collect();
+    let offers: Names = names.iter().map(|text| (name(text), Claimant(9))).collect();
     let mine = |balancers: &[u64]| {
         let mut world = World::new(&offers);
         world.core.set_balancers(&roster(balancers), others(balancers), world.now);
@@ -315,7 +315,7 @@ fn balancers_share_the_names_and_replace_each_other() {
 
 #[test]
 fn only_so_many_orders_run_at_once() {
-    let names: Names = (0..50).map(|number| (name(&format!("a{number}.de")), NodeId(1))).collect();
+    let names: Names = (0..50).map(|number| (name(&format!("a{number}.de")), Claimant(1))).collect();
     let mut world = World::new(&names);
     let looks = world.core.start(world.now);
     assert_eq!(looks.len(), DOMAIN_CHECKS_MAX);
@@ -353,7 +353,7 @@ fn balancer_orders_only_after_it_has_heard_the_others() {
 #[test]
 fn suspected_balancer_keeps_only_the_orders_that_it_has_begun() {
     let names: Vec<String> = (0..20).map(|number| format!("a{number}.de")).collect();
-    let offers: Names = names.iter().map(|text| (name(text), NodeId(9))).collect();
+    let offers: Names = names.iter().map(|text| (name(text), Claimant(9))).collect();
     let mut world = World::new(&offers);
     let begun = offers.keys().find(|name| owner(name, &[NodeId(1), NodeId(2)], 0) == Some(NodeId(2))).unwrap();
     let says = says(begun.clone(), true);
@@ -389,7 +389,7 @@ fn expired_certificate_is_reported_while_its_name_is_offered() {
 #[test]
 fn balancer_that_says_nothing_owns_no_names() {
     let names: Vec<String> = (0..20).map(|number| format!("a{number}.de")).collect();
-    let mut world = World::new(&names.iter().map(|text| (name(text), NodeId(9))).collect());
+    let mut world = World::new(&names.iter().map(|text| (name(text), Claimant(9))).collect());
     world.core.set_balancers(&roster(&[1, 2]), Arc::default(), world.now);
     world.pass(INDEX_TIMEOUT);
     world.core.set_balancers(&roster(&[1, 2]), Arc::default(), world.now);

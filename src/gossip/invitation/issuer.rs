@@ -66,7 +66,8 @@ struct Open {
     invitation: Invitation,
     ticket: Ticket,
     role: Role,
-    domains: Domains,
+    /// See [`Terms::Backend`].
+    domains: Option<Domains>,
     until: Instant,
     report: InvitationReport,
 }
@@ -84,7 +85,8 @@ struct Proved {
     id: String,
     role: Role,
     origin: Origin,
-    domains: Domains,
+    /// See [`Terms::Backend`].
+    domains: Option<Domains>,
     /// The cluster key from which a backend's key is derived. A reusable invitation gives only keys that end together
     /// with it. Otherwise the thief of an old cluster key could get a key that survives the rotation.
     key: ClusterKey,
@@ -218,7 +220,8 @@ impl Issuer {
             Ticket::Reusable(name, domains) => {
                 let candidate = |key: &ClusterKey| {
                     let (id, origin) = (name.name.to_string(), Origin::Reusable(name.clone()));
-                    let proved = Proved { id, role: Role::Backend, origin, domains: domains.clone(), key: key.clone() };
+                    let proved =
+                        Proved { id, role: Role::Backend, origin, domains: Some(domains.clone()), key: key.clone() };
                     (ticket.secret(&facts.roster.cluster, key), proved)
                 };
                 self.keys.iter().map(candidate).collect()
@@ -254,7 +257,9 @@ impl Issuer {
         };
         let pass = match (self.replayed(request), old) {
             (Some(same), _) => same.clone(),
-            (None, None) => pass(request.id(), &free_name(&wanted, request.id(), is_taken), proved.domains.clone()),
+            (None, None) => {
+                pass(request.id(), &free_name(&wanted, request.id(), is_taken), proved.domains.clone().flatten())
+            }
             (None, Some(old)) => {
                 let proves = |keys: &[ClusterKey]| !removals.revokes(&old) && request.proves(&old, keys);
                 // With the same id and terms, the backend stays the same member.
@@ -265,7 +270,7 @@ impl Issuer {
                 } else {
                     return Err(Refusal::NameTaken(wanted.clone()));
                 };
-                pass(id, &wanted, proved.domains.clone().or(old.domains))
+                pass(id, &wanted, proved.domains.clone().unwrap_or(old.domains))
             }
         };
         Ok(Grant::Backend(Credentials::invited(pass, &proved.key)))

@@ -88,7 +88,7 @@ impl Balancer {
 
     /// Admits a backend, and makes it the member.
     fn join(&mut self, wanted: &str) -> Credentials {
-        let invitation = self.create(Terms::Backend(HOUR, shop())).unwrap();
+        let invitation = self.create(Terms::Backend(HOUR, Some(shop()))).unwrap();
         let credentials = self.admit(&invitation, &backend(wanted));
         let member = &mut self.roster.members[1];
         (member.name, member.pass) = (Some(name(wanted)), Some(credentials.pass.clone()));
@@ -103,7 +103,7 @@ impl Balancer {
 #[test]
 fn first_valid_request_gets_a_backend_key_and_the_second_gets_nothing() {
     let mut lb = Balancer::new();
-    let invitation = lb.create(Terms::Backend(HOUR, shop())).unwrap();
+    let invitation = lb.create(Terms::Backend(HOUR, Some(shop()))).unwrap();
     let (pending, request) = Request::create(&invitation, &backend("web"));
     let (second, another) = Request::create(&invitation, &backend("web"));
     let response = lb.respond(&request).unwrap();
@@ -286,6 +286,16 @@ fn renewal_keeps_the_pass_and_gets_the_new_key() {
     let invitation = lb.once();
     let new = lb.admit(&invitation, &Applicant::Renewal(old.clone()));
     assert_eq!((&new.pass, new.key), (&old.pass, BackendKey::of(old.pass.digest(), &NEW)));
+}
+
+#[test]
+fn renewal_with_a_star_allows_all_domains() {
+    for terms in [Terms::Backend(HOUR, Some(None)), Terms::Reusable(name("fleet"), None)] {
+        let mut lb = Balancer::new();
+        let old = lb.join("web");
+        let invitation = lb.create(terms).unwrap();
+        assert_eq!(lb.admit(&invitation, &Applicant::Renewal(old)).pass.domains, None);
+    }
 }
 
 #[test]

@@ -28,10 +28,12 @@ impl Pools {
 
 /// Returns the addresses of the members that are up. Each stands for one address, never for a network. The address of
 /// a member that is gone may soon belong to a stranger. Strangers may share the address of a NAT router. A member without a
-/// role is known only from other members, so its address is not proved.
+/// role is known only from other members, so its address is not proved. A limited backend is trusted only by its
+/// own site.
 pub(super) fn member_addresses(roster: &Roster) -> BTreeSet<IpAddr> {
     let is_up = |member: &&Member| {
         member.role.is_some()
+            && !member.is_limited()
             && !member.is_behind_nat
             && member.state != MemberState::Left
             && HealthReason::of(member).health() != BackendHealth::Down

@@ -19,7 +19,8 @@ pub struct Allow {
 pub struct AllowRule {
     /// Domains that may be claimed. If empty: all domains, and applications for any host too.
     pub domains: Vec<DomainPattern>,
-    /// Listen ports that may be claimed. If empty: 80, 443 and all from 1024 on.
+    /// Listen ports that may be claimed. If empty: 80 and 443, and for backends whose pass names no domains, all from
+    /// 1024 on.
     pub ports: Vec<Port>,
     /// Networks of the backends that the rule applies to. If empty: all backends.
     pub networks: Vec<IpNet>,
@@ -42,6 +43,12 @@ impl Allow {
         let covers =
             |rule: &AllowRule| rule.covers_backend(ip) && rule.covers_port(listen) && rule.covers_domain(domain);
         self.rules.iter().any(covers)
+    }
+
+    /// Like [`Allow::allows`], but the rule must list the port.
+    pub(super) fn lists_port(&self, ip: IpAddr, listen: Port, domain: &DomainPattern) -> bool {
+        let mut listing = self.rules.iter().filter(|rule| rule.ports.contains(&listen));
+        listing.any(|rule| rule.covers_backend(ip) && rule.covers_domain(Some(domain)))
     }
 
     /// Describes the refusal of a claim by the backend at `ip`. Names the address only if a rule has networks.

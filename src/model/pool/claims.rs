@@ -41,6 +41,18 @@ pub(super) struct Claim {
     pub(super) nodes: Vec<NodeId>,
     /// The names of these nodes.
     pub(super) names: BTreeSet<NodeName>,
+    /// Whether service discovery makes the claim, or a node that is not limited, even if it is down.
+    pub(super) has_unlimited: bool,
+}
+
+/// The right of a claim to decide the transport of its port, the strongest first. It does not depend on the order of
+/// arrival, so a limited backend gains nothing while others restart.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    Unlimited,
+    /// Also an HTTP route that is kept after its members have left.
+    LimitedHttp,
+    LimitedTcp,
 }
 
 impl Claim {
@@ -132,10 +144,13 @@ impl<'a> Assignment<'a> {
         }
     }
 
-    /// Chooses HTTP or TCP for each claimed port. The criteria in this order: a node that is not down claims it, the
-    /// port has this transport now, the application has the smallest name.
+    /// Chooses HTTP or TCP for each claimed port. The criteria in this order: the [`Rank`], a node that is not down claims
+    /// it, the port has this transport now, the application has the smallest name.
     fn transports(&self, claims: &BTreeMap<RouteKey, Claims>) -> BTreeMap<Port, Transport> {
-        let mut wanted: BTreeMap<Port, (bool, bool, &AppName, Transport)> = BTreeMap::new();
+        let mut wanted: BTreeMap<Port, (Rank, bool, bool, &AppName, Transport)> = BTreeMap::new();
+        for route in self.orphaned_routes() {
+            wanted.insert(route.listen, (Rank::LimitedHttp, true, false, &route.pool.app, Transport::Http));
+        }
         for ((listen, transport, _, _), claims) in claims {
             let is_present = match self.last.stream(*listen) {
                 Some(PortRoutes::Http(_)) => *transport == Transport::Http,
@@ -143,12 +158,17 @@ impl<'a> Assignment<'a> {
                 _ => false,
             };
             for (app, claim) in claims.iter().filter(|_| *transport != Transport::Udp) {
-                let candidate = (!claim.is_active(), !is_present, app, *transport);
+                let rank = match transport {
+                    _ if claim.has_unlimited => Rank::Unlimited,
+                    Transport::Http => Rank::LimitedHttp,
+                    _ => Rank::LimitedTcp,
+                };
+                let candidate = (rank, !claim.is_active(), !is_present, app, *transport);
                 let best = wanted.entry(*listen).or_insert(candidate);
                 *best = candidate.min(*best);
             }
         }
-        wanted.into_iter().map(|(listen, (_, _, _, transport))| (listen, transport)).collect()
+        wanted.into_iter().map(|(listen, (.., transport))| (listen, transport)).collect()
     }
 
     fn add_route(&mut self, key: RouteKey, mut claims: Claims, last_routes: &HashMap<RouteKey, &'a Route>) {
@@ -173,6 +193,7 @@ impl<'a> Assignment<'a> {
             Some(last) => Arc::clone(&last.nodes),
             None => Arc::new(claim.names.clone()),
         };
+        let is_limited = !claim.has_unlimited;
         let pool = self.pool(owner, claim, last_pool);
         let (listen, transport, domain, path) = key;
         self.routes.push(Route {
@@ -182,6 +203,7 @@ impl<'a> Assignment<'a> {
             path,
             pool,
             nodes,
+            is_limited,
             ends_at: None,
             former,
             https: AutoHttps::None,

@@ -63,7 +63,8 @@ pub(super) struct ClusterMap<'a> {
     machine: &'a Machine,
     /// Addresses of all balancers.
     balancers: HashSet<IpAddr>,
-    /// Gossip sockets of all members that are not behind NAT. A backend has one only for UDP.
+    /// Gossip sockets of all members that are not behind NAT. A backend has one only for UDP. A limited
+    /// backend, or an entry without a role, could name the address of another site's application, so these are left out.
     gossip: HashSet<(SocketAddr, IpProtocol)>,
 }
 
@@ -73,6 +74,7 @@ impl<'a> ClusterMap<'a> {
         // A balancer that is down may come back at any time. One that has left is not expected.
         let is_balancer = |member: &&Member| member.role == Some(Role::Balancer) && member.state != MemberState::Left;
         let active = roster.members.iter().filter(|member| member.state.is_active() && !member.is_behind_nat);
+        let trusted = active.filter(|member| member.role.is_some() && !member.is_limited());
         let gossip = |member: &Member| {
             let address = SocketAddr::new(ip(member), member.address.port());
             let tcp = (member.role != Some(Role::Backend)).then_some((address, IpProtocol::Tcp));
@@ -82,7 +84,7 @@ impl<'a> ClusterMap<'a> {
             me: roster.this_node().map(ip),
             machine,
             balancers: roster.members.iter().filter(is_balancer).map(ip).collect(),
-            gossip: active.flat_map(gossip).collect(),
+            gossip: trusted.flat_map(gossip).collect(),
         }
     }
 
@@ -90,6 +92,11 @@ impl<'a> ClusterMap<'a> {
     pub(super) fn is_here(&self, ip: IpAddr) -> bool {
         let ip = plain(ip);
         self.me == Some(ip) || self.machine.addresses.contains(&ip)
+    }
+
+    /// Whether a balancer runs at an address.
+    pub(super) fn has_balancer(&self, ip: IpAddr) -> bool {
+        self.is_here(ip) || self.balancers.contains(&plain(ip))
     }
 
     /// Returns the addresses at which this node has bound the port of `app`, for its protocol.

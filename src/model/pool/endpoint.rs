@@ -10,7 +10,7 @@ use super::paths::{Path, Way};
 use crate::app::{App, AppSettings, AppState, Protocol};
 use crate::backend::{AppLoad, BackendHealth, Condition, ConnectFailure, HealthReason, Load};
 use crate::member::{Member, NodeId};
-use crate::name::{AppName, NodeName};
+use crate::name::{AppName, DomainPattern, NodeName};
 use crate::tunnel::TunnelTarget;
 
 /// Time for which data from a backend outweighs gossip and probes.
@@ -47,6 +47,18 @@ pub struct Endpoint {
     /// Whether `load` is new since the node went down. A backend that is down can still serve as a last resort. Each
     /// response then makes it healthy for [`EVIDENCE`]. Requests are not cut whenever such a time ends.
     is_load_renewed: bool,
+    /// See [`sites`].
+    sites: Vec<Site>,
+}
+
+/// A domain, or `None` for all backends that are not limited.
+type Site = Option<DomainPattern>;
+
+/// Returns the sites of an application. A new endpoint shares the [`AppLoad`] of one with the same name and a common site.
+/// The name alone is not enough: a limited backend could use up the limits of another site by choosing its name.
+fn sites(member: &Member, app: &App) -> Vec<Site> {
+    let unlimited = (!member.is_limited()).then_some(None);
+    unlimited.into_iter().chain(app.domains.iter().cloned().map(Some)).collect()
 }
 
 impl Endpoint {
@@ -116,8 +128,8 @@ pub(super) struct Endpoints<'a> {
     connect_failures: &'a ConnectFailures,
     now: Instant,
     next: HashMap<EndpointKey, Endpoint>,
-    /// The load of each application at all its addresses.
-    app_loads: HashMap<AppName, Arc<AppLoad>>,
+    /// The load of each application at all its addresses, under each of its sites.
+    app_loads: HashMap<AppName, HashMap<Site, Arc<AppLoad>>>,
     /// Time at which the first endpoint stops being healthy if its backend sends nothing until then.
     recheck_at: Option<Instant>,
 }
@@ -128,8 +140,20 @@ impl<'a> Endpoints<'a> {
         connect_failures: &'a ConnectFailures,
         now: Instant,
     ) -> Self {
-        let app_loads = last.iter().map(|((app, _), one)| (app.clone(), Arc::clone(one.load.app()))).collect();
-        Self { last, connect_failures, now, next: HashMap::new(), app_loads, recheck_at: None }
+        let mut all =
+            Self { last, connect_failures, now, next: HashMap::new(), app_loads: HashMap::new(), recheck_at: None };
+        last.iter().for_each(|((app, _), endpoint)| all.share(app, &endpoint.sites, endpoint.load.app()));
+        all
+    }
+
+    /// Makes `load` that of the application at those `sites` that have none yet.
+    fn share(&mut self, app: &AppName, sites: &[Site], load: &Arc<AppLoad>) {
+        let loads = self.app_loads.entry(app.clone()).or_default();
+        for site in sites {
+            if !loads.contains_key(site) {
+                loads.insert(site.clone(), Arc::clone(load));
+            }
+        }
     }
 
     /// Judges an endpoint of `member` by gossip, probes, and the time since its backend last sent data.
@@ -190,10 +214,15 @@ impl<'a> Endpoints<'a> {
             last.is_some_and(|last| last.is_load_renewed) && HealthReason::of(member).health() == BackendHealth::Down;
         // The old load is cancelled once, when the node goes down. This cuts the requests that it will not answer.
         let goes_down = !is_renewed && reason.health() == BackendHealth::Down;
+        let sites = sites(member, app);
         let load = match last.filter(|last| !goes_down && !last.load.is_removed()) {
             Some(last) => Arc::clone(&last.load),
-            None => Arc::new(Load::for_app(Arc::clone(self.app_loads.entry(key.0.clone()).or_default()))),
+            None => {
+                let shared = sites.iter().find_map(|site| self.app_loads.get(&app.name)?.get(site));
+                Arc::new(Load::for_app(shared.cloned().unwrap_or_default()))
+            }
         };
+        self.share(&app.name, &sites, load.app());
         load.set_pass(member.pass.clone());
         let mut condition = Condition { app_state, reason, since: self.now };
         condition.since = since(last, &condition, self.now);
@@ -208,6 +237,7 @@ impl<'a> Endpoints<'a> {
             condition,
             load: Arc::clone(&load),
             is_load_renewed,
+            sites,
         };
         self.next.insert(key, endpoint);
         Some((load, condition.since))
@@ -243,6 +273,7 @@ impl Endpoint {
             condition,
             load,
             is_load_renewed: false,
+            sites: Vec::new(),
         }
     }
 }

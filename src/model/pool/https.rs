@@ -15,7 +15,13 @@ use crate::certificate::CertificateName;
 use crate::name::{AppName, DomainPattern, PathPrefix, Port};
 
 /// An HTTP route on port 80 or 443 that is claimed or kept, and its application.
-type Site = (RouteKey, AppName);
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Site {
+    key: RouteKey,
+    app: AppName,
+    /// Whether only limited backends offer it.
+    is_limited: bool,
+}
 
 /// The hosts that are served over HTTPS although their applications claim port 80.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,21 +74,34 @@ impl SecureHosts {
         local_ports: &mut LocalPorts,
         may_redirect: bool,
     ) {
-        let claimed = claims.iter().flat_map(|(key, claims)| claims.keys().map(move |app| (key.clone(), app.clone())));
-        let orphaned = assignment.orphaned_routes().into_iter().map(|route| (route.key(), route.pool.app.clone()));
-        let is_site = |((listen, transport, domain, _), _): &Site| {
+        let claimed = claims.iter().flat_map(|(key, claims)| {
+            claims.iter().map(move |(app, claim)| Site {
+                key: key.clone(),
+                app: app.clone(),
+                is_limited: !claim.has_unlimited,
+            })
+        });
+        let orphaned = assignment.orphaned_routes().into_iter();
+        let orphaned =
+            orphaned.map(|route| Site { key: route.key(), app: route.pool.app.clone(), is_limited: route.is_limited });
+        let is_site = |Site { key: (listen, transport, domain, _), .. }: &Site| {
             let is_web = *transport == Transport::Http && [self.clear_port, self.tls_port].contains(listen);
             is_web && (self.has(domain) || self.is_issued(domain))
         };
         let sites: BTreeSet<Site> = claimed.chain(orphaned).filter(is_site).collect();
         for port in [self.clear_port, self.tls_port] {
-            if let Some((_, app)) = sites.iter().find(|(key, _)| self.needs_port(key, port, last, may_redirect)) {
-                let refusal = needed_for_https(port, app, "give the other application another listen port");
-                let rivals = claims.extract_if(.., |key, _| (key.0, key.1) == (port, Transport::Tcp));
+            let is_rival = |key: &RouteKey| (key.0, key.1) == (port, Transport::Tcp);
+            let mut rivals = claims.iter().filter(|(key, _)| is_rival(key)).flat_map(|(_, claims)| claims.values());
+            let are_limited = rivals.all(|claim| !claim.has_unlimited);
+            let wins = |site: &&Site| are_limited || self.beats_unlimited(site, port, last);
+            if let Some(site) = sites.iter().filter(|site| self.uses_port(&site.key, port, may_redirect)).find(wins) {
+                let refusal = needed_for_https(port, &site.app, "give the other application another listen port");
+                let rivals = claims.extract_if(.., |key, _| is_rival(key));
                 rivals.for_each(|(_, rivals)| assignment.refuse(&rivals, &refusal));
             }
         }
-        if let Some((_, app)) = sites.iter().find(|(key, _)| key.0 == self.clear_port && self.is_issued(&key.2))
+        let has_copy = |Site { key, .. }: &&Site| key.0 == self.clear_port && self.is_issued(&key.2);
+        if let Some(Site { app, .. }) = sites.iter().filter(has_copy).find(|site| !site.is_limited)
             && let Some(local) = local_ports.remove(&(self.tls_port, IpProtocol::Tcp))
         {
             let refusal = needed_for_https(self.tls_port, app, "run the other application at another port");
@@ -90,8 +109,9 @@ impl SecureHosts {
         }
         for copy in last.routes.iter().filter(|route| route.https == AutoHttps::Copy) {
             let (key, app) = (copy.key(), &copy.pool.app);
+            let site = |is_limited| Site { key: with_port(copy, self.clear_port), app: app.clone(), is_limited };
             if let Some(claims) = claims.get_mut(&key)
-                && sites.contains(&(with_port(copy, self.clear_port), app.clone()))
+                && (sites.contains(&site(false)) || sites.contains(&site(true)))
             {
                 let rivals = claims.extract_if(.., |other, _| other != app).collect();
                 assignment.refuse(&rivals, &belongs_to(&key, app));
@@ -99,12 +119,17 @@ impl SecureHosts {
         }
     }
 
-    /// Whether a site keeps TCP applications from `port`. With a certificate, it does so in any order of arrival, because
-    /// a restarted balancer does not know that order. While it waits for its first one, it only keeps newcomers out.
-    fn needs_port(&self, (listen, _, domain, _): &RouteKey, port: Port, last: &Pools, may_redirect: bool) -> bool {
+    /// Whether a site needs `port` for HTTP.
+    fn uses_port(&self, (listen, _, domain, _): &RouteKey, port: Port, may_redirect: bool) -> bool {
         // A certificate from a file needs no ACME challenge on port 80.
-        let is_used = port == self.tls_port || port == *listen || may_redirect || !self.is_in_file(domain);
-        is_used && (self.is_issued(domain) || !matches!(last.stream(port), Some(PortRoutes::Tcp(_))))
+        port == self.tls_port || port == *listen || may_redirect || !self.is_in_file(domain)
+    }
+
+    /// Whether a site keeps the TCP applications of unlimited backends from `port`. With a certificate, it does so in any
+    /// order of arrival, because a restarted balancer does not know that order. While it waits for its first one, it only
+    /// keeps newcomers out.
+    fn beats_unlimited(&self, site: &Site, port: Port, last: &Pools) -> bool {
+        !site.is_limited && (self.is_issued(&site.key.2) || !matches!(last.stream(port), Some(PortRoutes::Tcp(_))))
     }
 
     /// Copies the routes of port 80 for these hosts to port 443. Routes that applications have there themselves stay, and

@@ -1,7 +1,7 @@
 //! Ports of the balancer's own machine that belong to applications there.
 //!
 //! The balancer does not open these ports. Otherwise the application could not start again, and the balancer would
-//! answer its health checks.
+//! answer its health checks. A limited backend reserves no port, because it could close those of other sites.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -49,7 +49,7 @@ pub(super) fn find(last: &LocalPorts, roster: &Roster, map: &ClusterMap<'_>, now
     let is_here =
         |member: &&Member| member.id == roster.me || !member.is_behind_nat && map.is_here(member.address.ip());
     let mut ports = LocalPorts::new();
-    for member in roster.members.iter().filter(is_there).filter(is_here) {
+    for member in roster.members.iter().filter(is_there).filter(is_here).filter(|member| !member.is_limited()) {
         for (app, _) in member.offer.iter().flat_map(|offer| &offer.apps) {
             let port = (app.port, app.protocol.transport().ip_protocol());
             ports.insert(port, LocalApp { name: app.name.clone(), node: Some(member.id), gone_since: None });

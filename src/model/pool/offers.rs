@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use super::claims::{Claim, Claims, ReadyBackend, RouteKey};
 use super::destination::{self, ClusterMap, Refusal};
 use super::endpoint::Endpoints;
+use super::limited::LimitedOffers;
 use super::paths::{Addresses, Paths, Way};
 use super::{Allow, ListedApp, ListedBackend, Refused};
 use crate::app::{App, AppSettings, AppState, RawField};
@@ -16,13 +17,11 @@ use crate::name::{DomainPattern, NodeName, PathPrefix};
 
 /// Remedy for an application with an unknown required setting.
 const UPGRADE: &str = "upgrade scrimp on the balancer, or remove the newer setting from the application";
-/// Remedy for an application that the pass of its node does not allow.
-const INVITE: &str = "change the application's domains, or run `scrimp invite --domain DOMAIN` on a balancer and its line \
-                      with `--renew` on that node";
 
 /// Collects the offers of all members.
 pub(super) struct Offers<'a> {
     pub(super) allow: &'a Allow,
+    pub(super) limited: LimitedOffers<'a>,
     /// See [`PoolSettings::can_hold`](super::PoolSettings::can_hold).
     pub(super) can_hold: bool,
     pub(super) map: ClusterMap<'a>,
@@ -51,7 +50,7 @@ impl Offers<'_> {
         for ListedApp { app, backends } in listed {
             // The routes also exist without a backend, so that clients get 503 and not 404.
             for (host, path) in claimed_routes(app) {
-                self.claim(app, host, path).nodes.push(me);
+                self.claim(app, host, path, false).nodes.push(me);
             }
             for ListedBackend { member, priority } in backends {
                 if let (Some(name), Some(offer)) = (&member.name, &member.offer) {
@@ -128,7 +127,7 @@ impl Offers<'_> {
                 self.refuse(member, app, reason, allow.refusal(ip, &format!("{host} on port {}", app.listen)));
                 continue;
             }
-            let claim = self.claim(app, host, path);
+            let claim = self.claim(app, host, path, member.is_limited());
             if reason.health() != BackendHealth::Down {
                 claim.nodes.push(member.id);
                 claim.names.insert(node_name.clone());
@@ -143,13 +142,14 @@ impl Offers<'_> {
         if is_listed {
             return Ok(Some(self.paths.listed(&self.map, app, self.map.listed_destination(member, app)?)));
         }
-        check_domains(member, app)?;
+        self.limited.check(&self.map, member, app)?;
         Ok(self.paths.choose(&self.map, member, app, self.map.destination(member, app)?))
     }
 
-    fn claim(&mut self, app: &App, host: Option<DomainPattern>, path: PathPrefix) -> &mut Claim {
+    fn claim(&mut self, app: &App, host: Option<DomainPattern>, path: PathPrefix, is_limited: bool) -> &mut Claim {
         let key = (app.listen, app.protocol.transport(), host, path);
         let claim = self.claims.entry(key).or_default().entry(app.name.clone()).or_default();
+        claim.has_unlimited |= !is_limited;
         claim.offered.push(match app.clients() {
             clients if clients.is_any() => Arc::clone(&app.settings),
             // The default protects a route like a list that is written out.
@@ -164,20 +164,6 @@ impl Offers<'_> {
             self.refused.push(refusal.of(member.id, &app.name));
         }
     }
-}
-
-/// Refuses an application unless the pass of its node allows all of its domains. One without domains would get the
-/// clients of any domain.
-fn check_domains(member: &Member, app: &App) -> Result<(), Refusal> {
-    let Some(allowed) = member.pass.as_ref().and_then(|pass| pass.domains.as_ref()) else { return Ok(()) };
-    let claim = match app.domains.iter().find(|domain| !allowed.iter().any(|allowed| allowed.covers(domain))) {
-        Some(domain) => domain.to_string(),
-        None if app.domains.is_empty() || !app.has_domains() => "an application without a domain".to_owned(),
-        None => return Ok(()),
-    };
-    let allowed: Vec<String> = allowed.iter().map(ToString::to_string).collect();
-    let reason = format!("its node was invited only for {}, not for {claim}", allowed.join(", "));
-    Err(Refusal { reason, remedy: INVITE })
 }
 
 /// Returns the members whose offers count, the healthiest first: of two runs at one address, that one decides.

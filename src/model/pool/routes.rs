@@ -28,6 +28,8 @@ pub struct Route {
     pub pool: Arc<Pool>,
     /// The names of the nodes that offer the route, or did when the last one left. Unlike ids, they stay after a restart.
     pub nodes: Arc<BTreeSet<NodeName>>,
+    /// Whether all of these nodes are [limited](crate::member::Member::is_limited).
+    pub is_limited: bool,
     /// When the route ends, if no member offers its application any more.
     pub ends_at: Option<Instant>,
     /// The application that had the route until all of its members were gone, and until when it gets the route back.

@@ -81,8 +81,8 @@ impl Snapshot {
         let mut routes = Vec::new();
         for SavedRoute { listen, transport, domain, path, https, pool } in self.routes {
             let pool = Arc::clone(pools.get(pool).ok_or(MissingPool(pool))?);
-            let nodes = Arc::default();
-            routes.push(Route { listen, transport, domain, path, pool, nodes, ends_at: None, former: None, https });
+            let (nodes, is_limited, ends_at, former) = Default::default();
+            routes.push(Route { listen, transport, domain, path, pool, nodes, is_limited, ends_at, former, https });
         }
         let local_ports = self.local_ports.into_iter().collect();
         Ok(Pools { ports: routes::by_port(&routes), routes, local_ports, members: self.members, ..Pools::default() })

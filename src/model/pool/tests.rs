@@ -2,6 +2,7 @@
 
 mod access;
 mod endpoints;
+mod limited;
 mod outliers;
 mod paths;
 mod refusals;

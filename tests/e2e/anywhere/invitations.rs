@@ -41,6 +41,11 @@ fn app(origin: &Origin, domain: &str, listen: SocketAddr) -> String {
     format!("--app {}:{},domain={domain}.example,listen={}", domain, origin.port(), listen.port())
 }
 
+/// Starts a balancer that lets backends with `--domain` use the port of `listen`.
+fn balancer(cluster: &Cluster, name: &str, listen: SocketAddr) -> Node {
+    cluster.balancer(name, &format!("allow = [{{ ports = [{}] }}]", listen.port()))
+}
+
 #[track_caller]
 fn wait_answer(lb: &Node, listen: SocketAddr, domain: &str) {
     // A backend without a balancer reads the seed store at least every 15 s.
@@ -103,7 +108,8 @@ fn machine<'a>(cluster: &'a Cluster, id: &'a str) -> Machine<'a> {
 #[ignore = "needs namespaces"]
 fn line_of_a_backend_gives_no_cluster_key_and_no_members_name() {
     let (cluster, origin) = (Cluster::new(), Origin::named("shop"));
-    let (lb, listen, new) = (cluster.balancer("lb", ""), cluster.listen(), machine(&cluster, "new"));
+    let (listen, new) = (cluster.listen(), machine(&cluster, "new"));
+    let lb = balancer(&cluster, "lb", listen);
     assert!(succeed(lb.wait_ready(), "invite").contains("may claim any domain"));
     let line = invite(&lb, "--domain shop.example");
     new.is_refused(&format!("{line} --lb"), "run `scrimp invite --lb`");
@@ -167,7 +173,7 @@ fn offline_line_waits_for_a_balancer_and_ends_with_its_removal() {
     let [a, b, late] = ["a", "b", "late"].map(|id| machine(&cluster, id));
     let _backends = [&a, &b].map(|machine| machine.start(&arguments(&line)));
     a.wait_log("Trying again");
-    let lb = cluster.balancer("lb", "");
+    let lb = balancer(&cluster, "lb", listen);
     lb.wait_ready_backends("shop", 2);
     let names = lb.alive();
     assert!(names[1] == "web" && names[2].starts_with("web-"), "{names:?}");
@@ -195,8 +201,8 @@ fn backends_and_reusable_line_outlive_all_balancers() {
     let balancer = |name: &str| {
         let mut own = Cluster::new();
         (own.key, own.seed) = (cluster.key.clone(), cluster.seed.clone());
-        let lb =
-            own.start("lb", name, &format!("[lb]\nbind = [\"{}\"]", own.ip), &["--bind", &format!("{}:7377", own.ip)]);
+        let config = format!("[lb]\nbind = [\"{}\"]\nallow = [{{ ports = [{}] }}]", own.ip, listen.port());
+        let lb = own.start("lb", name, &config, &["--bind", &format!("{}:7377", own.ip)]);
         (lb, SocketAddr::from((own.ip, listen.port())), own)
     };
     let wait_served = |balancers: &[(Node, SocketAddr, Cluster)], domain| {
@@ -294,7 +300,8 @@ fn new_cluster_key_loses_no_request_in_the_tunnel() {
 #[test]
 fn backend_is_renewed_after_the_old_key_was_deleted() {
     let (cluster, origin) = (Cluster::new(), Origin::named("shop"));
-    let (balancers, listen) = ([cluster.balancer("lb", "")], cluster.listen());
+    let listen = cluster.listen();
+    let balancers = [balancer(&cluster, "lb", listen)];
     let spec = format!("shop:{},domain=shop.example,listen={}", origin.port(), listen.port());
     let (backend, [lb]) = (cluster.invited_backend("web", &["shop.example"], &[&spec]), &balancers);
     wait_answer(lb, listen, "shop");
@@ -305,6 +312,10 @@ fn backend_is_renewed_after_the_old_key_was_deleted() {
     renew(&backend, &cluster.path("web.key").display().to_string(), &invite(lb, ""));
     lb.wait_alive(&["lb", "web"]);
     wait_answer(lb, listen, "shop");
+    assert!(succeed(lb, "members").contains("web: may claim shop.example"));
+    renew(&backend, &cluster.path("web.key").display().to_string(), &invite(lb, "--domain *"));
+    let key = scrimp_config::read_key_file(&cluster.path("web.key"));
+    assert!(matches!(key, Ok(scrimp_config::KeyFile::Backend(new)) if new.pass.domains.is_none()));
 }
 
 /// The balancer is behind a router and knows only its private address.

@@ -110,7 +110,7 @@ fn stopped_application_is_found_through_the_tunnel() {
 fn backend_gets_only_the_domains_of_its_pass() {
     let cluster = Cluster::new();
     let (listen, origin) = (cluster.listen(), Origin::named("shop"));
-    let lb = cluster.balancer("lb", "");
+    let lb = cluster.balancer("lb", &format!("allow = [{{ ports = [{}] }}]", listen.port()));
     let apps = [("web", ",domain=shop.example"), ("bank", ",domain=bank.example"), ("all", "")]
         .map(|(name, domain)| format!("{name}:{},listen={}{domain}", origin.port(), listen.port()));
     let backend = cluster.invited_backend("a", &["shop.example"], &apps.each_ref().map(String::as_str));

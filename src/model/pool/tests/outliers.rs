@@ -341,6 +341,22 @@ fn application_is_named_if_all_backends_fail() {
 }
 
 #[test]
+fn other_site_with_the_same_name_hides_no_failure() {
+    let mut site = Site::new(1, PolicyName::RoundRobin, 10, 1);
+    site.nodes.push(Node { domains: Some(&["evil.com"]), ..node(2, &[app("a", &["evil.com"], "/")]) });
+    site.compute_pools();
+    site.failing.fill(1.0);
+    for _ in 0..20 {
+        for client in 100..200 {
+            let lease = found(&site.pools, "evil.com", "/").unwrap().pick(address_of(client), &[]).unwrap();
+            lease.record_outcome(address_of(client), false, site.now);
+        }
+        site.step();
+    }
+    assert!(site.is_named());
+}
+
+#[test]
 fn application_is_named_if_most_backends_fail() {
     for rate in [10, 100] {
         let mut site = Site::new(10, PolicyName::RoundRobin, rate, 1);

@@ -1,0 +1,71 @@
+//! The rules for a limited backend: one whose pass names domains. After a break-in, it must not disturb other sites.
+//!
+//! - It offers only applications that are routed by its domains.
+//! - Its listen port is 80 or 443, or one that a rule of `lb.allow` lists.
+//! - It keeps no port from an unlimited backend, and its TCP applications keep none from HTTP (`claims`, `https`). It
+//!   reserves no port of a balancer's machine (`local_ports`).
+//! - It is none of the `members` in the setting `clients` (`access`).
+//! - It shares an application's limits only with backends that have one of its domains (`endpoint`).
+
+use std::collections::HashSet;
+
+use super::destination::{ClusterMap, Refusal, plain};
+use super::{Allow, PoolInputs};
+use crate::app::{App, IpProtocol};
+use crate::member::Member;
+use crate::name::Port;
+
+const INVITE: &str = "change the application's domains, or run `scrimp invite --domain DOMAIN` on a balancer and its line \
+                      with `--renew` on that node";
+const LIST_PORT: &str = "add a rule with this port and the application's domains to lb.allow of the balancers";
+const OTHER_PORT: &str = "run the application at another port";
+
+/// Checks the applications of limited backends.
+pub(super) struct LimitedOffers<'a> {
+    allow: &'a Allow,
+    /// 80 and 443, except in tests.
+    web_ports: [Port; 2],
+    /// The TCP ports that balancers may have open.
+    listen_ports: HashSet<Port>,
+}
+
+impl<'a> LimitedOffers<'a> {
+    /// `members` are those whose offers count.
+    pub(super) fn new(inputs: &'a PoolInputs, members: &[&Member]) -> Self {
+        let allow = &inputs.settings.allow;
+        let web_ports = [inputs.secure_hosts.clear_port, inputs.secure_hosts.tls_port];
+        let offers = members.iter().filter(|member| !member.is_limited()).filter_map(|member| member.offer.as_ref());
+        let offered = offers.flat_map(|offer| &offer.apps).map(|(app, _)| app);
+        let apps = offered.chain(inputs.listed.iter().map(|listed| &listed.app));
+        let claimed =
+            apps.filter(|app| app.protocol.transport().ip_protocol() == IpProtocol::Tcp).map(|app| app.listen);
+        let allowed = allow.rules.iter().flat_map(|rule| rule.ports.iter().copied());
+        Self { allow, web_ports, listen_ports: claimed.chain(allowed).chain(web_ports).collect() }
+    }
+
+    /// Accepts each application of an unlimited backend, and those of a limited one that follow the rules.
+    pub(super) fn check(&self, map: &ClusterMap<'_>, member: &Member, app: &App) -> Result<(), Refusal> {
+        let Some(allowed) = member.pass.as_ref().and_then(|pass| pass.domains.as_ref()) else { return Ok(()) };
+        let refuse = |what: &str, remedy| {
+            let allowed: Vec<String> = allowed.iter().map(ToString::to_string).collect();
+            Err(Refusal { reason: format!("its node was invited only for {}, {what}", allowed.join(", ")), remedy })
+        };
+        if let Some(domain) = app.domains.iter().find(|domain| !allowed.iter().any(|allowed| allowed.covers(domain))) {
+            return refuse(&format!("not for {domain}"), INVITE);
+        }
+        // It would get the clients of any domain.
+        if app.domains.is_empty() || !app.has_domains() {
+            return refuse("not for an application without a domain", INVITE);
+        }
+        let ip = plain(member.address.ip());
+        let is_listed = |domain| self.allow.lists_port(ip, app.listen, domain);
+        if !self.web_ports.contains(&app.listen) && !app.domains.iter().all(is_listed) {
+            return refuse(&format!("and lb.allow does not list port {} for that", app.listen), LIST_PORT);
+        }
+        // The balancer does not give up that port, so it would connect to itself.
+        if self.listen_ports.contains(&app.port) && !member.is_behind_nat && map.has_balancer(ip) {
+            return refuse(&format!("and {} is a listen port of the balancer on its machine", app.port), OTHER_PORT);
+        }
+        Ok(())
+    }
+}
