@@ -40,6 +40,8 @@ pub struct LbConfig {
     pub https: Option<scrimp_acme::Settings>,
     /// The webhook for alerts, and the heartbeat.
     pub alerts: scrimp_alert::Settings,
+    /// The public addresses, the floating IP address and the DNS records.
+    pub failover: scrimp_failover::Settings,
     /// The source position of each key that the file has.
     pub(crate) given: Vec<SourcePosition>,
 }
@@ -86,6 +88,7 @@ impl LbConfig {
             certificates,
             https,
             alerts,
+            failover: scrimp_failover::Settings::default(),
             given,
         }
     }

@@ -52,8 +52,8 @@ pub fn restart_needed(old: &Config, new: &Config) -> Vec<&'static str> {
 impl LbConfig {
     /// Takes all settings of `new` except those that [`restart_needed`] names.
     pub fn reload(&mut self, new: Self) {
-        let Self { mode: _, https: _, proxy, pools, generate, certificates, alerts, given } = new;
-        self.alerts = alerts;
+        let Self { mode: _, https: _, proxy, pools, generate, certificates, alerts, failover, given } = new;
+        (self.alerts, self.failover) = (alerts, failover);
         self.proxy = scrimp_proxy::Config { bind: self.proxy.bind.clone(), workers: self.proxy.workers, ..proxy };
         (self.pools, self.generate, self.certificates, self.given) = (pools, generate, certificates, given);
     }

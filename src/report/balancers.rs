@@ -27,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::Remark;
+use crate::failover::FailoverState;
 use crate::problem::{Alerting, Kind};
 
 /// A balancer is silent and has not left. The subject is its name.
@@ -50,6 +51,10 @@ pub struct BalancerState {
     pub alerts: Option<AlertState>,
     /// Whether it has learned which backends were removed. After an upgrade, the new process need not wait for that.
     pub knows_removals: bool,
+    /// Whether it wants its clients to move to other balancers: after a stop signal, `scrimp drain` or a notice.
+    pub is_leaving: bool,
+    /// Its part in the failover.
+    pub failover: FailoverState,
 }
 
 impl BalancerState {

@@ -6,6 +6,7 @@
 pub mod balancers;
 pub mod changes;
 pub mod events;
+pub mod failover;
 pub mod log;
 pub mod problem;
 

@@ -115,6 +115,10 @@ impl Client {
             let builder = reqwest::Client::builder()
                 .tls_backend_preconfigured(tls.clone()?)
                 .user_agent("scrimp")
+                // Another crate turns these features of reqwest on.
+                .http1_only()
+                .no_gzip()
+                .no_deflate()
                 .redirect(Policy::none())
                 .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX);
             let builder = match route {

@@ -38,6 +38,8 @@ mod discovery {
     mod s3;
 }
 
+mod failover;
+
 mod generate;
 
 /// Certificates from files and from a certificate authority.

@@ -1,0 +1,8 @@
+//! Failover: keeps a floating IP address or DNS records at the balancers that are ready.
+
+mod place;
+pub mod probes;
+mod settings;
+
+pub use place::Place;
+pub use settings::{Records, Settings};

@@ -1,0 +1,35 @@
+//! The settings of the failover. This module does no I/O.
+
+use std::net::IpAddr;
+
+use scrimp_model::name::Hostname;
+use scrimp_provider::dns::DnsSettings;
+use scrimp_provider::floating::FloatingSettings;
+
+/// The settings `lb.public-addresses`, `[lb.floating-ip]` and `[lb.dns]`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Settings {
+    /// The addresses at which clients reach this balancer. `None` if it finds them by itself.
+    pub public_addresses: Option<Vec<IpAddr>>,
+    /// The floating address.
+    pub floating: Option<FloatingSettings>,
+    /// The DNS provider, and the names whose records follow the ready balancers.
+    pub dns: Option<Records>,
+}
+
+/// The settings of `[lb.dns]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Records {
+    /// The provider.
+    pub provider: DnsSettings,
+    /// The names. Empty if the provider only serves for `dns-01`.
+    pub names: Vec<Hostname>,
+}
+
+impl Settings {
+    /// Whether an address or a record follows the ready balancers.
+    #[must_use]
+    pub fn is_on(&self) -> bool {
+        self.floating.is_some() || self.dns.as_ref().is_some_and(|dns| !dns.names.is_empty())
+    }
+}

@@ -1,0 +1,12 @@
+//! Clients of the providers of DNS records and floating IP addresses. They do as they are told and decide nothing:
+//! retries, backoff and the choice of records belong to their callers.
+
+pub mod dns;
+mod error;
+pub mod floating;
+mod program;
+mod token;
+
+pub use error::{ErrorKind, ProviderError};
+pub use program::Program;
+pub use token::TokenFile;

@@ -1,0 +1,38 @@
+//! The file with a provider's token.
+
+use std::path::PathBuf;
+
+use tokio::io::AsyncReadExt as _;
+
+use crate::{ErrorKind, ProviderError};
+
+/// Maximum size of the file. Tokens have less than 1 KiB.
+const BYTES_MAX: u64 = 8 * 1024;
+
+/// The path of a file whose first line is a token. It is read for each call, so a new token needs no reload.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TokenFile(pub PathBuf);
+
+impl TokenFile {
+    /// Returns the token.
+    ///
+    /// # Errors
+    /// If the file cannot be read, or if its first line is empty or has other than visible ASCII characters.
+    pub(crate) async fn read(&self) -> Result<String, ProviderError> {
+        let mut text = String::new();
+        let read = async { tokio::fs::File::open(&self.0).await?.take(BYTES_MAX).read_to_string(&mut text).await };
+        read.await.map_err(|error| self.refusal(&format!("cannot be read: {error}")))?;
+        let token = text.trim().lines().next().unwrap_or_default().trim();
+        if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(self.refusal("is empty or malformed"));
+        }
+        Ok(token.to_owned())
+    }
+
+    /// Returns the error for a token that does not work. `fault` follows "the token in FILE".
+    pub(crate) fn refusal(&self, fault: &str) -> ProviderError {
+        let file = self.0.display();
+        ProviderError::new(ErrorKind::Refused, format!("the token in {file} {fault}"))
+            .with_remedy(format!("put a valid token with write access into the first line of {file}"))
+    }
+}

@@ -1,0 +1,1 @@
+//! Balancers that vanish, leave and return, with a floating IP address or DNS records that follow them.
