@@ -77,6 +77,7 @@ impl LbConfig {
         let generate = read_generate(generate, mode, needs_files, &proxy);
         let https = super::https::read(section.section("https"), needs_files);
         let alerts = super::alerts::read(super::alerts::section(&mut section), needs_files);
+        let failover = super::failover::read(&mut section, needs_files);
         section.finish();
         let pools =
             PoolSettings { allow, direct, policy, https_redirect: proxy.https.redirect, can_hold: mode == Mode::Proxy };
@@ -88,7 +89,7 @@ impl LbConfig {
             certificates,
             https,
             alerts,
-            failover: scrimp_failover::Settings::default(),
+            failover,
             given,
         }
     }

@@ -18,6 +18,7 @@ pub mod args;
 mod cluster;
 mod compose;
 mod error;
+mod failover;
 mod https;
 mod key;
 mod lb;

@@ -2,6 +2,7 @@
 
 pub(crate) mod acme;
 mod alerts;
+mod failover;
 pub(crate) mod invitations;
 mod output;
 mod pools;
@@ -123,6 +124,8 @@ struct Balancer {
     inbox: Option<Inbox>,
     /// The settings of the alerts and the heartbeat.
     alerts: watch::Sender<scrimp_alert::Settings>,
+    /// The channels of the failover.
+    failover: failover::Handle,
 }
 
 impl Balancer {
@@ -131,6 +134,7 @@ impl Balancer {
         let output = Output::prepare(&config)?;
         let mut node = Node::start(config, Role::Balancer).await?;
         let is_successor = node.old.is_some();
+        let failover = failover::Handle::new(&node.config.lb.failover);
         let pool_settings = watch::Sender::new(node.config.lb.pools.clone());
         share_settings(&node);
         let connect_failures = watch::Sender::new(Arc::default());
@@ -233,6 +237,7 @@ impl Balancer {
             generate,
             inbox,
             alerts,
+            failover,
         })
     }
 
@@ -250,6 +255,7 @@ impl Balancer {
         self.certificates.send_replace(lb.certificates.clone());
         self.generate.send_replace(lb.generate.clone());
         self.alerts.send_replace(lb.alerts.clone());
+        self.failover.settings.send_replace(lb.failover.clone());
         self.aliases.set_udp_idle(lb.proxy.timeouts.udp_idle);
         self.inbox.iter().for_each(|inbox| inbox.rekey(&self.node.config.cluster.keys));
         share_settings(&self.node);

@@ -1,0 +1,93 @@
+//! Reads `lb.public-addresses`, `[lb.floating-ip]` and `[lb.dns]`.
+
+use std::net::IpAddr;
+
+use scrimp_failover::{Records, Settings};
+use scrimp_model::name::Hostname;
+
+use super::section::Section;
+use super::tree::Node;
+use super::value;
+
+/// Maximum number of public addresses. Each other balancer probes each of them twice a second.
+const ADDRESSES_MAX: usize = 8;
+/// Maximum number of names. Each costs up to three reads every 5 s after a change, and providers limit the calls.
+const NAMES_MAX: usize = 16;
+
+/// Takes the settings of the failover from `[lb]`. If `needs_files`, the tokens and programs must exist.
+pub(super) fn read(lb: &mut Section<'_>, needs_files: bool) -> Settings {
+    let public_addresses = public_addresses(lb);
+    let floating = table(lb, "floating-ip").and_then(|section| floating(section, needs_files));
+    let dns = table(lb, "dns").and_then(|section| records(section, needs_files));
+    if let (Some(own), Some(floating)) = (&public_addresses, &floating)
+        && own.contains(&floating.address)
+    {
+        let message = format!("{} is the floating address: list only this machine's own addresses", floating.address);
+        lb.note(lb.place("public-addresses"), message);
+    }
+    Settings { public_addresses, floating, dns }
+}
+
+/// Takes a table from `[lb]`. Returns `None` if it is missing, or if the value is no table, which is recorded.
+fn table<'n>(lb: &mut Section<'n>, key: &'static str) -> Option<Section<'n>> {
+    let is_table = lb.has_table(key);
+    let section = lb.section(key);
+    is_table.then_some(section)
+}
+
+fn public_addresses(lb: &mut Section<'_>) -> Option<Vec<IpAddr>> {
+    let given = lb.take_list("public-addresses", public_address)?;
+    let addresses = distinct(given.into_iter().map(|(_, address)| address));
+    if addresses.is_empty() && !lb.is_wrong("public-addresses") {
+        let message = "the list is empty: add the address at which clients reach this machine, or remove the setting";
+        lb.note(lb.place("public-addresses"), message);
+    }
+    if addresses.len() > ADDRESSES_MAX {
+        lb.note(lb.place("public-addresses"), format!("the list has more than {ADDRESSES_MAX} addresses: remove some"));
+    }
+    Some(addresses)
+}
+
+fn public_address(node: &Node) -> Result<IpAddr, String> {
+    let address = value::ip(node)?.to_canonical();
+    if address.is_unspecified() || address.is_multicast() {
+        return Err(format!("clients cannot connect to {address}: write the address at which they reach this machine"));
+    }
+    Ok(address)
+}
+
+fn records(mut section: Section<'_>, needs_files: bool) -> Option<Records> {
+    let provider = provider(&mut section, needs_files);
+    let given = section.take_list("names", value::word::<Hostname>);
+    if given.is_none() {
+        let message = "names is missing: list the names whose records follow the balancers, or write names = [] to \
+                       use the provider only for wildcard certificates";
+        section.note(section.own_place().clone(), message);
+    }
+    let names = distinct(given.into_iter().flatten().map(|(_, name)| name));
+    if names.len() > NAMES_MAX {
+        let message = format!("the list has more than {NAMES_MAX} names: make the others CNAME records of one of them");
+        section.note(section.place("names"), message);
+    }
+    section.finish();
+    Some(Records { provider: provider?, names })
+}
+
+/// Sorts the values and drops repeated ones, so that equal settings compare as equal.
+fn distinct<T: Ord>(values: impl Iterator<Item = T>) -> Vec<T> {
+    let mut values = Vec::from_iter(values);
+    values.sort();
+    values.dedup();
+    values
+}
+
+// To be replaced by `super::floating::read`.
+fn floating(section: Section<'_>, _: bool) -> Option<scrimp_provider::floating::FloatingSettings> {
+    section.finish();
+    None
+}
+
+// To be replaced by `super::dns::read`.
+fn provider(_: &mut Section<'_>, _: bool) -> Option<scrimp_provider::dns::DnsSettings> {
+    None
+}
