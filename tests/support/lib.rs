@@ -13,6 +13,7 @@
 
 pub mod application;
 pub mod browser;
+pub mod cloud;
 pub mod crowd;
 pub mod distance;
 pub mod django;

@@ -1,0 +1,406 @@
+//! Fakes of the APIs of Hetzner and DigitalOcean, with one floating IP address. They follow the providers' references:
+//! lists have pages, and an assignment is an action that ends after its response.
+
+use std::fs;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::thread;
+use std::time::{Duration, Instant, SystemTime};
+
+use serde_json::{Value, json};
+
+use crate::{Message, Origin, free_port};
+
+/// The token that may read and write.
+pub const TOKEN: &str = "s3cr3tT0kenThatMayWrite";
+/// The token that may only read.
+pub const READ_ONLY_TOKEN: &str = "s3cr3tT0kenThatMayRead";
+/// Hetzner's id of the floating address.
+const ADDRESS_ID: u64 = 4711;
+/// The name of the floating address at Hetzner.
+const ADDRESS_NAME: &str = "web";
+/// The id of the first server. Real ids need more than 32 bits too.
+const FIRST_SERVER_ID: usize = 5_000_000_000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Provider {
+    Hetzner,
+    DigitalOcean,
+}
+
+impl Provider {
+    pub const ALL: [Self; 2] = [Self::Hetzner, Self::DigitalOcean];
+
+    /// Returns the value of `provider` in the configuration.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Hetzner => "hetzner",
+            Self::DigitalOcean => "digitalocean",
+        }
+    }
+
+    fn base(self) -> &'static str {
+        match self {
+            Self::Hetzner => "/v1",
+            Self::DigitalOcean => "/v2",
+        }
+    }
+}
+
+/// A misbehaviour of the API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// No request gets a response.
+    Silent,
+    /// Each request gets status 503, with a message that quotes the token.
+    Down,
+    /// Each request gets status 429 with these seconds in `Retry-After`.
+    RetryAfter(u64),
+    /// Each request gets status 429 with a `RateLimit-Reset` that is these seconds ahead.
+    ResetIn(u64),
+    /// Each request gets status 200 with this body.
+    Body(&'static str),
+    /// An assignment is refused because another action is in progress.
+    Locked,
+    /// An assignment gets status 201, and then its action fails.
+    ActionFails,
+    /// An assignment gets status 201, and its action never ends.
+    ActionHangs,
+    /// An assignment works, but a request for its action gets status 404.
+    ActionUnknown,
+}
+
+/// A request that the API has received.
+#[derive(Debug, Clone)]
+pub struct Call {
+    pub at: Instant,
+    pub method: String,
+    /// The path and the query.
+    pub target: String,
+    /// The server to which the request wants to assign the address.
+    pub assigns: Option<String>,
+}
+
+/// A running API, and a file with [`TOKEN`].
+pub struct Cloud {
+    pub address: SocketAddr,
+    pub token_file: PathBuf,
+    state: Arc<Mutex<State>>,
+    _origin: Origin,
+    _directory: tempfile::TempDir,
+}
+
+struct State {
+    provider: Provider,
+    floating: IpAddr,
+    /// The names and the public addresses of the servers.
+    servers: Vec<(String, IpAddr)>,
+    /// An index of `servers`.
+    holder: Option<usize>,
+    /// The outcome of each action, or `None` while it runs. The index is the id.
+    actions: Vec<Option<bool>>,
+    action_time: Duration,
+    fault: Option<Fault>,
+    calls: Vec<Call>,
+    moves: Vec<(Instant, String)>,
+    on_assign: Arc<dyn Fn(&str) + Send + Sync>,
+}
+
+type Reply = (u16, Value);
+
+impl Cloud {
+    /// Starts the API on loopback. It has no servers, and `floating` is not assigned.
+    pub fn start(provider: Provider, floating: IpAddr) -> Self {
+        Self::start_at(provider, floating, ([127, 0, 0, 1], free_port()).into())
+    }
+
+    /// Like [`Cloud::start`], at `address`. For a host of a lab, call this in `Lab::inside`.
+    pub fn start_at(provider: Provider, floating: IpAddr, address: SocketAddr) -> Self {
+        let state = Arc::new(Mutex::new(State {
+            provider,
+            floating,
+            servers: Vec::new(),
+            holder: None,
+            actions: Vec::new(),
+            action_time: Duration::from_millis(100),
+            fault: None,
+            calls: Vec::new(),
+            moves: Vec::new(),
+            on_assign: Arc::new(|_| {}),
+        }));
+        let shared = Arc::clone(&state);
+        let origin = Origin::http_at(&address.to_string(), move |request| Some(respond(&shared, request)));
+        let directory = tempfile::tempdir().unwrap();
+        let token_file = directory.path().join("cloud.token");
+        let cloud = Self { address: origin.address, token_file, state, _origin: origin, _directory: directory };
+        cloud.write_token(TOKEN);
+        cloud
+    }
+
+    /// Replaces the token in [`Cloud::token_file`].
+    pub fn write_token(&self, token: &str) {
+        let new = self.token_file.with_extension("new");
+        fs::write(&new, format!("{token}\n")).unwrap();
+        fs::set_permissions(&new, fs::Permissions::from_mode(0o600)).unwrap();
+        fs::rename(new, &self.token_file).unwrap();
+    }
+
+    /// Returns the value of `endpoint` in the configuration.
+    pub fn endpoint(&self) -> String {
+        format!("http://{}{}", self.address, self.state().provider.base())
+    }
+
+    /// Returns the table `[lb.floating-ip]` for this API.
+    pub fn config(&self) -> String {
+        let (endpoint, token) = (self.endpoint(), self.token_file.display());
+        let state = self.state();
+        let (provider, address) = (state.provider.name(), state.floating);
+        format!(
+            "[lb.floating-ip]\nprovider = \"{provider}\"\naddress = \"{address}\"\ntoken = \"{token}\"\n\
+             endpoint = \"{endpoint}\"\n"
+        )
+    }
+
+    /// Adds a server with a public address, and returns its id.
+    pub fn add_server(&self, name: &str, address: IpAddr) -> String {
+        let mut state = self.state();
+        state.servers.push((name.to_owned(), address));
+        (FIRST_SERVER_ID + state.servers.len() - 1).to_string()
+    }
+
+    /// Sets the function that gets the name of each new holder, before the API shows it. It can change routes.
+    pub fn on_assign(&self, callback: impl Fn(&str) + Send + Sync + 'static) {
+        self.state().on_assign = Arc::new(callback);
+    }
+
+    /// Assigns the address like a user in the provider's console. That is no entry of [`Cloud::moves`].
+    pub fn assign(&self, name: &str) {
+        let callback = Arc::clone(&self.state().on_assign);
+        callback(name);
+        let mut state = self.state();
+        state.holder = Some(state.servers.iter().position(|server| server.0 == name).expect("a known server"));
+    }
+
+    /// Returns the name of the server that has the address.
+    pub fn holder(&self) -> Option<String> {
+        let state = self.state();
+        state.holder.map(|index| state.servers[index].0.clone())
+    }
+
+    /// Sets the time that an assignment takes. The default is 100 ms.
+    pub fn set_action_time(&self, time: Duration) {
+        self.state().action_time = time;
+    }
+
+    pub fn set_fault(&self, fault: Option<Fault>) {
+        self.state().fault = fault;
+    }
+
+    /// Returns all requests so far, also those that have failed.
+    pub fn calls(&self) -> Vec<Call> {
+        self.state().calls.clone()
+    }
+
+    /// Returns the assignments that have succeeded: when each was requested, and the name of the server.
+    pub fn moves(&self) -> Vec<(Instant, String)> {
+        self.state().moves.clone()
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap()
+    }
+}
+
+fn respond(shared: &Arc<Mutex<State>>, request: &Message) -> Vec<u8> {
+    let mut words = request.line.split(' ');
+    let (method, target) = (words.next().unwrap(), words.next().unwrap());
+    let is_json = request.field("content-type") == Some("application/json");
+    let body: Value = serde_json::from_slice(&request.body).ok().filter(|_| is_json).unwrap_or_default();
+    let token = request.field("authorization").and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default();
+    let mut state = shared.lock().unwrap();
+    let assigns = state.server_in(&body).map(|index| state.servers[index].0.clone());
+    state.calls.push(Call { at: Instant::now(), method: method.to_owned(), target: target.to_owned(), assigns });
+    let mut fields = String::new();
+    let (status, reply) = match (state.fault, state.provider) {
+        (Some(Fault::Silent), _) => return Vec::new(),
+        (Some(Fault::Body(body)), _) => return crate::ok(body),
+        (Some(Fault::Down), _) => state.error(503, "unavailable", &format!("no backend\nfor {token}")),
+        (Some(Fault::RetryAfter(seconds)), _) => {
+            fields = format!("retry-after: {seconds}\r\n");
+            state.error(429, "rate_limit_exceeded", "limit reached")
+        }
+        (Some(Fault::ResetIn(seconds)), _) => {
+            let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
+            fields = format!("ratelimit-remaining: 0\r\nratelimit-reset: {}\r\n", now + seconds);
+            state.error(429, "rate_limit_exceeded", "limit reached")
+        }
+        _ if ![TOKEN, READ_ONLY_TOKEN].contains(&token) => state.error(401, "unauthorized", "unable to authenticate"),
+        (_, Provider::Hetzner) if token != TOKEN && method != "GET" => {
+            state.error(401, "token_readonly", "the token is only allowed to perform GET requests")
+        }
+        _ if token != TOKEN && method != "GET" => {
+            state.error(403, "forbidden", "You are not authorized to perform this operation")
+        }
+        _ => state.route(shared, method, target, &body),
+    };
+    let reply = reply.to_string();
+    let length = reply.len();
+    format!("HTTP/1.1 {status} x\r\n{fields}content-type: application/json\r\ncontent-length: {length}\r\n\r\n{reply}")
+        .into_bytes()
+}
+
+impl State {
+    fn route(&mut self, shared: &Arc<Mutex<Self>>, method: &str, target: &str, body: &Value) -> Reply {
+        use Provider::{DigitalOcean, Hetzner};
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let parts: Vec<&str> = path.strip_prefix(self.provider.base()).unwrap_or_default().split('/').skip(1).collect();
+        let ours = if self.provider == Hetzner { ADDRESS_ID.to_string() } else { self.floating.to_string() };
+        match (self.provider, method, parts.as_slice()) {
+            (Hetzner, "GET", ["servers"]) | (DigitalOcean, "GET", ["droplets"]) => {
+                let servers: Vec<Value> = (0..self.servers.len()).map(|index| self.server(index)).collect();
+                self.page(parts[0], &servers, query)
+            }
+            (Hetzner, "GET", ["floating_ips"]) => {
+                let other = json!({ "id": 1, "name": "mail", "ip": "198.51.100.77", "type": "ipv4", "server": null });
+                self.page("floating_ips", &[other, self.floating_ip()], query)
+            }
+            (Hetzner, "GET" | "PUT", ["floating_ips", id]) if *id == ours => {
+                if method == "PUT" && *body != json!({ "name": ADDRESS_NAME }) {
+                    return self.error(400, "invalid_input", "this would change the address");
+                }
+                (200, json!({ "floating_ip": self.floating_ip() }))
+            }
+            (DigitalOcean, "GET", ["reserved_ips", ip]) if *ip == ours => {
+                let droplet = self.holder.map(|index| self.server(index));
+                let locked = self.actions.contains(&None);
+                (200, json!({ "reserved_ip": { "ip": ours, "droplet": droplet, "locked": locked } }))
+            }
+            (Hetzner, "POST", ["floating_ips", id, "actions", "assign"])
+            | (DigitalOcean, "POST", ["reserved_ips", id, "actions"])
+                if *id == ours =>
+            {
+                self.assign(shared, body)
+            }
+            (Hetzner, "GET", ["actions", id]) | (DigitalOcean, "GET", ["reserved_ips", _, "actions", id])
+                if self.fault != Some(Fault::ActionUnknown) =>
+            {
+                (200, self.action(id.parse().unwrap()))
+            }
+            _ => self.error(404, "not_found", "The resource you were accessing could not be found."),
+        }
+    }
+
+    /// Returns the index of the server that the body of an assignment names.
+    fn server_in(&self, body: &Value) -> Option<usize> {
+        let id = match self.provider {
+            Provider::Hetzner => body["server"].as_u64(),
+            Provider::DigitalOcean => body["droplet_id"].as_u64().filter(|_| body["type"] == "assign"),
+        };
+        usize::try_from(id?).ok()?.checked_sub(FIRST_SERVER_ID).filter(|index| *index < self.servers.len())
+    }
+
+    fn assign(&mut self, shared: &Arc<Mutex<Self>>, body: &Value) -> Reply {
+        let is_hetzner = self.provider == Provider::Hetzner;
+        let Some(server) = self.server_in(body) else {
+            return self.error(422, "unprocessable_entity", "invalid action or server");
+        };
+        if self.fault == Some(Fault::Locked) || self.actions.contains(&None) {
+            return if is_hetzner {
+                self.error(423, "locked", "the item is locked, because another action is running")
+            } else {
+                self.error(422, "unprocessable_entity", "Droplet already has a pending event.")
+            };
+        }
+        if !is_hetzner && self.holder == Some(server) {
+            return self.error(422, "unprocessable_entity", "The reserved IP is already assigned to this Droplet.");
+        }
+        let (id, requested, name) = (self.actions.len(), Instant::now(), self.servers[server].0.clone());
+        self.actions.push(None);
+        let (time, succeeds) = (self.action_time, self.fault != Some(Fault::ActionFails));
+        let (shared, callback) = (Arc::clone(shared), Arc::clone(&self.on_assign));
+        if self.fault != Some(Fault::ActionHangs) {
+            thread::spawn(move || {
+                thread::sleep(time);
+                if succeeds {
+                    callback(&name);
+                }
+                let mut state = shared.lock().unwrap();
+                state.actions[id] = Some(succeeds);
+                if succeeds {
+                    state.holder = Some(server);
+                    state.moves.push((requested, name));
+                }
+            });
+        }
+        (201, self.action(id))
+    }
+
+    fn action(&self, id: usize) -> Value {
+        let [running, done, failed] = match self.provider {
+            Provider::Hetzner => ["running", "success", "error"],
+            Provider::DigitalOcean => ["in-progress", "completed", "errored"],
+        };
+        let status = self.actions[id].map_or(running, |succeeded| if succeeded { done } else { failed });
+        let error = (status == "error").then(|| json!({ "code": "action_failed", "message": "Action failed" }));
+        json!({ "action": { "id": id, "status": status, "error": error } })
+    }
+
+    fn floating_ip(&self) -> Value {
+        let (ip, kind) = match self.floating {
+            IpAddr::V4(ip) => (ip.to_string(), "ipv4"),
+            IpAddr::V6(ip) => (network(ip), "ipv6"),
+        };
+        let server = self.holder.map(|index| FIRST_SERVER_ID + index);
+        json!({ "id": ADDRESS_ID, "name": ADDRESS_NAME, "ip": ip, "type": kind, "server": server, "blocked": false })
+    }
+
+    fn server(&self, index: usize) -> Value {
+        let (id, (name, address)) = (FIRST_SERVER_ID + index, &self.servers[index]);
+        if self.provider == Provider::Hetzner {
+            let public = match *address {
+                IpAddr::V4(ip) => json!({ "ipv4": { "ip": ip }, "ipv6": null }),
+                IpAddr::V6(ip) => json!({ "ipv4": null, "ipv6": { "ip": network(ip) } }),
+            };
+            return json!({ "id": id, "name": name, "status": "running", "public_net": public, "private_net": [] });
+        }
+        let entry = |ip: IpAddr, kind: &str| json!({ "ip_address": ip, "type": kind });
+        // All Droplets have the same private address, as in separate VPCs. The holder lists the reserved address too.
+        let (mut v4, mut v6) = (vec![entry([10, 114, 0, 2].into(), "private")], Vec::new());
+        v4.extend((self.holder == Some(index)).then(|| entry(self.floating, "public")));
+        let family = if address.is_ipv4() { &mut v4 } else { &mut v6 };
+        family.push(entry(*address, "public"));
+        json!({ "id": id, "name": name, "status": "active", "networks": { "v4": v4, "v6": v6 } })
+    }
+
+    fn page(&self, key: &str, all: &[Value], query: &str) -> Reply {
+        let number = |name: &str| query.split('&').find_map(|part| part.strip_prefix(name)?.parse::<usize>().ok());
+        let size_max = if self.provider == Provider::Hetzner { 50 } else { 200 };
+        let (page, size) = (number("page=").unwrap_or(1), number("per_page=").unwrap_or(20).min(size_max));
+        let items: Vec<&Value> = all.iter().skip((page - 1) * size).take(size).collect();
+        let next = (page * size < all.len()).then_some(page + 1);
+        let mut reply = match (self.provider, next) {
+            (Provider::Hetzner, _) => json!({ "meta": { "pagination": { "page": page, "next_page": next } } }),
+            (Provider::DigitalOcean, None) => json!({ "links": {}, "meta": { "total": all.len() } }),
+            (Provider::DigitalOcean, Some(next)) => {
+                let next = format!("https://api.digitalocean.invalid/v2/{key}?page={next}&per_page={size}");
+                json!({ "links": { "pages": { "next": next } }, "meta": { "total": all.len() } })
+            }
+        };
+        reply[key] = json!(items);
+        (200, reply)
+    }
+
+    fn error(&self, status: u16, code: &str, message: &str) -> Reply {
+        match self.provider {
+            Provider::Hetzner => (status, json!({ "error": { "code": code, "message": message, "details": null } })),
+            Provider::DigitalOcean => (status, json!({ "id": code, "message": message })),
+        }
+    }
+}
+
+/// Returns the /64 network of an address, as Hetzner writes it.
+fn network(ip: Ipv6Addr) -> String {
+    format!("{}/64", Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64))
+}
