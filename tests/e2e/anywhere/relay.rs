@@ -307,7 +307,7 @@ fn removal_cuts_the_connections_of_nginx() {
     let (cluster, web) = (Cluster::new(), web_origin());
     let ((_nginx, lb), listen) = (with_nginx(&cluster), cluster.listen());
     let _backend = cluster.invited_backend("bad", &[], &[&format!("web:{},listen={}", web.port(), listen.port())]);
-    wait_via(&lb, "web", 1, "tunnel");
+    lb.wait_ready_via("web", 1, Via::Tunnel);
     wait_body(listen, "web");
     let mut websocket = open_websocket(listen);
     super::removal::expect(&lb, "remove bad", 0, &[]);
