@@ -25,6 +25,7 @@ pub mod guardian;
 pub mod haproxy;
 pub mod hosts;
 pub mod http_proxy;
+pub mod knot;
 pub mod metadata;
 pub mod nginx;
 pub mod node;
