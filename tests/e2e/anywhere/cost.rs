@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use support::hosts::{DISTANT_ENDS, DistantLink, Lab};
 use support::node::Via;
-use support::{Origin, PATIENCE, Wire, ok, promise};
+use support::{Origin, PATIENCE, Wire, ok, promise, short_or_full};
 
 const HTTP: u16 = 80;
 const TCP: u16 = 8081;
@@ -37,7 +37,7 @@ impl Site {
             Some(if request.line.starts_with("GET /large") { large.clone() } else { small.clone() })
         };
         let origin = lab.inside("web", || Origin::http_at("0.0.0.0:8000", answer));
-        lab.start_with("lb", "lb", &format!("[lb]\nworkers = 1\ndirect = {direct}"), &["--advertise", &lb]);
+        lab.start_with("lb", "lb", &format!("[lb]\nworkers = 1\ndirect = {direct}\ntimeouts.connect = '15s'"), &["--advertise", &lb]);
         let raw = format!("raw:8000/tcp,listen={TCP}");
         lab.start("web", "backend", &["--advertise", &web, "--app", "web:8000", "--app", &raw]);
         for app in ["web", "raw"] {
@@ -103,12 +103,12 @@ fn tunnel_costs_little_processor_time() {
     let [direct, tunnel] = Site::both(false);
     let keep_alive = || {
         let mut wire = connect(HTTP);
-        (0..5000).for_each(|_| ask(&mut wire));
+        (0..short_or_full(200, 5000)).for_each(|_| ask(&mut wire));
     };
     let rows: [(&str, fn(), f64); 3] = [
         ("a request with keep-alive", keep_alive, 1.5),
-        ("a new connection", || (0..500).for_each(|_| ask(&mut connect(TCP))), 5.0),
-        ("a download", || (0..8).for_each(|_| download()), 4.0),
+        ("a new connection", || (0..short_or_full(10, 500)).for_each(|_| ask(&mut connect(TCP))), 5.0),
+        ("a download", || (0..short_or_full(1, 8)).for_each(|_| download()), 4.0),
     ];
     for (number, (what, load, limit)) in rows.into_iter().enumerate() {
         let rounds: Vec<_> = (0..ROUNDS).map(|_| (direct.cpu(load), tunnel.cpu(load))).collect();

@@ -32,9 +32,10 @@ impl Site {
         Self::with_settings(via, "")
     }
 
-    /// Starts balancers that hold requests for 15 s, which is enough for a restart on a busy machine.
+    /// Starts balancers that hold requests for 15 s, which is enough for a restart on a busy machine. There, the
+    /// handshakes for a burst of clients also take seconds.
     fn with_long_hold(via: Via) -> Self {
-        Self::with_settings(via, "hold = \"15s\"")
+        Self::with_settings(via, "hold = '15s'\ntimeouts.connect = '10s'")
     }
 
     /// Starts balancers with these settings of `[lb]`.

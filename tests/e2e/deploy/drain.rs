@@ -111,7 +111,7 @@ fn wait_drain_fails_with(node: &Node, reason: &str) {
 
 // ---- drained and killed ---------------------------------------------------------------------------------------------
 
-/// Drains a machine that has 0, 1 and 1,000 requests open, and kills it as soon as the command returns. Other clients send
+/// Drains a machine that has 0, 1 and many requests open, and kills it as soon as the command returns. Other clients send
 /// requests all the time. Prints when the command returned.
 fn drain_and_kill(mode: &str, via: Via, cluster: &Cluster, lb: &Node, listen: SocketAddr) {
     // 1,000 requests need 2,000 descriptors here.
@@ -136,7 +136,8 @@ fn drain_and_kill(mode: &str, via: Via, cluster: &Cluster, lb: &Node, listen: So
     thread::scope(|scope| {
         let clients = [0, 1].map(|_| scope.spawn(ask_all));
         let end = End(&is_over);
-        for count in [0, 1, 1000] {
+        // In the tunnel, each request needs a handshake, which is slow in a debug build.
+        for count in [0, 1, if via == Via::Tunnel { 20 } else { 1000 }] {
             a.kill(false);
             a.hold(true);
             let own = spec("own", &a) + ",domain=a.example";
