@@ -37,7 +37,12 @@ impl Site {
             Some(if request.line.starts_with("GET /large") { large.clone() } else { small.clone() })
         };
         let origin = lab.inside("web", || Origin::http_at("0.0.0.0:8000", answer));
-        lab.start_with("lb", "lb", &format!("[lb]\nworkers = 1\ndirect = {direct}\ntimeouts.connect = '15s'"), &["--advertise", &lb]);
+        lab.start_with(
+            "lb",
+            "lb",
+            &format!("[lb]\nworkers = 1\ndirect = {direct}\ntimeouts.connect = '15s'"),
+            &["--advertise", &lb],
+        );
         let raw = format!("raw:8000/tcp,listen={TCP}");
         lab.start("web", "backend", &["--advertise", &web, "--app", "web:8000", "--app", &raw]);
         for app in ["web", "raw"] {
