@@ -257,14 +257,6 @@ impl Config {
     }
 }
 
-/// Returns the names of scrimp's own variables in the environment: its settings (`SCRIMP_…`), and its credentials for a
-/// seed store (`AWS_…`). The user's program must not get them.
-#[must_use]
-pub fn private_variables() -> Vec<std::ffi::OsString> {
-    let names = std::env::vars_os().map(|(name, _)| name);
-    names.filter(|name| ["SCRIMP_", "AWS_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix))).collect()
-}
-
 /// Returns the applications from `--app`, or else from `SCRIMP_APP`, or else from the files. Those in the files are
 /// checked in any case. Also returns the engine whose containers name further ones.
 fn read_apps(

@@ -1,12 +1,12 @@
 //! Runs a subprocess without a shell, with a timeout and a limit on its output.
 
 use std::io::ErrorKind;
-use std::process::{ExitStatus, Stdio};
+use std::process::{ExitStatus, Output};
 use std::time::Duration;
 
 use scrimp_model::redact;
-use tokio::io::{AsyncRead, AsyncReadExt};
-use tokio::process::{Child, Command};
+use scrimp_sys::program::{capture, one_line};
+use tokio::process::Command;
 
 /// Timeout for a program. It is killed after that.
 pub const PROGRAM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -14,8 +14,6 @@ pub const PROGRAM_TIMEOUT: Duration = Duration::from_secs(10);
 pub const SHOWN_BYTES_MAX: usize = 4 * 1024;
 /// Maximum length of the output that is kept from each of stdout and stderr. The rest is read and dropped.
 const KEPT_BYTES_MAX: usize = 16 * 1024;
-/// How long to keep reading after a program has exited, in case one of its child processes still has the pipes open.
-const OUTPUT_GRACE: Duration = Duration::from_millis(500);
 
 /// Why running a program failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -46,7 +44,7 @@ pub enum ProgramError {
 /// # Errors
 /// If the program cannot be started, runs longer than [`PROGRAM_TIMEOUT`], or exits with a status other than zero.
 pub async fn run(words: &[String]) -> Result<String, ProgramError> {
-    run_within(words, PROGRAM_TIMEOUT, KEPT_BYTES_MAX).await.map(|output| output.one_line())
+    run_within(words, PROGRAM_TIMEOUT, KEPT_BYTES_MAX).await.map(|output| joined(&output))
 }
 
 /// Like [`run`], but returns only the standard output, unchanged and up to `bytes_max`.
@@ -58,93 +56,24 @@ pub async fn output(words: &[String], bytes_max: usize) -> Result<String, Progra
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The output of a program.
-#[derive(Debug, Default)]
-struct Output {
-    stderr: Vec<u8>,
-    stdout: Vec<u8>,
-}
-
-impl Output {
-    fn one_line(&self) -> String {
-        one_line(&[&self.stderr[..], &self.stdout[..]].concat())
-    }
-}
-
 async fn run_within(words: &[String], limit: Duration, kept_bytes: usize) -> Result<Output, ProgramError> {
     let Some((program, arguments)) = words.split_first() else {
-        return Ok(Output::default());
+        return Ok(Output { status: ExitStatus::default(), stdout: Vec::new(), stderr: Vec::new() });
     };
-    let mut child = spawn(program, arguments)?;
-    let group = child.id().and_then(|id| i32::try_from(id).ok()).and_then(rustix::process::Pid::from_raw);
-    let outcome = tokio::time::timeout(limit, finish(&mut child, kept_bytes)).await;
-    if let (Some(group), Err(_)) = (group, &outcome) {
-        // Kill the process group, which has the program and its child processes.
-        let _ = rustix::process::kill_process_group(group, rustix::process::Signal::KILL);
-        let _ = child.wait().await;
-    }
+    let outcome = capture(Command::new(program).args(arguments).env("LC_ALL", "C"), limit, kept_bytes).await;
     let command = one_line(redact::urls_in(&words.join(" ")).as_bytes());
     match outcome {
-        Err(_) => Err(ProgramError::Time(command, limit)),
-        Ok(Err(error)) => Err(ProgramError::Start(program.clone(), error.to_string())),
-        Ok(Ok((status, output))) if status.success() => Ok(output),
-        Ok(Ok((status, output))) => Err(ProgramError::Failed { command, status, output: output.one_line() }),
+        Ok(Some(output)) if output.status.success() => Ok(output),
+        Ok(Some(output)) => Err(ProgramError::Failed { command, status: output.status, output: joined(&output) }),
+        Ok(None) => Err(ProgramError::Time(command, limit)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Err(ProgramError::Missing(program.clone())),
+        Err(error) => Err(ProgramError::Start(program.clone(), error.to_string())),
     }
 }
 
-fn spawn(program: &str, arguments: &[String]) -> Result<Child, ProgramError> {
-    Command::new(program)
-        .args(arguments)
-        .env("LC_ALL", "C")
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .process_group(0)
-        .kill_on_drop(true)
-        .spawn()
-        .map_err(|error| match error.kind() {
-            ErrorKind::NotFound => ProgramError::Missing(program.to_owned()),
-            _ => ProgramError::Start(program.to_owned(), error.to_string()),
-        })
-}
-
-/// Reads the output until the program ends. Returns both.
-async fn finish(child: &mut Child, kept_bytes: usize) -> std::io::Result<(ExitStatus, Output)> {
-    let mut output = Output::default();
-    let (stderr, stdout) = (child.stderr.take(), child.stdout.take());
-    let status = {
-        let mut read = std::pin::pin!(async {
-            tokio::join!(
-                read_some(stderr, &mut output.stderr, kept_bytes),
-                read_some(stdout, &mut output.stdout, kept_bytes)
-            );
-        });
-        tokio::select! {
-            status = child.wait() => {
-                let _ = tokio::time::timeout(OUTPUT_GRACE, read).await;
-                status?
-            }
-            () = &mut read => child.wait().await?,
-        }
-    };
-    Ok((status, output))
-}
-
-/// Reads a pipe to its end, but keeps only the first `bytes_max` bytes.
-async fn read_some(pipe: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>, bytes_max: usize) {
-    let Some(mut pipe) = pipe else { return };
-    let mut chunk = [0; 4096];
-    while let Ok(length @ 1..) = pipe.read(&mut chunk).await {
-        let free = bytes_max.saturating_sub(kept.len());
-        kept.extend(chunk.iter().take(length.min(free)));
-    }
-}
-
-/// Joins the lines of a text with `; ` and replaces control characters by spaces.
-fn one_line(bytes: &[u8]) -> String {
-    let text = String::from_utf8_lossy(bytes);
-    let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    lines.join("; ").replace(char::is_control, " ")
+/// Returns stderr and then stdout in one line.
+fn joined(output: &Output) -> String {
+    one_line(&[&output.stderr[..], &output.stdout[..]].concat())
 }
 
 /// Cuts a text to the length that is shown in an error message.

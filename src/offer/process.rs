@@ -107,7 +107,7 @@ impl Program {
         // Otherwise each process of the same user can read this one's environment and memory. This also ends core dumps.
         set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(|error| explain(Path::new(name), error.into()))?;
         let mut command = Command::new(name);
-        for private in scrimp_config::private_variables() {
+        for private in scrimp_sys::program::private_variables() {
             command.env_remove(private);
         }
         let variables = variables.iter().map(|(name, value)| (name, value));

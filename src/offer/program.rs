@@ -80,7 +80,7 @@ impl ProgramSupervisor {
             end_old: CancellationToken::new(),
         };
         if !words.is_empty() {
-            let private = scrimp_config::private_variables();
+            let private = scrimp_sys::program::private_variables();
             if !private.is_empty() {
                 let names = private.join(OsStr::new(", "));
                 info!("the program does not get {}: set its own variables in its command", names.display());

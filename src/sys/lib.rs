@@ -9,6 +9,7 @@ pub mod inherited;
 pub mod local_address;
 pub mod probe;
 pub mod procfs;
+pub mod program;
 pub mod sock_diag;
 pub mod state_file;
 #[cfg(any(test, feature = "testing"))]

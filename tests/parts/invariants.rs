@@ -115,6 +115,8 @@ fn only_configuration_and_commands_read_the_environment() {
         "config/",
         "cli/",
         "report/log.rs",
+        // This reads only the names, to keep secrets from other programs.
+        "sys/program.rs",
         // These read the variables of Amazon's own tools (`AWS_…`).
         "seed/s3.rs",
         "sys/address.rs",

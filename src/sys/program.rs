@@ -1,0 +1,92 @@
+//! Runs other programs, with a timeout and a limit on their output.
+
+use std::ffi::OsString;
+use std::io;
+use std::process::{Output, Stdio};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio::process::{Child, Command};
+
+/// How long to keep reading after a program has exited, in case one of its child processes still has the pipes open.
+const OUTPUT_GRACE: Duration = Duration::from_millis(500);
+
+/// Returns the names of scrimp's own variables in the environment: its settings (`SCRIMP_…`), and its credentials for a
+/// seed store (`AWS_…`). The user's programs must not get them.
+#[must_use]
+pub fn private_variables() -> Vec<OsString> {
+    let names = std::env::vars_os().map(|(name, _)| name);
+    names.filter(|name| ["SCRIMP_", "AWS_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix))).collect()
+}
+
+/// Runs a command without input, and keeps the first `kept_bytes` of each of its two outputs. Returns `None` if it has
+/// not ended within `limit`. It is then killed with its child processes, and so it is if the future is dropped.
+///
+/// # Errors
+/// If the program cannot be started.
+pub async fn capture(command: &mut Command, limit: Duration, kept_bytes: usize) -> io::Result<Option<Output>> {
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut leader = GroupLeader(command.process_group(0).kill_on_drop(true).spawn()?);
+    if let Ok(output) = tokio::time::timeout(limit, finish(&mut leader.0, kept_bytes)).await {
+        return output.map(Some);
+    }
+    leader.kill_group();
+    let _ = leader.0.wait().await;
+    Ok(None)
+}
+
+/// A process with a process group of its own. If it is dropped before it has ended, the group is killed.
+struct GroupLeader(Child);
+
+impl GroupLeader {
+    fn kill_group(&self) {
+        // A process that was waited for has no id.
+        if let Some(group) = self.0.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw) {
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+    }
+}
+
+impl Drop for GroupLeader {
+    fn drop(&mut self) {
+        self.kill_group();
+    }
+}
+
+/// Reads the output until the program ends.
+async fn finish(child: &mut Child, kept_bytes: usize) -> io::Result<Output> {
+    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let (errors, output) = (child.stderr.take(), child.stdout.take());
+    let status = {
+        let mut read = std::pin::pin!(async {
+            tokio::join!(read_some(errors, &mut stderr, kept_bytes), read_some(output, &mut stdout, kept_bytes));
+        });
+        tokio::select! {
+            status = child.wait() => {
+                let _ = tokio::time::timeout(OUTPUT_GRACE, read).await;
+                status?
+            }
+            () = &mut read => child.wait().await?,
+        }
+    };
+    Ok(Output { status, stdout, stderr })
+}
+
+/// Reads a pipe to its end, but keeps only the first `bytes_max` bytes.
+async fn read_some(pipe: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>, bytes_max: usize) {
+    let Some(mut pipe) = pipe else { return };
+    let mut chunk = [0; 4096];
+    while let Ok(length @ 1..) = pipe.read(&mut chunk).await {
+        let free = bytes_max.saturating_sub(kept.len());
+        kept.extend(chunk.iter().take(length.min(free)));
+    }
+}
+
+/// Joins the lines of a text with `; ` and replaces control characters by spaces.
+#[must_use]
+pub fn one_line(bytes: &[u8]) -> String {
+    let text = String::from_utf8_lossy(bytes);
+    let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    lines.join("; ").replace(char::is_control, " ")
+}
