@@ -1,1 +1,3 @@
 //! Balancers that vanish, leave and return, with a floating IP address or DNS records that follow them.
+
+mod site;

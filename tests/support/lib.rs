@@ -37,6 +37,7 @@ mod proxy;
 pub mod reader;
 pub mod recorder;
 pub mod require;
+pub mod resolver;
 mod running;
 pub mod s3;
 mod sockets;

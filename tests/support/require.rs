@@ -33,6 +33,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("runuser", "util-linux"),
     ("script", "bsdutils"),
     ("setpriv", "util-linux"),
+    ("ss", "iproute2"),
     ("ssh", "openssh-client"),
     ("ssh-keygen", "openssh-client"),
     ("sshd", "openssh-server"),

@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
-use std::net::{SocketAddr, TcpStream};
-use std::sync::Arc;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crate::application::Application;
+use crate::resolver::look_up;
 use crate::{PATIENCE, Wire, frames, short_or_full};
 
 /// The clients and their requests.
@@ -90,9 +91,36 @@ impl Request {
     }
 }
 
+/// Where the clients connect to.
+enum Target {
+    /// These balancers. If one refuses, a client tries the next one.
+    Listed(Vec<SocketAddr>),
+    /// Port 80 of a name. A client tries only one of its addresses, as Java does.
+    Named { name: String, resolver: SocketAddr, cache: Mutex<Option<(Vec<Ipv4Addr>, Instant)>> },
+}
+
+impl Target {
+    /// Returns the addresses that client number `at` tries, in that order.
+    fn addresses(&self, at: usize) -> Result<Vec<SocketAddr>, String> {
+        match self {
+            Self::Listed(all) => Ok(all.iter().copied().cycle().skip(at).take(all.len()).collect()),
+            Self::Named { name, resolver, cache } => {
+                let mut cache = cache.lock().unwrap();
+                cache.take_if(|(_, expiry)| *expiry <= Instant::now());
+                if cache.is_none() {
+                    let found = look_up(*resolver, name).map_err(|error| format!("cannot resolve {name}: {error}"))?;
+                    *cache = (!found.all.is_empty()).then(|| (found.all, Instant::now() + found.ttl));
+                }
+                let (all, _) = cache.as_ref().ok_or_else(|| format!("{name} has no address"))?;
+                Ok(vec![(all[at % all.len()], 80).into()])
+            }
+        }
+    }
+}
+
 /// State that all clients share.
 struct Shared {
-    balancers: Vec<SocketAddr>,
+    target: Target,
     load: Load,
     next: AtomicU64,
     is_over: AtomicBool,
@@ -123,11 +151,11 @@ impl Shared {
         }
     }
 
-    /// Connects to the balancer `at`, or to the next one if it refuses.
+    /// Opens a connection for client number `at`.
     fn connect(&self, at: usize) -> Result<TcpStream, String> {
         let mut refused = String::new();
-        for at in at..at + self.balancers.len() {
-            match TcpStream::connect_timeout(&self.balancers[at % self.balancers.len()], PATIENCE) {
+        for address in self.target.addresses(at)? {
+            match TcpStream::connect_timeout(&address, PATIENCE) {
                 Ok(stream) => {
                     stream.set_read_timeout(Some(PATIENCE)).unwrap();
                     stream.set_nodelay(true).unwrap();
@@ -148,9 +176,19 @@ pub struct Traffic {
 
 impl Traffic {
     pub fn start(balancers: &[SocketAddr], load: Load) -> Self {
+        Self::start_for(Target::Listed(balancers.to_vec()), load)
+    }
+
+    /// Starts clients of port 80 of `name`. They keep each answer of `resolver` for its TTL, and each connection for as
+    /// long as the balancer allows.
+    pub fn start_resolving(name: &str, resolver: SocketAddr, load: Load) -> Self {
+        Self::start_for(Target::Named { name: name.to_owned(), resolver, cache: Mutex::default() }, load)
+    }
+
+    fn start_for(target: Target, load: Load) -> Self {
         let (http1, http2) = (load.http1, load.http2);
         let (next, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
-        let shared = Arc::new(Shared { balancers: balancers.to_vec(), load, next, is_over });
+        let shared = Arc::new(Shared { target, load, next, is_over });
         let clients = (0..http1 + http2).map(|at| {
             let shared = Arc::clone(&shared);
             thread::spawn(move || if at < http1 { run_http1(&shared, at) } else { run_http2(&shared, at) })

@@ -1,0 +1,88 @@
+//! unbound, a real caching resolver, and a DNS client that starts no process.
+
+use std::fs::{self, File};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::process::Stdio;
+use std::time::Duration;
+
+use crate::{PATIENCE, Running, poll_slowly, require};
+
+/// A running unbound that knows one zone.
+pub struct Unbound {
+    pub address: SocketAddr,
+    _process: Running,
+    _directory: tempfile::TempDir,
+}
+
+impl Unbound {
+    /// Starts it at an IPv4 address, in the network of this thread. It asks `server` for the names in `zone`.
+    pub fn start(address: SocketAddr, zone: &str, server: SocketAddr) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let (file, log_path) = (directory.path().join("unbound.conf"), directory.path().join("unbound.log"));
+        let [listen, server] = [address, server].map(|address| format!("{}@{}", address.ip(), address.port()));
+        let text = format!(
+            "server:
+    interface: {listen}
+    access-control: 0.0.0.0/0 allow
+    do-ip6: no
+    module-config: iterator
+    username: \"\"
+    chroot: \"\"
+    pidfile: \"\"
+    use-syslog: no
+stub-zone:
+    name: {zone}
+    stub-addr: {server}
+"
+        );
+        fs::write(&file, text).unwrap();
+        let log = File::create(&log_path).unwrap();
+        let mut command = require::command("unbound");
+        command.args(["-d", "-c"]).arg(file).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
+        let process = Running(command.spawn().unwrap());
+        let context = || fs::read_to_string(&log_path).unwrap();
+        poll_slowly(PATIENCE, "unbound answers", context, || look_up(address, zone).ok());
+        Self { address, _process: process, _directory: directory }
+    }
+}
+
+/// The A records of a name.
+#[derive(Debug, Clone, Default)]
+pub struct Addresses {
+    /// Sorted. Empty if the name has none.
+    pub all: Vec<Ipv4Addr>,
+    pub ttl: Duration,
+}
+
+/// Asks Knot or unbound for the A records of a name that is no CNAME. Both write each record in 16 bytes.
+pub fn look_up(server: SocketAddr, name: &str) -> io::Result<Addresses> {
+    // The id, the flag "recursion desired", and one question.
+    let mut query = vec![0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    for label in name.split('.').chain([""]) {
+        query.push(label.len().try_into().unwrap());
+        query.extend(label.bytes());
+    }
+    query.extend([0, 1, 0, 1]);
+    let socket = UdpSocket::bind("0.0.0.0:0")?;
+    socket.connect(server)?;
+    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.send(&query)?;
+    let mut response = [0; 512];
+    let length = socket.recv(&mut response)?;
+    let code = response[3] & 15;
+    // 0 is NOERROR, and 3 is NXDOMAIN.
+    if code != 0 && code != 3 {
+        return Err(io::Error::other(format!("{server} answers with code {code} for {name}")));
+    }
+    let mut addresses = Addresses::default();
+    for record in response[query.len()..length].chunks(16).take(response[7].into()) {
+        let [0xc0, _, 0, 1, 0, 1, t0, t1, t2, t3, 0, 4, a, b, c, d] = *record else {
+            panic!("{server} has sent something other than an A record for {name}: {record:?}");
+        };
+        addresses.all.push(Ipv4Addr::new(a, b, c, d));
+        addresses.ttl = Duration::from_secs(u32::from_be_bytes([t0, t1, t2, t3]).into());
+    }
+    addresses.all.sort();
+    Ok(addresses)
+}
