@@ -1,5 +1,7 @@
 //! Asks DNS servers for the SRV or TXT records of a name. Nothing is cached, and each query reads `/etc/resolv.conf` again.
 
+mod zone;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
@@ -12,6 +14,7 @@ use hickory_resolver::system_conf::parse_resolv_conf;
 use tokio::fs;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
+pub use zone::Zone;
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The port of DNS servers.
@@ -77,19 +80,13 @@ async fn newest_texts(name: &str, server: Option<SocketAddr>, zone_port: u16) ->
     if !found.is_empty() {
         return Ok(found);
     }
-    let parents = std::iter::successors(name.split_once('.'), |(_, parent)| parent.split_once('.'));
-    for (_, zone) in parents.filter(|(_, zone)| !zone.is_empty()) {
-        let hosts = name_servers(&settings.lookup(zone, RecordType::NS).await.unwrap_or_default());
-        for host in hosts.iter().take(ZONE_SERVERS_MAX) {
-            let Some(ip) = lookup_host((host.as_str(), zone_port)).await.ok().and_then(|mut all| all.next()) else {
-                continue;
-            };
-            if let Ok(records) = Settings::of_server(ip).lookup(&name, RecordType::TXT).await {
-                return Ok(texts(&records));
-            }
-        }
-        if !hosts.is_empty() {
-            break;
+    let (_, hosts) = zone::closest_zone(&settings, &name).await.unwrap_or_default();
+    for host in hosts.iter().take(ZONE_SERVERS_MAX) {
+        let Some(ip) = lookup_host((host.as_str(), zone_port)).await.ok().and_then(|mut all| all.next()) else {
+            continue;
+        };
+        if let Ok(records) = Settings::of_server(ip).lookup(&name, RecordType::TXT).await {
+            return Ok(texts(&records));
         }
     }
     Ok(found)
@@ -187,6 +184,7 @@ impl Settings {
         let mut options = ResolverOpts::default();
         options.attempts = 0;
         options.cache_size = 0;
+        options.recursion_desired = self.options.recursion_desired;
         options.use_hosts_file = ResolveHosts::Never;
         // A port of the resolver's own choice could be that of a UDP application.
         options.os_port_selection = true;
@@ -251,7 +249,7 @@ fn services(records: &Records) -> Services {
 
 #[cfg(test)]
 mod tests {
-    use simple_dns::rdata::{NS, RData, SRV, TXT};
+    use simple_dns::rdata::{NS, RData, SOA, SRV, TXT};
     use simple_dns::{CLASS, Name, Packet, ResourceRecord};
     use tokio::net::UdpSocket;
 
@@ -314,6 +312,25 @@ mod tests {
             }
         });
         address
+    }
+
+    #[tokio::test]
+    async fn only_a_server_of_the_zone_can_lack_a_text() {
+        let name = |text| Name::new(text).unwrap();
+        let (mname, rname) = (name("ns.zone.test"), name("admin.zone.test"));
+        let start = SOA { mname, rname, serial: 1, refresh: 1, retry: 1, expire: 1, minimum: 1 };
+        let primary = server(&[
+            ("zone.test", RData::SOA(start)),
+            ("zone.test", RData::NS(NS(name("ns.zone.test")))),
+            ("ns.zone.test", RData::A(Ipv4Addr::new(127, 0, 0, 9).into())),
+            ("_x.a.zone.test", RData::TXT(TXT::new().with_string("new").unwrap())),
+        ])
+        .await;
+        let zone = Zone::find("_x.a.zone.test", Some(&primary.to_string())).await;
+        assert_eq!(zone.servers, [primary, "127.0.0.9:53".parse().unwrap()].into());
+        assert_eq!(zone.has_text(primary, "_x.a.zone.test", "new").await, Some(true));
+        assert_eq!(zone.has_text(primary, "_x.a.zone.test", "newer").await, Some(false));
+        assert_eq!(zone.has_text(server(&[]).await, "_x.a.zone.test", "new").await, None);
     }
 
     #[tokio::test]
