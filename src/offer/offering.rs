@@ -128,9 +128,13 @@ impl Offering {
             open_here,
         };
         offering.set_apps(apps);
-        let roster = gossip.roster.clone();
-        let advertised = move || roster.get().this_node().map(|me| me.address.ip());
-        let checks = scrimp_health::run(offering.targets.subscribe(), advertised, reports, closed);
+        let (mut roster, targets) = (gossip.roster.clone(), offering.targets.subscribe());
+        let checks = async move {
+            // Without this node's address, the first check would find each application local-only.
+            let _ = closed.run_until_cancelled(roster.wait_for(|roster| roster.this_node().is_some())).await;
+            let advertised = move || roster.get().this_node().map(|me| me.address.ip());
+            scrimp_health::run(targets, advertised, reports, closed).await;
+        };
         (offering, checks)
     }
 

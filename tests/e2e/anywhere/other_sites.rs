@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use support::node::{Cluster, http_get};
+use support::node::{Cluster, http_get, ready};
 use support::{Origin, eventually, ok};
 
 #[test]
@@ -22,7 +22,7 @@ fn stolen_key_takes_no_port() {
     ]
     .map(|app| format!("{app},domain=blog.example"));
     let _thief = cluster.invited_backend("blog", &["blog.example"], &apps.each_ref().map(String::as_str));
-    lb.wait_ready_backends("b", 1);
+    lb.wait_json("/v1/apps", "the thief is ready", |apps| ready(apps, "b") == 1);
     let site = format!("shop:{},listen={},domain=shop.example", shop.port(), web.port());
     let _shop = cluster.invited_backend("shop", &["shop.example"], &[&site]);
     let _db = cluster.backend("db", &[&format!("db:{}/tcp,listen={}", shop.port(), db.port())]);
