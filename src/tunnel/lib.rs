@@ -35,7 +35,7 @@ use scrimp_model::member::NodeId;
 
 pub use self::agent::Agent;
 pub use self::aliases::AliasListeners;
-pub use self::socket::{Connection, InUse, Socket};
+pub use self::socket::{Connection, InUse, READ_AHEAD_BYTES, Socket};
 pub use self::tunnels::Tunnels;
 #[cfg(feature = "testing")]
 pub use self::wire::check as check_messages;

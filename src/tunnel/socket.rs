@@ -1,16 +1,17 @@
 //! The TCP socket below a tunnel connection.
 
+use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::net::IpAddr;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use scrimp_model::pass::BackendKey;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 /// Some routers forget a connection after 20 s of silence. A lost probe is repeated before that, after 19 s. A peer that
@@ -25,6 +26,9 @@ pub(crate) fn set_options(tcp: &TcpStream) {
     let _ = SockRef::from(tcp).set_tcp_keepalive(&KEEPALIVE);
 }
 
+/// Size of a read during a download. rustls asks for only 4 KiB at a time, and each read is a system call.
+pub const READ_AHEAD_BYTES: usize = 32 * 1024;
+
 /// A connection of a balancer to an application, through the tunnel.
 pub type Connection = tokio_rustls::TlsStream<Socket>;
 
@@ -35,11 +39,15 @@ pub struct Socket {
     pub tcp: TcpStream,
     /// Its entry in the balancer's table.
     pub in_use: InUse,
+    /// Bytes that were read ahead. It has no memory while it is empty.
+    ahead: VecDeque<u8>,
+    /// Whether the last read has filled its buffer, so that more bytes are likely to wait.
+    is_busy: bool,
 }
 
 impl Socket {
     pub(crate) fn new(tcp: TcpStream) -> Self {
-        Self { tcp, in_use: InUse(None) }
+        Self { tcp, in_use: InUse(None), ahead: VecDeque::new(), is_busy: false }
     }
 }
 
@@ -91,7 +99,22 @@ impl Handle {
 
 impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.tcp).poll_read(cx, buffer)
+        let Self { tcp, ahead, is_busy, .. } = &mut *self;
+        if ahead.is_empty() && *is_busy {
+            let mut bytes = Vec::with_capacity(READ_AHEAD_BYTES);
+            ready!(pin!(tcp.read_buf(&mut bytes)).poll(cx))?;
+            *ahead = bytes.into();
+        } else if ahead.is_empty() {
+            ready!(Pin::new(tcp).poll_read(cx, buffer))?;
+        }
+        let count = ahead.len().min(buffer.remaining());
+        buffer.put_slice(&ahead.make_contiguous()[..count]);
+        ahead.drain(..count);
+        if ahead.is_empty() {
+            *ahead = VecDeque::new();
+        }
+        *is_busy = buffer.remaining() == 0;
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{RecvFlags, SendFlags};
+use scrimp_tunnel::READ_AHEAD_BYTES;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
@@ -88,8 +89,9 @@ impl Stream {
     pub(crate) fn encryption_bytes(&self) -> usize {
         match self {
             Self::Plain(_) => 0,
-            Self::Tls(tls) if tls.get_ref().0.tunnel().is_some() => 2 * BACKEND_BYTES,
-            Self::Tls(_) | Self::Tunnel(_) => BACKEND_BYTES,
+            Self::Tls(tls) if tls.get_ref().0.tunnel().is_some() => 2 * BACKEND_BYTES + READ_AHEAD_BYTES,
+            Self::Tls(_) => BACKEND_BYTES,
+            Self::Tunnel(_) => BACKEND_BYTES + READ_AHEAD_BYTES,
         }
     }
 }
