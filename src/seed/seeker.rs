@@ -27,6 +27,10 @@ pub struct Pace {
     pub alone_first: Duration,
     /// Maximum backoff between reads while the node is alone.
     pub alone_max: Duration,
+    /// Average limit of the backoff for a backend that has lost all its balancers. The site is down until it finds one.
+    pub lost_max: Duration,
+    /// Number of reads after such a loss for which `lost_max` applies. Stores charge for each read.
+    pub lost_reads: u32,
     /// Average poll interval of a balancer that knows other members. It goes on reading so that clusters that started
     /// apart merge.
     pub balancer: Duration,
@@ -49,6 +53,9 @@ impl Default for Pace {
         Self {
             alone_first: Duration::from_millis(250),
             alone_max: Duration::from_secs(15),
+            lost_max: Duration::from_millis(2500),
+            // About 10 minutes, in which a cloud replaces a machine.
+            lost_reads: 256,
             balancer: Duration::from_secs(15),
             backend: Duration::from_secs(600),
             refresh: Duration::from_secs(60),
@@ -67,6 +74,12 @@ impl Pace {
             (false, Role::Balancer) => about(self.balancer, rng),
             (false, Role::Backend) => about(self.backend, rng),
         }
+    }
+
+    /// Like [`Pace::after_read`], for a backend that has had a balancer, and now has none.
+    fn after_loss(&self, reads_alone: u32, rng: &mut fastrand::Rng) -> Duration {
+        let delay = self.after_read(Role::Backend, true, reads_alone, rng);
+        if reads_alone < self.lost_reads { delay.min(about(self.lost_max, rng)) } else { delay }
     }
 
     /// Returns the delay until the next write. `failures` counts the failed writes since the last successful one.
@@ -184,6 +197,15 @@ struct StoreTask {
     shutdown: CancellationToken,
 }
 
+/// The times in which this node was alone.
+#[derive(Default)]
+struct Isolation {
+    /// The reads since this node became alone.
+    reads: u32,
+    /// Whether it has ever not been alone.
+    had_members: bool,
+}
+
 /// What the node has learned about a store so far.
 #[derive(Default)]
 struct StoreStatus {
@@ -233,7 +255,7 @@ impl StoreTask {
         trace!("started: reader of seeds");
         // Write before the first read: of two balancers that start together, at least one then finds the other.
         let _ = timeout(FIRST_WRITE_TIMEOUT, first_write.cancelled()).await;
-        let (mut reads, mut reads_alone) = (0, 0);
+        let (mut reads, mut isolation) = (0, Isolation::default());
         let mut next_prune = Instant::now() + about(self.pace.prune, &mut rng);
         while !self.shutdown.is_cancelled() && !found.is_closed() {
             let was_written = self.status().was_written;
@@ -259,16 +281,21 @@ impl StoreTask {
                 }
             }
             reads = reads.wrapping_add(1);
-            self.pause(&mut alone, &mut reads_alone, &mut rng).await;
+            self.pause(&mut alone, &mut isolation, &mut rng).await;
         }
     }
 
     /// Waits until the next read is due. If this node becomes alone, that is immediately.
-    async fn pause(&self, alone: &mut watch::Receiver<bool>, reads_alone: &mut u32, rng: &mut fastrand::Rng) {
+    async fn pause(&self, alone: &mut watch::Receiver<bool>, isolation: &mut Isolation, rng: &mut fastrand::Rng) {
         loop {
             let is_alone = alone.get_and_update();
-            let pause = self.pace.after_read(self.role, is_alone, *reads_alone, rng);
-            *reads_alone = if is_alone { reads_alone.saturating_add(1) } else { 0 };
+            let pause = if is_alone && isolation.had_members && self.role == Role::Backend {
+                self.pace.after_loss(isolation.reads, rng)
+            } else {
+                self.pace.after_read(self.role, is_alone, isolation.reads, rng)
+            };
+            isolation.reads = if is_alone { isolation.reads.saturating_add(1) } else { 0 };
+            isolation.had_members |= !is_alone;
             tokio::select! {
                 () = sleep(pause) => return,
                 () = self.shutdown.cancelled() => return,
@@ -494,6 +521,14 @@ mod tests {
             assert!(pauses.iter().any(|pause| *pause < most / 20), "{reads}: no short pause");
             assert!(pauses.iter().any(|pause| *pause > most * 19 / 20), "{reads}: no long pause");
         }
+    }
+
+    #[test]
+    fn pauses_after_the_loss_of_all_balancers_are_short_for_ten_minutes() {
+        let (pace, mut rng) = (Pace::default(), fastrand::Rng::with_seed(7));
+        let pauses: Vec<Duration> = (0..400).map(|reads| pace.after_loss(reads, &mut rng)).collect();
+        let short = pauses.iter().take_while(|pause| **pause <= Duration::from_secs(3));
+        assert!((540..=660).contains(&short.sum::<Duration>().as_secs()), "{pauses:?}");
     }
 
     #[test]
