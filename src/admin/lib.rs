@@ -41,7 +41,7 @@ use scrimp_model::member::{Role, Roster};
 use scrimp_model::name::{AppName, DomainPattern, NodeName};
 use scrimp_model::pool::Pools;
 use scrimp_report::balancers::Balancers;
-use scrimp_report::problem::Board;
+use scrimp_report::problem::{Alerting, Board, Kind};
 use scrimp_report::{
     CertificateReport, ConfigReport, GenerateCounters, GenerateReport, GossipCounters, HttpsCounters, JoinReport,
     KeyReport, ListReport, ListenReport, LocalAppReport, NoticeReport, ProgramReport, ProxyCounters, SeedCounters,
@@ -81,6 +81,8 @@ pub type ReloadAnswer = oneshot::Sender<Result<String, String>>;
 pub struct BackendRequest {
     /// The change that it asks for.
     pub action: BackendAction,
+    /// What a drain or its end applies to on a balancer.
+    pub scope: Scope,
     /// The applications to drain or to offer again. Empty means all.
     pub apps: Vec<AppName>,
     /// How long to wait for the balancers or the applications.
@@ -90,6 +92,22 @@ pub struct BackendRequest {
     /// Receives a sentence about the result.
     pub answer: BackendAnswer,
 }
+
+/// The parts of a balancer that a drain applies to. A backend has only applications.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// Its floating address or DNS records, and then its applications.
+    All,
+    /// `apps=web` or `for=restart`: only its applications.
+    Apps,
+    /// `for=failover`: only its floating address or DNS records.
+    Place,
+}
+
+/// A balancer serves on while its clients move to others. `scrimp drain` shows the text as its progress.
+pub const LEAVING: Kind = Kind::new(LEAVING_NAME, Alerting::Never).not_logged();
+/// The name of [`LEAVING`] in JSON.
+pub const LEAVING_NAME: &str = "leaving";
 
 /// Receives the result of a [`BackendRequest`].
 pub type BackendAnswer = oneshot::Sender<Result<String, BackendError>>;

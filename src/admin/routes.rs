@@ -26,7 +26,7 @@ use super::metrics::{self, Format};
 use super::request_totals::RequestTotals;
 use super::view::{DoneView, ErrorView, RoutingView};
 use super::{
-    BackendAction, BackendError, BackendRequest, Lifecycle, Sources, explain, invitations, page, removals, show,
+    BackendAction, BackendError, BackendRequest, Lifecycle, Scope, Sources, explain, invitations, page, removals, show,
 };
 
 /// Maximum size of a request body. No request needs a body so far.
@@ -228,6 +228,9 @@ async fn readyz(State(shared): Node) -> Response {
         Lifecycle::Ready if shared.sources.node.role == Role::Balancer && notice.reaction == Some(Reaction::Drain) => {
             (StatusCode::SERVICE_UNAVAILABLE, notice.text.clone().unwrap_or_default() + "\n").into_response()
         }
+        Lifecycle::Ready if shared.sources.balancers.as_ref().is_some_and(|all| all.own().get().is_leaving) => {
+            (StatusCode::SERVICE_UNAVAILABLE, "leaving\n").into_response()
+        }
         Lifecycle::Ready => "ready\n".into_response(),
         Lifecycle::Starting => (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response(),
         Lifecycle::Draining => (StatusCode::SERVICE_UNAVAILABLE, "draining\n").into_response(),
@@ -335,7 +338,7 @@ async fn reload(State(shared): Node, _: Bytes) -> Response {
 
 /// Drains or restarts this backend, or offers its applications again. Answers when that is done, or after the time in the
 /// query: `deadline=30s`. `apps=web,api` limits a drain and its end to these applications. `watch=30s` makes a restart judge
-/// the responses of the new program.
+/// the responses of the new program. `for` sets the [`Scope`]. The time in which a balancer's clients move comes on top.
 async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(query): RawQuery) -> Response {
     let Some(requests) = &shared.sources.backend else {
         return failure(StatusCode::UNPROCESSABLE_ENTITY, "this node has no applications");
@@ -353,13 +356,23 @@ async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(que
         }
     };
     let names = query.iter().flat_map(|query| query.split('&')).filter_map(|part| part.strip_prefix("apps="));
-    let Ok(apps) = names.flat_map(|names| names.split(',')).map(str::parse).collect() else {
+    let Ok(apps) = names.flat_map(|names| names.split(',')).map(str::parse).collect::<Result<Vec<_>, _>>() else {
         return failure(StatusCode::BAD_REQUEST, "apps is not a list of application names such as web,api");
     };
-    let is_pause = action == BackendAction::Drain && parameter(query.as_deref(), "for") == Some("restart");
+    let purpose = parameter(query.as_deref(), "for");
+    let scope = match purpose {
+        _ if !apps.is_empty() => Scope::Apps,
+        Some("restart") => Scope::Apps,
+        Some("failover") if shared.sources.node.role == Role::Backend => {
+            return failure(StatusCode::UNPROCESSABLE_ENTITY, "for=failover is for balancers, and this is a backend");
+        }
+        Some("failover") => Scope::Place,
+        _ => Scope::All,
+    };
+    let is_pause = action == BackendAction::Drain && purpose == Some("restart");
     let action = if is_pause { BackendAction::Pause } else { action };
     let (answer, answered) = oneshot::channel();
-    let _ = requests.send(BackendRequest { action, apps, limit: limit.min(max), watch, answer }).await;
+    let _ = requests.send(BackendRequest { action, scope, apps, limit: limit.min(max), watch, answer }).await;
     match answered.await {
         Ok(Ok(message)) => Json(DoneView { message }).into_response(),
         Ok(Err(BackendError::Failed(error))) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),

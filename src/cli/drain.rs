@@ -4,9 +4,10 @@
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::task::Poll;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use http::StatusCode;
+use scrimp_admin::LEAVING_NAME;
 use scrimp_config::args;
 use scrimp_model::name::AppName;
 use scrimp_offer::process;
@@ -26,11 +27,18 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(40);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How long `undrain` waits for the applications.
 const UNDRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The end of a drain for a restart. It leaves a drained balancer as it is.
+const RESUME: &str = "undrain?for=restart&";
+/// Timeout for a drain, however long the node says that its clients move. It is above each TTL.
+const LEAVE_TIMEOUT: Duration = Duration::from_hours(24 * 30);
 
 pub(super) async fn drain(args: args::Drain) -> Result<(), End> {
-    let node = backend(&args.client).await?;
+    let (balancer, node) = machine(&args.client).await?;
     if args.command.is_empty() {
-        return print(&post(&node, "drain?", &args.apps, args.deadline).await.map_err(anyhow::Error::new)?);
+        if let Some(balancer) = balancer.filter(|_| args.apps.is_empty()) {
+            print(&post_drain(&balancer, "drain?for=failover&", &[], args.deadline).await?)?;
+        }
+        return print(&post_drain(&node, "drain?", &args.apps, args.deadline).await?);
     }
     // From here on, a signal does not end this process before the applications are offered again. The command gets Ctrl-C
     // too.
@@ -50,12 +58,11 @@ pub(super) async fn drain(args: args::Drain) -> Result<(), End> {
     };
     if let Err(error) = drained {
         // Do not run the command: it may restart the application and cut open requests.
-        let _ = post(&node, "undrain?", &args.apps, Duration::ZERO).await;
+        let _ = post(&node, RESUME, &args.apps, Duration::ZERO).await;
         return Err(error.context("the command was not run, and the applications are offered again").into());
     }
     let status = process::run(&args.command).await;
-    let offered =
-        post(&node, "undrain?", &args.apps, args.deadline.max(UNDRAIN_TIMEOUT)).await.map_err(anyhow::Error::new);
+    let offered = post(&node, RESUME, &args.apps, args.deadline.max(UNDRAIN_TIMEOUT)).await.map_err(anyhow::Error::new);
     let status = status.unwrap_or_else(|error| {
         log::complain(format_args!("scrimp: {error}"));
         error.exit_status()
@@ -71,6 +78,30 @@ pub(super) async fn drain(args: args::Drain) -> Result<(), End> {
     }
 }
 
+/// Sends a request to drain. A balancer first waits for its clients to move, and the deadline counts from then on.
+async fn post_drain(node: &Client, action: &str, apps: &[AppName], deadline: Duration) -> anyhow::Result<String> {
+    let (action, limit) = (with_apps(action, apps), deadline.saturating_add(ANSWER_TIMEOUT));
+    tokio::select! {
+        answer = post_within(node, &action, deadline, LEAVE_TIMEOUT) => Ok(answer?),
+        () = show_leave(node, limit) => Err(ClientError::Timeout(node.address().clone(), limit).into()),
+    }
+}
+
+/// Prints each step of a balancer's leave to standard error. Returns when the node has shown none for `limit`.
+async fn show_leave(node: &Client, limit: Duration) {
+    let (mut shown, mut seen_at) = (String::new(), Instant::now());
+    while seen_at.elapsed() < limit {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        let problems = node.status().await.map(|status| status.problem_details).unwrap_or_default();
+        let Some(step) = problems.into_iter().find(|problem| problem.kind == LEAVING_NAME) else { continue };
+        seen_at = Instant::now();
+        if step.text != shown {
+            log::complain(&step.text);
+            shown = step.text;
+        }
+    }
+}
+
 /// Takes all applications out of use, runs `work`, and waits until they are offered again. `work` also runs if the drain
 /// fails, because a backend without a valid key reaches no balancer.
 pub(super) async fn while_paused<T>(node: &Client, work: impl Future<Output = T>) -> anyhow::Result<T> {
@@ -82,7 +113,7 @@ pub(super) async fn while_paused<T>(node: &Client, work: impl Future<Output = T>
         () = signals.next() => {}
     }
     let outcome = work.await;
-    post(node, "undrain?", &[], UNDRAIN_TIMEOUT).await?;
+    post(node, RESUME, &[], UNDRAIN_TIMEOUT).await?;
     Ok(outcome)
 }
 
@@ -109,13 +140,18 @@ impl Signals {
 }
 
 pub(super) async fn undrain(args: &args::Undrain) -> Result<(), End> {
-    let node = backend(&args.client).await?;
-    print(&post(&node, "undrain?", &args.apps, UNDRAIN_TIMEOUT).await.map_err(anyhow::Error::new)?)
+    let (balancer, node) = machine(&args.client).await?;
+    let offered = post(&node, "undrain?", &args.apps, UNDRAIN_TIMEOUT).await;
+    // The balancer may need the applications to be ready. It returns even if they do not answer.
+    if let Some(balancer) = balancer.filter(|_| args.apps.is_empty()) {
+        print(&post(&balancer, "undrain?for=failover&", &[], UNDRAIN_TIMEOUT).await.map_err(anyhow::Error::new)?)?;
+    }
+    print(&offered.map_err(anyhow::Error::new)?)
 }
 
 /// Restarts the program of the backend.
 pub(super) async fn restart(args: args::Restart) -> Result<(), End> {
-    let node = backend(&args.client).await?;
+    let (_, node) = machine(&args.client).await?;
     // First the new program may take that long to answer, then the balancers to finish with the old one.
     let limit = args.deadline.saturating_mul(2).saturating_add(EXIT_TIMEOUT);
     let limit = limit.saturating_add(args.watch.unwrap_or_default());
@@ -140,17 +176,22 @@ async fn show_progress(node: &Client) -> Infallible {
     }
 }
 
-/// Returns the client for the node that offers the applications of this machine: the backend, or else the balancer.
-async fn backend(args: &args::Client) -> Result<Client, End> {
+/// Returns the clients for a balancer that runs beside a backend, and for the node that offers the applications of this
+/// machine: the backend, or else the balancer.
+async fn machine(args: &args::Client) -> Result<(Option<Client>, Client), End> {
     let mut nodes = nodes(args).await?;
     let last = nodes.len().saturating_sub(1);
-    Ok(nodes.swap_remove(last))
+    let node = nodes.swap_remove(last);
+    Ok((nodes.pop(), node))
 }
 
 /// Sends a request about `apps`. `action` is the end of the path and the beginning of the query, as in `drain?`.
 async fn post(node: &Client, action: &str, apps: &[AppName], deadline: Duration) -> Result<String, ClientError> {
-    let apps: String = apps.iter().map(|app| format!("apps={app}&")).collect();
-    post_within(node, &format!("{action}{apps}"), deadline, deadline).await
+    post_within(node, &with_apps(action, apps), deadline, deadline).await
+}
+
+fn with_apps(action: &str, apps: &[AppName]) -> String {
+    apps.iter().fold(action.to_owned(), |text, app| format!("{text}apps={app}&"))
 }
 
 /// Sends a request with this deadline, and waits for the answer for up to `limit`.

@@ -186,8 +186,12 @@ Requests and downloads may finish until the deadline. WebSockets, event streams,
 idle TCP connections are closed gracefully after 3 s (the application's drain-grace), and busy TCP
 connections at the deadline. The last backend of an application keeps serving while the drain waits.
 
+On a balancer with [lb.floating-ip] or [lb.dns], a drain without APP and COMMAND first waits until its
+clients have moved to other balancers. The deadline counts from then on.
+
 Exit status: 0 if no balancer uses the applications any more, 1 if a request is still open at the
-deadline. With a COMMAND, its status; it runs at the deadline at the latest.
+deadline, or if no other balancer takes over. With a COMMAND, its status; it runs at the deadline
+at the latest.
 The applications stay drained until `scrimp undrain`, or until the backend is started again.")]
     Drain(Drain),
     /// Offer the applications of this machine again, as soon as they answer

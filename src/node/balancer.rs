@@ -4,6 +4,7 @@ pub(crate) mod acme;
 mod alerts;
 mod failover;
 pub(crate) mod invitations;
+mod leave;
 mod output;
 mod pools;
 mod readiness;
@@ -82,6 +83,7 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
             }
         }
     }
+    balancer.hand_over(&read_config).await?;
     info!("draining: open requests have {DRAIN_TIMEOUT:?} to finish");
     let Balancer { mut node, output, aliases, offering, .. } = balancer;
     let began = Instant::now();
@@ -114,6 +116,7 @@ struct Balancer {
     listed: watch::Sender<Arc<Vec<AppConfig>>>,
     /// The applications of this machine.
     offering: Offering,
+    leave: leave::Handle,
     /// Whether this process has replaced an older one.
     is_successor: bool,
     /// The certificates in use, for the reports about them.
@@ -175,13 +178,12 @@ impl Balancer {
         sources.invitations = Some(invitations::serve(&mut node, lines));
         sources.removals = Some(removal_requests);
         sources.local_apps = Some(offering.offered());
-        let (requests, answer) = offering.answer_requests(node.closed.clone());
-        node.spawn(answer);
-        sources.backend = Some(requests);
         let https = acme::prepare(&node.config);
         let managed = https.as_ref().map_or_else(Managed::none, Https::managed);
         sources.managed = managed.clone();
         let output = output.start(&node.config, pools.clone(), managed.clone(), &node.tunnels, &mut sources)?;
+        let (leave, requests) = leave::start(&mut node, &failover, &offering, output.leaving());
+        sources.backend = Some(requests);
         let udp_idle = node.config.lb.proxy.timeouts.udp_idle;
         let aliases = AliasListeners::new(Arc::clone(&node.tunnels), node.relays.clone(), udp_idle);
         node.spawn_until_closed(aliases.clone().run(pools.clone()));
@@ -232,6 +234,7 @@ impl Balancer {
             pool_settings,
             listed,
             offering,
+            leave,
             is_successor,
             certificates,
             generate,
@@ -291,7 +294,7 @@ impl Balancer {
         sockets.extend(self.output.sockets()?);
         sockets.extend(self.aliases.sockets()?);
         sockets.extend(inherited::copy_unused()?);
-        let mut new = Successor::start(program, &sockets, node, self.offering.select(true)).await?;
+        let mut new = Successor::start(program, &sockets, node, self.offering.select(true), self.leave.drain()).await?;
         node.save_history();
         let process = new.process();
         notify_systemd(&[sd_notify::NotifyState::MainPid(process)]);

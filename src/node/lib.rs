@@ -228,8 +228,6 @@ impl Node {
         }
         if role == Role::Balancer {
             node.start_tunnels();
-            let (gossip, report) = (Arc::clone(&node.gossip), node.notices.subscribe());
-            node.spawn(notices::announce(gossip, report, node.stopping.clone(), node.closed.clone()));
             node.spawn_until_closed(scrimp_gossip::exchange_states(Arc::clone(&node.gossip), node.balancers.clone()));
         }
         Ok(node)

@@ -17,6 +17,7 @@ use std::{env, fs};
 
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
+use scrimp_failover::leave::Drain;
 use scrimp_gossip::Pause;
 use scrimp_model::member::{Role, Roster};
 use scrimp_model::name::AppName;
@@ -96,6 +97,7 @@ impl Successor {
         sockets: &[PassedSocket],
         old: &Node,
         drained: Option<Vec<AppName>>,
+        drain: Option<Drain>,
     ) -> anyhow::Result<Self> {
         anyhow::ensure!(
             std::process::id() != 1,
@@ -117,7 +119,7 @@ impl Successor {
         let mut new = Self { link: Link::new(ours)?, child, process: None, pause: None };
         new.wait_for("prepared").await?;
         let started = old.first_started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
-        let drained = drains::write_own(drained.as_deref());
+        let drained = format!("{} {}", drains::write_own(drained.as_deref()), drains::write_leave(drain));
         let (state, roster) = (old.balancers.own().get().to_json(), old.gossip.roster.get());
         let node = format!("{started} {} {drained} {}\t{state}", known_members(&roster), vanished::write(&roster));
         new.pause = Some(old.gossip.pause().await);

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use rustix::time::{ClockId, clock_gettime};
-use scrimp_gossip::Gossip;
 use scrimp_model::member::{Role, Roster};
 use scrimp_notice::{Heard, Notice, Planner, Source, has_stand_in};
 use scrimp_report::problem::{Alerting, Kind, Problem};
@@ -38,25 +37,6 @@ pub async fn run(
         _ = scrimp_notice::watch(&source, &heard) => {}
         () = react(role, roster, heard_rx, report) => {}
         () = closed.cancelled() => {}
-    }
-}
-
-/// Tells the other members whether this balancer sends its clients away, until `closed`. It does so because of a notice, and
-/// after `stopping`.
-pub async fn announce(
-    gossip: Arc<Gossip>,
-    mut report: watch::Receiver<Arc<NoticeReport>>,
-    stopping: CancellationToken,
-    closed: CancellationToken,
-) {
-    loop {
-        let is_shutdown = stopping.is_cancelled();
-        gossip.set_stopping(is_shutdown || report.get_and_update().reaction == Some(Reaction::Drain)).await;
-        tokio::select! {
-            () = closed.cancelled() => return,
-            () = stopping.cancelled(), if !is_shutdown => {}
-            Ok(()) = report.changed() => {}
-        }
     }
 }
 

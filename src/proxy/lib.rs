@@ -119,6 +119,7 @@ impl Proxy {
             listening: ArcSwap::default(),
             listening_udp: ArcSwap::default(),
             loads_updated: watch::Sender::new(()),
+            leaving: watch::Sender::new(false),
             draining: CancellationToken::new(),
             closing: CancellationToken::new(),
             stop: CancellationToken::new(),
@@ -199,6 +200,13 @@ impl Proxy {
     pub fn drain_notifier(&self) -> impl Fn() + Send + use<> {
         let loads_updated = self.shared.loads_updated.clone();
         move || loads_updated.send_replace(())
+    }
+
+    /// Returns the switch for a balancer that is leaving. While it is on, HTTP connections end after their next response,
+    /// and idle ones after 1 s, so that their clients connect anew. Streams, TCP and UDP are not affected.
+    #[must_use]
+    pub fn leaving(&self) -> watch::Sender<bool> {
+        self.shared.leaving.clone()
     }
 
     /// Ends the proxy while another process accepts clients from the same sockets. Each connection ends after its next

@@ -93,6 +93,8 @@ async fn run(
     request_log: mpsc::Sender<Batch>,
 ) {
     let mut loads_updated = shared.loads_updated.subscribe();
+    let mut leaving = shared.leaving.subscribe();
+    leaving.mark_changed();
     let first = pools.get();
     splice::set_pipe_limit(shared.admission.pipes());
     let request_lines = Lines::new(request_log, Arc::clone(&shared.counters));
@@ -111,6 +113,7 @@ async fn run(
         idle_clients: Rc::default(),
         next: Mutex::default(),
         draining_since: Cell::default(),
+        is_ending: Cell::default(),
         is_stopping: Cell::default(),
         udp: Udp::default(),
         request_lines,
@@ -128,13 +131,12 @@ async fn run(
             () = shared.stop.cancelled() => break,
             // The sweep has panicked. Without it, UDP flows would never end.
             _ = &mut sweeping => break,
-            () = shared.draining.cancelled(), if !worker.is_draining() => {
-                worker.draining_since.set(Some(Instant::now()));
+            () = shared.draining.cancelled(), if !worker.is_ending.get() => {
+                worker.is_ending.set(true);
                 worker.is_stopping.set(shared.admission.is_draining());
-                worker.changes.notify_waiters();
-                worker.drain_started.notify_waiters();
-                worker.idle_clients.wake();
+                worker.set_draining(true);
             }
+            Ok(()) = leaving.changed(), if !worker.is_ending.get() => worker.set_draining(leaving.get_and_update()),
             () = shared.admission.room_requested() => {
                 worker.close_idle();
             }

@@ -41,6 +41,8 @@ pub(super) struct Shared {
     pub(super) listening_udp: ArcSwap<Vec<SocketAddr>>,
     /// Changes when new pools are published and the loads of their backends are updated.
     pub(super) loads_updated: watch::Sender<()>,
+    /// Whether the balancer is leaving: each connection ends after its next response, as in a drain. This can be undone.
+    pub(super) leaving: watch::Sender<bool>,
     /// Cancelled when the graceful shutdown (drain) begins: each connection ends after its next response. New ones are
     /// accepted.
     pub(super) draining: CancellationToken,

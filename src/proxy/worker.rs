@@ -57,8 +57,10 @@ pub(super) struct Worker {
     pub(super) idle_clients: Rc<IdleClients>,
     /// Held by the client that gets the next slot. Other waiting clients queue for this lock.
     pub(super) next: Mutex<()>,
-    /// When the proxy began to drain.
+    /// When the proxy began to drain, because it ends or because the balancer is leaving.
     pub(super) draining_since: Cell<Option<Instant>>,
+    /// Whether the proxy drains because it ends.
+    pub(super) is_ending: Cell<bool>,
     /// Whether the proxy drains because the balancer stops. A process that was replaced drains too, but keeps its streams.
     pub(super) is_stopping: Cell<bool>,
     pub(super) udp: Udp,
@@ -100,6 +102,19 @@ impl Worker {
     /// Whether the proxy drains, so that connections should end after their next response.
     pub(super) fn is_draining(&self) -> bool {
         self.draining_since.get().is_some()
+    }
+
+    /// Begins or ends a drain, and wakes the connections.
+    pub(super) fn set_draining(&self, is_draining: bool) {
+        self.draining_since.set(is_draining.then(Instant::now));
+        self.changes.notify_waiters();
+        self.drain_started.notify_waiters();
+        self.idle_clients.wake();
+    }
+
+    /// Whether a client has connected to a balancer that was leaving already. It has the usual time for its first request.
+    pub(super) fn is_late_client(&self, connected: Instant) -> bool {
+        !self.is_ending.get() && self.draining_since.get().is_some_and(|since| since <= connected)
     }
 
     /// Returns when to close a connection that has had no request since `idle_since`, if the proxy drains. A request may

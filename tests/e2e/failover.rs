@@ -1,4 +1,5 @@
 //! Balancers that vanish, leave and return, with a floating IP address or DNS records that follow them.
 
+mod leave;
 mod newcomer;
 mod site;

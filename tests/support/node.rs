@@ -416,6 +416,28 @@ impl Drop for Node {
     }
 }
 
+/// A process that an upgrade has started. It is killed on drop.
+pub struct Successor(Pid);
+
+impl Successor {
+    /// Upgrades a balancer, and waits until its old process has ended.
+    pub fn of(node: &mut Node) -> Self {
+        node.signal(Signal::USR2);
+        crate::eventually("the upgrade", || node.log().contains(" has replaced this one"));
+        let log = node.log();
+        let pid = log.split(" has replaced this one").next().unwrap().rsplit(' ').next().unwrap();
+        let successor = Self(Pid::from_raw(pid.parse().unwrap()).unwrap());
+        node.wait_end();
+        successor
+    }
+}
+
+impl Drop for Successor {
+    fn drop(&mut self) {
+        let _ = kill_process(self.0, Signal::KILL);
+    }
+}
+
 /// The application of `scrimp demo`, in a process of its own that can be stopped.
 pub struct DemoApp(Running);
 

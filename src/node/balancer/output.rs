@@ -152,6 +152,14 @@ impl Running {
         }
     }
 
+    /// See [`Proxy::leaving`]. In generate mode the switch does nothing: nginx and HAProxy keep their connections.
+    pub(super) fn leaving(&self) -> watch::Sender<bool> {
+        match self {
+            Self::Proxy(proxy) => proxy.leaving(),
+            Self::Generate(_) => watch::Sender::default(),
+        }
+    }
+
     /// See [`Proxy::drain_notifier`]. In generate mode, this process has no connections.
     pub(super) fn drain_notifier(&self) -> Option<impl Fn() + Send + use<>> {
         match self {

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use scrimp_failover::leave;
 use scrimp_model::app::AppState;
 use scrimp_model::backend::Drain;
 use scrimp_model::name::AppName;
@@ -26,6 +27,21 @@ pub(super) fn write_own(drained: Option<&[AppName]>) -> String {
 pub(super) fn read_own(text: &str) -> Option<Vec<AppName>> {
     let names = text.split(' ').find_map(|word| word.strip_prefix(DRAINED))?;
     Some(names.split(',').filter_map(|name| name.parse().ok()).collect())
+}
+
+/// Writes the progress of `scrimp drain` on the balancer itself, as one more word among the addresses of the members.
+pub(super) fn write_leave(drain: Option<leave::Drain>) -> &'static str {
+    match drain {
+        None => "",
+        Some(leave::Drain::Waiting) => "leaving",
+        Some(leave::Drain::Finished) => "left",
+    }
+}
+
+/// Finds the result of [`write_leave`] among other words.
+pub(super) fn read_leave(text: &str) -> Option<leave::Drain> {
+    let is_there = |drain: &leave::Drain| text.split(' ').any(|word| word == write_leave(Some(*drain)));
+    [leave::Drain::Waiting, leave::Drain::Finished].into_iter().find(is_there)
 }
 
 /// Lists the backends that drain, as in `web@10.0.0.11:8080`. A `!` follows if the drain has reached its deadline.

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
+use scrimp_failover::leave::Drain;
 use scrimp_model::member::Member;
 use scrimp_model::name::AppName;
 use scrimp_model::pool::Pools;
@@ -90,6 +91,8 @@ pub(crate) struct OldNode {
     pub(crate) vanished: Vec<Member>,
     /// The applications of this machine that are drained until `scrimp undrain`, if any. Empty means all.
     pub(crate) drained: Option<Vec<AppName>>,
+    /// The progress of `scrimp drain` on the balancer itself.
+    pub(crate) drain: Option<Drain>,
     /// The state that it has shared with the other balancers.
     pub(crate) state: BalancerState,
 }
@@ -123,6 +126,7 @@ impl Takeover {
             members: members.split(' ').filter_map(|address| address.parse().ok()).collect(),
             vanished: vanished::read(members),
             drained: drains::read_own(members),
+            drain: drains::read_leave(members),
             state: BalancerState::from_json(state.as_bytes()).unwrap_or_default(),
         })
     }

@@ -251,7 +251,8 @@ impl Connection {
                 (false, false) => timeouts.idle,
                 (false, true) => timeouts.header,
             };
-        let drain_deadline = if self.has_begun { None } else { self.client.worker.drain_deadline(self.since) };
+        let is_expected = self.has_begun || self.is_first && self.client.worker.is_late_client(self.since);
+        let drain_deadline = if is_expected { None } else { self.client.worker.drain_deadline(self.since) };
         drain_deadline.map_or(deadline, |end| end.min(deadline))
     }
 

@@ -267,8 +267,9 @@ impl Driver {
             // Requests have their own timeouts. Look again later.
             _ => Instant::now() + timeouts.idle,
         };
-        if let (Some(end), 0, true) =
-            (self.session.client.worker.drain_deadline(idle_since), self.session.open.get(), budget.is_empty())
+        let worker = &self.session.client.worker;
+        if let (Some(end), 0, true) = (worker.drain_deadline(idle_since), self.session.open.get(), budget.is_empty())
+            && (self.has_accepted || !worker.is_late_client(self.since))
         {
             deadline = deadline.min(end);
         }

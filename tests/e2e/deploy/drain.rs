@@ -325,6 +325,7 @@ fn miss_deadline(via: Via) {
     lb.wait_ready_via("web", 1, via);
     let (status, text) = command(&lb, &["drain"]);
     assert!(status == Some(1) && text.contains("there is nothing to drain"), "{status:?} {text}");
+    assert!(text.contains("warning: clients still come to this balancer"), "{text}");
 }
 
 // ---- applications of the balancer's own machine ----------------------------------------------------------------------
@@ -360,7 +361,7 @@ fn balancers_serve_an_application_of_a_balancers_machine() {
     a.hold(false);
     end_slow(slow);
     let (status, text) = command(&lb, &["drain"]);
-    assert_eq!(status, Some(0), "{text}");
+    assert!(status == Some(0) && text.contains("warning: clients still come to this balancer"), "{text}");
     await_nodes(&["lb draining"]);
     assert_eq!(command(&lb, &["undrain"]).0, Some(0));
     await_nodes(&["lb ready"]);

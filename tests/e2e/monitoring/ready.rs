@@ -3,11 +3,11 @@
 use std::fs;
 use std::net::TcpListener;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 use support::hosts::{GOSSIP_PORT, Lab};
 use support::nginx::Script;
-use support::node::{self, Cluster, Node};
+use support::node::{self, Cluster, Node, Successor};
 use support::tls::Authority;
 use support::{Origin, eventually};
 
@@ -55,27 +55,6 @@ fn ask(node: &Node, command: &str) -> String {
 
 fn wait_log(node: &Node, text: &str) {
     eventually(text, || node.log().contains(text));
-}
-
-/// A process that an upgrade has started. It is killed on drop.
-pub(super) struct Successor(Pid);
-
-impl Successor {
-    pub(super) fn of(node: &mut Node) -> Self {
-        node.signal(Signal::USR2);
-        wait_log(node, " has replaced this one");
-        let log = node.log();
-        let pid = log.split(" has replaced this one").next().unwrap().rsplit(' ').next().unwrap();
-        let successor = Self(Pid::from_raw(pid.parse().unwrap()).unwrap());
-        node.wait_end();
-        successor
-    }
-}
-
-impl Drop for Successor {
-    fn drop(&mut self) {
-        let _ = kill_process(self.0, Signal::KILL);
-    }
 }
 
 #[test]

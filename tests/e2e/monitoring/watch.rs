@@ -8,11 +8,9 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use support::application::{Application, CLOSE_EVERY, FAIL_EVERY};
-use support::node::{self, Cluster, Node, http_get};
+use support::node::{self, Cluster, Node, Successor, http_get};
 use support::traffic::{Load, Traffic};
 use support::{PATIENCE, Running, eventually, eventually_within, promise};
-
-use super::ready::Successor;
 
 /// A watch that only a failure ends, in the time of a test.
 const LONG: &[&str] = &["--watch", "50s"];

@@ -1,0 +1,292 @@
+//! A planned leave: decides when a balancer gives up its place, and how long it serves on. This module does no I/O.
+//!
+//! ```text
+//!  Staying ──► Moving ── the place is released ──► Cached ── the TTL is over ──► Gone
+//!     │          ├── for too long ──► Stuck           │
+//!     └──────────┴── no other balancer is ready ──────┴──► Last
+//! ```
+//!
+//! Two balancers that begin to leave at the same moment each count on the other, and then find nobody ready. The one with
+//! the lower name takes its leave back at once. The other one waits until that one is ready again.
+
+use std::time::{Duration, Instant};
+
+use crate::Place;
+
+/// Timeout for the release of the place. With DNS records the TTL is added, because some providers confirm a change only
+/// after a minute.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time after the TTL in which clients may still use a record.
+const CACHE_MARGIN: Duration = Duration::from_secs(5);
+/// Minimum length of a leave. The others must hear of it, and the failover may just be taking a place.
+const SETTLE_TIME: Duration = Duration::from_millis(500);
+/// Time for another balancer to become ready after it has taken its leave back, or to be heard after an upgrade.
+/// Readiness takes 3 s.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The facts on which a leave depends.
+#[derive(Debug, Clone, Copy)]
+pub struct Facts {
+    /// Whether new clients are led to this balancer.
+    pub place: Place,
+    /// The TTL of its records. `None` if it manages none.
+    pub ttl: Option<Duration>,
+    /// Whether a termination notice says that the machine stops.
+    pub has_notice: bool,
+    /// Whether another balancer is ready and is not leaving.
+    pub has_substitute: bool,
+    /// Whether a balancer with a lower name is present.
+    pub has_lower_name: bool,
+}
+
+/// The progress of a leave.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    /// Nothing tells the balancer to leave.
+    Staying,
+    /// It should leave, but the failover is off.
+    Unmanaged,
+    /// It should leave, but keeps its place, because no other balancer is ready.
+    Last,
+    /// It waits until its place is released, at most until this time.
+    Moving(Instant),
+    /// Its records are gone. Resolvers may have them until this time.
+    Cached(Instant),
+    /// Its place was not released in time. It is still leaving.
+    Stuck,
+    /// No new clients come.
+    Gone,
+}
+
+impl Stage {
+    /// Whether the balancer tells the others that it leaves, and closes connections between requests.
+    #[must_use]
+    pub fn is_leaving(self) -> bool {
+        !matches!(self, Self::Staying | Self::Unmanaged | Self::Last)
+    }
+
+    /// Returns the latest end of this stage, if it is one in which a stop signal and `scrimp drain` wait.
+    #[must_use]
+    pub fn waits_until(self) -> Option<Instant> {
+        match self {
+            Self::Moving(end) | Self::Cached(end) => Some(end),
+            _ => None,
+        }
+    }
+}
+
+/// The progress of `scrimp drain` on a balancer. An upgrade passes it on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Drain {
+    /// Clients may still come. The drain fails if no other balancer is ready.
+    Waiting,
+    /// The user may have been told that no clients come, so only `scrimp undrain` ends the drain.
+    Finished,
+}
+
+/// The leave of this balancer.
+#[derive(Debug, Default)]
+pub struct Leave {
+    drain: Option<Drain>,
+    is_stopping: bool,
+    /// When the balancer was last told to leave. `None` while it is not leaving.
+    since: Option<Instant>,
+    /// Since when no other balancer has been ready.
+    last_since: Option<Instant>,
+    /// Until when the facts may be incomplete after an upgrade.
+    grace_ends: Option<Instant>,
+    /// Until when resolvers may have a record of this balancer.
+    cached_until: Option<Instant>,
+}
+
+impl Leave {
+    /// Continues the leave of the process that this one has replaced. The time at which its records were removed is
+    /// unknown, so the TTL counts from `now`.
+    #[must_use]
+    pub fn resume(drain: Option<Drain>, ttl: Option<Duration>, now: Instant) -> Self {
+        let cached_until = ttl.filter(|_| drain != Some(Drain::Finished)).map(|ttl| now + ttl + CACHE_MARGIN);
+        Self {
+            drain,
+            since: drain.map(|_| now),
+            grace_ends: Some(now + RETURN_TIMEOUT),
+            cached_until,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the progress of `scrimp drain`, or `None` if the balancer is not drained.
+    #[must_use]
+    pub fn drain(&self) -> Option<Drain> {
+        self.drain
+    }
+
+    /// Notes `scrimp drain`.
+    pub fn begin_drain(&mut self, now: Instant) {
+        self.drain.get_or_insert(Drain::Waiting);
+        self.since = self.since.map(|_| now);
+    }
+
+    /// Notes `scrimp undrain`. It ends neither a notice nor a stop.
+    pub fn end_drain(&mut self) {
+        self.drain = None;
+    }
+
+    /// Notes a stop signal.
+    pub fn stop(&mut self, now: Instant) {
+        self.is_stopping = true;
+        self.since = self.since.map(|_| now);
+    }
+
+    /// Returns the stage. Call it after each change of the facts, and at [`Stage::waits_until`]. A drain that returns
+    /// [`Stage::Last`] or [`Stage::Unmanaged`] has ended.
+    pub fn update(&mut self, facts: &Facts, now: Instant) -> Stage {
+        let stage = self.decide(facts, now);
+        if !stage.is_leaving() {
+            (self.drain, self.since, self.last_since) = (None, None, None);
+        } else if stage == Stage::Gone {
+            self.drain = self.drain.map(|_| Drain::Finished);
+        }
+        stage
+    }
+
+    fn decide(&mut self, facts: &Facts, now: Instant) -> Stage {
+        if self.drain.is_none() && !self.is_stopping && !facts.has_notice {
+            return Stage::Staying;
+        }
+        let is_last = match facts.place {
+            Place::Unmanaged => return Stage::Unmanaged,
+            Place::Last => true,
+            Place::Held => false,
+            Place::Released { cached_until } => {
+                self.cached_until = self.cached_until.max(cached_until);
+                // A balancer that stops would only exit sooner, while its last clients still come.
+                !facts.has_substitute && !self.is_stopping
+            }
+        };
+        let is_finished = self.drain == Some(Drain::Finished);
+        if is_last && (self.is_stopping || !is_finished) {
+            return self.wait_for_return(facts, now).map_or(Stage::Last, Stage::Moving);
+        }
+        self.last_since = None;
+        let since = *self.since.get_or_insert(now);
+        if !matches!(facts.place, Place::Released { .. }) {
+            let end = since + MOVE_TIMEOUT + facts.ttl.unwrap_or_default();
+            return if now < end { Stage::Moving(end) } else { Stage::Stuck };
+        }
+        match self.cached_until {
+            Some(end) if now < end => Stage::Cached(end),
+            _ if now < since + SETTLE_TIME && !is_finished => Stage::Moving(since + SETTLE_TIME),
+            _ => Stage::Gone,
+        }
+    }
+
+    /// Returns until when a leaving balancer waits for another one to be ready, or `None` if it does not.
+    fn wait_for_return(&mut self, facts: &Facts, now: Instant) -> Option<Instant> {
+        self.since?;
+        let end = *self.last_since.get_or_insert(now) + RETURN_TIMEOUT;
+        facts.has_lower_name.then_some(end).max(self.grace_ends).filter(|end| now < *end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::LazyLock;
+
+    use super::Stage::{Cached, Gone, Last, Moving, Staying, Stuck, Unmanaged};
+    use super::*;
+
+    const TTL: Option<Duration> = Some(Duration::from_secs(60));
+    const HELD: Facts =
+        Facts { place: Place::Held, ttl: None, has_notice: false, has_substitute: true, has_lower_name: false };
+    const LAST: Facts = Facts { place: Place::Last, has_substitute: false, ..HELD };
+    const RELEASED: Facts = Facts { place: Place::Released { cached_until: None }, ..HELD };
+
+    fn at(seconds: u64) -> Instant {
+        static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+        *START + Duration::from_secs(seconds)
+    }
+
+    fn cached(until: u64) -> Facts {
+        Facts { place: Place::Released { cached_until: Some(at(until)) }, ttl: TTL, ..HELD }
+    }
+
+    /// Returns a leave that `begin` has started at time 0, with another balancer ready.
+    fn leaving(begin: fn(&mut Leave, Instant)) -> Leave {
+        let mut leave = Leave::default();
+        assert_eq!(leave.update(&HELD, at(0)), Staying);
+        begin(&mut leave, at(0));
+        assert_eq!(leave.update(&HELD, at(0)), Moving(at(20)));
+        leave
+    }
+
+    #[test]
+    fn leave_waits_for_the_move_and_then_for_the_caches() {
+        assert_eq!(leaving(Leave::stop).update(&RELEASED, at(1)), Gone);
+        let mut leave = leaving(Leave::stop);
+        assert_eq!([1, 65, 66].map(|now| leave.update(&cached(66), at(now))), [Cached(at(66)), Cached(at(66)), Gone]);
+    }
+
+    #[test]
+    fn wait_for_a_failing_provider_ends_and_begins_again_on_request() {
+        let mut leave = leaving(Leave::begin_drain);
+        assert_eq!([19, 20].map(|now| leave.update(&HELD, at(now))), [Moving(at(20)), Stuck]);
+        leave.begin_drain(at(30));
+        let dns = Facts { ttl: TTL, ..HELD };
+        assert_eq!([30, 110].map(|now| leave.update(&dns, at(now))), [Moving(at(110)), Stuck]);
+    }
+
+    #[test]
+    fn last_balancer_refuses_a_drain_but_follows_a_notice_later() {
+        for facts in [Facts { has_lower_name: true, ..LAST }, Facts { has_substitute: false, ..RELEASED }] {
+            let mut leave = Leave::default();
+            leave.begin_drain(at(0));
+            assert_eq!([facts, HELD].map(|facts| leave.update(&facts, at(0))), [Last, Staying]);
+            let noticed = [facts, HELD].map(|facts| leave.update(&Facts { has_notice: true, ..facts }, at(1)));
+            assert_eq!(noticed, [Last, Moving(at(21))]);
+        }
+    }
+
+    #[test]
+    fn of_two_that_leave_at_once_the_lower_name_stays() {
+        let [mut lower, mut higher, mut forsaken] = [(); 3].map(|()| leaving(Leave::begin_drain));
+        assert_eq!(lower.update(&LAST, at(1)), Last);
+        let waiting = Facts { has_lower_name: true, ..LAST };
+        assert_eq!(higher.update(&waiting, at(1)), Moving(at(9)));
+        assert_eq!(higher.update(&RELEASED, at(5)), Gone);
+        assert_eq!([1, 9].map(|now| forsaken.update(&waiting, at(now))), [Moving(at(9)), Last]);
+    }
+
+    #[test]
+    fn loss_of_the_substitute_ends_only_a_drain_that_still_waits() {
+        let alone = Facts { has_substitute: false, ..cached(66) };
+        assert_eq!(leaving(Leave::begin_drain).update(&alone, at(2)), Last);
+        assert_eq!(leaving(Leave::stop).update(&alone, at(2)), Cached(at(66)));
+        let mut leave = leaving(Leave::begin_drain);
+        assert_eq!([cached(66), alone].map(|facts| leave.update(&facts, at(70))), [Gone, Gone]);
+        leave.end_drain();
+        assert_eq!(leave.update(&alone, at(71)), Staying);
+    }
+
+    #[test]
+    fn undrain_ends_neither_a_stop_nor_a_notice() {
+        let mut leave = leaving(Leave::stop);
+        leave.end_drain();
+        assert_eq!(leave.update(&HELD, at(1)), Moving(at(20)));
+        let mut leave = leaving(Leave::begin_drain);
+        leave.end_drain();
+        assert_eq!(leave.update(&Facts { has_notice: true, ..HELD }, at(1)), Moving(at(20)));
+    }
+
+    #[test]
+    fn drain_survives_an_upgrade_before_the_others_are_known() {
+        let mut leave = Leave::resume(Some(Drain::Waiting), TTL, at(0));
+        assert_eq!([LAST, RELEASED].map(|facts| leave.update(&facts, at(0))), [Moving(at(8)), Cached(at(65))]);
+        let mut leave = Leave::resume(Some(Drain::Finished), TTL, at(0));
+        assert_eq!([LAST, RELEASED].map(|facts| leave.update(&facts, at(0))), [Moving(at(20)), Gone]);
+    }
+
+    #[test]
+    fn nothing_waits_without_a_failover() {
+        assert_eq!(leaving(Leave::stop).update(&Facts { place: Place::Unmanaged, ..HELD }, at(1)), Unmanaged);
+    }
+}

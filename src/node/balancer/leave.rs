@@ -1,0 +1,249 @@
+//! Carries out a planned leave, after a stop signal, `scrimp drain` or a termination notice. The balancer tells the
+//! others, and serves as before while its clients move. [`scrimp_failover::leave`] decides.
+
+mod requests;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use requests::Requests;
+use scrimp_admin::{BackendRequest, LEAVING};
+use scrimp_failover::leave::{Drain, Facts, Leave, Stage};
+use scrimp_failover::{Place, Settings};
+use scrimp_gossip::Gossip;
+use scrimp_model::name::NodeName;
+use scrimp_offer::offering::{Offering, REQUESTS_MAX};
+use scrimp_report::balancers::{Balancers, OtherBalancer};
+use scrimp_report::problem::{Alerting, Kind, Problem};
+use scrimp_report::{NoticeReport, Reaction};
+use scrimp_sys::time::{Time, sleep_until};
+use scrimp_sys::watch::Watched as _;
+use sd_notify::NotifyState;
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use super::failover;
+use crate::{Node, NodeEvent, ReadConfig, SAME_STOP, notify_systemd};
+
+/// Time that systemd must allow after the wait. It equals `TimeoutStopSec` of the service.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval of the requests for more time. One request can ask for at most 71 min.
+const EXTEND_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The wait of a leave is over, and the balancer still runs.
+const LEFT: Kind = Kind::new("left", Alerting::Never).not_logged();
+/// The place was not released in time.
+const STUCK: Kind = Kind::new("leave-stuck", Alerting::Never);
+
+const LAST_TEXT: &str = "this balancer keeps its place, because no other balancer is ready to take it";
+const STUCK_TEXT: &str = "clients may still come to this balancer: its address or DNS record was not moved in time";
+const GONE_TEXT: &str = "this balancer has left its place: no new clients come";
+
+/// Controls the leave of this balancer.
+pub(super) struct Handle {
+    stop: CancellationToken,
+    /// The stage after a stop signal. `None` until the signal has taken effect.
+    stopping: watch::Receiver<Option<Stage>>,
+    drain: watch::Receiver<Option<Drain>>,
+}
+
+impl Handle {
+    /// Returns the progress of `scrimp drain`, for the process that replaces this one.
+    pub(super) fn drain(&self) -> Option<Drain> {
+        self.drain.get()
+    }
+
+    /// Leaves because of a stop signal, and waits until the clients have moved. Asks systemd for the time. This is
+    /// cancellation safe.
+    pub(super) async fn stop(&mut self) {
+        self.stop.cancel();
+        while self.stopping.wait_for(Option::is_some).await.is_ok() {
+            let Some(end) = self.stopping.get_and_update().and_then(Stage::waits_until) else { return };
+            let needed = end.saturating_duration_since(Instant::now()) + STOP_TIMEOUT;
+            let needed = u32::try_from(needed.as_micros()).unwrap_or(u32::MAX);
+            notify_systemd(&[NotifyState::Stopping, NotifyState::ExtendTimeoutUsec(needed)]);
+            if let Ok(Err(_)) = tokio::time::timeout(EXTEND_INTERVAL, self.stopping.changed()).await {
+                return;
+            }
+        }
+    }
+}
+
+/// Starts the task of the leave. `closes_connections` is [`scrimp_proxy::Proxy::leaving`]. Also returns the channel for the
+/// requests of `scrimp drain` and `undrain`.
+pub(super) fn start(
+    node: &mut Node,
+    failover: &failover::Handle,
+    offering: &Offering,
+    closes_connections: watch::Sender<bool>,
+) -> (Handle, mpsc::Sender<BackendRequest>) {
+    let (apps, answer) = offering.answer_requests(node.closed.clone());
+    node.spawn(answer);
+    let mut requests = Requests::new(offering.clone(), apps, node.balancers.clone());
+    let old = node.old.as_ref().map(|(_, old)| old).filter(|old| old.state.is_leaving);
+    let resumed = old.map(|old| Leave::resume(old.drain, ttl(&failover.settings.get()), Instant::now()));
+    let leave = resumed.unwrap_or_default();
+    if leave.drain() == Some(Drain::Waiting) {
+        requests.resume();
+    }
+    let task = Task {
+        name: node.config.node.name.clone(),
+        gossip: Arc::clone(&node.gossip),
+        balancers: node.balancers.clone(),
+        notices: node.notices.subscribe(),
+        settings: failover.settings.subscribe(),
+        place: failover.place.subscribe(),
+        closes_connections,
+        stop: CancellationToken::new(),
+        stopping: watch::Sender::default(),
+        drain: watch::Sender::new(leave.drain()),
+    };
+    let handle = Handle { stop: task.stop.clone(), stopping: task.stopping.subscribe(), drain: task.drain.subscribe() };
+    let (sender, receiver) = mpsc::channel(REQUESTS_MAX);
+    node.spawn_until_closed(task.run(leave, requests, receiver, node.stopping.clone()));
+    (handle, sender)
+}
+
+/// The inputs and outputs of the leave.
+struct Task {
+    name: NodeName,
+    gossip: Arc<Gossip>,
+    balancers: Balancers,
+    notices: watch::Receiver<Arc<NoticeReport>>,
+    settings: watch::Receiver<Settings>,
+    place: watch::Receiver<Place>,
+    closes_connections: watch::Sender<bool>,
+    stop: CancellationToken,
+    stopping: watch::Sender<Option<Stage>>,
+    drain: watch::Sender<Option<Drain>>,
+}
+
+impl Task {
+    /// Follows the facts until `shutdown`, when the wait is over. From then on the balancer is leaving for good.
+    async fn run(
+        mut self,
+        mut leave: Leave,
+        mut requests: Requests,
+        mut receiver: mpsc::Receiver<BackendRequest>,
+        shutdown: CancellationToken,
+    ) {
+        let mut others = self.balancers.others();
+        let (mut shown, mut announced, mut is_stopping) = (Stage::Staying, None, false);
+        loop {
+            let reaction = self.notices.get_and_update().reaction;
+            let facts = self.facts(reaction, &others.get_and_update());
+            let stage = leave.update(&facts, Instant::now());
+            // Without a failover, a notice still tells other health checks to send the clients elsewhere.
+            let is_leaving = stage.is_leaving() || stage == Stage::Unmanaged && reaction == Some(Reaction::Drain);
+            if announced.replace(is_leaving) != Some(is_leaving) {
+                self.announce(is_leaving).await;
+            }
+            set(&self.closes_connections, stage.is_leaving());
+            set(&self.drain, leave.drain());
+            if std::mem::replace(&mut shown, stage) != stage {
+                self.show(stage);
+            }
+            set(&self.stopping, is_stopping.then_some(stage));
+            requests.answer(stage);
+            tokio::select! {
+                () = shutdown.cancelled() => break,
+                () = self.stop.cancelled(), if !is_stopping => {
+                    is_stopping = true;
+                    leave.stop(Instant::now());
+                }
+                Some(request) = receiver.recv() => requests.take(request, &mut leave, is_stopping || facts.has_notice),
+                Ok(()) = self.notices.changed() => {}
+                Ok(()) = self.place.changed() => {}
+                Ok(()) = others.changed() => {}
+                () = sleep_until(stage.waits_until()) => {}
+            }
+        }
+        [LEAVING, LEFT].into_iter().for_each(Kind::clear);
+        self.announce(true).await;
+    }
+
+    fn facts(&mut self, reaction: Option<Reaction>, others: &[OtherBalancer]) -> Facts {
+        Facts {
+            place: self.place.get_and_update(),
+            ttl: ttl(&self.settings.get()),
+            // `ServeOn` may be for the sake of this machine's applications. Other balancers can still use them.
+            has_notice: matches!(reaction, Some(Reaction::Drain | Reaction::ServeOn)),
+            has_substitute: others.iter().any(|other| other.is_ready() && !other.is_stopping),
+            has_lower_name: others.iter().any(|other| other.is_present() && other.name < self.name),
+        }
+    }
+
+    /// Tells the other balancers whether this one is leaving. Its readiness follows the gossip.
+    async fn announce(&self, is_leaving: bool) {
+        self.balancers.publish(|state| state.is_leaving = is_leaving);
+        self.gossip.set_stopping(is_leaving).await;
+    }
+
+    /// Puts a new stage into the log and the status.
+    fn show(&self, stage: Stage) {
+        let problem = |text: &str| Problem::new(&self.name, text);
+        let progress = match stage {
+            Stage::Moving(_) => {
+                Some("this balancer is leaving: it serves on until another one has taken its place".to_owned())
+            }
+            Stage::Cached(end) => {
+                let end = Time::from(SystemTime::now() + end.saturating_duration_since(Instant::now()));
+                Some(format!("this balancer is leaving: it serves on until {end}, while resolvers may have its record"))
+            }
+            _ => None,
+        };
+        match stage {
+            Stage::Staying => info!("this balancer stays"),
+            Stage::Last => info!("{LAST_TEXT}"),
+            Stage::Gone => info!("{GONE_TEXT}"),
+            _ => progress.iter().for_each(|text| info!("{text}")),
+        }
+        LEAVING.set(progress.as_deref().map(problem));
+        let left = problem(GONE_TEXT);
+        let left = if self.drain.get().is_some() { left.with_remedy("`scrimp undrain` brings it back") } else { left };
+        LEFT.set((stage == Stage::Gone).then_some(left));
+        let stuck = problem(STUCK_TEXT).with_remedy("look at `scrimp status` on all balancers");
+        STUCK.set((stage == Stage::Stuck).then_some(stuck));
+    }
+}
+
+impl super::Balancer {
+    /// Serves on after a stop signal, until the clients have moved or a second signal comes.
+    ///
+    /// # Errors
+    /// If a part of the balancer has stopped.
+    pub(super) async fn hand_over(&mut self, read_config: &ReadConfig) -> anyhow::Result<()> {
+        let began = Instant::now();
+        loop {
+            let event = tokio::select! {
+                () = self.leave.stop() => return Ok(()),
+                event = self.node.next_event() => event,
+            };
+            match event {
+                NodeEvent::Stop if began.elapsed() < SAME_STOP => {}
+                NodeEvent::Stop => {
+                    warn!("second stop signal: this balancer no longer waits for its clients to move");
+                    return Ok(());
+                }
+                NodeEvent::PartFailed(error) => return Err(error),
+                NodeEvent::Upgrade => warn!("USR2 is ignored, because this balancer is stopping"),
+                // It may correct the settings of the provider.
+                NodeEvent::Reload(answer) => {
+                    let outcome = self.reload(read_config).await;
+                    self.node.finish_reload(answer, outcome);
+                }
+            }
+        }
+    }
+}
+
+/// Returns the TTL of the records that follow the balancers, if there are any.
+fn ttl(settings: &Settings) -> Option<Duration> {
+    settings.dns.as_ref().filter(|dns| !dns.names.is_empty()).map(|dns| dns.provider.ttl)
+}
+
+/// Sends `value` if it is new.
+fn set<T: PartialEq + Copy>(channel: &watch::Sender<T>, value: T) {
+    channel.send_if_modified(|last| std::mem::replace(last, value) != value);
+}

@@ -1,0 +1,134 @@
+//! Answers `scrimp drain` and `undrain` on a balancer. First its clients move, then its own applications drain.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use scrimp_admin::{BackendAction, BackendError, BackendRequest, Scope};
+use scrimp_failover::leave::{Leave, Stage};
+use scrimp_offer::DRAIN_TIMEOUT;
+use scrimp_offer::offering::Offering;
+use scrimp_report::balancers::Balancers;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+
+use super::{GONE_TEXT, LAST_TEXT, STUCK_TEXT};
+
+/// Maximum number of drains that wait for the clients to move. Beyond that, the oldest one fails.
+const WAITING_MAX: usize = 16;
+/// How long `undrain` waits until the balancer is ready. Readiness takes 3 s.
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
+
+const UNMANAGED_TEXT: &str = "warning: clients still come to this balancer, because it has neither [lb.floating-ip] nor \
+    names in [lb.dns]. Lead them elsewhere before you stop it";
+
+/// The requests to drain this balancer.
+pub(super) struct Requests {
+    offering: Offering,
+    /// Takes the requests about the applications of this machine.
+    apps: mpsc::Sender<BackendRequest>,
+    balancers: Balancers,
+    waiting: VecDeque<BackendRequest>,
+}
+
+impl Requests {
+    pub(super) fn new(offering: Offering, apps: mpsc::Sender<BackendRequest>, balancers: Balancers) -> Self {
+        Self { offering, apps, balancers, waiting: VecDeque::new() }
+    }
+
+    /// Continues a drain that has waited in the process before an upgrade.
+    pub(super) fn resume(&mut self) {
+        let (action, scope, answer) = (BackendAction::Drain, Scope::All, oneshot::channel().0);
+        let limit = DRAIN_TIMEOUT;
+        self.waiting.push_back(BackendRequest { action, scope, apps: Vec::new(), limit, watch: None, answer });
+    }
+
+    /// Takes a new request. `must_leave` says whether a stop signal or a notice makes the balancer leave too.
+    pub(super) fn take(&mut self, request: BackendRequest, leave: &mut Leave, must_leave: bool) {
+        match request.action {
+            BackendAction::Drain if request.scope != Scope::Apps => {
+                leave.begin_drain(Instant::now());
+                let excess = (self.waiting.len() + 1).saturating_sub(WAITING_MAX);
+                self.fail(excess, "too many commands wait for this drain, which goes on");
+                self.waiting.push_back(request);
+            }
+            BackendAction::Undrain if request.scope != Scope::Apps && leave.drain().is_some() => {
+                leave.end_drain();
+                self.fail(self.waiting.len(), "the drain was ended in the meantime (`scrimp undrain`)");
+                if must_leave {
+                    let text = "this balancer still leaves, because of a stop signal or a termination notice";
+                    self.finish(request, async { text.to_owned() });
+                } else {
+                    self.finish(request, wait_until_ready(self.balancers.clone()));
+                }
+            }
+            BackendAction::Undrain if request.scope == Scope::Place => {
+                self.finish(request, async { "this balancer was not drained".to_owned() });
+            }
+            _ => {
+                let apps = self.apps.clone();
+                tokio::spawn(async move { apps.send(request).await.is_ok() });
+            }
+        }
+    }
+
+    /// Answers the drains that wait, if their wait is over in this stage.
+    pub(super) fn answer(&mut self, stage: Stage) {
+        while stage.waits_until().is_none()
+            && let Some(request) = self.waiting.pop_front()
+        {
+            let has_nothing = request.scope == Scope::All && !self.offering.has_apps();
+            let error = match stage {
+                Stage::Stuck => BackendError::Deadline(format!(
+                    "not drained: {STUCK_TEXT}. It keeps leaving until `scrimp undrain`; `scrimp status` on the balancers says why"
+                )),
+                Stage::Last => BackendError::Failed(format!(
+                    "not drained: {LAST_TEXT}. Start another one, or name the applications to drain"
+                )),
+                Stage::Unmanaged if has_nothing => BackendError::Failed(format!(
+                    "this balancer offers no application of its own machine: there is nothing to drain\n{UNMANAGED_TEXT}"
+                )),
+                _ => {
+                    let text = if stage == Stage::Gone { GONE_TEXT } else { UNMANAGED_TEXT };
+                    self.finish(request, async move { text.to_owned() });
+                    continue;
+                }
+            };
+            let _ = request.answer.send(Err(error));
+        }
+    }
+
+    fn fail(&mut self, count: usize, text: &str) {
+        for request in self.waiting.drain(..count) {
+            let _ = request.answer.send(Err(BackendError::Failed(text.to_owned())));
+        }
+    }
+
+    /// Carries out a request for the applications, if it has any. Answers with their result, and then with `place`.
+    fn finish(&self, mut request: BackendRequest, place: impl Future<Output = String> + Send + 'static) {
+        // An application may come back after `undrain`, so the end of a drain is noted without any.
+        let is_needed = self.offering.has_apps() || request.action == BackendAction::Undrain;
+        let apps = (request.scope == Scope::All && is_needed).then(|| self.apps.clone());
+        let is_shown = self.offering.has_apps();
+        let (sender, outcome) = oneshot::channel();
+        let answer = std::mem::replace(&mut request.answer, sender);
+        tokio::spawn(async move {
+            let Some(apps) = apps else { return drop(answer.send(Ok(place.await))) };
+            let _ = apps.send(request).await;
+            // Without an outcome, the node is shutting down.
+            let Ok(outcome) = outcome.await else { return };
+            let place = place.await;
+            let _ = answer.send(outcome.map(|text| if is_shown { format!("{text}\n{place}") } else { place }));
+        });
+    }
+}
+
+/// Waits until this balancer is ready, so that another one can be drained next. Returns a sentence about the result.
+async fn wait_until_ready(balancers: Balancers) -> String {
+    let mut own = balancers.own();
+    let is_ready = async { own.wait_for(|state| !state.is_leaving && state.readiness.is_ready()).await.is_ok() };
+    match timeout(READY_TIMEOUT, is_ready).await {
+        Ok(true) => "this balancer is ready for clients again".to_owned(),
+        _ => "this balancer takes clients again as soon as it is ready; `scrimp status` says what it waits for"
+            .to_owned(),
+    }
+}
