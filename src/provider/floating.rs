@@ -1,29 +1,70 @@
 //! Reads and moves a floating IP address.
 
+mod api;
+mod digitalocean;
+mod ec2;
+mod hetzner;
+mod machine;
+
 use std::net::IpAddr;
 
 use scrimp_model::name::NodeName;
 
-use crate::ProviderError;
+pub use self::api::Endpoint;
+use self::digitalocean::DigitalOcean;
+use self::ec2::Ec2;
+use self::hetzner::Hetzner;
+use crate::{ErrorKind, Program, ProviderError, TokenFile};
+
+/// Maximum length of the name that a program prints: that of a host name.
+const NAME_BYTES_MAX: usize = 253;
 
 /// The address, the provider and its credentials, from `[lb.floating-ip]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FloatingSettings {
     /// The address that moves.
     pub address: IpAddr,
+    /// The provider that moves it.
+    pub provider: FloatingProvider,
+    /// The URL that replaces the provider's own.
+    pub endpoint: Option<Endpoint>,
+}
+
+/// A provider of floating addresses, with the source of its credentials.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum FloatingProvider {
+    /// A Floating IP of Hetzner Cloud.
+    Hetzner(TokenFile),
+    /// A Reserved IP of DigitalOcean.
+    DigitalOcean(TokenFile),
+    /// An Elastic IP of AWS, which the machine's role may move.
+    Aws,
+    /// The user's program, with the commands `get ADDRESS` and `take ADDRESS`.
+    Exec(Program),
 }
 
 impl FloatingSettings {
     /// Whether a machine receives packets for the address only if it is on one of its interfaces.
     #[must_use]
     pub fn needs_interface(&self) -> bool {
-        todo!()
+        matches!(self.provider, FloatingProvider::Hetzner(_))
     }
 
     /// Whether the address replaces the own public address of its holder.
     #[must_use]
     pub fn replaces_own_address(&self) -> bool {
-        todo!()
+        self.provider == FloatingProvider::Aws
+    }
+
+    /// Returns the provider as the configuration names it: `hetzner`, `exec:/usr/local/bin/move`.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        match &self.provider {
+            FloatingProvider::Hetzner(_) => "hetzner".to_owned(),
+            FloatingProvider::DigitalOcean(_) => "digitalocean".to_owned(),
+            FloatingProvider::Aws => "aws".to_owned(),
+            FloatingProvider::Exec(program) => format!("exec:{}", program.0.display()),
+        }
     }
 }
 
@@ -40,46 +81,93 @@ pub struct Holder {
     pub address: Option<IpAddr>,
 }
 
-/// A client of the provider of a floating IP address.
+/// A client of the provider of a floating IP address. A request to an API fails after 4 s.
 #[derive(Debug)]
-pub struct FloatingIp {}
+pub struct FloatingIp(Client);
+
+#[derive(Debug)]
+enum Client {
+    Hetzner(Hetzner),
+    DigitalOcean(DigitalOcean),
+    Aws(Box<Ec2>),
+    Exec { program: Program, address: String, node: NodeName },
+}
 
 impl FloatingIp {
     /// Creates a client for the balancer `node`. It makes no call.
     #[must_use]
     pub fn new(settings: FloatingSettings, node: NodeName) -> Self {
-        todo!("{settings:?} {node}")
+        let FloatingSettings { address, provider, endpoint } = settings;
+        Self(match provider {
+            FloatingProvider::Hetzner(token) => Client::Hetzner(Hetzner::new(address, token, endpoint)),
+            FloatingProvider::DigitalOcean(token) => Client::DigitalOcean(DigitalOcean::new(address, token, endpoint)),
+            FloatingProvider::Aws => Client::Aws(Box::new(Ec2::new(address, endpoint))),
+            FloatingProvider::Exec(program) => Client::Exec { program, address: address.to_string(), node },
+        })
     }
 
-    /// Finds this machine at the provider. `addresses` are its public addresses and those of its interfaces.
+    /// Finds this machine at the provider. `addresses` are its public addresses, followed by those of its interfaces.
     ///
     /// # Errors
     /// If the provider does not know it.
     pub async fn own_machine(&self, addresses: &[IpAddr]) -> Result<MachineId, ProviderError> {
-        todo!("{addresses:?}")
+        match &self.0 {
+            Client::Hetzner(client) => client.own_machine(addresses).await,
+            Client::DigitalOcean(client) => client.own_machine(addresses).await,
+            Client::Aws(client) => Box::pin(client.own_machine(addresses)).await,
+            Client::Exec { node, .. } => Ok(MachineId(node.to_string())),
+        }
     }
 
-    /// Returns the machine that has the address, or `None` if it is not assigned.
+    /// Returns the machine that has the address, or `None` if it is not assigned. While the holder stays the same, this
+    /// is one call.
     ///
     /// # Errors
     /// If the provider does not tell.
     pub async fn holder(&self) -> Result<Option<Holder>, ProviderError> {
-        todo!()
+        match &self.0 {
+            Client::Hetzner(client) => client.holder().await,
+            Client::DigitalOcean(client) => client.holder().await,
+            Client::Aws(client) => Box::pin(client.holder()).await,
+            Client::Exec { program, address, .. } => printed_holder(program, &program.run(&["get", address]).await?),
+        }
     }
 
-    /// Moves the address to this machine, and waits until the provider's action has succeeded.
+    /// Moves the address to this machine, and waits up to 30 s until the provider's action has succeeded.
     ///
     /// # Errors
     /// If the provider does not confirm the move.
     pub async fn take(&self, own: &MachineId) -> Result<(), ProviderError> {
-        todo!("{own:?}")
+        match &self.0 {
+            Client::Hetzner(client) => client.take(own).await,
+            Client::DigitalOcean(client) => client.take(own).await,
+            Client::Aws(client) => Box::pin(client.take(own)).await,
+            Client::Exec { program, address, .. } => program.run(&["take", address]).await.map(drop),
+        }
     }
 
-    /// Makes a write that changes nothing, so that a read-only token shows before it is needed.
+    /// Makes a write that changes nothing, so that a read-only token shows before it is needed. A program is not run,
+    /// because it has no such command.
     ///
     /// # Errors
     /// If the token cannot move the address.
     pub async fn check_write(&self, own: &MachineId) -> Result<(), ProviderError> {
-        todo!("{own:?}")
+        match &self.0 {
+            Client::Hetzner(client) => client.check_write().await,
+            Client::DigitalOcean(client) => client.check_write().await,
+            Client::Aws(client) => Box::pin(client.check_write(own)).await,
+            Client::Exec { .. } => Ok(()),
+        }
     }
+}
+
+/// Parses the output of `PROGRAM get ADDRESS`.
+fn printed_holder(program: &Program, output: &str) -> Result<Option<Holder>, ProviderError> {
+    let name = output.trim();
+    if name.len() > NAME_BYTES_MAX || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let message = format!("`{} get` has printed something else than one name", program.0.display());
+        return Err(ProviderError::new(ErrorKind::Unavailable, message)
+            .with_remedy("let it print only the node name of the holder, or nothing if there is none"));
+    }
+    Ok((!name.is_empty()).then(|| Holder { machine: MachineId(name.to_owned()), address: None }))
 }

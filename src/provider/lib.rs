@@ -1,6 +1,7 @@
 //! Clients of the providers of DNS records and floating IP addresses. They do as they are told and decide nothing:
 //! retries, backoff and the choice of records belong to their callers.
 
+mod aws;
 pub mod dns;
 mod error;
 pub mod floating;

@@ -1,0 +1,133 @@
+//! Signs requests to AWS (SigV4) with the credentials of the machine's role.
+
+use std::time::{Duration, SystemTime};
+
+use aws_config::default_provider::credentials::DefaultCredentialsChain;
+use aws_config::provider_config::ProviderConfig;
+use aws_config::{BehaviorVersion, Region};
+use aws_credential_types::Credentials;
+use aws_sigv4::http_request::{SignableBody, SignableRequest, SigningParams, SigningSettings, sign};
+use aws_sigv4::sign::v4;
+use aws_smithy_http_client::tls::Provider;
+use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
+use bytes::Bytes;
+use http::Request;
+use tokio::sync::OnceCell;
+use tokio::time::timeout;
+
+use crate::{ErrorKind, ProviderError};
+
+/// Maximum time to find the region or the credentials. Outside of AWS the metadata service is silent.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The default credential chain of AWS: environment, AWS profile, container role, instance role.
+#[derive(Debug, Default)]
+pub(crate) struct Signer {
+    chain: OnceCell<DefaultCredentialsChain>,
+}
+
+impl Signer {
+    /// Returns the current credentials. A role's credentials expire, so ask again for each request.
+    ///
+    /// # Errors
+    /// If there are none within 3 s.
+    pub(crate) async fn credentials(&self, region: &str) -> Result<Credentials, ProviderError> {
+        use aws_credential_types::provider::ProvideCredentials as _;
+        let build = || {
+            let http = aws_smithy_http_client::Builder::new().tls_provider(tls()).build_https();
+            let settings = ProviderConfig::without_region().with_http_client(http);
+            DefaultCredentialsChain::builder().configure(settings).region(Region::new(region.to_owned())).build()
+        };
+        let lookup = async { self.chain.get_or_init(build).await.provide_credentials().await };
+        // The SDK's errors are not shown, because they may quote a file with credentials.
+        timeout(LOOKUP_TIMEOUT, lookup).await.ok().and_then(Result::ok).ok_or_else(|| {
+            ProviderError::new(ErrorKind::Refused, "this machine has no credentials for AWS")
+                .with_remedy("give the instance an IAM role, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
+        })
+    }
+
+    /// Signs a request for `service`, such as `ec2`. Returns the credentials, so that the caller can hide them in the
+    /// messages of the response.
+    ///
+    /// # Errors
+    /// If there are no usable credentials.
+    pub(crate) async fn sign(
+        &self,
+        request: &mut Request<Bytes>,
+        service: &str,
+        region: &str,
+    ) -> Result<Credentials, ProviderError> {
+        let credentials = self.credentials(region).await?;
+        add_signature(request, &credentials, service, region, SystemTime::now()).ok_or_else(|| {
+            ProviderError::new(ErrorKind::Refused, "the credentials for AWS are malformed")
+                .with_remedy("check AWS_ACCESS_KEY_ID, AWS_SESSION_TOKEN and the AWS profile")
+        })?;
+        Ok(credentials)
+    }
+}
+
+/// Returns the region and the endpoint that the environment, the AWS profile or the instance metadata name.
+pub(crate) async fn region_and_endpoint() -> (Option<String>, Option<String>) {
+    let http = aws_smithy_http_client::Builder::new().tls_provider(tls()).build_https();
+    let load = aws_config::defaults(BehaviorVersion::latest()).no_credentials().http_client(http).load();
+    let Ok(config) = timeout(LOOKUP_TIMEOUT, Box::pin(load)).await else { return (None, None) };
+    (config.region().map(ToString::to_string), config.endpoint_url().map(str::to_owned))
+}
+
+fn tls() -> Provider {
+    Provider::Rustls(CryptoMode::AwsLc)
+}
+
+/// Returns `None` if a part of the credentials cannot be in a header.
+fn add_signature(
+    request: &mut Request<Bytes>,
+    credentials: &Credentials,
+    service: &str,
+    region: &str,
+    time: SystemTime,
+) -> Option<()> {
+    // The signer panics on such characters.
+    let public = [credentials.access_key_id(), credentials.session_token().unwrap_or_default(), region];
+    if !public.iter().all(|text| text.bytes().all(|byte| byte.is_ascii_graphic())) {
+        return None;
+    }
+    let identity = credentials.clone().into();
+    let builder = v4::SigningParams::builder().identity(&identity).region(region).name(service).time(time);
+    let parameters = SigningParams::from(builder.settings(SigningSettings::default()).build().ok()?);
+    let headers = request.headers().iter().filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)));
+    let body = SignableBody::Bytes(request.body());
+    let signable = SignableRequest::new(request.method().as_str(), request.uri().to_string(), headers, body).ok()?;
+    let (instructions, _) = sign(signable, &parameters).ok()?.into_parts();
+    instructions.apply_to_request_http1x(request);
+    Some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn signed(key: &str) -> Option<Request<Bytes>> {
+        let credentials = Credentials::new(key, "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY", None, None, "test");
+        let request = Request::post("https://example.amazonaws.com/");
+        let request = request.header("content-type", "application/x-www-form-urlencoded");
+        let mut request = request.body(Bytes::from("Param1=value1")).unwrap();
+        let time = SystemTime::UNIX_EPOCH + Duration::from_secs(1_440_938_160);
+        add_signature(&mut request, &credentials, "service", "us-east-1", time).map(|()| request)
+    }
+
+    /// The case `post-x-www-form-urlencoded` of Amazon's test suite.
+    #[test]
+    fn signature_matches_the_published_example() {
+        assert_eq!(
+            signed("AKIDEXAMPLE").unwrap().headers()["authorization"],
+            "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20150830/us-east-1/service/aws4_request, \
+             SignedHeaders=content-type;host;x-amz-date, \
+             Signature=ff11897932ad3f4e8b18135d722051e5ac45fc38421b1da7b9d196a0fe09473a"
+        );
+    }
+
+    #[test]
+    fn malformed_key_is_refused() {
+        assert!(signed("AKID\nEXAMPLE").is_none());
+    }
+}

@@ -1,0 +1,142 @@
+//! Reserved IPs of DigitalOcean: <https://docs.digitalocean.com/reference/api/digitalocean/#tag/Reserved-IPs>.
+//!
+//! The token needs the scopes `reserved_ip:read`, `reserved_ip:update` and `droplet:read`.
+
+use std::net::IpAddr;
+
+use http::{Method, StatusCode};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::api::{Api, Deadline, Endpoint, JsonApi, numeric_id};
+use super::machine::{self, Machine, Network};
+use super::{Holder, MachineId};
+use crate::{ErrorKind, ProviderError, TokenFile};
+
+const ENDPOINT: &str = "https://api.digitalocean.com";
+/// The largest page that the API allows.
+const PAGE_SIZE: u32 = 200;
+
+#[derive(Debug)]
+pub(super) struct DigitalOcean {
+    json: JsonApi,
+    address: IpAddr,
+}
+
+#[derive(Deserialize)]
+struct ReservedIpBody {
+    reserved_ip: ReservedIp,
+}
+
+#[derive(Deserialize)]
+struct ReservedIp {
+    /// A missing field is an error: only `null` means that the address is not assigned.
+    #[serde(deserialize_with = "Option::deserialize")]
+    droplet: Option<Droplet>,
+    /// Whether an action is in progress.
+    #[serde(default)]
+    locked: bool,
+}
+
+#[derive(Deserialize)]
+struct Page {
+    droplets: Vec<Droplet>,
+    #[serde(default)]
+    links: Value,
+}
+
+#[derive(Deserialize)]
+struct Droplet {
+    id: u64,
+    #[serde(default)]
+    networks: Value,
+}
+
+impl Droplet {
+    fn machine(&self) -> Machine {
+        let networks = |is_private: bool| {
+            let all = ["v4", "v6"].into_iter().filter_map(|family| self.networks[family].as_array()).flatten();
+            let wanted = all.filter(|entry| (entry["type"] == "private") == is_private);
+            wanted.filter_map(|entry| Network::parse(entry["ip_address"].as_str()?)).collect()
+        };
+        Machine { id: MachineId(self.id.to_string()), public: networks(false), private: networks(true) }
+    }
+}
+
+impl DigitalOcean {
+    /// The reference names the endpoint with and without `/v2`, so both are accepted.
+    pub(super) fn new(address: IpAddr, token: TokenFile, endpoint: Option<Endpoint>) -> Self {
+        let base = endpoint.map_or_else(|| ENDPOINT.to_owned(), |endpoint| endpoint.0);
+        let endpoint = Endpoint(if base.ends_with("/v2") { base } else { base + "/v2" });
+        Self { json: JsonApi::new(Api::new("DigitalOcean", endpoint), token, None), address }
+    }
+
+    pub(super) async fn own_machine(&self, addresses: &[IpAddr]) -> Result<MachineId, ProviderError> {
+        let split = |page: Page| {
+            (page.droplets.iter().map(Droplet::machine).collect(), page.links["pages"]["next"].is_string())
+        };
+        let machines: Vec<Machine> = self.json.list("/droplets", PAGE_SIZE, split).await?;
+        machine::find(&machines, addresses, self.address, "DigitalOcean")
+    }
+
+    pub(super) async fn holder(&self) -> Result<Option<Holder>, ProviderError> {
+        Ok(self.reserved_ip().await?.droplet.map(|droplet| {
+            let machine = droplet.machine();
+            // The reserved address is on no interface, so a probe of it reaches the holder too.
+            Holder { address: machine.own_address(self.address).or(Some(self.address)), machine: machine.id }
+        }))
+    }
+
+    pub(super) async fn take(&self, own: &MachineId) -> Result<(), ProviderError> {
+        let (id, path, deadline) = (numeric_id(own)?, self.actions(), Deadline::new());
+        let reply = self.json.call(Method::POST, &path, Some(json!({ "type": "assign", "droplet_id": id }))).await?;
+        // This status also stands for an action in progress, and for an address that is here already.
+        if reply.status() == StatusCode::UNPROCESSABLE_ENTITY {
+            if reply.message().contains("pending") {
+                return Err(self.json.api.error(ErrorKind::Conflict, "is busy with a pending event"));
+            }
+            if self.is_at(id).await? {
+                return Ok(());
+            }
+        }
+        if self.json.await_action(reply, &path).await? {
+            return Ok(());
+        }
+        // The API does not find the actions of an address that the customer has brought along (BYOIP).
+        while !self.is_at(id).await? {
+            deadline.pause(&self.json.api).await?;
+        }
+        Ok(())
+    }
+
+    /// Requests an action that does not exist, because a reserved address has no field that could be written. The API
+    /// refuses a token without the scope with 403, and otherwise the action.
+    pub(super) async fn check_write(&self) -> Result<(), ProviderError> {
+        let reply = self.json.call(Method::POST, &self.actions(), Some(json!({ "type": "check" }))).await?;
+        match reply.status().as_u16() {
+            400 | 404 | 422 => Ok(()),
+            _ => reply.check(),
+        }
+    }
+
+    /// Returns whether this Droplet has the address, and no action is in progress.
+    async fn is_at(&self, id: u64) -> Result<bool, ProviderError> {
+        let ReservedIp { droplet, locked } = self.reserved_ip().await?;
+        Ok(!locked && droplet.is_some_and(|droplet| droplet.id == id))
+    }
+
+    async fn reserved_ip(&self) -> Result<ReservedIp, ProviderError> {
+        let reply = self.json.get(&format!("/reserved_ips/{}", self.address)).await?;
+        if reply.status() == StatusCode::NOT_FOUND {
+            let error = self.json.api.error(ErrorKind::Refused, &format!("knows no Reserved IP {}", self.address));
+            return Err(
+                error.with_remedy("check lb.floating-ip.address, and that the token belongs to the team of the address")
+            );
+        }
+        Ok(reply.parse::<ReservedIpBody>()?.reserved_ip)
+    }
+
+    fn actions(&self) -> String {
+        format!("/reserved_ips/{}/actions", self.address)
+    }
+}

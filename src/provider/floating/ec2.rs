@@ -1,0 +1,273 @@
+//! Elastic IPs of AWS, through the query API of EC2: <https://docs.aws.amazon.com/AWSEC2/latest/APIReference/>.
+//!
+//! The role needs `ec2:DescribeAddresses` and `ec2:AssociateAddress`. Without the instance metadata service it also
+//! needs `ec2:DescribeInstances`.
+
+use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use http::Request;
+use http::header::CONTENT_TYPE;
+use scrimp_sys::address::Ec2Metadata;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::OnceCell;
+use url::form_urlencoded;
+
+use super::api::{Api, Endpoint, PAGES_MAX, quote, retry_after};
+use super::machine::{self, Machine, Network};
+use super::{Holder, MachineId};
+use crate::aws::{self, Signer};
+use crate::{ErrorKind, ProviderError};
+
+const VERSION: &str = "2016-11-15";
+/// The region in the signature for another endpoint, if none is configured.
+const DEFAULT_REGION: &str = "us-east-1";
+/// The number of instances in a page. One has about 8 KB.
+const PAGE_SIZE: &str = "100";
+
+#[derive(Debug)]
+pub(super) struct Ec2 {
+    address: IpAddr,
+    endpoint: Option<Endpoint>,
+    signer: Signer,
+    /// The API and its region, once that is known.
+    api: OnceCell<(Api, String)>,
+    /// The id of the address, if the last read has found it.
+    allocation: Mutex<Option<String>>,
+}
+
+/// A failed call, with the error code of AWS. The code is empty if no error came from AWS.
+struct Failure {
+    code: String,
+    error: ProviderError,
+}
+
+impl From<ProviderError> for Failure {
+    fn from(error: ProviderError) -> Self {
+        Self { code: String::new(), error }
+    }
+}
+
+#[derive(Default, Deserialize)]
+struct Items<T> {
+    #[serde(default = "Vec::new")]
+    item: Vec<T>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Addresses {
+    addresses_set: Items<Address>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Address {
+    public_ip: String,
+    allocation_id: String,
+    instance_id: String,
+    network_interface_id: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Association {
+    association_id: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Instances {
+    reservation_set: Items<Reservation>,
+    #[serde(default)]
+    next_token: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Reservation {
+    instances_set: Items<Instance>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Instance {
+    instance_id: String,
+    ip_address: String,
+    ipv6_address: String,
+    private_ip_address: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct ErrorBody {
+    errors: Errors,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Errors {
+    error: Vec<ErrorEntry>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct ErrorEntry {
+    code: String,
+    message: String,
+}
+
+impl Ec2 {
+    pub(super) fn new(address: IpAddr, endpoint: Option<Endpoint>) -> Self {
+        Self { address, endpoint, signer: Signer::default(), api: OnceCell::new(), allocation: Mutex::default() }
+    }
+
+    pub(super) async fn own_machine(&self, addresses: &[IpAddr]) -> Result<MachineId, ProviderError> {
+        match Ec2Metadata::from_env().instance_id().await {
+            Some(id) => Ok(MachineId(id)),
+            None => machine::find(&self.machines().await?, addresses, self.address, "AWS"),
+        }
+    }
+
+    pub(super) async fn holder(&self) -> Result<Option<Holder>, ProviderError> {
+        let Address { instance_id, network_interface_id, .. } = self.describe().await?;
+        // A NAT gateway has an interface, and no instance.
+        let id = [instance_id, network_interface_id].into_iter().find(|id| !id.is_empty());
+        Ok(id.map(|id| Holder { machine: MachineId(quote(&id, &[])), address: Some(self.address) }))
+    }
+
+    pub(super) async fn take(&self, own: &MachineId) -> Result<(), ProviderError> {
+        let body = self.associate(own, &[]).await.map_err(|failure| failure.error)?;
+        if self.parse::<Association>(&body).await?.association_id.is_empty() {
+            return Err(self.api().await?.0.malformed());
+        }
+        Ok(())
+    }
+
+    /// Asks for a dry run, which only checks the permissions.
+    pub(super) async fn check_write(&self, own: &MachineId) -> Result<(), ProviderError> {
+        match self.associate(own, &[("DryRun", "true")]).await {
+            Err(failure) if failure.code != "DryRunOperation" => Err(failure.error),
+            _ => Ok(()),
+        }
+    }
+
+    async fn associate(&self, own: &MachineId, more: &[(&str, &str)]) -> Result<Bytes, Failure> {
+        let known = self.allocation().clone();
+        let id = match known {
+            Some(id) => id,
+            None => self.describe().await?.allocation_id,
+        };
+        let mut parameters =
+            vec![("AllocationId", id.as_str()), ("InstanceId", own.0.as_str()), ("AllowReassociation", "true")];
+        parameters.extend_from_slice(more);
+        self.call("AssociateAddress", &parameters).await
+    }
+
+    async fn describe(&self) -> Result<Address, ProviderError> {
+        let address = self.address.to_string();
+        let found = match self.call("DescribeAddresses", &[("PublicIp.1", address.as_str())]).await {
+            Ok(body) => {
+                let all = self.parse::<Addresses>(&body).await?.addresses_set.item;
+                all.into_iter().find(|found| found.public_ip == address)
+            }
+            Err(failure) if failure.code == "InvalidAddress.NotFound" => None,
+            Err(failure) => return Err(failure.error),
+        };
+        *self.allocation() = found.as_ref().map(|found| found.allocation_id.clone());
+        let (api, region) = self.api().await?;
+        found.ok_or_else(|| {
+            api.error(ErrorKind::Refused, &format!("knows no Elastic IP {address}"))
+                .with_remedy(format!("check lb.floating-ip.address, and that it is in this account and in {region}"))
+        })
+    }
+
+    async fn machines(&self) -> Result<Vec<Machine>, ProviderError> {
+        let (mut machines, mut token) = (Vec::new(), String::new());
+        for _ in 0..PAGES_MAX {
+            // A terminated instance stays in the list for an hour, and its address may have gone to this one.
+            let mut parameters =
+                vec![("Filter.1.Name", "instance-state-name"), ("Filter.1.Value.1", "running"), ("MaxResults", PAGE_SIZE)];
+            if !token.is_empty() {
+                parameters.push(("NextToken", token.as_str()));
+            }
+            let body = self.call("DescribeInstances", &parameters).await.map_err(|failure| failure.error)?;
+            let page: Instances = self.parse(&body).await?;
+            for instance in page.reservation_set.item.into_iter().flat_map(|all| all.instances_set.item) {
+                let public = [&instance.ip_address, &instance.ipv6_address].map(|text| Network::parse(text));
+                machines.push(Machine {
+                    id: MachineId(quote(&instance.instance_id, &[])),
+                    public: public.into_iter().flatten().collect(),
+                    private: Vec::from_iter(Network::parse(&instance.private_ip_address)),
+                });
+            }
+            if page.next_token.is_empty() {
+                return Ok(machines);
+            }
+            token = page.next_token;
+        }
+        Err(self.api().await?.0.too_many_pages())
+    }
+
+    /// Calls an action, and returns the body of its response.
+    async fn call(&self, action: &str, parameters: &[(&str, &str)]) -> Result<Bytes, Failure> {
+        let (api, region) = self.api().await?;
+        let request = Request::post(format!("{}/", api.endpoint.0));
+        let request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded").body(form(action, parameters));
+        let mut request = request.map_err(|_| api.error(ErrorKind::Refused, "has an invalid URL"))?;
+        let credentials = self.signer.sign(&mut request, "ec2", region).await?;
+        let response = api.send(&request, action.starts_with("Describe")).await?;
+        if response.status().is_success() {
+            return Ok(response.into_body());
+        }
+        let body: ErrorBody = quick_xml::de::from_reader(&response.body()[..]).unwrap_or_default();
+        let ErrorEntry { code, message } = body.errors.error.into_iter().next().unwrap_or_default();
+        let secrets = [credentials.secret_access_key(), credentials.session_token().unwrap_or_default()];
+        let shown = quote(&code, &secrets);
+        let error = match (code.as_str(), response.status().as_u16()) {
+            ("RequestLimitExceeded" | "Throttling", _) => api.rate_limited(retry_after(&response)),
+            ("UnauthorizedOperation", _) => api
+                .error(ErrorKind::Refused, &format!("does not permit ec2:{action} to this machine's role ({shown})"))
+                .with_remedy(format!("allow ec2:{action} in the IAM policy of the role")),
+            // The message of such an error may quote the signed request.
+            ("RequestExpired", _) | (_, 401 | 403) => api
+                .error(ErrorKind::Refused, &format!("refuses this machine's credentials ({shown})"))
+                .with_remedy("check the instance's IAM role or AWS_ACCESS_KEY_ID, and this machine's clock"),
+            ("", _) => api.failure(&response, ""),
+            _ => api.failure(&response, &format!("{shown}: {}", quote(&message, &secrets))),
+        };
+        Err(Failure { code, error })
+    }
+
+    async fn parse<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T, ProviderError> {
+        let (api, _) = self.api().await?;
+        quick_xml::de::from_reader(body).map_err(|_| api.malformed())
+    }
+
+    async fn api(&self) -> Result<&(Api, String), ProviderError> {
+        let find = async {
+            let (region, endpoint) = aws::region_and_endpoint().await;
+            let endpoint = self.endpoint.clone().or_else(|| endpoint?.parse().ok());
+            let Some(region) = region.or_else(|| endpoint.as_ref().map(|_| DEFAULT_REGION.to_owned())) else {
+                return Err(ProviderError::new(ErrorKind::Refused, "the AWS region of this machine is unknown")
+                    .with_remedy("set AWS_REGION, or let scrimp reach the instance metadata service"));
+            };
+            let suffix = if region.starts_with("cn-") { ".cn" } else { "" };
+            let endpoint = endpoint.unwrap_or_else(|| Endpoint(format!("https://ec2.{region}.amazonaws.com{suffix}")));
+            Ok((Api::new("AWS", endpoint), region))
+        };
+        self.api.get_or_try_init(|| Box::pin(find)).await
+    }
+
+    fn allocation(&self) -> MutexGuard<'_, Option<String>> {
+        self.allocation.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn form(action: &str, parameters: &[(&str, &str)]) -> Bytes {
+    let mut form = form_urlencoded::Serializer::new(String::new());
+    form.append_pair("Action", action).append_pair("Version", VERSION).extend_pairs(parameters);
+    form.finish().into()
+}

@@ -1,0 +1,166 @@
+//! Floating IPs of Hetzner Cloud: <https://docs.hetzner.cloud/reference/cloud#floating-ips>.
+
+use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use http::{Method, StatusCode};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::api::{Api, Endpoint, JsonApi, numeric_id};
+use super::machine::{self, Machine, Network};
+use super::{Holder, MachineId};
+use crate::{ErrorKind, ProviderError, TokenFile};
+
+const ENDPOINT: &str = "https://api.hetzner.cloud/v1";
+/// The largest page that the API allows.
+const PAGE_SIZE: u32 = 50;
+/// Hetzner's `RateLimit-Reset` is the time when all 3,600 calls are back. One comes back each second, and ten are
+/// enough for a move.
+const RESET_WAIT_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub(super) struct Hetzner {
+    json: JsonApi,
+    address: IpAddr,
+    cache: Mutex<Cache>,
+}
+
+/// The results of earlier calls.
+#[derive(Debug, Default)]
+struct Cache {
+    /// The id of the floating address.
+    id: Option<u64>,
+    holder: Option<Holder>,
+}
+
+#[derive(Deserialize)]
+struct FloatingIp {
+    id: u64,
+    name: Option<String>,
+    /// An IPv4 address, or an IPv6 network.
+    ip: String,
+    /// A missing field is an error: only `null` means that the address is not assigned.
+    #[serde(deserialize_with = "Option::deserialize")]
+    server: Option<u64>,
+}
+
+#[derive(Deserialize)]
+struct FloatingIpBody {
+    floating_ip: FloatingIp,
+}
+
+#[derive(Deserialize)]
+struct Page<T> {
+    #[serde(alias = "floating_ips", alias = "servers")]
+    items: Vec<T>,
+    #[serde(default)]
+    meta: Value,
+}
+
+#[derive(Deserialize)]
+struct Server {
+    id: u64,
+    #[serde(default)]
+    public_net: Value,
+    #[serde(default)]
+    private_net: Value,
+}
+
+impl<T> Page<T> {
+    fn split(self) -> (Vec<T>, bool) {
+        (self.items, self.meta["pagination"]["next_page"].is_number())
+    }
+}
+
+impl Server {
+    fn machine(&self) -> Machine {
+        let network = |entry: &Value| Network::parse(entry["ip"].as_str()?);
+        Machine {
+            id: MachineId(self.id.to_string()),
+            public: ["ipv4", "ipv6"].into_iter().filter_map(|family| network(&self.public_net[family])).collect(),
+            private: self.private_net.as_array().into_iter().flatten().filter_map(network).collect(),
+        }
+    }
+}
+
+impl Hetzner {
+    pub(super) fn new(address: IpAddr, token: TokenFile, endpoint: Option<Endpoint>) -> Self {
+        let api = Api::new("Hetzner", endpoint.unwrap_or_else(|| Endpoint(ENDPOINT.to_owned())));
+        Self { json: JsonApi::new(api, token, Some(RESET_WAIT_MAX)), address, cache: Mutex::default() }
+    }
+
+    pub(super) async fn own_machine(&self, addresses: &[IpAddr]) -> Result<MachineId, ProviderError> {
+        machine::find(&self.machines().await?, addresses, self.address, "Hetzner")
+    }
+
+    pub(super) async fn holder(&self) -> Result<Option<Holder>, ProviderError> {
+        let Some(server) = self.floating_ip().await?.server else { return Ok(None) };
+        let machine = MachineId(server.to_string());
+        let known = self.cache().holder.clone().filter(|holder| holder.machine == machine);
+        if known.is_some() {
+            return Ok(known);
+        }
+        let listed = self.machines().await?.into_iter().find(|listed| listed.id == machine);
+        let holder = Some(Holder { machine, address: listed.and_then(|listed| listed.own_address(self.address)) });
+        self.cache().holder.clone_from(&holder);
+        Ok(holder)
+    }
+
+    pub(super) async fn take(&self, own: &MachineId) -> Result<(), ProviderError> {
+        let known = self.cache().id;
+        let id = match known {
+            Some(id) => id,
+            None => self.floating_ip().await?.id,
+        };
+        let (path, body) = (format!("/floating_ips/{id}/actions/assign"), json!({ "server": numeric_id(own)? }));
+        let reply = self.json.call(Method::POST, &path, Some(body)).await?;
+        if self.json.await_action(reply, "/actions").await? {
+            return Ok(());
+        }
+        Err(self.json.api.error(ErrorKind::Unavailable, "does not know the action that moves the address"))
+    }
+
+    /// Writes the unchanged name of the address.
+    pub(super) async fn check_write(&self) -> Result<(), ProviderError> {
+        let FloatingIp { id, name, .. } = self.floating_ip().await?;
+        let body = name.map_or_else(|| json!({}), |name| json!({ "name": name }));
+        self.json.call(Method::PUT, &format!("/floating_ips/{id}"), Some(body)).await?.check()
+    }
+
+    /// Reads the address by its id. Without an id that still leads to it, searches the list.
+    async fn floating_ip(&self) -> Result<FloatingIp, ProviderError> {
+        let is_ours = |found: &FloatingIp| Network::parse(&found.ip).is_some_and(|ip| ip.contains(self.address));
+        let known = self.cache().id;
+        if let Some(id) = known {
+            let reply = self.json.get(&format!("/floating_ips/{id}")).await?;
+            if reply.status() != StatusCode::NOT_FOUND {
+                let found = reply.parse::<FloatingIpBody>()?.floating_ip;
+                if is_ours(&found) {
+                    return Ok(found);
+                }
+            }
+            *self.cache() = Cache::default();
+        }
+        let all = self.json.list("/floating_ips", PAGE_SIZE, Page::<FloatingIp>::split).await?;
+        let found = all.into_iter().find(is_ours).ok_or_else(|| {
+            let error = self.json.api.error(ErrorKind::Refused, &format!("knows no Floating IP {}", self.address));
+            error.with_remedy("check lb.floating-ip.address, and that the token belongs to the project of the address")
+        })?;
+        self.cache().id = Some(found.id);
+        Ok(found)
+    }
+
+    async fn machines(&self) -> Result<Vec<Machine>, ProviderError> {
+        let split = |page: Page<Server>| {
+            let (servers, has_more) = page.split();
+            (servers.iter().map(Server::machine).collect(), has_more)
+        };
+        self.json.list("/servers", PAGE_SIZE, split).await
+    }
+
+    fn cache(&self) -> MutexGuard<'_, Cache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

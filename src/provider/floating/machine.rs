@@ -1,0 +1,117 @@
+//! Finds this machine in a provider's list. This module does no I/O.
+
+use std::net::IpAddr;
+
+use super::MachineId;
+use crate::{ErrorKind, ProviderError};
+
+/// Maximum number of addresses that an error lists.
+const SHOWN_MAX: usize = 4;
+
+/// A machine in a provider's list.
+#[derive(Debug)]
+pub(super) struct Machine {
+    pub(super) id: MachineId,
+    pub(super) public: Vec<Network>,
+    /// Machines in separate networks may have the same private address.
+    pub(super) private: Vec<Network>,
+}
+
+/// One address, or an IPv6 network such as `2001:db8:1:2::/64`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Network {
+    first: IpAddr,
+    /// The number of bits at the end of an address that may differ. Less than 128.
+    host_bits: u32,
+}
+
+impl Network {
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (first, prefix) = text.split_once('/').unwrap_or((text, "128"));
+        let prefix: u32 = prefix.parse().ok().filter(|prefix| (1..=128).contains(prefix))?;
+        let first: IpAddr = first.parse().ok()?;
+        Some(Self { first, host_bits: if first.is_ipv6() { 128 - prefix } else { 0 } })
+    }
+
+    pub(super) fn contains(self, address: IpAddr) -> bool {
+        match (self.first, address) {
+            (IpAddr::V6(first), IpAddr::V6(address)) => (first.to_bits() ^ address.to_bits()) >> self.host_bits == 0,
+            _ => self.first == address,
+        }
+    }
+
+    /// Returns the address, or in a network the one that ends with `::1`, which Hetzner's images configure.
+    fn host(self) -> IpAddr {
+        match self.first {
+            IpAddr::V6(first) if self.host_bits > 0 => IpAddr::V6((first.to_bits() | 1).into()),
+            first => first,
+        }
+    }
+}
+
+impl Machine {
+    /// Returns the first public address other than the floating one.
+    pub(super) fn own_address(&self, floating: IpAddr) -> Option<IpAddr> {
+        self.public.iter().map(|network| network.host()).find(|address| *address != floating)
+    }
+}
+
+/// Returns the machine with the first of `addresses` that exactly one machine has. Private addresses count only if no
+/// public one matches. The floating address never counts, because each balancer may have it on an interface.
+///
+/// # Errors
+/// If there is no such machine. `provider` names the provider in the message.
+pub(super) fn find(
+    machines: &[Machine],
+    addresses: &[IpAddr],
+    floating: IpAddr,
+    provider: &str,
+) -> Result<MachineId, ProviderError> {
+    let own = || addresses.iter().copied().filter(|address| *address != floating);
+    let only_owner = |address: IpAddr, is_public: bool| {
+        let mut owners = machines.iter().filter(|machine| {
+            let networks = if is_public { &machine.public } else { &machine.private };
+            networks.iter().any(|network| network.contains(address))
+        });
+        owners.next().filter(|_| owners.next().is_none()).map(|machine| machine.id.clone())
+    };
+    let found = [true, false].into_iter().find_map(|is_public| own().find_map(|ip| only_owner(ip, is_public)));
+    found.ok_or_else(|| {
+        let shown: Vec<String> = own().take(SHOWN_MAX).map(|address| address.to_string()).collect();
+        let message = format!("{provider} lists no single server with an address of this machine ({})", shown.join(", "));
+        ProviderError::new(ErrorKind::Refused, message).with_remedy(
+            "use credentials for the project and the region of this machine, or set lb.public-addresses to the address \
+             that the provider shows for it",
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unambiguous_address_identifies_a_machine() {
+        let networks = |all: &[&str]| all.iter().map(|text| Network::parse(text).unwrap()).collect();
+        let machine = |id: &str, public: &[&str], private: &[&str]| Machine {
+            id: MachineId(id.to_owned()),
+            public: networks(public),
+            private: networks(private),
+        };
+        let machines = [
+            machine("a", &["203.0.113.100", "203.0.113.1"], &["10.0.0.2", "172.17.0.1"]),
+            machine("b", &["2001:db8:0:2::/64"], &["10.0.0.2", "10.0.0.3"]),
+        ];
+        for (addresses, expected) in [
+            (&["172.17.0.1", "2001:db8:0:2::7"][..], Some("b")),
+            (&["203.0.113.100", "10.0.0.2", "10.0.0.3"], Some("b")),
+            (&["203.0.113.1", "2001:db8:0:2::7"], Some("a")),
+            (&["203.0.113.100", "10.0.0.2", "2001:db8:0:3::1"], None),
+        ] {
+            let addresses: Vec<IpAddr> = addresses.iter().map(|text| text.parse().unwrap()).collect();
+            let found = find(&machines, &addresses, [203, 0, 113, 100].into(), "").ok();
+            assert_eq!(found.as_ref().map(|id| id.0.as_str()), expected, "{addresses:?}");
+        }
+        assert_eq!(Network::parse("::/0"), None);
+    }
+}
