@@ -17,7 +17,7 @@ const NAMES_MAX: usize = 16;
 /// Takes the settings of the failover from `[lb]`. If `needs_files`, the tokens and programs must exist.
 pub(super) fn read(lb: &mut Section<'_>, needs_files: bool) -> Settings {
     let public_addresses = public_addresses(lb);
-    let floating = table(lb, "floating-ip").and_then(|section| floating(section, needs_files));
+    let floating = table(lb, "floating-ip").and_then(|section| super::floating::read(section, needs_files));
     let dns = table(lb, "dns").and_then(|section| records(section, needs_files));
     if let (Some(own), Some(floating)) = (&public_addresses, &floating)
         && own.contains(&floating.address)
@@ -79,12 +79,6 @@ fn distinct<T: Ord>(values: impl Iterator<Item = T>) -> Vec<T> {
     values.sort();
     values.dedup();
     values
-}
-
-// To be replaced by `super::floating::read`.
-fn floating(section: Section<'_>, _: bool) -> Option<scrimp_provider::floating::FloatingSettings> {
-    section.finish();
-    None
 }
 
 // To be replaced by `super::dns::read`.

@@ -19,6 +19,7 @@ mod cluster;
 mod compose;
 mod error;
 mod failover;
+mod floating;
 mod https;
 mod key;
 mod lb;

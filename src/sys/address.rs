@@ -58,6 +58,15 @@ impl Ec2Metadata {
         let endpoint = std::env::var("AWS_EC2_METADATA_SERVICE_ENDPOINT").ok().filter(|endpoint| !endpoint.is_empty());
         Self { endpoint, is_disabled: disabled.eq_ignore_ascii_case("true") }
     }
+
+    /// Returns the id of this instance, such as `i-0abc`. Returns `None` if the service does not tell it within 4 s.
+    pub async fn instance_id(&self) -> Option<String> {
+        let client = metadata_client(self).ok().filter(|_| !self.is_disabled)?;
+        let answer = client.get("/latest/meta-data/instance-id").await.ok()?;
+        let id = answer.as_ref().trim();
+        let is_id = |rest: &str| (1..=32).contains(&rest.len()) && rest.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        id.strip_prefix("i-").is_some_and(is_id).then(|| id.to_owned())
+    }
 }
 
 /// No address can be advertised. The message says why, and what to do.

@@ -1,0 +1,98 @@
+//! Reads `[lb.floating-ip]`. No error quotes a token.
+
+use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt as _;
+
+use scrimp_provider::floating::{Endpoint, FloatingProvider, FloatingSettings};
+use scrimp_provider::{Program, TokenFile};
+
+use super::section::{Section, unknown};
+use super::tree::Node;
+use super::{key, source, value};
+
+const PROVIDERS: [&str; 4] = ["hetzner", "digitalocean", "aws", "exec:PROGRAM"];
+
+/// The value of `provider`.
+enum Choice {
+    Hetzner,
+    DigitalOcean,
+    Aws,
+    Exec(Program),
+}
+
+/// Reads `[lb.floating-ip]`. If `needs_files`, the token or the program must exist. Returns `None` after an error,
+/// which is recorded.
+pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<FloatingSettings> {
+    let remedy = format!("write one of {}", PROVIDERS.join(", "));
+    let choice = section.require("provider", &remedy, |node| choice(node, needs_files));
+    let has_ipv6 = !matches!(choice, Some(Choice::DigitalOcean | Choice::Aws));
+    let remedy = "write the floating IP address that the provider has given you";
+    let address = section.require("address", remedy, |node| address(node, has_ipv6));
+    let file = |node: &Node| token_file(node, needs_files);
+    let token = match choice {
+        Some(Choice::Hetzner | Choice::DigitalOcean) => {
+            section.require("token", "write the path of a file with an API token that may write", file)
+        }
+        Some(Choice::Aws) => section.take("token", |_| Err("aws uses the machine's IAM role: remove this".to_owned())),
+        Some(Choice::Exec(_)) => section.take("token", |_| Err("the program gets no token: remove this".to_owned())),
+        None => section.take("token", file),
+    };
+    let endpoint = section.take("endpoint", |node| match choice {
+        Some(Choice::Exec(_)) => Err("the program gets no endpoint: remove this".to_owned()),
+        _ => value::word::<Endpoint>(node),
+    });
+    section.finish();
+    let provider = match choice? {
+        Choice::Hetzner => FloatingProvider::Hetzner(token?),
+        Choice::DigitalOcean => FloatingProvider::DigitalOcean(token?),
+        Choice::Aws => FloatingProvider::Aws,
+        Choice::Exec(program) => FloatingProvider::Exec(program),
+    };
+    Some(FloatingSettings { address: address?, provider, endpoint })
+}
+
+fn choice(node: &Node, needs_files: bool) -> Result<Choice, String> {
+    match value::text(node, &format!("one of {}", PROVIDERS.join(", ")))? {
+        "hetzner" => Ok(Choice::Hetzner),
+        "digitalocean" => Ok(Choice::DigitalOcean),
+        "aws" => Ok(Choice::Aws),
+        given => match given.strip_prefix("exec:") {
+            Some(path) => program(node, path, needs_files).map(Choice::Exec),
+            None => Err(unknown(given, &PROVIDERS)),
+        },
+    }
+}
+
+fn address(node: &Node, has_ipv6: bool) -> Result<IpAddr, String> {
+    if value::text(node, "an IP address in quotes")?.contains('/') {
+        return Err("expected one address, found a network: write the address in it that clients use".to_owned());
+    }
+    let address = value::ip(node)?.to_canonical();
+    if address.is_unspecified() || address.is_multicast() {
+        return Err(format!("clients cannot connect to {address}: write the address that the provider has given you"));
+    }
+    if address.is_ipv6() && !has_ipv6 {
+        return Err("scrimp moves only IPv4 addresses at this provider: write one, or use exec:PROGRAM".to_owned());
+    }
+    Ok(address)
+}
+
+fn token_file(node: &Node, needs_files: bool) -> Result<TokenFile, String> {
+    let file = key::path_of_secret("token", node)?;
+    if needs_files {
+        key::open_secret(&file).map_err(|error| format!("{error}{}", source::remedy(&file)))?;
+    }
+    Ok(TokenFile(file))
+}
+
+fn program(node: &Node, path: &str, needs_files: bool) -> Result<Program, String> {
+    if path.is_empty() {
+        return Err("the program is missing: write exec:/PATH/OF/PROGRAM".to_owned());
+    }
+    let path = node.place.directory().join(path);
+    let can_run = path.metadata().is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0);
+    if needs_files && !can_run {
+        return Err(format!("{} is no executable file: check the path, and run chmod +x on it", path.display()));
+    }
+    Ok(Program(path))
+}
