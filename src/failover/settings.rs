@@ -27,6 +27,12 @@ pub struct Records {
 }
 
 impl Settings {
+    /// Returns the floating address, if there is one.
+    #[must_use]
+    pub fn floating_address(&self) -> Option<IpAddr> {
+        self.floating.as_ref().map(|floating| floating.address)
+    }
+
     /// Whether an address or a record follows the ready balancers.
     #[must_use]
     pub fn is_on(&self) -> bool {

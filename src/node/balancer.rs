@@ -259,6 +259,7 @@ impl Balancer {
         self.generate.send_replace(lb.generate.clone());
         self.alerts.send_replace(lb.alerts.clone());
         self.failover.settings.send_replace(lb.failover.clone());
+        self.node.floating.send_replace(lb.failover.floating_address());
         self.aliases.set_udp_idle(lb.proxy.timeouts.udp_idle);
         self.inbox.iter().for_each(|inbox| inbox.rekey(&self.node.config.cluster.keys));
         share_settings(&self.node);

@@ -25,7 +25,7 @@ mod tunnel;
 mod upgrade;
 mod watchdog;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -87,6 +87,8 @@ struct Node {
     relays: TaskTracker,
     /// The address at which the gossip listens.
     bind: SocketAddr,
+    /// The floating address, which this node never advertises. A reload can change it.
+    floating: watch::Sender<Option<IpAddr>>,
     /// The state that this node shares with other balancers, and theirs. A backend does not use it.
     balancers: Balancers,
     lifecycle: watch::Sender<Lifecycle>,
@@ -146,7 +148,8 @@ impl Node {
         let bound = bind_gossip(&config, role, admin.is_some())?;
         sockets::check_ports(config.lb.mode)?;
         let bind = bound.address();
-        let (advertise, reason) = resolve(&config.node.advertise, bind).await.context("node.advertise")?;
+        let floating = config.lb.failover.floating_address();
+        let (advertise, reason) = resolve(&config.node.advertise, bind, floating).await.context("node.advertise")?;
         let counters = Arc::new(GossipCounters::default());
         let old = match takeover {
             Some(mut takeover) => {
@@ -193,6 +196,7 @@ impl Node {
             gossip,
             relays: TaskTracker::new(),
             bind,
+            floating: watch::Sender::new(floating),
             balancers,
             lifecycle: watch::Sender::new(Lifecycle::Starting),
             seeds,

@@ -49,12 +49,14 @@ impl Node {
         let is_auto = self.config.node.finds_address();
         let (local, local_rx) = watch::channel(Vec::new());
         if is_auto {
-            local.send_replace(reachable_addresses(bind).unwrap_or_default());
+            local.send_replace(reachable_addresses(bind, self.floating.get()).unwrap_or_default());
             self.gossip.local_addresses(local.get()).await;
-            self.spawn(watch_addresses(Arc::clone(&self.gossip), bind, local, self.closed.clone()));
+            let floating = self.floating.subscribe();
+self.spawn(watch_addresses(Arc::clone(&self.gossip), bind, floating, local, self.closed.clone()));
         }
         if let setting @ (Advertise::Interface(_) | Advertise::Ipv6) = self.config.node.advertise.clone() {
-            self.spawn(follow_interface(Arc::clone(&self.gossip), setting, bind, advertise, self.closed.clone()));
+            let (gossip, floating) = (Arc::clone(&self.gossip), self.floating.subscribe());
+self.spawn(follow_interface(gossip, setting, bind, floating, advertise, self.closed.clone()));
         }
         let source = SeedSource { node: self.config.node.name.clone(), started: self.first_started, is_auto };
         // Create the object before the seeker starts, so that the seeker writes it before its first read.

@@ -75,11 +75,12 @@ impl Ec2Metadata {
 pub struct AddressError(String);
 
 /// Returns the address to advertise, and a text that explains the choice. `bind` is the bound address of the gossip.
+/// The `floating` address is never chosen from an interface, because it may lead to another machine.
 ///
 /// # Errors
 /// If no address is found, or if other nodes could not use the configured one.
-pub async fn resolve(advertise: &Advertise, bind: SocketAddr) -> Result<(SocketAddr, String), AddressError> {
-    resolve_with(advertise, bind, &Ec2Metadata::from_env()).await
+pub async fn resolve(advertise: &Advertise, bind: SocketAddr, floating: Option<IpAddr>) -> Result<(SocketAddr, String), AddressError> {
+    resolve_with(advertise, bind, floating, &Ec2Metadata::from_env()).await
 }
 
 /// Like [`resolve`], with another instance metadata service.
@@ -89,14 +90,16 @@ pub async fn resolve(advertise: &Advertise, bind: SocketAddr) -> Result<(SocketA
 pub async fn resolve_with(
     advertise: &Advertise,
     bind: SocketAddr,
+    floating: Option<IpAddr>,
     metadata: &Ec2Metadata,
 ) -> Result<(SocketAddr, String), AddressError> {
+    let own = || local_addresses().map(|all| Vec::from_iter(all.into_iter().filter(|local| Some(local.ip) != floating)));
     let (ip, why) = match advertise {
-        Advertise::Auto => automatic(bind)?,
+        Advertise::Auto => automatic(bind, floating)?,
         Advertise::Ip(ip) => (*ip, "it is configured".to_owned()),
         Advertise::Addr(address) => (address.ip(), "it is configured".to_owned()),
-        Advertise::Interface(name) => of_interface(name, bind, &local_addresses()?)?,
-        Advertise::Ipv6 => public_ipv6(bind, &local_addresses()?)?,
+        Advertise::Interface(name) => of_interface(name, bind, &own()?)?,
+        Advertise::Ipv6 => public_ipv6(bind, &own()?)?,
         Advertise::Ec2 => from_metadata(bind, metadata).await?,
     };
     let port = if let Advertise::Addr(address) = advertise { address.port() } else { bind.port() };
@@ -191,11 +194,11 @@ const UNUSED_ADDRESSES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
 /// Returns the first address for `auto`. The gossip may replace it when other members see this node at another one.
-fn automatic(bind: SocketAddr) -> Result<(IpAddr, String), AddressError> {
+fn automatic(bind: SocketAddr, floating: Option<IpAddr>) -> Result<(IpAddr, String), AddressError> {
     if !bind.ip().is_unspecified() {
         return Ok((bind.ip(), "the gossip is bound to it".to_owned()));
     }
-    if let Some(ip) = reachable_addresses(bind)?.first() {
+    if let Some(ip) = reachable_addresses(bind, floating)?.first() {
         return Ok((*ip, "this machine uses it to reach others".to_owned()));
     }
     let loopback = if bind.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
@@ -204,11 +207,11 @@ fn automatic(bind: SocketAddr) -> Result<(IpAddr, String), AddressError> {
 
 /// Returns this machine's addresses at which others may reach a socket that is bound to `bind`. The source addresses of
 /// the default routes come first. Addresses of bridges to this machine's own containers are left out: many machines
-/// have the same ones, and other machines cannot reach them.
+/// have the same ones, and other machines cannot reach them. So is the `floating` address.
 ///
 /// # Errors
 /// If the kernel reports an error.
-pub fn reachable_addresses(bind: SocketAddr) -> Result<Vec<IpAddr>, AddressError> {
+pub fn reachable_addresses(bind: SocketAddr, floating: Option<IpAddr>) -> Result<Vec<IpAddr>, AddressError> {
     let local = local_addresses()?;
     // Port 9 is the discard service, in case a packet is ever sent.
     let on_route = UNUSED_ADDRESSES.into_iter().filter_map(|ip| source_for(SocketAddr::new(ip, 9)).ok());
@@ -217,7 +220,7 @@ pub fn reachable_addresses(bind: SocketAddr) -> Result<Vec<IpAddr>, AddressError
     let mut found: Vec<IpAddr> = Vec::new();
     for ip in on_route.iter().copied().chain(others) {
         let is_reachable = receives(bind, ip) && check(ip).is_ok() && !ip.is_loopback() && !is_link_local(ip);
-        if is_reachable && !found.contains(&ip) {
+        if is_reachable && Some(ip) != floating && !found.contains(&ip) {
             found.push(ip);
         }
     }
@@ -407,7 +410,7 @@ mod tests {
 
     #[tokio::test]
     async fn auto_chooses_the_bound_address() {
-        let auto = async |bind: &str| resolve(&Advertise::Auto, bind.parse().unwrap()).await.unwrap();
+        let auto = async |bind: &str| resolve(&Advertise::Auto, bind.parse().unwrap(), None).await.unwrap();
         let (address, why) = auto("127.0.0.9:5").await;
         assert_eq!((address.to_string().as_str(), why.as_str()), ("127.0.0.9:5", "the gossip is bound to it"));
         let (address, why) = auto("0.0.0.0:5").await;
@@ -417,7 +420,7 @@ mod tests {
     #[test]
     fn reachable_addresses_exclude_loopback() {
         for bind in [ANY_V4, ANY_V6] {
-            let all = reachable_addresses(bind).unwrap();
+            let all = reachable_addresses(bind, None).unwrap();
             assert!(all.iter().all(|ip| !ip.is_loopback() && !is_link_local(*ip) && receives(bind, *ip)), "{all:?}");
         }
     }
@@ -440,11 +443,11 @@ mod tests {
     #[tokio::test]
     async fn configured_address_gets_the_bound_port() {
         for (text, expected) in [("10.0.0.1", "10.0.0.1:7377"), ("10.0.0.1:99", "10.0.0.1:99")] {
-            let (address, _) = resolve(&text.parse().unwrap(), ANY_V4).await.unwrap();
+            let (address, _) = resolve(&text.parse().unwrap(), ANY_V4, None).await.unwrap();
             assert_eq!(address.to_string(), expected);
         }
         let everywhere = Advertise::Ip(Ipv4Addr::UNSPECIFIED.into());
-        assert!(resolve(&everywhere, ANY_V4).await.is_err());
+        assert!(resolve(&everywhere, ANY_V4, None).await.is_err());
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use scrimp_admin::InvitationRequest;
 use scrimp_model::invitation::Terms;
 use scrimp_sys::address::reachable_addresses;
+use scrimp_sys::watch::Watched as _;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -40,6 +41,7 @@ pub(crate) fn serve(node: &mut Node, lines: SeenLines) -> mpsc::Sender<Invitatio
     let inviter = Arc::clone(&node.gossip.inviter);
     // A configured address is the only one that an invitation names.
     let bind = Some(node.config.node.bind).filter(|_| node.config.node.finds_address());
+    let floating = node.floating.subscribe();
     node.spawn_until_closed(async move {
         while let Some(request) = received.recv().await {
             match request {
@@ -48,7 +50,7 @@ pub(crate) fn serve(node: &mut Node, lines: SeenLines) -> mpsc::Sender<Invitatio
                         lines.add(name);
                         let _ = timeout(REMOVALS_TIMEOUT, is_known.cancelled()).await;
                     }
-                    let local = bind.and_then(|bind| reachable_addresses(bind).ok()).unwrap_or_default();
+                    let local = bind.and_then(|bind| reachable_addresses(bind, floating.get()).ok()).unwrap_or_default();
                     let _ = answer.send(inviter.create(terms, &local).map(|invitation| invitation.to_string()));
                 }
                 InvitationRequest::List(answer) => drop(answer.send(inviter.list())),
