@@ -1,7 +1,7 @@
-# A site on AWS: one balancer with a fixed address, and a group of cheap spot instances behind it that run your application.
-# AWS takes spot instances back with a notice of two minutes. scrimp then moves the requests to the others.
+# A site on AWS, on cheap spot instances: two balancers that share an Elastic IP, and a group that runs your application.
+# AWS takes spot instances back with a notice of two minutes. scrimp then moves the requests, or the address, to the others.
 #
-# First choose a name for a new bucket. Store a new cluster key for the balancer, and a reusable line for the backends:
+# First choose a name for a new bucket. Store a new cluster key for the balancers, and a reusable line for the backends:
 #   scrimp keygen cluster.key
 #   aws ssm put-parameter --type SecureString --name /scrimp/cluster.key --value file://cluster.key
 #   scrimp invite --reusable web --domain example.com --key cluster.key --seed 's3://BUCKET?region=REGION' |
@@ -10,13 +10,13 @@
 # Then create the stack:
 #   aws cloudformation deploy --stack-name shop --template-file aws.yaml --capabilities CAPABILITY_IAM --parameter-overrides \
 #     Install=https://…/install.sh Domain=example.com Bucket=BUCKET Vpc=vpc-… Subnets=subnet-…,subnet-… Start='dnf install -y …'
-# Then let your domain's DNS point to the Address that the stack shows. The balancer gets a certificate by itself.
+# Then let your domain's DNS point to the Address that the stack shows. The balancers get a certificate by themselves.
 #
-# Only the balancer's role can fetch the cluster key. A backend's role can fetch the line, with which a machine can join and
+# Only the balancers' role can fetch the cluster key. A backend's role can fetch the line, with which a machine can join and
 # offer the domain. So on a backend only root and scrimp reach the metadata service, which has the role's credentials. Run
 # your application as another user, and not in the group scrimp.
 AWSTemplateFormatVersion: "2010-09-09"
-Description: A scrimp balancer and a group of spot instances
+Description: Two scrimp balancers and their backends, on spot instances
 
 Parameters:
   Install:
@@ -54,6 +54,11 @@ Parameters:
     Type: Number
     Default: 2
     Description: The number of machines that run your application
+  OnDemandBalancers:
+    Type: Number
+    Default: 0
+    AllowedValues: [0, 1, 2]
+    Description: How many of the two balancers are not spot instances. With 0, AWS may take both back at once
   Vpc:
     Type: AWS::EC2::VPC::Id
   Subnets:
@@ -65,7 +70,7 @@ Parameters:
     Description: Amazon Linux for arm64, or another image that has the commands aws and nft
 
 Resources:
-  # The balancer leaves its address here, so that new machines find it.
+  # The balancers leave their addresses here, so that new machines find them.
   Seeds:
     Type: AWS::S3::Bucket
     DeletionPolicy: Retain
@@ -112,6 +117,23 @@ Resources:
               - Effect: Allow
                 Action: "ssm:GetParameter"
                 Resource: !Sub "arn:${AWS::Partition}:ssm:${AWS::Region}:${AWS::AccountId}:parameter${Key}"
+        - PolicyName: address
+          PolicyDocument:
+            Version: "2012-10-17"
+            Statement:
+              # AWS cannot limit this action to one address.
+              - { Effect: Allow, Action: "ec2:DescribeAddresses", Resource: "*" }
+              # A call needs both: this address, and a balancer of this stack as its target.
+              - Effect: Allow
+                Action: "ec2:AssociateAddress"
+                Resource: !Sub "arn:${AWS::Partition}:ec2:${AWS::Region}:${AWS::AccountId}:elastic-ip/${Address.AllocationId}"
+              - Effect: Allow
+                Action: "ec2:AssociateAddress"
+                Resource:
+                  - !Sub "arn:${AWS::Partition}:ec2:${AWS::Region}:${AWS::AccountId}:instance/*"
+                  - !Sub "arn:${AWS::Partition}:ec2:${AWS::Region}:${AWS::AccountId}:network-interface/*"
+                Condition:
+                  StringEquals: { "aws:ResourceTag/scrimp-balancer": !Ref "AWS::StackName" }
 
   BackendRole:
     Type: AWS::IAM::Role
@@ -167,35 +189,65 @@ Resources:
         - { CidrIp: 0.0.0.0/0, IpProtocol: tcp, FromPort: 80, ToPort: 80 }
         - { CidrIp: 0.0.0.0/0, IpProtocol: tcp, FromPort: 443, ToPort: 443 }
 
-  Balancer:
-    Type: AWS::EC2::Instance
-    DependsOn: Member
-    Properties:
-      ImageId: !Ref Image
-      InstanceType: t4g.nano
-      IamInstanceProfile: !Ref BalancerProfile
-      SubnetId: !Select [0, !Ref Subnets]
-      SecurityGroupIds: [!Ref Cluster, !Ref Web]
-      Tags: [{ Key: Name, Value: !Sub "${AWS::StackName} balancer" }]
-      UserData:
-        Fn::Base64: !Sub |
-          #!/bin/sh -ex
-          until curl -fsSL ${Install} -o /run/install.sh && sh /run/install.sh; do sleep 5; done
-          umask 027
-          aws ssm get-parameter --region ${AWS::Region} --name ${Key} --with-decryption --query Parameter.Value \
-            --output text > /etc/scrimp/cluster.key
-          cat > /etc/scrimp/scrimp.toml << 'END'
-          [cluster]
-          seeds = ["s3://${Seeds}?region=${AWS::Region}"]
-          [lb]
-          allow = [{ domains = ["${Domain}"], ports = [80, 443] }]
-          END
-          systemctl enable --now scrimp-lb
-
+  # The stack assigns it to no instance: a ready balancer takes it.
   Address:
     Type: AWS::EC2::EIP
+    Properties: { Domain: vpc }
+
+  Balancer:
+    Type: AWS::EC2::LaunchTemplate
     Properties:
-      InstanceId: !Ref Balancer
+      LaunchTemplateData:
+        ImageId: !Ref Image
+        IamInstanceProfile: { Arn: !GetAtt BalancerProfile.Arn }
+        # The standby needs a public address of its own, to reach the API of EC2 and for the other balancer's probes.
+        NetworkInterfaces: [{ DeviceIndex: 0, AssociatePublicIpAddress: true, Groups: [!Ref Cluster, !Ref Web] }]
+        MetadataOptions: { HttpTokens: required, HttpPutResponseHopLimit: 1 }
+        TagSpecifications:
+          - { ResourceType: instance, Tags: [{ Key: scrimp-balancer, Value: !Ref "AWS::StackName" }] }
+          - { ResourceType: network-interface, Tags: [{ Key: scrimp-balancer, Value: !Ref "AWS::StackName" }] }
+        UserData:
+          Fn::Base64: !Sub |
+            #!/bin/sh -ex
+            until curl -fsSL ${Install} -o /run/install.sh && sh /run/install.sh; do sleep 5; done
+            umask 027
+            aws ssm get-parameter --region ${AWS::Region} --name ${Key} --with-decryption --query Parameter.Value \
+              --output text > /etc/scrimp/cluster.key
+            cat > /etc/scrimp/scrimp.toml << 'END'
+            [cluster]
+            seeds = ["s3://${Seeds}?region=${AWS::Region}"]
+            [lb]
+            allow = [{ domains = ["${Domain}"], ports = [80, 443] }]
+            [lb.floating-ip]
+            provider = "aws"
+            address = "${Address}"
+            END
+            systemctl enable --now scrimp-lb
+
+  Balancers:
+    Type: AWS::AutoScaling::AutoScalingGroup
+    DependsOn: Member
+    Properties:
+      MinSize: "2"
+      MaxSize: "2"
+      VPCZoneIdentifier: !Ref Subnets
+      CapacityRebalance: true
+      MixedInstancesPolicy:
+        InstancesDistribution:
+          OnDemandBaseCapacity: !Ref OnDemandBalancers
+          OnDemandPercentageAboveBaseCapacity: 0
+          SpotAllocationStrategy: price-capacity-optimized
+        LaunchTemplate:
+          LaunchTemplateSpecification:
+            LaunchTemplateId: !Ref Balancer
+            Version: !GetAtt Balancer.LatestVersionNumber
+          Overrides:
+            - InstanceType: t4g.nano
+            - InstanceType: t4g.micro
+            - InstanceType: t4g.small
+            - InstanceType: c6g.medium
+            - InstanceType: c7g.medium
+      Tags: [{ Key: Name, Value: !Sub "${AWS::StackName} balancer", PropagateAtLaunch: true }]
 
   Backend:
     Type: AWS::EC2::LaunchTemplate
@@ -232,7 +284,7 @@ Resources:
             WantedBy=multi-user.target
             END
             systemctl enable --now scrimp-metadata
-            # This waits until the balancer answers, and starts the service. After an error the service may still join.
+            # This waits until a balancer answers, and starts the service. After an error the service may still join.
             aws ssm get-parameter --region ${AWS::Region} --name ${Invitation} --with-decryption --query Parameter.Value \
               --output text | scrimp join - --app 'web:${Port},domain=${Domain},health=${Health}' ||
               systemctl is-active scrimp-backend
@@ -267,5 +319,5 @@ Resources:
 
 Outputs:
   Address:
-    Description: The balancer's address, for the DNS of your domain
+    Description: The Elastic IP, for the DNS of your domain
     Value: !Ref Address
