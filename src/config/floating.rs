@@ -77,7 +77,8 @@ fn address(node: &Node, has_ipv6: bool) -> Result<IpAddr, String> {
     Ok(address)
 }
 
-fn token_file(node: &Node, needs_files: bool) -> Result<TokenFile, String> {
+/// Reads the path of a file with a token. If `needs_files`, it must exist and be private.
+pub(super) fn token_file(node: &Node, needs_files: bool) -> Result<TokenFile, String> {
     let file = key::path_of_secret("token", node)?;
     if needs_files {
         key::open_secret(&file).map_err(|error| format!("{error}{}", source::remedy(&file)))?;
@@ -85,7 +86,8 @@ fn token_file(node: &Node, needs_files: bool) -> Result<TokenFile, String> {
     Ok(TokenFile(file))
 }
 
-fn program(node: &Node, path: &str, needs_files: bool) -> Result<Program, String> {
+/// Reads the `path` that follows `exec:`. If `needs_files`, it must be an executable file.
+pub(super) fn program(node: &Node, path: &str, needs_files: bool) -> Result<Program, String> {
     if path.is_empty() {
         return Err("the program is missing: write exec:/PATH/OF/PROGRAM".to_owned());
     }

@@ -54,7 +54,9 @@ pub(super) async fn follow_interface(
     while closed.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
         let is_gone = local_addresses().is_ok_and(|all| all.iter().all(|address| address.ip != present.ip()));
         let floating = floating.get();
-        if (is_gone || floating == Some(present.ip())) && let Ok((address, reason)) = resolve(&setting, bind, floating).await {
+        if (is_gone || floating == Some(present.ip()))
+            && let Ok((address, reason)) = resolve(&setting, bind, floating).await
+        {
             info!("advertises {address} now instead of {present} ({reason})");
             gossip.advertise(address).await;
             present = address;

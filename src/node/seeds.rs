@@ -52,11 +52,11 @@ impl Node {
             local.send_replace(reachable_addresses(bind, self.floating.get()).unwrap_or_default());
             self.gossip.local_addresses(local.get()).await;
             let floating = self.floating.subscribe();
-self.spawn(watch_addresses(Arc::clone(&self.gossip), bind, floating, local, self.closed.clone()));
+            self.spawn(watch_addresses(Arc::clone(&self.gossip), bind, floating, local, self.closed.clone()));
         }
         if let setting @ (Advertise::Interface(_) | Advertise::Ipv6) = self.config.node.advertise.clone() {
             let (gossip, floating) = (Arc::clone(&self.gossip), self.floating.subscribe());
-self.spawn(follow_interface(gossip, setting, bind, floating, advertise, self.closed.clone()));
+            self.spawn(follow_interface(gossip, setting, bind, floating, advertise, self.closed.clone()));
         }
         let source = SeedSource { node: self.config.node.name.clone(), started: self.first_started, is_auto };
         // Create the object before the seeker starts, so that the seeker writes it before its first read.

@@ -64,7 +64,8 @@ impl Ec2Metadata {
         let client = metadata_client(self).ok().filter(|_| !self.is_disabled)?;
         let answer = client.get("/latest/meta-data/instance-id").await.ok()?;
         let id = answer.as_ref().trim();
-        let is_id = |rest: &str| (1..=32).contains(&rest.len()) && rest.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        let is_id =
+            |rest: &str| (1..=32).contains(&rest.len()) && rest.bytes().all(|byte| byte.is_ascii_alphanumeric());
         id.strip_prefix("i-").is_some_and(is_id).then(|| id.to_owned())
     }
 }
@@ -79,7 +80,11 @@ pub struct AddressError(String);
 ///
 /// # Errors
 /// If no address is found, or if other nodes could not use the configured one.
-pub async fn resolve(advertise: &Advertise, bind: SocketAddr, floating: Option<IpAddr>) -> Result<(SocketAddr, String), AddressError> {
+pub async fn resolve(
+    advertise: &Advertise,
+    bind: SocketAddr,
+    floating: Option<IpAddr>,
+) -> Result<(SocketAddr, String), AddressError> {
     resolve_with(advertise, bind, floating, &Ec2Metadata::from_env()).await
 }
 
@@ -93,7 +98,8 @@ pub async fn resolve_with(
     floating: Option<IpAddr>,
     metadata: &Ec2Metadata,
 ) -> Result<(SocketAddr, String), AddressError> {
-    let own = || local_addresses().map(|all| Vec::from_iter(all.into_iter().filter(|local| Some(local.ip) != floating)));
+    let own =
+        || local_addresses().map(|all| Vec::from_iter(all.into_iter().filter(|local| Some(local.ip) != floating)));
     let (ip, why) = match advertise {
         Advertise::Auto => automatic(bind, floating)?,
         Advertise::Ip(ip) => (*ip, "it is configured".to_owned()),

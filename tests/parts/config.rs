@@ -155,6 +155,50 @@ fn invalid_fixtures_have_the_expected_messages() {
 }
 
 #[test]
+fn floating_ip_errors_name_the_key_and_show_no_token() {
+    let etc = Etc::new();
+    let load = |settings: &str| {
+        etc.write("scrimp.toml", &format!("[lb.floating-ip]\n{}", settings.replace("; ", "\n")));
+        etc.check(&Arguments::default())
+    };
+    let floating =
+        load("provider = 'hetzner'; address = '2001:db8::1'; token = 'admin.token'").unwrap().lb.failover.floating;
+    assert!(floating.is_some_and(|floating| floating.needs_interface() && floating.describe() == "hetzner"));
+    for (settings, expected) in [
+        ("address = '1.2.3.4'", "provider is missing: write one of hetzner"),
+        ("provider = 'hetzer'; address = '1.2.3.4'", "did you mean hetzner?"),
+        ("provider = 'aws'", "address is missing"),
+        ("provider = 'aws'; address = '2001:db8::1'", "address: scrimp moves only IPv4"),
+        ("provider = 'aws'; address = '1.2.3.0/24'", "address: expected one address"),
+        ("provider = 'aws'; address = '0.0.0.0'", "address: clients cannot connect"),
+        ("provider = 'aws'; address = '1.2.3.4'; token = 's3cr3t'", "token: aws uses the machine's IAM role"),
+        ("provider = 'aws'; address = '1.2.3.4'; endpoint = 'https://a:s3cr3t@b'", "endpoint: the URL has a user"),
+        ("provider = 'aws'; address = '1.2.3.4'; endpoint = 's3cr3t'", "endpoint: expected a URL"),
+        ("provider = 'exec:admin.token'; address = '1.2.3.4'", "chmod +x"),
+        ("provider = 'hetzner'; address = '1.2.3.4'", "token is missing"),
+        ("provider = 'hetzner'; address = '1.2.3.4'; token = './none'", "none: No such file"),
+        ("provider = 'hetzner'; address = '1.2.3.4'; token = 'open.key'", "chmod o="),
+        ("provider = 'digitalocean'; address = '1.2.3.4'; token = 'dop_v1_s3cr3t'", "The value is not shown"),
+    ] {
+        let errors = load(settings).unwrap_err().to_string();
+        assert!(errors.contains(expected) && !errors.contains("s3cr3t"), "{settings}: {errors}");
+        assert!(errors.contains("scrimp.toml:") && errors.contains("lb.floating-ip"), "{errors}");
+    }
+}
+
+#[test]
+fn balancers_of_the_aws_template_have_valid_settings() {
+    let template = fs::read_to_string(support::repository("deploy/cloud/aws.yaml")).unwrap();
+    let (_, rest) = template.split_once("cat > /etc/scrimp/scrimp.toml << 'END'").unwrap();
+    let text =
+        rest.split_once("END").unwrap().0.replace("${Domain}", "example.com").replace("${Address}", "203.0.113.1");
+    let etc = Etc::new();
+    etc.write("scrimp.toml", &text);
+    let floating = etc.check(&Arguments::default()).unwrap().lb.failover.floating;
+    assert_eq!(floating.map(|floating| floating.describe()).as_deref(), Some("aws"));
+}
+
+#[test]
 fn defaults_are_the_documented_ones() {
     let config = Etc::new().load(&Arguments::default(), Purpose::Run(Role::Balancer)).unwrap();
     let host: String = rustix::system::uname().nodename().to_string_lossy().into_owned();

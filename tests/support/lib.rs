@@ -27,6 +27,7 @@ pub mod hosts;
 pub mod http_proxy;
 pub mod knot;
 pub mod metadata;
+pub mod moto;
 pub mod nginx;
 pub mod node;
 pub mod oracle;

@@ -153,7 +153,12 @@ impl JsonApi {
     }
 
     /// Sends a request to a path below the endpoint. An error status is no error.
-    pub(super) async fn call(&self, method: Method, path: &str, body: Option<Value>) -> Result<Reply<'_>, ProviderError> {
+    pub(super) async fn call(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<Value>,
+    ) -> Result<Reply<'_>, ProviderError> {
         let (token, is_read) = (self.token.read().await?, method == Method::GET);
         let request = Request::builder().method(method).uri(format!("{}{path}", self.api.endpoint.0));
         let request = request.header(AUTHORIZATION, format!("Bearer {token}")).header(ACCEPT, "application/json");

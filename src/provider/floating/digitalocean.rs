@@ -129,9 +129,8 @@ impl DigitalOcean {
         let reply = self.json.get(&format!("/reserved_ips/{}", self.address)).await?;
         if reply.status() == StatusCode::NOT_FOUND {
             let error = self.json.api.error(ErrorKind::Refused, &format!("knows no Reserved IP {}", self.address));
-            return Err(
-                error.with_remedy("check lb.floating-ip.address, and that the token belongs to the team of the address")
-            );
+            return Err(error
+                .with_remedy("check lb.floating-ip.address, and that the token belongs to the team of the address"));
         }
         Ok(reply.parse::<ReservedIpBody>()?.reserved_ip)
     }

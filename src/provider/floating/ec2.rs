@@ -188,8 +188,11 @@ impl Ec2 {
         let (mut machines, mut token) = (Vec::new(), String::new());
         for _ in 0..PAGES_MAX {
             // A terminated instance stays in the list for an hour, and its address may have gone to this one.
-            let mut parameters =
-                vec![("Filter.1.Name", "instance-state-name"), ("Filter.1.Value.1", "running"), ("MaxResults", PAGE_SIZE)];
+            let mut parameters = vec![
+                ("Filter.1.Name", "instance-state-name"),
+                ("Filter.1.Value.1", "running"),
+                ("MaxResults", PAGE_SIZE),
+            ];
             if !token.is_empty() {
                 parameters.push(("NextToken", token.as_str()));
             }

@@ -78,7 +78,8 @@ pub(super) fn find(
     let found = [true, false].into_iter().find_map(|is_public| own().find_map(|ip| only_owner(ip, is_public)));
     found.ok_or_else(|| {
         let shown: Vec<String> = own().take(SHOWN_MAX).map(|address| address.to_string()).collect();
-        let message = format!("{provider} lists no single server with an address of this machine ({})", shown.join(", "));
+        let message =
+            format!("{provider} lists no single server with an address of this machine ({})", shown.join(", "));
         ProviderError::new(ErrorKind::Refused, message).with_remedy(
             "use credentials for the project and the region of this machine, or set lb.public-addresses to the address \
              that the provider shows for it",

@@ -1,0 +1,100 @@
+//! moto, which imitates the APIs of AWS. It checks no signature and no permission.
+
+use std::io::{Read as _, Write as _};
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::process::Stdio;
+use std::time::Duration;
+
+use crate::{Running, free_port, require, until_within};
+
+pub const REGION: &str = "eu-central-1";
+/// The variables that give a process credentials and the region.
+pub const ENVIRONMENT: [(&str, &str); 5] = [
+    ("AWS_ACCESS_KEY_ID", "AKIDEXAMPLE"),
+    ("AWS_SECRET_ACCESS_KEY", "s3cr3tAccessKey"),
+    ("AWS_SESSION_TOKEN", "s3cr3tSessionToken"),
+    ("AWS_REGION", REGION),
+    ("AWS_EC2_METADATA_DISABLED", "true"),
+];
+
+/// A running server. In a lab, call its methods in `Lab::inside`.
+pub struct Moto {
+    pub address: SocketAddr,
+    _server: Running,
+}
+
+impl Moto {
+    /// Starts a server on loopback, and waits until it listens.
+    pub fn start() -> Self {
+        Self::start_at(([127, 0, 0, 1], free_port()).into())
+    }
+
+    /// Like [`Moto::start`], at `address`.
+    pub fn start_at(address: SocketAddr) -> Self {
+        let server = require::command("python3")
+            .args(["-m", "moto.server", "-H", &address.ip().to_string(), "-p", &address.port().to_string()])
+            .env("PYTHONPATH", require::tool("moto"))
+            .env("PYTHONDONTWRITEBYTECODE", "1")
+            // Loading the list of images takes seconds.
+            .env("MOTO_EC2_LOAD_DEFAULT_AMIS", "false")
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .spawn()
+            .unwrap();
+        let moto = Self { address, _server: Running(server) };
+        until_within("moto listens", Duration::from_secs(90), || TcpStream::connect(address).is_ok());
+        moto
+    }
+
+    /// Returns the value of `endpoint` in the configuration.
+    pub fn endpoint(&self) -> String {
+        format!("http://{}", self.address)
+    }
+
+    /// Creates a VPC with one subnet, such as `10.0.0.0/24`. Returns the id of the subnet.
+    pub fn add_subnet(&self, network: &str) -> String {
+        let vpc = element(&self.ec2(&format!("CreateVpc&CidrBlock={network}")), "vpcId").unwrap();
+        element(&self.ec2(&format!("CreateSubnet&VpcId={vpc}&CidrBlock={network}")), "subnetId").unwrap()
+    }
+
+    /// Starts an instance with a private address, and returns its id.
+    pub fn add_instance(&self, subnet: &str, address: IpAddr) -> String {
+        let place = format!("SubnetId={subnet}&PrivateIpAddress={address}");
+        let reply = self.ec2(&format!("RunInstances&ImageId=ami-12345678&MinCount=1&MaxCount=1&{place}"));
+        element(&reply, "instanceId").unwrap()
+    }
+
+    pub fn add_elastic_ip(&self, address: IpAddr) {
+        self.ec2(&format!("AllocateAddress&Domain=vpc&Address={address}"));
+    }
+
+    /// Returns the id of the instance that has an Elastic IP.
+    pub fn holder(&self, address: IpAddr) -> Option<String> {
+        element(&self.ec2(&format!("DescribeAddresses&PublicIp.1={address}")), "instanceId")
+    }
+
+    /// Calls an action of EC2, which its parameters follow. Returns the response.
+    fn ec2(&self, action: &str) -> String {
+        let body = format!("Version=2016-11-15&Action={action}");
+        // moto takes the service and the region from this header.
+        let scope = format!("AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20260101/{REGION}/ec2/aws4_request, Signature=0");
+        let request = format!(
+            "POST / HTTP/1.0\r\nhost: {}\r\nauthorization: {scope}\r\n\
+             content-type: application/x-www-form-urlencoded\r\ncontent-length: {}\r\n\r\n{body}",
+            self.address,
+            body.len()
+        );
+        let (mut stream, mut response) = (TcpStream::connect(self.address).unwrap(), String::new());
+        stream.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
+        stream.write_all(request.as_bytes()).unwrap();
+        stream.read_to_string(&mut response).unwrap();
+        assert_eq!(response.split(' ').nth(1), Some("200"), "{action}: {response}");
+        response
+    }
+}
+
+/// Returns the text of the first XML element with this name, unless it is empty.
+fn element(xml: &str, name: &str) -> Option<String> {
+    let (text, _) = xml.split_once(&format!("<{name}>"))?.1.split_once('<')?;
+    (!text.is_empty()).then(|| text.to_owned())
+}
