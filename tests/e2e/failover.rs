@@ -1,6 +1,11 @@
 //! Balancers that vanish, leave and return, with a floating IP address or DNS records that follow them.
 
+mod browser;
 mod clouds;
+mod deaths;
+mod handover;
 mod leave;
 mod newcomer;
+mod partitions;
+mod rest;
 mod site;

@@ -24,7 +24,7 @@ use support::knot::{Key, Knot, ZONE};
 use support::node::{self, Node, http_get};
 use support::resolver::{Unbound, look_up};
 use support::traffic::{Account, Load, Traffic};
-use support::{eventually_within, poll_slowly, require};
+use support::{eventually_within, poll_slowly, promise, require};
 
 /// The name that clients use. With a floating address, it has that as its only record.
 pub(super) const NAME: &str = "www.example.com";
@@ -33,7 +33,13 @@ pub(super) const TTL: Duration = Duration::from_secs(2);
 /// The deadline of each wait. A balancer that has lost its place twice waits 20 s before it is ready again.
 pub(super) const DEADLINE: Duration = Duration::from_secs(60);
 const BALANCERS: [&str; 4] = ["lb1", "lb2", "lb3", "lb4"];
+pub(super) const PAIR: [&str; 2] = ["lb1", "lb2"];
 pub(super) const BACKENDS: [&str; 2] = ["web1", "web2"];
+
+/// Returns the other balancer of [`PAIR`].
+pub(super) fn other_than(host: &str) -> &'static str {
+    if host == PAIR[0] { PAIR[1] } else { PAIR[0] }
+}
 
 /// How clients are led to the balancers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -204,6 +210,37 @@ impl Site {
         } else {
             self.record_sets.lock().unwrap().clone()
         }
+    }
+
+    /// Counts the moves, or the added and removed records, after `since`. The site must have led somewhere before.
+    pub(super) fn changes_since(&self, since: Instant) -> usize {
+        let history = self.history();
+        let pairs = history.iter().zip(&history[1..]).filter(|(_, after)| after.at >= since);
+        let only_in = |a: &Change, b: &Change| a.balancers.iter().filter(|one| !b.balancers.contains(one)).count();
+        pairs.map(|(a, b)| if self.way.is_floating() { 1 } else { only_in(a, b) + only_in(b, a) }).sum()
+    }
+
+    /// Promises at most `limit` changes after `since`. A process that stalls for 2 s looks dead, which can remove and
+    /// restore its place. So the test itself fails only with more than 4 further changes.
+    pub(super) fn promise_changes(&self, what: &str, since: Instant, limit: usize) {
+        let count = self.changes_since(since);
+        for change in self.history().iter().filter(|change| change.at >= since) {
+            println!("after {:.1?}: {:?}", change.at - since, change.balancers);
+        }
+        promise::at_most(&format!("changes when {what}"), count as f64, limit as f64, "");
+        assert!(count <= limit + 4, "{count} changes when {what}");
+    }
+
+    #[track_caller]
+    pub(super) fn assert_never_empty(&self) {
+        let history = self.history();
+        assert!(history.iter().all(|change| !change.balancers.is_empty()), "{NAME} had no record: {history:#?}");
+    }
+
+    /// Returns the status of a balancer's ready path, or `None` if its port 80 is closed.
+    pub(super) fn ready_path(&self, host: &str) -> Option<u16> {
+        let address = self.lab.at(host, 80);
+        self.lab.inside(host, || http_get(address, NAME, "/.well-known/scrimp-ready")).ok().map(|(status, _)| status)
     }
 
     /// Returns the balancer that has the floating address.

@@ -1,0 +1,75 @@
+//! Faults that hit both balancers alike cause no flapping.
+//!
+//! These tests show that nothing happens for a while, so they wait for fixed times.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use support::hosts::GOSSIP_PORT;
+use support::{eventually, short_or_full};
+
+use super::site::{PAIR, Site, Way, other_than};
+
+/// Longer than a balancer waits before it replaces one that is silent or not ready.
+const REACTION: Duration = Duration::from_secs(4);
+
+/// Drops the packets between the balancers that match `which`, for `time`. Clients must be served all the same.
+fn partition(site: &Site, which: &str, time: Duration) {
+    for host in PAIR {
+        site.lab.filter(host, &[format!("ip saddr {} {which} counter drop", site.lab.address(other_than(host)))]);
+    }
+    sleep(time);
+    site.wait_served();
+    for host in PAIR {
+        assert!(site.lab.filtered(host) > 0, "the partition has hit no packet to {host}");
+        site.lab.filter(host, &[]);
+    }
+    site.wait_settled(&PAIR);
+}
+
+fn suffer_common_faults(way: Way) -> Site {
+    let site = Site::start(way, &PAIR);
+
+    let began = Instant::now();
+    let gossip = format!("meta l4proto {{ tcp, udp }} th dport {GOSSIP_PORT}");
+    partition(&site, &gossip, short_or_full(REACTION, Duration::from_secs(25)));
+    site.promise_changes("only the gossip is cut", began, 0);
+
+    let began = Instant::now();
+    site.backends.iter().for_each(|backend| backend.application.set_well(false));
+    for host in PAIR {
+        eventually("the balancer is not ready", || site.ready_path(host).is_some_and(|status| status == 503));
+    }
+    sleep(REACTION);
+    site.backends.iter().for_each(|backend| backend.application.set_well(true));
+    site.wait_settled(&PAIR);
+    sleep(short_or_full(Duration::from_secs(2), REACTION));
+    site.promise_changes("all backends fail and return", began, 0);
+
+    let began = Instant::now();
+    partition(&site, "", Duration::from_secs(short_or_full(12, 25)));
+    sleep(short_or_full(Duration::from_secs(2), REACTION));
+    site.promise_changes("everything between the balancers is cut", began, if way.is_floating() { 1 } else { 4 });
+    site.wait_served();
+    site
+}
+
+#[test]
+#[ignore = "needs namespaces, nft, curl, Knot and unbound"]
+fn address_does_not_flap() {
+    suffer_common_faults(Way::FloatingProgram);
+}
+
+#[test]
+#[ignore = "needs namespaces, nft, Knot and unbound"]
+fn records_do_not_flap() {
+    suffer_common_faults(Way::Rfc2136).assert_never_empty();
+}
+
+#[test]
+#[ignore = "long: takes 2 minutes"]
+fn records_do_not_flap_without_conditional_writes() {
+    let empty = suffer_common_faults(Way::DnsProgram).history().iter().filter(|one| one.balancers.is_empty()).count();
+    // Only a pause of 5 s between a balancer's read and its write can empty the set.
+    support::promise::at_most("times that the record set was empty", empty as f64, 0.0, "");
+}
