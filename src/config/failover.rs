@@ -57,7 +57,7 @@ fn public_address(node: &Node) -> Result<IpAddr, String> {
 }
 
 fn records(mut section: Section<'_>, needs_files: bool) -> Option<Records> {
-    let provider = provider(&mut section, needs_files);
+    let provider = super::dns::read(&mut section, needs_files);
     let given = section.take_list("names", value::word::<Hostname>);
     if given.is_none() {
         let message = "names is missing: list the names whose records follow the balancers, or write names = [] to \
@@ -79,9 +79,4 @@ fn distinct<T: Ord>(values: impl Iterator<Item = T>) -> Vec<T> {
     values.sort();
     values.dedup();
     values
-}
-
-// To be replaced by `super::dns::read`.
-fn provider(_: &mut Section<'_>, _: bool) -> Option<scrimp_provider::dns::DnsSettings> {
-    None
 }

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt as _;
 
-use scrimp_provider::floating::{Endpoint, FloatingProvider, FloatingSettings};
-use scrimp_provider::{Program, TokenFile};
+use scrimp_provider::floating::{FloatingProvider, FloatingSettings};
+use scrimp_provider::{Endpoint, Program, TokenFile};
 
 use super::section::{Section, unknown};
 use super::tree::Node;

@@ -17,6 +17,7 @@ mod app;
 pub mod args;
 mod cluster;
 mod compose;
+mod dns;
 mod error;
 mod failover;
 mod floating;

@@ -1,19 +1,72 @@
 //! Reads and changes DNS records.
 
-use std::collections::BTreeSet;
+mod hosted;
+mod rfc2136;
+mod route53;
+mod services;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use scrimp_model::alert::shorten;
 use scrimp_model::name::Hostname;
+use scrimp_model::redact;
 
-use crate::ProviderError;
+use self::hosted::Hosted;
+pub use self::rfc2136::{NameServer, TsigKey};
+use self::route53::Route53;
+pub use self::services::Service;
+use crate::{Endpoint, ErrorKind, Program, ProviderError, TokenFile};
+
+/// What to check after an API has refused a request.
+const REMEDY: &str = "check [lb.dns], and the records of the name at the provider";
+/// Maximum number of names whose zone is remembered.
+const ZONES_MAX: usize = 256;
 
 /// The provider and its credentials, from `[lb.dns]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DnsSettings {
-    /// The time to live of the records that scrimp writes.
+    /// Who has the zones.
+    pub provider: DnsProvider,
+    /// The time to live of the records that scrimp writes, in whole seconds.
     pub ttl: Duration,
+}
+
+/// A DNS provider, with the credentials for it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DnsProvider {
+    /// A name server that takes updates.
+    Rfc2136(NameServer),
+    /// A program of the user.
+    Program(Program),
+    /// Amazon Route 53, with the machine's role. The URL replaces Amazon's.
+    Route53(Option<Endpoint>),
+    /// An HTTP API that needs only a token.
+    Hosted(&'static Service, TokenFile),
+}
+
+impl DnsSettings {
+    /// Returns the provider as the user wrote it, with the endpoint if there is one. It has no secret.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        match &self.provider {
+            DnsProvider::Rfc2136(server) => format!("rfc2136 at {}", server.endpoint),
+            DnsProvider::Program(program) => format!("exec:{}", program.0.display()),
+            DnsProvider::Route53(None) => "route53".to_owned(),
+            DnsProvider::Route53(Some(endpoint)) => format!("route53 at {}", endpoint.0),
+            DnsProvider::Hosted(service, _) => service.name.to_owned(),
+        }
+    }
+
+    /// Returns how long clients may still get an address after the provider has stopped listing it: the TTL, and the
+    /// time in which a change reaches all of the provider's name servers, if that is known.
+    #[must_use]
+    pub fn cache_time(&self) -> Duration {
+        self.ttl + if matches!(self.provider, DnsProvider::Route53(_)) { route53::PROPAGATION } else { Duration::ZERO }
+    }
 }
 
 /// The records of one name and type that scrimp uses.
@@ -55,6 +108,43 @@ impl RecordSet {
             Self::Marks(_) | Self::Challenges(_) => "TXT",
         }
     }
+
+    fn host(&self) -> &Hostname {
+        let (Self::A(name) | Self::Aaaa(name) | Self::Marks(name) | Self::Challenges(name)) = self;
+        name
+    }
+
+    fn has_addresses(&self) -> bool {
+        matches!(self, Self::A(_) | Self::Aaaa(_))
+    }
+
+    /// Parses a value that is to be written. A text must be one that no provider has to escape or split.
+    fn value(&self, text: &str) -> Result<Value, ProviderError> {
+        let is_plain = |byte: u8| (b' '..=b'~').contains(&byte) && !b"\"\\".contains(&byte);
+        let value = match self {
+            Self::A(_) => text.parse().ok().map(Value::V4),
+            Self::Aaaa(_) => text.parse().ok().map(Value::V6),
+            _ => ((1..=255).contains(&text.len()) && text.bytes().all(is_plain)).then(|| Value::Text(text.to_owned())),
+        };
+        value.ok_or_else(|| ProviderError::new(ErrorKind::Refused, format!("{text:?} is no value for the {self}")))
+    }
+
+    /// Converts a value as a provider writes it to the form of [`Values`].
+    ///
+    /// # Errors
+    /// If it is no address of this set's type. To skip it would turn an error message into an empty set.
+    fn normalize(&self, text: &str) -> Result<String, ProviderError> {
+        if !self.has_addresses() {
+            return Ok(unquote(text));
+        }
+        self.value(text).map(|value| value.to_string()).map_err(|_| {
+            let shown = shorten(redact::urls_in(text), 60);
+            ProviderError::new(ErrorKind::Unavailable, format!("the provider lists {shown:?} among the {self}"))
+                .with_remedy(
+                    "make sure that the name is no CNAME, and that the provider lists one address in each value",
+                )
+        })
+    }
 }
 
 impl fmt::Display for RecordSet {
@@ -66,29 +156,88 @@ impl fmt::Display for RecordSet {
 /// The values of a [`RecordSet`]: addresses as [`IpAddr`] prints them, and texts without quotes.
 pub type Values = BTreeSet<String>;
 
-/// A client of a DNS provider. It finds the zone of a name by itself.
-#[derive(Debug)]
-pub struct Dns {}
+/// A value that is to be written. It prints in the form of [`Values`].
+enum Value {
+    V4(Ipv4Addr),
+    V6(Ipv6Addr),
+    Text(String),
+}
+
+impl fmt::Display for Value {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::V4(address) => write!(f, "{address}"),
+            Self::V6(address) => write!(f, "{address}"),
+            Self::Text(text) => f.write_str(text),
+        }
+    }
+}
+
+/// A zone at the provider.
+#[derive(Clone)]
+struct Zone {
+    /// Its name, without a final dot.
+    name: String,
+    /// The word that stands for it in the URLs of the provider's API.
+    id: String,
+}
+
+impl Zone {
+    fn named(name: &str) -> Self {
+        Self { name: name.to_owned(), id: name.to_owned() }
+    }
+}
+
+/// A client of a DNS provider.
+///
+/// The zone of a name is the longest ending of the name that the provider has as a zone. It is looked up once, and again
+/// after each failed call.
+pub struct Dns {
+    settings: DnsSettings,
+    client: Client,
+    /// The zones that were found, by the name that was looked up.
+    zones: Mutex<BTreeMap<String, Zone>>,
+}
+
+enum Client {
+    Rfc2136(NameServer),
+    Program(Program),
+    Route53(Box<Route53>),
+    Hosted(Box<Hosted>),
+}
+
+impl fmt::Debug for Dns {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Dns").field(&self.settings).finish()
+    }
+}
 
 impl Dns {
     /// Creates a client. It makes no call.
     #[must_use]
     pub fn new(settings: DnsSettings) -> Self {
-        todo!("{settings:?}")
+        let client = match settings.provider.clone() {
+            DnsProvider::Rfc2136(server) => Client::Rfc2136(server),
+            DnsProvider::Program(program) => Client::Program(program),
+            DnsProvider::Route53(endpoint) => Client::Route53(Box::new(Route53::new(endpoint))),
+            DnsProvider::Hosted(service, token) => Client::Hosted(Box::new(Hosted::new(service, token))),
+        };
+        Self { settings, client, zones: Mutex::default() }
     }
 
     /// Whether [`Dns::remove`] obeys its condition.
     #[must_use]
     pub fn has_conditional_writes(&self) -> bool {
-        todo!()
+        matches!(self.client, Client::Rfc2136(_) | Client::Route53(_))
     }
 
-    /// Returns the zone of a name, or `None` if the token has no such zone. `exec:` counts as having all zones.
+    /// Returns the zone of a name, or `None` if the token has no such zone. With `exec:`, each name is its own zone.
     ///
     /// # Errors
     /// If the provider does not tell.
     pub async fn zone(&self, name: &Hostname) -> Result<Option<Hostname>, ProviderError> {
-        todo!("{name}")
+        let zone = self.find_zone(name.as_str()).await?;
+        Ok(zone.and_then(|zone| Hostname::from_ascii(&zone.name).ok()))
     }
 
     /// Returns all values of a set, which may be none.
@@ -96,32 +245,168 @@ impl Dns {
     /// # Errors
     /// If the whole set cannot be read, or if its zone is unknown.
     pub async fn list(&self, set: &RecordSet) -> Result<Values, ProviderError> {
-        todo!("{set}")
+        let zone = self.zone_of(set).await?;
+        let listed = match &self.client {
+            Client::Rfc2136(server) => server.list(&zone.name, set).await,
+            Client::Program(program) => {
+                program.run(&["list", &set.name(), set.record_type()]).await.and_then(|output| {
+                    output
+                        .lines()
+                        .map(str::trim)
+                        .filter(|line| !line.is_empty())
+                        .map(|line| set.normalize(line))
+                        .collect()
+                })
+            }
+            Client::Route53(route53) => route53.list(&zone, set).await,
+            Client::Hosted(hosted) => hosted.list(&zone, set).await,
+        };
+        listed.inspect_err(|error| self.forget_zone(set, error))
     }
 
-    /// Adds a value, and leaves all others as they are. It is no error if the value exists. Returns when the provider's
-    /// name servers have the change, if the provider tells that.
+    /// Adds a value, and leaves all others as they are. It is no error if the value exists. Where a set has one TTL, it
+    /// gets that of the settings. For a challenge, Route 53 waits until its name servers have the value.
     ///
     /// # Errors
     /// If the provider does not confirm the change.
     pub async fn add(&self, set: &RecordSet, value: &str) -> Result<(), ProviderError> {
-        todo!("{set} {value}")
+        let (value, zone) = (set.value(value)?, self.zone_of(set).await?);
+        let ttl = u32::try_from(self.settings.ttl.as_secs()).unwrap_or(u32::MAX);
+        let added = match &self.client {
+            Client::Rfc2136(server) => server.add(&zone.name, set, &value, ttl).await,
+            Client::Program(program) => {
+                let [name, value, ttl] = [set.name(), value.to_string(), ttl.to_string()];
+                program.run(&["add", &name, set.record_type(), &value, &ttl]).await.map(drop)
+            }
+            Client::Route53(route53) => route53.add(&zone, set, &value, ttl).await,
+            Client::Hosted(hosted) => hosted.add(&zone, set, &value, ttl).await,
+        };
+        added.inspect_err(|error| self.forget_zone(set, error))
     }
 
     /// Removes a value, and leaves all others as they are. It is no error if the value is missing. With `expected`, a
-    /// provider with conditional writes changes the set only if it has exactly these values. Returns like [`Dns::add`].
+    /// provider with conditional writes changes the set only if it has exactly these values. Clients may get the value
+    /// for [`DnsSettings::cache_time`] more.
     ///
     /// # Errors
     /// If the provider does not confirm the change.
     pub async fn remove(&self, set: &RecordSet, value: &str, expected: Option<&Values>) -> Result<(), ProviderError> {
-        todo!("{set} {value} {expected:?}")
+        let (value, zone) = (set.value(value)?, self.zone_of(set).await?);
+        let removed = match &self.client {
+            Client::Rfc2136(server) => server.remove(&zone.name, set, &value, expected).await,
+            Client::Program(program) => {
+                program.run(&["remove", &set.name(), set.record_type(), &value.to_string()]).await.map(drop)
+            }
+            Client::Route53(route53) => route53.remove(&zone, set, &value, expected).await,
+            Client::Hosted(hosted) => hosted.remove(&zone, set, &value).await,
+        };
+        removed.inspect_err(|error| self.forget_zone(set, error))
     }
 
-    /// Makes a write that changes no address, so that a read-only token shows before it is needed.
+    /// Makes a write to the marks of `name` that leaves them as they were, so that a read-only token shows before it is
+    /// needed. `mark` is a mark of this balancer, which need not exist.
     ///
     /// # Errors
     /// If the token cannot write to the zone of `name`.
-    pub async fn check_write(&self, name: &Hostname, value: &str) -> Result<(), ProviderError> {
-        todo!("{name} {value}")
+    pub async fn check_write(&self, name: &Hostname, mark: &str) -> Result<(), ProviderError> {
+        let set = RecordSet::Marks(name.clone());
+        let trial = format!("write check by {mark}");
+        match self.client {
+            // A server checks the key before it finds that nothing changes.
+            Client::Rfc2136(_) => self.remove(&set, &trial, None).await,
+            // A program sees no other texts than marks and challenges.
+            Client::Program(_) => {
+                let exists = self.list(&set).await?.contains(mark);
+                self.add(&set, mark).await?;
+                if exists { Ok(()) } else { self.remove(&set, mark, None).await }
+            }
+            // These clients write only what changes a set.
+            Client::Route53(_) | Client::Hosted(_) => {
+                self.add(&set, &trial).await?;
+                self.remove(&set, &trial, None).await
+            }
+        }
     }
+
+    async fn zone_of(&self, set: &RecordSet) -> Result<Zone, ProviderError> {
+        self.find_zone(&self.zone_key(set)).await?.ok_or_else(|| {
+            let remedy = match self.client {
+                Client::Rfc2136(_) => "check the name, and set lb.dns.endpoint to the primary name server of its zone",
+                _ => "check the name, and that the credentials give access to its zone",
+            };
+            let message = format!("{} has no zone for {}", self.settings.describe(), set.host());
+            ProviderError::new(ErrorKind::Refused, message).with_remedy(remedy)
+        })
+    }
+
+    /// Returns the name by which the zone of a set is looked up. At a name server, `_acme-challenge.NAME` may be a zone.
+    fn zone_key(&self, set: &RecordSet) -> String {
+        if matches!(self.client, Client::Rfc2136(_)) { set.name() } else { set.host().to_string() }
+    }
+
+    async fn find_zone(&self, name: &str) -> Result<Option<Zone>, ProviderError> {
+        let known = self.zones().get(name).cloned();
+        if known.is_some() {
+            return Ok(known);
+        }
+        let found = match &self.client {
+            Client::Rfc2136(server) => server.zone(name).await?.as_deref().map(Zone::named),
+            Client::Program(_) => Some(Zone::named(name)),
+            Client::Route53(route53) => route53.zone(name).await?,
+            Client::Hosted(hosted) => hosted.zone(name).await?,
+        };
+        let mut zones = self.zones();
+        if zones.len() >= ZONES_MAX {
+            zones.pop_first();
+        }
+        zones.extend(found.clone().map(|zone| (name.to_owned(), zone)));
+        Ok(found)
+    }
+
+    fn forget_zone(&self, set: &RecordSet, error: &ProviderError) {
+        if error.kind != ErrorKind::Conflict {
+            self.zones().remove(&self.zone_key(set));
+        }
+    }
+
+    fn zones(&self) -> MutexGuard<'_, BTreeMap<String, Zone>> {
+        self.zones.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns a name and each of its endings that has two labels or more, the longest first.
+fn possible_zones(name: &str) -> Vec<&str> {
+    let endings = std::iter::successors(Some(name), |name| name.split_once('.').map(|(_, parent)| parent));
+    endings.filter(|ending| ending.contains('.')).collect()
+}
+
+/// Joins the strings of a text as a zone file has it: `"a b" "c"` is `a bc`. A text without quotes stays as it is.
+fn unquote(text: &str) -> String {
+    if !text.starts_with('"') {
+        return text.to_owned();
+    }
+    let (mut joined, mut is_inside, mut signs) = (String::new(), false, text.chars());
+    while let Some(sign) = signs.next() {
+        match sign {
+            '"' => is_inside = !is_inside,
+            '\\' => joined.extend(signs.next()),
+            _ if is_inside => joined.push(sign),
+            _ => {}
+        }
+    }
+    joined
+}
+
+fn conflict(set: &RecordSet) -> ProviderError {
+    ProviderError::new(ErrorKind::Conflict, format!("the {set} have changed since they were read"))
+}
+
+fn cname_error(set: &RecordSet) -> ProviderError {
+    let remedy = if set.has_addresses() {
+        "remove the CNAME record, or list its target in lb.dns.names"
+    } else {
+        "remove the CNAME record"
+    };
+    let message = format!("{} is a CNAME, so it can have no {} records", set.name(), set.record_type());
+    ProviderError::new(ErrorKind::Refused, message).with_remedy(remedy)
 }

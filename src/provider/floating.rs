@@ -10,11 +10,10 @@ use std::net::IpAddr;
 
 use scrimp_model::name::NodeName;
 
-pub use self::api::Endpoint;
 use self::digitalocean::DigitalOcean;
 use self::ec2::Ec2;
 use self::hetzner::Hetzner;
-use crate::{ErrorKind, Program, ProviderError, TokenFile};
+use crate::{Endpoint, ErrorKind, Program, ProviderError, TokenFile};
 
 /// Maximum length of the name that a program prints: that of a host name.
 const NAME_BYTES_MAX: usize = 253;

@@ -1,6 +1,7 @@
 //! Clients of the providers of DNS records and floating IP addresses. They do as they are told and decide nothing:
 //! retries, backoff and the choice of records belong to their callers.
 
+mod api;
 mod aws;
 pub mod dns;
 mod error;
@@ -8,6 +9,7 @@ pub mod floating;
 mod program;
 mod token;
 
+pub use api::Endpoint;
 pub use error::{ErrorKind, ProviderError};
 pub use program::Program;
 pub use token::TokenFile;

@@ -154,6 +154,60 @@ fn invalid_fixtures_have_the_expected_messages() {
     }
 }
 
+/// Returns a directory with token files, and a configuration with these lines in `[lb.dns]`.
+fn with_dns(lines: &str) -> Etc {
+    let etc = Etc::new();
+    etc.write("tsig.token", "hmac-sha256:lb.example.com:aHVudGVyMg==\n");
+    etc.write("api.token", "hunter2\n");
+    etc.write("scrimp.toml", &format!("[lb.dns]\nnames = []\n{}\n", lines.replace("; ", "\n")));
+    etc
+}
+
+#[test]
+fn dns_providers_are_read_with_their_defaults() {
+    let rfc2136 = |endpoint: &str| format!("provider = 'rfc2136'; token = 'tsig.token'; endpoint = '{endpoint}'");
+    for (lines, provider, ttl, cache_time) in [
+        (rfc2136("NS1.example.com") + "; ttl = '1s'", "rfc2136 at ns1.example.com:53", 1, 1),
+        (rfc2136("192.0.2.1:5353"), "rfc2136 at 192.0.2.1:5353", 60, 60),
+        (rfc2136("[2001:db8::1]:54"), "rfc2136 at [2001:db8::1]:54", 60, 60),
+        (rfc2136("2001:db8::1"), "rfc2136 at [2001:db8::1]:53", 60, 60),
+        ("provider = 'digitalocean'; token = 'api.token'; ttl = '30s'".to_owned(), "digitalocean", 30, 30),
+        ("provider = 'linode'; token = 'api.token'".to_owned(), "linode", 300, 300),
+        ("provider = 'route53'".to_owned(), "route53", 60, 120),
+        ("provider = 'exec:/bin/sh'".to_owned(), "exec:/bin/sh", 60, 60),
+    ] {
+        let config = with_dns(&lines).load(&Arguments::default(), Purpose::Run(Role::Balancer)).unwrap();
+        let dns = config.lb.failover.dns.unwrap().provider;
+        assert_eq!(
+            (dns.describe().as_str(), dns.ttl.as_secs(), dns.cache_time().as_secs()),
+            (provider, ttl, cache_time)
+        );
+    }
+}
+
+#[test]
+fn dns_mistakes_name_the_remedy_and_no_token() {
+    for (lines, expected) in [
+        ("token = 'hunter2'", "provider is missing: write one of bunny, cloudflare"),
+        ("provider = 'cloudflar'; token = 'hunter2'", "did you mean cloudflare?"),
+        ("provider = 'cloudflare'", "token is missing: write the path"),
+        ("provider = 'cloudflare'; token = 'hunter2'", "write the token to a file"),
+        ("provider = 'hetzner'; token = 'api.token'; ttl = '59s'", "the shortest TTL for hetzner is 60 s"),
+        ("provider = 'hetzner'; token = 'api.token'; endpoint = 'a.test'", "only rfc2136 and route53 have an endpoint"),
+        ("provider = 'route53'; token = 'hunter2'", "route53 uses the machine's IAM role"),
+        ("provider = 'route53'; ttl = '1500ms'", "a TTL has whole seconds"),
+        ("provider = 'exec:api.token'", "is no executable file"),
+        ("provider = 'rfc2136'; token = 'tsig.token'", "endpoint is missing"),
+        ("provider = 'rfc2136'; token = 'tsig.token'; endpoint = 'ns:0'", "expected a name server as HOST:PORT"),
+        ("provider = 'rfc2136'; token = 'api.token'; endpoint = 'ns'", "api.token is no TSIG key"),
+        ("provider = 'rfc2136'; token = 'hmac-sha256:k.:hunter2'; endpoint = 'ns'", "found a key"),
+    ] {
+        let mistakes = with_dns(lines).load(&Arguments::default(), Purpose::Run(Role::Balancer)).unwrap_err();
+        let text = mistakes.to_string();
+        assert!(mistakes.0.len() == 1 && text.contains(expected) && !text.contains("hunter2"), "{lines}: {text}");
+    }
+}
+
 #[test]
 fn floating_ip_errors_name_the_key_and_show_no_token() {
     let etc = Etc::new();

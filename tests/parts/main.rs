@@ -4,6 +4,7 @@ mod admin;
 mod clock;
 mod config;
 mod contributor;
+mod dns;
 mod floating;
 mod fuzz;
 mod generate;

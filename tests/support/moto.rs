@@ -73,14 +73,33 @@ impl Moto {
         element(&self.ec2(&format!("DescribeAddresses&PublicIp.1={address}")), "instanceId")
     }
 
+    /// Creates a hosted zone of Route 53, and returns its path: `/hostedzone/ID`.
+    pub fn add_zone(&self, name: &str, is_private: bool) -> String {
+        let vpc = if is_private { "<VPC><VPCRegion>us-east-1</VPCRegion><VPCId>vpc-1</VPCId></VPC>" } else { "" };
+        let body = format!(
+            "<CreateHostedZoneRequest><Name>{name}</Name>{vpc}<CallerReference>{}</CallerReference>\
+             <HostedZoneConfig><PrivateZone>{is_private}</PrivateZone></HostedZoneConfig></CreateHostedZoneRequest>",
+            fastrand::u64(..)
+        );
+        element(&self.route53("POST", "/hostedzone", &body), "Id").unwrap()
+    }
+
+    /// Calls Route 53 at a path below its version. Returns the response.
+    pub fn route53(&self, method: &str, path: &str, body: &str) -> String {
+        self.call("route53", &format!("{method} /2013-04-01{path}"), "application/xml", body)
+    }
+
     /// Calls an action of EC2, which its parameters follow. Returns the response.
     fn ec2(&self, action: &str) -> String {
-        let body = format!("Version=2016-11-15&Action={action}");
+        self.call("ec2", "POST /", "application/x-www-form-urlencoded", &format!("Version=2016-11-15&Action={action}"))
+    }
+
+    fn call(&self, service: &str, line: &str, content_type: &str, body: &str) -> String {
         // moto takes the service and the region from this header.
-        let scope = format!("AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20260101/{REGION}/ec2/aws4_request, Signature=0");
+        let scope = format!("Credential=AKIDEXAMPLE/20260101/{REGION}/{service}/aws4_request");
         let request = format!(
-            "POST / HTTP/1.0\r\nhost: {}\r\nauthorization: {scope}\r\n\
-             content-type: application/x-www-form-urlencoded\r\ncontent-length: {}\r\n\r\n{body}",
+            "{line} HTTP/1.0\r\nhost: {}\r\nauthorization: AWS4-HMAC-SHA256 {scope}, Signature=0\r\n\
+             content-type: {content_type}\r\ncontent-length: {}\r\n\r\n{body}",
             self.address,
             body.len()
         );
@@ -88,7 +107,7 @@ impl Moto {
         stream.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
         stream.write_all(request.as_bytes()).unwrap();
         stream.read_to_string(&mut response).unwrap();
-        assert_eq!(response.split(' ').nth(1), Some("200"), "{action}: {response}");
+        assert!(matches!(response.split(' ').nth(1), Some("200" | "201")), "{line} {body}: {response}");
         response
     }
 }

@@ -238,9 +238,9 @@ impl super::Balancer {
     }
 }
 
-/// Returns the TTL of the records that follow the balancers, if there are any.
+/// Returns how long clients may cache the records that follow the balancers, if there are any.
 fn ttl(settings: &Settings) -> Option<Duration> {
-    settings.dns.as_ref().filter(|dns| !dns.names.is_empty()).map(|dns| dns.provider.ttl)
+    settings.dns.as_ref().filter(|dns| !dns.names.is_empty()).map(|dns| dns.provider.cache_time())
 }
 
 /// Sends `value` if it is new.

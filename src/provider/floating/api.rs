@@ -1,123 +1,28 @@
-//! The steps that the HTTP APIs of all providers share: requests, errors, pages and actions.
+//! The steps that the APIs for floating addresses share: tokens, pages and actions.
 
-use std::fmt;
-use std::str::FromStr;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, RETRY_AFTER};
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use http::{Method, Request, Response, StatusCode};
-use scrimp_sys::http_client::{Client, Route};
-use scrimp_sys::tls_client::Trust;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
-use url::Url;
 
 use super::MachineId;
+use crate::api::{Api, WAIT_MAX, number, quote, retry_after};
 use crate::{ErrorKind, ProviderError, TokenFile};
 
-/// Maximum time for one request. Two attempts with a pause of 1 s end within 10 s.
-const TIMEOUT: Duration = Duration::from_secs(4);
-/// Maximum size of a response. A page of 200 Droplets has about 1 MB.
-const BODY_BYTES_MAX: usize = 4 << 20;
+/// What to check after a refused request.
+pub(super) const REMEDY: &str =
+    "check [lb.floating-ip], and that the address and this machine are in the same project and region";
 /// Maximum number of pages of one list: at least 2,000 machines.
 pub(super) const PAGES_MAX: u32 = 40;
 /// How often the state of an action is read.
 const ACTION_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an action may take, like a program.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum wait that a provider can demand. Their limits are for one hour.
-const WAIT_MAX: Duration = Duration::from_hours(1);
-/// Maximum length of a provider's message in an error, in characters.
-const QUOTE_MAX: usize = 200;
-
-/// The URL of an API. It has no credentials, no query and no final slash, so messages may show it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Endpoint(pub(super) String);
-
-impl FromStr for Endpoint {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let url = Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
-        let url = url.ok_or("expected a URL that begins with https://, like \"https://api.hetzner.cloud/v1\"")?;
-        if !url.username().is_empty() || url.password().is_some() || url.query().or_else(|| url.fragment()).is_some() {
-            return Err("the URL has a user, a password or a query: remove them");
-        }
-        Ok(Self(url.as_str().trim_end_matches('/').to_owned()))
-    }
-}
-
-/// The API of one provider. It prints as `Hetzner's API at URL`.
-#[derive(Debug)]
-pub(super) struct Api {
-    provider: &'static str,
-    pub(super) endpoint: Endpoint,
-    client: Client,
-}
-
-impl fmt::Display for Api {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}'s API at {}", self.provider, self.endpoint.0)
-    }
-}
-
-impl Api {
-    pub(super) fn new(provider: &'static str, endpoint: Endpoint) -> Self {
-        Self { provider, endpoint, client: Client::new(&Route::Environment, &Trust::system(), Some(TIMEOUT)) }
-    }
-
-    /// Sends a request, and reads the whole response. With `is_read`, a closed connection causes one retry.
-    pub(super) async fn send(&self, request: &Request<Bytes>, is_read: bool) -> Result<Response<Bytes>, ProviderError> {
-        let exchange = async {
-            let response =
-                if is_read { self.client.send_idempotent(request).await } else { self.client.send(request).await };
-            let (head, body) = response?.into_parts();
-            body.read(BODY_BYTES_MAX).await.map(|body| Response::from_parts(head, body))
-        };
-        exchange.await.map_err(|error| {
-            self.error(ErrorKind::Unavailable, &format!("does not answer: {error}"))
-                .with_remedy("check this machine's network and the provider's status page")
-        })
-    }
-
-    /// Returns an error whose message is this API, followed by `fault`.
-    pub(super) fn error(&self, kind: ErrorKind, fault: &str) -> ProviderError {
-        ProviderError::new(kind, format!("{self} {fault}"))
-    }
-
-    /// Returns the error for a response that cannot be parsed. The parser's message may quote a secret from it.
-    pub(super) fn malformed(&self) -> ProviderError {
-        self.error(ErrorKind::Unavailable, "has sent a malformed response")
-            .with_remedy("check lb.floating-ip.endpoint and the provider's status page")
-    }
-
-    pub(super) fn too_many_pages(&self) -> ProviderError {
-        self.error(ErrorKind::Refused, &format!("has a list of more than {PAGES_MAX} pages"))
-            .with_remedy("move the balancers into a project of their own")
-    }
-
-    pub(super) fn rate_limited(&self, wait: Option<Duration>) -> ProviderError {
-        self.error(ErrorKind::RateLimited(wait), "refuses calls because of its rate limit")
-            .with_remedy("find the other programs that call this API for the same account")
-    }
-
-    /// Returns the error for a status that means the same at all providers.
-    pub(super) fn failure(&self, response: &Response<Bytes>, detail: &str) -> ProviderError {
-        let status = response.status();
-        let detail = format!("status {}{}{detail}", status.as_u16(), if detail.is_empty() { "" } else { ", " });
-        match status.as_u16() {
-            429 => self.rate_limited(retry_after(response)),
-            409 | 423 => self.error(ErrorKind::Conflict, &format!("is busy with another action ({detail})")),
-            408 | 500.. => self.error(ErrorKind::Unavailable, &format!("fails ({detail})")),
-            _ => self.error(ErrorKind::Refused, &format!("refuses a request ({detail})")).with_remedy(
-                "check [lb.floating-ip], and that the address and this machine are in the same project and region",
-            ),
-        }
-    }
-}
 
 /// An API that speaks JSON and wants a bearer token.
 #[derive(Debug)]
@@ -191,7 +96,7 @@ impl JsonApi {
                 return Ok(all);
             }
         }
-        Err(self.api.too_many_pages())
+        Err(too_many_pages(&self.api))
     }
 
     /// Waits until the action that `reply` has started succeeds. It is at `PATH/ID`. Returns `false` if the API does
@@ -276,25 +181,15 @@ impl Reply<'_> {
     }
 }
 
-/// Returns a provider's text as one short line of ASCII, without the `secrets`.
-pub(super) fn quote(text: &str, secrets: &[&str]) -> String {
-    let secrets = secrets.iter().filter(|secret| !secret.is_empty());
-    let text = secrets.fold(text.to_owned(), |text, secret| text.replace(secret, "***"));
-    text.trim().chars().take(QUOTE_MAX).map(|c| if c.is_ascii_graphic() { c } else { ' ' }).collect()
+pub(super) fn too_many_pages(api: &Api) -> ProviderError {
+    api.error(ErrorKind::Refused, &format!("has a list of more than {PAGES_MAX} pages"))
+        .with_remedy("move the balancers into a project of their own")
 }
 
 /// Returns the id of a machine at a provider whose ids are numbers.
 pub(super) fn numeric_id(machine: &MachineId) -> Result<u64, ProviderError> {
     let error = |_| ProviderError::new(ErrorKind::Refused, format!("{} is not the id of a server", machine.0));
     machine.0.parse().map_err(error)
-}
-
-pub(super) fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
-    number(response, RETRY_AFTER.as_str()).map(|seconds| Duration::from_secs(seconds).min(WAIT_MAX))
-}
-
-fn number(response: &Response<Bytes>, header: &str) -> Option<u64> {
-    response.headers().get(header)?.to_str().ok()?.trim().parse().ok()
 }
 
 /// Returns the time until a Unix time.

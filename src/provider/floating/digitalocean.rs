@@ -8,9 +8,10 @@ use http::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::api::{Api, Deadline, Endpoint, JsonApi, numeric_id};
+use super::api::{Deadline, JsonApi, REMEDY, numeric_id};
 use super::machine::{self, Machine, Network};
 use super::{Holder, MachineId};
+use crate::api::{Api, Endpoint};
 use crate::{ErrorKind, ProviderError, TokenFile};
 
 const ENDPOINT: &str = "https://api.digitalocean.com";
@@ -68,7 +69,7 @@ impl DigitalOcean {
     pub(super) fn new(address: IpAddr, token: TokenFile, endpoint: Option<Endpoint>) -> Self {
         let base = endpoint.map_or_else(|| ENDPOINT.to_owned(), |endpoint| endpoint.0);
         let endpoint = Endpoint(if base.ends_with("/v2") { base } else { base + "/v2" });
-        Self { json: JsonApi::new(Api::new("DigitalOcean", endpoint), token, None), address }
+        Self { json: JsonApi::new(Api::new("DigitalOcean", endpoint, REMEDY), token, None), address }
     }
 
     pub(super) async fn own_machine(&self, addresses: &[IpAddr]) -> Result<MachineId, ProviderError> {

@@ -15,9 +15,10 @@ use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
 use url::form_urlencoded;
 
-use super::api::{Api, Endpoint, PAGES_MAX, quote, retry_after};
+use super::api::{PAGES_MAX, REMEDY, too_many_pages};
 use super::machine::{self, Machine, Network};
 use super::{Holder, MachineId};
+use crate::api::{Api, Endpoint, quote, retry_after};
 use crate::aws::{self, Signer};
 use crate::{ErrorKind, ProviderError};
 
@@ -211,7 +212,7 @@ impl Ec2 {
             }
             token = page.next_token;
         }
-        Err(self.api().await?.0.too_many_pages())
+        Err(too_many_pages(&self.api().await?.0))
     }
 
     /// Calls an action, and returns the body of its response.
@@ -259,7 +260,7 @@ impl Ec2 {
             };
             let suffix = if region.starts_with("cn-") { ".cn" } else { "" };
             let endpoint = endpoint.unwrap_or_else(|| Endpoint(format!("https://ec2.{region}.amazonaws.com{suffix}")));
-            Ok((Api::new("AWS", endpoint), region))
+            Ok((Api::new("AWS", endpoint, REMEDY), region))
         };
         self.api.get_or_try_init(|| Box::pin(find)).await
     }

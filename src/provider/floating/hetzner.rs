@@ -8,9 +8,10 @@ use http::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::api::{Api, Endpoint, JsonApi, numeric_id};
+use super::api::{JsonApi, REMEDY, numeric_id};
 use super::machine::{self, Machine, Network};
 use super::{Holder, MachineId};
+use crate::api::{Api, Endpoint};
 use crate::{ErrorKind, ProviderError, TokenFile};
 
 const ENDPOINT: &str = "https://api.hetzner.cloud/v1";
@@ -87,7 +88,7 @@ impl Server {
 
 impl Hetzner {
     pub(super) fn new(address: IpAddr, token: TokenFile, endpoint: Option<Endpoint>) -> Self {
-        let api = Api::new("Hetzner", endpoint.unwrap_or_else(|| Endpoint(ENDPOINT.to_owned())));
+        let api = Api::new("Hetzner", endpoint.unwrap_or_else(|| Endpoint(ENDPOINT.to_owned())), REMEDY);
         Self { json: JsonApi::new(api, token, Some(RESET_WAIT_MAX)), address, cache: Mutex::default() }
     }
 

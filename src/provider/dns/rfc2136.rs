@@ -1,0 +1,272 @@
+//! DNS UPDATE (RFC 2136) over TCP. Each message is signed with TSIG (RFC 8945), and each answer is verified.
+//!
+//! Records are read from the same server, so that no cache and no secondary server shows an old set.
+
+use std::io;
+use std::str::FromStr;
+use std::time::{Duration, SystemTime};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
+use hickory_proto::rr::rdata::TXT;
+use hickory_proto::rr::rdata::tsig::{TsigAlgorithm, TsigError};
+use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType, TSigner};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use super::{RecordSet, Value, Values, cname_error, conflict};
+use crate::{ErrorKind, ProviderError, TokenFile};
+
+/// Timeout for one message and its answer. A problem must show within 10 s.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// How far the clocks may differ, in seconds (RFC 8945, 10).
+const FUDGE: u16 = 300;
+/// The form of a [`TsigKey`].
+const KEY_FORM: &str = "hmac-sha256:KEYNAME:BASE64";
+
+/// A key in the form `hmac-sha256:KEYNAME:BASE64`, as `nsupdate -y` takes it. `hmac-sha384` and `hmac-sha512` work too.
+pub struct TsigKey(TSigner);
+
+impl FromStr for TsigKey {
+    /// The fault, which follows "the token in FILE" and quotes no part of the key.
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let malformed = || format!("is no TSIG key of the form {KEY_FORM}");
+        let [algorithm, name, secret] = text.split(':').collect::<Vec<_>>()[..] else { return Err(malformed()) };
+        let algorithm = match algorithm.to_ascii_lowercase().as_str() {
+            "hmac-sha256" => TsigAlgorithm::HmacSha256,
+            "hmac-sha384" => TsigAlgorithm::HmacSha384,
+            "hmac-sha512" => TsigAlgorithm::HmacSha512,
+            _ => return Err(format!("{}: its algorithm must be hmac-sha256, hmac-sha384 or hmac-sha512", malformed())),
+        };
+        let name = Name::from_ascii(name).ok().filter(|_| !name.is_empty()).ok_or_else(malformed)?;
+        let secret = BASE64_STANDARD.decode(secret).ok().filter(|secret| !secret.is_empty()).ok_or_else(malformed)?;
+        TSigner::new(secret, algorithm, name, FUDGE).map(Self).map_err(|_| malformed())
+    }
+}
+
+/// The primary name server of the zones, and the key for it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NameServer {
+    /// `HOST:PORT`.
+    pub endpoint: String,
+    /// The file with a [`TsigKey`].
+    pub token: TokenFile,
+}
+
+impl NameServer {
+    /// Returns the zone whose SOA record the server sends for `name`, or `None` if it is not authoritative for the name.
+    pub(super) async fn zone(&self, name: &str) -> Result<Option<String>, ProviderError> {
+        let mut name = parse_name(name)?;
+        while !name.is_root() {
+            let answer = self.query(&name, RecordType::SOA).await?;
+            let Some(answer) = answer else { break };
+            // The SOA record after a CNAME belongs to its target. A CNAME is never the apex, so its parent has its zone.
+            if has_cname(&answer, &name) {
+                name = name.base_name();
+                continue;
+            }
+            let mut records = answer.answers.iter().chain(&answer.authorities);
+            let soa = records.find(|record| record.record_type() == RecordType::SOA && record.name.zone_of(&name));
+            return Ok(soa.map(|soa| soa.name.to_lowercase().to_ascii().trim_end_matches('.').to_owned()));
+        }
+        Ok(None)
+    }
+
+    pub(super) async fn list(&self, zone: &str, set: &RecordSet) -> Result<Values, ProviderError> {
+        Ok(self.read(zone, set).await?.iter().filter_map(text_of).collect())
+    }
+
+    pub(super) async fn add(&self, zone: &str, set: &RecordSet, value: &Value, ttl: u32) -> Result<(), ProviderError> {
+        let name = parse_name(&set.name())?;
+        // Without the prerequisite, a server reports success for a record next to a CNAME, and drops it.
+        self.update(zone, set, vec![without_cname(&name)], vec![Record::from_rdata(name, ttl, data_of(value)?)]).await
+    }
+
+    pub(super) async fn remove(
+        &self,
+        zone: &str,
+        set: &RecordSet,
+        value: &Value,
+        expected: Option<&Values>,
+    ) -> Result<(), ProviderError> {
+        let name = parse_name(&set.name())?;
+        let present: Vec<RData> = match expected {
+            None => Vec::new(),
+            Some(expected) if set.has_addresses() => {
+                expected.iter().map(|text| data_of(&set.value(text)?)).collect::<Result<_, _>>()?
+            }
+            // A prerequisite must be exact, and a value does not tell how its text is split into strings.
+            Some(expected) => {
+                let present = self.read(zone, set).await?;
+                if present.iter().filter_map(text_of).collect::<Values>() != *expected {
+                    return Err(conflict(set));
+                }
+                present
+            }
+        };
+        if expected.is_some() && present.is_empty() {
+            return Ok(());
+        }
+        let prerequisites = present.into_iter().map(|data| Record::from_rdata(name.clone(), 0, data)).collect();
+        let mut removal = Record::from_rdata(name, 0, data_of(value)?);
+        removal.dns_class = DNSClass::NONE;
+        self.update(zone, set, prerequisites, vec![removal]).await
+    }
+
+    async fn read(&self, zone: &str, set: &RecordSet) -> Result<Vec<RData>, ProviderError> {
+        let name = parse_name(&set.name())?;
+        let record_type = match set {
+            RecordSet::A(_) => RecordType::A,
+            RecordSet::Aaaa(_) => RecordType::AAAA,
+            RecordSet::Marks(_) | RecordSet::Challenges(_) => RecordType::TXT,
+        };
+        let answer = self.query(&name, record_type).await?.ok_or_else(|| self.not_primary(zone))?;
+        if has_cname(&answer, &name) {
+            // A wildcard gives the same answer for a name without records. Prerequisites ignore wildcards.
+            self.update(zone, set, vec![without_cname(&name)], Vec::new()).await?;
+            return Ok(Vec::new());
+        }
+        let records = answer.answers.into_iter();
+        let records = records.filter(|record| record.name == name && record.record_type() == record_type);
+        Ok(records.map(|record| record.data).collect())
+    }
+
+    /// Returns the answer to a query, or `None` if the server is not authoritative for the name.
+    async fn query(&self, name: &Name, record_type: RecordType) -> Result<Option<Message>, ProviderError> {
+        let (answer, is_signed) = self.exchange(message(OpCode::Query, name.clone(), record_type)).await?;
+        match answer.response_code {
+            // Servers have no key for a zone that they do not know.
+            ResponseCode::Refused | ResponseCode::NotAuth => Ok(None),
+            ResponseCode::NoError | ResponseCode::NXDomain if !is_signed => Err(self.unsigned()),
+            ResponseCode::NoError | ResponseCode::NXDomain => Ok(answer.authoritative.then_some(answer)),
+            code => Err(self.unavailable(&format!("answers the query for {name} with \"{code}\""))),
+        }
+    }
+
+    async fn update(
+        &self,
+        zone: &str,
+        set: &RecordSet,
+        prerequisites: Vec<Record>,
+        changes: Vec<Record>,
+    ) -> Result<(), ProviderError> {
+        // An update uses the sections of a query for its zone, its prerequisites and its changes (RFC 2136, 2).
+        let mut request = message(OpCode::Update, parse_name(zone)?, RecordType::SOA);
+        (request.answers, request.authorities) = (prerequisites, changes);
+        let (answer, is_signed) = self.exchange(request).await?;
+        match answer.response_code {
+            ResponseCode::Refused => Err(self.read_only()),
+            ResponseCode::NotAuth | ResponseCode::NotZone => Err(self.not_primary(zone)),
+            ResponseCode::NoError | ResponseCode::NXRRSet | ResponseCode::YXRRSet if !is_signed => Err(self.unsigned()),
+            ResponseCode::NoError => Ok(()),
+            ResponseCode::NXRRSet => Err(conflict(set)),
+            ResponseCode::YXRRSet => Err(cname_error(set)),
+            code => Err(self.unavailable(&format!("answers the update of the {set} with \"{code}\""))),
+        }
+    }
+
+    /// Signs and sends a message. Returns the answer, and whether it has a valid signature. An answer without one may only
+    /// explain a failure.
+    async fn exchange(&self, mut request: Message) -> Result<(Message, bool), ProviderError> {
+        let key: TsigKey = self.token.read().await?.parse().map_err(|fault: String| self.token.refusal(&fault))?;
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+        let encoded = request.finalize(&key.0, now).and_then(|verifier| Ok((verifier, request.to_vec()?)));
+        let (verifier, bytes) = encoded.map_err(|error| self.unavailable(&format!("cannot be asked: {error}")))?;
+        let sent = tokio::time::timeout(TIMEOUT, send(&self.endpoint, &bytes)).await;
+        let sent = sent.map_err(|_| self.unavailable(&format!("does not answer within {} s", TIMEOUT.as_secs())))?;
+        let bytes = sent.map_err(|error| self.unavailable(&format!("does not answer: {error}")))?;
+        let answer = Message::from_vec(&bytes).ok();
+        let answer = answer.filter(|answer| answer.id == request.id && answer.message_type == MessageType::Response);
+        let answer = answer.filter(|answer| !answer.truncation);
+        let answer = answer.ok_or_else(|| self.unavailable("sends a malformed answer"))?;
+        match answer.signature().and_then(|signature| signature.data.error) {
+            None => Ok((answer, verifier.is_some_and(|mut verifier| verifier.verify(&bytes).is_ok()))),
+            Some(TsigError::BadTime) => {
+                let message = format!("the clocks of this machine and of {} differ by over {FUDGE} s", self.endpoint);
+                Err(ProviderError::new(ErrorKind::Refused, message).with_remedy("set both clocks, for example by NTP"))
+            }
+            // Knot answers like this if no rule allows the update.
+            Some(TsigError::BadKey) if request.op_code == OpCode::Update => Err(self.read_only()),
+            Some(_) => Err(self.token.refusal(&format!("is refused by the name server {}", self.endpoint))),
+        }
+    }
+
+    fn unavailable(&self, fault: &str) -> ProviderError {
+        ProviderError::new(ErrorKind::Unavailable, format!("the name server {} {fault}", self.endpoint))
+            .with_remedy("check lb.dns.endpoint, the server's log, and that its TCP port is open to this machine")
+    }
+
+    fn unsigned(&self) -> ProviderError {
+        self.unavailable("sends an answer without a valid signature")
+    }
+
+    fn read_only(&self) -> ProviderError {
+        let error = self.token.refusal(&format!("has no write access at the name server {}", self.endpoint));
+        error.with_remedy("allow updates with this key in the server's configuration")
+    }
+
+    fn not_primary(&self, zone: &str) -> ProviderError {
+        ProviderError::new(
+            ErrorKind::Refused,
+            format!("the name server {} does not serve the zone {zone}", self.endpoint),
+        )
+        .with_remedy("set lb.dns.endpoint to the primary name server of the zone")
+    }
+}
+
+/// Sends one message on a new connection, and returns the first one that comes back.
+async fn send(endpoint: &str, message: &[u8]) -> io::Result<Vec<u8>> {
+    let length = u16::try_from(message.len()).map_err(io::Error::other)?;
+    let mut stream = TcpStream::connect(endpoint).await?;
+    stream.write_all(&[&length.to_be_bytes()[..], message].concat()).await?;
+    let mut answer = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut answer).await?;
+    Ok(answer)
+}
+
+/// Returns a request with a random id.
+fn message(op_code: OpCode, name: Name, record_type: RecordType) -> Message {
+    let mut message = Message::query();
+    message.metadata.op_code = op_code;
+    message.metadata.recursion_desired = false;
+    message.add_query(Query::query(name, record_type));
+    message
+}
+
+fn parse_name(name: &str) -> Result<Name, ProviderError> {
+    Name::from_ascii(format!("{name}."))
+        .map_err(|error| ProviderError::new(ErrorKind::Refused, format!("{name} is no valid name in the DNS: {error}")))
+}
+
+fn has_cname(answer: &Message, name: &Name) -> bool {
+    answer.answers.iter().any(|record| record.name == *name && record.record_type() == RecordType::CNAME)
+}
+
+/// Returns the prerequisite that `name` has no CNAME record (RFC 2136, 2.4.3).
+fn without_cname(name: &Name) -> Record {
+    let mut record: Record = Record::update0(name.clone(), 0, RecordType::CNAME);
+    record.dns_class = DNSClass::NONE;
+    record
+}
+
+fn data_of(value: &Value) -> Result<RData, ProviderError> {
+    match value {
+        Value::V4(address) => Ok(RData::A((*address).into())),
+        Value::V6(address) => Ok(RData::AAAA((*address).into())),
+        Value::Text(text) => TXT::try_new(std::iter::once(text.as_bytes()))
+            .map(RData::TXT)
+            .map_err(|error| ProviderError::new(ErrorKind::Refused, format!("{text:?} is no valid text: {error}"))),
+    }
+}
+
+fn text_of(data: &RData) -> Option<String> {
+    match data {
+        RData::A(address) => Some(address.0.to_string()),
+        RData::AAAA(address) => Some(address.0.to_string()),
+        RData::TXT(text) => Some(String::from_utf8_lossy(&text.txt_data.concat()).into_owned()),
+        _ => None,
+    }
+}

@@ -1,0 +1,89 @@
+//! The clients of DNS providers: RFC 2136 and `exec:` against Knot, Route 53 against moto, and others against fakes.
+
+mod hosted;
+mod program;
+mod rfc2136;
+mod route53;
+
+use std::process::Command;
+use std::time::Duration;
+
+use scrimp_model::name::Hostname;
+use scrimp_provider::dns::{Dns, DnsProvider, DnsSettings, RecordSet, Values};
+use scrimp_provider::{ErrorKind, ProviderError};
+
+const MARK: &str = "shop 192.0.2.1";
+
+fn client(provider: DnsProvider) -> Dns {
+    Dns::new(DnsSettings { provider, ttl: Duration::from_secs(77) })
+}
+
+fn host(name: &str) -> Hostname {
+    name.parse().unwrap()
+}
+
+fn a(name: &str) -> RecordSet {
+    RecordSet::A(host(name))
+}
+
+fn values(texts: &[&str]) -> Values {
+    texts.iter().map(ToString::to_string).collect()
+}
+
+/// Asserts the kind of an error and a part of its message, and that it does not have `secret`.
+#[track_caller]
+fn assert_error(error: &ProviderError, kind: ErrorKind, part: &str, secret: &str) {
+    assert!(error.kind == kind && error.message.contains(part), "expected {kind:?} with {part:?}: {error:?}");
+    assert!(!format!("{error:?}").contains(secret), "{error:?}");
+}
+
+/// Adds and removes values in each kind of set, at the apex of `example.com` and below it. `stored` reads a set from the
+/// provider by other means.
+async fn assert_round_trips(dns: &Dns, stored: impl Fn(&RecordSet) -> Values) {
+    for name in [host("example.com"), host("www.eu.example.com")] {
+        for (set, [first, second]) in [
+            (RecordSet::A(name.clone()), ["192.0.2.1", "192.0.2.2"]),
+            (RecordSet::Aaaa(name.clone()), ["2001:db8::1", "2001:db8::2"]),
+            (RecordSet::Marks(name.clone()), [MARK, "shop 2001:db8::2"]),
+            (RecordSet::Challenges(name.clone()), ["-x_Y", "z"]),
+        ] {
+            let expect = async |texts: &[&str]| {
+                assert_eq!(stored(&set), values(texts), "{set}");
+                assert_eq!(dns.list(&set).await, Ok(values(texts)), "{set}");
+            };
+            expect(&[]).await;
+            for value in [first, second, first] {
+                dns.add(&set, value).await.unwrap();
+            }
+            expect(&[first, second]).await;
+            dns.remove(&set, first, Some(&values(&[first, second]))).await.unwrap();
+            dns.remove(&set, first, None).await.unwrap();
+            expect(&[second]).await;
+            dns.remove(&set, second, None).await.unwrap();
+            expect(&[]).await;
+        }
+    }
+    let marks = RecordSet::Marks(host("example.com"));
+    dns.check_write(&host("example.com"), MARK).await.unwrap();
+    assert_eq!(stored(&marks), values(&[]));
+    dns.add(&marks, MARK).await.unwrap();
+    dns.check_write(&host("example.com"), MARK).await.unwrap();
+    assert_eq!(stored(&marks), values(&[MARK]));
+}
+
+/// Runs the test `name` again in a process with these variables, and returns `false`. In that process it returns `true`.
+fn has_environment(name: &str, variables: &[(&str, &str)]) -> bool {
+    const IS_CHILD: &str = "SCRIMP_TEST_CHILD";
+    if std::env::var_os(IS_CHILD).is_some() {
+        return true;
+    }
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--exact", &format!("dns::{name}"), "--include-ignored"]).env(IS_CHILD, "1");
+    for proxy in ["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"] {
+        command.env_remove(proxy);
+    }
+    let output = command.envs(variables.iter().copied()).output().unwrap();
+    let [said, errors] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    assert!(output.status.success() && said.contains(" 1 passed"), "{said}{errors}");
+    false
+}

@@ -1,0 +1,133 @@
+//! Route 53, against moto. moto ignores the condition of a change, so a fake with Amazon's messages tests that.
+
+use std::sync::{Arc, Mutex};
+
+use scrimp_provider::ErrorKind;
+use scrimp_provider::dns::{Dns, DnsProvider, RecordSet, Values};
+use support::moto::{ENVIRONMENT, Moto};
+use support::{Origin, ok};
+
+use super::{a, assert_error, assert_round_trips, client, has_environment, host, values};
+
+const ZONE: &str = "example.com";
+/// The beginning of the secrets in [`ENVIRONMENT`].
+const SECRET: &str = "s3cr3t";
+
+/// Returns the texts between `<name>` and `</name>`.
+fn elements<'a>(xml: &'a str, name: &str) -> Vec<&'a str> {
+    let (start, end) = (format!("<{name}>"), format!("</{name}>"));
+    xml.split(start.as_str()).skip(1).map(|rest| rest.split(end.as_str()).next().unwrap()).collect()
+}
+
+fn stored(moto: &Moto, zone: &str, set: &RecordSet) -> Values {
+    let xml = moto.route53("GET", &format!("{zone}/rrset"), "");
+    let mut sets = elements(&xml, "ResourceRecordSet");
+    sets.retain(|listed| elements(listed, "Name") == [format!("{}.", set.name())]);
+    sets.retain(|listed| elements(listed, "Type") == [set.record_type()]);
+    let listed = sets.iter().flat_map(|listed| elements(listed, "Value"));
+    listed.map(|value| value.replace("&#34;", "").replace("&quot;", "").replace('"', "")).collect()
+}
+
+#[tokio::test]
+#[ignore = "needs moto"]
+async fn values_are_added_listed_and_removed() {
+    if !has_environment("route53::values_are_added_listed_and_removed", &ENVIRONMENT) {
+        return;
+    }
+    let moto = Moto::start();
+    moto.add_zone("eu.example.com", true);
+    let zone = moto.add_zone(ZONE, false);
+    let dns = client(DnsProvider::Route53(Some(moto.endpoint().parse().unwrap())));
+    assert_round_trips(&dns, |set| stored(&moto, &zone, set)).await;
+    assert_eq!(dns.zone(&host("example.org")).await, Ok(None));
+    moto.add_zone(ZONE, false);
+    let error = dns.zone(&host("shop.example.com")).await.unwrap_err();
+    assert_error(&error, ErrorKind::Refused, "has several public zones example.com", SECRET);
+}
+
+/// A fake with one zone and two A records.
+struct Fake {
+    dns: Dns,
+    /// The method, the path and the body of each request.
+    requests: Arc<Mutex<Vec<String>>>,
+    _server: Origin,
+}
+
+impl Fake {
+    /// `extra` is a further element of the set. Each change gets this status and body.
+    fn start(extra: &'static str, status: u16, body: &'static str) -> Self {
+        let requests = Arc::<Mutex<Vec<String>>>::default();
+        let seen = Arc::clone(&requests);
+        let server = Origin::http(move |request| {
+            seen.lock().unwrap().push(format!("{} {}", request.line, request.text()));
+            Some(if request.line.starts_with("POST") {
+                format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n{body}", body.len()).into_bytes()
+            } else if request.line.contains("/change/") {
+                ok("<R><ChangeInfo><Id>/change/C1</Id><Status>INSYNC</Status></ChangeInfo></R>")
+            } else if request.line.contains("/rrset") {
+                ok(&format!(
+                    "<R><ResourceRecordSets><ResourceRecordSet><Name>example.com.</Name><Type>A</Type>{extra}\
+                     <TTL>300</TTL><ResourceRecords><ResourceRecord><Value>192.0.2.1</Value></ResourceRecord>\
+                     <ResourceRecord><Value>192.0.2.2</Value></ResourceRecord></ResourceRecords></ResourceRecordSet>\
+                     </ResourceRecordSets></R>"
+                ))
+            } else {
+                ok("<R><HostedZones><HostedZone><Id>/hostedzone/Z1</Id><Name>example.com.</Name></HostedZone>\
+                    </HostedZones></R>")
+            })
+        });
+        let dns = client(DnsProvider::Route53(Some(format!("http://{}", server.address).parse().unwrap())));
+        Self { dns, requests, _server: server }
+    }
+
+    fn requests(&self, part: &str) -> Vec<String> {
+        self.requests.lock().unwrap().iter().filter(|request| request.contains(part)).cloned().collect()
+    }
+}
+
+#[tokio::test]
+async fn change_is_conditional_on_the_set_that_was_read() {
+    if !has_environment("route53::change_is_conditional_on_the_set_that_was_read", &ENVIRONMENT) {
+        return;
+    }
+    let refusal = "<InvalidChangeBatch><Messages><Message>Tried to delete resource record set [name='example.com.', \
+                   type='A'] but the values provided do not match the current values</Message></Messages></InvalidChangeBatch>";
+    let fake = Fake::start("", 400, refusal);
+    for read in [values(&["192.0.2.1", "192.0.2.3"]), values(&["192.0.2.1", "192.0.2.2"])] {
+        assert_eq!(fake.dns.remove(&a(ZONE), "192.0.2.1", Some(&read)).await.unwrap_err().kind, ErrorKind::Conflict);
+    }
+    let [batch] = &fake.requests("POST")[..] else { panic!("{:?}", fake.requests("")) };
+    assert_eq!(elements(batch, "Action"), ["DELETE", "CREATE"]);
+    assert_eq!(elements(batch, "TTL"), ["300", "300"]);
+    assert_eq!(elements(batch, "Value"), ["192.0.2.1", "192.0.2.2", "192.0.2.2"]);
+}
+
+#[tokio::test]
+async fn only_a_challenge_waits_for_the_name_servers() {
+    if !has_environment("route53::only_a_challenge_waits_for_the_name_servers", &ENVIRONMENT) {
+        return;
+    }
+    let fake = Fake::start("", 200, "<R><ChangeInfo><Id>/change/C1</Id><Status>PENDING</Status></ChangeInfo></R>");
+    fake.dns.add(&a(ZONE), "192.0.2.3").await.unwrap();
+    assert_eq!(fake.requests("/change/").len(), 0);
+    fake.dns.add(&RecordSet::Challenges(host(ZONE)), "x").await.unwrap();
+    assert_eq!(fake.requests("GET /2013-04-01/change/C1 ").len(), 1);
+}
+
+#[tokio::test]
+async fn refusals_are_explained_without_credentials() {
+    if !has_environment("route53::refusals_are_explained_without_credentials", &ENVIRONMENT) {
+        return;
+    }
+    let denied = "<E><Error><Code>SignatureDoesNotMatch</Code><Message>token:s3cr3tSessionToken</Message></Error></E>";
+    for (extra, status, body, kind, part) in [
+        ("", 403, denied, ErrorKind::Refused, "SignatureDoesNotMatch"),
+        ("", 400, "<E><Error><Code>Throttling</Code></Error></E>", ErrorKind::RateLimited(None), "rate limit"),
+        ("", 200, "<p>Welcome</p>", ErrorKind::Unavailable, "malformed"),
+        ("<SetIdentifier>eu</SetIdentifier>", 200, "", ErrorKind::Refused, "routing policy"),
+        ("<AliasTarget><DNSName>lb.</DNSName></AliasTarget>", 200, "", ErrorKind::Refused, "has an alias"),
+    ] {
+        let error = Fake::start(extra, status, body).dns.add(&a(ZONE), "192.0.2.3").await.unwrap_err();
+        assert_error(&error, kind, part, SECRET);
+    }
+}
