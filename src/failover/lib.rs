@@ -1,5 +1,6 @@
 //! Failover: keeps a floating IP address or DNS records at the balancers that are ready.
 
+pub mod core;
 pub mod leave;
 mod place;
 pub mod probes;

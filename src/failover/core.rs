@@ -1,0 +1,270 @@
+//! The rules of the failover. There is no election and no majority. The provider holds the truth, and each balancer
+//! reads it, compares and repairs, again and again. A balancer only adds itself, and it replaces another one only while
+//! it is ready itself.
+//!
+//! | module | decides |
+//! |---|---|
+//! | `judge` | when a balancer loses its place, and when a partition protects it |
+//! | `records` | the changes to the records of one name |
+//! | `floating` | the move of the floating address |
+//! | `schedule` | when to read, write and retry |
+//!
+//! The driver calls [`Core::update`] after each change of the [`Facts`], after each [`Core::finish`], and at
+//! [`Core::due`]. This module does no I/O.
+
+mod floating;
+mod judge;
+mod records;
+mod schedule;
+#[cfg(test)]
+mod simulation;
+mod types;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use scrimp_provider::floating::MachineId;
+use scrimp_provider::{ErrorKind, ProviderError};
+
+use self::floating::Floating;
+use self::judge::{Judge, Occupant};
+use self::records::Name;
+use self::schedule::Schedule;
+pub use self::types::{
+    Call, CallId, DnsSetup, Entry, Event, Facts, Finding, FloatingSetup, Reason, Reply, Request, Setup, Sighting,
+    Target,
+};
+use crate::Place;
+
+/// The longest `Retry-After` that is obeyed. Hetzner counts calls by the hour.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
+/// Maximum number of addresses in [`Core::suspects`].
+const SUSPECTS_MAX: usize = 64;
+/// Maximum number of findings for one target.
+const FINDINGS_MAX: usize = 16;
+/// Maximum number of events that wait for [`Core::take_events`]. Older ones are dropped.
+const EVENTS_MAX: usize = 256;
+
+/// The rules for one [`Target`]. They know what the last reads found.
+trait Rules: std::fmt::Debug + Send + Sync {
+    /// Applies new settings.
+    fn configure(&mut self, setup: &Setup);
+    /// Returns the reads with which each round begins.
+    fn reads(&self) -> Vec<Request>;
+    /// Takes the reply to a read. Returns whether this balancer has lost its place without planning to.
+    fn note_read(&mut self, read: &Request, reply: Reply, judge: &mut Judge, now: Instant) -> bool;
+    /// Notes that a write is sent. It may happen, whatever its result says.
+    fn note_write(&mut self, write: &Request);
+    /// Returns whether the last read shows the effect of a write.
+    fn shows(&self, write: &Request) -> bool;
+    /// Returns the writes that are due now or later, the most urgent first. Each is safe without the others.
+    fn changes(&self, judge: &Judge, now: Instant) -> Vec<Change>;
+    /// Returns a write that moves nothing, or `None` if there is none yet.
+    fn harmless_write(&self, judge: &Judge) -> Option<Request>;
+    /// Returns what the judge must follow, each with the address at which a probe reaches it.
+    fn occupants(&self) -> Vec<(Occupant, IpAddr)>;
+    /// Returns whether clients are led to this balancer.
+    fn place(&self, judge: &Judge, now: Instant) -> Place;
+    /// Returns the findings that stand now or later, each with the time from which it does.
+    fn findings(&self, judge: &Judge, now: Instant) -> Vec<(Instant, Finding)>;
+    /// Returns what the last reads found, or `None` before the first.
+    fn sighting(&self, judge: &Judge) -> Option<Sighting>;
+    /// Returns whether this balancer waits for another one to take its place.
+    fn awaits_successor(&self, _judge: &Judge) -> bool {
+        false
+    }
+    /// Returns when [`Rules::place`] changes by itself.
+    fn place_due(&self, _now: Instant) -> Option<Instant> {
+        None
+    }
+    /// Returns the id of this machine at the provider.
+    fn machine(&self) -> Option<&MachineId> {
+        None
+    }
+}
+
+/// A write that the rules ask for.
+#[derive(Debug)]
+struct Change {
+    /// The earliest time for it.
+    due: Instant,
+    /// The read that must come directly before it.
+    basis: Request,
+    write: Request,
+    /// The event, once a read shows the effect.
+    event: Option<Event>,
+}
+
+/// The failover of one balancer.
+#[derive(Debug)]
+pub struct Core {
+    judge: Judge,
+    targets: BTreeMap<Target, Schedule>,
+    /// The ends of the `Retry-After` of the floating address's provider and of the DNS provider.
+    limited_until: [Option<Instant>; 2],
+    last_call: CallId,
+    events: Vec<Event>,
+    /// The time of the last update.
+    now: Instant,
+}
+
+impl Core {
+    /// Starts the rules. They need nothing from the process that this one has replaced.
+    #[must_use]
+    pub fn new(setup: Setup, now: Instant) -> Self {
+        let mut core = Self {
+            judge: Judge::new(setup.node.clone(), now),
+            targets: BTreeMap::new(),
+            limited_until: [None; 2],
+            last_call: CallId(0),
+            events: Vec::new(),
+            now,
+        };
+        core.configure(setup, now);
+        core
+    }
+
+    /// Applies a reload. All targets are read again, and the tokens are checked. The results of earlier calls are
+    /// ignored. The records of a name that is no longer listed stay as they are.
+    #[expect(clippy::needless_pass_by_value, reason = "the caller builds the setup for this call")]
+    pub fn configure(&mut self, setup: Setup, now: Instant) {
+        let floating = setup.floating.iter().map(|floating| Target::Floating(floating.address));
+        let names = setup.dns.iter().flat_map(|dns| &dns.names).cloned().map(Target::Name);
+        let mut old = std::mem::take(&mut self.targets);
+        for target in floating.chain(names).collect::<BTreeSet<_>>() {
+            let mut schedule = old.remove(&target).unwrap_or_else(|| match &target {
+                Target::Floating(address) => Schedule::new(Box::new(Floating::new(*address)), now),
+                Target::Name(name) => Schedule::new(Box::new(Name::new(name.clone(), setup.cluster.clone())), now),
+            });
+            schedule.rules.configure(&setup);
+            schedule.restart(now);
+            self.targets.insert(target, schedule);
+        }
+    }
+
+    /// Returns the calls to start. They may run at the same time, and each must get a result.
+    pub fn update(&mut self, facts: &Facts<'_>, now: Instant) -> Vec<Call> {
+        self.now = now;
+        let occupants = self.targets.values().flat_map(|schedule| schedule.rules.occupants());
+        let has_changed = self.judge.update(facts, occupants, now);
+        let mut calls = Vec::new();
+        for (target, schedule) in &mut self.targets {
+            if has_changed {
+                schedule.hurry(now);
+            }
+            let id = CallId(self.last_call.0 + 1);
+            let limited_until = self.limited_until[provider(target)].filter(|end| now < *end);
+            if let Some(request) = schedule.update(id, &self.judge, limited_until, now) {
+                self.last_call = id;
+                calls.push(Call { id, request });
+            }
+        }
+        calls
+    }
+
+    /// Takes the result of a call. Call [`Core::update`] next.
+    pub fn finish(&mut self, id: CallId, result: Result<Reply, ProviderError>, now: Instant) {
+        let Some((target, schedule)) = self.targets.iter_mut().find(|(_, schedule)| schedule.awaits(id)) else {
+            return;
+        };
+        if let Err(ProviderError { kind: ErrorKind::RateLimited(Some(wait)), .. }) = &result {
+            let end = &mut self.limited_until[provider(target)];
+            *end = (*end).max(Some(now + (*wait).min(RETRY_AFTER_MAX)));
+        }
+        self.events.extend(schedule.finish(target, result, &mut self.judge, now));
+        self.events.drain(..self.events.len().saturating_sub(EVENTS_MAX));
+    }
+
+    /// Returns when [`Core::update`] must be called although nothing has changed. `None` without a target.
+    #[must_use]
+    pub fn due(&self) -> Option<Instant> {
+        let of_target = |schedule: &Schedule| {
+            let findings = schedule.rules.findings(&self.judge, self.now).into_iter().map(|(from, _)| from);
+            findings.chain(schedule.due()).chain(schedule.rules.place_due(self.now))
+        };
+        self.targets.values().flat_map(of_target).chain(self.judge.due()).filter(|due| *due > self.now).min()
+    }
+
+    /// Returns whether clients are led to this balancer.
+    #[must_use]
+    pub fn place(&self) -> Place {
+        let places = self.targets.values().map(|schedule| schedule.rules.place(&self.judge, self.now));
+        combine(places, &self.judge, self.now)
+    }
+
+    /// Returns the addresses of the records and of the holder, without this balancer's own. They must be probed.
+    #[must_use]
+    pub fn suspects(&self) -> BTreeSet<IpAddr> {
+        let occupants = self.targets.values().flat_map(|schedule| schedule.rules.occupants());
+        let mut suspects = BTreeSet::new();
+        for (_, address) in occupants.filter(|(_, address)| !self.judge.own_addresses().contains(address)) {
+            if suspects.len() < SUSPECTS_MAX {
+                suspects.insert(address);
+            }
+        }
+        suspects
+    }
+
+    /// Returns what a person should know.
+    #[must_use]
+    pub fn findings(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for (target, schedule) in &self.targets {
+            findings.extend(schedule.finding(target, self.now));
+            let standing = schedule.rules.findings(&self.judge, self.now).into_iter();
+            let standing = standing.filter(|(from, _)| *from <= self.now).map(|(_, finding)| finding);
+            findings.extend(standing.take(FINDINGS_MAX));
+        }
+        findings
+    }
+
+    /// Returns what the last reads found. A target is missing until it has been read.
+    #[must_use]
+    pub fn sightings(&self) -> Vec<Sighting> {
+        self.targets.values().filter_map(|schedule| schedule.rules.sighting(&self.judge)).collect()
+    }
+
+    /// Returns the id of this machine at the provider of the floating address, once it is known.
+    #[must_use]
+    pub fn machine(&self) -> Option<&MachineId> {
+        self.targets.values().find_map(|schedule| schedule.rules.machine())
+    }
+
+    /// Returns whether the last call of a provider got no answer.
+    #[must_use]
+    pub fn misses_provider(&self) -> bool {
+        self.targets.values().any(|schedule| schedule.misses_provider(self.now))
+    }
+
+    /// Returns the events since the last call.
+    pub fn take_events(&mut self) -> Vec<Event> {
+        std::mem::take(&mut self.events)
+    }
+}
+
+/// Returns the index of a target's provider.
+fn provider(target: &Target) -> usize {
+    usize::from(matches!(target, Target::Name(_)))
+}
+
+/// Combines the places in several record sets or targets. A leaving balancer that must keep one record, such as the
+/// last AAAA record, counts as [`Place::Held`] until the clients of its other records have moved.
+fn combine(places: impl Iterator<Item = Place>, judge: &Judge, now: Instant) -> Place {
+    let (mut is_last, mut is_held, mut released) = (false, false, None);
+    for place in places {
+        match place {
+            Place::Last => is_last = true,
+            Place::Held => is_held = true,
+            Place::Released { cached_until } => released = released.max(Some(cached_until)),
+            Place::Unmanaged => {}
+        }
+    }
+    let clients_move = judge.is_leaving() && (is_held || released.flatten().is_some_and(|end| now < end));
+    match (is_last, is_held) {
+        (true, _) if clients_move => Place::Held,
+        (true, _) => Place::Last,
+        (false, true) => Place::Held,
+        (false, false) => released.map_or(Place::Unmanaged, |cached_until| Place::Released { cached_until }),
+    }
+}

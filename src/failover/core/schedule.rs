@@ -1,0 +1,284 @@
+//! Decides when one target is read and written. Its calls come one at a time, in *rounds*. A round reads everything,
+//! and then makes the writes that are due, each between two reads. A failure ends the round. This module does no I/O.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use scrimp_model::backoff::Backoff;
+use scrimp_provider::{ErrorKind, ProviderError};
+
+use super::judge::Judge;
+use super::{CallId, Change, Event, Finding, Reply, Request, Rules, Target};
+
+/// Time between two rounds at rest. That makes 120 reads an hour, of the 3,600 calls that a Hetzner project has.
+const REST: Duration = Duration::from_secs(30);
+/// Time between two rounds for [`BUSY_TIME`] after a change.
+const BUSY: Duration = Duration::from_secs(5);
+const BUSY_TIME: Duration = Duration::from_secs(60);
+/// Replaces [`BUSY`] while this balancer waits for its successor.
+const HANDOVER: Duration = Duration::from_secs(1);
+/// The delays after failures.
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5));
+/// Replaces the longest delay of [`RETRY`] while no repair waits.
+const RETRY_AT_REST: Duration = Duration::from_secs(60);
+/// Number of failures in a row after which the trouble counts as lasting.
+const QUICK_RETRIES: u32 = 3;
+/// Time without a write after which a harmless one checks the token.
+const CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// Time after which a read counts as unanswered. A write may take a minute at some providers.
+const SLOW: Duration = Duration::from_secs(5);
+
+/// A call that waits for its result.
+#[derive(Debug)]
+struct Pending {
+    id: CallId,
+    request: Request,
+    since: Instant,
+}
+
+/// A write that may have happened.
+#[derive(Debug)]
+struct Written {
+    change: Change,
+    is_confirmed: bool,
+}
+
+/// The calls for one target.
+#[derive(Debug)]
+pub(super) struct Schedule {
+    pub(super) rules: Box<dyn Rules>,
+    pending: Option<Pending>,
+    /// The reads that come next in this round. `None` between rounds.
+    round: Option<VecDeque<Request>>,
+    /// The read that was the last call of this round.
+    last_read: Option<Request>,
+    /// The last write, until a read tells whether it has happened.
+    written: Option<Written>,
+    /// When the last round has ended. `None` if the next one is due at once.
+    ended_at: Option<Instant>,
+    /// Whether a balancer has changed since the last round began.
+    is_outdated: bool,
+    busy_until: Instant,
+    /// When the harmless write is due.
+    check_at: Instant,
+    /// The number of failed rounds in a row, and the last error.
+    failures: Option<(u32, ProviderError)>,
+    due: Option<Instant>,
+}
+
+impl Schedule {
+    pub(super) fn new(rules: Box<dyn Rules>, now: Instant) -> Self {
+        Self {
+            rules,
+            pending: None,
+            round: None,
+            last_read: None,
+            written: None,
+            ended_at: None,
+            is_outdated: true,
+            busy_until: now,
+            check_at: now,
+            failures: None,
+            due: None,
+        }
+    }
+
+    /// Abandons the round, and begins a new one that also checks the token.
+    pub(super) fn restart(&mut self, now: Instant) {
+        (self.pending, self.round, self.ended_at, self.check_at) = (None, None, None, now);
+        // The error stays until a round has succeeded, but the retries begin anew.
+        self.failures = self.failures.take().map(|(_, error)| (0, error));
+    }
+
+    /// Notes that a balancer has changed.
+    pub(super) fn hurry(&mut self, now: Instant) {
+        (self.is_outdated, self.busy_until) = (true, now + BUSY_TIME);
+    }
+
+    pub(super) fn awaits(&self, id: CallId) -> bool {
+        self.pending.as_ref().is_some_and(|pending| pending.id == id)
+    }
+
+    pub(super) fn due(&self) -> Option<Instant> {
+        self.due
+    }
+
+    /// Returns the request to send as call `id`, if one is due.
+    pub(super) fn update(
+        &mut self,
+        id: CallId,
+        judge: &Judge,
+        limited_until: Option<Instant>,
+        now: Instant,
+    ) -> Option<Request> {
+        if self.pending.is_some() {
+            return None;
+        }
+        if limited_until.is_some() {
+            self.is_outdated |= self.round.take().is_some();
+            self.due = limited_until;
+            return None;
+        }
+        let request = self.continue_round(judge, now).or_else(|| self.begin_round(judge, now))?;
+        self.due = is_read(&request).then(|| now + SLOW);
+        self.pending = Some(Pending { id, request: request.clone(), since: now });
+        Some(request)
+    }
+
+    fn begin_round(&mut self, judge: &Judge, now: Instant) -> Option<Request> {
+        self.due = self.next_round(judge, now).filter(|due| now < *due);
+        if self.due.is_some() {
+            return None;
+        }
+        self.is_outdated = false;
+        self.round.insert(self.rules.reads().into()).pop_front()
+    }
+
+    /// Returns when the next round begins, or `None` for at once.
+    fn next_round(&self, judge: &Judge, now: Instant) -> Option<Instant> {
+        let ended_at = self.ended_at.filter(|_| !self.is_outdated)?;
+        let repair = self.rules.changes(judge, now).iter().map(|change| change.due).min();
+        let is_busy = ended_at < self.busy_until;
+        let (interval, earliest) = match self.failure_count() {
+            0 if is_busy && self.rules.awaits_successor(judge) => (HANDOVER, Duration::ZERO),
+            0 => (if is_busy { BUSY } else { REST }, Duration::ZERO),
+            count => {
+                // Before the first read, a ready balancer must assume that a repair waits.
+                let is_blind = judge.is_ready() && self.rules.sighting(judge).is_none();
+                let delay = RETRY.delay(count - 1);
+                (if count <= QUICK_RETRIES || is_busy || is_blind { delay } else { RETRY_AT_REST }, delay)
+            }
+        };
+        let regular = ended_at + interval;
+        Some(repair.map_or(regular, |due| due.clamp(ended_at + earliest, regular)))
+    }
+
+    /// Returns the next request of this round, or ends the round.
+    fn continue_round(&mut self, judge: &Judge, now: Instant) -> Option<Request> {
+        if let Some(read) = self.round.as_mut()?.pop_front() {
+            return Some(read);
+        }
+        let mut changes = self.rules.changes(judge, now);
+        changes.retain(|change| change.due <= now);
+        // After a failure another change comes first, so that one that always fails does not block the rest.
+        if let Some(index) = (self.failure_count() as usize).checked_rem(changes.len()) {
+            let change = changes.swap_remove(index);
+            if self.last_read.as_ref() != Some(&change.basis) {
+                return Some(change.basis);
+            }
+            let write = change.write.clone();
+            self.rules.note_write(&write);
+            self.written = Some(Written { change, is_confirmed: false });
+            return Some(write);
+        }
+        if let Some(check) = self.rules.harmless_write(judge).filter(|_| now >= self.check_at) {
+            return Some(check);
+        }
+        (self.round, self.ended_at, self.failures) = (None, Some(now), None);
+        None
+    }
+
+    /// Takes the result of the pending call, and returns the events that it shows.
+    pub(super) fn finish(
+        &mut self,
+        target: &Target,
+        result: Result<Reply, ProviderError>,
+        judge: &mut Judge,
+        now: Instant,
+    ) -> Vec<Event> {
+        let Some(Pending { request, .. }) = self.pending.take() else { return Vec::new() };
+        self.last_read = None;
+        if !is_read(&request) {
+            self.finish_write(&request, result, now);
+            return Vec::new();
+        }
+        let reply = match result {
+            Ok(reply) => reply,
+            Err(error) => {
+                self.fail(error, now);
+                return Vec::new();
+            }
+        };
+        let is_loss = self.rules.note_read(&request, reply, judge, now);
+        let mut events = Vec::new();
+        if let Some(written) = self.written.take_if(|written| read_of(&written.change.write).as_ref() == Some(&request))
+        {
+            if self.rules.shows(&written.change.write) {
+                events.extend(written.change.event);
+            } else if written.is_confirmed {
+                let message = format!("the provider has confirmed a change of {target}, but does not show it");
+                self.fail(ProviderError::new(ErrorKind::Conflict, message), now);
+            }
+        }
+        events.extend(is_loss.then(|| Event::Lost { target: target.clone() }));
+        self.last_read = Some(request);
+        events
+    }
+
+    fn finish_write(&mut self, write: &Request, result: Result<Reply, ProviderError>, now: Instant) {
+        let read = read_of(write);
+        match result {
+            Ok(_) => {
+                self.check_at = now + CHECK_INTERVAL;
+                if let (Some(read), Some(round), Some(written)) = (read, &mut self.round, &mut self.written) {
+                    round.push_back(read);
+                    written.is_confirmed = true;
+                    self.busy_until = now + BUSY_TIME;
+                }
+            }
+            Err(error) => {
+                if error.kind != ErrorKind::Unavailable {
+                    self.written = None;
+                } else if read.is_some() {
+                    // The write may still happen.
+                    self.busy_until = now + BUSY_TIME;
+                }
+                // Only a write can show that the token works again.
+                if error.kind != ErrorKind::Conflict {
+                    self.check_at = now;
+                }
+                self.fail(error, now);
+            }
+        }
+    }
+
+    fn fail(&mut self, error: ProviderError, now: Instant) {
+        self.failures = Some((self.failure_count().saturating_add(1), error));
+        (self.round, self.ended_at) = (None, Some(now));
+    }
+
+    fn failure_count(&self) -> u32 {
+        self.failures.as_ref().map_or(0, |(count, _)| *count)
+    }
+
+    fn is_slow(&self, now: Instant) -> bool {
+        self.pending.as_ref().is_some_and(|pending| is_read(&pending.request) && now >= pending.since + SLOW)
+    }
+
+    pub(super) fn misses_provider(&self, now: Instant) -> bool {
+        self.is_slow(now) || self.failures.as_ref().is_some_and(|(_, error)| error.kind == ErrorKind::Unavailable)
+    }
+
+    /// Returns the trouble with the provider, if there is any.
+    pub(super) fn finding(&self, target: &Target, now: Instant) -> Option<Finding> {
+        match &self.failures {
+            Some((count, error)) if error.kind != ErrorKind::Conflict || *count > QUICK_RETRIES => {
+                Some(Finding::Failed { target: target.clone(), error: error.clone() })
+            }
+            _ => self.is_slow(now).then(|| Finding::Slow { target: target.clone() }),
+        }
+    }
+}
+
+fn is_read(request: &Request) -> bool {
+    matches!(request, Request::List(_) | Request::OwnMachine | Request::Holder)
+}
+
+/// Returns the read that shows the effect of a write. `None` if it has no effect.
+fn read_of(write: &Request) -> Option<Request> {
+    match write {
+        Request::Add(set, _) | Request::Remove(set, ..) => Some(Request::List(set.clone())),
+        Request::Take(_) => Some(Request::Holder),
+        _ => None,
+    }
+}

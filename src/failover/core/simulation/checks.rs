@@ -1,0 +1,157 @@
+//! What must hold at each step of a simulation, and once it is calm.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use scrimp_model::name::Hostname;
+use scrimp_provider::dns::RecordSet;
+
+use super::world::{Kind, Machine, World};
+use crate::Place;
+use crate::core::{Finding, Request};
+
+/// Milliseconds after which all know that a balancer is ready: a probe and the gossip take less than 1.5 s each.
+const NEWS_TIME: u64 = 3000;
+/// Milliseconds within which an emptied set has a record again.
+const REFILL_TIME: u64 = 10_000;
+
+fn marked(text: &str) -> Option<IpAddr> {
+    text.strip_prefix("shop ")?.parse().ok()
+}
+
+fn is_ready(machine: &Machine) -> bool {
+    machine.run.as_ref().is_some_and(|run| run.ready_since.is_some())
+}
+
+impl World {
+    /// Checks a call that the balancer on machine `index` has decided on.
+    pub(super) fn check_request(&self, index: usize, request: &Request) {
+        let (machine, run) = (&self.machines[index], self.run(index));
+        assert!(self.now >= run.limited_until, "{index} ignores Retry-After");
+        let has_seen = |set: &RecordSet, value: &str| run.seen[set].contains(value);
+        match request {
+            Request::Add(RecordSet::Marks(_), text) => {
+                assert!(marked(text).is_some_and(|one| machine.addresses.contains(&one)), "{index} marks {text}");
+            }
+            Request::Add(set @ (RecordSet::A(name) | RecordSet::Aaaa(name)), value) => {
+                assert!(machine.addresses.contains(&value.parse().unwrap()), "{index} adds another: {value}");
+                assert!(is_ready(machine) || run.seen[set].is_empty(), "{index} adds itself and is not ready");
+                assert!(has_seen(&RecordSet::Marks(name.clone()), &format!("shop {value}")), "{value} has no mark yet");
+            }
+            Request::Remove(RecordSet::Marks(name), text, _) => {
+                let address = marked(text).expect("a foreign mark is removed");
+                assert!(!has_seen(&RecordSet::of(name.clone(), address), &address.to_string()), "{text} has a record");
+            }
+            Request::Remove(set @ (RecordSet::A(name) | RecordSet::Aaaa(name)), value, _) => {
+                let address = value.parse().unwrap();
+                let is_marked = has_seen(&RecordSet::Marks(name.clone()), &format!("shop {value}"));
+                assert!(is_marked && self.balancer_addresses.contains(&address), "{index} removes the foreign {value}");
+                assert!(run.seen[set].len() > 1, "{index} decides to empty the {set}");
+                if machine.addresses.contains(&address) {
+                    assert!(!is_ready(machine), "{index} withdraws although it is ready");
+                } else {
+                    let has_added = machine.addresses.iter().any(|own| has_seen(set, &own.to_string()));
+                    assert!(has_added, "{index} removes {value} before it has added itself");
+                    self.check_replacement(
+                        index,
+                        self.machines.iter().position(|one| one.addresses.contains(&address)),
+                    );
+                }
+            }
+            Request::Take(id) => {
+                assert_eq!(*id, machine.id);
+                assert!(run.seen_holder.as_ref().is_none_or(|holder| holder.0 != "stranger") || !self.has_stranger());
+                let holder =
+                    self.holder().filter(|holder| run.seen_holder.as_ref() == Some(&self.machines[*holder].id));
+                let is_settled = self.provider.changes.last().is_none_or(|moved| self.now >= moved + NEWS_TIME);
+                self.check_replacement(index, holder.filter(|_| is_settled));
+            }
+            _ => {}
+        }
+    }
+
+    fn has_stranger(&self) -> bool {
+        self.provider.holder.as_ref().is_some_and(|holder| holder.machine.0 == "stranger")
+    }
+
+    /// Only a ready balancer replaces another, and never a ready one that it can hear or probe.
+    fn check_replacement(&self, index: usize, victim: Option<usize>) {
+        assert!(is_ready(&self.machines[index]), "{index} replaces another and is not ready");
+        let Some(victim) = victim else { return };
+        let Some(ready_since) = self.machines[victim].run.as_ref().and_then(|run| run.ready_since) else { return };
+        let link = self.links[index][victim];
+        // A balancer that cannot find its machine at the provider is known only by its probes.
+        let is_known = self.kind.is_dns() || self.run(victim).state.failover.machine.is_some();
+        let is_heard = (link.http || (link.gossip && is_known)) && self.now >= link.since.max(ready_since) + NEWS_TIME;
+        assert!(!is_heard, "{index} replaces {victim}, which is ready");
+    }
+
+    /// Checks a change that the provider has made for machine `index`.
+    pub(super) fn check_change(&mut self, index: usize, request: &Request) {
+        let (Request::Add(set, _) | Request::Remove(set, ..)) = request else { return };
+        self.emptied.remove(set);
+        if self.provider.sets[set].is_empty() {
+            assert_eq!(self.kind, Kind::PlainDns, "{index} has emptied the {set}");
+            self.emptied.insert(set.clone(), (self.now, index));
+            self.emptied_count += 1;
+        }
+    }
+
+    /// The balancer that has emptied a set refills it, unless it is disturbed.
+    pub(super) fn check_refill(&self) {
+        for (set, (since, index)) in &self.emptied {
+            let is_disturbed = self.troubled_at[*index] + 1000 >= *since;
+            assert!(is_disturbed || self.now <= since + REFILL_TIME, "the {set} have been empty since {since}");
+        }
+    }
+
+    /// Returns the A and AAAA records of a name.
+    pub(super) fn records(&self, name: &Hostname) -> BTreeSet<IpAddr> {
+        let sets = [RecordSet::A(name.clone()), RecordSet::Aaaa(name.clone())];
+        sets.iter().flat_map(|set| self.provider.values(set)).map(|value| value.parse().unwrap()).collect()
+    }
+
+    /// Returns the addresses that this cluster has marked.
+    pub(super) fn marks(&self, name: &Hostname) -> BTreeSet<IpAddr> {
+        self.provider.values(&RecordSet::Marks(name.clone())).iter().filter_map(|text| marked(text)).collect()
+    }
+
+    /// Returns the records of dead balancers that have no mark, so that nothing may remove them.
+    pub(super) fn orphans(&self, name: &Hostname) -> BTreeSet<IpAddr> {
+        let runs =
+            |address: &IpAddr| self.machines.iter().any(|one| one.run.is_some() && one.addresses.contains(address));
+        let unmarked = &self.records(name) - &self.marks(name);
+        unmarked.into_iter().filter(|one| self.balancer_addresses.contains(one) && !runs(one)).collect()
+    }
+
+    /// Returns what is not yet as it must be in a calm world, in which some balancer can serve.
+    pub(super) fn flaw(&self) -> Option<String> {
+        for (index, machine) in self.machines.iter().enumerate() {
+            let Some(run) = &machine.run else { continue };
+            let has = |name| machine.addresses.iter().any(|own| self.records(name).contains(own));
+            let has_place = self.holder() == Some(index) || self.names.iter().any(has);
+            let is_trouble = |one: &Finding| matches!(one, Finding::Failed { .. } | Finding::Partition { .. });
+            if is_ready(machine) != (machine.has_backend && !run.state.is_leaving) || run.stops_at.is_some() {
+                return Some(format!("{index} has the readiness {:?}", run.state.readiness));
+            } else if has_place == matches!(run.core.place(), Place::Released { .. }) {
+                return Some(format!("{index} has the place {:?}", run.core.place()));
+            } else if run.core.findings().iter().any(is_trouble) {
+                return Some(format!("{index} has the findings {:?}", run.core.findings()));
+            }
+        }
+        if !self.kind.is_dns() {
+            let is_right = self.has_stranger() || self.holder().is_some_and(|holder| is_ready(&self.machines[holder]));
+            return (!is_right).then(|| format!("the holder is {:?}", self.provider.holder));
+        }
+        let ready = self.machines.iter().filter(|machine| is_ready(machine));
+        let ready: BTreeSet<IpAddr> = ready.flat_map(|machine| machine.addresses.clone()).collect();
+        self.names.iter().find_map(|name| {
+            let (records, marks) = (self.records(name), self.marks(name));
+            let managed: BTreeSet<_> = &(&records & &self.balancer_addresses) - &self.orphans(name);
+            // AAAA records stay while no ready balancer has IPv6.
+            let kept = managed.iter().filter(|one| one.is_ipv6() && !ready.iter().any(IpAddr::is_ipv6));
+            let right: BTreeSet<_> = ready.iter().chain(kept).copied().collect();
+            (managed != right || marks != right).then(|| format!("{name} has {records:?} and {marks:?}, not {right:?}"))
+        })
+    }
+}

@@ -1,0 +1,115 @@
+//! A simulated provider of DNS records and of a floating address.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use fastrand::Rng;
+use scrimp_provider::dns::{RecordSet, Values};
+use scrimp_provider::floating::{Holder, MachineId};
+use scrimp_provider::{ErrorKind, ProviderError};
+
+use crate::core::{Reply, Request};
+
+/// Milliseconds after which a client gives up.
+pub(super) const TIMEOUT: u64 = 10_000;
+
+/// How the provider behaves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Health {
+    /// Each call takes at most 200 ms.
+    Good,
+    /// Each call takes up to 4 s.
+    Slow,
+    /// Calls fail, lose their answers, or happen after their timeout.
+    Flaky,
+    /// Half of all calls hit the rate limit.
+    Limited,
+    /// The token cannot write.
+    ReadOnly,
+    /// Each call fails at once.
+    Down,
+    /// No call is answered.
+    Silent,
+    /// Writes are confirmed and have no effect.
+    Deaf,
+}
+
+/// What becomes of one call. Times are in milliseconds from its start.
+pub(super) struct Fate {
+    /// When the call has its effect, if it has one.
+    pub(super) applied: Option<u64>,
+    pub(super) answered: u64,
+    /// The answer, unless it is the true one.
+    pub(super) answer: Option<Result<Reply, ProviderError>>,
+}
+
+impl Health {
+    pub(super) fn fate(self, request: &Request, rng: &mut Rng) -> Fate {
+        let longest = if self == Self::Slow { 2000 } else { 100 };
+        let there = rng.u64(1..=longest);
+        let back = there + rng.u64(1..=longest);
+        let error =
+            |applied, answered, kind| Fate { applied, answered, answer: Some(Err(ProviderError::new(kind, ""))) };
+        let is_write = !matches!(request, Request::List(_) | Request::Holder | Request::OwnMachine);
+        match (self, rng.u8(..10)) {
+            (Self::Down, _) | (Self::Flaky, 0) => error(None, back, ErrorKind::Unavailable),
+            (Self::Silent, _) => error(None, TIMEOUT, ErrorKind::Unavailable),
+            (Self::Flaky, 1) => error(Some(there), back, ErrorKind::Unavailable),
+            (Self::Flaky, 2..5) if is_write => error(Some(rng.u64(1..2 * TIMEOUT)), TIMEOUT, ErrorKind::Unavailable),
+            (Self::Limited, 0) => error(None, back, ErrorKind::RateLimited(None)),
+            (Self::Limited, 1..5) => {
+                error(None, back, ErrorKind::RateLimited(Some(Duration::from_secs(rng.u64(..20)))))
+            }
+            (Self::ReadOnly, _) if is_write => error(None, back, ErrorKind::Refused),
+            (Self::Deaf, _) if is_write => Fate { applied: None, answered: back, answer: Some(Ok(Reply::Done)) },
+            _ => Fate { applied: Some(there), answered: back, answer: None },
+        }
+    }
+}
+
+/// The truth at the provider.
+#[derive(Debug, Default)]
+pub(super) struct Provider {
+    pub(super) sets: BTreeMap<RecordSet, Values>,
+    pub(super) holder: Option<Holder>,
+    /// The time of each move, and of each change of an A or AAAA set.
+    pub(super) changes: Vec<u64>,
+}
+
+impl Provider {
+    pub(super) fn values(&self, set: &RecordSet) -> Values {
+        self.sets.get(set).cloned().unwrap_or_default()
+    }
+
+    /// Carries out a call of the machine `caller`, whose address the provider tells as `address`.
+    pub(super) fn apply(
+        &mut self,
+        request: &Request,
+        (caller, address): (&MachineId, Option<IpAddr>),
+        now: u64,
+    ) -> Result<Reply, ProviderError> {
+        let is_records = |set: &RecordSet| !matches!(set, RecordSet::Marks(_));
+        let has_changed = match request {
+            Request::List(set) => return Ok(Reply::Values(self.values(set))),
+            Request::OwnMachine => return Ok(Reply::Machine(caller.clone())),
+            Request::Holder => return Ok(Reply::Holder(self.holder.clone())),
+            Request::Remove(set, _, Some(expected)) if *expected != self.values(set) => {
+                return Err(ProviderError::new(ErrorKind::Conflict, ""));
+            }
+            Request::Add(set, value) => {
+                self.sets.entry(set.clone()).or_default().insert(value.clone()) && is_records(set)
+            }
+            Request::Remove(set, value, _) => {
+                self.sets.entry(set.clone()).or_default().remove(value) && is_records(set)
+            }
+            Request::Take(machine) => {
+                let last = self.holder.replace(Holder { machine: machine.clone(), address });
+                last.is_none_or(|last| last.machine != *machine)
+            }
+            Request::CheckDns(..) | Request::CheckFloating(_) => false,
+        };
+        self.changes.extend(has_changed.then_some(now));
+        Ok(Reply::Done)
+    }
+}

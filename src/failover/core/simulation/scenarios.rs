@@ -1,0 +1,389 @@
+//! Single faults with a healthy provider, and the figures that the rules promise for them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use scrimp_provider::ErrorKind;
+use scrimp_provider::dns::RecordSet;
+
+use super::Seed;
+use super::provider::Health;
+use super::world::{Kind, STRANGER, TTL, World};
+use crate::Place;
+use crate::core::{Event, Finding, Request};
+
+const DNS: [Kind; 2] = [Kind::ConditionalDns, Kind::PlainDns];
+const FLOATING: [Kind; 3] = [Kind::Hetzner, Kind::Aws, Kind::Exec];
+
+/// Runs a scenario with each kind and number of machines, and with different delays. No balancer runs yet.
+fn each_new(kinds: &[Kind], counts: &[usize], scenario: impl Fn(&mut World)) {
+    for (kind, count) in kinds.iter().flat_map(|kind| counts.iter().map(move |count| (*kind, *count))) {
+        for seed in 0..4 {
+            println!("{kind:?} with {count} machines");
+            let _seed = Seed(seed);
+            scenario(&mut World::new(seed, kind, count));
+        }
+    }
+}
+
+/// Like [`each_new`], but all balancers have just taken their places. The scenario gets one that has a place.
+fn each(kinds: &[Kind], counts: &[usize], scenario: impl Fn(&mut World, usize)) {
+    each_new(kinds, counts, |world| {
+        world.start_all();
+        let index = world.holder().unwrap_or_else(|| world.rng.usize(..world.machines.len()));
+        scenario(world, index);
+    });
+}
+
+impl World {
+    /// Starts all balancers at once, waits until all is right, and forgets the changes and calls.
+    fn start_all(&mut self) {
+        (0..self.machines.len()).for_each(|index| self.start(index));
+        self.time_until(|world| world.now > 3000 && world.flaw().is_none());
+        self.pass(1000);
+        assert!(self.kind.is_dns() || self.provider.changes.len() <= 1, "the address has moved twice at the start");
+        self.provider.changes.clear();
+        self.calls.clear();
+    }
+
+    /// Returns the milliseconds until a condition holds.
+    fn time_until(&mut self, condition: impl Fn(&Self) -> bool) -> u64 {
+        let began = self.now;
+        while !condition(self) {
+            assert!(self.now < began + 200_000, "the condition never holds");
+            self.pass(100);
+        }
+        self.now - began
+    }
+
+    fn leads_to(&self, index: usize) -> bool {
+        let address = self.machines[index].addresses[0];
+        self.holder() == Some(index) || self.names.iter().any(|name| self.records(name).contains(&address))
+    }
+
+    /// Returns the further wait before a silent balancer is removed, if the first survivor has the higher address.
+    fn crossing_wait(&self, index: usize) -> u64 {
+        if self.kind == Kind::PlainDns && index == 0 { 5000 } else { 0 }
+    }
+
+    fn findings(&self, index: usize) -> Vec<Finding> {
+        self.run(index).core.findings()
+    }
+
+    fn losses(&self, index: usize) -> usize {
+        self.run(index).events.iter().filter(|event| matches!(event, Event::Lost { .. })).count()
+    }
+}
+
+#[test]
+fn dead_balancer_is_replaced_within_2500_ms() {
+    each(&Kind::ALL, &[2, 3], |world, index| {
+        world.kill(index);
+        assert!(world.time_until(|world| !world.leads_to(index)) <= 2500 + world.crossing_wait(index));
+        world.pass(10_000);
+        assert_eq!((world.flaw(), world.provider.changes.len()), (None, 1));
+    });
+}
+
+#[test]
+fn higher_address_waits_without_conditional_writes() {
+    each(&[Kind::PlainDns], &[2], |world, _| {
+        world.kill(0);
+        assert!(world.time_until(|world| !world.leads_to(0)) > 6000);
+    });
+}
+
+#[test]
+fn next_balancer_acts_2_seconds_after_one_that_cannot() {
+    each(&[Kind::ConditionalDns, Kind::Hetzner], &[3], |world, _| {
+        world.machines[1].reaches_provider = false;
+        world.kill(0);
+        assert!((3200..=4500).contains(&world.time_until(|world| !world.leads_to(0))));
+    });
+}
+
+#[test]
+fn balancer_without_backends_loses_its_place_and_waits_longer() {
+    each(&Kind::ALL, &[2], |world, index| {
+        world.set_backend(index, false);
+        assert!((2000..=3500).contains(&world.time_until(|world| !world.leads_to(index))));
+        world.pass(6000);
+        world.set_backend(index, true);
+        assert_eq!(world.time_until(|world| world.run(index).ready_since.is_some()), 10_000);
+        assert_eq!(world.losses(index), 1);
+    });
+}
+
+#[test]
+fn leaving_balancer_is_withdrawn_within_3_seconds() {
+    each(&Kind::ALL, &[2, 3], |world, index| {
+        assert_eq!(world.run(index).core.place(), Place::Held);
+        world.drain(index, true);
+        assert!(world.time_until(|world| !world.leads_to(index)) <= 1500);
+        let removed = world.instant() - Duration::from_millis(100);
+        assert!(world.time_until(|world| world.run(index).core.place() != Place::Held) <= 1500);
+        let Place::Released { cached_until } = world.run(index).core.place() else { panic!("not released") };
+        assert_eq!(cached_until.is_some_and(|end| end >= removed + TTL + Duration::from_secs(5)), world.kind.is_dns());
+        world.pass(5000);
+        assert_eq!((world.losses(index), world.provider.changes.len()), (0, 1));
+    });
+}
+
+#[test]
+fn last_balancer_keeps_its_place() {
+    each(&Kind::ALL, &[1], |world, index| {
+        world.drain(index, true);
+        world.pass(30_000);
+        assert_eq!((world.run(index).core.place(), world.provider.changes.len()), (Place::Last, 0));
+    });
+}
+
+#[test]
+fn set_that_two_have_emptied_is_refilled() {
+    each(&DNS, &[2], |world, _| {
+        (0..2).for_each(|index| world.drain(index, true));
+        world.pass(10_000);
+        assert!(world.leads_to(0) || world.leads_to(1));
+    });
+    let emptied = std::cell::Cell::new(0);
+    each(&[Kind::PlainDns], &[2, 2, 3], |world, _| {
+        (0..world.machines.len()).for_each(|index| world.drain(index, true));
+        world.pass(2000);
+        assert!(world.emptied.is_empty());
+        emptied.set(emptied.get() + world.emptied_count);
+    });
+    assert!(emptied.get() > 0, "no set was emptied, so this test proves nothing");
+}
+
+#[test]
+fn cut_gossip_changes_nothing() {
+    each(&Kind::ALL, &[2, 3], |world, index| {
+        world.set_links(index, false, true);
+        world.pass(40_000);
+        assert_eq!(world.provider.changes.len(), 0);
+    });
+}
+
+#[test]
+fn partition_of_25_seconds_makes_one_move_or_four_changes() {
+    each(&Kind::ALL, &[2, 3], |world, _| {
+        let index = world.rng.usize(..world.machines.len());
+        world.set_links(index, false, false);
+        world.pass(25_000);
+        assert!(!world.kind.is_dns() || (0..world.machines.len()).all(|index| world.leads_to(index)));
+        world.heal();
+        world.pass(20_000);
+        let (changes, limit) = (world.provider.changes.len(), if world.kind.is_dns() { 4 } else { 1 });
+        assert!((1..=limit).contains(&changes), "{changes} changes");
+        assert_eq!((world.flaw(), world.emptied_count), (None, 0));
+    });
+}
+
+#[test]
+fn pause_doubles_in_a_lasting_partition() {
+    each(&[Kind::Hetzner], &[2], |world, index| {
+        world.set_links(index, false, false);
+        world.pass(3_000_000);
+        let gaps: Vec<_> = world.provider.changes.windows(2).map(|pair| (pair[1] - pair[0]) / 60_000).collect();
+        assert_eq!(gaps[..9], [1, 1, 2, 2, 4, 4, 8, 8, 10]);
+    });
+}
+
+#[test]
+fn death_in_a_pause_is_repaired_at_its_end_or_after_the_partition() {
+    for heals in [false, true] {
+        each(&FLOATING, &[2], |world, index| {
+            world.set_links(index, false, false);
+            world.pass(20_000);
+            assert!(matches!(world.findings(index)[..], [Finding::Partition { .. }]));
+            if heals {
+                world.heal();
+                world.pass(2000);
+            }
+            world.kill(1 - index);
+            let time = world.time_until(|world| world.leads_to(index));
+            assert!(if heals { time <= 2500 } else { (40_000..50_000).contains(&time) }, "{time} ms");
+        });
+    }
+}
+
+#[test]
+fn failure_and_return_of_all_backends_changes_nothing() {
+    each(&Kind::ALL, &[2, 3], |world, _| {
+        for has_backend in [false, true] {
+            for index in (0..world.machines.len()).rev() {
+                world.set_backend(index, has_backend);
+                world.pass(500);
+            }
+            world.pass(15_000);
+        }
+        assert_eq!((world.flaw(), world.provider.changes.len()), (None, 0));
+    });
+}
+
+#[test]
+fn address_does_not_move_back() {
+    each(&FLOATING, &[2, 3], |world, index| {
+        world.kill(index);
+        world.pass(5000);
+        world.start(index);
+        world.pass(90_000);
+        assert_eq!((world.flaw(), world.provider.changes.len()), (None, 1));
+    });
+}
+
+#[test]
+fn upgrade_and_reload_change_nothing() {
+    each(&Kind::ALL, &[1, 2], |world, _| {
+        for index in 0..world.machines.len() {
+            world.start(index);
+            world.pass(12_000);
+            world.reload(index);
+            world.pass(1000);
+        }
+        assert_eq!((world.flaw(), world.provider.changes.len()), (None, 0));
+    });
+}
+
+#[test]
+fn restart_is_no_loss() {
+    each(&DNS, &[1, 2], |world, index| {
+        world.kill(index);
+        world.start(index);
+        world.pass(8000);
+        assert_eq!((world.flaw(), world.losses(index)), (None, 0));
+        assert!(world.machines.len() > 1 || world.provider.changes.is_empty());
+    });
+}
+
+#[test]
+fn new_balancer_replaces_all_old_ones_after_10_seconds() {
+    each(&[Kind::ConditionalDns, Kind::Hetzner, Kind::Aws, Kind::Exec], &[3], |world, _| {
+        (0..3).for_each(|index| world.kill(index));
+        world.machines[2] = world.new_machine(false);
+        world.start(2);
+        assert!((10_000..=13_000).contains(&world.time_until(|world| world.flaw().is_none())));
+    });
+}
+
+#[test]
+fn last_ipv6_record_stays_and_is_named() {
+    each_new(&DNS, &[2], |world| {
+        world.machines[1] = world.new_machine(true);
+        let (name, address) = (world.names[0].clone(), world.machines[1].addresses[1]);
+        world.start_all();
+        // The clients of its A record must move before the balancer learns that it is the last.
+        world.drain(1, true);
+        assert!(world.time_until(|world| world.run(1).core.place() == Place::Last) >= 10_000);
+        world.kill(1);
+        world.pass(5000);
+        assert_eq!(world.records(&name), [world.machines[0].addresses[0], address].into());
+        assert_eq!(world.findings(0), [Finding::LastRecord { name, address }]);
+    });
+}
+
+#[test]
+fn own_record_is_adopted_and_foreign_ones_stay() {
+    each_new(&DNS, &[1], |world| {
+        let (name, own, dead) = (world.names[0].clone(), world.machines[0].addresses[0], [198, 51, 100, 2].into());
+        [own, dead, STRANGER].iter().for_each(|address| world.put(RecordSet::A(name.clone()), address.to_string()));
+        for mark in ["shop 198.51.100.3", "shop-2 198.51.100.2", "shop", "v=spf1"] {
+            world.put(RecordSet::Marks(name.clone()), mark.to_owned());
+        }
+        world.start(0);
+        world.pass(15_000);
+        assert_eq!((world.marks(&name), world.provider.changes.len()), ([own].into(), 0));
+        assert_eq!(world.provider.values(&RecordSet::Marks(name.clone())).len(), 4);
+        assert_eq!(world.findings(0), [Finding::ForeignRecord { name, address: dead }]);
+    });
+}
+
+#[test]
+fn former_address_of_a_running_balancer_is_removed() {
+    each(&[Kind::ConditionalDns], &[1, 2], |world, index| {
+        world.machines[index].addresses = world.new_machine(false).addresses;
+        world.reload(index);
+        world.pass(15_000);
+        assert_eq!((world.flaw(), world.provider.changes.len()), (None, 2));
+    });
+}
+
+#[test]
+fn stranger_that_answers_keeps_the_address() {
+    each_new(&FLOATING, &[2], |world| {
+        world.give_to("stranger", STRANGER);
+        world.start_all();
+        world.pass(60_000);
+        assert!(matches!(world.findings(0)[..], [Finding::Stranger { .. }]) && world.provider.changes.is_empty());
+    });
+}
+
+#[test]
+fn balancer_at_rest_reads_120_times_an_hour_and_writes_once_a_day() {
+    for kind in [Kind::ConditionalDns, Kind::Hetzner] {
+        let mut world = World::new(0, kind, 1);
+        world.start_all();
+        world.pass(70_000);
+        world.calls.clear();
+        world.pass(3_600_000);
+        let mut counts = BTreeMap::new();
+        world.calls.drain(..).for_each(|(.., request)| *counts.entry(format!("{request:?}")).or_insert(0) += 1);
+        assert!(counts.values().all(|count| (110..=120).contains(count)), "{counts:?}");
+        world.pass(24 * 3_600_000);
+        world.calls.retain(|(.., request)| !matches!(request, Request::List(_) | Request::Holder));
+        assert!(matches!(world.calls[..], [(.., Request::CheckDns(..) | Request::CheckFloating(_))]));
+    }
+}
+
+#[test]
+fn read_only_token_is_named_before_it_is_needed() {
+    each(&Kind::ALL, &[1], |world, index| {
+        world.health = Health::ReadOnly;
+        world.reload(index);
+        world.pass(1000);
+        // Successful reads do not end the finding.
+        for _ in 0..100 {
+            assert!(
+                matches!(&world.findings(index)[..], [Finding::Failed { error, .. }] if error.kind == ErrorKind::Refused)
+            );
+            world.pass(100);
+        }
+        world.heal();
+        assert!(world.time_until(|world| world.findings(index).is_empty()) <= 6000);
+    });
+}
+
+#[test]
+fn silent_provider_and_ignored_writes_are_named() {
+    for (health, limit) in [(Health::Silent, 5000), (Health::Deaf, 15_000)] {
+        each_new(&Kind::ALL, &[1], |world| {
+            world.health = health;
+            world.start(0);
+            assert!(world.time_until(|world| !world.findings(0).is_empty()) <= limit);
+            assert_eq!(world.run(0).core.misses_provider(), health == Health::Silent);
+            assert!(world.calls.len() < 40);
+        });
+    }
+}
+
+#[test]
+fn retries_slow_down_unless_a_repair_waits() {
+    each(&[Kind::ConditionalDns, Kind::Hetzner], &[2], |world, index| {
+        let gaps = |world: &mut World| {
+            let times: Vec<_> = world.calls.drain(..).filter(|call| call.1 != index).map(|call| call.0).collect();
+            times.windows(2).map(|pair| (pair[1] - pair[0]) / 1000).collect::<Vec<_>>()
+        };
+        world.pass(70_000);
+        world.calls.clear();
+        world.health = Health::Down;
+        world.pass(170_000);
+        assert_eq!(gaps(world)[..5], [1, 2, 4, 60, 60]);
+        world.kill(index);
+        world.pass(100_000);
+        world.calls.clear();
+        world.pass(30_000);
+        assert_eq!(gaps(world)[..4], [5; 4]);
+        world.heal();
+        assert!(world.time_until(|world| !world.leads_to(index)) <= 6000);
+    });
+}

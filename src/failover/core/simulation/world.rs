@@ -1,0 +1,532 @@
+//! Balancers, their network and a provider in simulated time. Each balancer runs the real [`Core`] and the real
+//! [`ReadinessCheck`]. The gossip and the probes are modelled by their delays. Times are in milliseconds.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+use scrimp_health::readiness::{self, ReadinessCheck, ServedNames};
+use scrimp_model::member::{MemberState, NodeId, Reach};
+use scrimp_model::name::{Hostname, NodeName};
+use scrimp_provider::dns::{RecordSet, Values};
+use scrimp_provider::floating::MachineId;
+use scrimp_provider::{ErrorKind, ProviderError};
+use scrimp_report::balancers::{BalancerState, OtherBalancer, Readiness};
+
+use super::provider::{Health, Provider};
+use crate::Place;
+use crate::core::{Call, Core, DnsSetup, Event, Facts, FloatingSetup, Reply, Request, Setup};
+use crate::probes::{Answer, Probe, Probes};
+
+pub(super) const FLOATING: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 250));
+/// A web server that is no balancer.
+pub(super) const STRANGER: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1));
+pub(super) const TTL: Duration = Duration::from_secs(5);
+
+/// The provider of a world.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    ConditionalDns,
+    PlainDns,
+    /// The provider tells the holder's own address.
+    Hetzner,
+    /// The floating address replaces the holder's own.
+    Aws,
+    /// The provider tells only the holder's name.
+    Exec,
+}
+
+impl Kind {
+    pub(super) const ALL: [Self; 5] = [Self::ConditionalDns, Self::PlainDns, Self::Hetzner, Self::Aws, Self::Exec];
+
+    pub(super) fn is_dns(self) -> bool {
+        matches!(self, Self::ConditionalDns | Self::PlainDns)
+    }
+}
+
+/// A machine, which may run a balancer.
+#[derive(Debug)]
+pub(super) struct Machine {
+    pub(super) name: NodeName,
+    pub(super) id: MachineId,
+    pub(super) addresses: Vec<IpAddr>,
+    pub(super) has_backend: bool,
+    pub(super) reaches_provider: bool,
+    pub(super) run: Option<Run>,
+}
+
+/// One run of a balancer. An upgrade keeps its id and its state.
+#[derive(Debug)]
+pub(super) struct Run {
+    id: NodeId,
+    /// Identifies the process.
+    process: u64,
+    pub(super) core: Core,
+    check: ReadinessCheck,
+    pub(super) state: Arc<BalancerState>,
+    /// The time since which it is ready.
+    pub(super) ready_since: Option<u64>,
+    pub(super) is_drained: bool,
+    /// After TERM, the latest time of its exit.
+    pub(super) stops_at: Option<u64>,
+    others: Vec<OtherBalancer>,
+    probes: Probes,
+    suspects: BTreeSet<IpAddr>,
+    wakes_at: Option<u64>,
+    /// The values that it has read last.
+    pub(super) seen: BTreeMap<RecordSet, Values>,
+    pub(super) seen_holder: Option<MachineId>,
+    /// The end of its `Retry-After`.
+    pub(super) limited_until: u64,
+    pub(super) events: Vec<Event>,
+}
+
+/// The way from one machine to another.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Link {
+    pub(super) gossip: bool,
+    pub(super) http: bool,
+    pub(super) since: u64,
+}
+
+#[derive(Debug)]
+enum Step {
+    Wake,
+    /// The gossip brings news of this machine, or with `true` its echo requests time out.
+    Hear(usize, bool),
+    /// The probes are answered, or with `true` time out.
+    Probe(bool),
+    /// A call reaches the provider. With a delay, the true answer follows.
+    Apply(Call, (MachineId, Option<IpAddr>), Option<u64>),
+    Answer(Call, Result<Reply, ProviderError>),
+}
+
+#[derive(Debug)]
+pub(super) struct World {
+    pub(super) rng: Rng,
+    pub(super) now: u64,
+    start: Instant,
+    pub(super) kind: Kind,
+    pub(super) names: Vec<Hostname>,
+    pub(super) machines: Vec<Machine>,
+    /// `links[a][b]` tells whether `a` hears `b`, and whether its probes reach `b`.
+    pub(super) links: Vec<Vec<Link>>,
+    pub(super) provider: Provider,
+    pub(super) health: Health,
+    /// All addresses that have ever belonged to a balancer.
+    pub(super) balancer_addresses: BTreeSet<IpAddr>,
+    /// The sets that are empty although they had records, each with the time and the machine that has emptied it.
+    pub(super) emptied: BTreeMap<RecordSet, (u64, usize)>,
+    pub(super) emptied_count: usize,
+    /// For each machine, the last time at which its process has changed or a call was not served well.
+    pub(super) troubled_at: Vec<u64>,
+    /// Each call with its time and machine.
+    pub(super) calls: Vec<(u64, usize, Request)>,
+    /// The steps by time and number, each with its machine and process.
+    queue: BTreeMap<(u64, u64), (usize, u64, Step)>,
+    counter: u64,
+    pub(super) is_traced: bool,
+}
+
+impl World {
+    /// Creates `count` machines with one IPv4 address each. None of them runs a balancer yet.
+    pub(super) fn new(seed: u64, kind: Kind, count: usize) -> Self {
+        let mut world = Self {
+            rng: Rng::with_seed(seed),
+            now: 0,
+            start: Instant::now(),
+            kind,
+            names: Vec::from_iter(kind.is_dns().then(|| "example.com".parse().unwrap())),
+            machines: Vec::new(),
+            links: vec![vec![Link { gossip: true, http: true, since: 0 }; count]; count],
+            provider: Provider::default(),
+            health: Health::Good,
+            balancer_addresses: BTreeSet::new(),
+            emptied: BTreeMap::new(),
+            emptied_count: 0,
+            troubled_at: vec![0; count],
+            calls: Vec::new(),
+            queue: BTreeMap::new(),
+            counter: 0,
+            is_traced: std::env::var_os("SCRIMP_TEST_SEED").is_some(),
+        };
+        for _ in 0..count {
+            let machine = world.new_machine(false);
+            world.machines.push(machine);
+        }
+        world
+    }
+
+    /// Returns a machine whose name and addresses are new, and higher than all earlier ones.
+    pub(super) fn new_machine(&mut self, has_ipv6: bool) -> Machine {
+        let number = u8::try_from(self.balancer_addresses.len() + 1).unwrap();
+        let mut addresses = vec![IpAddr::from([203, 0, 113, number])];
+        addresses.extend(has_ipv6.then(|| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, number.into()])));
+        self.balancer_addresses.extend(&addresses);
+        let name = format!("lb-{number:03}");
+        let id = MachineId(if self.kind == Kind::Exec { name.clone() } else { number.to_string() });
+        Machine { name: name.parse().unwrap(), id, addresses, has_backend: true, reaches_provider: true, run: None }
+    }
+
+    pub(super) fn instant(&self) -> Instant {
+        self.start + Duration::from_millis(self.now)
+    }
+
+    pub(super) fn trace(&self, what: std::fmt::Arguments<'_>) {
+        if self.is_traced {
+            println!("{:>8} {what}", self.now);
+        }
+    }
+
+    pub(super) fn run(&self, index: usize) -> &Run {
+        self.machines[index].run.as_ref().unwrap()
+    }
+
+    fn setup(&self, index: usize) -> Setup {
+        let has_conditional_writes = self.kind == Kind::ConditionalDns;
+        let floating = FloatingSetup { address: FLOATING, replaces_own_address: self.kind == Kind::Aws };
+        Setup {
+            cluster: "shop".parse().unwrap(),
+            node: self.machines[index].name.clone(),
+            floating: (!self.kind.is_dns()).then_some(floating),
+            dns: self.kind.is_dns().then(|| DnsSetup { names: self.names.clone(), ttl: TTL, has_conditional_writes }),
+        }
+    }
+
+    /// Starts a balancer. If one runs, this is an upgrade.
+    pub(super) fn start(&mut self, index: usize) {
+        self.counter += 1;
+        let (last, now) = (self.machines[index].run.take(), self.instant());
+        let state = last.as_ref().map(|last| last.state.clone()).unwrap_or_default();
+        self.machines[index].run = Some(Run {
+            id: last.as_ref().map_or(NodeId(self.counter), |last| last.id),
+            process: self.counter,
+            core: Core::new(self.setup(index), now),
+            check: ReadinessCheck::new(&state, now),
+            state,
+            ready_since: last.as_ref().and_then(|last| last.ready_since),
+            is_drained: last.as_ref().is_some_and(|last| last.is_drained),
+            stops_at: last.and_then(|last| last.stops_at),
+            others: Vec::new(),
+            probes: Probes::new(),
+            suspects: BTreeSet::new(),
+            wakes_at: None,
+            seen: BTreeMap::new(),
+            seen_holder: None,
+            limited_until: 0,
+            events: Vec::new(),
+        });
+        self.troubled_at[index] = self.now;
+        self.update(index);
+        self.spread(index);
+        (0..self.machines.len()).for_each(|other| self.tell(index, other));
+    }
+
+    pub(super) fn kill(&mut self, index: usize) {
+        self.machines[index].run = None;
+        self.troubled_at[index] = self.now;
+        self.spread(index);
+    }
+
+    pub(super) fn reload(&mut self, index: usize) {
+        let (setup, now) = (self.setup(index), self.instant());
+        self.troubled_at[index] = self.now;
+        self.change(index, |run| run.core.configure(setup, now));
+    }
+
+    /// Sends TERM.
+    pub(super) fn stop(&mut self, index: usize) {
+        let end = self.now + 30_000;
+        self.change(index, |run| run.stops_at = Some(end));
+    }
+
+    pub(super) fn drain(&mut self, index: usize, is_drained: bool) {
+        self.change(index, |run| run.is_drained = is_drained);
+    }
+
+    pub(super) fn set_backend(&mut self, index: usize, has_backend: bool) {
+        self.machines[index].has_backend = has_backend;
+        self.update(index);
+    }
+
+    fn change(&mut self, index: usize, change: impl FnOnce(&mut Run)) {
+        if let Some(run) = &mut self.machines[index].run {
+            change(run);
+            self.update(index);
+        }
+    }
+
+    pub(super) fn set_link(&mut self, from: usize, to: usize, gossip: bool, http: bool) {
+        let link = &mut self.links[from][to];
+        if (link.gossip, link.http) != (gossip, http) {
+            *link = Link { gossip, http, since: self.now };
+            self.tell(from, to);
+        }
+    }
+
+    /// Sets the links between one machine and all others.
+    pub(super) fn set_links(&mut self, index: usize, gossip: bool, http: bool) {
+        for other in 0..self.machines.len() {
+            self.set_link(index, other, gossip, http);
+            self.set_link(other, index, gossip, http);
+        }
+    }
+
+    fn schedule(&mut self, index: usize, delay: u64, step: Step) {
+        if let Some(run) = &self.machines[index].run {
+            self.counter += 1;
+            self.queue.insert((self.now + delay, self.counter), (index, run.process, step));
+        }
+    }
+
+    /// Lets the others learn of a change of this machine.
+    fn spread(&mut self, index: usize) {
+        (0..self.machines.len()).for_each(|other| self.tell(other, index));
+    }
+
+    fn tell(&mut self, listener: usize, about: usize) {
+        if listener != about {
+            let is_heard = self.links[listener][about].gossip && self.machines[about].run.is_some();
+            let (gossip, probe) = (if is_heard { self.rng.u64(1..900) } else { 0 }, self.rng.u64(1..=500));
+            self.schedule(listener, gossip, Step::Hear(about, false));
+            self.schedule(listener, probe, Step::Probe(false));
+        }
+    }
+
+    /// Lets time pass.
+    pub(super) fn pass(&mut self, duration: u64) {
+        let end = self.now + duration;
+        while let Some(entry) = self.queue.first_entry().filter(|entry| entry.key().0 <= end) {
+            let ((at, _), (index, process, step)) = entry.remove_entry();
+            self.now = at;
+            let lives = self.machines[index].run.as_ref().is_some_and(|run| run.process == process);
+            match step {
+                Step::Apply(call, caller, delay) => self.apply(index, call, &caller, delay.filter(|_| lives)),
+                _ if !lives => {}
+                Step::Wake if self.run(index).wakes_at == Some(at) => self.update(index),
+                Step::Wake => {}
+                Step::Hear(about, is_timeout) => self.hear(index, about, is_timeout),
+                Step::Probe(is_timeout) => self.probe(index, is_timeout),
+                Step::Answer(call, result) => self.answer(index, &call, result),
+            }
+            self.check_refill();
+        }
+        self.now = end;
+    }
+
+    fn hear(&mut self, index: usize, about: usize, is_timeout: bool) {
+        let machine = &self.machines[about];
+        let heard = machine.run.as_ref().filter(|_| self.links[index][about].gossip).map(|run| OtherBalancer {
+            id: run.id,
+            name: machine.name.clone(),
+            address: ([10, 0, 0, 1], about as u16).into(),
+            membership: MemberState::Alive,
+            reach: Reach::Answers,
+            is_stopping: false,
+            state: Some(run.state.clone()),
+        });
+        let others = &mut self.machines[index].run.as_mut().unwrap().others;
+        let (last, id) = (others.clone(), heard.as_ref().map(|heard| heard.id));
+        let mut next = None;
+        for gone in others.iter_mut().filter(|one| usize::from(one.address.port()) == about && Some(one.id) != id) {
+            if is_timeout {
+                gone.reach = Reach::Silent;
+            } else if gone.is_present() {
+                next = Some((self.rng.u64(1200..=1700), true));
+            }
+        }
+        let mut is_new = false;
+        match (others.iter_mut().find(|one| Some(one.id) == id), heard) {
+            (Some(known), Some(heard)) => *known = heard,
+            (None, Some(heard)) => {
+                others.push(OtherBalancer { state: None, ..heard });
+                is_new = true;
+            }
+            (_, None) => {}
+        }
+        let has_changed = *others != last;
+        for (delay, is_timeout) in next.into_iter().chain(is_new.then(|| (self.rng.u64(1..500), false))) {
+            self.schedule(index, delay, Step::Hear(about, is_timeout));
+        }
+        if has_changed {
+            self.schedule(index, 100, Step::Probe(false));
+            self.update(index);
+        }
+    }
+
+    /// Returns the machine that has the floating address.
+    pub(super) fn holder(&self) -> Option<usize> {
+        let holder = self.provider.holder.as_ref()?;
+        self.machines.iter().position(|machine| machine.id == holder.machine)
+    }
+
+    fn probe_answer(&self, index: usize, address: IpAddr) -> Answer {
+        let is_strangers = self.provider.holder.as_ref().is_some_and(|holder| holder.machine.0 == "stranger");
+        if address == STRANGER || (address == FLOATING && is_strangers) {
+            return Answer::Stranger;
+        }
+        let owner = self.machines.iter().position(|machine| machine.addresses.contains(&address));
+        let owner = owner.filter(|owner| self.kind != Kind::Aws || self.holder() != Some(*owner));
+        let target = if address == FLOATING { self.holder() } else { owner };
+        match target.filter(|target| self.links[index][*target].http).map(|target| &self.machines[target]) {
+            Some(Machine { name, run: Some(run), .. }) if run.ready_since.is_some() => Answer::Ready(name.clone()),
+            Some(Machine { name, run: Some(_), .. }) => Answer::NotReady(name.clone()),
+            _ => Answer::Missing,
+        }
+    }
+
+    fn probe(&mut self, index: usize, is_timeout: bool) {
+        let run = self.run(index);
+        let states = run.others.iter().filter(|one| one.membership != MemberState::Left).flat_map(|one| &one.state);
+        let wanted = states.flat_map(|state| &state.failover.public_addresses).chain(&run.suspects).copied();
+        let has_ipv6 = self.machines[index].addresses.len() > 1;
+        let wanted = wanted.chain((self.kind == Kind::Aws).then_some(FLOATING)).filter(|one| one.is_ipv4() || has_ipv6);
+        let (mut probes, mut waits) = (Probes::new(), false);
+        for address in wanted {
+            let (last, answer) = (run.probes.get(&address), self.probe_answer(index, address));
+            let is_new = last.is_none_or(|last| last.answer != answer);
+            let is_known = is_timeout || answer != Answer::Missing;
+            waits |= is_new && !is_known;
+            let probe = if is_new && is_known { Some(Probe { answer, since: self.instant() }) } else { last.cloned() };
+            probes.extend(probe.map(|probe| (address, probe)));
+        }
+        if probes != run.probes {
+            self.change(index, |run| run.probes = probes);
+        }
+        if waits {
+            self.schedule(index, 1000, Step::Probe(true));
+        }
+    }
+
+    /// Does what the driver and the other parts of a balancer do after a change.
+    fn update(&mut self, index: usize) {
+        let (now, certificates) = (self.instant(), ServedNames::default());
+        let Machine { run: Some(run), has_backend, addresses, .. } = &mut self.machines[index] else { return };
+        for event in run.core.take_events() {
+            if matches!(event, Event::Lost { .. }) {
+                run.check.lose_place(now);
+            }
+            run.events.push(event);
+        }
+        let mut state = BalancerState::clone(&run.state);
+        state.is_leaving = run.is_drained || run.stops_at.is_some();
+        let facts = readiness::Facts {
+            is_leaving: state.is_leaving,
+            reaches_backend: *has_backend,
+            accepts_clients: true,
+            certificates: &certificates,
+            others: &[],
+        };
+        state.readiness = run.check.update(&facts, now).map_or(Readiness::not_ready(""), |()| Readiness::Ready);
+        state.failover.public_addresses.clone_from(addresses);
+        if let Some(machine) = run.core.machine() {
+            state.failover.machine = Some(machine.0.clone().into());
+        }
+        run.ready_since = state.readiness.is_ready().then(|| run.ready_since.unwrap_or(self.now));
+        let has_changed = state != *run.state;
+        if has_changed {
+            run.state = Arc::new(state);
+        }
+
+        let calls = run.core.update(&Facts { own: &run.state, others: &run.others, probes: &run.probes }, now);
+        let suspects = run.core.suspects();
+        let has_new_suspects = std::mem::replace(&mut run.suspects, suspects) != run.suspects;
+        let millis = |due: Instant| u64::try_from((due - self.start).as_millis()).unwrap();
+        let due = run.core.due().into_iter().chain(run.check.due(now)).map(millis).chain(run.stops_at).min();
+        let wakes_at = due.filter(|_| std::mem::replace(&mut run.wakes_at, due) != due);
+        let exits = run.stops_at.is_some_and(|end| match run.core.place() {
+            Place::Released { cached_until } => cached_until.is_none_or(|cached| now >= cached) || self.now >= end,
+            place => place == Place::Last || self.now >= end,
+        });
+        if exits {
+            return self.exit(index);
+        }
+        if let Some(at) = wakes_at {
+            self.schedule(index, at - self.now, Step::Wake);
+        }
+        if has_new_suspects {
+            let delay = self.rng.u64(1..=500);
+            self.schedule(index, delay, Step::Probe(false));
+        }
+        if has_changed {
+            let BalancerState { readiness, is_leaving, .. } = &*self.run(index).state;
+            self.trace(format_args!("{index} is {readiness:?}, leaving: {is_leaving}"));
+            self.spread(index);
+        }
+        calls.into_iter().for_each(|call| self.send(index, call));
+    }
+
+    fn exit(&mut self, index: usize) {
+        let id = self.run(index).id;
+        self.trace(format_args!("{index} exits"));
+        self.kill(index);
+        for other in 0..self.machines.len() {
+            if self.links[other][index].gossip {
+                let leave = |one: &mut OtherBalancer| one.membership = MemberState::Left;
+                self.change(other, |run| run.others.iter_mut().filter(|one| one.id == id).for_each(leave));
+            }
+        }
+    }
+
+    fn send(&mut self, index: usize, call: Call) {
+        self.trace(format_args!("{index} asks {:?}", call.request));
+        self.check_request(index, &call.request);
+        self.calls.push((self.now, index, call.request.clone()));
+        let machine = &self.machines[index];
+        let health = if machine.reaches_provider { self.health } else { Health::Silent };
+        let caller = (machine.id.clone(), (self.kind == Kind::Hetzner).then(|| machine.addresses[0]));
+        let fate = health.fate(&call.request, &mut self.rng);
+        if health != Health::Good {
+            self.troubled_at[index] =
+                self.troubled_at[index].max(self.now + fate.answered.max(fate.applied.unwrap_or(0)));
+        }
+        if let Some(applied) = fate.applied {
+            let delay = fate.answer.is_none().then(|| fate.answered - applied);
+            self.schedule(index, applied, Step::Apply(call.clone(), caller, delay));
+        }
+        if let Some(answer) = fate.answer {
+            self.schedule(index, fate.answered, Step::Answer(call, answer));
+        }
+    }
+
+    fn apply(&mut self, index: usize, call: Call, caller: &(MachineId, Option<IpAddr>), delay: Option<u64>) {
+        let changes = self.provider.changes.len();
+        let result = self.provider.apply(&call.request, (&caller.0, caller.1), self.now);
+        if self.provider.changes.len() > changes {
+            self.trace(format_args!("the provider applies {:?} of {index}", call.request));
+            self.check_change(index, &call.request);
+            if !self.kind.is_dns() {
+                (0..self.machines.len()).for_each(|prober| self.schedule(prober, 250, Step::Probe(false)));
+            }
+        }
+        if let Some(delay) = delay {
+            self.schedule(index, delay, Step::Answer(call, result));
+        }
+    }
+
+    fn answer(&mut self, index: usize, call: &Call, result: Result<Reply, ProviderError>) {
+        self.trace(format_args!("{index} gets {result:?}"));
+        let (millis, now) = (self.now, self.instant());
+        if let Err(ProviderError { kind: ErrorKind::RateLimited(Some(wait)), .. }) = &result {
+            self.troubled_at[index] = self.troubled_at[index].max(millis + wait.as_secs() * 1000);
+        }
+        self.change(index, |run| {
+            // The core ignores the results of calls from before a reload.
+            if run.core.targets.values().any(|schedule| schedule.awaits(call.id)) {
+                match (&call.request, &result) {
+                    (Request::List(set), Ok(Reply::Values(values))) => {
+                        drop(run.seen.insert(set.clone(), values.clone()))
+                    }
+                    (_, Ok(Reply::Holder(holder))) => run.seen_holder = holder.as_ref().map(|one| one.machine.clone()),
+                    (_, Err(ProviderError { kind: ErrorKind::RateLimited(Some(wait)), .. })) => {
+                        run.limited_until = run.limited_until.max(millis + wait.as_secs() * 1000);
+                    }
+                    _ => {}
+                }
+            }
+            run.core.finish(call.id, result, now);
+        });
+    }
+}
