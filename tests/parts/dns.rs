@@ -13,6 +13,8 @@ use scrimp_provider::dns::{Dns, DnsProvider, DnsSettings, RecordSet, Values};
 use scrimp_provider::{ErrorKind, ProviderError};
 
 const MARK: &str = "shop 192.0.2.1";
+/// The apex of the zone, and a name below it.
+const NAMES: &[&str] = &["example.com", "www.eu.example.com"];
 
 fn client(provider: DnsProvider) -> Dns {
     Dns::new(DnsSettings { provider, ttl: Duration::from_secs(77) })
@@ -37,10 +39,9 @@ fn assert_error(error: &ProviderError, kind: ErrorKind, part: &str, secret: &str
     assert!(!format!("{error:?}").contains(secret), "{error:?}");
 }
 
-/// Adds and removes values in each kind of set, at the apex of `example.com` and below it. `stored` reads a set from the
-/// provider by other means.
-async fn assert_round_trips(dns: &Dns, stored: impl Fn(&RecordSet) -> Values) {
-    for name in [host("example.com"), host("www.eu.example.com")] {
+/// Adds and removes values in each kind of set of these names. `stored` reads a set from the provider by other means.
+async fn assert_round_trips(dns: &Dns, names: &[&str], stored: impl Fn(&RecordSet) -> Values) {
+    for name in names.iter().copied().map(host) {
         for (set, [first, second]) in [
             (RecordSet::A(name.clone()), ["192.0.2.1", "192.0.2.2"]),
             (RecordSet::Aaaa(name.clone()), ["2001:db8::1", "2001:db8::2"]),
@@ -63,6 +64,10 @@ async fn assert_round_trips(dns: &Dns, stored: impl Fn(&RecordSet) -> Values) {
             expect(&[]).await;
         }
     }
+}
+
+/// Checks the write access without and with this balancer's mark.
+async fn assert_write_check_keeps_marks(dns: &Dns, stored: impl Fn(&RecordSet) -> Values) {
     let marks = RecordSet::Marks(host("example.com"));
     dns.check_write(&host("example.com"), MARK).await.unwrap();
     assert_eq!(stored(&marks), values(&[]));

@@ -15,7 +15,10 @@ use serde_json::{Value, json};
 use support::tls::{self, Authority};
 use support::{pebble, require};
 
-use super::{MARK, a, assert_error, assert_round_trips, client, has_environment, host, values};
+use super::{
+    MARK, NAMES, a, assert_error, assert_round_trips, assert_write_check_keeps_marks, client, has_environment, host,
+    values,
+};
 
 const ZONE: &str = "example.com";
 const HOSTS: [&str; 3] = ["api.cloudflare.com", "api.hetzner.cloud", "api.digitalocean.com"];
@@ -179,7 +182,8 @@ async fn values_are_added_listed_and_removed() {
     let Some(fake) = Fake::start("values_are_added_listed_and_removed") else { return };
     for provider in PROVIDERS {
         let dns = fake.client(provider, TOKEN);
-        assert_round_trips(&dns, |set| fake.stored(set)).await;
+        assert_round_trips(&dns, NAMES, |set| fake.stored(set)).await;
+        assert_write_check_keeps_marks(&dns, |set| fake.stored(set)).await;
         let before = fake.state().requests;
         dns.list(&a("www.eu.example.com")).await.unwrap();
         assert_eq!(fake.state().requests, before + 1, "{provider}: a read takes one request");

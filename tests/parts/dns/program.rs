@@ -10,7 +10,7 @@ use support::knot::{Knot, ZONE};
 use support::{eventually_async, require};
 use tempfile::TempDir;
 
-use super::{MARK, a, assert_error, assert_round_trips, client, host, values};
+use super::{MARK, a, assert_error, assert_round_trips, assert_write_check_keeps_marks, client, host, values};
 
 /// Returns the client of a shell script, and the directory of the script.
 fn script(text: &str) -> (Dns, TempDir) {
@@ -26,7 +26,8 @@ fn script(text: &str) -> (Dns, TempDir) {
 async fn values_are_added_listed_and_removed() {
     let knot = Knot::start();
     let dns = client(DnsProvider::Program(Program(knot.program())));
-    assert_round_trips(&dns, |set| knot.records(&set.name(), set.record_type())).await;
+    assert_round_trips(&dns, &[ZONE], |set| knot.records(&set.name(), set.record_type())).await;
+    assert_write_check_keeps_marks(&dns, |set| knot.records(&set.name(), set.record_type())).await;
     let calls = knot.program_calls();
     for call in
         ["list example.com A", "add example.com A 192.0.2.1 77", "remove _scrimp.example.com TXT shop 192.0.2.1"]

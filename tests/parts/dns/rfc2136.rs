@@ -9,7 +9,7 @@ use scrimp_provider::{ErrorKind, TokenFile};
 use support::knot::{Key, Knot, ZONE};
 use support::{Origin, closed_address, read_exactly};
 
-use super::{MARK, a, assert_error, assert_round_trips, client, host, values};
+use super::{MARK, NAMES, a, assert_error, assert_round_trips, assert_write_check_keeps_marks, client, host, values};
 
 fn client_at(endpoint: SocketAddr, knot: &Knot, key: Key) -> Dns {
     client(DnsProvider::Rfc2136(NameServer { endpoint: endpoint.to_string(), token: TokenFile(knot.token(key)) }))
@@ -43,7 +43,8 @@ fn relay(knot: &Knot, change: impl Fn(&mut Vec<u8>) + Send + Sync + 'static) -> 
 async fn values_are_added_listed_and_removed() {
     let knot = Knot::start();
     let dns = writer(&knot);
-    assert_round_trips(&dns, |set| knot.records(&set.name(), set.record_type())).await;
+    assert_round_trips(&dns, NAMES, |set| knot.records(&set.name(), set.record_type())).await;
+    assert_write_check_keeps_marks(&dns, |set| knot.records(&set.name(), set.record_type())).await;
     assert_eq!(knot.ttl("_scrimp.example.com", "TXT"), Some(77));
     let serial = knot.serial();
     dns.check_write(&host(ZONE), MARK).await.unwrap();

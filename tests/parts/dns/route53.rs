@@ -7,7 +7,7 @@ use scrimp_provider::dns::{Dns, DnsProvider, RecordSet, Values};
 use support::moto::{ENVIRONMENT, Moto};
 use support::{Origin, ok};
 
-use super::{a, assert_error, assert_round_trips, client, has_environment, host, values};
+use super::{MARK, NAMES, a, assert_error, assert_round_trips, client, has_environment, host, values};
 
 const ZONE: &str = "example.com";
 /// The beginning of the secrets in [`ENVIRONMENT`].
@@ -38,7 +38,10 @@ async fn values_are_added_listed_and_removed() {
     moto.add_zone("eu.example.com", true);
     let zone = moto.add_zone(ZONE, false);
     let dns = client(DnsProvider::Route53(Some(moto.endpoint().parse().unwrap())));
-    assert_round_trips(&dns, |set| stored(&moto, &zone, set)).await;
+    assert_round_trips(&dns, NAMES, |set| stored(&moto, &zone, set)).await;
+    // Without a mark, because moto refuses a batch that brings a set back to the values of an earlier one.
+    dns.check_write(&host(ZONE), MARK).await.unwrap();
+    assert_eq!(stored(&moto, &zone, &RecordSet::Marks(host(ZONE))), values(&[]));
     assert_eq!(dns.zone(&host("example.org")).await, Ok(None));
     moto.add_zone(ZONE, false);
     let error = dns.zone(&host("shop.example.com")).await.unwrap_err();
