@@ -1,5 +1,5 @@
-//! The DNS TXT record that authorizes wildcard certificates. It names the cluster's ACME account, so one record is
-//! enough for all renewals.
+//! The DNS TXT record that authorizes a wildcard certificate outside of the zones of `[lb.dns]`. It names the cluster's
+//! ACME account, so one record is enough for all renewals.
 //!
 //! The challenge is `dns-persist-01` (draft-ietf-acme-dns-persist). Until its second draft, the record had the URL of
 //! the account. Since then it has a hash, which the CA announces by `accountHashPrefix` in its directory.

@@ -98,7 +98,7 @@ pub(super) async fn look(
         Some(record) => !has_record(record).await,
         None => false,
     };
-    Finding { answers, dns_error: None, lacks_record }
+    Finding { answers, lacks_record, ..Finding::default() }
 }
 
 async fn ask_in_clear(host: &str, address: IpAddr, thumbprint: &str) -> Result<Answer, String> {

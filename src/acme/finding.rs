@@ -15,6 +15,8 @@ pub(super) struct Finding {
     pub(super) dns_error: Option<String>,
     /// Whether the TXT record that a wildcard needs is missing.
     pub(super) lacks_record: bool,
+    /// Whether the name is a wildcard in a zone of `[lb.dns]`. Then the CA needs no address, and none was asked.
+    pub(super) uses_dns_01: bool,
 }
 
 /// The answer at one address.
@@ -37,12 +39,13 @@ impl Finding {
     /// wildcard. An unreachable address does not prevent that, because the CA may choose another one.
     pub(super) fn is_ready(&self) -> bool {
         let is_wrong = |answer: &Answer| matches!(answer, Answer::Other(_) | Answer::Private);
-        !self.lacks_record && self.reaches_us() && !self.answers.iter().any(|(_, answer)| is_wrong(answer))
+        self.uses_dns_01
+            || !self.lacks_record && self.reaches_us() && !self.answers.iter().any(|(_, answer)| is_wrong(answer))
     }
 
-    /// Whether any address is part of the internet.
+    /// Whether any address is part of the internet, or the name needs none.
     pub(super) fn is_public(&self) -> bool {
-        self.answers.iter().any(|(_, answer)| *answer != Answer::Private)
+        self.uses_dns_01 || self.answers.iter().any(|(_, answer)| *answer != Answer::Private)
     }
 
     /// Whether a balancer of this cluster has answered at any address.

@@ -18,13 +18,15 @@
 //! When the cluster key changes, all certificates are replaced, and the old ones are revoked (`rotation.rs`).
 //!
 //! A name is ordered only after a domain check: a request to the name's own address must reach a balancer of this
-//! cluster. A wildcard also needs a TXT record (`dns_record.rs`), whose value the first order reveals.
+//! cluster. A wildcard in a zone of `[lb.dns]` needs no such check, and uses `dns-01` (`dns_01.rs`). Any other wildcard
+//! also needs a permanent TXT record (`dns_record.rs`), whose value the first order reveals.
 
 mod account;
 pub mod certificate_files;
 mod chains;
 mod client;
 mod clock;
+mod dns_01;
 mod dns_record;
 mod domain_check;
 mod exchange;
@@ -40,14 +42,12 @@ mod rotation;
 mod schedule;
 pub mod secure_hosts;
 mod serving;
+mod settings;
 pub mod store;
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::future::pending;
 use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
@@ -56,6 +56,7 @@ pub use chains::ChainError;
 use chains::{Chains, Issued};
 use client::Client;
 use clock::{LastHeard, Now};
+use dns_01::Dns01;
 use exchange::{Challenges, Others};
 pub use exchange::{Inbox, Index};
 use finding::Finding;
@@ -69,119 +70,20 @@ use scrimp_model::key::ClusterKey;
 use scrimp_model::member::Roster;
 use scrimp_model::name::ClusterName;
 use scrimp_model::pool::Pools;
-use scrimp_model::redact;
+use scrimp_provider::dns::DnsSettings;
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_report::{CertificateReport, HttpsCounters, ListenReport};
+use scrimp_sys::state_file::StateDirectory;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched;
 use serving::{Port443, Serving};
+pub use settings::{Authority, Mode, Settings};
 use tokio::sync::{OnceCell, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::schedule::{Action, Core};
-
-/// The settings of `[lb.https]`, if automatic HTTPS is enabled.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Settings {
-    /// When automatic HTTPS is enabled.
-    pub mode: Mode,
-    /// The CA that issues the certificates.
-    pub authority: Authority,
-    /// The credentials for external account binding (EAB), if the CA requires it.
-    pub binding: Option<Binding>,
-    /// The file with the credentials for `binding`.
-    pub binding_file: Option<PathBuf>,
-}
-
-/// When a balancer gets certificates automatically.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
-    /// Only if the cluster may be reachable from the internet.
-    Auto,
-    /// Always.
-    On,
-}
-
-/// A certificate authority (CA) that speaks ACME.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub enum Authority {
-    /// Let's Encrypt.
-    #[default]
-    LetsEncrypt,
-    /// The staging environment of Let's Encrypt. Browsers do not accept its certificates.
-    LetsEncryptStaging,
-    /// ZeroSSL.
-    ZeroSsl,
-    /// Google Trust Services.
-    Google,
-    /// Another CA, by the URL of its ACME directory.
-    Directory(Box<str>),
-}
-
-impl Authority {
-    /// Returns the URL of the ACME directory (RFC 8555, 7.1.1).
-    #[must_use]
-    pub fn directory(&self) -> &str {
-        match self {
-            Self::LetsEncrypt => instant_acme::LetsEncrypt::Production.url(),
-            Self::LetsEncryptStaging => instant_acme::LetsEncrypt::Staging.url(),
-            Self::ZeroSsl => instant_acme::ZeroSsl::Production.url(),
-            Self::Google => "https://dv.acme-v02.api.pki.goog/directory",
-            Self::Directory(url) => url,
-        }
-    }
-
-    /// Whether the CA requires external account binding ([`Settings::binding`]).
-    #[must_use]
-    pub fn needs_binding(&self) -> bool {
-        matches!(self, Self::ZeroSsl | Self::Google)
-    }
-
-    /// Whether the CA issues certificates only for names and addresses of the public internet. A CA that is given by
-    /// its URL may be private, so it decides itself.
-    fn is_public(&self) -> bool {
-        !matches!(self, Self::Directory(_))
-    }
-}
-
-impl FromStr for Authority {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "letsencrypt" => Ok(Self::LetsEncrypt),
-            "letsencrypt-staging" => Ok(Self::LetsEncryptStaging),
-            "zerossl" => Ok(Self::ZeroSsl),
-            "google" => Ok(Self::Google),
-            url if url.starts_with("https://") && url.parse::<http::Uri>().is_ok() => Ok(Self::Directory(url.into())),
-            other => Err(format!(
-                "expected letsencrypt, letsencrypt-staging, zerossl, google or the URL of an ACME directory (https://…), \
-                 found {:?}",
-                redact::url(other)
-            )),
-        }
-    }
-}
-
-impl fmt::Display for Authority {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::LetsEncrypt => "Let's Encrypt",
-            Self::LetsEncryptStaging => "the staging service of Let's Encrypt",
-            Self::ZeroSsl => "ZeroSSL",
-            Self::Google => "Google Trust Services",
-            Self::Directory(url) => return f.pad(&redact::url(url)),
-        })
-    }
-}
-
-/// Like `Display`, because the URL may contain a secret.
-impl fmt::Debug for Authority {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
 
 /// The inputs of [`Https::run`].
 #[derive(Debug)]
@@ -203,6 +105,10 @@ pub struct Sources {
     /// Whether the user has declared that port 443 is reachable and meant for this balancer. If so, the port opens
     /// without a delay at boot, and redirects to HTTPS do not wait for a client from outside.
     pub is_open: bool,
+    /// The provider of `[lb.dns]`. Each reload sends it again.
+    pub dns: watch::Receiver<Option<DnsSettings>>,
+    /// Counts the address records that the failover has added. A name may lead here after each of them.
+    pub records_added: watch::Receiver<u64>,
 }
 
 impl Sources {
@@ -243,6 +149,7 @@ pub struct Https {
     needs_port: watch::Sender<bool>,
     /// The answers to this balancer's TLS-ALPN-01 challenges.
     challenges: watch::Sender<Challenges>,
+    dns_01: Arc<Dns01>,
     heard: LastHeard,
     managed: watch::Sender<Arc<Managed>>,
     report: watch::Sender<Arc<Vec<CertificateReport>>>,
@@ -251,7 +158,7 @@ pub struct Https {
 
 /// The result of a task.
 enum Done {
-    Looked(CertificateName, Finding),
+    Looked(CertificateName, Result<Finding, OrderError>),
     Ordered(CertificateName, Result<Issued, OrderError>),
     Asked(CertificateName, Option<Window>),
     CheckedTls(CertificateName, TlsFinding),
@@ -262,7 +169,7 @@ impl Https {
     /// Derives the keys from the cluster keys, of which the first one is for new certificates. Nothing is sent before
     /// [`Https::run`].
     #[must_use]
-    pub fn new(settings: &Settings, secrets: &[ClusterKey], cluster: &ClusterName) -> Self {
+    pub fn new(settings: &Settings, secrets: &[ClusterKey], cluster: &ClusterName, state: &StateDirectory) -> Self {
         let authority = settings.authority.clone();
         let keys = KeySource { cluster: cluster.clone(), directory: authority.directory().into() };
         let chains = Chains::new(keys.derive(secrets));
@@ -276,6 +183,7 @@ impl Https {
             may_order: watch::Sender::new(false),
             needs_port: watch::Sender::new(false),
             challenges: watch::Sender::new(Challenges::new()),
+            dns_01: Arc::new(Dns01::new(cluster, state.file("challenges"))),
             heard: watch::Sender::new(None),
             managed: watch::Sender::new(Arc::new(Managed { thumbprint, ..Managed::default() })),
             report: watch::Sender::new(Arc::default()),
@@ -326,7 +234,21 @@ impl Https {
     }
 
     /// Orders and renews certificates until `closed` is cancelled or the pools, files or roster lose their sender.
+    /// Then removes the TXT values of unfinished orders, for at most 5 s.
     pub async fn run(self, mut sources: Sources, closed: CancellationToken) {
+        let mut tasks = JoinSet::new();
+        self.dns_01.set_settings(sources.dns.get_and_update());
+        tokio::select! {
+            () = self.manage(sources, &mut tasks) => {}
+            never = self.dns_01.sweep() => match never {},
+            () = closed.cancelled() => {}
+        }
+        tasks.shutdown().await;
+        self.dns_01.stop().await;
+    }
+
+    /// Starts the tasks that the schedule asks for, and publishes their results.
+    async fn manage(&self, mut sources: Sources, tasks: &mut JoinSet<Done>) {
         let (mut core, mut rotation) = (Core::new(), Rotation::default());
         let mut serving = Serving::new(!sources.is_open, sources.asks_first, Instant::now());
         let mut chains = self.chains.subscribe();
@@ -334,7 +256,6 @@ impl Https {
         let mut others = self.others.subscribe();
         let mut may_order = self.may_order.subscribe();
         let mut challenges = self.challenges.subscribe();
-        let mut tasks = JoinSet::new();
         // Exists only while there are orders, because the root certificates take memory.
         let mut session: Option<Arc<Session>> = None;
         loop {
@@ -356,14 +277,14 @@ impl Https {
             }
             session = session.filter(|open| self.chains.get().keys().is_some_and(|keys| Arc::ptr_eq(keys, &open.keys)));
             for action in core.start(now) {
-                self.begin(action, &core, &mut session, &mut tasks);
+                self.begin(action, &core, &mut session, tasks);
             }
-            self.revoke(&mut rotation, &mut tasks);
+            self.revoke(&mut rotation, tasks);
             if !core.is_ordering() {
                 session = None;
             }
             let everywhere = core.everywhere(now);
-            self.check_tls(everywhere.clone(), &mut serving, &sources, &mut tasks);
+            self.check_tls(everywhere.clone(), &mut serving, &sources, tasks);
             self.publish(&core, &serving, everywhere, &challenges.get_and_update());
             self.publish_report(&core, &serving, &rotation, &sources);
             let due = core.due(self.now()).into_iter().chain(serving.due(Instant::now()));
@@ -383,8 +304,15 @@ impl Https {
                 changed = may_order.changed() => if changed.is_err() { return },
                 () = changed(&mut sources.listeners) => {}
                 () = changed(&mut sources.visited) => serving.redirects.hurry(Instant::now()),
+                Ok(()) = sources.dns.changed() => {
+                    let has_changed = self.dns_01.set_settings(sources.dns.get_and_update());
+                    core.retry_wildcards(has_changed, self.now());
+                }
+                Ok(()) = sources.records_added.changed() => {
+                    core.restart_all_domain_checks(self.now());
+                    serving.redirects.hurry(Instant::now());
+                }
                 () = sleep_until(due) => {}
-                () = closed.cancelled() => return,
             }
         }
     }
@@ -395,9 +323,17 @@ impl Https {
             Action::Look(name) => {
                 let is_public = self.authority.is_public();
                 let thumbprint = self.managed.get().thumbprint.clone().unwrap_or_default();
-                let record = core.missing_record(&name);
+                let (record, dns_01) = (core.missing_record(&name), Arc::clone(&self.dns_01));
                 tasks.spawn(async move {
-                    let finding = domain_check::look(&name, &thumbprint, is_public, record.as_ref()).await;
+                    let has_zone = match name.wildcard_parent() {
+                        Some(domain) => dns_01.has_zone(domain).await,
+                        None => Ok(false),
+                    };
+                    let finding = match has_zone {
+                        Ok(true) => Ok(Finding { uses_dns_01: true, ..Finding::default() }),
+                        Ok(false) => Ok(domain_check::look(&name, &thumbprint, is_public, record.as_ref()).await),
+                        Err(error) => Err(error),
+                    };
                     Done::Looked(name, finding)
                 });
             }
@@ -414,8 +350,9 @@ impl Https {
                 let Some(session) = session.clone() else { return };
                 let (replaced, over_tls) = (self.chains.get().leaf(&name), core.needs_tls(&name));
                 let unfinished = core.unfinished(&name);
+                let provider = self.dns_01.provider().filter(|_| core.uses_dns_01(&name));
                 tasks.spawn(async move {
-                    let result = session.order(&name, replaced.as_ref(), over_tls, unfinished).await;
+                    let result = session.order(&name, replaced.as_ref(), over_tls, provider, unfinished).await;
                     Done::Ordered(name, result)
                 });
             }
@@ -471,6 +408,7 @@ impl Https {
             old_keys: chains.old_keys(),
             binding: self.binding.clone(),
             challenges: self.challenges.clone(),
+            dns_01: Arc::clone(&self.dns_01),
             client: Client::new(self.heard.clone()),
             account: OnceCell::new(),
         }))
@@ -494,7 +432,8 @@ impl Https {
                 }
                 rotation.finish(digest, result.err(), now.instant);
             }
-            Done::Looked(name, finding) => core.looked(&name, finding, now),
+            Done::Looked(name, Ok(finding)) => core.looked(&name, finding, now),
+            Done::Looked(name, Err(error)) => core.failed(&name, error, now),
             Done::Asked(name, window) => core.asked(&name, window, now),
             Done::Ordered(name, Ok(issued)) => {
                 let is_first = self.chains.get().leaf(&name).is_none();

@@ -22,11 +22,12 @@ use super::chains::Issued;
 use super::client::{Client, Refused, describe, refused};
 use super::exchange::Challenges;
 use super::keys::Keys;
+use crate::dns_01::{Claim, Dns01, Provider};
 use crate::dns_record::Record;
 use crate::domain_check::has_record;
 
 /// Timeout for an order. Validations can take half a minute, and some CAs issue slowly.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const ORDER_TIMEOUT: Duration = Duration::from_secs(300);
 /// Initial interval for polling an order's status. It grows by a factor of 1.5 up to `BACKOFF_MAX`.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
@@ -34,7 +35,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(20);
 /// Time for the other balancers to fetch the answer to a TLS-ALPN-01 challenge.
 const SPREAD_TIME: Duration = Duration::from_millis(500);
-/// The challenge type for wildcards. It needs only one permanent TXT record.
+/// The challenge type for wildcards outside of the zones of `[lb.dns]`. It needs only one permanent TXT record.
 const DNS_PERSIST_01: &str = "dns-persist-01";
 /// Retry delay if the CA does not issue this kind of certificate.
 const REFUSED_PAUSE: Duration = Duration::from_secs(24 * 3600);
@@ -54,6 +55,8 @@ pub(super) struct OrderError {
     pub(super) retry_after: Option<Duration>,
     /// Whether the CA has not answered, so that other orders would fail too.
     pub(super) is_outage: bool,
+    /// Whether the DNS provider has failed. The CA has then validated nothing, so an early retry does no harm.
+    pub(super) is_of_provider: bool,
     /// The URL of the order, if it may still lead to a certificate.
     pub(super) unfinished: Option<String>,
     /// The manual step that the user must take first.
@@ -65,8 +68,8 @@ pub(super) struct OrderError {
 pub(super) enum ManualStep {
     /// Add a record to the DNS.
     AddRecord(Box<Record>),
-    /// Use a certificate from a file, because the CA does not offer `dns-persist-01`.
-    UseFile,
+    /// Set `[lb.dns]` or use a certificate from a file, because the CA does not offer `dns-persist-01`.
+    SetProvider,
 }
 
 /// How far an order has come.
@@ -75,6 +78,8 @@ struct Progress {
     order: Option<String>,
     /// Whether the CA has accepted it, or has shown its state.
     is_answered: bool,
+    /// The claim on the TXT records, while an order with `dns-01` needs them.
+    claim: Option<Claim>,
 }
 
 impl OrderError {
@@ -84,18 +89,25 @@ impl OrderError {
             reason: Remark::from(reason.into()).to_string(),
             retry_after: None,
             is_outage: false,
+            is_of_provider: false,
             unfinished: None,
             todo: None,
         }
+    }
+
+    /// Returns the error for a failure of the DNS provider.
+    pub(super) fn of_provider(reason: String, retry_after: Option<Duration>) -> Self {
+        Self { retry_after, is_of_provider: true, ..Self::new(reason) }
     }
 
     /// Returns the error of an order that waits for a manual step.
     pub(super) fn waits_for(todo: ManualStep) -> Self {
         let (reason, retry_after) = match &todo {
             ManualStep::AddRecord(record) => (format!("set the TXT record {record}"), None),
-            ManualStep::UseFile => {
-                let reason = "the CA does not offer dns-persist-01, the check for wildcards: use a certificate from a \
-                              file ([[lb.certificate]])";
+            ManualStep::SetProvider => {
+                let reason = "the CA does not offer dns-persist-01, and no token has the zone of this wildcard: set \
+                              [lb.dns] with such a token, which works with Let's Encrypt (dns-01), or use a certificate \
+                              from a file ([[lb.certificate]])";
                 (reason.to_owned(), Some(REFUSED_PAUSE))
             }
         };
@@ -112,6 +124,7 @@ pub(super) struct Session {
     pub(super) binding: Option<Binding>,
     /// Publishes the answers to TLS-ALPN-01 challenges.
     pub(super) challenges: watch::Sender<Challenges>,
+    pub(super) dns_01: Arc<Dns01>,
     pub(super) client: Client,
     pub(super) account: OnceCell<Account>,
 }
@@ -127,14 +140,15 @@ impl Session {
         Some((time("start")?, time("end")?))
     }
 
-    /// Orders a certificate for a name that points to this cluster. `replaced` is the certificate being renewed.
-    /// `over_tls` selects TLS-ALPN-01 in place of HTTP-01. `unfinished` is the URL of an earlier order to resume: it
-    /// may have produced a certificate already.
+    /// Orders a certificate for a name that has passed its domain check. `replaced` is the certificate being renewed.
+    /// `over_tls` selects TLS-ALPN-01 in place of HTTP-01, and `provider` selects `dns-01` for a wildcard. `unfinished` is
+    /// the URL of an earlier order to resume: it may have produced a certificate already.
     pub(super) async fn order(
         &self,
         name: &CertificateName,
         replaced: Option<&CertificateDer<'_>>,
         over_tls: bool,
+        provider: Option<Arc<Provider>>,
         unfinished: Option<String>,
     ) -> Result<Issued, OrderError> {
         if name.to_string().contains('_') {
@@ -142,7 +156,11 @@ impl Session {
                           from a file ([[lb.certificate]])";
             return Err(OrderError { retry_after: Some(REFUSED_PAUSE), ..OrderError::new(reason) });
         }
-        let mut progress = Progress { order: unfinished, is_answered: false };
+        let mut progress = Progress { order: unfinished, is_answered: false, claim: None };
+        if let Some((provider, domain)) = provider.zip(name.wildcard_parent()) {
+            let claim = Arc::clone(&self.dns_01).claim(provider, domain).await;
+            progress.claim = Some(claim.map_err(|error| OrderError { unfinished: progress.order.clone(), ..error })?);
+        }
         let issue = self.issue(name, replaced.and_then(identifier), over_tls, &mut progress);
         let result = timeout(ORDER_TIMEOUT, issue).await;
         self.challenges.send_if_modified(|challenges| challenges.remove(name).is_some());
@@ -180,10 +198,10 @@ impl Session {
             None => begin(account, name, replaces, &mut patience).await?,
         };
         let url = order.url().to_owned();
-        *progress = Progress { order: Some(url.clone()), is_answered: true };
-        let result = self.finish(&mut order, name, account, over_tls).await;
+        (progress.order, progress.is_answered) = (Some(url.clone()), true);
+        let result = self.finish(&mut order, name, account, over_tls, progress.claim.take()).await;
         // The challenges of an order never change, so only a new order may offer `dns-persist-01`.
-        let lacks_check = result.as_ref().is_err_and(|error| error.todo == Some(ManualStep::UseFile));
+        let lacks_check = result.as_ref().is_err_and(|error| error.todo == Some(ManualStep::SetProvider));
         if lacks_check || order.state().status == OrderStatus::Invalid {
             progress.order = None;
         }
@@ -202,19 +220,27 @@ impl Session {
         name: &CertificateName,
         account: &Account,
         over_tls: bool,
+        mut claim: Option<Claim>,
     ) -> Result<String, OrderError> {
         let (mut has_answered, mut pause, mut patience) = (false, BACKOFF_INITIAL, StepRetries::default());
         loop {
             let step = match order.state().status {
                 OrderStatus::Pending if !has_answered => {
                     has_answered = true;
-                    match name.wildcard_parent() {
-                        Some(domain) => {
+                    match (&mut claim, name.wildcard_parent()) {
+                        (Some(claim), _) => match dns_01_value(order).await {
+                            Ok(Some(value)) => {
+                                claim.publish(value).await?;
+                                answer(order, ChallengeType::Dns01).await
+                            }
+                            other => other.map(drop),
+                        },
+                        (None, Some(domain)) => {
                             self.check_record(order, domain, account.id()).await?;
                             answer(order, ChallengeType::Unknown(DNS_PERSIST_01.to_owned())).await
                         }
-                        None if over_tls => self.answer_over_tls(order, name).await,
-                        None => answer(order, ChallengeType::Http01).await,
+                        (None, None) if over_tls => self.answer_over_tls(order, name).await,
+                        (None, None) => answer(order, ChallengeType::Http01).await,
                     }
                 }
                 OrderStatus::Pending | OrderStatus::Processing => {
@@ -223,6 +249,9 @@ impl Session {
                     order.refresh().await.map(drop)
                 }
                 OrderStatus::Ready => {
+                    // The TXT value goes before the certificate comes. If this balancer dies and leaves the value, the
+                    // name still needs an order, which finds it.
+                    claim = None;
                     pause = BACKOFF_INITIAL;
                     let request = self.request(order.url(), name)?;
                     order.finalize_csr(&request).await
@@ -269,7 +298,7 @@ impl Session {
         while let Some(Ok(mut authorization)) = authorizations.next().await {
             let is_pending = authorization.status == AuthorizationStatus::Pending;
             if is_pending && authorization.challenge(ChallengeType::Unknown(DNS_PERSIST_01.to_owned())).is_none() {
-                return Err(OrderError::waits_for(ManualStep::UseFile));
+                return Err(OrderError::waits_for(ManualStep::SetProvider));
             }
         }
         let directory = self.client.get(&self.directory).await.unwrap_or_default();
@@ -332,6 +361,19 @@ async fn begin(
             Err(error) => patience.back_off(error).await?,
         }
     }
+}
+
+/// Returns the TXT value that answers the order's `dns-01` challenge, or `None` if no authorization is pending.
+async fn dns_01_value(order: &mut Order) -> Result<Option<String>, Error> {
+    let mut authorizations = order.authorizations();
+    while let Some(authorization) = authorizations.next().await {
+        let mut authorization = authorization?;
+        if authorization.status == AuthorizationStatus::Pending {
+            let challenge = authorization.challenge(ChallengeType::Dns01).ok_or(Error::Unsupported("dns-01"))?;
+            return Ok(Some(challenge.key_authorization().dns_value()));
+        }
+    }
+    Ok(None)
 }
 
 /// Tells the CA that the challenges are ready for validation. Every balancer can answer them already.

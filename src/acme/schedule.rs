@@ -9,8 +9,10 @@
 //! ```
 //!
 //! A name without a valid certificate gets domain checks with exponential backoff, from 100 ms to 60 s. An order starts
-//! only after a check has found that the name points to this cluster. A renewal also needs the time from the CA: by a
-//! wrong local clock, each new certificate could seem old. This module does no I/O.
+//! only after a check has found that the name points to this cluster, or is a wildcard in a zone of `[lb.dns]`. A renewal
+//! also needs the time from the CA: by a wrong local clock, each new certificate could seem old.
+//!
+//! This module does no I/O.
 
 mod name;
 
@@ -55,6 +57,8 @@ const RETRY_OFTEN: Duration = minutes(60);
 const RETRY_AFTER_END: Duration = minutes(30 * 24 * 60);
 /// Backoff of the orders for all names while the CA does not answer.
 const OUTAGE_BACKOFF: Backoff = Backoff::new(minutes(1), minutes(60));
+/// Backoff of a wildcard while the DNS provider fails.
+const PROVIDER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), minutes(5));
 /// After the addresses of a name have changed, the next order may come this early. Let's Encrypt allows five failures an
 /// hour.
 const RETRY_AFTER_CHANGE: Duration = minutes(20);
@@ -150,9 +154,22 @@ impl Core {
         }
     }
 
-    /// Repeats at once the domain checks that have failed. Another balancer has begun to give the right answer.
+    /// Repeats at once the domain checks that have failed. Another balancer has begun to give the right answer, or the DNS
+    /// has a new address.
     pub(super) fn restart_all_domain_checks(&mut self, now: Now) {
         self.names.values_mut().for_each(|state| (state.looks, state.look_at) = (0, now.instant));
+    }
+
+    /// Repeats at once the domain checks of the wildcards, after a reload. If `[lb.dns]` has changed, the backoff of their
+    /// failed orders ends too.
+    pub(super) fn retry_wildcards(&mut self, has_changed: bool, now: Now) {
+        for (_, state) in self.names.iter_mut().filter(|(name, _)| name.wildcard_parent().is_some()) {
+            (state.is_ready, state.looks, state.look_at) = (false, 0, now.instant);
+            state.provider_failure.iter_mut().for_each(|failure| failure.retries = 0);
+            if let Some(failure) = state.failure.as_mut().filter(|_| has_changed) {
+                failure.retry_at = now.instant;
+            }
+        }
     }
 
     /// Sets why this balancer cannot serve HTTPS, if it cannot. [`Core::set_balancers`] must follow.
@@ -259,7 +276,7 @@ impl Core {
                     self.quota.add(name, state.backend.unwrap_or(Claimant(0)), now.instant);
                 }
                 (state.held, state.suggested, state.ask_at) = (Some(dates), None, now.instant + ARI_FIRST_DELAY);
-                (state.looks, state.is_ready, state.failure) = (0, false, None);
+                (state.looks, state.is_ready, state.failure, state.provider_failure) = (0, false, None, None);
             }
         }
         self.names.retain(|name, state| {
@@ -399,16 +416,23 @@ impl Core {
         self.names.get(name).and_then(|state| state.finding.as_ref()).is_some_and(Finding::needs_tls)
     }
 
+    /// Whether the order for a name must use `dns-01`.
+    pub(super) fn uses_dns_01(&self, name: &CertificateName) -> bool {
+        self.names.get(name).and_then(|state| state.finding.as_ref()).is_some_and(|finding| finding.uses_dns_01)
+    }
+
     /// Returns the URL of an order for the name that may still lead to a certificate.
     pub(super) fn unfinished(&self, name: &CertificateName) -> Option<String> {
-        self.names.get(name)?.failure.as_ref()?.unfinished.clone()
+        let state = self.names.get(name)?;
+        let newest = state.provider_failure.as_ref().and_then(|failure| failure.unfinished.clone());
+        newest.or_else(|| state.failure.as_ref()?.unfinished.clone())
     }
 
     /// Returns the TXT record that a name needs before the next order, as far as this balancer knows.
     pub(super) fn missing_record(&self, name: &CertificateName) -> Option<Record> {
         match self.names.get(name)?.failure.as_ref()?.todo.as_ref()? {
             ManualStep::AddRecord(record) => Some(record.as_ref().clone()),
-            ManualStep::UseFile => None,
+            ManualStep::SetProvider => None,
         }
     }
 
@@ -428,12 +452,16 @@ impl Core {
         // While the authority does not answer, a name that leads here needs no more looks.
         let again_at = outage.filter(|_| finding.is_ready()).map_or(now.instant + pause, |outage| outage.retry_at);
         (state.task, state.looks, state.look_at) = (None, state.looks + 1, again_at);
+        // With dns-01, no manual step is needed.
+        state.failure.take_if(|failure| finding.uses_dns_01 && failure.todo.is_some());
         let may_order = state.failure.as_ref().is_none_or(|failure| {
             let has_changed = failure.addresses != finding.addresses();
             now.instant >= failure.retry_at || has_changed && now.instant >= failure.at + RETRY_AFTER_CHANGE
         });
         let is_wanted = state.until_renewal(now).is_none_or(|wait| wait.is_zero());
         state.is_ready = is_wanted && finding.is_ready() && may_order && outage.is_none() && state.backend.is_some();
+        // If an order follows, that shows whether the provider works again.
+        state.provider_failure.take_if(|_| !state.is_ready);
         state.was_public |= finding.is_public();
         state.finding = Some(finding);
     }
@@ -444,14 +472,19 @@ impl Core {
         if let Some(state) = self.names.get_mut(name) {
             let interval = state.held.map_or(ISSUE_INTERVAL, |held| ISSUE_INTERVAL.min(held.lifetime / 10));
             state.free_at = Some(state.free_at.map_or(now.instant, |last| (last + interval).max(now.instant)));
-            (state.task, state.failure, state.looks) = (None, None, 0);
+            (state.task, state.failure, state.provider_failure, state.looks) = (None, None, None, 0);
         }
     }
 
-    /// Records a failed order, and sets the backoff until its retry.
+    /// Records a failed order or a failure of the DNS provider, and sets the backoff until the retry.
     pub(super) fn failed(&mut self, name: &CertificateName, error: OrderError, now: Now) {
-        self.note_outage(&error, now);
+        if !error.is_of_provider {
+            self.note_outage(&error, now);
+        }
         let Some(state) = self.names.get_mut(name) else { return };
+        if error.is_of_provider {
+            return state.provider_failed(error, now);
+        }
         // After another balancer has failed, this one tries less often from the start: the CA counts all failures.
         let others = usize::try_from(state.turn).unwrap_or(usize::MAX).min(2);
         let last = state.failure.as_ref().map_or(others, |last| last.count);
@@ -463,7 +496,7 @@ impl Core {
             let pause = RETRIES[last.min(RETRIES.len() - 1)].min(state.backoff_max(now));
             (last + 1, pause.max(error.retry_after.unwrap_or_default()))
         };
-        state.task = None;
+        (state.task, state.provider_failure) = (None, None);
         state.failure = Some(Failure {
             count,
             at: now.instant,

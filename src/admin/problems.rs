@@ -352,7 +352,7 @@ fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec
             |one: &CertificateReport| one.waits.is_none() && one.names.iter().any(|name| covers(name, &domain));
         certificates.iter().any(|one| is_unknown(one) || covers(one))
     };
-    // The report of such a name has its own problem. A wildcard waits for a step by hand, which only HTTPS needs.
+    // The report of such a name has its own problem. A wildcard may wait for a manual step, which only HTTPS needs.
     let waits = |domain: &DomainPattern| {
         let (is_wildcard, domain) = (matches!(domain, DomainPattern::Wildcard(_)), domain.to_string());
         let is_known = |one: &CertificateReport| !is_wildcard || one.problem.is_some();
@@ -377,7 +377,13 @@ fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec
                 let text = format!(
                     "no certificate covers {domain} (application {app} on port {listen}), so browsers refuse it"
                 );
-                Some(Problem::new(domain, text).with_remedy("add [[lb.certificate]] for it, then scrimp reload"))
+                let remedy = match domain {
+                    DomainPattern::Exact(_) => "add [[lb.certificate]] for it, then scrimp reload",
+                    DomainPattern::Wildcard(_) => {
+                        "add [[lb.certificate]] for it, or use automatic HTTPS with [lb.dns], then scrimp reload"
+                    }
+                };
+                Some(Problem::new(domain, text).with_remedy(remedy))
             }
             _ => None,
         }

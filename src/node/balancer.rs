@@ -201,7 +201,7 @@ impl Balancer {
         let (generate, settings) = watch::channel(node.config.lb.generate.clone());
         if let Some(https) = https {
             let files = certificate_reports.clone();
-            acme::start(https, &mut node, &mut sources, pools.clone(), files, output.visited(), settings);
+            acme::start(https, &mut node, &mut sources, pools.clone(), files, output.visited(), settings, &failover);
         }
         let (roster, files) = (node.gossip.roster.clone(), certificate_reports.clone());
         let (managed, ports) = (sources.managed.clone(), sources.listeners.clone());

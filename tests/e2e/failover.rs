@@ -9,3 +9,4 @@ mod newcomer;
 mod partitions;
 mod rest;
 mod site;
+mod wildcard;

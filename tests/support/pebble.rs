@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::tls::{Authority, TestCertificate};
+use crate::tls::{Authority, TestCertificate, any_client, connect, get};
 use crate::{PATIENCE, Running, eventually_within, free_port, require};
 
 /// A running authority. It finds all names at one address, and checks them at the ports 80 and 443 there. Its DNS server
@@ -20,6 +20,8 @@ pub struct Pebble {
     /// The address at which its DNS server takes changes.
     management: SocketAddr,
     address: SocketAddr,
+    /// The address at which it serves its root certificate.
+    roots: SocketAddr,
     authority: Authority,
     site: TestCertificate,
 }
@@ -32,13 +34,18 @@ impl Pebble {
 
     /// Starts it with more settings.
     pub fn start_with(names_at: Ipv4Addr, faults: &[(&str, &str)], settings: &serde_json::Value) -> Self {
-        Self::start_program(&require::program("pebble"), names_at, faults, settings)
+        Self::start_program(&require::program("pebble"), names_at, faults, settings, None)
     }
 
     /// Starts a newer version, which can check wildcards by `dns-persist-01`.
     pub fn start_newer(names_at: Ipv4Addr) -> Self {
         let program = require::tool("pebble/usr/bin/pebble");
-        Self::start_program(&program, names_at, &[], &serde_json::json!({}))
+        Self::start_program(&program, names_at, &[], &serde_json::json!({}), None)
+    }
+
+    /// Starts it so that it looks for names and records at `name_server`, and not at its own DNS server.
+    pub fn start_asking(names_at: Ipv4Addr, name_server: SocketAddr) -> Self {
+        Self::start_program(&require::program("pebble"), names_at, &[], &serde_json::json!({}), Some(name_server))
     }
 
     fn start_program(
@@ -46,14 +53,15 @@ impl Pebble {
         names_at: Ipv4Addr,
         faults: &[(&str, &str)],
         settings: &serde_json::Value,
+        name_server: Option<SocketAddr>,
     ) -> Self {
         require::sandbox();
         let authority = Authority::new();
         let site = authority.site("pebble", &["localhost", "127.0.0.1"]);
-        let [management, server] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
+        let [management, server, roots] = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
         let dns = format!("{names_at}:53");
         let mut config = serde_json::json!({ "pebble": {
-            "listenAddress": server, "managementListenAddress": "", "httpPort": 80, "tlsPort": 443,
+            "listenAddress": server, "managementListenAddress": roots, "httpPort": 80, "tlsPort": 443,
             "certificate": site.files.chain, "privateKey": site.files.key,
         }});
         for (key, value) in settings.as_object().unwrap() {
@@ -76,7 +84,7 @@ impl Pebble {
             Command::new(program)
                 .arg("-config")
                 .arg(&config)
-                .args(["-dnsserver", &dns])
+                .args(["-dnsserver", &name_server.map_or_else(|| dns.clone(), |server| server.to_string())])
                 .envs(defaults)
                 .envs(faults.iter().copied()),
         );
@@ -85,10 +93,11 @@ impl Pebble {
             processes,
             management: management.parse().unwrap(),
             address: server.parse().unwrap(),
+            roots: roots.parse().unwrap(),
             authority,
             site,
         };
-        for address in [pebble.address, pebble.management, dns.parse().unwrap()] {
+        for address in [pebble.address, pebble.roots, pebble.management, dns.parse().unwrap()] {
             let what = format!("pebble listens at {address}");
             eventually_within(PATIENCE, &what, || pebble.log(), || TcpStream::connect(address).ok());
         }
@@ -148,6 +157,12 @@ impl Pebble {
     /// Returns the file with the certificate that its clients must trust.
     pub fn trusted(&self) -> PathBuf {
         self.authority.file()
+    }
+
+    /// Returns a file with the root of the certificates that it issues.
+    pub fn root(&self) -> PathBuf {
+        let mut stream = connect(self.roots, &any_client(), Some("localhost")).unwrap();
+        self.authority.write("root.pem", &get(&mut stream, "localhost", "/roots/0").unwrap().1)
     }
 
     pub fn log(&self) -> String {

@@ -9,10 +9,10 @@ use aws_lc_rs::digest::{SHA256, digest};
 use scrimp_model::certificate::CertificateName;
 use scrimp_report::CertificateReport;
 
-use super::{ARI_FIRST_DELAY, CLOCK_INTERVAL, RETRY_AFTER_END, RETRY_OFTEN, TURN, minutes};
+use super::{ARI_FIRST_DELAY, CLOCK_INTERVAL, PROVIDER_BACKOFF, RETRY_AFTER_END, RETRY_OFTEN, TURN, minutes};
 use crate::clock::Now;
 use crate::finding::Finding;
-use crate::order::ManualStep;
+use crate::order::{ManualStep, OrderError};
 use crate::quota::Claimant;
 
 /// A task in progress.
@@ -51,6 +51,8 @@ pub(super) struct Name {
     /// Whether the name has passed its domain check and waits to be ordered.
     pub(super) is_ready: bool,
     pub(super) failure: Option<Failure>,
+    /// The DNS provider's failure in the last domain check or order.
+    pub(super) provider_failure: Option<ProviderFailure>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,6 +76,15 @@ pub(super) struct Failure {
     pub(super) unfinished: Option<String>,
     /// The manual step that the user must take before the next order.
     pub(super) todo: Option<ManualStep>,
+}
+
+#[derive(Debug)]
+pub(super) struct ProviderFailure {
+    /// Number of earlier failures in a row.
+    pub(super) retries: u32,
+    pub(super) reason: String,
+    /// The URL of the order, if it may still lead to a certificate.
+    pub(super) unfinished: Option<String>,
 }
 
 pub(super) fn hash(name: &CertificateName, salt: u64) -> u64 {
@@ -118,14 +129,27 @@ impl Name {
             look_at: now,
             is_ready: false,
             failure: None,
+            provider_failure: None,
         }
     }
 
     /// Whether a backend offers the name, there is a task or a certificate for it, or it has failed and must wait: a backend
     /// that comes and goes must not cause an order each time.
     pub(super) fn is_needed(&self, now: Now) -> bool {
-        let must_wait = self.failure.as_ref().is_some_and(|failure| now.instant < failure.retry_at);
+        let must_wait = self.failure.as_ref().is_some_and(|failure| now.instant < failure.retry_at)
+            || self.provider_failure.is_some() && now.instant < self.look_at;
         self.backend.is_some() || self.task.is_some() || self.held.is_some() || must_wait
+    }
+
+    /// Records a failure of the DNS provider, and delays the next domain check. The backoff of failed orders stays as it
+    /// is, because it protects the CA's limits.
+    pub(super) fn provider_failed(&mut self, error: OrderError, now: Now) {
+        let last = self.provider_failure.take();
+        let retries = last.as_ref().map_or(0, |last| last.retries.saturating_add(1));
+        let pause = PROVIDER_BACKOFF.delay(retries).max(error.retry_after.unwrap_or_default());
+        let unfinished = error.unfinished.or_else(|| last?.unfinished);
+        self.provider_failure = Some(ProviderFailure { retries, reason: error.reason, unfinished });
+        (self.task, self.look_at) = (None, now.instant + pause);
     }
 
     /// Returns how many balancers have had their turn to get a certificate. The CA may not answer one of them, or its
@@ -207,7 +231,8 @@ impl Name {
 
     /// Returns the reason why the certificate is missing or could not be renewed.
     pub(super) fn reason(&self, name: &CertificateName) -> Option<String> {
-        let reason = self.failure.as_ref().map(|failure| failure.reason.clone());
+        let reason = self.provider_failure.as_ref().map(|failure| &failure.reason);
+        let reason = reason.or_else(|| Some(&self.failure.as_ref()?.reason)).cloned();
         reason.or_else(|| self.finding.as_ref()?.problem(name))
     }
 
@@ -215,13 +240,14 @@ impl Name {
     pub(super) fn report(&self, name: &CertificateName, elsewhere: Option<&String>, now: Now) -> CertificateReport {
         let reason = || elsewhere.filter(|_| !self.is_mine).cloned().or_else(|| self.reason(name));
         let mut report = CertificateReport { names: vec![name.to_string()], ..CertificateReport::default() };
+        let provider_failure = self.provider_failure.as_ref().filter(|_| self.is_mine);
         match self.held {
             None => {
-                // Another proxy may serve a name that points only elsewhere. A wildcard may do without HTTPS, because
-                // it needs a manual step. Neither is a problem.
+                // Another proxy may serve a name that points only elsewhere. A wildcard that needs a manual step may do
+                // without HTTPS. Neither is a problem.
                 let is_partly_here = || self.finding.as_ref().is_some_and(Finding::reaches_us);
                 let is_problem = self.failure.as_ref().map_or_else(is_partly_here, |failure| failure.todo.is_none());
-                report.problem = self.reason(name).filter(|_| is_problem);
+                report.problem = self.reason(name).filter(|_| is_problem || provider_failure.is_some());
                 report.problem = report.problem.map(|reason| format!("{name} has no certificate: {reason}"));
                 report.waits = Some(reason().unwrap_or_else(|| "it is being ordered".to_owned()));
             }
@@ -246,6 +272,8 @@ impl Name {
                         "the certificate of {name} {state} on {} and could not be renewed{reason}",
                         humantime::format_rfc3339_seconds(held.not_after)
                     ));
+                } else if let Some(ProviderFailure { reason, .. }) = provider_failure {
+                    report.problem = Some(format!("the certificate of {name} cannot be renewed: {reason}"));
                 } else if self.is_mine {
                     // Only the balancer that orders a name still checks it.
                     report.problem =

@@ -33,6 +33,10 @@ struct World {
     is_outage: bool,
     /// The step that a person must take before the authority issues a certificate.
     todo: Option<ManualStep>,
+    /// Whether `[lb.dns]` has the zones of all names.
+    has_zone: bool,
+    /// The error of each order while the DNS provider fails.
+    provider_error: Option<OrderError>,
 }
 
 fn name(text: &str) -> CertificateName {
@@ -86,6 +90,8 @@ impl World {
             is_authority_up: true,
             is_outage: false,
             todo: None,
+            has_zone: false,
+            provider_error: None,
         }
     }
 
@@ -114,6 +120,9 @@ impl World {
     fn finish(&mut self, action: Action) {
         match action {
             Action::Ask(name) => self.core.asked(&name, self.window, self.now),
+            Action::Look(name) if self.has_zone => {
+                self.core.looked(&name, Finding { uses_dns_01: true, ..Finding::default() }, self.now);
+            }
             Action::Look(name) => {
                 let answer = if self.leads_here { Answer::Ours } else { Answer::Other(404) };
                 let lacks_record = self.todo.is_some() && self.core.missing_record(&name).is_some();
@@ -122,7 +131,9 @@ impl World {
             }
             Action::Order(name) => {
                 self.orders.push((self.now.instant, name.clone()));
-                if let Some(todo) = self.todo.clone() {
+                if let Some(error) = self.provider_error.clone() {
+                    self.core.failed(&name, error, self.now);
+                } else if let Some(todo) = self.todo.clone().filter(|_| !self.core.uses_dns_01(&name)) {
                     self.core.failed(&name, OrderError::waits_for(todo), self.now);
                 } else if self.is_authority_up {
                     self.issued += 1;
@@ -178,10 +189,56 @@ fn wildcard_is_ordered_again_only_when_its_record_is_in_the_dns() {
 #[test]
 fn authority_is_asked_daily_whether_it_can_check_wildcards() {
     let mut world = World::new(&offers(&["*.shop.de"]));
-    world.todo = Some(ManualStep::UseFile);
+    world.todo = Some(ManualStep::SetProvider);
     world.run(10 * DAY);
     assert!((9..=11).contains(&world.orders.len()), "{}", world.orders.len());
-    assert!(world.core.report(world.now)[0].waits.as_ref().unwrap().contains("[[lb.certificate]]"));
+    assert!(world.core.report(world.now)[0].waits.as_ref().unwrap().contains("set [lb.dns]"));
+    world.has_zone = true;
+    world.core.retry_wildcards(false, world.now);
+    world.run(Duration::ZERO);
+    assert_eq!(world.certificates.len(), 1, "a token for the zone works at once");
+}
+
+#[test]
+fn failure_of_the_provider_is_a_problem_and_has_its_own_backoff() {
+    let (mut world, wildcard) = (World::new(&offers(&["*.shop.de"])), name("*.shop.de"));
+    let error = |retry_after| OrderError::of_provider("it is read-only".to_owned(), retry_after);
+    let problem = |world: &World| world.core.report(world.now)[0].problem.clone();
+    (world.has_zone, world.provider_error) = (true, Some(OrderError { unfinished: Some("url".into()), ..error(None) }));
+    world.run(minutes(30));
+    assert_eq!(world.orders.len(), 13, "after 2 s, 4 s and so on, then every 5 min");
+    assert_eq!(problem(&world).unwrap(), "*.shop.de has no certificate: it is read-only");
+    world.provider_error = Some(error(Some(minutes(60))));
+    world.run(minutes(60));
+    assert_eq!(world.orders.len(), 14, "Retry-After is obeyed");
+    assert_eq!(world.core.unfinished(&wildcard).unwrap(), "url", "the CA gets no second order");
+    world.provider_error = None;
+    world.core.retry_wildcards(false, world.now);
+    world.run(Duration::ZERO);
+    assert_eq!((world.issued, problem(&world)), (1, None));
+    world.provider_error = Some(error(None));
+    world.run(31 * DAY);
+    assert_eq!(problem(&world).unwrap(), "the certificate of *.shop.de cannot be renewed: it is read-only");
+}
+
+#[test]
+fn only_a_changed_provider_ends_the_backoff_of_a_refused_wildcard() {
+    let mut world = World::new(&offers(&["*.shop.de"]));
+    (world.has_zone, world.is_authority_up) = (true, false);
+    for (has_changed, orders) in [(false, 1), (false, 1), (true, 2)] {
+        world.core.retry_wildcards(has_changed, world.now);
+        world.run(Duration::from_secs(1));
+        assert_eq!(world.orders.len(), orders);
+    }
+}
+
+#[test]
+fn wildcards_with_a_token_stay_within_the_quota() {
+    let names = (0..300).map(|number| (name(&format!("*.a{number}.shop.de")), Claimant(1))).collect();
+    let mut world = World::new(&names);
+    world.has_zone = true;
+    world.run(Duration::from_secs(1));
+    assert_eq!(world.orders.len(), 203);
 }
 
 #[test]

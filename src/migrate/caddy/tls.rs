@@ -91,7 +91,7 @@ pub(super) fn certificates(
         let message = if is_internal || !name.contains('.') || name.ends_with(".localhost") {
             "scrimp makes no certificates of its own: add one for this host as [[lb.certificate]]"
         } else if matches!(domain, DomainPattern::Wildcard(_)) {
-            "for a wildcard, scrimp needs a record in the DNS: see scrimp status, or add a certificate as [[lb.certificate]]"
+            "for a wildcard, add [lb.dns] with a token for its zone, or a certificate as [[lb.certificate]]: see tls.md"
         } else {
             let on = Setting::Text("on".to_owned());
             plan.set(place, &name, "lb.https", "mode", on);
@@ -120,7 +120,8 @@ fn issuer(issuer: &Json, plan: &mut Plan) {
             _ => list(
                 plan,
                 value,
-                "scrimp gets certificates from Let's Encrypt, which connects to port 80 or 443: see tls.md",
+                "scrimp gets certificates from Let's Encrypt, which connects to port 80 or 443 unless the name is a wildcard: \
+                 see tls.md",
             ),
         }
     }

@@ -11,9 +11,11 @@ use scrimp_generate::TemplateSource;
 use scrimp_model::pool::Pools;
 use scrimp_proxy::Visited;
 use scrimp_report::CertificateReport;
+use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tracing::warn;
 
+use super::failover::Handle;
 use crate::Node;
 
 /// Prepares the ACME client. Returns `None` if automatic HTTPS is off or the cluster has no key: the balancers derive
@@ -31,12 +33,13 @@ pub(crate) fn prepare(config: &Config) -> Option<Https> {
         }
         return None;
     }
-    Some(Https::new(settings, &config.cluster.keys, &config.cluster.name))
+    Some(Https::new(settings, &config.cluster.keys, &config.cluster.name, &config.state))
 }
 
 /// Starts the tasks that order certificates, store them and exchange them with the other balancers. `files` are the
 /// certificates from files, `visited` is what the proxy tells about clients, and `generate` has the settings of
 /// generate mode.
+#[expect(clippy::too_many_arguments)]
 pub(crate) fn start(
     https: Https,
     node: &mut Node,
@@ -45,6 +48,7 @@ pub(crate) fn start(
     files: watch::Receiver<Arc<Vec<CertificateReport>>>,
     mut visited: Option<watch::Receiver<Arc<BTreeSet<SocketAddr>>>>,
     generate: watch::Receiver<Option<scrimp_generate::Config>>,
+    failover: &Handle,
 ) {
     sources.https = Some(https.report());
     sources.https_counters = Some(https.counters());
@@ -69,6 +73,15 @@ pub(crate) fn start(
         node.spawn_until_closed(save);
         all
     });
-    let inputs = scrimp_acme::Sources { pools, files, roster, listeners, asks_first, visited, is_open };
+    let mut settings = failover.settings.subscribe();
+    let (provider, dns) = watch::channel(settings.get().dns.map(|dns| dns.provider));
+    node.spawn_until_closed(async move {
+        while settings.changed().await.is_ok() {
+            provider.send_replace(settings.get().dns.map(|dns| dns.provider));
+        }
+    });
+    let records_added = failover.records_added.subscribe();
+    let inputs =
+        scrimp_acme::Sources { pools, files, roster, listeners, asks_first, visited, is_open, dns, records_added };
     node.spawn(https.run(inputs, closed));
 }

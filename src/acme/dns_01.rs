@@ -1,0 +1,280 @@
+//! The challenge `dns-01` (RFC 8555, 8.4), for wildcards in the zones of `[lb.dns]`.
+//!
+//! An order takes a [`Claim`] on the TXT records at `_acme-challenge.DOMAIN` before it contacts the CA, and publishes its
+//! value through it. However the order ends, the claim is dropped, and [`Dns01::sweep`] removes the value. `ledger.rs`
+//! decides what may be removed, also after a balancer has died.
+
+mod ledger;
+mod pace;
+mod propagation;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use ledger::Ledger;
+use pace::{CALL_INTERVAL, Pace};
+use scrimp_model::name::{ClusterName, Hostname};
+use scrimp_provider::dns::{Dns, DnsProvider, DnsSettings, RecordSet};
+use scrimp_provider::{ErrorKind, ProviderError};
+use scrimp_sys::state_file::StateFile;
+use scrimp_sys::time::sleep_until;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use crate::order::OrderError;
+
+/// Number of the provider's calls for one order: 3 additions, 3 removals and 2 reads.
+const ORDER_CALLS: u32 = 8;
+/// How long it is remembered whether the token has the zone of a domain.
+const ZONE_LIFETIME: Duration = Duration::from_secs(600);
+/// The longest `Retry-After` of a provider that is obeyed.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
+/// Time for removing values when the process stops. The next process removes the rest.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The DNS provider of one version of the settings.
+#[derive(Debug)]
+pub(super) struct Provider {
+    settings: DnsSettings,
+    dns: Dns,
+    /// Whether the token has the zone of each domain, and until when that counts. [`Pace`] limits the number of entries.
+    zones: Mutex<BTreeMap<Hostname, (bool, Instant)>>,
+    /// Cancelled when a reload has changed the settings.
+    replaced: CancellationToken,
+}
+
+impl Provider {
+    /// Runs `work`, unless the settings change first.
+    async fn run<T>(&self, work: impl Future<Output = Result<T, ProviderError>>) -> Result<T, OrderError> {
+        match self.replaced.run_until_cancelled(work).await {
+            Some(Ok(result)) => Ok(result),
+            Some(Err(error)) => {
+                let remedy = error.remedy.as_ref().map(|remedy| format!(": {remedy}")).unwrap_or_default();
+                Err(OrderError::of_provider(
+                    format!("dns-01 with [lb.dns] fails: {error}{remedy}"),
+                    retry_after(&error),
+                ))
+            }
+            None => Err(OrderError::of_provider("[lb.dns] has changed, so the order begins again".to_owned(), None)),
+        }
+    }
+}
+
+fn retry_after(error: &ProviderError) -> Option<Duration> {
+    let ErrorKind::RateLimited(wait) = error.kind else { return None };
+    wait.map(|wait| wait.min(RETRY_AFTER_MAX))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The state of `dns-01` that the orders of a balancer share.
+#[derive(Debug)]
+pub(super) struct Dns01 {
+    provider: Mutex<Option<Arc<Provider>>>,
+    pace: Mutex<Pace>,
+    ledger: Mutex<Ledger<Arc<Provider>>>,
+    /// Keeps the ledger for the next process.
+    file: StateFile,
+    /// Held during a sweep, which would take the new values of an order for old ones.
+    sweeping: tokio::sync::Mutex<()>,
+    /// Tells [`Dns01::sweep`] that a sweep may be due.
+    wake: Notify,
+}
+
+impl Dns01 {
+    /// Reads from `file` what the previous process has left to remove.
+    pub(super) fn new(cluster: &ClusterName, file: StateFile) -> Self {
+        Self {
+            provider: Mutex::default(),
+            pace: Mutex::new(Pace::new(Instant::now())),
+            ledger: Mutex::new(Ledger::new(cluster, &file.read(), fastrand::u64(..), Instant::now())),
+            file,
+            sweeping: tokio::sync::Mutex::default(),
+            wake: Notify::new(),
+        }
+    }
+
+    /// Applies the settings after a reload. Returns whether they differ from the last ones.
+    pub(super) fn set_settings(&self, settings: Option<DnsSettings>) -> bool {
+        let old = self.provider();
+        let has_changed = old.as_ref().map(|old| &old.settings) != settings.as_ref();
+        if has_changed {
+            *lock(&self.provider) = settings.map(|settings| {
+                let dns = Dns::new(settings.clone());
+                Arc::new(Provider { settings, dns, zones: Mutex::default(), replaced: CancellationToken::new() })
+            });
+            old.inspect(|old| old.replaced.cancel());
+        } else if let Some(same) = old {
+            // The file may have a new token.
+            lock(&same.zones).clear();
+        }
+        lock(&self.ledger).hurry(Instant::now());
+        self.wake.notify_one();
+        has_changed
+    }
+
+    /// Returns the provider, or `None` without `[lb.dns]`.
+    pub(super) fn provider(&self) -> Option<Arc<Provider>> {
+        lock(&self.provider).clone()
+    }
+
+    /// Returns whether there is a token with the zone of `domain`.
+    pub(super) async fn has_zone(&self, domain: &Hostname) -> Result<bool, OrderError> {
+        let Some(provider) = self.provider() else { return Ok(false) };
+        lock(&provider.zones).retain(|_, (_, until)| Instant::now() < *until);
+        let known = lock(&provider.zones).get(domain).copied();
+        if let Some((has_zone, _)) = known {
+            return Ok(has_zone);
+        }
+        let ask = async {
+            self.wait_for_turn(1).await;
+            provider.dns.zone(domain).await
+        };
+        let has_zone = provider.run(ask).await?.is_some();
+        lock(&provider.zones).insert(domain.clone(), (has_zone, Instant::now() + ZONE_LIFETIME));
+        Ok(has_zone)
+    }
+
+    async fn wait_for_turn(&self, calls: u32) {
+        let wait = lock(&self.pace).reserve(calls, Instant::now());
+        sleep(wait).await;
+    }
+
+    /// Claims the TXT records of `domain` for an order. It writes a mark without a value, so that a token that cannot
+    /// write shows before the CA counts an order.
+    pub(super) async fn claim(
+        self: Arc<Self>,
+        provider: Arc<Provider>,
+        domain: &Hostname,
+    ) -> Result<Claim, OrderError> {
+        let claim = async {
+            self.wait_for_turn(ORDER_CALLS).await;
+            let sweeping = self.sweeping.lock().await;
+            lock(&self.ledger).claim(domain, Arc::clone(&provider), Instant::now());
+            let (shared, provider) = (Arc::clone(&self), Arc::clone(&provider));
+            let claim = Claim { shared, provider, domain: domain.clone(), nonce: fastrand::u32(..), published: None };
+            self.save();
+            drop(sweeping);
+            claim.add_mark("").await?;
+            Ok(claim)
+        };
+        provider.run(claim).await
+    }
+
+    fn save(&self) {
+        let text = lock(&self.ledger).text();
+        self.file.write(&text);
+    }
+
+    /// Removes stale values whenever a sweep is due.
+    pub(super) async fn sweep(&self) -> Infallible {
+        loop {
+            let sweeping = self.sweeping.lock().await;
+            let next = lock(&self.ledger).next_sweep();
+            let now = Instant::now();
+            let due = next.as_ref().map(|(at, ..)| *at);
+            let Some((_, domain, provider)) = next.filter(|(at, ..)| *at <= now) else {
+                drop(sweeping);
+                tokio::select! {
+                    () = self.wake.notified() => {}
+                    () = sleep_until(due) => {}
+                }
+                continue;
+            };
+            let Err(error) = self.remove_stale(&domain, provider).await else {
+                lock(&self.ledger).swept(&domain, now);
+                self.save();
+                continue;
+            };
+            // A reload may have replaced a token that no longer works.
+            let successor = self.provider().filter(|_| error.kind == ErrorKind::Refused);
+            if lock(&self.ledger).failed(&domain, successor, Instant::now()) == 1 {
+                warn!("cannot clean up the {}, and will retry: {error}", RecordSet::Challenges(domain));
+            }
+            self.save();
+            drop(sweeping);
+            sleep(retry_after(&error).unwrap_or_default().max(CALL_INTERVAL)).await;
+        }
+    }
+
+    /// Removes this balancer's values before the process stops. Orders and [`Dns01::sweep`] must have ended. The state
+    /// file stays as it is: after an upgrade it belongs to the new process.
+    pub(super) async fn stop(&self) {
+        let dirty = lock(&self.ledger).dirty();
+        let remove = async {
+            for (domain, provider) in dirty {
+                let _ = self.remove_stale(&domain, provider).await;
+            }
+        };
+        let _ = timeout(STOP_TIMEOUT, remove).await;
+    }
+
+    /// Sweeps the record set of one domain, at `provider` or else at the current one.
+    async fn remove_stale(&self, domain: &Hostname, provider: Option<Arc<Provider>>) -> Result<(), ProviderError> {
+        let provider = provider.or_else(|| self.provider());
+        let provider = provider.ok_or_else(|| ProviderError::new(ErrorKind::Refused, "[lb.dns] is not set"))?;
+        let set = RecordSet::Challenges(domain.clone());
+        let values = provider.dns.list(&set).await?;
+        let stale = lock(&self.ledger).stale(domain, &values, Instant::now());
+        for value in stale {
+            provider.dns.remove(&set, &value, None).await?;
+        }
+        Ok(())
+    }
+}
+
+/// An order's use of the TXT records of a domain. Its values are removed after it is dropped.
+#[derive(Debug)]
+pub(super) struct Claim {
+    shared: Arc<Dns01>,
+    provider: Arc<Provider>,
+    domain: Hostname,
+    nonce: u32,
+    /// The value that the name servers have.
+    published: Option<String>,
+}
+
+impl Claim {
+    /// Adds the value of a challenge, and waits until the zone's name servers have it.
+    pub(super) async fn publish(&mut self, value: String) -> Result<(), OrderError> {
+        if self.published.as_ref() == Some(&value) {
+            return Ok(());
+        }
+        let set = RecordSet::Challenges(self.domain.clone());
+        let publish = async {
+            self.add_mark(&value).await?;
+            self.provider.dns.add(&set, &value).await?;
+            let primary = match &self.provider.settings.provider {
+                DnsProvider::Rfc2136(server) => Some(server.endpoint.as_str()),
+                _ => None,
+            };
+            let name = set.name();
+            propagation::wait(&name, &value, primary).await.map_err(|server| {
+                let message = format!("the name server {server} does not get the new TXT record of {name}");
+                ProviderError::new(ErrorKind::Unavailable, message)
+                    .with_remedy("check that this provider serves the zone, and that the name has no CNAME record")
+            })
+        };
+        self.provider.run(publish).await?;
+        self.published = Some(value);
+        Ok(())
+    }
+
+    async fn add_mark(&self, value: &str) -> Result<(), ProviderError> {
+        let mark = lock(&self.shared.ledger).mark(self.nonce, value);
+        self.provider.dns.add(&RecordSet::Challenges(self.domain.clone()), &mark).await
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        lock(&self.shared.ledger).release(&self.domain, Instant::now());
+        self.shared.wake.notify_one();
+    }
+}

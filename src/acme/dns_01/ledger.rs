@@ -1,0 +1,294 @@
+//! Decides which TXT values at `_acme-challenge.DOMAIN` are removed, and when.
+//!
+//! The value of a challenge does not show who wrote it. So a *mark* is written before it and removed after it, as
+//! another value of the same record set: `scrimp:CLUSTER:WRITER:NONCE:VALUE`. CAs ignore values that they do not expect.
+//! A value without a mark of this cluster is never removed.
+//!
+//! A *sweep* reads the record set and removes what is stale. A balancer's own marks are stale when its order has ended.
+//! Those of other balancers are stale once it has known them for longer than an order can take, so clocks need not agree.
+//!
+//! This module does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use scrimp_model::backoff::Backoff;
+use scrimp_model::name::{ClusterName, Hostname};
+use scrimp_provider::dns::Values;
+
+use crate::order::ORDER_TIMEOUT;
+
+/// Time after which the mark of another balancer is stale.
+const MARK_LIFETIME: Duration = ORDER_TIMEOUT.saturating_add(Duration::from_secs(60));
+/// Time from the end of an order to a second sweep. A write that was cancelled or has timed out may take effect late.
+const SETTLE_TIME: Duration = Duration::from_secs(60);
+/// Backoff between failed sweeps.
+const SWEEP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(3600));
+/// Number of failed sweeps in a row after which a domain is forgotten: about 30 days.
+const FAILURES_MAX: u32 = 730;
+/// Maximum number of domains. The quota allows 270 new names in 3 hours.
+const DOMAINS_MAX: usize = 1024;
+
+/// The domains whose record sets may have values of this cluster. `P` is a provider.
+#[derive(Debug)]
+pub(super) struct Ledger<P> {
+    /// The beginning of this cluster's marks.
+    prefix: String,
+    /// Identifies this balancer in its marks.
+    writer: u64,
+    domains: BTreeMap<Hostname, Domain<P>>,
+}
+
+#[derive(Debug)]
+struct Domain<P> {
+    /// The provider at which the values were written, if that is known.
+    provider: Option<P>,
+    /// When the next sweep is due. `None` while an order uses the record set.
+    sweep_at: Option<Instant>,
+    /// Whether no sweep has succeeded since this balancer's last order.
+    is_dirty: bool,
+    /// When all writes of that order have taken effect.
+    settles_at: Instant,
+    /// Number of failed sweeps in a row.
+    failures: u32,
+    /// The marks of other balancers, and when each becomes stale.
+    others: BTreeMap<String, Instant>,
+}
+
+impl<P> Domain<P> {
+    fn new(now: Instant) -> Self {
+        Self {
+            provider: None,
+            sweep_at: Some(now),
+            is_dirty: true,
+            settles_at: now,
+            failures: 0,
+            others: BTreeMap::new(),
+        }
+    }
+}
+
+/// Returns the writer of a mark and the value that it names, which may be empty. Returns `None` for all other texts.
+fn parse_mark<'t>(prefix: &str, text: &'t str) -> Option<(u64, &'t str)> {
+    let (writer, rest) = text.strip_prefix(prefix)?.split_once(':')?;
+    let (_nonce, value) = rest.split_once(':')?;
+    Some((u64::from_str_radix(writer, 16).ok()?, value))
+}
+
+impl<P: Clone> Ledger<P> {
+    /// Creates the ledger from the [text](Ledger::text) of the previous process. If that has left nothing to sweep, this
+    /// balancer's marks get the random number `writer`.
+    pub(super) fn new(cluster: &ClusterName, saved: &str, writer: u64, now: Instant) -> Self {
+        let mut ledger = Self { prefix: format!("scrimp:{cluster}:"), writer, domains: BTreeMap::new() };
+        for (writer, domain) in saved.lines().filter_map(|line| line.split_once(' ')).take(DOMAINS_MAX) {
+            if let (Ok(writer), Ok(domain)) = (u64::from_str_radix(writer, 16), domain.parse()) {
+                ledger.writer = writer;
+                ledger.domains.insert(domain, Domain::new(now));
+            }
+        }
+        ledger
+    }
+
+    /// Returns the text for the state file: a line `WRITER DOMAIN` for each domain.
+    pub(super) fn text(&self) -> String {
+        self.domains.keys().map(|domain| format!("{:x} {domain}\n", self.writer)).collect()
+    }
+
+    /// Returns the mark for `value`. Each order needs another `nonce`, so that its mark does not seem old.
+    pub(super) fn mark(&self, nonce: u32, value: &str) -> String {
+        format!("{}{:x}:{nonce:x}:{value}", self.prefix, self.writer)
+    }
+
+    /// Records that an order begins to write at `provider`. If the ledger is full, evicts the domain that has failed most.
+    pub(super) fn claim(&mut self, domain: &Hostname, provider: P, now: Instant) {
+        let state = self.domains.entry(domain.clone()).or_insert_with(|| Domain::new(now));
+        (state.provider, state.sweep_at, state.is_dirty) = (Some(provider), None, true);
+        let idle = self.domains.iter().filter(|(_, state)| state.sweep_at.is_some());
+        let worst = idle.max_by_key(|(_, state)| state.failures).map(|(domain, _)| domain.clone());
+        if let Some(worst) = worst.filter(|_| self.domains.len() > DOMAINS_MAX) {
+            self.domains.remove(&worst);
+        }
+    }
+
+    /// Records that the order needs its values no more.
+    pub(super) fn release(&mut self, domain: &Hostname, now: Instant) {
+        if let Some(state) = self.domains.get_mut(domain) {
+            (state.sweep_at, state.settles_at) = (Some(now), now + SETTLE_TIME);
+        }
+    }
+
+    /// Makes the sweeps that have failed due at once.
+    pub(super) fn hurry(&mut self, now: Instant) {
+        for state in self.domains.values_mut().filter(|state| state.failures > 0) {
+            state.sweep_at = state.sweep_at.map(|_| now);
+        }
+    }
+
+    /// Returns the next sweep: its time, its domain, and the provider at which the values were written.
+    pub(super) fn next_sweep(&self) -> Option<(Instant, Hostname, Option<P>)> {
+        let idle = self.domains.iter().filter_map(|(domain, state)| Some((state.sweep_at?, domain, state)));
+        let (at, domain, state) = idle.min_by_key(|(at, ..)| *at)?;
+        Some((at, domain.clone(), state.provider.clone()))
+    }
+
+    /// Returns the domains that may have values of this balancer, each with the provider at which they were written.
+    pub(super) fn dirty(&self) -> Vec<(Hostname, Option<P>)> {
+        let dirty = self.domains.iter().filter(|(_, state)| state.is_dirty);
+        dirty.map(|(domain, state)| (domain.clone(), state.provider.clone())).collect()
+    }
+
+    /// Returns which of a record set's `values` must be removed, in this order.
+    pub(super) fn stale(&mut self, domain: &Hostname, values: &Values, now: Instant) -> Vec<String> {
+        let Some(state) = self.domains.get_mut(domain) else { return Vec::new() };
+        let marks: Vec<(&String, (u64, &str))> =
+            values.iter().filter_map(|text| Some((text, parse_mark(&self.prefix, text)?))).collect();
+        state.others.retain(|mark, _| values.contains(mark));
+        let (mut stale, mut needed) = (Vec::new(), BTreeSet::new());
+        for (mark, (writer, value)) in marks {
+            if writer == self.writer || *state.others.entry(mark.clone()).or_insert(now + MARK_LIFETIME) <= now {
+                stale.push((mark, value));
+            } else if !value.is_empty() {
+                needed.insert(value);
+            }
+        }
+        // The balancers share an account, so a CA may give two of them the same challenge. Then both marks stay with the
+        // value: if each balancer removed its own mark, the value would have none.
+        stale.retain(|(_, value)| !needed.contains(value));
+        let named: BTreeSet<&str> = stale.iter().map(|(_, value)| *value).collect();
+        let named = values.iter().filter(|value| named.contains(value.as_str()));
+        named.chain(stale.iter().map(|(mark, _)| *mark)).cloned().collect()
+    }
+
+    /// Records that a sweep, which read the record set at `read_at`, has succeeded.
+    pub(super) fn swept(&mut self, domain: &Hostname, read_at: Instant) {
+        let Some(state) = self.domains.get_mut(domain) else { return };
+        let next = state.others.values().copied().chain([state.settles_at]).filter(|at| *at > read_at).min();
+        (state.sweep_at, state.is_dirty, state.failures) = (next, false, 0);
+        if next.is_none() {
+            self.domains.remove(domain);
+        }
+    }
+
+    /// Records that a sweep has failed. `successor` replaces its provider. Returns the number of failures in a row.
+    pub(super) fn failed(&mut self, domain: &Hostname, successor: Option<P>, now: Instant) -> u32 {
+        let Some(state) = self.domains.get_mut(domain) else { return 0 };
+        state.provider = successor.or_else(|| state.provider.take());
+        state.sweep_at = Some(now + SWEEP_BACKOFF.delay(state.failures));
+        state.failures += 1;
+        let failures = state.failures;
+        if failures >= FAILURES_MAX {
+            self.domains.remove(domain);
+        }
+        failures
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FOREIGN: [&str; 3] = ["of-certbot", "of-another-cluster", "scrimp:other:1:1:of-another-cluster"];
+
+    fn domain() -> Hostname {
+        "example.com".parse().unwrap()
+    }
+
+    fn ledger(saved: &str, writer: u64, now: Instant) -> Ledger<()> {
+        Ledger::new(&"test".parse().unwrap(), saved, writer, now)
+    }
+
+    fn foreign() -> Values {
+        FOREIGN.map(str::to_owned).into()
+    }
+
+    /// Begins an order that writes `value`.
+    fn order(ledger: &mut Ledger<()>, set: &mut Values, value: &str, now: Instant) {
+        ledger.claim(&domain(), (), now);
+        set.extend([ledger.mark(1, ""), ledger.mark(1, value), value.to_owned()]);
+    }
+
+    /// Runs the sweeps that are due until `end`.
+    fn sweep(ledger: &mut Ledger<()>, set: &mut Values, end: Instant) {
+        while let Some((at, domain, _)) = ledger.next_sweep().filter(|(at, ..)| *at <= end) {
+            for value in ledger.stale(&domain, set, at) {
+                let named = parse_mark(&ledger.prefix, &value).map(|(_, named)| named);
+                assert!(named.is_none_or(|named| !set.contains(named)), "{value} goes before its value");
+                set.remove(&value);
+            }
+            ledger.swept(&domain, at);
+        }
+    }
+
+    #[test]
+    fn own_values_go_after_the_order_and_foreign_ones_stay() {
+        let (now, mut set) = (Instant::now(), foreign());
+        let mut one = ledger("", 1, now);
+        order(&mut one, &mut set, "a", now);
+        assert_eq!(one.next_sweep(), None, "the order needs its value");
+        one.release(&domain(), now);
+        sweep(&mut one, &mut set, now);
+        assert_eq!((&set, one.dirty()), (&foreign(), Vec::new()));
+        // A write takes effect late.
+        set.insert(one.mark(1, "a"));
+        sweep(&mut one, &mut set, now + SETTLE_TIME);
+        assert_eq!((set, one.text()), (foreign(), String::new()));
+    }
+
+    #[test]
+    fn next_process_removes_the_values_at_once() {
+        let (now, mut set) = (Instant::now(), foreign());
+        let mut killed = ledger("", 1, now);
+        order(&mut killed, &mut set, "a", now);
+        sweep(&mut ledger(&format!("damaged line\n{}", killed.text()), 2, now), &mut set, now);
+        assert_eq!(set, foreign());
+    }
+
+    #[test]
+    fn values_of_another_balancer_stay_as_long_as_its_order_can_take() {
+        for value in ["a", "b"] {
+            let (now, mut set) = (Instant::now(), foreign());
+            let (mut dead, mut other) = (ledger("", 1, now), ledger("", 2, now));
+            order(&mut dead, &mut set, "a", now);
+            let before = set.clone();
+            order(&mut other, &mut set, value, now);
+            other.release(&domain(), now);
+            sweep(&mut other, &mut set, now + ORDER_TIMEOUT);
+            assert!(set.is_superset(&before) && !set.contains("b"), "{set:?}");
+            sweep(&mut other, &mut set, now + MARK_LIFETIME);
+            assert_eq!((set, other.next_sweep()), (foreign(), None));
+        }
+    }
+
+    #[test]
+    fn shared_value_keeps_a_mark_if_two_balancers_sweep_at_once() {
+        let (now, mut set) = (Instant::now(), foreign());
+        let mut both = [1, 2].map(|writer| ledger("", writer, now));
+        both.iter_mut().for_each(|one| order(one, &mut set, "a", now));
+        let read = set.clone();
+        for one in &mut both {
+            one.release(&domain(), now);
+            one.stale(&domain(), &read, now).iter().for_each(|value| _ = set.remove(value));
+            one.swept(&domain(), now);
+        }
+        sweep(&mut both[0], &mut set, now + MARK_LIFETIME);
+        assert_eq!(set, foreign());
+    }
+
+    #[test]
+    fn failing_sweeps_and_domains_are_bounded() {
+        let now = Instant::now();
+        let mut one = ledger("", 1, now);
+        for number in 0..DOMAINS_MAX + 5 {
+            let domain = format!("a{number}.de").parse().unwrap();
+            one.claim(&domain, (), now);
+            one.release(&domain, now);
+        }
+        assert_eq!(one.dirty().len(), DOMAINS_MAX);
+        let (mut one, mut last) = (ledger("1 example.com", 1, now), now);
+        while let Some((at, domain, _)) = one.next_sweep() {
+            one.failed(&domain, None, at);
+            last = at;
+        }
+        assert_eq!((last - now).as_secs() / 86_400, 29);
+    }
+}

@@ -1,0 +1,50 @@
+//! Waits until the name servers of a zone have a TXT value. The CA may ask any of them, and it limits failed validations.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use scrimp_model::backoff::Backoff;
+use scrimp_sys::dns::Zone;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+/// Maximum time for a name server that answers without the value. Route 53 needs about 60 s.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(150);
+/// Time for name servers that do not answer, if the others have the value.
+const WAIT_FOR_SOME: Duration = Duration::from_secs(3);
+/// Time after which the value is assumed to be there, if no name server is found or answers.
+const WAIT_FOR_ALL: Duration = Duration::from_secs(10);
+/// Backoff between the queries to one name server.
+const QUERY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+
+/// Waits until each name server of `name` has `value`, apart from those that never answer. For `primary` see
+/// [`Zone::find`]. The error is a server that still lacks the value after [`PROPAGATION_TIMEOUT`].
+pub(super) async fn wait(name: &str, value: &str, primary: Option<&str>) -> Result<(), SocketAddr> {
+    let start = Instant::now();
+    let zone = Zone::find(name, primary).await;
+    let (mut open, mut lagging, mut pause) = (zone.servers.clone(), BTreeSet::new(), QUERY_BACKOFF.initial);
+    loop {
+        let mut queries = JoinSet::new();
+        for server in open.iter().copied() {
+            let (zone, name, value) = (zone.clone(), name.to_owned(), value.to_owned());
+            queries.spawn(async move { (server, zone.has_text(server, &name, &value).await) });
+        }
+        for (server, has_value) in queries.join_all().await {
+            if has_value == Some(true) {
+                open.remove(&server);
+                lagging.remove(&server);
+            } else if has_value == Some(false) {
+                lagging.insert(server);
+            }
+        }
+        let is_confirmed = open.len() < zone.servers.len();
+        let patience = if is_confirmed { WAIT_FOR_SOME } else { WAIT_FOR_ALL };
+        match lagging.first() {
+            Some(server) if start.elapsed() >= PROPAGATION_TIMEOUT => return Err(*server),
+            None if is_confirmed && open.is_empty() || start.elapsed() >= patience => return Ok(()),
+            _ => sleep(pause).await,
+        }
+        pause = QUERY_BACKOFF.after(pause);
+    }
+}
