@@ -80,7 +80,9 @@ impl Metadata {
         };
         let (status, body) = answer.map_or_else(|status| (status, String::new()), |body| (200, body));
         let (length, etag) = (body.len(), etag(&body));
-        let _ = write!(stream, "HTTP/1.1 {status} x\r\netag: {etag}\r\ncontent-length: {length}\r\n\r\n{body}");
+        // The AWS SDK refuses a token without its lifetime.
+        let fields = format!("etag: {etag}\r\nx-aws-ec2-metadata-token-ttl-seconds: 21600\r\nconnection: close");
+        let _ = write!(stream, "HTTP/1.1 {status} x\r\n{fields}\r\ncontent-length: {length}\r\n\r\n{body}");
     }
 
     /// Returns a value when it differs from the one that the client knows, or after the client's timeout.

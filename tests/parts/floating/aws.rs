@@ -1,12 +1,13 @@
 //! Elastic IPs. The client takes its credentials from the environment, so it runs in a child process.
 
-use std::env;
 use std::process::Command;
+use std::{env, fs};
 
 use scrimp_provider::floating::{FloatingIp, FloatingProvider, FloatingSettings, MachineId};
 use support::metadata::Metadata;
 use support::moto::{self, Moto};
 use support::{Origin, closed_address, ok};
+use tempfile::NamedTempFile;
 
 use super::FLOATING;
 
@@ -40,7 +41,11 @@ async fn call_ec2() {
 fn call(endpoint: &str, steps: &str, changes: &[(&str, &str)]) -> Vec<String> {
     let mut command = Command::new(env::current_exe().unwrap());
     command.args(["--exact", "floating::aws::call_ec2", "--ignored", "--nocapture"]).env_clear();
-    command.envs(moto::ENVIRONMENT).env("HOME", "/nonexistent");
+    // On a busy machine, a debug build needs seconds to load all CAs of the system, and a lookup has 3 s.
+    let (authority, trusted) =
+        (rcgen::generate_simple_self_signed(["ca.test".to_owned()]).unwrap(), NamedTempFile::new().unwrap());
+    fs::write(&trusted, authority.cert.pem()).unwrap();
+    command.envs(moto::ENVIRONMENT).env("HOME", "/nonexistent").env("SSL_CERT_FILE", trusted.path());
     for (name, value) in changes {
         if value.is_empty() {
             command.env_remove(name)
