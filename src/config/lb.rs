@@ -74,13 +74,14 @@ impl LbConfig {
         let proxy =
             scrimp_proxy::Config { certificates: certificates.clone(), ..read_proxy(&mut section, needs_files) };
         let generate = section.section("generate");
-        let generate = read_generate(generate, mode, needs_files, &proxy);
+        let mut generate = read_generate(generate, mode, needs_files, &proxy);
         let https = super::https::read(section.section("https"), needs_files);
         let alerts = super::alerts::read(super::alerts::section(&mut section), needs_files);
         let failover = super::failover::read(&mut section, needs_files);
         section.finish();
-        let pools =
-            PoolSettings { allow, direct, policy, https_redirect: proxy.https.redirect, can_hold: mode == Mode::Proxy };
+        let (https_redirect, can_hold, keeps_port_80) = (proxy.https.redirect, mode == Mode::Proxy, failover.is_on());
+        let pools = PoolSettings { allow, direct, policy, https_redirect, can_hold, keeps_port_80 };
+        generate.iter_mut().for_each(|generate| generate.lb.needs_ready_path = failover.is_on());
         Self {
             mode,
             proxy,
@@ -456,6 +457,7 @@ fn generate_config(template: TemplateSource, target: PathBuf, proxy: &scrimp_pro
             proxy_protocol: proxy.proxy_protocol.clone(),
             https_redirect: proxy.https.redirect,
             timeouts: proxy.timeouts.clone(),
+            needs_ready_path: false,
         },
     }
 }

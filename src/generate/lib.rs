@@ -13,6 +13,7 @@
 //!   `workers.rs` (confirms the reload).
 //! - Specific to one program: `nginx.rs`, `include.rs` and `haproxy.rs`.
 //! - TLS: `certificate.rs` (configured files) and `managed.rs` (certificates from ACME).
+//! - `ready_path.rs` answers the requests for the ready path that nginx or HAProxy passes on.
 
 pub mod apply;
 pub mod certificate;
@@ -25,6 +26,7 @@ pub mod paths;
 pub mod pools;
 mod probe;
 pub mod program;
+pub mod ready_path;
 pub mod reload_limiter;
 pub mod settings;
 pub mod target;
@@ -187,6 +189,7 @@ impl Renderer {
             TemplateSource::File(_) => certificate::with_ca_bundle(&config.backend_tls)?,
         };
         template.check_backend_tls(&config.backend_tls)?;
+        template.check_ready_path(config.lb.needs_ready_path)?;
         if config.template == TemplateSource::Haproxy {
             config.certificates.iter().try_for_each(certificate::check_haproxy_key)?;
         }
@@ -195,6 +198,7 @@ impl Renderer {
             certificates: config.certificates.iter().map(CertificateNames::load).collect::<Result<_, _>>()?,
             backend_tls,
             lb: config.lb.clone(),
+            ready_address: ready_path::Address::of(&config.target),
             ..Environment::default()
         };
         Ok(Self { source: config.template.clone(), template, environment })
@@ -254,6 +258,13 @@ impl Generator {
     #[must_use]
     pub fn files_hash(&self) -> u64 {
         self.files_hash
+    }
+
+    /// Returns the address to which the template passes the ready path, or `None` if it does not.
+    #[must_use]
+    pub fn ready_address(&self) -> Option<ready_path::Address> {
+        let Renderer { template, environment, .. } = &*self.renderer;
+        template.has_ready_path().unwrap_or(false).then_some(environment.ready_address)
     }
 
     /// Makes nginx load its configuration again even if the generated file does not change.

@@ -25,6 +25,8 @@ pub struct LbSettings {
     pub https_redirect: bool,
     /// Timeouts for clients and backends.
     pub timeouts: Timeouts,
+    /// Whether the template must have the ready path, because the failover is on.
+    pub needs_ready_path: bool,
 }
 
 impl Default for LbSettings {
@@ -34,6 +36,7 @@ impl Default for LbSettings {
             proxy_protocol: Vec::new(),
             https_redirect: true,
             timeouts: Timeouts::default(),
+            needs_ready_path: false,
         }
     }
 }

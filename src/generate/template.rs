@@ -8,11 +8,13 @@ use std::sync::Arc;
 
 use scrimp_model::app::{AppLimits, AppSettings};
 use scrimp_model::certificate::BackendTls;
+use scrimp_model::ready_path;
 use tera::{Context, ErrorKind, Tera};
 
 use super::TemplateSource;
 use super::paths::{PathMap, PathRule};
 use super::pools::{Access, BackendModel, PoolModel, SettingsModel};
+use super::ready_path::{Address, ReadyModel};
 use super::settings::{LbModel, LbSettings};
 use crate::variables::{BackendTlsModel, HostRule, HttpPort, HttpServer, Location, Model, StreamName, StreamPort};
 
@@ -136,6 +138,22 @@ impl Template {
         ))
     }
 
+    /// Whether the template passes the ready path on to scrimp.
+    pub(crate) fn has_ready_path(&self) -> Result<bool, TemplateError> {
+        self.depends_on(|model| model.ready.address.clear())
+    }
+
+    /// Checks that the template has the ready path if that `is_needed`.
+    pub(crate) fn check_ready_path(&self, is_needed: bool) -> Result<(), TemplateError> {
+        if !is_needed || self.has_ready_path()? {
+            return Ok(());
+        }
+        Err(self.error(
+            &format!("it does not answer {} on port 80, which [lb.dns] and [lb.floating-ip] need", ready_path::PATH),
+            "use the template nginx or haproxy, or use the variable ready in your own as they do",
+        ))
+    }
+
     /// Whether a change of the model changes the rendered text.
     fn depends_on(&self, change: impl Fn(&mut Model)) -> Result<bool, TemplateError> {
         let mut changed = Model::full_sample();
@@ -220,6 +238,7 @@ impl Model {
             protocols: BTreeSet::new(),
             backend_tls: BackendTlsModel { verify: true, ca: String::new() },
             thumbprint: String::new(),
+            ready: ReadyModel::new(Address::default(), None),
             path_maps: Vec::new(),
             http: Vec::new(),
             tcp: Vec::new(),
@@ -268,6 +287,7 @@ impl Model {
             protocols: BTreeSet::from(["http", "https", "tls", "udp"]),
             backend_tls: BackendTlsModel { verify: true, ca: "/authorities.pem".to_owned() },
             thumbprint: "thumb".to_owned(),
+            ready: ReadyModel::new(Address::default(), None),
             path_maps: vec![PathMap {
                 number: 1,
                 rules: vec![PathRule { pattern: "^/rpc/".to_owned(), path: "/rpc".to_owned() }],
@@ -376,6 +396,18 @@ mod tests {
     fn built_in_templates_load() {
         for source in [TemplateSource::Nginx, TemplateSource::NginxStream, TemplateSource::Haproxy] {
             Template::load(&source).unwrap();
+        }
+    }
+
+    #[test]
+    fn failover_needs_a_template_with_the_ready_path() {
+        for source in [TemplateSource::Nginx, TemplateSource::Haproxy] {
+            assert_eq!(Template::load(&source).unwrap().check_ready_path(true), Ok(()));
+        }
+        for template in [Template::load(&TemplateSource::NginxStream).unwrap(), compile("{{ ready.path }}")] {
+            assert_eq!(template.check_ready_path(false), Ok(()));
+            let error = template.check_ready_path(true).unwrap_err();
+            assert!(error.what.contains("/.well-known/scrimp-ready on port 80"), "{error}");
         }
     }
 

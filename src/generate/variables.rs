@@ -16,12 +16,14 @@ use scrimp_model::app::{IpProtocol, Transport};
 use scrimp_model::certificate::BackendTls;
 use scrimp_model::name::{DomainPattern, PathPrefix};
 use scrimp_model::pool::{Pools, Route};
+use scrimp_model::ready_path;
 use secure::Secure;
 use serde::Serialize;
 
 use super::certificate::CertificateNames;
 use super::paths::{self, PathMap, PathRule};
 use super::pools::{PoolModel, PoolTable, SettingsModel, Target, route_key};
+use super::ready_path::{Address, ReadyModel};
 use super::settings::{LbModel, LbSettings};
 
 /// Facts about this machine that templates need.
@@ -41,6 +43,8 @@ pub struct Environment {
     pub backend_tls: BackendTls,
     /// The other settings of `[lb]`.
     pub lb: LbSettings,
+    /// The address at which scrimp answers the ready path.
+    pub ready_address: Address,
 }
 
 /// All top-level variables of a template.
@@ -62,6 +66,8 @@ pub struct Model {
     /// The thumbprint of the ACME account key. The answer to an HTTP-01 challenge is `TOKEN.THUMBPRINT` (RFC 8555,
     /// 8.1). Empty if automatic HTTPS is off.
     pub thumbprint: String,
+    /// The ready path, and where scrimp answers it.
+    pub ready: ReadyModel,
     /// The maps from requests to path rules, for hosts with several paths.
     pub path_maps: Vec<PathMap>,
     /// HTTP listen ports, in order.
@@ -224,6 +230,7 @@ impl Model {
         let stream = |transport| stream_ports(&routes, &targets, transport);
         let tcp = stream(Transport::Tcp);
         let protocols = table.pools.iter().map(|pool| pool.protocol).collect();
+        let ready = ReadyModel::new(environment.ready_address, pools.identity.as_ref());
         let (pools, restricted_pools) = table.pools.into_iter().partition(|pool| pool.settings.access.list == 0);
         Ok(Self {
             ipv6: environment.ipv6,
@@ -243,6 +250,7 @@ impl Model {
                 ca: environment.backend_tls.ca.as_deref().map(path_text).unwrap_or_default(),
             },
             thumbprint: environment.thumbprint.clone(),
+            ready,
             path_maps: path_maps.maps,
         })
     }
@@ -332,7 +340,7 @@ fn http_ports(
     let is_tcp = |listen| routes.iter().any(|r| r.listen.get() == listen && r.transport == Transport::Tcp);
     let is_local =
         |listen| pools.local_ports.keys().any(|(port, protocol)| port.get() == listen && *protocol == IpProtocol::Tcp);
-    for listen in standing_ports(tables.is_empty(), environment) {
+    for listen in standing_ports(tables.is_empty() || pools.keeps_port_80, environment) {
         if !is_tcp(listen) && !is_local(listen) {
             tables.entry(listen).or_default();
         }
@@ -349,8 +357,8 @@ fn http_ports(
 }
 
 /// Returns the ports that are open even if no application claims them.
-fn standing_ports(no_application: bool, environment: &Environment) -> Vec<u16> {
-    match (environment.certificates.is_empty(), no_application) {
+fn standing_ports(needs_port_80: bool, environment: &Environment) -> Vec<u16> {
+    match (environment.certificates.is_empty(), needs_port_80) {
         (false, _) => vec![80, 443],
         (true, true) => vec![80],
         (true, false) => vec![],
@@ -433,6 +441,12 @@ fn http_port(
     // An application for any host may have an ACME client of its own.
     default.challenges = answers && table.any.is_empty();
     servers.push(secure.default_server(default, environment, path_maps));
+    if listen == ready_path::PORT.get() {
+        // nginx would refuse a second location for exactly the ready path.
+        let reserved = format!("= {}", ready_path::PATH);
+        let locations = servers.iter_mut().flat_map(|server| &mut server.locations);
+        locations.for_each(|location| location.matches.retain(|one| *one != reserved));
+    }
     let certificates = certificates.iter().filter(|_| tls).map(|certificate| path_text(&certificate.files.chain));
     HttpPort { listen, tls, certificates: certificates.collect(), hosts: host_rules(&servers), servers }
 }

@@ -5,20 +5,27 @@
 //! - It reaches a ready backend.
 //! - It accepts clients: it has an open port, or nginx or HAProxy runs.
 //! - It serves every certificate that another balancer serves. So the first balancer needs none.
+//! - With `[lb.dns]` or `[lb.floating-ip]`, clients can reach it: see `readiness/failover.rs`.
 //!
 //! A balancer tells the others about a new certificate only after 2 s. By then they have fetched it, so that a new
 //! domain does not make them all unready. This module does no I/O.
 
+mod failover;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use failover::FailoverCheck;
+pub use failover::{FailoverFacts, interface_command};
 use scrimp_model::app::AppState;
 use scrimp_model::backend::BackendHealth;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::{CertificateName, Managed, covers};
 use scrimp_model::name::{DomainPattern, NodeName};
 use scrimp_model::pool::Pools;
+use scrimp_model::ready_path::PORT;
 use scrimp_report::balancers::{BalancerState, OtherBalancer, Readiness};
 use scrimp_report::{CertificateReport, GenerateReport, ListenReport};
 
@@ -50,6 +57,8 @@ pub struct Facts<'a> {
     pub certificates: &'a ServedNames,
     /// The other balancers.
     pub others: &'a [OtherBalancer],
+    /// The facts of the failover. `None` if it is off.
+    pub failover: Option<&'a FailoverFacts>,
 }
 
 /// Returns whether a route has a backend that is ready and answers this balancer.
@@ -60,11 +69,13 @@ pub fn reaches_backend(pools: &Pools) -> bool {
     endpoints.any(|one| one.condition.app_state == AppState::Ready && one.condition.health() == BackendHealth::Healthy)
 }
 
-/// Returns `false` if the proxy could open none of its ports, or if nginx or HAProxy is not running.
+/// Returns `false` if the proxy could open no port of an application, or if nginx or HAProxy is not running.
 #[must_use]
-pub fn accepts_clients(ports: &[ListenReport], generate: &GenerateReport) -> bool {
+pub fn accepts_clients(pools: &Pools, ports: &[ListenReport], generate: &GenerateReport) -> bool {
     let is_open = |port: &ListenReport| port.error.is_none() || !port.addresses.is_empty();
-    !generate.is_down && (ports.is_empty() || ports.iter().any(is_open))
+    let has_route = |port: &&ListenReport| pools.routes.iter().any(|route| route.listen == port.port);
+    let mut used = ports.iter().filter(has_route).peekable();
+    !generate.is_down && (used.peek().is_none() || used.any(is_open))
 }
 
 /// The names in the certificates that a balancer serves.
@@ -108,6 +119,14 @@ pub enum Obstacle {
     NoPort,
     /// Another balancer serves a certificate for this name, and this one does not.
     NoCertificate(DomainPattern, NodeName),
+    /// The provider needs the floating address on an interface, and none has it.
+    NotOnInterface(IpAddr),
+    /// The balancer is a newcomer, and has no address that another balancer could probe.
+    NoPublicAddress,
+    /// The balancer is a newcomer, and no probe has reached this address.
+    NotProbed(IpAddr),
+    /// The probes of the other balancers have failed at this address for 10 s.
+    Unreached(IpAddr),
     /// All conditions hold, but not yet for this long.
     Waiting(Duration),
 }
@@ -119,6 +138,16 @@ impl fmt::Display for Obstacle {
             Self::NoBackend => f.write_str("it reaches no ready backend"),
             Self::NoPort => f.write_str("it has no open port"),
             Self::NoCertificate(name, other) => write!(f, "it has no certificate for {name}, but {other} has one"),
+            Self::NotOnInterface(address) => {
+                write!(f, "no interface has the floating address: run `{}`", interface_command(*address))
+            }
+            Self::NoPublicAddress => f.write_str("it has no public address: set lb.public-addresses"),
+            Self::NotProbed(address) => {
+                write!(f, "no other balancer has reached it yet: open TCP port {PORT} of {address}")
+            }
+            Self::Unreached(address) => {
+                write!(f, "the other balancers cannot reach it: open TCP port {PORT} of {address}")
+            }
             Self::Waiting(wait) => write!(f, "it has been able to serve for less than {} s", wait.as_secs()),
         }
     }
@@ -153,6 +182,7 @@ pub struct ReadinessCheck {
     losses: Vec<Instant>,
     /// The served names, each with the time from which it is announced.
     names: BTreeMap<DomainPattern, Instant>,
+    failover: FailoverCheck,
 }
 
 impl ReadinessCheck {
@@ -162,7 +192,7 @@ impl ReadinessCheck {
     pub fn new(last: &BalancerState, now: Instant) -> Self {
         let grace_ends = last.readiness.is_ready().then(|| now + UPGRADE_GRACE);
         let names = last.certificates.iter().map(|name| (name.clone(), now)).collect();
-        Self { wait: None, grace_ends, losses: Vec::new(), names }
+        Self { wait: None, grace_ends, losses: Vec::new(), names, failover: FailoverCheck::new(grace_ends.is_none()) }
     }
 
     /// Decides whether this balancer is ready. Call it after each change of the facts, and at [`ReadinessCheck::due`].
@@ -173,13 +203,18 @@ impl ReadinessCheck {
         let from = |name| self.names.get(name).copied().unwrap_or(now + ANNOUNCE_DELAY);
         self.names = facts.certificates.names.iter().map(|name| (name.clone(), from(name))).collect();
         self.grace_ends = self.grace_ends.filter(|end| now < *end && !facts.is_leaving);
-        if let Some(obstacle) = facts.obstacle() {
+        let of_failover = self.failover.update(facts.failover, facts.others, now);
+        if let Some(obstacle) = facts.obstacle().or(of_failover) {
             self.wait = None;
             return if self.grace_ends.is_some() { Ok(()) } else { Err(obstacle) };
         }
         let wait = if self.grace_ends.take().is_some() { Duration::ZERO } else { self.next_wait(now) };
         let (since, wait) = *self.wait.get_or_insert((now, wait));
-        if now >= since + wait { Ok(()) } else { Err(Obstacle::Waiting(wait)) }
+        if now < since + wait {
+            return Err(Obstacle::Waiting(wait));
+        }
+        self.failover.is_newcomer = false;
+        Ok(())
     }
 
     /// Notes that this balancer has lost its place without planning to: its address or its DNS record was taken away.
@@ -205,7 +240,8 @@ impl ReadinessCheck {
     #[must_use]
     pub fn due(&self, now: Instant) -> Option<Instant> {
         let ready_at = self.wait.map(|(since, wait)| since + wait);
-        self.names.values().copied().chain(ready_at).chain(self.grace_ends).filter(|at| *at > now).min()
+        let times = self.names.values().copied().chain(ready_at).chain(self.grace_ends).chain(self.failover.due);
+        times.filter(|at| *at > now).min()
     }
 
     fn next_wait(&self, now: Instant) -> Duration {
@@ -233,10 +269,16 @@ pub(crate) mod tests {
 
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     static NO_NAMES: ServedNames = ServedNames { names: BTreeSet::new(), has_unknown: false };
-    static FINE: Facts<'static> =
-        Facts { is_leaving: false, reaches_backend: true, accepts_clients: true, certificates: &NO_NAMES, others: &[] };
+    pub(super) static FINE: Facts<'static> = Facts {
+        is_leaving: false,
+        reaches_backend: true,
+        accepts_clients: true,
+        certificates: &NO_NAMES,
+        others: &[],
+        failover: None,
+    };
 
-    fn at(seconds: u64) -> Instant {
+    pub(super) fn at(seconds: u64) -> Instant {
         *START + Duration::from_secs(seconds)
     }
 

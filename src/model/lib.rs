@@ -10,6 +10,7 @@
 //! - [`name`] and [`mod@path`]: validated names, and the normalization of request paths.
 //! - [`certificate`] and [`document`]: TLS certificates, and the documents in which balancers exchange them.
 //! - [`alert`]: the record of alerts that balancers share.
+//! - [`ready_path`]: the HTTP response with which a balancer tells whether it is ready.
 //! - [`redact`]: hides the secrets in a URL that is shown.
 //!
 //! This crate does no I/O. The current time is an argument.
@@ -31,6 +32,7 @@ pub mod outlier;
 pub mod pass;
 pub mod path;
 pub mod pool;
+pub mod ready_path;
 pub mod redact;
 pub mod shared_settings;
 pub mod timeouts;

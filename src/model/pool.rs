@@ -54,6 +54,7 @@ mod limited;
 mod local_ports;
 mod offers;
 mod paths;
+mod ready_port;
 mod routes;
 mod slow_start;
 mod snapshot;
@@ -89,6 +90,7 @@ use crate::member::{Member, NodeId, Role, Roster};
 use crate::name::{AppName, Port};
 use crate::outlier::Findings;
 use crate::pass::{Pass, PassDigest};
+use crate::ready_path::Identity;
 use crate::tunnel::LocalApps;
 
 /// The settings in `[lb]` that decide how offers become pools. A reload replaces them as a whole.
@@ -104,6 +106,8 @@ pub struct PoolSettings {
     pub https_redirect: bool,
     /// Whether requests can wait for a backend. In nginx and HAProxy they cannot: see [`AppState::Pausing`].
     pub can_hold: bool,
+    /// Whether port 80 is always open for the ready path, because the failover is on.
+    pub keeps_port_80: bool,
 }
 
 impl Default for PoolSettings {
@@ -114,6 +118,7 @@ impl Default for PoolSettings {
             policy: PolicyName::default(),
             https_redirect: true,
             can_hold: true,
+            keeps_port_80: false,
         }
     }
 }
@@ -278,6 +283,8 @@ pub struct Pools {
     pub local_ports: LocalPorts,
     /// The address that this balancer advertises.
     pub own_address: Option<IpAddr>,
+    /// The names with which this balancer answers the ready path.
+    pub identity: Option<Identity>,
     /// The addresses that the entry `members` of the setting `clients` stands for, in canonical form.
     pub members: BTreeSet<IpAddr>,
     /// Grows whenever the setting `clients` of a route changes. Open connections must then be checked again.
@@ -296,6 +303,8 @@ pub struct Pools {
     pub listed: Arc<Vec<ListedApp>>,
     /// The result of outlier detection that these pools follow.
     pub findings: Arc<Findings>,
+    /// See [`PoolSettings::keeps_port_80`].
+    pub keeps_port_80: bool,
     /// See [`PoolSettings::https_redirect`].
     pub https_redirect: bool,
     /// Time at which the pools must be computed again even if the roster does not change: an endpoint that is healthy
@@ -382,6 +391,10 @@ impl Pools {
         offers.add_listed(&inputs.listed, roster.me);
         let mut assignment = Assignment::new(self, &offers.claims, inputs, offers.refused, now);
         let (hosts, https_redirect) = (&inputs.secure_hosts, inputs.settings.https_redirect);
+        let keeps_port_80 = inputs.settings.keeps_port_80;
+        if keeps_port_80 {
+            ready_port::refuse_rivals(&mut assignment, &mut offers.claims, &mut local_ports);
+        }
         hosts.refuse_rivals(self, &mut assignment, &mut offers.claims, &mut local_ports, https_redirect);
         assignment.add_routes(offers.claims, &local_ports);
         assignment.keep_routes(&local_ports);
@@ -401,7 +414,8 @@ impl Pools {
         let route_ends = routes.iter().filter_map(|route| route.ends_at);
         let times = local_ports.values().filter_map(LocalApp::free_at).chain(route_ends);
         let recheck_at = times.chain(recheck_at).chain(grows_at).min();
-        let (ports, listed) = (routes::by_port(&routes), Arc::clone(&inputs.listed));
+        let (ports, listed) = (routes::by_port(&routes, keeps_port_80), Arc::clone(&inputs.listed));
+        let name = roster.this_node().and_then(|me| me.name.clone());
         Self {
             members: access::member_addresses(roster),
             clients_revision: self.clients_revision + u64::from(access::lists_differ(&self.routes, &routes)),
@@ -410,6 +424,8 @@ impl Pools {
             refused,
             local_ports,
             own_address,
+            identity: name.map(|node| Identity { cluster: roster.cluster.clone(), node }),
+            keeps_port_80,
             aliases: offers.paths.finish(&endpoints),
             endpoints,
             addresses: offers.addresses,

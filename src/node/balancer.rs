@@ -7,6 +7,7 @@ pub(crate) mod invitations;
 mod leave;
 mod output;
 mod pools;
+mod probes;
 mod readiness;
 pub(crate) mod removals;
 
@@ -27,6 +28,7 @@ use scrimp_model::app::AppState;
 use scrimp_model::certificate::{Certificate, Managed};
 use scrimp_model::member::Role;
 use scrimp_model::pool::{ListedApp, PoolSettings, Pools, SecureHosts};
+use scrimp_model::ready_path::Identity;
 use scrimp_model::shared_settings::SharedSetting;
 use scrimp_offer::feedback::{Feedback, OpenInOldProcesses};
 use scrimp_offer::offering::{Offering, OpenHere};
@@ -212,6 +214,8 @@ impl Balancer {
             files,
             ports,
             generate: sources.generate.clone(),
+            failover: probes::start(&mut node, &failover),
+            losses: failover.losses.subscribe(),
         };
         node.spawn_until_closed(readiness::publish(node.balancers.clone(), facts));
         node.spawn_until_closed(readiness::report_silences(node.balancers.clone()));
@@ -392,7 +396,8 @@ fn start_pools(
 ) -> watch::Receiver<Arc<Pools>> {
     let known = node.old.as_ref().map(|(_, node)| node.members.clone());
     let sources = with_lists(&node.config).iter().map(|app| app.backends.len()).sum();
-    let (pools_tx, pools) = Publisher::new(&node.config.state);
+    let identity = Identity { cluster: node.config.cluster.name.clone(), node: node.config.node.name.clone() };
+    let (pools_tx, pools) = Publisher::new(&node.config.state, identity);
     let (gossip, closed, machine) = (Arc::clone(&node.gossip), node.closed.clone(), pools::machine(node));
     let connected = node.tunnels.connected();
     node.spawn(async move {

@@ -8,12 +8,14 @@
 //!  metadata service or file ──watch──► Heard ──Notice──► Planner ──Reaction──► the node
 //! ```
 //!
-//! `watch.rs` polls the source, through the HTTP client in `endpoint.rs`; only these two do I/O. `answers.rs` parses
-//! the responses. [`Planner`] (`planner.rs`) decides whether the node drains or reduces its weight.
+//! `watch.rs` polls the source, through the HTTP client in `endpoint.rs`. `answers.rs` parses the responses. [`Planner`]
+//! (`planner.rs`) decides whether the node drains or reduces its weight. [`PublicAddress`] asks the same services for the
+//! public address of the machine.
 
 mod answers;
 mod endpoint;
 mod planner;
+mod public_address;
 mod watch;
 
 use std::fmt;
@@ -22,6 +24,7 @@ use std::time::SystemTime;
 
 pub use endpoint::Endpoint;
 pub use planner::{Planner, has_stand_in};
+pub use public_address::PublicAddress;
 pub use watch::{Heard, watch};
 
 /// The setting `node.notices`, with the environment variables that affect it.

@@ -18,15 +18,15 @@ use super::{Cloud, Event, Notice, Source};
 /// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a request, apart from long polls.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of failures in a row after which a source counts as failing.
 const FAILURES_MIN: u32 = 3;
 /// Maximum number of bytes that are read from a file.
 const FILE_BYTES_MAX: u64 = 1024;
 /// The header that Google's metadata service requires in each request.
-const GOOGLE_HEADER: (&str, &str) = ("metadata-flavor", "Google");
+pub(super) const GOOGLE_HEADER: (&str, &str) = ("metadata-flavor", "Google");
 /// The header that Azure's metadata service requires in each request.
-const AZURE_HEADER: (&str, &str) = ("metadata", "true");
+pub(super) const AZURE_HEADER: (&str, &str) = ("metadata", "true");
 /// The path at which Google reports the preemption of a spot VM. Every machine has this value.
 const GOOGLE_PREEMPTED: &str = "/computeMetadata/v1/instance/preempted";
 /// The path at which Azure reports the name of the machine.
@@ -99,16 +99,21 @@ async fn watch_cloud(cloud: Cloud, endpoint: &Endpoint, heard: &Sender<Heard>) -
 
 /// Detects which cloud's metadata service is at an address. Google and Azure answer 200 only to requests with their own
 /// header; any other service is taken for AWS.
+pub(super) async fn cloud_at(endpoint: &Endpoint) -> Result<Cloud, String> {
+    let google = endpoint.ask(Method::GET, GOOGLE_PREEMPTED, &[GOOGLE_HEADER], REQUEST_TIMEOUT).await;
+    let azure = endpoint.ask(Method::GET, AZURE_NAME, &[AZURE_HEADER], REQUEST_TIMEOUT).await;
+    match (google?.status, azure?.status) {
+        (StatusCode::OK, _) => Ok(Cloud::Gcp),
+        (_, StatusCode::OK) => Ok(Cloud::Azure),
+        _ => Ok(Cloud::Aws),
+    }
+}
+
+/// Repeats [`cloud_at`] until it succeeds.
 async fn recognize(endpoint: &Endpoint, heard: &Sender<Heard>) -> Cloud {
     const QUESTION: &str = "cloud";
     loop {
-        let google = endpoint.ask(Method::GET, GOOGLE_PREEMPTED, &[GOOGLE_HEADER], REQUEST_TIMEOUT).await;
-        let azure = endpoint.ask(Method::GET, AZURE_NAME, &[AZURE_HEADER], REQUEST_TIMEOUT).await;
-        let cloud = google.and_then(|google| match (google.status, azure?.status) {
-            (StatusCode::OK, _) => Ok(Cloud::Gcp),
-            (_, StatusCode::OK) => Ok(Cloud::Azure),
-            _ => Ok(Cloud::Aws),
-        });
+        let cloud = cloud_at(endpoint).await;
         record(heard, QUESTION, cloud.clone().map(|_| Vec::new()));
         if let Ok(cloud) = cloud {
             return cloud;
@@ -122,7 +127,7 @@ fn record(heard: &Sender<Heard>, question: &'static str, answer: Result<Vec<Noti
 }
 
 /// Returns the body of a response, or `None` if the service has no such value.
-fn body(answer: Answer, path: &str) -> Result<Option<String>, String> {
+pub(super) fn body(answer: Answer, path: &str) -> Result<Option<String>, String> {
     match answer.status {
         StatusCode::OK => Ok(Some(answer.body)),
         StatusCode::NOT_FOUND => Ok(None),
@@ -149,14 +154,14 @@ async fn watch_aws(endpoint: &Endpoint, heard: &Sender<Heard>) -> Infallible {
 
 /// The session token that EC2's IMDSv2 requires in each request.
 #[derive(Default)]
-struct AwsSession {
+pub(super) struct AwsSession {
     /// `None`: the service issues no token, so requests fall back to IMDSv1.
     token: Option<String>,
     renew_at: Option<Instant>,
 }
 
 impl AwsSession {
-    async fn ask(&mut self, endpoint: &Endpoint, path: &str) -> Result<Option<String>, String> {
+    pub(super) async fn ask(&mut self, endpoint: &Endpoint, path: &str) -> Result<Option<String>, String> {
         if self.renew_at.is_none_or(|at| Instant::now() >= at) {
             self.renew(endpoint).await;
         }

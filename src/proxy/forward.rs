@@ -114,8 +114,11 @@ pub(super) fn run_phases<S: Server>(
 
     // 4. Write the head. A request that a rule has answered needs it too, for its id and its line in the log.
     let mut request = Request::new(&head, &client.info(target.client), target.is_from_https, &client.account);
-    if let Some(config) = &client.worker.shared.config.load().request_log {
-        request.begin_log(&head, config, &client.worker.request_lines);
+    if !matches!(&verdict, ControlFlow::Break(answer) if answer.is_unrecorded) {
+        client.count_request();
+        if let Some(config) = &client.worker.shared.config.load().request_log {
+            request.begin_log(&head, config, &client.worker.request_lines);
+        }
     }
     if S::IS_MULTIPLEXED {
         request.shrink();
@@ -213,7 +216,9 @@ fn finish_answer(client: &Client, pool: Option<&Pool>, is_head: bool, answer: &m
         answer.headers.set(header.name.to_string(), header.value.to_string());
     }
     answer.omits_body = is_head;
-    client.count_response(answer.status);
+    if !answer.is_unrecorded {
+        client.count_response(answer.status);
+    }
     if let Some(page) = answer.page {
         client.worker.count(page);
     }

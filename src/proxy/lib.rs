@@ -49,6 +49,7 @@ pub use http::testing;
 pub use listen::port_443_problem;
 use scrimp_model::certificate::Managed;
 use scrimp_model::pool::Pools;
+use scrimp_report::balancers::BalancerState;
 use scrimp_report::{ListenReport, ProxyCounters};
 use scrimp_sys::inherited::PassedSocket;
 use scrimp_sys::watch::Watched as _;
@@ -96,6 +97,7 @@ impl Proxy {
         config: Config,
         pools: watch::Receiver<Arc<Pools>>,
         managed: watch::Receiver<Arc<Managed>>,
+        state: watch::Receiver<Arc<BalancerState>>,
         tunnels: Arc<Tunnels>,
         counters: Arc<ProxyCounters>,
     ) -> anyhow::Result<Self> {
@@ -107,6 +109,7 @@ impl Proxy {
         let shared = Arc::new(Shared {
             tls: tls::Tls::new(&config)?,
             tunnels,
+            state,
             visited: Visited::default(),
             failures: FailureLog::default(),
             reconfigured: Notify::new(),

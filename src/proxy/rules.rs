@@ -15,6 +15,7 @@ mod clients;
 mod hsts;
 mod https_redirect;
 mod misdirected;
+mod ready_path;
 
 use std::net::IpAddr;
 use std::ops::ControlFlow;
@@ -60,6 +61,7 @@ pub(crate) struct ResponseContext<'a> {
 /// Applies the request rules in order, until one of them answers.
 #[inline]
 pub(crate) fn on_request(request: &RequestContext<'_>) -> Verdict {
+    ready_path::apply(request)?;
     acme_challenge::apply(request)?;
     misdirected::apply(request)?;
     https_redirect::apply(request)?;

@@ -467,7 +467,9 @@ mod tests {
         let counters = Arc::new(ProxyCounters::default());
         let config = Config { bind: vec![ip], workers: 1, hold: Duration::ZERO, ..Config::default() };
         let (_pools, source) = watch::channel(Arc::new(pools(listen)));
-        let proxy = Proxy::start(config, source, Managed::none(), Arc::default(), Arc::clone(&counters)).unwrap();
+        let state = watch::channel(Arc::default()).1;
+        let proxy =
+            Proxy::start(config, source, Managed::none(), state, Arc::default(), Arc::clone(&counters)).unwrap();
         let listeners = proxy.listeners();
         until("the port opens", || listeners.get().iter().any(|report| !report.addresses.is_empty())).await;
 

@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicUsize;
 
 use arc_swap::ArcSwap;
 use scrimp_report::ProxyCounters;
+use scrimp_report::balancers::BalancerState;
 use scrimp_tunnel::Tunnels;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
@@ -26,6 +27,8 @@ pub(super) struct Shared {
     pub(super) counters: Arc<ProxyCounters>,
     pub(super) tls: tls::Tls,
     pub(super) tunnels: Arc<Tunnels>,
+    /// The state of this balancer, for the ready path.
+    pub(super) state: watch::Receiver<Arc<BalancerState>>,
     pub(super) visited: Visited,
     pub(super) failures: FailureLog,
     /// Notified when the settings have changed.

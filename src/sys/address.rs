@@ -233,6 +233,18 @@ pub fn reachable_addresses(bind: SocketAddr, floating: Option<IpAddr>) -> Result
     Ok(found)
 }
 
+/// Returns the addresses of this machine's interfaces that are neither private, temporary nor `floating`, in the order of
+/// [`reachable_addresses`].
+///
+/// # Errors
+/// If the kernel reports an error.
+pub fn public_addresses(floating: Option<IpAddr>) -> Result<Vec<IpAddr>, AddressError> {
+    let unstable = crate::procfs::unstable_ipv6_addresses();
+    let mut all = reachable_addresses((Ipv6Addr::UNSPECIFIED, 0).into(), floating)?;
+    all.retain(|ip| !is_private(*ip) && !unstable.iter().any(|unstable| ip == unstable));
+    Ok(all)
+}
+
 fn is_bridge(interface: &str) -> bool {
     Path::new("/sys/class/net").join(interface).join("bridge").exists()
 }

@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::ffi::c_int;
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader};
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
@@ -40,6 +40,22 @@ impl From<TcpNetEntry> for Socket {
 pub fn tcp_listeners(port: u16) -> io::Result<Vec<Socket>> {
     let entries = tables("tcp")?.flat_map(listening);
     Ok(entries.filter(|entry| entry.local_address.port() == port).map(Socket::from).collect())
+}
+
+/// Returns the IPv6 addresses of this machine that are unfit for DNS records: temporary (RFC 8981), deprecated, or not
+/// proven to be unique.
+#[must_use]
+pub fn unstable_ipv6_addresses() -> Vec<Ipv6Addr> {
+    fs::read_to_string("/proc/net/if_inet6").unwrap_or_default().lines().filter_map(unstable_address).collect()
+}
+
+/// Parses a line with address, interface, prefix length, scope and flags, all hexadecimal.
+fn unstable_address(line: &str) -> Option<Ipv6Addr> {
+    /// `IFA_F_TEMPORARY`, `IFA_F_DADFAILED`, `IFA_F_DEPRECATED` and `IFA_F_TENTATIVE` in `linux/if_addr.h`.
+    const UNSTABLE: u32 = 0x01 | 0x08 | 0x20 | 0x40;
+    let mut words = line.split_whitespace();
+    let address = u128::from_str_radix(words.next()?, 16).ok()?;
+    (u32::from_str_radix(words.nth(3)?, 16).ok()? & UNSTABLE != 0).then(|| address.into())
 }
 
 /// Returns the UDP sockets at `port` that are not connected. Servers have such sockets.
@@ -252,6 +268,13 @@ mod tests {
         assert_eq!(limit(4, "/docker/abc", "/docker/abc", "cgroup cgroup rw,memory"), Some(700));
         assert_eq!(limit(4, "/docker/abc", "/docker/abc", "cgroup cgroup rw,cpu"), None);
         assert!(memory_limit().is_some_and(|bytes| bytes > 1 << 20));
+    }
+
+    #[test]
+    fn temporary_ipv6_address_is_unstable() {
+        let line = |flags: &str| format!("20010db8000000000000000000000001 02 40 00 {flags}     eth0");
+        assert_eq!(unstable_address(&line("01")), "2001:db8::1".parse().ok());
+        assert_eq!([unstable_address(&line("80")), unstable_address(&line("00"))], [None, None]);
     }
 
     #[test]

@@ -7,6 +7,7 @@ mod handover;
 mod leave;
 mod newcomer;
 mod partitions;
+mod ready;
 mod rest;
 mod site;
 mod wildcard;

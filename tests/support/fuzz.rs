@@ -13,11 +13,12 @@ use std::sync::Arc;
 
 use scrimp_gossip::testing as gossip_testing;
 use scrimp_gossip::testing::Envelopes;
+use scrimp_model::ready_path::Identity;
 
 pub type Target = fn(&[u8]);
 
 /// The targets, by the name of their corpus.
-pub const TARGETS: [(&str, Target); 13] = [
+pub const TARGETS: [(&str, Target); 14] = [
     ("chunked", chunked::check),
     ("datagrams", scrimp_tunnel::udp::check_frames),
     ("directories", directories),
@@ -27,6 +28,7 @@ pub const TARGETS: [(&str, Target); 13] = [
     ("invitation", gossip_testing::invite),
     ("migrate", migrate),
     ("proxy_protocol", scrimp_proxy::check_proxy_protocol),
+    ("ready", ready),
     ("request", request::check),
     ("response", response::check),
     ("seed", seed::check),
@@ -74,5 +76,16 @@ fn migrate(bytes: &[u8]) {
             assert!(!notes.concat().contains(|c: char| c.is_control() && c != '\n'), "{notes:?}");
         }
         Err(error) => assert!(!error.to_string().contains('\n')),
+    }
+}
+
+/// Parses a response of the ready path. The first byte chooses the status.
+fn ready(bytes: &[u8]) {
+    let Some((kind, body)) = bytes.split_first() else { return };
+    let status = if kind % 2 == 0 { 200 } else { 503 };
+    if let Some((identity, is_ready)) = Identity::from_response(status, body) {
+        let (written_status, written) = identity.response(is_ready);
+        assert_eq!(written_status, status);
+        assert_eq!(Identity::from_response(status, written.as_bytes()), Some((identity, is_ready)));
     }
 }

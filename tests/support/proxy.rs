@@ -128,7 +128,8 @@ impl TestProxy {
         let counters = Arc::new(ProxyCounters::default());
         let proxy = {
             let _inside = control.enter();
-            Proxy::start(config, source, managed_rx, Arc::default(), Arc::clone(&counters)).unwrap()
+            let state = watch::channel(Arc::default()).1;
+            Proxy::start(config, source, managed_rx, state, Arc::default(), Arc::clone(&counters)).unwrap()
         };
         thread::spawn(move || runtime.block_on(stopped));
         let listeners = proxy.listeners();

@@ -12,6 +12,7 @@ use super::{AutoHttps, Pool};
 use crate::app::{IpProtocol, Transport};
 use crate::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
 use crate::path::{RequestPath, UnclearPath};
+use crate::ready_path;
 
 /// One route, for the status and for generated configurations.
 #[derive(Debug, Clone)]
@@ -183,11 +184,14 @@ fn parents(name: &str) -> impl Iterator<Item = &str> {
     std::iter::successors(name.split_once('.'), |(_, parent)| parent.split_once('.')).map(|(_, parent)| parent)
 }
 
-/// Groups routes by listen port.
-pub(super) fn by_port(routes: &[Route]) -> BTreeMap<(Port, IpProtocol), PortRoutes> {
+/// Groups routes by listen port. With `keeps_port_80`, that port is listed even if it has no route.
+pub(super) fn by_port(routes: &[Route], keeps_port_80: bool) -> BTreeMap<(Port, IpProtocol), PortRoutes> {
     let mut http: BTreeMap<Port, HttpRoutes> = BTreeMap::new();
     let mut tcp: BTreeMap<Port, TcpRoutes> = BTreeMap::new();
     let mut ports = BTreeMap::new();
+    if keeps_port_80 {
+        http.entry(ready_path::PORT).or_default();
+    }
     for route in routes {
         let pool = Arc::clone(&route.pool);
         match route.transport {

@@ -11,6 +11,7 @@ use crate::app::{AppSettings, IpProtocol, Transport};
 use crate::backend::Backend;
 use crate::balance::Balancer;
 use crate::name::{AppName, DomainPattern, PathPrefix, Port};
+use crate::ready_path::Identity;
 
 /// The routes that a balancer has decided on, with their pools. It has no loads, no times and no history.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -21,6 +22,10 @@ pub struct Snapshot {
     local_ports: Vec<((Port, IpProtocol), LocalApp)>,
     #[serde(default)]
     members: BTreeSet<IpAddr>,
+    #[serde(default)]
+    identity: Option<Identity>,
+    #[serde(default)]
+    keeps_port_80: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -67,6 +72,8 @@ impl Pools {
             pools,
             local_ports: self.local_ports.clone().into_iter().collect(),
             members: self.members.clone(),
+            identity: self.identity.clone(),
+            keeps_port_80: self.keeps_port_80,
         }
     }
 }
@@ -85,7 +92,9 @@ impl Snapshot {
             routes.push(Route { listen, transport, domain, path, pool, nodes, is_limited, ends_at, former, https });
         }
         let local_ports = self.local_ports.into_iter().collect();
-        Ok(Pools { ports: routes::by_port(&routes), routes, local_ports, members: self.members, ..Pools::default() })
+        let Self { members, identity, keeps_port_80, .. } = self;
+        let ports = routes::by_port(&routes, keeps_port_80);
+        Ok(Pools { ports, routes, local_ports, members, identity, keeps_port_80, ..Pools::default() })
     }
 }
 

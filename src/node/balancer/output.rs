@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use scrimp_config::{Config, Mode};
 use scrimp_generate::Generator;
+use scrimp_generate::ready_path::Responder;
 use scrimp_model::certificate::Managed;
 use scrimp_model::pool::Pools;
 use scrimp_offer::DRAIN_TIMEOUT;
 use scrimp_proxy::Proxy;
+use scrimp_report::balancers::BalancerState;
 use scrimp_report::{GenerateCounters, GenerateReport, ProxyCounters};
 use scrimp_seed::KnownMembers;
 use scrimp_sys::inherited::PassedSocket;
@@ -46,6 +48,10 @@ pub(super) struct Generating {
     /// Cancelled if the task ends although `stop` was not cancelled.
     failed: CancellationToken,
     task: tokio::task::JoinHandle<()>,
+    /// The state of this balancer, for the ready path.
+    state: watch::Receiver<Arc<BalancerState>>,
+    /// `None` if the template has no ready path.
+    responder: Option<Responder>,
 }
 
 impl Output {
@@ -74,11 +80,18 @@ impl Output {
         tunnels: &Arc<Tunnels>,
         sources: &mut scrimp_admin::Sources,
     ) -> anyhow::Result<Running> {
+        let state = sources.balancers.clone().unwrap_or_default().own();
         match self {
             Self::Proxy => {
                 let counters = Arc::<ProxyCounters>::default();
-                let proxy =
-                    Proxy::start(config.lb.proxy.clone(), pools, managed, Arc::clone(tunnels), Arc::clone(&counters))?;
+                let proxy = Proxy::start(
+                    config.lb.proxy.clone(),
+                    pools,
+                    managed,
+                    state,
+                    Arc::clone(tunnels),
+                    Arc::clone(&counters),
+                )?;
                 sources.listeners = Some(proxy.listeners());
                 sources.proxy_counters = Some(counters);
                 Ok(Running::Proxy(proxy))
@@ -89,7 +102,9 @@ impl Output {
                 sources.generate = Some(report_rx);
                 sources.generate_counters = Some(Arc::clone(&counters));
                 let failed = CancellationToken::new();
-                Ok(Running::Generate(Generating::start(*generator, pools, managed, report, counters, failed)))
+                Ok(Running::Generate(Generating::start(
+                    *generator, pools, managed, report, counters, failed, state, None,
+                )))
             }
         }
     }
@@ -148,7 +163,9 @@ impl Running {
     pub(super) fn sockets(&self) -> io::Result<Vec<PassedSocket>> {
         match self {
             Self::Proxy(proxy) => proxy.sockets(),
-            Self::Generate(_) => Ok(Vec::new()),
+            Self::Generate(generating) => {
+                generating.responder.iter().filter_map(|responder| responder.socket().transpose()).collect()
+            }
         }
     }
 
@@ -196,6 +213,8 @@ impl Running {
 }
 
 impl Generating {
+    /// Starts the generator. The `last` responder stays if its address does, so that the ready path has no gap.
+    #[allow(clippy::too_many_arguments)]
     fn start(
         generator: Generator,
         pools: watch::Receiver<Arc<Pools>>,
@@ -203,7 +222,13 @@ impl Generating {
         report: watch::Sender<Arc<GenerateReport>>,
         counters: Arc<GenerateCounters>,
         failed: CancellationToken,
+        state: watch::Receiver<Arc<BalancerState>>,
+        last: Option<Responder>,
     ) -> Self {
+        let responder = generator.ready_address().map(|address| {
+            let same = last.filter(|last| last.address() == address);
+            same.unwrap_or_else(|| Responder::start(address, pools.clone(), state.clone()))
+        });
         let (stop, files_hash) = (CancellationToken::new(), generator.files_hash());
         let run = generator.run(pools.clone(), managed.clone(), report.clone(), stop.clone());
         let (guard, stopped) = (failed.clone().drop_guard(), stop.clone());
@@ -214,7 +239,7 @@ impl Generating {
                 guard.disarm();
             }
         });
-        Self { pools, managed, report, counters, files_hash, stop, failed, task }
+        Self { pools, managed, report, counters, files_hash, stop, failed, task, state, responder }
     }
 
     async fn replace(&mut self, mut generator: Generator) {
@@ -225,7 +250,8 @@ impl Generating {
         let _ = (&mut self.task).await;
         let (report, counters) = (self.report.clone(), Arc::clone(&self.counters));
         let (pools, managed) = (self.pools.clone(), self.managed.clone());
-        *self = Self::start(generator, pools, managed, report, counters, self.failed.clone());
+        let (state, responder) = (self.state.clone(), self.responder.take());
+        *self = Self::start(generator, pools, managed, report, counters, self.failed.clone(), state, responder);
     }
 
     async fn end(self) {

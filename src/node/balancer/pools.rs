@@ -11,6 +11,7 @@ use scrimp_model::pass::PassDigest;
 use scrimp_model::pool::{
     Aliases, ConnectFailures, EndpointKey, ListedApp, Machine, PoolInputs, PoolSettings, Pools, SecureHosts,
 };
+use scrimp_model::ready_path::Identity;
 use scrimp_model::tunnel::LocalApps;
 use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback};
 use scrimp_offer::offering::OpenHere;
@@ -95,10 +96,11 @@ pub(super) struct Publisher {
 }
 
 impl Publisher {
-    /// Begins with pools that have only the saved aliases.
-    pub(super) fn new(state: &StateDirectory) -> (Self, watch::Receiver<Arc<Pools>>) {
+    /// Begins with pools that have only the saved aliases, and the names for the ready path.
+    pub(super) fn new(state: &StateDirectory, identity: Identity) -> (Self, watch::Receiver<Arc<Pools>>) {
         let aliases = state.file("aliases");
-        let empty = Pools { aliases: Arc::new(Aliases::parse(&aliases.read())), ..Pools::default() };
+        let saved = Arc::new(Aliases::parse(&aliases.read()));
+        let empty = Pools { aliases: saved, identity: Some(identity), ..Pools::default() };
         let (pools, receiver) = watch::channel(Arc::new(empty));
         (Self { pools, aliases }, receiver)
     }
@@ -205,7 +207,9 @@ mod tests {
             secure_hosts: watch::channel(SecureHosts::default()).1,
             listed: watch::channel(Arc::default()).1,
         };
-        let (pools_tx, mut pools) = Publisher::new(&StateDirectory { path: "/dev/null".into(), prefix: "lb".into() });
+        let identity = Identity { cluster: "test".parse().unwrap(), node: "lb".parse().unwrap() };
+        let state = StateDirectory { path: "/dev/null".into(), prefix: "lb".into() };
+        let (pools_tx, mut pools) = Publisher::new(&state, identity);
         let closed = CancellationToken::new();
         let mut gossip = start_gossip();
         gossip.roster = roster_rx;

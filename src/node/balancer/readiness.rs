@@ -3,17 +3,22 @@
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use scrimp_health::readiness::{Facts, ReadinessCheck, ServedNames, accepts_clients, reaches_backend};
+use scrimp_health::readiness::{Facts, Obstacle, ReadinessCheck, ServedNames, accepts_clients, reaches_backend};
 use scrimp_health::silence::{Ending, SilenceCheck};
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::Roster;
 use scrimp_model::pool::Pools;
 use scrimp_report::balancers::{Balancers, Readiness, SILENT_BALANCER};
-use scrimp_report::problem::{self, Problem};
+use scrimp_report::problem::{self, Alerting, Kind, Problem};
 use scrimp_report::{CertificateReport, GenerateReport, ListenReport};
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
+
+use super::probes::Observations;
+
+/// The other balancers do not reach this one. They send the alert.
+const UNREACHED: Kind = Kind::new("unreached", Alerting::Never);
 
 /// The channels with the facts on which readiness depends.
 pub(super) struct Inputs {
@@ -27,25 +32,40 @@ pub(super) struct Inputs {
     pub(super) ports: Option<watch::Receiver<Arc<Vec<ListenReport>>>>,
     /// The state of generate mode. `None` in proxy mode.
     pub(super) generate: Option<watch::Receiver<Arc<GenerateReport>>>,
+    pub(super) failover: Observations,
+    /// Counts how often this balancer has lost its place without planning to.
+    pub(super) losses: watch::Receiver<u64>,
 }
 
 /// Keeps the readiness and the certificates in this balancer's state up to date. Never returns.
 pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
-    let Inputs { mut roster, mut pools, mut managed, mut files, ports, generate } = inputs;
+    let Inputs { mut roster, mut pools, mut managed, mut files, ports, generate, mut failover, mut losses } = inputs;
     let mut ports = ports.unwrap_or_else(|| watch::channel(Arc::default()).1);
     let mut generate = generate.unwrap_or_else(|| watch::channel(Arc::default()).1);
     let mut others = balancers.others();
     let mut check = ReadinessCheck::new(&balancers.own().get(), Instant::now());
+    let mut known_losses = 0;
     loop {
         let now = Instant::now();
+        let all_losses = losses.get_and_update();
+        (std::mem::replace(&mut known_losses, all_losses)..all_losses).for_each(|_| check.lose_place(now));
+        let (newest_pools, of_failover) = (pools.get_and_update(), failover.facts());
         let facts = Facts {
             is_leaving: roster.get_and_update().this_node().is_some_and(|me| me.is_stopping || !me.state.is_active()),
-            reaches_backend: reaches_backend(&pools.get_and_update()),
-            accepts_clients: accepts_clients(&ports.get_and_update(), &generate.get_and_update()),
+            reaches_backend: reaches_backend(&newest_pools),
+            accepts_clients: accepts_clients(&newest_pools, &ports.get_and_update(), &generate.get_and_update()),
             certificates: &ServedNames::new(&managed.get_and_update(), &files.get_and_update()),
             others: &others.get_and_update(),
+            failover: of_failover.as_ref(),
         };
-        let readiness = check.update(&facts, now).map_or_else(Readiness::from, |()| Readiness::Ready);
+        let outcome = check.update(&facts, now);
+        UNREACHED.set(match &outcome {
+            Err(obstacle @ Obstacle::Unreached(address)) => {
+                Some(Problem::new(address, format!("this balancer is not ready, because {obstacle}")))
+            }
+            _ => None,
+        });
+        let readiness = outcome.map_or_else(Readiness::from, |()| Readiness::Ready);
         balancers.publish(|state| (state.readiness, state.certificates) = (readiness, check.announced(now)));
         tokio::select! {
             // A channel without a sender disables its branch.
@@ -56,6 +76,8 @@ pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
             Ok(()) = ports.changed() => {}
             Ok(()) = generate.changed() => {}
             Ok(()) = others.changed() => {}
+            Ok(()) = losses.changed() => {}
+            () = failover.changed() => {}
             () = sleep_until(check.due(now)) => {}
         }
     }

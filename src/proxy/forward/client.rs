@@ -114,6 +114,11 @@ impl Client {
         ClientInfo { peer: &self.address, address, is_trusted: self.is_trusted, is_tls: self.is_tls() }
     }
 
+    /// Counts a request, also a malformed one.
+    pub(crate) fn count_request(&self) {
+        self.worker.shared.counters.requests.inc();
+    }
+
     /// Counts a response by the first digit of its status.
     pub(crate) fn count_response(&self, status: u16) {
         if let Some(class) = self.worker.shared.counters.responses.get(usize::from(status / 100)) {

@@ -32,6 +32,8 @@ pub(crate) struct Answer {
     pub(crate) omits_body: bool,
     /// The error that this response reports, if it is an error page.
     pub(crate) page: Option<Page>,
+    /// Whether the request stays out of the request log and the counters.
+    pub(crate) is_unrecorded: bool,
 }
 
 impl Answer {
@@ -44,7 +46,7 @@ impl Answer {
     pub(crate) fn new(status: u16, content_type: &'static str, body: String) -> Box<Self> {
         let mut headers = Headers::default();
         headers.set("content-type", content_type);
-        Box::new(Self { status, headers, body, omits_body: false, page: None })
+        Box::new(Self { status, headers, body, omits_body: false, page: None, is_unrecorded: false })
     }
 
     /// Creates a response with one line of plain text, such as `404: no application is served for this host and path`.

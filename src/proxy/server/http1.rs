@@ -298,7 +298,6 @@ impl Connection {
             }
             return Ok(None);
         };
-        self.client.worker.shared.counters.requests.inc();
         let bytes = bytes.get(..end).unwrap_or_default();
         let (mut escaped, mut inline, mut more);
         let room = if limits.header_fields <= FIELDS_INLINE {
@@ -313,7 +312,8 @@ impl Connection {
             Ok(head) => head,
             Err(page) => {
                 escaped = Vec::new();
-                parse_request_with_raw_bytes(bytes, &mut escaped, room, limits, is_tls).ok_or(page)??
+                let head = parse_request_with_raw_bytes(bytes, &mut escaped, room, limits, is_tls);
+                head.unwrap_or(Err(page)).inspect_err(|_| self.client.count_request())?
             }
         };
         let phases = forward::run_phases(&self.client, head);

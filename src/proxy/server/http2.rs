@@ -285,7 +285,6 @@ impl Driver {
 
 /// Starts the task for a request.
 fn accept(session: &Rc<Session>, request: Request<RecvStream>, respond: SendResponse<Piece>) {
-    session.client.worker.shared.counters.requests.inc();
     session.footprint.request_accepted();
     let (parts, body) = request.into_parts();
     let host_bytes = parts.uri.authority().map_or(0, |host| host.as_str().len());

@@ -256,3 +256,17 @@ fn port_of_a_local_application_stays_reserved_for_its_restart() {
         assert!(over.recheck_at.is_none_or(|at| at == start + Duration::from_secs(61)), "{:?}", over.recheck_at);
     }
 }
+
+#[test]
+fn failover_keeps_port_80_from_tcp_and_local_applications() {
+    let settings = PoolSettings { keeps_port_80: true, ..PoolSettings::default() };
+    let inputs = PoolInputs { settings, ..PoolInputs::default() };
+    let local = App { port: port(80), listen: port(443), ..app("local", &[], "/") };
+    let nodes = [balancer(0, "10.0.0.2"), node(1, &[stream("raw", Protocol::Tcp, 80)]), node(2, &[local])];
+    let pools = next_with(&Pools::default(), &nodes, &inputs);
+    let reason = "port 80 is needed for the ready path, because [lb.dns] or [lb.floating-ip] is set";
+    assert_eq!(refused(&pools), [format!("1 raw: {reason}"), format!("2 local: {reason}")]);
+    for pools in [pools.snapshot().restore().unwrap(), pools] {
+        assert!(matches!(pools.stream(port(80)), Some(PortRoutes::Http(_))) && pools.local_ports.is_empty());
+    }
+}

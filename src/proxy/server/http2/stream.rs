@@ -123,6 +123,7 @@ impl Exchange {
         let head = match validate::request(parts, &fields, is_whole, has_fragment, &session.client.config.limits) {
             Ok(head) => head,
             Err(refusal) => {
+                session.client.count_request();
                 match refusal {
                     Refusal::Malformed => respond.send_reset(Refusal::REASON),
                     Refusal::Page(page) => {

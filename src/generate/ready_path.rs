@@ -1,0 +1,188 @@
+//! The ready path in generate mode. nginx or HAProxy passes its requests to a loopback address of scrimp.
+//!
+//! So a change of readiness needs no reload. If scrimp does not answer there, the template says `not-ready`: nginx then
+//! serves on with a list of backends that nothing keeps up to date, and without the tunnel. A file could not show that
+//! scrimp has crashed.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use scrimp_model::key::derive;
+use scrimp_model::pool::Pools;
+use scrimp_model::ready_path::{Identity, PATH};
+use scrimp_model::tunnel::ALIAS_PORT;
+use scrimp_report::balancers::BalancerState;
+use scrimp_report::problem::{Alerting, Kind, Problem};
+use scrimp_sys::inherited::{self, PassedSocket};
+use scrimp_sys::watch::Watched as _;
+use serde::Serialize;
+use socket2::Type;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+/// The loopback address cannot be opened.
+const CANNOT_LISTEN: Kind = Kind::new("ready-path", Alerting::Local("ready path"));
+
+/// Maximum number of requests that are answered at once. Further ones wait in the listen backlog.
+const REQUESTS_MAX: usize = 32;
+/// Length of the listen backlog. The kernel's `somaxconn` may lower it.
+const BACKLOG: u32 = 4096;
+/// Timeout for one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time until a failed bind or accept is repeated.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// The variable `ready` of templates.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ReadyModel {
+    /// The ready path.
+    pub path: &'static str,
+    /// The address at which scrimp answers it, as `IP:PORT`.
+    pub address: String,
+    /// The name of the cluster. Empty if the pools do not tell.
+    pub cluster: String,
+    /// The name of this balancer. Empty if the pools do not tell.
+    pub node: String,
+}
+
+impl ReadyModel {
+    pub(crate) fn new(address: Address, identity: Option<&Identity>) -> Self {
+        let (cluster, node) = identity.map(|own| (own.cluster.to_string(), own.node.to_string())).unwrap_or_default();
+        Self { path: PATH, address: address.socket().to_string(), cluster, node }
+    }
+}
+
+/// A loopback address in 127.78.0.0/16, beside the aliases of the tunnel and with their port.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Address([u8; 2]);
+
+impl Address {
+    /// Derives the address from `lb.generate.target`. So it survives a restart, and each scrimp of a machine has its own.
+    pub(crate) fn of(target: &Path) -> Self {
+        let [high, low, ..] = derive(&[], "ready path", &[target.as_os_str().as_bytes()]);
+        Self([high, low])
+    }
+
+    fn socket(self) -> SocketAddr {
+        (Ipv4Addr::new(127, 78, self.0[0], self.0[1]), ALIAS_PORT).into()
+    }
+}
+
+/// Answers the requests that nginx or HAProxy passes on, until it is dropped.
+#[derive(Debug)]
+pub struct Responder {
+    address: Address,
+    /// Empty while the address cannot be opened.
+    listener: Arc<OnceLock<TcpListener>>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl Responder {
+    /// Starts to listen. If that fails, it reports a problem and retries each second.
+    #[must_use]
+    pub fn start(
+        address: Address,
+        pools: watch::Receiver<Arc<Pools>>,
+        state: watch::Receiver<Arc<BalancerState>>,
+    ) -> Self {
+        let listener = Arc::<OnceLock<TcpListener>>::default();
+        let shared = Arc::clone(&listener);
+        let task = tokio::spawn(async move {
+            let opened = open(address.socket()).await;
+            let response = || Some(pools.get().identity.as_ref()?.response(state.get().readiness.is_ready()));
+            serve(shared.get_or_init(|| opened), response).await;
+        });
+        Self { address, listener, _task: AbortOnDropHandle::new(task) }
+    }
+
+    /// Returns its address.
+    #[must_use]
+    pub fn address(&self) -> Address {
+        self.address
+    }
+
+    /// Returns a copy of its socket, for the process that replaces this one. `None` if it has none.
+    ///
+    /// # Errors
+    /// If all file descriptors are in use.
+    pub fn socket(&self) -> io::Result<Option<PassedSocket>> {
+        self.listener.get().map(|listener| PassedSocket::copy(listener, false)).transpose()
+    }
+}
+
+impl Drop for Responder {
+    fn drop(&mut self) {
+        CANNOT_LISTEN.clear();
+    }
+}
+
+async fn open(address: SocketAddr) -> TcpListener {
+    loop {
+        match bind(address) {
+            Ok(listener) => {
+                CANNOT_LISTEN.clear();
+                return listener;
+            }
+            Err(error) => {
+                let text = format!("cannot listen at {address}, so {PATH} says not-ready: {error}");
+                let remedy = format!("let no other program use port {} of this machine", address.port());
+                CANNOT_LISTEN.set([Problem::new(address, text).with_remedy(remedy)]);
+            }
+        }
+        sleep(RETRY).await;
+    }
+}
+
+/// Takes the socket of the process before this one, or opens a new one.
+fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    if let Some(PassedSocket { socket, .. }) = inherited::take(Type::STREAM, &address.into()) {
+        socket.set_nonblocking(true)?;
+        return TcpListener::from_std(socket.into());
+    }
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// Gives each client the present status and body. Never returns.
+async fn serve(listener: &TcpListener, response: impl Fn() -> Option<(u16, String)>) {
+    let mut requests = JoinSet::new();
+    loop {
+        while requests.try_join_next().is_some() {}
+        if requests.len() >= REQUESTS_MAX {
+            requests.join_next().await;
+        }
+        let Ok((stream, _)) = listener.accept().await else {
+            sleep(RETRY).await;
+            continue;
+        };
+        if let Some((status, body)) = response() {
+            requests.spawn(timeout(REQUEST_TIMEOUT, answer(stream, status, body)));
+        }
+    }
+}
+
+/// Answers one request. All requests get the same answer, so only the method is read.
+async fn answer(mut stream: TcpStream, status: u16, body: String) -> io::Result<()> {
+    let mut method = [0; 4];
+    stream.read_exact(&mut method).await?;
+    let reason = if status == 200 { "OK" } else { "Service Unavailable" };
+    let head = format!(
+        "HTTP/1.1 {status} {reason}\r\nContent-Type: text/plain\r\nCache-Control: no-store\r\nContent-Length: {}\r\n\
+         Connection: close\r\n\r\n",
+        body.len()
+    );
+    stream.write_all((if &method == b"HEAD" { head } else { head + &body }).as_bytes()).await?;
+    stream.shutdown().await?;
+    // Closing a socket with unread data would reset the connection.
+    tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)
+}

@@ -1,0 +1,27 @@
+//! Keeps port 80 open for the ready path while the failover is on.
+//!
+//! Balancers take a peer for unreachable if that path does not answer. So no application may take the port from it.
+
+use std::collections::BTreeMap;
+
+use super::LocalPorts;
+use super::claims::{Assignment, Claims, RouteKey};
+use super::destination::Refusal;
+use crate::app::{IpProtocol, Transport};
+use crate::ready_path::PORT;
+
+/// Removes and refuses the TCP applications of port 80, and the application that runs at port 80 of this machine.
+pub(super) fn refuse_rivals(
+    assignment: &mut Assignment<'_>,
+    claims: &mut BTreeMap<RouteKey, Claims>,
+    local_ports: &mut LocalPorts,
+) {
+    let reason = format!("port {PORT} is needed for the ready path, because [lb.dns] or [lb.floating-ip] is set");
+    let refusal = Refusal { reason, remedy: "give the application another listen port" };
+    let rivals = claims.extract_if(.., |key, _| (key.0, key.1) == (PORT, Transport::Tcp));
+    rivals.for_each(|(_, rivals)| assignment.refuse(&rivals, &refusal));
+    if let Some(local) = local_ports.remove(&(PORT, IpProtocol::Tcp)) {
+        let refusal = Refusal { remedy: "run the application at another port", ..refusal };
+        assignment.refused.extend(local.node.map(|node| refusal.of(node, &local.name)));
+    }
+}

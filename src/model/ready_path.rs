@@ -1,0 +1,75 @@
+//! The ready path, at which a balancer tells on port 80 whether it is ready for clients.
+//!
+//! The response is 200 with `ready CLUSTER NODE`, or 503 with `not-ready CLUSTER NODE`. This module does no I/O.
+
+use serde::{Deserialize, Serialize};
+
+use crate::name::{ClusterName, NodeName, Port};
+
+/// The path.
+pub const PATH: &str = "/.well-known/scrimp-ready";
+/// The port at which balancers probe each other.
+pub const PORT: Port = Port::new(80).unwrap();
+/// Maximum length of a response's body. Two names take at most 128 bytes.
+pub const BODY_BYTES_MAX: usize = 256;
+
+/// The balancer that answers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    /// Its cluster.
+    pub cluster: ClusterName,
+    /// Its name.
+    pub node: NodeName,
+}
+
+impl Identity {
+    /// Returns the status and the body of the response.
+    #[must_use]
+    pub fn response(&self, is_ready: bool) -> (u16, String) {
+        let (status, word) = if is_ready { (200, "ready") } else { (503, "not-ready") };
+        (status, format!("{word} {} {}", self.cluster, self.node))
+    }
+
+    /// Parses a response. Returns the balancer and whether it is ready, or `None` if another program has answered.
+    #[must_use]
+    pub fn from_response(status: u16, body: &[u8]) -> Option<(Self, bool)> {
+        let mut words = std::str::from_utf8(body).ok()?.split_ascii_whitespace();
+        let is_ready = match (status, words.next()?) {
+            (200, "ready") => true,
+            (503, "not-ready") => false,
+            _ => return None,
+        };
+        let identity = Self { cluster: words.next()?.parse().ok()?, node: words.next()?.parse().ok()? };
+        words.next().is_none().then_some((identity, is_ready))
+    }
+}
+
+/// Whether a request target is the ready path, with or without a query.
+#[inline]
+#[must_use]
+pub fn matches(target: &str) -> bool {
+    target.strip_prefix(PATH).is_some_and(|rest| rest.is_empty() || rest.starts_with('?'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_responses_of_balancers_are_read() {
+        let identity = Identity { cluster: "shop".parse().unwrap(), node: "lb-1".parse().unwrap() };
+        assert_eq!(identity.response(true), (200, "ready shop lb-1".to_owned()));
+        assert_eq!(Identity::from_response(200, b"ready shop lb-1\n"), Some((identity.clone(), true)));
+        assert_eq!(Identity::from_response(503, b"not-ready shop lb-1"), Some((identity, false)));
+        for (status, body) in [
+            (503, "ready shop lb-1"),
+            (200, "not-ready shop lb-1"),
+            (200, "ready shop"),
+            (200, "ready shop lb-1 more"),
+            (200, "ready shop lb\x1b"),
+            (200, ""),
+        ] {
+            assert_eq!(Identity::from_response(status, body.as_bytes()), None, "{status} {body}");
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Asks a cloud's metadata service for the public IPv4 address of this machine. These clouds translate that address, so
+//! no interface has it.
+
+use std::net::Ipv4Addr;
+
+use http::Method;
+
+use super::watch::{AZURE_HEADER, AwsSession, GOOGLE_HEADER, REQUEST_TIMEOUT, body, cloud_at};
+use super::{Cloud, Endpoint, Source};
+
+const AWS_PATH: &str = "/latest/meta-data/public-ipv4";
+const GOOGLE_PATH: &str = "/computeMetadata/v1/instance/network-interfaces/0/access-configs/0/external-ip";
+const AZURE_PATH: &str =
+    "/metadata/instance/network/interface/0/ipv4/ipAddress/0/publicIpAddress?api-version=2021-02-01&format=text";
+
+/// A client that asks for the public address.
+pub struct PublicAddress {
+    endpoint: Endpoint,
+    /// `None` until the cloud is detected.
+    cloud: Option<Cloud>,
+    session: AwsSession,
+}
+
+impl std::fmt::Debug for PublicAddress {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PublicAddress").field("endpoint", &self.endpoint).finish_non_exhaustive()
+    }
+}
+
+impl PublicAddress {
+    /// Creates a client. Returns `None` if the source of notices is not a metadata service.
+    #[must_use]
+    pub fn new(source: Source) -> Option<Self> {
+        let (cloud, endpoint) = match source {
+            Source::Cloud(cloud, endpoint) => (Some(cloud), endpoint),
+            Source::AnyCloud(endpoint) => (None, endpoint),
+            Source::File(_) => return None,
+        };
+        Some(Self { endpoint, cloud, session: AwsSession::default() })
+    }
+
+    /// Returns the address, or `None` if the machine has none.
+    ///
+    /// # Errors
+    /// If the service does not answer. The text is for the user.
+    pub async fn ask(&mut self) -> Result<Option<Ipv4Addr>, String> {
+        let cloud = match self.cloud {
+            Some(cloud) => cloud,
+            None => *self.cloud.insert(cloud_at(&self.endpoint).await?),
+        };
+        let text = match cloud {
+            Cloud::Aws => self.session.ask(&self.endpoint, AWS_PATH).await?,
+            Cloud::Gcp | Cloud::Azure => {
+                let (path, header) =
+                    if cloud == Cloud::Gcp { (GOOGLE_PATH, GOOGLE_HEADER) } else { (AZURE_PATH, AZURE_HEADER) };
+                body(self.endpoint.ask(Method::GET, path, &[header], REQUEST_TIMEOUT).await?, path)?
+            }
+        };
+        Ok(text.and_then(|text| text.trim().parse().ok()))
+    }
+}

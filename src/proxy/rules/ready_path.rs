@@ -1,0 +1,29 @@
+//! Answers the ready path on port 80, for any host and any client.
+
+use scrimp_model::ready_path;
+use scrimp_sys::watch::Watched as _;
+
+use crate::http::answer::Answer;
+use crate::rules::{RequestContext, Verdict};
+
+/// Tells whether this balancer is ready. The request is neither logged nor counted.
+#[inline]
+pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
+    if !ready_path::matches(&request.target.path) {
+        return Verdict::Continue(());
+    }
+    answer(request).map_or(Verdict::Continue(()), Verdict::Break)
+}
+
+#[cold]
+fn answer(RequestContext { client, head, .. }: &RequestContext<'_>) -> Option<Box<Answer>> {
+    if client.port != client.config.https.clear_port || !head.is_get_or_head() {
+        return None;
+    }
+    let is_ready = client.worker.shared.state.get().readiness.is_ready();
+    let (status, body) = client.worker.with_pools(|pools| Some(pools.identity.as_ref()?.response(is_ready)))?;
+    let mut answer = Answer::new(status, "text/plain", body);
+    answer.headers.set("cache-control", "no-store");
+    answer.is_unrecorded = true;
+    Some(answer)
+}
