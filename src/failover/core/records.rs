@@ -141,8 +141,8 @@ impl Name {
         let set = &mut self.sets[index];
         let addresses = values.iter().filter_map(|value| value.parse().ok()).collect();
         let last = std::mem::replace(&mut set.addresses, addresses);
-        let (removing, was_adding) = (set.removing.take(), std::mem::take(&mut set.is_adding));
-        set.values = values;
+        let removing = set.removing.take();
+        (set.values, set.is_adding) = (values, false);
         self.strays.retain(|address, _| !set.addresses.contains(address));
         for address in self.marks.keys().filter(|marked| set.fits(marked) && !set.addresses.contains(marked)) {
             let wait = if removing == Some(*address) { Duration::ZERO } else { STRAY_WAIT };
@@ -150,7 +150,7 @@ impl Name {
         }
         let Some(read_at) = set.read_at.replace(now) else { return false };
         let gone = set.own(judge).find(|own| last.contains(own) && !set.addresses.contains(own));
-        if gone.is_some() || (was_adding && set.own_record(judge).is_none()) {
+        if gone.is_some() {
             set.own_gone_at = Some(now);
         }
         // A balancer that removes a record has its own in the set, and any of them may have done it.

@@ -140,19 +140,35 @@ fn last_balancer_keeps_its_place() {
 
 #[test]
 fn set_that_two_have_emptied_is_refilled() {
-    each(&DNS, &[2], |world, _| {
-        (0..2).for_each(|index| world.drain(index, true));
+    for kind in DNS {
+        let mut emptied = 0;
+        for seed in 0..30 {
+            let (_seed, mut world) = (Seed(seed), World::new(seed, kind, 2));
+            world.start_all();
+            // Each withdraws in favour of the other, and does not hear that the other does the same.
+            world.set_links(0, false, false);
+            (0..2).for_each(|index| world.drain(index, true));
+            world.pass(2000);
+            assert!(world.leads_to(0) || world.leads_to(1));
+            emptied += world.emptied_count;
+        }
+        assert_eq!(emptied > 0, kind == Kind::PlainDns);
+    }
+}
+
+#[test]
+fn refused_record_is_not_waited_for() {
+    each_new(&DNS, &[1], |world| {
+        world.put(RecordSet::Marks(world.names[0].clone()), format!("shop {}", world.machines[0].addresses[0]));
+        world.health = Health::ReadOnly;
+        world.start(0);
         world.pass(10_000);
-        assert!(world.leads_to(0) || world.leads_to(1));
-    });
-    let emptied = std::cell::Cell::new(0);
-    each(&[Kind::PlainDns], &[2, 2, 3], |world, _| {
-        (0..world.machines.len()).for_each(|index| world.drain(index, true));
+        world.drain(0, true);
         world.pass(2000);
-        assert!(world.emptied.is_empty());
-        emptied.set(emptied.get() + world.emptied_count);
+        world.heal();
+        world.pass(8000);
+        assert_eq!((world.run(0).core.place(), world.leads_to(0)), (Place::Released { cached_until: None }, false));
     });
-    assert!(emptied.get() > 0, "no set was emptied, so this test proves nothing");
 }
 
 #[test]
@@ -211,7 +227,9 @@ fn death_in_a_pause_is_repaired_at_its_end_or_after_the_partition() {
 fn failure_and_return_of_all_backends_changes_nothing() {
     each(&Kind::ALL, &[2, 3], |world, _| {
         for has_backend in [false, true] {
-            for index in (0..world.machines.len()).rev() {
+            let mut order = Vec::from_iter(0..world.machines.len());
+            world.rng.shuffle(&mut order);
+            for index in order {
                 world.set_backend(index, has_backend);
                 world.pass(500);
             }

@@ -418,6 +418,7 @@ impl World {
             accepts_clients: true,
             certificates: &certificates,
             others: &[],
+            failover: None,
         };
         state.readiness = run.check.update(&facts, now).map_or(Readiness::not_ready(""), |()| Readiness::Ready);
         state.failover.public_addresses.clone_from(addresses);
