@@ -41,6 +41,7 @@ use scrimp_model::member::{Role, Roster};
 use scrimp_model::name::{AppName, DomainPattern, NodeName};
 use scrimp_model::pool::Pools;
 use scrimp_report::balancers::Balancers;
+use scrimp_report::failover::{FailoverCounters, FailoverReport};
 use scrimp_report::problem::{Alerting, Board, Kind};
 use scrimp_report::{
     CertificateReport, ConfigReport, GenerateCounters, GenerateReport, GossipCounters, HttpsCounters, JoinReport,
@@ -171,6 +172,10 @@ pub struct Sources {
     pub https: Option<watch::Receiver<Arc<Vec<CertificateReport>>>>,
     /// Counts the orders of certificates, if this balancer gets them by itself.
     pub https_counters: Option<Arc<HttpsCounters>>,
+    /// The floating address and the DNS names that follow the ready balancers. `None` on a backend.
+    pub failover: Option<watch::Receiver<Arc<Vec<FailoverReport>>>>,
+    /// The counters of the failover. `None` on a backend.
+    pub failover_counters: Option<Arc<FailoverCounters>>,
     /// The problems of this node, and its events of the last day.
     pub problems: Arc<Board>,
     /// The traffic of the last day. Empty unless this node has a proxy.

@@ -4,6 +4,8 @@
 //! The number of labels is limited: they come from fixed lists, from the configured seed stores, keys, certificates and lists,
 //! and from the first thousand backends and applications ([`super::request_totals`]).
 
+mod failover;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -210,6 +212,7 @@ fn families(sources: &Sources, totals: &mut RequestTotals) -> Vec<Family> {
     all.extend(sources.generate_counters.iter().flat_map(|counters| generate(sources, counters)));
     all.extend(certificates(sources));
     all.extend(own_certificates(sources).into_iter().flatten());
+    all.extend(failover::families(sources).into_iter().flatten());
     all.extend(lists(sources));
     all.extend(local_apps(sources));
     all.push(config(sources));

@@ -58,6 +58,7 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
         alone: JoinReport::clone(&join),
         members: member_counts(&roster),
         balancers: readiness::balancers(sources),
+        failover: sources.failover.as_ref().map_or_else(Vec::new, |reports| reports.get().to_vec()),
         keys: keys(sources),
         seeds: seed_stores(&sources.seeds.get(), &join, &roster),
         lists: sources.lists.as_ref().map_or_else(Vec::new, |lists| lists.get().to_vec()),
@@ -95,6 +96,7 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
         problem_count,
         problem_details,
         certificates,
+        failover,
         ..
     } = status(sources, now);
     let roster = sources.roster.get();
@@ -109,6 +111,7 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
         problem_count,
         problem_details,
         certificates: certificates.unwrap_or_default(),
+        failover,
         apps: apps(sources).apps,
         members: members(sources).members,
         machines: active

@@ -9,6 +9,7 @@ use scrimp_model::app::{AppSettings, Clients, shared};
 use scrimp_model::certificate::ManagedSummary;
 use scrimp_model::pool::Snapshot;
 use scrimp_report::events::EventsView;
+use scrimp_report::failover::FailoverReport;
 use scrimp_report::problem::ProblemView;
 use scrimp_report::{
     CertificateReport, ConfigReport, GenerateReport, JoinReport, ListReport, ListenReport, ProgramReport, StoreReport,
@@ -36,6 +37,9 @@ pub struct StatusView {
     /// This balancer and then the others that have not left. Empty on a backend.
     #[serde(default)]
     pub balancers: Vec<BalancerView>,
+    /// The floating address and the DNS names that follow the ready balancers. Left out of the JSON if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failover: Vec<FailoverReport>,
     /// The cluster keys of this node, the preferred one first. Empty if it runs without a key.
     #[serde(default)]
     pub keys: Vec<KeyView>,
@@ -385,6 +389,9 @@ pub struct OverviewView {
     /// The certificates for clients. Empty on a backend.
     #[serde(default)]
     pub certificates: Vec<CertificateReport>,
+    /// See [`StatusView::failover`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failover: Vec<FailoverReport>,
     /// The applications and their backends.
     pub apps: Vec<AppView>,
     /// The members.

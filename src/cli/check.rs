@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use scrimp_config::{AppConfig, Config, Mode, Purpose, Sources, args};
+use scrimp_config::{AppConfig, Config, LbConfig, Mode, Purpose, Sources, args};
 use scrimp_generate::Generator;
 use scrimp_generate::workers::Program;
 use scrimp_model::member::Role;
@@ -107,6 +107,9 @@ fn summary(config: &Config, roles: &[Role], generator: Option<&Generator>) -> St
         let ignored = if roles == [Role::Balancer] { "; a balancer ignores them" } else { "" };
         text += &format!("containers of {engine} with the label scrimp.app{ignored}\n");
     }
+    if roles != [Role::Backend] {
+        text += &failover(&config.lb);
+    }
     for note in config.lb.ignored_keys(generator) {
         text += &format!("note: {note}\n");
     }
@@ -123,6 +126,31 @@ fn summary(config: &Config, roles: &[Role], generator: Option<&Generator>) -> St
              its health check passes: let `health` name a page that fails with the application, or use lb.mode = \"proxy\"\n"
         );
         text += &format!("the template renders, and {program} accepts the new {}\n", generate.target.display());
+    }
+    text
+}
+
+/// Describes the settings of the failover. It calls no provider.
+fn failover(lb: &LbConfig) -> String {
+    fn list(items: &[impl ToString]) -> String {
+        items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    }
+    let (settings, mut text) = (&lb.failover, String::new());
+    if let Some(addresses) = &settings.public_addresses {
+        text += &format!("public addresses: {}\n", list(addresses));
+    }
+    if let Some(floating) = &settings.floating {
+        text += &format!("floating IP {} moves to a ready balancer, by {}\n", floating.address, floating.describe());
+    }
+    if let Some(dns) = &settings.dns {
+        let (provider, ttl) = (dns.provider.describe(), dns.provider.ttl.as_secs());
+        text += &match dns.names.as_slice() {
+            [] => format!("DNS provider {provider} serves only for wildcard certificates\n"),
+            names => format!("DNS records of {} follow the ready balancers, by {provider}; TTL {ttl} s\n", list(names)),
+        };
+    }
+    if settings.floating.is_some() || settings.dns.is_some() {
+        text += "caveat: this check calls no provider: `scrimp status` names one that fails, 10 s after a start or a reload\n";
     }
     text
 }

@@ -8,6 +8,7 @@ use scrimp_admin::view::{ExplainView, MemberView, MembersView};
 use scrimp_config::args;
 use scrimp_model::member::Role;
 use scrimp_report::events::EventsView;
+use scrimp_report::failover::FailoverReport;
 use scrimp_sys::address;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
@@ -35,7 +36,8 @@ pub(super) async fn explain(args: &args::Explain) -> Result<(), End> {
 pub(super) async fn explain_url(node: &Client, url: &str) -> Result<ExplainView, ClientError> {
     let mut view: ExplainView = node.get(&format!("/v1/explain?url={}", encode(url))).await?;
     let members = node.members().await?;
-    view.notes.extend(resolve(&view, &members).await);
+    let failover = node.status().await?.failover;
+    view.notes.extend(resolve(&view, &members, &failover).await);
     Ok(view)
 }
 
@@ -46,7 +48,7 @@ fn encode(text: &str) -> String {
 }
 
 /// Describes whether the DNS records point to a balancer of this cluster. Returns `None` if the URL has an IP address.
-async fn resolve(view: &ExplainView, members: &MembersView) -> Option<String> {
+async fn resolve(view: &ExplainView, members: &MembersView, failover: &[FailoverReport]) -> Option<String> {
     let host = &view.host;
     if host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
         return None;
@@ -58,7 +60,7 @@ async fn resolve(view: &ExplainView, members: &MembersView) -> Option<String> {
     };
     let own: Vec<IpAddr> =
         address::local_addresses().unwrap_or_default().into_iter().map(|local| local.ip.to_canonical()).collect();
-    let describe = |ip: &IpAddr| match balancer_at(*ip, members) {
+    let describe = |ip: &IpAddr| match balancer_at(*ip, members).or_else(|| balancer_behind(*ip, failover)) {
         Some(balancer) => format!("{ip} ({balancer})"),
         None if own.contains(ip) => format!("{ip} (this machine)"),
         None => {
@@ -89,6 +91,16 @@ fn balancer_at(ip: IpAddr, members: &MembersView) -> Option<String> {
     Some(match failure(balancer) {
         Some(failure) => format!("{name}, which {failure}: start it again, or remove this address from the DNS"),
         None => name.to_owned(),
+    })
+}
+
+/// Names the balancer that has this floating or public address. Returns `None` if the failover knows none.
+fn balancer_behind(ip: IpAddr, failover: &[FailoverReport]) -> Option<String> {
+    failover.iter().find_map(|report| {
+        let is_floating = report.is_floating && report.target.parse() == Ok(ip);
+        let destination = report.destinations.iter().find(|one| is_floating || one.address == Some(ip))?;
+        let name = destination.balancer.as_ref()?;
+        Some(if is_floating { format!("the floating IP, held by {name}") } else { name.clone() })
     })
 }
 

@@ -73,7 +73,8 @@ impl Unit {
         let Some(account) = self.account() else { return Vec::new() };
         let of_https = config.lb.https.iter().flat_map(|https| &https.binding_file);
         let keys = of_https.chain(config.lb.certificates.iter().map(|certificate| &certificate.key));
-        let note = |key: &PathBuf| {
+        let keys = keys.map(PathBuf::as_path).chain(config.lb.failover.token_files());
+        let note = |key: &Path| {
             let (unit, key) = (self.name, key.display());
             format!("the program of {unit} can read {key}, which only the balancer needs: see operations.md, systemd")
         };
@@ -138,6 +139,7 @@ impl Named {
             Some(directory) => (directory, "x"),
             None if access(&self.real, self.needs).is_ok() => return None,
             None if self.needs.contains(Access::WRITE_OK) => (self.real.as_path(), "rwx"),
+            None if self.needs.contains(Access::EXEC_OK) && self.real.is_file() => (self.real.as_path(), "rx"),
             None => (self.real.as_path(), "r"),
         };
         let (file, path) = (self.path.display(), path.display());
@@ -150,7 +152,7 @@ fn files(config: &Config, role: Role) -> Vec<Named> {
     let mut paths = config.files.clone();
     paths.extend(config.cluster.key_path.clone());
     paths.extend(config.admin.token.clone());
-    let mut stores = Vec::new();
+    let (mut stores, mut programs) = (Vec::new(), Vec::new());
     for url in config.cluster.seed_urls().filter_map(|url| url.parse().ok()) {
         match url {
             SeedUrl::File(directory) => {
@@ -166,6 +168,8 @@ fn files(config: &Config, role: Role) -> Vec<Named> {
         paths.extend(lb.certificates.iter().flat_map(|one| [one.chain.clone(), one.key.clone()]));
         paths.extend(lb.proxy.backend_tls.ca.clone());
         paths.extend(lb.https.iter().flat_map(|https| https.binding_file.clone()));
+        paths.extend(lb.failover.token_files().map(Path::to_owned));
+        programs.extend(lb.failover.programs().map(|path| (path.to_owned(), Access::READ_OK | Access::EXEC_OK)));
         if let (Mode::Generate, Some(TemplateSource::File(template))) =
             (lb.mode, lb.generate.as_ref().map(|generate| &generate.template))
         {
@@ -174,7 +178,7 @@ fn files(config: &Config, role: Role) -> Vec<Named> {
     }
     // Balancers write to a seed store, backends only read it.
     let store = if role == Role::Balancer { Access::READ_OK | Access::WRITE_OK } else { Access::READ_OK };
-    let all = paths.into_iter().map(|path| (path, Access::READ_OK));
+    let all = paths.into_iter().map(|path| (path, Access::READ_OK)).chain(programs);
     let all = all.chain(stores.into_iter().map(|directory| (directory, store | Access::EXEC_OK)));
     all.filter_map(|(path, needs)| Some(Named { real: path.canonicalize().ok()?, path, needs })).collect()
 }

@@ -4,6 +4,7 @@
 //! entries (`+3 more`). Long sentences and the rows of wide tables continue in the next line. Control characters are
 //! replaced, because names and messages can come from other nodes.
 
+mod failover;
 mod overview;
 
 use std::collections::BTreeMap;
@@ -35,6 +36,9 @@ pub fn status(view: &StatusView, now: SystemTime, width: usize) -> String {
     fact("members", &members_line(view));
     for (at, balancer) in view.balancers.iter().enumerate() {
         fact(if at == 0 { "balancers" } else { "" }, &balancer_line(balancer));
+    }
+    for (at, report) in view.failover.iter().enumerate() {
+        fact(if at == 0 { "failover" } else { "" }, &failover::line(report, now));
     }
     for (at, key) in view.keys.iter().enumerate() {
         fact(if at == 0 { "keys" } else { "" }, &key_line(key, at == 0, view.keys.len(), width));

@@ -10,6 +10,8 @@ use scrimp_model::app::PRIVATE_NETWORKS;
 use scrimp_model::pool::AllowRule;
 use scrimp_model::redact;
 use scrimp_model::shared_settings::{SharedSetting, SharedValue};
+use scrimp_provider::dns::DnsSettings;
+use scrimp_provider::floating::FloatingSettings;
 
 use super::compose::quote;
 use super::error::{ErrorCollector, SourcePosition};
@@ -34,6 +36,15 @@ const SHARED: &[(&str, Get)] = &[
     ("lb.alerts.webhook", |lb| Some(SharedValue::secret(lb.alerts.webhook.is_some()))),
     ("lb.alerts.after", |lb| Some(text(&humantime::format_duration(lb.alerts.after).to_string()))),
     ("lb.alerts.heartbeat", |lb| Some(SharedValue::secret(lb.alerts.heartbeat.is_some()))),
+    ("lb.floating-ip.provider", |lb| Some(provider(floating(lb).map(FloatingSettings::provider_name)))),
+    ("lb.floating-ip.address", |lb| Some(text(&floating(lb)?.address.to_string()))),
+    ("lb.floating-ip.token", |lb| floating(lb)?.token().map(|_| SharedValue::Secret)),
+    ("lb.floating-ip.endpoint", |lb| floating(lb)?.endpoint.as_ref().map(|_| SharedValue::Secret)),
+    ("lb.dns.provider", |lb| Some(provider(dns(lb).map(DnsSettings::provider_name)))),
+    ("lb.dns.names", |lb| Some(SharedValue::public(texts(&lb.failover.dns.as_ref()?.names)))),
+    ("lb.dns.ttl", |lb| Some(text(&format!("{}s", dns(lb)?.ttl.as_secs())))),
+    ("lb.dns.token", |lb| dns(lb)?.token().map(|_| SharedValue::Secret)),
+    ("lb.dns.endpoint", |lb| dns(lb)?.has_endpoint().then_some(SharedValue::Secret)),
 ];
 
 impl LbConfig {
@@ -113,6 +124,23 @@ fn networks(all: &[IpNet]) -> SharedValue {
     SharedValue::public(texts(words))
 }
 
+fn floating(lb: &LbConfig) -> Option<&FloatingSettings> {
+    lb.failover.floating.as_ref()
+}
+
+fn dns(lb: &LbConfig) -> Option<&DnsSettings> {
+    lb.failover.dns.as_ref().map(|dns| &dns.provider)
+}
+
+/// Like the file of a token and an endpoint, the path of a program may differ between machines. So it is not copied.
+fn provider(name: Option<&str>) -> SharedValue {
+    match name {
+        None => SharedValue::Unset,
+        Some("exec") => SharedValue::Secret,
+        Some(name) => text(name),
+    }
+}
+
 fn https_mode(lb: &LbConfig) -> SharedValue {
     text(match lb.https.as_ref().map(|https| https.mode) {
         Some(Mode::Auto) => "auto",
@@ -160,6 +188,8 @@ mod tests {
             "[lb.https]\nauthority = 'zerossl'",
             "[lb.https]\nauthority = 'google'",
             "[lb.alerts]\nafter = '90500ms'",
+            "[lb.floating-ip]\nprovider = 'aws'\naddress = '203.0.113.100'",
+            "[lb.dns]\nprovider = 'route53'\nnames = ['b.example', 'a.example']\nttl = '2m'",
         ] {
             assert_ne!(shared(toml), shared(""), "{toml}");
             assert_eq!(shared(&tables(&shared(toml))), shared(toml), "{toml}");
@@ -177,6 +207,21 @@ mod tests {
             shared("[lb]\nhsts = '1m'\nallow = [{ ports = [443, 80] }, { domains = 'A.de' }]"),
             shared("[lb]\nhsts = 'max-age=60'\nallow = [{ domains = ['a.de'] }, { ports = [80, 443, 80] }]")
         );
+    }
+
+    #[test]
+    fn tokens_endpoints_and_programs_are_left_to_the_user() {
+        let on = |machine: &str| {
+            shared(&format!(
+                "[lb]\npublic-addresses = '192.0.2.{machine}'\n\
+                 [lb.floating-ip]\nprovider = 'exec:/hidden/{machine}'\naddress = '203.0.113.100'\n\
+                 [lb.dns]\nprovider = 'rfc2136'\nnames = []\ntoken = '/hidden/{machine}'\nendpoint = 'hidden:{machine}'"
+            ))
+        };
+        assert_eq!(on("1"), on("2"));
+        assert!(!format!("{:?}", on("1")).contains("hidden"));
+        assert_eq!(not_copied(&on("1")), ["lb.floating-ip.provider", "lb.dns.token", "lb.dns.endpoint"]);
+        assert!(tables(&on("1")).contains("[lb.dns]\nprovider = \"rfc2136\"\nnames = []\nttl = \"60s\"\n"));
     }
 
     #[test]

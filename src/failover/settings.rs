@@ -1,10 +1,11 @@
 //! The settings of the failover. This module does no I/O.
 
 use std::net::IpAddr;
+use std::path::Path;
 
 use scrimp_model::name::Hostname;
-use scrimp_provider::dns::DnsSettings;
-use scrimp_provider::floating::FloatingSettings;
+use scrimp_provider::dns::{DnsProvider, DnsSettings};
+use scrimp_provider::floating::{FloatingProvider, FloatingSettings};
 
 /// The settings `lb.public-addresses`, `[lb.floating-ip]` and `[lb.dns]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -37,5 +38,25 @@ impl Settings {
     #[must_use]
     pub fn is_on(&self) -> bool {
         self.floating.is_some() || self.dns.as_ref().is_some_and(|dns| !dns.names.is_empty())
+    }
+
+    /// Returns the files with the providers' tokens.
+    pub fn token_files(&self) -> impl Iterator<Item = &Path> {
+        let floating = self.floating.as_ref().and_then(FloatingSettings::token);
+        let dns = self.dns.as_ref().and_then(|dns| dns.provider.token());
+        floating.into_iter().chain(dns).map(|token| token.0.as_path())
+    }
+
+    /// Returns the programs of `exec:`.
+    pub fn programs(&self) -> impl Iterator<Item = &Path> {
+        let floating = match self.floating.as_ref().map(|floating| &floating.provider) {
+            Some(FloatingProvider::Exec(program)) => Some(program),
+            _ => None,
+        };
+        let dns = match self.dns.as_ref().map(|dns| &dns.provider.provider) {
+            Some(DnsProvider::Program(program)) => Some(program),
+            _ => None,
+        };
+        floating.into_iter().chain(dns).map(|program| program.0.as_path())
     }
 }

@@ -72,12 +72,17 @@ impl SilenceCheck {
         &self.silences
     }
 
-    /// Describes each silence. The subject is the name of the balancer.
-    pub fn problems(&self, others: &[OtherBalancer]) -> impl Iterator<Item = Problem> {
+    /// Describes each silence. The subject is the name of the balancer. With `has_failover`, a floating address or the DNS
+    /// records follow the ready balancers.
+    pub fn problems(&self, others: &[OtherBalancer], has_failover: bool) -> impl Iterator<Item = Problem> {
         self.silences.silent.iter().map(move |(name, Silence { address, .. })| {
             let Some(back) = others.iter().find(|other| other.name == *name && other.is_present()) else {
                 let text = format!("balancer {name} at {address} is silent and has not left");
-                let remedy = "start it again or start a new balancer; if it is gone, remove its address from the DNS";
+                let remedy = if has_failover {
+                    "start it again or start a new balancer; a ready balancer takes over its clients by itself"
+                } else {
+                    "start it again or start a new balancer; if it is gone, remove its address from the DNS"
+                };
                 return Problem::new(name, text).with_remedy(remedy);
             };
             let readiness = back.readiness().unwrap_or_default();
@@ -169,7 +174,7 @@ mod tests {
                 self.wall += due.unwrap_or(end) - self.now;
                 self.now = due.unwrap_or(end);
                 if due.is_none() {
-                    return self.check.problems(others).map(|problem| problem.to_string()).collect();
+                    return self.check.problems(others, false).map(|problem| problem.to_string()).collect();
                 }
             }
         }
@@ -190,6 +195,13 @@ mod tests {
         let mut bench = Bench::new();
         assert_eq!(bench.see(&[silent(), other(2, "b")], 0), "");
         assert!(bench.see(&[silent(), other(2, "b")], 1).starts_with(SILENT));
+    }
+
+    #[test]
+    fn remedy_names_the_dns_only_without_failover() {
+        let mut bench = Bench::new();
+        assert!(bench.see(&[silent()], 10).ends_with("remove its address from the DNS"));
+        assert!(!bench.check.problems(&[silent()], true).next().unwrap().to_string().contains("DNS"));
     }
 
     #[test]

@@ -218,7 +218,7 @@ impl Balancer {
             losses: failover.losses.subscribe(),
         };
         node.spawn_until_closed(readiness::publish(node.balancers.clone(), facts));
-        node.spawn_until_closed(readiness::report_silences(node.balancers.clone()));
+        node.spawn_until_closed(readiness::report_silences(node.balancers.clone(), failover.settings.subscribe()));
         sources.certificates = Some(certificate_reports);
         node.watch(output.name(), output.stopped());
         if let Some((mut old, _)) = node.old.take() {
@@ -227,6 +227,7 @@ impl Balancer {
             tokio::spawn(old.follow(open, pools.clone()));
         }
         let alerts = alerts::start(&mut node, pools.clone());
+        failover::start(&mut node, &failover, pools.clone(), &mut sources);
         node.serve_admin(sources);
         node.ready();
         Ok(Self {

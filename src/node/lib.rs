@@ -289,6 +289,8 @@ impl Node {
             certificates: None,
             https: None,
             https_counters: None,
+            failover: None,
+            failover_counters: None,
             local_apps: None,
             program: None,
             lists: None,

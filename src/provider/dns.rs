@@ -61,6 +61,32 @@ impl DnsSettings {
         }
     }
 
+    /// Returns the value of `provider`, without the path of a program: `rfc2136`, `exec`.
+    #[must_use]
+    pub fn provider_name(&self) -> &'static str {
+        match &self.provider {
+            DnsProvider::Rfc2136(_) => "rfc2136",
+            DnsProvider::Program(_) => "exec",
+            DnsProvider::Route53(_) => "route53",
+            DnsProvider::Hosted(service, _) => service.name,
+        }
+    }
+
+    /// Returns the file of the token, or `None` if the provider needs none.
+    #[must_use]
+    pub fn token(&self) -> Option<&TokenFile> {
+        match &self.provider {
+            DnsProvider::Rfc2136(NameServer { token, .. }) | DnsProvider::Hosted(_, token) => Some(token),
+            DnsProvider::Program(_) | DnsProvider::Route53(_) => None,
+        }
+    }
+
+    /// Whether `endpoint` is set.
+    #[must_use]
+    pub fn has_endpoint(&self) -> bool {
+        matches!(self.provider, DnsProvider::Rfc2136(_) | DnsProvider::Route53(Some(_)))
+    }
+
     /// Returns how long clients may still get an address after the provider has stopped listing it: the TTL, and the
     /// time in which a change reaches all of the provider's name servers, if that is known.
     #[must_use]

@@ -59,10 +59,28 @@ impl FloatingSettings {
     #[must_use]
     pub fn describe(&self) -> String {
         match &self.provider {
-            FloatingProvider::Hetzner(_) => "hetzner".to_owned(),
-            FloatingProvider::DigitalOcean(_) => "digitalocean".to_owned(),
-            FloatingProvider::Aws => "aws".to_owned(),
             FloatingProvider::Exec(program) => format!("exec:{}", program.0.display()),
+            _ => self.provider_name().to_owned(),
+        }
+    }
+
+    /// Returns the value of `provider`, without the path of a program: `hetzner`, `exec`.
+    #[must_use]
+    pub fn provider_name(&self) -> &'static str {
+        match self.provider {
+            FloatingProvider::Hetzner(_) => "hetzner",
+            FloatingProvider::DigitalOcean(_) => "digitalocean",
+            FloatingProvider::Aws => "aws",
+            FloatingProvider::Exec(_) => "exec",
+        }
+    }
+
+    /// Returns the file of the token, or `None` if the provider needs none.
+    #[must_use]
+    pub fn token(&self) -> Option<&TokenFile> {
+        match &self.provider {
+            FloatingProvider::Hetzner(token) | FloatingProvider::DigitalOcean(token) => Some(token),
+            FloatingProvider::Aws | FloatingProvider::Exec(_) => None,
         }
     }
 }

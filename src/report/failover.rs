@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
 
-use crate::Remark;
+use crate::{Counter, Remark};
 
 /// The part of a balancer's shared state that belongs to the failover. It holds no secret.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,4 +30,51 @@ pub enum Reachability {
     Reached,
     /// All probes of the last 10 s have failed.
     Unreached,
+}
+
+/// The floating address or a DNS name, and the machines to which it leads clients.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailoverReport {
+    /// The floating address, or the name.
+    pub target: String,
+    /// Whether `target` is the floating address.
+    pub is_floating: bool,
+    /// The provider, as configured, without secrets.
+    pub provider: String,
+    /// Whether the provider answers, and accepts the token.
+    pub ok: bool,
+    /// When `destinations` were read. `None` before the first successful read.
+    pub read_at: Option<Time>,
+    /// Whether this balancer is among `destinations`.
+    pub leads_here: bool,
+    /// The holder of the floating address, or the A and AAAA records of the name.
+    pub destinations: Vec<Destination>,
+}
+
+/// The holder of the floating address, or one record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Destination {
+    /// The address in the record, or the holder's own address if the provider tells it.
+    pub address: Option<IpAddr>,
+    /// The provider's id of the holder. `None` for a record.
+    pub machine: Option<Remark>,
+    /// The name of the balancer. `None` if no known balancer has the address or the machine.
+    pub balancer: Option<String>,
+    /// Whether scrimp may change it. It never changes a record without a mark.
+    pub is_managed: bool,
+}
+
+/// Counters of the failover.
+#[derive(Debug, Default)]
+pub struct FailoverCounters {
+    /// Calls of a provider that succeeded.
+    pub calls_succeeded: Counter,
+    /// Calls of a provider that failed.
+    pub calls_failed: Counter,
+    /// Moves of the floating address to this balancer.
+    pub moves: Counter,
+    /// Address records that this balancer has added.
+    pub records_added: Counter,
+    /// Address records that this balancer has removed.
+    pub records_removed: Counter,
 }

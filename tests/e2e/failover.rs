@@ -7,6 +7,7 @@ mod handover;
 mod leave;
 mod newcomer;
 mod partitions;
+mod problems;
 mod ready;
 mod rest;
 mod site;

@@ -142,6 +142,8 @@ fn balancer() -> (Sources, Reports) {
         certificates: Some(certificates),
         https: Some(https),
         https_counters: Some(Arc::default()),
+        failover: None,
+        failover_counters: None,
         generate: Some(generate),
         problems: Arc::default(),
         history: Arc::default(),

@@ -45,6 +45,7 @@ function readCluster(overview, range) {
     isCounting,
     verdict: verdictOf(overview.problem_count, apps, isCounting),
     members: lastRuns(overview.members).map(readMember),
+    failover: (overview.failover ?? []).map((report) => readFailover(report, now)),
     certificates: overview.certificates.map((certificate) => readCertificate(certificate, now)),
   };
 }
@@ -143,6 +144,21 @@ function readMember(member) {
   if (member.reach === "silent") return { ...view, state: stateOf("silent"), since: null };
   if (member.ready !== false) return view;
   return { ...view, state: { tone: "warn", label: "Not ready" }, since: null, reason: member.not_ready_reason };
+}
+
+/** Describes the floating address or a DNS name. The problems say whether its destinations answer. */
+function readFailover({ target, is_floating: isFloating, provider, ok, read_at: readAt, destinations }, now) {
+  const holder = ({ balancer, machine }) => `Held by ${balancer ?? `machine ${machine}, which is no known balancer`}`;
+  const record = ({ address, balancer, is_managed: isManaged }) =>
+    `${address} (${balancer ?? (isManaged ? "no known balancer" : "not managed")})`;
+  const state = !ok ? { tone: "bad", label: "Provider fails" }
+    : !readAt ? { tone: "unknown", label: "Not read yet" }
+    : !destinations.length ? { tone: "warn", label: isFloating ? "Not assigned" : "No address" }
+    : destinations.some(({ balancer }) => balancer) ? { tone: "good", label: "In use" }
+    : { tone: "warn", label: "No balancer" };
+  const read = readAt && `read at ${formatTime(parseTime(readAt), now)}`;
+  const source = present([isFloating ? "Floating IP" : "DNS", provider, read]).join(" · ");
+  return { name: target, state, details: [destinations.map(isFloating ? holder : record).join(", "), source] };
 }
 
 function readCertificate({ names, file, expires, renews, waits, problem }, now) {

@@ -64,7 +64,8 @@ function render() {
   byId("range").hidden = !cluster.isCounting || !cluster.apps.length;
   update(byId("apps-intro"), appsIntro(overview, cluster));
   showApps(cluster.apps);
-  update(byId("side"), machineSection(overview, cluster), certificateSection(cluster), eventSection(overview, cluster));
+  update(byId("side"),
+    machineSection(overview, cluster), failoverSection(cluster), certificateSection(cluster), eventSection(overview, cluster));
 }
 
 function showFailure() {

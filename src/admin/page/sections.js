@@ -2,7 +2,7 @@
 "use strict";
 
 /** Lengths of the lists in their short form. */
-const SHORT = { problems: 5, routes: 6, backends: 10, members: 10, certificates: 6, events: 7 };
+const SHORT = { problems: 5, routes: 6, backends: 10, members: 10, failover: 4, certificates: 6, events: 7 };
 /** Number of bars in the small history of a backend. */
 const BARS = 30;
 
@@ -160,7 +160,7 @@ function barChart(bars, tallest) {
     layer("errors", (bar) => height(bar.errors)));
 }
 
-// Machines, certificates and events
+// Machines, failover, certificates and events
 
 function listSection(title, note, [items, button], row) {
   const list = items.length ? html("ul", "rows", items.map(row)) : html("p", "empty", "None so far.");
@@ -184,6 +184,12 @@ function machineSection({ node }, { members, now }) {
   const note = `${count("balancer")}, ${count("backend")}`;
   const sorted = members.toSorted((a, b) => (b.role === "balancer") - (a.role === "balancer"));
   return listSection("Machines", note, shorten("members", sorted, SHORT.members, isTroubled), row);
+}
+
+function failoverSection({ failover }) {
+  if (!failover.length) return html("section", { hidden: "" });
+  const list = shorten("failover", failover, SHORT.failover, isTroubled);
+  return listSection("Failover", "", list, ({ name, state, details }) => stateRow(name, state, ...details));
 }
 
 function certificateSection({ certificates }) {

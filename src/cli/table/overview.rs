@@ -181,6 +181,7 @@ mod tests {
             problem_count: 1,
             problem_details: Vec::new(),
             certificates: Vec::new(),
+            failover: Vec::new(),
             apps: vec![AppView {
                 clients: None,
                 name: "web".into(),

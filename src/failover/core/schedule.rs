@@ -120,7 +120,7 @@ impl Schedule {
             return None;
         }
         let request = self.continue_round(judge, now).or_else(|| self.begin_round(judge, now))?;
-        self.due = is_read(&request).then(|| now + SLOW);
+        self.due = request.is_read().then(|| now + SLOW);
         self.pending = Some(Pending { id, request: request.clone(), since: now });
         Some(request)
     }
@@ -188,7 +188,7 @@ impl Schedule {
     ) -> Vec<Event> {
         let Some(Pending { request, .. }) = self.pending.take() else { return Vec::new() };
         self.last_read = None;
-        if !is_read(&request) {
+        if !request.is_read() {
             self.finish_write(&request, result, now);
             return Vec::new();
         }
@@ -252,7 +252,7 @@ impl Schedule {
     }
 
     fn is_slow(&self, now: Instant) -> bool {
-        self.pending.as_ref().is_some_and(|pending| is_read(&pending.request) && now >= pending.since + SLOW)
+        self.pending.as_ref().is_some_and(|pending| pending.request.is_read() && now >= pending.since + SLOW)
     }
 
     pub(super) fn misses_provider(&self, now: Instant) -> bool {
@@ -262,16 +262,14 @@ impl Schedule {
     /// Returns the trouble with the provider, if there is any.
     pub(super) fn finding(&self, target: &Target, now: Instant) -> Option<Finding> {
         match &self.failures {
+            // The error is from before a reload, and may concern another provider.
+            Some((0, _)) if self.is_slow(now) => Some(Finding::Slow { target: target.clone() }),
             Some((count, error)) if error.kind != ErrorKind::Conflict || *count > QUICK_RETRIES => {
                 Some(Finding::Failed { target: target.clone(), error: error.clone() })
             }
             _ => self.is_slow(now).then(|| Finding::Slow { target: target.clone() }),
         }
     }
-}
-
-fn is_read(request: &Request) -> bool {
-    matches!(request, Request::List(_) | Request::OwnMachine | Request::Holder)
 }
 
 /// Returns the read that shows the effect of a write. `None` if it has no effect.

@@ -90,6 +90,14 @@ pub enum Request {
     CheckFloating(MachineId),
 }
 
+impl Request {
+    /// Whether it only reads.
+    #[must_use]
+    pub fn is_read(&self) -> bool {
+        matches!(self, Self::List(_) | Self::OwnMachine | Self::Holder)
+    }
+}
+
 /// The result of a successful [`Request`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {

@@ -1,40 +1,30 @@
-//! Starts the failover of a balancer, and connects it with the other parts.
+//! Starts the failover of a balancer.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 
-use scrimp_failover::probes::Probes;
-use scrimp_failover::{Place, Settings};
+pub(crate) use scrimp_failover::driver::Handle;
+use scrimp_failover::driver::{Driver, token_check};
+use scrimp_model::pool::Pools;
 use tokio::sync::watch;
 
-/// The channels between the failover and the other parts of a balancer. Each has one writer.
-#[derive(Debug, Clone)]
-pub(crate) struct Handle {
-    /// The settings in use. A reload replaces them.
-    pub(crate) settings: watch::Sender<Settings>,
-    /// The results of the probes of the ready path.
-    pub(crate) probes: watch::Sender<Arc<Probes>>,
-    /// Further addresses to probe: those of records and holders that belong to no known balancer.
-    pub(crate) suspects: watch::Sender<BTreeSet<IpAddr>>,
-    /// Whether new clients are led to this balancer.
-    pub(crate) place: watch::Sender<Place>,
-    /// Counts how often this balancer has lost its place without planning to.
-    pub(crate) losses: watch::Sender<u64>,
-    /// Counts the address records that this balancer has added.
-    pub(crate) records_added: watch::Sender<u64>,
-}
+use crate::Node;
 
-impl Handle {
-    /// Creates the channels. Until the provider has answered, the balancer may have a place.
-    pub(crate) fn new(settings: &Settings) -> Self {
-        Self {
-            settings: watch::Sender::new(settings.clone()),
-            probes: watch::Sender::default(),
-            suspects: watch::Sender::default(),
-            place: watch::Sender::new(if settings.is_on() { Place::Last } else { Place::Unmanaged }),
-            losses: watch::Sender::default(),
-            records_added: watch::Sender::default(),
-        }
-    }
+/// Starts it. In an upgrade, call this after the takeover: only one process of a balancer may call the providers. It runs
+/// until the node closes, so also during a planned leave.
+pub(super) fn start(
+    node: &mut Node,
+    handle: &Handle,
+    pools: watch::Receiver<Arc<Pools>>,
+    sources: &mut scrimp_admin::Sources,
+) {
+    sources.failover = Some(handle.reports.subscribe());
+    sources.failover_counters = Some(Arc::clone(&handle.counters));
+    let driver = Driver {
+        cluster: node.config.cluster.name.clone(),
+        node: node.config.node.name.clone(),
+        balancers: node.balancers.clone(),
+        handle: handle.clone(),
+    };
+    node.spawn_until_closed(driver.run());
+    node.spawn_until_closed(token_check::run(handle.settings.subscribe(), pools, node.config.node.name.clone()));
 }

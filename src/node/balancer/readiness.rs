@@ -84,7 +84,7 @@ pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
 }
 
 /// Keeps the problems about silent balancers up to date. Never returns.
-pub(super) async fn report_silences(balancers: Balancers) {
+pub(super) async fn report_silences(balancers: Balancers, mut failover: watch::Receiver<scrimp_failover::Settings>) {
     let mut changes = balancers.others();
     let mut check = SilenceCheck::new(balancers.own().get().silences.clone());
     loop {
@@ -95,10 +95,12 @@ pub(super) async fn report_silences(balancers: Balancers) {
             (name, Ending::Replaced(new)) => Some(format!("the new balancer {new} is ready in place of {name}")),
             (_, Ending::Expired) => None,
         };
-        problem::board().set_with_endings(SILENT_BALANCER, check.problems(&others), line);
+        let problems = check.problems(&others, failover.get_and_update().is_on());
+        problem::board().set_with_endings(SILENT_BALANCER, problems, line);
         balancers.publish(|state| state.silences.clone_from(check.silences()));
         tokio::select! {
             Ok(()) = changes.changed() => {}
+            Ok(()) = failover.changed() => {}
             () = sleep_until(check.due(now, wall)) => {}
         }
     }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use support::application::Application;
 use support::browser::Browser;
+use support::knot::{Key, Knot};
 use support::node::{Cluster, Node, http_get, receive, run};
 use support::tls::{self, Authority};
 use support::{Origin, Wire, eventually, ok, promise, until_ok};
@@ -279,4 +280,21 @@ fn nodes_without_counters_do_not_claim_to_serve() {
         assert_eq!(page.text(".chart, .figures, #range:visible"), "");
         page.audit(name, &[360]);
     }
+}
+
+#[test]
+#[ignore = "needs Chromium, Node.js and Knot"]
+fn page_shows_the_records_and_a_failing_provider() {
+    const FAILOVER: &str = "[aria-label=Failover]";
+    let (knot, origin) = (Knot::start(), Origin::named("web"));
+    let dns = format!("[lb.dns]\nnames = ['shop.example.com']\n{}", knot.settings(Key::Writer));
+    let site = Site::new(&format!("public-addresses = ['203.0.113.5']\n{dns}"));
+    let _backend = site.cluster.backend("web-1", &[&site.web(origin.port())]);
+    let page = Browser::open(&site.url);
+    page.wait_text(FAILOVER, "shop.example.com In use 203.0.113.5 (lb) DNS · rfc2136");
+    page.audit("failover", &[820]);
+    fs::write(knot.token(Key::Writer), Key::Wrong.token()).unwrap();
+    site.lb.signal(Signal::HUP);
+    page.wait_text(FAILOVER, "Provider fails");
+    page.wait_text(RED, "[lb.dns] cannot update the records");
 }

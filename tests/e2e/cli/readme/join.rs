@@ -154,9 +154,16 @@ fn second_balancer_gets_the_settings_but_no_secret() {
     machines
         .run(LB, "umask 077 && printf 'customer\\nc2NyaW1wIHNjcmltcCBzY3JpbXAgc2NyaW1w\\n' > /etc/scrimp/eab")
         .unwrap();
-    restart(&mut machines, "[lb.https]\nauthority = \"zerossl\"\neab = \"/etc/scrimp/eab\"\n");
+    machines.run(LB, "umask 077 && echo hmac-sha256:key:c2NyaW1w > /etc/scrimp/dns.token").unwrap();
+    let dns = "[lb.dns]\nprovider = \"rfc2136\"\nnames = []\n";
+    let local = "token = \"dns.token\"\nendpoint = \"10.0.0.1:1\"\n";
+    restart(&mut machines, &format!("[lb.https]\nauthority = \"zerossl\"\neab = \"/etc/scrimp/eab\"\n{dns}{local}"));
     let line = invite(&machines, "--lb");
     refuse(&machines, WEB, &format!("{line} --lb --app docker:"), "only a backend offers the applications");
     refuse(&machines, WEB, &format!("{line} --lb"), "correct this, then start the service scrimp-lb");
-    assert!(fs::read_to_string(third).unwrap().contains("# Copy lb.https.eab from another balancer."));
+    let written = fs::read_to_string(third).unwrap();
+    for key in ["lb.https.eab", "lb.dns.token", "lb.dns.endpoint"] {
+        assert!(written.contains(&format!("# Copy {key} from another balancer.")), "{written}");
+    }
+    assert!(written.contains(dns), "{written}");
 }

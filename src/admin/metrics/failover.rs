@@ -1,0 +1,35 @@
+//! The metrics of the failover. A balancer without a floating address and without DNS names has none.
+
+use scrimp_report::failover::FailoverReport;
+use scrimp_sys::watch::Watched as _;
+
+use super::{Family, Sources, counters, gauges, yes};
+
+pub(super) fn families(sources: &Sources) -> Option<[Family; 4]> {
+    let reports = Some(sources.failover.as_ref()?.get()).filter(|reports| !reports.is_empty())?;
+    let of = sources.failover_counters.as_ref()?;
+    let each = |is: fn(&FailoverReport) -> bool| {
+        reports.iter().map(move |report| (vec![("target", report.target.clone())], yes(is(report))))
+    };
+    let calls = [("succeeded", &of.calls_succeeded), ("failed", &of.calls_failed)];
+    let changes = [("move", &of.moves), ("add", &of.records_added), ("remove", &of.records_removed)];
+    Some([
+        gauges(
+            "scrimp_failover_active",
+            "1 if the floating address or a record of the name leads to this balancer",
+            each(|report| report.leads_here),
+        ),
+        gauges(
+            "scrimp_failover_provider_up",
+            "1 if the provider of the floating address or the name answers, and accepts the token",
+            each(|report| report.ok && report.read_at.is_some()),
+        ),
+        counters("scrimp_failover_provider_calls", "Reads and writes at the providers", "result", calls),
+        counters(
+            "scrimp_failover_changes",
+            "Moves of the floating address to this balancer, and records that it has added or removed",
+            "change",
+            changes,
+        ),
+    ])
+}

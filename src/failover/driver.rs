@@ -1,0 +1,196 @@
+//! Runs the [core](crate::core): gives it the facts, makes its calls, and publishes its results. It decides nothing.
+
+mod calls;
+mod problems;
+mod report;
+pub mod token_check;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use scrimp_model::name::{ClusterName, NodeName};
+use scrimp_report::balancers::Balancers;
+use scrimp_report::failover::{FailoverCounters, FailoverReport};
+use scrimp_report::{changes, problem};
+use scrimp_sys::time::sleep_until;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+
+use self::calls::Calls;
+use self::report::Reads;
+use crate::core::{Core, DnsSetup, Event, Facts, FloatingSetup, Setup};
+use crate::probes::Probes;
+use crate::{Place, Settings};
+
+/// The channels between the failover and the other parts of a balancer. Each has one writer.
+#[derive(Debug, Clone)]
+pub struct Handle {
+    /// The settings in use. A reload replaces them.
+    pub settings: watch::Sender<Settings>,
+    /// The results of the probes of the ready path.
+    pub probes: watch::Sender<Arc<Probes>>,
+    /// Further addresses to probe: those of records and holders that belong to no known balancer.
+    pub suspects: watch::Sender<BTreeSet<IpAddr>>,
+    /// Whether new clients are led to this balancer.
+    pub place: watch::Sender<Place>,
+    /// Counts how often this balancer has lost its place without planning to.
+    pub losses: watch::Sender<u64>,
+    /// Counts the address records that this balancer has added.
+    pub records_added: watch::Sender<u64>,
+    /// Where the floating address and the names lead, for the status.
+    pub reports: watch::Sender<Arc<Vec<FailoverReport>>>,
+    /// The counters for the metrics.
+    pub counters: Arc<FailoverCounters>,
+}
+
+impl Handle {
+    /// Creates the channels. Until the provider has answered, the balancer may have a place.
+    #[must_use]
+    pub fn new(settings: &Settings) -> Self {
+        Self {
+            settings: watch::Sender::new(settings.clone()),
+            probes: watch::Sender::default(),
+            suspects: watch::Sender::default(),
+            place: watch::Sender::new(if settings.is_on() { Place::Last } else { Place::Unmanaged }),
+            losses: watch::Sender::default(),
+            records_added: watch::Sender::default(),
+            reports: watch::Sender::default(),
+            counters: Arc::default(),
+        }
+    }
+}
+
+/// The failover of one balancer.
+#[derive(Debug)]
+pub struct Driver {
+    /// The name of the cluster, for the marks of records.
+    pub cluster: ClusterName,
+    /// The name of this balancer.
+    pub node: NodeName,
+    /// The state of this balancer and of the others.
+    pub balancers: Balancers,
+    /// The channels to the other parts.
+    pub handle: Handle,
+}
+
+impl Driver {
+    /// Keeps the floating address and the records at the ready balancers. While the settings have neither, it only
+    /// waits for a reload. Never returns. Dropping the future aborts all calls.
+    pub async fn run(self) {
+        let mut settings = self.handle.settings.subscribe();
+        loop {
+            if settings.get_and_update().is_on() {
+                Box::pin(self.follow(&mut settings)).await;
+                problems::clear();
+            }
+            self.withdraw();
+            // The handle is a sender, so the channel stays open.
+            let _ = settings.changed().await;
+        }
+    }
+
+    /// Runs the core until a reload turns the failover off.
+    async fn follow(&self, reloads: &mut watch::Receiver<Settings>) {
+        let (mut own, mut others) = (self.balancers.own(), self.balancers.others());
+        let mut probes = self.handle.probes.subscribe();
+        let mut settings = reloads.get_and_update();
+        let mut calls = Calls::new(&settings, &self.node);
+        let mut core = Core::new(self.setup(&settings, &calls), Instant::now());
+        let mut reads = Reads::default();
+        while settings.is_on() {
+            let own_state = own.get_and_update();
+            let facts = Facts { own: &own_state, others: &others.get_and_update(), probes: &probes.get_and_update() };
+            for call in core.update(&facts, Instant::now()) {
+                calls.start(call, settings.public_addresses.as_ref().unwrap_or(&own_state.failover.public_addresses));
+            }
+            for event in core.take_events() {
+                self.announce(&event);
+            }
+            self.publish(&core, &settings, &reads);
+            tokio::select! {
+                Ok(()) = reloads.changed() => {
+                    let (new, now) = (reloads.get_and_update(), Instant::now());
+                    calls.configure(&new, &self.node);
+                    core.configure(self.setup(&new, &calls), now);
+                    reads.retain(&new);
+                    settings = new;
+                }
+                (call, result) = calls.next() => {
+                    let counters = &self.handle.counters;
+                    if result.is_ok() {
+                        counters.calls_succeeded.inc();
+                        reads.note(&call.request, &settings);
+                    } else {
+                        counters.calls_failed.inc();
+                    }
+                    core.finish(call.id, result, Instant::now());
+                }
+                Ok(()) = own.changed() => {}
+                Ok(()) = others.changed() => {}
+                Ok(()) = probes.changed() => {}
+                () = sleep_until(core.due()) => {}
+            }
+        }
+    }
+
+    fn setup(&self, settings: &Settings, calls: &Calls) -> Setup {
+        Setup {
+            cluster: self.cluster.clone(),
+            node: self.node.clone(),
+            floating: settings.floating.as_ref().map(|floating| FloatingSetup {
+                address: floating.address,
+                replaces_own_address: floating.replaces_own_address(),
+            }),
+            dns: settings.dns.as_ref().map(|dns| DnsSetup {
+                names: dns.names.clone(),
+                ttl: dns.provider.cache_time(),
+                has_conditional_writes: calls.has_conditional_writes(),
+            }),
+        }
+    }
+
+    /// Logs and counts a change.
+    fn announce(&self, event: &Event) {
+        let Handle { losses, records_added, counters, .. } = &self.handle;
+        match event {
+            Event::Added { .. } => {
+                counters.records_added.inc();
+                records_added.send_modify(|count| *count += 1);
+            }
+            Event::Removed { .. } => counters.records_removed.inc(),
+            Event::Took { .. } => counters.moves.inc(),
+            Event::Lost { .. } => losses.send_modify(|count| *count += 1),
+        }
+        changes::log(vec![report::line(event, &self.node)], problem::board().events());
+    }
+
+    fn publish(&self, core: &Core, settings: &Settings, reads: &Reads) {
+        let findings = core.findings();
+        problems::set(&findings, settings);
+        replace(&self.handle.place, core.place());
+        replace(&self.handle.suspects, core.suspects());
+        replace(&self.handle.reports, Arc::new(report::targets(settings, &core.sightings(), &findings, reads)));
+        self.balancers.publish(|state| {
+            state.failover.misses_provider = core.misses_provider();
+            // After an upgrade, the others must recognize the holder before this process has asked for its machine.
+            if core.machine().is_some() || settings.floating.is_none() {
+                state.failover.machine = core.machine().map(|machine| machine.0.clone().into());
+            }
+        });
+    }
+
+    /// Takes back all that was published. The address and the records stay as they are.
+    fn withdraw(&self) {
+        replace(&self.handle.place, Place::Unmanaged);
+        replace(&self.handle.suspects, BTreeSet::new());
+        replace(&self.handle.reports, Arc::default());
+        self.balancers.publish(|state| (state.failover.machine, state.failover.misses_provider) = (None, false));
+    }
+}
+
+/// Stores a value, and wakes the readers only if it is new.
+fn replace<T: PartialEq>(channel: &watch::Sender<T>, value: T) {
+    channel.send_if_modified(|last| std::mem::replace(last, value) != *last);
+}

@@ -1,0 +1,98 @@
+//! Makes the calls that the core asks for. Each runs in a task of its own, so a slow one delays no other.
+
+use std::collections::HashMap;
+use std::future::pending;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use scrimp_model::name::NodeName;
+use scrimp_provider::dns::{Dns, DnsSettings};
+use scrimp_provider::floating::{FloatingIp, FloatingSettings};
+use scrimp_provider::{ErrorKind, ProviderError};
+use scrimp_sys::address::local_addresses;
+use tokio::task::{AbortHandle, Id, JoinSet};
+
+use crate::Settings;
+use crate::core::{Call, Reply, Request};
+
+/// The clients of the providers, and the calls in progress. The core limits their number.
+#[derive(Default)]
+pub(super) struct Calls {
+    dns: Option<(DnsSettings, Arc<Dns>)>,
+    floating: Option<(FloatingSettings, Arc<FloatingIp>)>,
+    tasks: JoinSet<Result<Reply, ProviderError>>,
+    open: HashMap<Id, (Call, AbortHandle)>,
+}
+
+impl Calls {
+    pub(super) fn new(settings: &Settings, node: &NodeName) -> Self {
+        let mut calls = Self::default();
+        calls.configure(settings, node);
+        calls
+    }
+
+    /// Replaces each client whose settings have changed. The others keep what they have looked up. Reads in progress are
+    /// aborted, because the core reads again. Writes go on, so that no program is killed in the middle of a change.
+    pub(super) fn configure(&mut self, settings: &Settings, node: &NodeName) {
+        self.open.extract_if(|_, (call, _)| call.request.is_read()).for_each(|(_, (_, task))| task.abort());
+        let dns = settings.dns.as_ref().map(|dns| &dns.provider);
+        if self.dns.as_ref().map(|(old, _)| old) != dns {
+            self.dns = dns.map(|new| (new.clone(), Arc::new(Dns::new(new.clone()))));
+        }
+        let floating = settings.floating.as_ref();
+        if self.floating.as_ref().map(|(old, _)| old) != floating {
+            self.floating = floating.map(|new| (new.clone(), Arc::new(FloatingIp::new(new.clone(), node.clone()))));
+        }
+    }
+
+    pub(super) fn has_conditional_writes(&self) -> bool {
+        self.dns.as_ref().is_some_and(|(_, dns)| dns.has_conditional_writes())
+    }
+
+    /// Starts a call. `public` are the public addresses of this balancer.
+    pub(super) fn start(&mut self, call: Call, public: &[IpAddr]) {
+        let dns = self.dns.as_ref().map(|(_, client)| Arc::clone(client));
+        let floating = self.floating.as_ref().map(|(_, client)| Arc::clone(client));
+        let task = self.tasks.spawn(make(call.request.clone(), dns, floating, public.to_vec()));
+        self.open.insert(task.id(), (call, task));
+    }
+
+    /// Waits until a call has ended. This is cancellation safe.
+    pub(super) async fn next(&mut self) -> (Call, Result<Reply, ProviderError>) {
+        while let Some(ended) = self.tasks.join_next_with_id().await {
+            let (task, result) = ended.unwrap_or_else(|error| (error.id(), Err(unavailable("the call has crashed"))));
+            if let Some((call, _)) = self.open.remove(&task) {
+                return (call, result);
+            }
+        }
+        pending().await
+    }
+}
+
+async fn make(
+    request: Request,
+    dns: Option<Arc<Dns>>,
+    floating: Option<Arc<FloatingIp>>,
+    mut addresses: Vec<IpAddr>,
+) -> Result<Reply, ProviderError> {
+    let dns = dns.ok_or_else(|| unavailable("[lb.dns] is missing"));
+    let floating = floating.ok_or_else(|| unavailable("[lb.floating-ip] is missing"));
+    let done = |()| Reply::Done;
+    match request {
+        Request::List(set) => dns?.list(&set).await.map(Reply::Values),
+        Request::Add(set, value) => dns?.add(&set, &value).await.map(done),
+        Request::Remove(set, value, expected) => dns?.remove(&set, &value, expected.as_ref()).await.map(done),
+        Request::CheckDns(name, value) => dns?.check_write(&name, &value).await.map(done),
+        Request::OwnMachine => {
+            addresses.extend(local_addresses().unwrap_or_default().into_iter().map(|local| local.ip));
+            floating?.own_machine(&addresses).await.map(Reply::Machine)
+        }
+        Request::Holder => floating?.holder().await.map(Reply::Holder),
+        Request::Take(machine) => floating?.take(&machine).await.map(done),
+        Request::CheckFloating(machine) => floating?.check_write(&machine).await.map(done),
+    }
+}
+
+fn unavailable(message: &str) -> ProviderError {
+    ProviderError::new(ErrorKind::Unavailable, message)
+}

@@ -1,0 +1,100 @@
+//! Puts the findings of the core on the board of problems.
+
+use scrimp_provider::ProviderError;
+use scrimp_report::problem::{Alerting, Kind, Problem};
+
+use crate::Settings;
+use crate::core::{Finding, Target};
+
+/// A provider does not answer, or refuses the token. The subject is the provider.
+const PROVIDER: Kind = Kind::new("failover-provider", Alerting::Shared("provider"));
+/// A record leads clients to an address that does not serve them, and scrimp may not remove it.
+const DEAD_RECORD: Kind = Kind::new("dead-record", Alerting::Shared("DNS record"));
+/// A machine outside of the cluster has the floating address.
+const STRANGER: Kind = Kind::new("floating-ip-stranger", Alerting::Shared("floating IP"));
+/// No alert: the other balancer is silent, which has its own.
+const PARTITION: Kind = Kind::new("failover-partition", Alerting::Never);
+
+const KINDS: [Kind; 4] = [PROVIDER, DEAD_RECORD, STRANGER, PARTITION];
+
+/// Replaces the problems of the failover.
+pub(super) fn set(findings: &[Finding], settings: &Settings) {
+    let (mut provider, mut dead, mut strangers, mut partitions) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    for finding in findings {
+        match finding {
+            Finding::Failed { target, error } => provider.push(failure(harm(target), name(target, settings), error)),
+            Finding::Slow { target } => {
+                let name = name(target, settings);
+                let problem = Problem::new(&name, format!("{}: the provider {name} does not answer", harm(target)));
+                provider.push(problem.with_remedy("check that this machine reaches it"));
+            }
+            Finding::ForeignRecord { name, address } => {
+                let text = format!("{name} has a record for {address}, where no web server answers");
+                let remedy = "scrimp has not made this record and does not change it, so remove it by hand";
+                dead.push(Problem::new(format!("{address} of {name}"), text).with_remedy(remedy));
+            }
+            Finding::LastRecord { name, address } => {
+                let (record, version) = if address.is_ipv4() { ("A", 4) } else { ("AAAA", 6) };
+                let text = format!("the last {record} record of {name} leads to {address}, where no balancer is ready");
+                let remedy = format!(
+                    "add an IPv{version} address to lb.public-addresses of a balancer, or remove the record by hand"
+                );
+                dead.push(Problem::new(format!("{address} of {name}"), text).with_remedy(remedy));
+            }
+            Finding::Stranger { address, holder } => {
+                let at = holder.address.map(|own| format!(" at {own}")).unwrap_or_default();
+                let text = format!(
+                    "the floating IP {address} stays with machine {}{at}, which is no balancer of this cluster but answers \
+                     on port 80",
+                    holder.machine.0
+                );
+                let remedy =
+                    "stop its web server or assign the address to a balancer, or correct lb.floating-ip.address";
+                strangers.push(Problem::new(address, text).with_remedy(remedy));
+            }
+            Finding::Partition { target, other, pause } => {
+                let text = format!(
+                    "balancer {other} is silent here but still changes {target}, so this balancer leaves its clients to it \
+                     for {} s",
+                    pause.as_secs()
+                );
+                let problem = Problem::new(format!("{other} and {target}"), text);
+                partitions.push(problem.with_remedy("repair the network between the two balancers"));
+            }
+        }
+    }
+    for (kind, problems) in KINDS.into_iter().zip([provider, dead, strangers, partitions]) {
+        kind.set(problems);
+    }
+}
+
+/// Ends the problems of the failover.
+pub(super) fn clear() {
+    KINDS.into_iter().for_each(Kind::clear);
+}
+
+/// Describes a failed call of `provider`, after a clause about its `harm`.
+pub(super) fn failure(harm: &str, provider: String, error: &ProviderError) -> Problem {
+    let problem = Problem::new(provider, format!("{harm}: {error}")).logged_again_with(&error.remedy);
+    match &error.remedy {
+        Some(remedy) => problem.with_remedy(remedy),
+        None => problem,
+    }
+}
+
+/// Says what a provider's failure prevents. It has no DNS name, so that one failure for all names is one problem.
+fn harm(target: &Target) -> &'static str {
+    match target {
+        Target::Floating(_) => "[lb.floating-ip] cannot move the address",
+        Target::Name(_) => "[lb.dns] cannot update the records",
+    }
+}
+
+/// Returns the provider of a target, as the settings name it.
+pub(super) fn name(target: &Target, settings: &Settings) -> String {
+    let name = match target {
+        Target::Floating(_) => settings.floating.as_ref().map(|floating| floating.describe()),
+        Target::Name(_) => settings.dns.as_ref().map(|dns| dns.provider.describe()),
+    };
+    name.unwrap_or_default()
+}

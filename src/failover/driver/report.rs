@@ -1,0 +1,98 @@
+//! Describes the state of the core for the status, and its events for the log.
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use scrimp_model::name::NodeName;
+use scrimp_provider::dns::RecordSet;
+use scrimp_report::changes::Line;
+use scrimp_report::failover::{Destination, FailoverReport};
+use scrimp_sys::time::Time;
+
+use super::problems;
+use crate::Settings;
+use crate::core::{Entry, Event, Finding, Request, Sighting, Target};
+
+/// When each target was last read.
+#[derive(Default)]
+pub(super) struct Reads(BTreeMap<Target, Time>);
+
+impl Reads {
+    /// Notes a request that has succeeded.
+    pub(super) fn note(&mut self, request: &Request, settings: &Settings) {
+        let target = match request {
+            Request::List(RecordSet::A(name)) => Some(Target::Name(name.clone())),
+            Request::Holder => settings.floating.as_ref().map(|floating| Target::Floating(floating.address)),
+            _ => None,
+        };
+        self.0.extend(target.map(|target| (target, SystemTime::now().into())));
+    }
+
+    /// Forgets the targets that a reload has removed.
+    pub(super) fn retain(&mut self, settings: &Settings) {
+        self.0.retain(|known, _| configured(settings).any(|target| target == *known));
+    }
+}
+
+fn configured(settings: &Settings) -> impl Iterator<Item = Target> {
+    let floating = settings.floating.iter().map(|floating| Target::Floating(floating.address));
+    floating.chain(settings.dns.iter().flat_map(|dns| &dns.names).cloned().map(Target::Name))
+}
+
+/// Describes the floating address and each name.
+pub(super) fn targets(
+    settings: &Settings,
+    sightings: &[Sighting],
+    findings: &[Finding],
+    reads: &Reads,
+) -> Vec<FailoverReport> {
+    let report = |of: Target| {
+        let sighting = sightings.iter().find(|sighting| sighting.target == of);
+        let fails = |finding: &Finding| match finding {
+            Finding::Failed { target, .. } | Finding::Slow { target } => *target == of,
+            _ => false,
+        };
+        FailoverReport {
+            target: match &of {
+                Target::Floating(address) => address.to_string(),
+                Target::Name(name) => name.to_string(),
+            },
+            is_floating: matches!(of, Target::Floating(_)),
+            provider: problems::name(&of, settings),
+            ok: !findings.iter().any(fails),
+            read_at: sighting.and(reads.0.get(&of)).copied(),
+            leads_here: sighting.is_some_and(|sighting| sighting.is_own),
+            destinations: sighting.iter().flat_map(|sighting| &sighting.entries).map(destination).collect(),
+        }
+    };
+    configured(settings).map(report).collect()
+}
+
+fn destination(entry: &Entry) -> Destination {
+    Destination {
+        address: entry.address,
+        machine: entry.machine.as_ref().map(|machine| machine.0.clone().into()),
+        balancer: entry.balancer.as_ref().map(ToString::to_string),
+        is_managed: entry.is_managed,
+    }
+}
+
+/// Returns the line for the log and the events. `node` is this balancer.
+pub(super) fn line(event: &Event, node: &NodeName) -> Line {
+    let line = match event {
+        Event::Added { name, address } => Line::good(format!("added {address} to {name}, because {node} is ready")),
+        Event::Removed { name, address, reason } => {
+            Line::good(format!("removed {address} from {name}, because {reason}"))
+        }
+        Event::Took { address, reason } => {
+            Line::good(format!("moved the floating IP {address} to {node}, because {reason}"))
+        }
+        Event::Lost { target: Target::Floating(address) } => {
+            Line::bad(format!("the floating IP {address} was taken from {node}, which was not leaving"))
+        }
+        Event::Lost { target: Target::Name(name) } => {
+            Line::bad(format!("the record of {node} was removed from {name}, although {node} was not leaving"))
+        }
+    };
+    line.about(node)
+}

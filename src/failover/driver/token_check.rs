@@ -1,0 +1,100 @@
+//! Checks the token of a `[lb.dns]` without names, which serves only for `dns-01`. With names, the core's own calls
+//! show a bad token.
+
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use scrimp_model::backoff::Backoff;
+use scrimp_model::name::{DomainPattern, Hostname, NodeName};
+use scrimp_model::pool::Pools;
+use scrimp_provider::dns::{Dns, DnsProvider, DnsSettings};
+use scrimp_provider::{ErrorKind, ProviderError};
+use scrimp_report::problem::{Alerting, Kind};
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::problems;
+use crate::Settings;
+
+/// The provider does not answer, or refuses the token.
+const TOKEN_FAILS: Kind = Kind::new("dns-01-provider", Alerting::Shared("provider"));
+/// Interval of the checks while they succeed.
+const INTERVAL: Duration = Duration::from_hours(24);
+/// Minimum delays after checks that have failed, or have found no zone to write to.
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(1));
+/// Maximum number of domains whose zone one check looks up. Backends choose the domains.
+const DOMAINS_MAX: usize = 4;
+/// The domain that is looked up while no application has a wildcard. An API checks the token before it finds no zone.
+const PLACEHOLDER: &str = "example.com";
+
+/// Checks the token at the start, after each reload, and once a day. Ends with the sender of the settings.
+pub async fn run(mut settings: watch::Receiver<Settings>, pools: watch::Receiver<Arc<Pools>>, node: NodeName) {
+    let mut last = None;
+    loop {
+        let provider = settings.get_and_update().dns.filter(|dns| dns.names.is_empty()).map(|dns| dns.provider);
+        // A program has no token.
+        let provider = provider.filter(|settings| !matches!(settings.provider, DnsProvider::Program(_)));
+        if provider != last {
+            TOKEN_FAILS.clear();
+        }
+        let follow = async {
+            let Some(provider) = &provider else { return pending().await };
+            Box::pin(follow(provider, pools.clone(), &node)).await;
+        };
+        tokio::select! {
+            () = follow => {}
+            changed = settings.changed() => if changed.is_err() { return },
+        }
+        last = provider;
+    }
+}
+
+/// Checks one provider. Never returns.
+async fn follow(settings: &DnsSettings, mut pools: watch::Receiver<Arc<Pools>>, node: &NodeName) {
+    let dns = Dns::new(settings.clone());
+    let mut retries = 0_u32;
+    loop {
+        let domains = wildcards(&pools.get_and_update());
+        let outcome = check(&dns, &domains, node).await;
+        let problem =
+            |error| problems::failure("[lb.dns] cannot get wildcard certificates", settings.describe(), error);
+        TOKEN_FAILS.set(outcome.as_ref().err().map(problem));
+        let pause = RETRY.delay(retries);
+        retries = if outcome == Ok(true) { 0 } else { retries.saturating_add(1) };
+        match outcome.map_err(|error| error.kind) {
+            Ok(true) => sleep(INTERVAL).await,
+            Ok(false) => {
+                sleep(pause).await;
+                let changed = async { pools.wait_for(|pools| wildcards(pools) != domains).await.is_ok() };
+                let _ = timeout(INTERVAL, changed).await;
+            }
+            Err(ErrorKind::RateLimited(Some(wait))) => sleep(wait.clamp(pause, INTERVAL)).await,
+            Err(_) => sleep(pause).await,
+        }
+    }
+}
+
+/// Returns the first domains below which applications have wildcards.
+fn wildcards(pools: &Pools) -> Vec<Hostname> {
+    let all = pools.routes.iter().filter_map(|route| match &route.domain {
+        Some(DomainPattern::Wildcard(domain)) => Some(domain),
+        _ => None,
+    });
+    all.collect::<BTreeSet<_>>().into_iter().take(DOMAINS_MAX).cloned().collect()
+}
+
+/// Tries a write in the first zone that the token has for these domains. Returns whether there is such a zone.
+async fn check(dns: &Dns, domains: &[Hostname], node: &NodeName) -> Result<bool, ProviderError> {
+    for domain in domains {
+        if dns.zone(domain).await?.is_some() {
+            return dns.check_write(domain, node.as_str()).await.map(|()| true);
+        }
+    }
+    if let ([], Ok(placeholder)) = (domains, Hostname::from_ascii(PLACEHOLDER)) {
+        dns.zone(&placeholder).await?;
+    }
+    Ok(false)
+}
