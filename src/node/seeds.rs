@@ -2,14 +2,12 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use scrimp_gossip::Gossip;
-use scrimp_model::member::{Member, MemberState, Role, Roster};
+use scrimp_model::member::{Role, Roster};
 use scrimp_report::{JoinReport, SeedReport};
 use scrimp_seed::{Pace, SeedUrl, Seeker};
 use scrimp_sys::address::{Advertise, reachable_addresses};
-use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -20,9 +18,6 @@ use crate::{Node, rejoin};
 
 /// Capacity of the channel that carries lists of addresses from the seed stores to the gossip.
 const FOUND_MAX: usize = 16;
-/// Time for which all balancers must be suspected before a backend looks for new ones. A balancer that runs refutes a
-/// suspicion sooner. The gossip may need 20 s to mark several members as down.
-const SUSPECTED_MAX: Duration = Duration::from_secs(1);
 
 impl Node {
     pub(super) async fn start_seeds(
@@ -95,19 +90,14 @@ async fn watch_isolation(
     alone: watch::Sender<bool>,
     closed: CancellationToken,
 ) {
-    let is_alive = |member: &Member| member.role == Some(Role::Balancer) && member.state == MemberState::Alive;
-    let mut lost_at: Option<Instant> = None;
     loop {
-        let (members, now) = (roster.get_and_update(), Instant::now());
-        let is_silent = role == Role::Backend && !members.members.iter().any(is_alive);
-        lost_at = is_silent.then(|| lost_at.unwrap_or(now + SUSPECTED_MAX));
-        let lacks_balancer = lost_at.is_some_and(|at| at <= now || members.active(Role::Balancer) == 0);
-        let is_alone = join.get_and_update().alone || lacks_balancer;
+        let lacks_balancer = role == Role::Backend && roster.get_and_update().active(Role::Balancer) == 0;
+        let report = join.get_and_update();
+        let is_alone = report.alone || report.misses_balancers || lacks_balancer;
         alone.send_if_modified(|last| std::mem::replace(last, is_alone) != is_alone);
         tokio::select! {
             changed = roster.changed() => if changed.is_err() { return },
             changed = join.changed() => if changed.is_err() { return },
-            () = sleep_until(lost_at.filter(|at| now < *at)) => {}
             () = closed.cancelled() => return,
         }
     }

@@ -310,6 +310,9 @@ pub struct ContactReport {
 pub struct JoinReport {
     /// Whether no other member is known to be up.
     pub alone: bool,
+    /// Whether this is a backend whose balancers are all suspected and silent. They may not be marked as down yet.
+    #[serde(skip)]
+    pub misses_balancers: bool,
     /// The results for all seeds that were tried while alone.
     #[serde(default)]
     pub contacts: Vec<ContactReport>,

@@ -21,7 +21,8 @@ use scrimp_report::{ContactReport, JoinReport};
 use super::guard::HEARD_MEMBERS_MIN;
 use super::route::is_hidden;
 use super::{
-    Codec, Core, Dropped, Effect, Extension, Identity, Message, NodeId, Peer, Stamp, Timer, foca_config, read_header,
+    Codec, Core, Dropped, Effect, Extension, Identity, Message, NodeId, Peer, Role, Stamp, Timer, foca_config,
+    read_header,
 };
 use crate::codec::can_be_node;
 use crate::identity::plain;
@@ -52,6 +53,9 @@ pub(super) const ISOLATED_AFTER: Duration = Duration::from_secs(20);
 /// the dead members again, and the two would loop forever.
 const ISOLATED_AFTER_ON_REQUEST: Duration = Duration::from_secs(15);
 
+/// A backend misses a suspected balancer after this time without a message. Its echo requests come at least each second.
+const BALANCER_SILENCE: Duration = Duration::from_millis(1500);
+
 /// A node that has met no new member for this long announces itself less often. The reply to an announcement is a
 /// datagram full of members, which costs more than everything else that a quiet node sends.
 const SETTLED_AFTER: Duration = Duration::from_secs(30);
@@ -75,6 +79,8 @@ pub(super) struct Joining {
     pub(super) last_request: Option<Instant>,
     /// When foca last reported a new member.
     pub(super) last_new_member: Instant,
+    /// See [`JoinReport::misses_balancers`].
+    misses_balancers: bool,
     /// The number of renewals in a row, and the time of the last.
     renewals: (u32, Instant),
     session_began: Instant,
@@ -107,6 +113,7 @@ impl Joining {
             joined_at: now,
             last_request: None,
             last_new_member: now,
+            misses_balancers: false,
             renewals: (0, now),
             session_began: now,
             seeds: BTreeMap::new(),
@@ -359,6 +366,23 @@ impl Core {
         heard.take(needed).count() < needed
     }
 
+    /// Notes whether this backend misses all its balancers, so that it looks for new ones. If several die at once, it may
+    /// hear too few members to mark them as down. foca does not report suspicions, so this runs with each probe.
+    pub(super) fn check_balancers(&mut self, now: Instant) {
+        let is_missed = |member: &foca::Member<Identity>| {
+            let peer = self.peers.get(&member.id().node).filter(|peer| peer.is_balancer())?;
+            let is_silent = peer.last_heard.is_none_or(|heard| now - heard >= BALANCER_SILENCE);
+            Some(is_silent && member.state() == foca::State::Suspect)
+        };
+        let misses_all = self.settings.role == Role::Backend && {
+            let mut balancers = self.foca.iter_members().filter_map(is_missed);
+            balancers.next() == Some(true) && balancers.all(|is_missed| is_missed)
+        };
+        if std::mem::replace(&mut self.joining.misses_balancers, misses_all) != misses_all {
+            self.schedule_publish(now);
+        }
+    }
+
     /// Forgets the member list but not the records of the nodes, and joins again as a newcomer. If this node marked the
     /// others as down instead, each of them would have to change its identity as soon as it hears this node again.
     pub(super) fn rejoin(&mut self, now: Instant) {
@@ -391,6 +415,15 @@ impl Core {
         problems.extend(self.key_problems());
         problems.sort_by_cached_key(ToString::to_string);
         let answered = self.joining.answered.iter().copied().collect();
-        JoinReport { alone, contacts, answered, problems, feedback: self.feedback(), traffic: self.traffic() }
+        let misses_balancers = self.joining.misses_balancers;
+        JoinReport {
+            alone,
+            misses_balancers,
+            contacts,
+            answered,
+            problems,
+            feedback: self.feedback(),
+            traffic: self.traffic(),
+        }
     }
 }

@@ -61,6 +61,7 @@ impl Core {
             foca::Timer::ProbeRandomMember(_) => {
                 drop(self.foca.handle_timer(timer, &mut self.runtime));
                 self.tend_routes(now);
+                self.check_balancers(now);
             }
             // foca recognises late and repeated timers itself and only reports them as errors.
             _ => drop(self.foca.handle_timer(timer, &mut self.runtime)),
