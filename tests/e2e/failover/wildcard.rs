@@ -81,6 +81,12 @@ fn wait_verified(pebble: &Pebble, lb: &Node, ip: Ipv4Addr) {
     });
 }
 
+/// Waits until the reason why the wildcard has no certificate contains `fragment`.
+fn wait_reason(lb: &Node, fragment: &str) {
+    let reason = || lb.json("/v1/status")["certificates"][0]["waits"].to_string();
+    poll_slowly(LIMIT, fragment, reason, || reason().contains(fragment).then_some(()));
+}
+
 /// Waits until only the foreign value is left.
 fn wait_clean(knot: &Knot, lb: &Node) {
     let values = || knot.records(CHALLENGES, "TXT");
@@ -121,7 +127,8 @@ fn wildcards_that_a_backend_may_not_offer_are_not_ordered() {
     lb.wait_problem(&["invited only for", "*.bank.example.com"]);
     lb.wait_problem(&["lb.allow", "*.mail.example.com"]);
     let _allowed = world.cluster.invited_backend("three", &["*.shop.example.com"], &[&app("shop")]);
-    let status = lb.wait_json("/v1/status", "a certificate", |status| status["certificates"][0]["expires"].is_string());
+    let held = || Some(lb.json("/v1/status")).filter(|status| status["certificates"][0]["expires"].is_string());
+    let status = poll_slowly(LIMIT, "a certificate", || lb.log(), held);
     assert_eq!(status["certificates"].as_array().unwrap().len(), 1, "{status}");
     assert_eq!((status["certificates"][0]["names"][0].as_str(), world.orders()), (Some("*.shop.example.com"), 1));
 }
@@ -149,10 +156,7 @@ fn reload_with_a_program_brings_the_wildcard_without_known_name_servers() {
     use_dns_server(world.cluster.ip);
     let lb = world.cluster.balancer("lb", &https(&world.pebble));
     let _backend = world.offer();
-    let has_remedy = |waits: &str| waits.contains("set [lb.dns]");
-    lb.wait_json("/v1/status", "the remedy", |status| {
-        status["certificates"][0]["waits"].as_str().is_some_and(has_remedy)
-    });
+    wait_reason(&lb, "set [lb.dns]");
     let provider = dns(&format!("provider = \"exec:{}\"\n", world.knot.program().display()));
     fs::write(&lb.config, fs::read_to_string(&lb.config).unwrap() + &provider).unwrap();
     let (status, said) = run(&["reload", "--admin", &format!("unix:{}", lb.socket.display())]);
@@ -202,6 +206,7 @@ fn value_is_removed_after_the_authority_has_refused_it() {
     world.cluster.env = vec![("SSL_CERT_FILE".to_owned(), world.pebble.trusted().display().to_string())];
     let lb = world.cluster.balancer("lb", &world.settings(Key::Writer));
     let _backend = world.offer();
+    wait_reason(&lb, "the CA says");
     lb.wait_problem(&["*.example.com has no certificate: the CA says", "TXT"]);
     wait_clean(&world.knot, &lb);
 }
