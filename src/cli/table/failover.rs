@@ -10,7 +10,7 @@ use super::ago;
 pub(super) fn line(report: &FailoverReport, now: SystemTime) -> String {
     let FailoverReport { target, provider, destinations, .. } = report;
     let name = if report.is_floating { format!("floating IP {target}") } else { target.clone() };
-    let Some(read_at) = report.read_at else { return format!("{name} is not read from {provider} yet") };
+    let Some(read_at) = report.read_at else { return format!("{name} has not been read from {provider} yet") };
     let state = match (report.is_floating, destinations.first()) {
         (true, None) => "is not assigned".to_owned(),
         (true, Some(first)) => format!("is held by {}", holder(first)),
@@ -71,7 +71,7 @@ mod tests {
         floating IP 203.0.113.100 is not assigned, read from hetzner 2 s ago
         example.com has 203.0.113.5 (lb-1), 203.0.113.6 (no known balancer), 203.0.113.7 (not managed), read from hetzner 2 s ago
         example.com has no address, read from hetzner 2 s ago
-        example.com is not read from hetzner yet
+        example.com has not been read from hetzner yet
         ");
     }
 }

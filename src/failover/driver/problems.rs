@@ -26,7 +26,7 @@ pub(super) fn set(findings: &[Finding], settings: &Settings) {
             Finding::Slow { target } => {
                 let name = name(target, settings);
                 let problem = Problem::new(&name, format!("{}: the provider {name} does not answer", harm(target)));
-                provider.push(problem.with_remedy("check that this machine reaches it"));
+                provider.push(problem.with_remedy("check the provider's state and this machine's network"));
             }
             Finding::ForeignRecord { name, address } => {
                 let text = format!("{name} has a record for {address}, where no web server answers");

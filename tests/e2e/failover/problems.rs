@@ -29,11 +29,12 @@ fn dns(names: &[&str], provider: &str) -> String {
     format!("[lb.dns]\nnames = {names:?}\nttl = \"2s\"\n{provider}")
 }
 
+/// Runs a command for a node, and returns its output. Only `status` may fail: it does so while there is a problem.
 #[track_caller]
 fn command(node: &Node, words: &str) -> String {
     let admin = format!("unix:{}", node.socket.display());
     let (status, text) = run(&words.split(' ').chain(["--admin", &admin]).collect::<Vec<_>>());
-    assert!(status.success(), "{words}: {text}");
+    assert!(status.success() || words == "status", "{words}: {text}");
     text
 }
 
@@ -145,7 +146,7 @@ fn bad_dns_provider_is_named_and_changes_nothing() {
 
     // The balancer reads the file for each call, and needs no reload.
     fs::write(knot.token(Key::Writer), Key::Wrong.token()).unwrap();
-    lb.wait_problem(&[&file(Key::Writer)]);
+    wait_output(lb, "status", &file(Key::Writer));
     site.stop_traffic(traffic).check_all_answered();
     assert_eq!(knot.serial(), serial);
     assert_hidden(&site, &[Key::Writer, Key::Reader, Key::Wrong].map(Key::secret));
@@ -214,7 +215,7 @@ fn foreign_record_and_stranger_are_named_and_stay() {
     let mut site = Site::new(Way::Hetzner);
     let [own, stranger, dead] = ["lb1", "lb3", "lb4"].map(|host| site.lab.address(host));
     let _server = site.lab.inside("lb3", || Origin::http_at("0.0.0.0:80", |_| Some(ok("another site"))));
-    site.cloud.assign("lb3");
+    site.lab.inside("provider", || site.cloud.assign("lb3"));
     let name = "shop.example.com";
     for address in [stranger, dead] {
         site.knot.add(name, "A", &address.to_string());
@@ -223,10 +224,10 @@ fn foreign_record_and_stranger_are_named_and_stay() {
     let lb = site.lab.node("lb1").wait_ready();
     wait_output(lb, "status", &format!("{name} has {own} (lb1), {stranger} (not managed), {dead} (not managed)"));
     lb.wait_problem(&[&FLOATING.to_string(), &stranger.to_string(), "no balancer of this cluster"]);
-    lb.wait_problem(&[name, &dead.to_string(), "by hand"]);
+    wait_output(lb, "status", &format!("{name} has a record for {dead}, where no web server answers"));
     assert_eq!((site.knot.records(name, "A").len(), site.cloud.moves().len()), (3, 0));
     site.knot.remove(name, "A", &dead.to_string());
-    site.cloud.assign("lb1");
+    site.lab.inside("provider", || site.cloud.assign("lb1"));
     command(lb, "reload");
     lb.wait_no_problem();
 }
