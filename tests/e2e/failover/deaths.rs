@@ -117,8 +117,9 @@ fn wait_only_mark(site: &Site, host: &str) {
     support::poll_slowly(DEADLINE, "the marks of removed records are gone", || format!("{:?}", marks()), is_alone);
 }
 
-/// Lets both balancers vanish at once, and starts a new one that has never known them.
-fn replace_all(way: Way) -> Site {
+/// Lets both balancers vanish at once, and starts a new one that has never known them. It must wait 10 s for their addresses
+/// to answer.
+fn replace_all(way: Way, limit: Duration) -> Site {
     let mut site = Site::start(way, &PAIR);
     for host in PAIR {
         site.vanish(host);
@@ -127,22 +128,29 @@ fn replace_all(way: Way) -> Site {
     site.start_balancer("lb3");
     site.lab.node("lb3").wait_ready_backends("web", BACKENDS.len());
     println!("the new balancer has its backends after {:.1?}", began.elapsed());
-    site.wait_leads_to(&["lb3"]);
+    let took = site.wait_leads_to(&["lb3"]) - began;
+    promise::time("from the start of the new balancer until the site leads only to it", took, limit);
     site.wait_served();
-    promise::time("from the start of the new balancer until it alone serves", began.elapsed(), Duration::from_secs(35));
     site
 }
 
 #[test]
 #[ignore = "needs namespaces, curl, Knot and unbound"]
 fn new_balancer_takes_the_address_after_all_have_died() {
-    replace_all(Way::FloatingProgram);
+    replace_all(Way::FloatingProgram, Duration::from_secs(15));
 }
 
 #[test]
 #[ignore = "needs namespaces, Knot and unbound"]
 fn new_balancer_replaces_the_records_after_all_have_died() {
-    let site = replace_all(Way::DnsProgram);
+    // Without conditional writes, the balancer with the higher address waits 5 s longer.
+    let site = replace_all(Way::DnsProgram, Duration::from_secs(20));
     site.assert_never_empty();
     wait_only_mark(&site, "lb3");
+}
+
+#[test]
+#[ignore = "benchmark: only its figure differs from the test with a program"]
+fn new_balancer_replaces_the_records_sooner_with_conditional_writes() {
+    replace_all(Way::Rfc2136, Duration::from_secs(15)).assert_never_empty();
 }

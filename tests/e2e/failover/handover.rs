@@ -81,7 +81,9 @@ fn move_of_the_address_fails_only_requests_in_progress() {
     const ROUTING: Duration = Duration::from_millis(250);
     let mut site = Site::start(Way::Hetzner, &PAIR);
     site.cloud.set_action_time(MOVE);
-    let (traffic, began) = (site.start_traffic(load()), Instant::now());
+    // No request is slow. Unlike a cloud, the lab would deliver its response from the former holder, and the next
+    // request on that connection would fail in its place.
+    let (traffic, began) = (site.start_traffic(Load { slow_every: 0, ..load() }), Instant::now());
     let mut moves = Vec::new();
     for cause in [Cause::Drain, Cause::Notice, Cause::Term] {
         site.wait_settled(&PAIR);
