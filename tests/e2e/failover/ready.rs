@@ -13,7 +13,7 @@ use support::metadata::Metadata;
 use support::nginx::Nginx;
 use support::node::{Cluster, Node, Successor};
 use support::tls::Authority;
-use support::{Origin, PATIENCE, eventually, eventually_within, require};
+use support::{Origin, PATIENCE, SAFE_TIMEOUT, eventually, eventually_within, require};
 
 const PATH: &str = "/.well-known/scrimp-ready";
 const LOOPBACK: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 80);
@@ -22,7 +22,8 @@ const LOOPBACK: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4
 fn request(method: &str, host: &str, path: &str) -> String {
     let exchange = || {
         let mut stream = TcpStream::connect_timeout(&LOOPBACK, PATIENCE)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        // A TCP application that still has the port leaves the connection open.
+        stream.set_read_timeout(Some(SAFE_TIMEOUT))?;
         stream
             .write_all(format!("{method} {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n").as_bytes())?;
         let mut response = String::new();
@@ -175,8 +176,8 @@ fn reload_with_failover_takes_port_80_for_the_ready_path() {
     lb.wait_ready_backends("db", 1);
     fs::write(&lb.config, plain.to_owned() + &floating(&cluster)).unwrap();
     lb.signal(Signal::HUP);
-    wait_answer(&lb, 503, "not-ready default a");
     lb.wait_problem(&["db", "port 80 is needed for the ready path", "another listen port"]);
+    wait_answer(&lb, 503, "not-ready default a");
     lb.wait_problem(&["finds no public address", "set lb.public-addresses"]);
 }
 
