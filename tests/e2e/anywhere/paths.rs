@@ -329,7 +329,7 @@ fn alias_stays_after_a_restart_with_a_new_cluster_key() {
         let _lb = cluster.balancer("lb", &format!("direct = []\nmode = 'generate'\ngenerate = {generate}"));
         let _backend = cluster.start("backend", "a", "", &["--app", &app, "--bind", &bind]);
         let read = || fs::read_to_string(&target).unwrap_or_default();
-        let alias = || read().split([' ', ';']).find(|word| word.ends_with(":7376")).map(str::to_owned);
+        let alias = || read().split([' ', ';']).find(|word| word.starts_with("127.77.")).map(str::to_owned);
         eventually_within(PATIENCE, "the file has an alias", read, alias)
     });
     assert_eq!(aliases[0], aliases[1]);

@@ -179,6 +179,22 @@ const LOCATION: &[&str] = &[
     "proxy_buffering",
     "proxy_max_temp_file_size",
 ];
+/// The directives in the two locations of the ready path.
+const READY_LOCATION: &[&str] = &[
+    "access_log",
+    "error_log",
+    "if",
+    "client_max_body_size",
+    "proxy_pass_request_headers",
+    "proxy_cache",
+    "proxy_connect_timeout",
+    "proxy_read_timeout",
+    "proxy_pass",
+    "error_page",
+    "default_type",
+    "add_header",
+    "return",
+];
 const STREAM_SERVER: &[&str] = &[
     "listen",
     "ssl_preread",
@@ -217,7 +233,8 @@ pub(crate) fn check(directives: &[Directive], stream: bool) -> Result<(), String
             "server" => {
                 only(inside, SERVER, "server")?;
                 for location in directive.children("location") {
-                    only(location.block.as_deref().unwrap_or_default(), LOCATION, "location")?;
+                    let allowed = if is_for_ready_path(location) { READY_LOCATION } else { LOCATION };
+                    only(location.block.as_deref().unwrap_or_default(), allowed, "location")?;
                     for condition in location.children("if") {
                         only(condition.block.as_deref().unwrap_or_default(), &["return"], "if")?;
                     }
@@ -227,6 +244,10 @@ pub(crate) fn check(directives: &[Directive], stream: bool) -> Result<(), String
         }
     }
     check_references(directives)
+}
+
+fn is_for_ready_path(location: &Directive) -> bool {
+    location.words[1..] == ["=", "/.well-known/scrimp-ready"] || location.words[1..] == ["@scrimp_stopped"]
 }
 
 /// Checks a map from addresses of backends to names of hosts or nodes.
@@ -338,7 +359,8 @@ fn check_references(directives: &[Directive]) -> Result<(), String> {
     for server in directives.iter().filter(|d| d.name() == "server") {
         let locations: Vec<String> = server.children("location").map(|l| l.words[1..].join(" ")).collect();
         no_duplicates(&locations, "location")?;
-        let inside = server.children("location").flat_map(|location| location.block.iter().flatten());
+        let of_applications = server.children("location").filter(|location| !is_for_ready_path(location));
+        let inside = of_applications.flat_map(|location| location.block.iter().flatten());
         for pass in inside.chain(server.children("proxy_pass")) {
             let Some(target) = pass.words.get(1).filter(|_| pass.name().ends_with("_pass")) else { continue };
             let target = target.split_once("://").map_or(target.as_str(), |(_, name)| name);
