@@ -71,7 +71,7 @@ trait Rules: std::fmt::Debug + Send + Sync {
     /// Returns what the last reads found, or `None` before the first.
     fn sighting(&self, judge: &Judge) -> Option<Sighting>;
     /// Returns whether this balancer waits for another one to take its place.
-    fn awaits_successor(&self, _judge: &Judge) -> bool {
+    fn expects_successor(&self, _judge: &Judge) -> bool {
         false
     }
     /// Returns when [`Rules::place`] changes by itself.
@@ -165,7 +165,7 @@ impl Core {
 
     /// Takes the result of a call. Call [`Core::update`] next.
     pub fn finish(&mut self, id: CallId, result: Result<Reply, ProviderError>, now: Instant) {
-        let Some((target, schedule)) = self.targets.iter_mut().find(|(_, schedule)| schedule.awaits(id)) else {
+        let Some((target, schedule)) = self.targets.iter_mut().find(|(_, schedule)| schedule.expects(id)) else {
             return;
         };
         if let Err(ProviderError { kind: ErrorKind::RateLimited(Some(wait)), .. }) = &result {

@@ -156,7 +156,7 @@ impl Rules for Floating {
         Some(Sighting { target: Target::Floating(self.address), is_own, entries: Vec::from_iter(entry) })
     }
 
-    fn awaits_successor(&self, judge: &Judge) -> bool {
+    fn expects_successor(&self, judge: &Judge) -> bool {
         judge.is_leaving() && self.is_holder() && judge.has_ready_peer(|_| true)
     }
 

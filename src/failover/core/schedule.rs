@@ -95,7 +95,7 @@ impl Schedule {
         (self.is_outdated, self.busy_until) = (true, now + BUSY_TIME);
     }
 
-    pub(super) fn awaits(&self, id: CallId) -> bool {
+    pub(super) fn expects(&self, id: CallId) -> bool {
         self.pending.as_ref().is_some_and(|pending| pending.id == id)
     }
 
@@ -140,7 +140,7 @@ impl Schedule {
         let repair = self.rules.changes(judge, now).iter().map(|change| change.due).min();
         let is_busy = ended_at < self.busy_until;
         let (interval, earliest) = match self.failure_count() {
-            0 if is_busy && self.rules.awaits_successor(judge) => (HANDOVER, Duration::ZERO),
+            0 if is_busy && self.rules.expects_successor(judge) => (HANDOVER, Duration::ZERO),
             0 => (if is_busy { BUSY } else { REST }, Duration::ZERO),
             count => {
                 // Before the first read, a ready balancer must assume that a repair waits.

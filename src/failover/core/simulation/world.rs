@@ -515,7 +515,7 @@ impl World {
         }
         self.change(index, |run| {
             // The core ignores the results of calls from before a reload.
-            if run.core.targets.values().any(|schedule| schedule.awaits(call.id)) {
+            if run.core.targets.values().any(|schedule| schedule.expects(call.id)) {
                 match (&call.request, &result) {
                     (Request::List(set), Ok(Reply::Values(values))) => {
                         drop(run.seen.insert(set.clone(), values.clone()))
