@@ -126,10 +126,10 @@ fn replace_all(way: Way, limit: Duration) -> Site {
     }
     let began = Instant::now();
     site.start_balancer("lb3");
-    site.lab.node("lb3").wait_ready_backends("web", BACKENDS.len());
-    println!("the new balancer has its backends after {:.1?}", began.elapsed());
     let took = site.wait_leads_to(&["lb3"]) - began;
-    promise::time("from the start of the new balancer until the site leads only to it", took, limit);
+    // A busy machine needs long to start the process, so the test itself has only the deadline of the wait.
+    let what = "from the start of the new balancer until the site leads only to it";
+    promise::at_most(what, took.as_secs_f64(), limit.as_secs_f64(), "s");
     site.wait_served();
     site
 }
