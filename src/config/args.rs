@@ -186,8 +186,8 @@ Requests and downloads may finish until the deadline. WebSockets, event streams,
 idle TCP connections are closed gracefully after 3 s (the application's drain-grace), and busy TCP
 connections at the deadline. The last backend of an application keeps serving while the drain waits.
 
-On a balancer with [lb.floating-ip] or [lb.dns], a drain without APP and COMMAND first waits until its
-clients have moved to other balancers. The deadline counts from then on.
+On a balancer with [lb.floating-ip] or [lb.dns], a drain without APP and COMMAND first waits until
+its clients have moved to other balancers. The deadline counts from then on.
 
 Exit status: 0 if no balancer uses the applications any more, 1 if a request is still open at the
 deadline, or if no other balancer takes over. With a COMMAND, its status; it runs at the deadline
