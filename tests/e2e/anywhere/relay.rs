@@ -277,6 +277,9 @@ fn nginx_loses_nothing_through_an_upgrade_and_a_drain() {
     let _long = backend("b3", "long", web.port(), socket);
     let file = || fs::read_to_string(nginx.config(TemplateSource::Nginx).target).unwrap_or_default();
     eventually("the file has all aliases", || file().matches("server 127.77.").count() >= 3);
+    // The reload closes idle connections. The old file stays beside the new one until that is over.
+    let previous = nginx.config(TemplateSource::Nginx).target.with_file_name(".scrimp.conf.previous");
+    eventually("nginx has loaded the file", || !previous.exists());
     lb.wait_ready_via("web", 2, Via::Tunnel);
     check_bodies(socket);
     eventually("nginx serves", || TcpStream::connect(listen).is_ok());
