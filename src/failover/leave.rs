@@ -88,9 +88,10 @@ pub enum Drain {
 #[derive(Debug, Default)]
 pub struct Leave {
     drain: Option<Drain>,
-    is_stopping: bool,
     /// When the balancer was last told to leave. `None` while it is not leaving.
     since: Option<Instant>,
+    /// When a stop signal came.
+    stopped_at: Option<Instant>,
     /// Since when no other balancer has been ready.
     last_since: Option<Instant>,
     /// Until when the facts may be incomplete after an upgrade.
@@ -133,7 +134,7 @@ impl Leave {
 
     /// Notes a stop signal.
     pub fn stop(&mut self, now: Instant) {
-        self.is_stopping = true;
+        self.stopped_at.get_or_insert(now);
         self.since = self.since.map(|_| now);
     }
 
@@ -150,8 +151,16 @@ impl Leave {
     }
 
     fn decide(&mut self, facts: &Facts, now: Instant) -> Stage {
-        if self.drain.is_none() && !self.is_stopping && !facts.has_notice {
+        let is_stopping = self.stopped_at.is_some();
+        if self.drain.is_none() && !is_stopping && !facts.has_notice {
             return Stage::Staying;
+        }
+        // A balancer with the last AAAA record can still hand over its A record. Its place shows that once it leaves.
+        if let Some(end) = self.stopped_at.map(|at| at + SETTLE_TIME).filter(|end| now < *end)
+            && facts.place == Place::Last
+            && facts.has_substitute
+        {
+            return Stage::Moving(end);
         }
         let is_last = match facts.place {
             Place::Unmanaged => return Stage::Unmanaged,
@@ -160,11 +169,11 @@ impl Leave {
             Place::Released { cached_until } => {
                 self.cached_until = self.cached_until.max(cached_until);
                 // A balancer that stops would only exit sooner, while its last clients still come.
-                !facts.has_substitute && !self.is_stopping
+                !facts.has_substitute && !is_stopping
             }
         };
         let is_finished = self.drain == Some(Drain::Finished);
-        if is_last && (self.is_stopping || !is_finished) {
+        if is_last && (is_stopping || !is_finished) {
             return self.wait_for_return(facts, now).map_or(Stage::Last, Stage::Moving);
         }
         self.last_since = None;
@@ -244,6 +253,19 @@ mod tests {
             let noticed = [facts, HELD].map(|facts| leave.update(&Facts { has_notice: true, ..facts }, at(1)));
             assert_eq!(noticed, [Last, Moving(at(21))]);
         }
+    }
+
+    #[test]
+    fn stop_with_the_last_ipv6_record_waits_for_the_other_records() {
+        let last_of_a_type = Facts { has_substitute: true, ..LAST };
+        let [mut both_types, mut only_ipv6] = [(); 2].map(|()| Leave::default());
+        for leave in [&mut both_types, &mut only_ipv6] {
+            leave.stop(at(0));
+            assert_eq!(leave.update(&last_of_a_type, at(0)), Moving(at(0) + SETTLE_TIME));
+        }
+        assert_eq!(both_types.update(&HELD, at(0)), Moving(at(20)));
+        assert_eq!(both_types.update(&last_of_a_type, at(10)), Last);
+        assert_eq!([1, 1].map(|now| only_ipv6.update(&last_of_a_type, at(now))), [Last, Last]);
     }
 
     #[test]

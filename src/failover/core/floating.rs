@@ -64,6 +64,7 @@ impl Floating {
         } else {
             !has_asked && last_other.is_none_or(|other| judge.has_forfeited(&other, now))
         };
+        judge.note_arrival(&new, now);
         judge.note_change(new, is_explained, last.at, now);
         was_holder && judge.note_loss(last.at, now)
     }

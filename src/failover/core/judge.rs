@@ -357,6 +357,16 @@ impl Judge {
         }
     }
 
+    /// Notes that a read shows an occupant in a place that it did not have before. A balancer takes a place when it is
+    /// ready, and the provider may show that sooner than a probe. So its time of not being ready begins anew.
+    pub(super) fn note_arrival(&mut self, occupant: &Occupant, now: Instant) {
+        if let Some(case) = self.cases.get_mut(occupant)
+            && matches!(case.standing, Standing::Faulty(Reason::NotReady(_)))
+        {
+            case.since = now;
+        }
+    }
+
     /// Notes that another has the place that this balancer had at `read_at`. Returns whether that is an unplanned loss.
     pub(super) fn note_loss(&mut self, read_at: Instant, now: Instant) -> bool {
         let counts = self.serves_since.take_if(|since| *since <= read_at).is_some();

@@ -47,12 +47,14 @@ struct Set {
     is_adding: bool,
     /// The record that this balancer has asked to remove since the last read.
     removing: Option<IpAddr>,
+    /// The records that have lost their marks since the last read. They are probably gone too.
+    unmarked: BTreeSet<IpAddr>,
 }
 
 impl Set {
     fn new(id: RecordSet) -> Self {
-        let (values, addresses) = (Values::new(), BTreeSet::new());
-        Self { id, values, addresses, read_at: None, own_gone_at: None, is_adding: false, removing: None }
+        let (values, addresses, unmarked) = (Values::new(), BTreeSet::new(), BTreeSet::new());
+        Self { id, values, addresses, unmarked, read_at: None, own_gone_at: None, is_adding: false, removing: None }
     }
 
     fn fits(&self, address: &IpAddr) -> bool {
@@ -142,6 +144,7 @@ impl Name {
         let addresses = values.iter().filter_map(|value| value.parse().ok()).collect();
         let last = std::mem::replace(&mut set.addresses, addresses);
         let removing = set.removing.take();
+        set.unmarked.clear();
         (set.values, set.is_adding) = (values, false);
         self.strays.retain(|address, _| !set.addresses.contains(address));
         for address in self.marks.keys().filter(|marked| set.fits(marked) && !set.addresses.contains(marked)) {
@@ -149,6 +152,9 @@ impl Name {
             self.strays.entry(*address).or_insert(now + wait);
         }
         let Some(read_at) = set.read_at.replace(now) else { return false };
+        for new in set.addresses.difference(&last) {
+            judge.note_arrival(&Occupant::Address(*new), now);
+        }
         let gone = set.own(judge).find(|own| last.contains(own) && !set.addresses.contains(own));
         if gone.is_some() {
             set.own_gone_at = Some(now);
@@ -239,7 +245,12 @@ impl Rules for Name {
         if let Some(index) = self.sets.iter().position(|set| set.id == *id) {
             return self.note_records(index, values, judge, now);
         }
-        self.marks = values.into_iter().filter_map(|text| Some((self.parse_mark(&text)?, text))).collect();
+        let marks = values.into_iter().filter_map(|text| Some((self.parse_mark(&text)?, text))).collect();
+        let last = std::mem::replace(&mut self.marks, marks);
+        for set in &mut self.sets {
+            let is_unmarked = |address: &&IpAddr| last.contains_key(*address) && !self.marks.contains_key(*address);
+            set.unmarked.extend(set.addresses.iter().filter(is_unmarked));
+        }
         self.strays.retain(|address, _| self.marks.contains_key(address));
         false
     }
@@ -300,7 +311,7 @@ impl Rules for Name {
     fn findings(&self, judge: &Judge, now: Instant) -> Vec<(Instant, Finding)> {
         let mut findings = Vec::new();
         for set in &self.sets {
-            for address in set.others(judge) {
+            for address in set.others(judge).filter(|other| !set.unmarked.contains(other)) {
                 let (occupant, name) = (Occupant::Address(address), || self.name.clone());
                 findings.extend(if !self.marks.contains_key(&address) {
                     let from = judge.missing_since(&occupant).map(|since| since + UNKNOWN_WAIT);

@@ -115,6 +115,39 @@ fn balancer_without_backends_loses_its_place_and_waits_longer() {
 }
 
 #[test]
+fn returning_balancer_is_not_removed_because_of_an_old_probe() {
+    each(&DNS, &[2], |world, index| {
+        world.set_backend(index, false);
+        world.pass(10_000);
+        world.set_backend(index, true);
+        world.pass(9990);
+        // The last probe has got `not-ready`, and the next one takes a second.
+        world.set_link(1 - index, index, true, false);
+        world.time_until(|world| world.leads_to(index));
+        world.reload(1 - index);
+        world.pass(8000);
+        assert_eq!((world.provider.changes.len(), world.losses(index)), (2, 1));
+    });
+}
+
+#[test]
+fn record_that_went_with_its_mark_is_not_named_as_foreign() {
+    each(&DNS, &[2], |world, index| {
+        world.set_link(1 - index, index, true, false);
+        world.pass(12_000);
+        world.machines[1 - index].reaches_provider = false;
+        world.drain(index, true);
+        world.pass(3000);
+        world.machines[1 - index].reaches_provider = true;
+        world.reload(1 - index);
+        for _ in 0..2000 {
+            world.pass(1);
+            assert!(!world.findings(1 - index).iter().any(|one| matches!(one, Finding::ForeignRecord { .. })));
+        }
+    });
+}
+
+#[test]
 fn leaving_balancer_is_withdrawn_within_3_seconds() {
     each(&Kind::ALL, &[2, 3], |world, index| {
         assert_eq!(world.run(index).core.place(), Place::Held);
