@@ -326,6 +326,14 @@ impl Core {
         }
     }
 
+    /// Whether the seat of `src` holds another run that is down, such as a copy of the machine that was stopped. foca
+    /// answers each packet of an older run by making it renew itself, and each renewal postpones its join request. So that
+    /// run has to learn the newer epoch without one.
+    pub(super) fn is_other_run_down(&self, src: &Identity) -> bool {
+        let occupant = self.foca.iter_membership_state().find(|member| member.id().seat() == src.seat());
+        occupant.is_some_and(|member| member.id().node != src.node && member.state() == foca::State::Down)
+    }
+
     /// Takes a newer epoch than the one that another member knows for this address.
     pub(super) fn handle_newer_epoch(&mut self, now: Instant, stamp: &Stamp, epoch: u64) {
         let last = *self.foca.identity();

@@ -78,6 +78,9 @@ impl Core {
             self.report_newer_epoch(&header.src);
             self.accept_announcement(header)?;
         } else {
+            if self.is_other_run_down(&header.src) {
+                self.report_newer_epoch(&header.src);
+            }
             self.feed_foca(&packet)?;
         }
         self.drain_foca(now);

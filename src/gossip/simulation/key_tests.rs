@@ -336,6 +336,27 @@ fn restarted_balancer_has_its_backends_back_at_once() {
 }
 
 #[test]
+fn old_backend_returns_when_a_copy_of_it_stops() {
+    for stop in [Simulation::leave, Simulation::crash] {
+        let mut sim = cluster(8);
+        // Host 6 has the epoch of a backend that has run for a day. Host 7 is its copy.
+        for (host, clock_back) in [(6, 24 * 60 * MINUTE), (7, Duration::ZERO)] {
+            let (seeds, offer) = (Seeds::Fixed(vec![0]), offer(1, 1, 1));
+            sim.start(Start { host, role: Role::Backend, seeds, offer, clock_back, twin_of: None });
+            sim.input(host, Input::Credentials(samples::invited("original", 1)));
+            sim.run(2 * SECOND);
+        }
+        let is_used = |sim: &Simulation, balancer, host| {
+            member(sim, balancer, host).is_some_and(|member| member.state.is_active() && member.offer.is_some())
+        };
+        assert!(is_used(&sim, 0, 7) && !is_used(&sim, 0, 6), "the copy has the seat");
+        stop(&mut sim, 7);
+        let took = sim.wait(15 * SECOND, |sim| is_used(sim, 0, 6) && is_used(sim, 1, 6));
+        assert!(took.is_some(), "the original stays out of use");
+    }
+}
+
+#[test]
 fn two_machines_with_one_pass_are_reported() {
     let mut sim = cluster(8);
     let (seeds, offer) = (Seeds::Fixed(vec![0]), offer(1, 1, 1));
