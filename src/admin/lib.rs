@@ -82,7 +82,7 @@ pub type ReloadAnswer = oneshot::Sender<Result<String, String>>;
 pub struct BackendRequest {
     /// The change that it asks for.
     pub action: BackendAction,
-    /// What a drain or its end applies to on a balancer.
+    /// The scope of a drain, or of its end, on a balancer.
     pub scope: Scope,
     /// The applications to drain or to offer again. Empty means all.
     pub apps: Vec<AppName>,

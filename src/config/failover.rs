@@ -28,7 +28,7 @@ pub(super) fn read(lb: &mut Section<'_>, needs_files: bool) -> Settings {
     Settings { public_addresses, floating, dns }
 }
 
-/// Takes a table from `[lb]`. Returns `None` if it is missing, or if the value is no table, which is recorded.
+/// Takes a table from `[lb]`. Returns `None` if it is missing, or if the value is not a table, which is recorded.
 fn table<'n>(lb: &mut Section<'n>, key: &'static str) -> Option<Section<'n>> {
     let is_table = lb.has_table(key);
     let section = lb.section(key);

@@ -45,7 +45,7 @@ pub(crate) struct Api {
     provider: &'static str,
     pub(crate) endpoint: Endpoint,
     client: Client,
-    /// What to check after a refused request.
+    /// The remedy for a refused request.
     remedy: &'static str,
 }
 

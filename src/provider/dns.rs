@@ -167,7 +167,7 @@ impl RecordSet {
             let shown = shorten(redact::urls_in(text), 60);
             ProviderError::new(ErrorKind::Unavailable, format!("the provider lists {shown:?} among the {self}"))
                 .with_remedy(
-                    "make sure that the name is no CNAME, and that the provider lists one address in each value",
+                    "make sure that the name is not a CNAME, and that the provider lists one address in each value",
                 )
         })
     }

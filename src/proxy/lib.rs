@@ -206,7 +206,7 @@ impl Proxy {
     }
 
     /// Returns the switch for a balancer that is leaving. While it is on, HTTP connections end after their next response,
-    /// and idle ones after 1 s, so that their clients connect anew. Streams, TCP and UDP are not affected.
+    /// and idle ones after 1 s, so that their clients reconnect. Streams, TCP and UDP are not affected.
     #[must_use]
     pub fn leaving(&self) -> watch::Sender<bool> {
         self.shared.leaving.clone()

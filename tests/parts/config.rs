@@ -196,10 +196,10 @@ fn dns_mistakes_name_the_remedy_and_no_token() {
         ("provider = 'hetzner'; token = 'api.token'; endpoint = 'a.test'", "only rfc2136 and route53 have an endpoint"),
         ("provider = 'route53'; token = 'hunter2'", "route53 uses the machine's IAM role"),
         ("provider = 'route53'; ttl = '1500ms'", "a TTL has whole seconds"),
-        ("provider = 'exec:api.token'", "is no executable file"),
+        ("provider = 'exec:api.token'", "is not an executable file"),
         ("provider = 'rfc2136'; token = 'tsig.token'", "endpoint is missing"),
         ("provider = 'rfc2136'; token = 'tsig.token'; endpoint = 'ns:0'", "expected a name server as HOST:PORT"),
-        ("provider = 'rfc2136'; token = 'api.token'; endpoint = 'ns'", "api.token is no TSIG key"),
+        ("provider = 'rfc2136'; token = 'api.token'; endpoint = 'ns'", "api.token is not a TSIG key"),
         ("provider = 'rfc2136'; token = 'hmac-sha256:k.:hunter2'; endpoint = 'ns'", "found a key"),
     ] {
         let mistakes = with_dns(lines).load(&Arguments::default(), Purpose::Run(Role::Balancer)).unwrap_err();

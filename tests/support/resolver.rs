@@ -55,7 +55,7 @@ pub struct Addresses {
     pub ttl: Duration,
 }
 
-/// Asks Knot or unbound for the A records of a name that is no CNAME. Both write each record in 16 bytes.
+/// Asks Knot or unbound for the A records of a name that is not a CNAME. Both write each record in 16 bytes.
 pub fn look_up(server: SocketAddr, name: &str) -> io::Result<Addresses> {
     // The id, the flag "recursion desired", and one question.
     let mut query = vec![0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];

@@ -86,7 +86,7 @@ impl Schedule {
     /// Abandons the round, and begins a new one that also checks the token.
     pub(super) fn restart(&mut self, now: Instant) {
         (self.pending, self.round, self.ended_at, self.check_at) = (None, None, None, now);
-        // The error stays until a round has succeeded, but the retries begin anew.
+        // The error stays until a round has succeeded, but the backoff restarts.
         self.failures = self.failures.take().map(|(_, error)| (0, error));
     }
 

@@ -158,7 +158,7 @@ pub enum Finding {
         /// The value of the record.
         address: IpAddr,
     },
-    /// The floating address stays with a machine that is no balancer of this cluster, because its port 80 answers.
+    /// The floating address stays with a machine that is not a balancer of this cluster, because its port 80 answers.
     Stranger {
         /// The floating address.
         address: IpAddr,
@@ -236,7 +236,7 @@ impl fmt::Display for Reason {
     }
 }
 
-/// What the last read of a target found.
+/// The result of the last read of a target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sighting {
     /// The target.

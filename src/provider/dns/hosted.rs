@@ -228,7 +228,7 @@ impl Hosted {
             _ if text.starts_with("HTTP 429") => self.api.rate_limited(None),
             _ if text.starts_with("HTTP 422") || text.starts_with("BadRequest") => {
                 let error = self.api.error(ErrorKind::Refused, &format!("refuses a request ({said})"));
-                error.with_remedy("check lb.dns.ttl, and that the name is no CNAME")
+                error.with_remedy("check lb.dns.ttl, and that the name is not a CNAME")
             }
             _ => self.api.error(ErrorKind::Unavailable, &format!("fails ({said})")),
         }

@@ -33,7 +33,7 @@ impl FromStr for TsigKey {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let malformed = || format!("is no TSIG key of the form {KEY_FORM}");
+        let malformed = || format!("is not a TSIG key of the form {KEY_FORM}");
         let [algorithm, name, secret] = text.split(':').collect::<Vec<_>>()[..] else { return Err(malformed()) };
         let algorithm = match algorithm.to_ascii_lowercase().as_str() {
             "hmac-sha256" => TsigAlgorithm::HmacSha256,
@@ -238,7 +238,7 @@ fn message(op_code: OpCode, name: Name, record_type: RecordType) -> Message {
 
 fn parse_name(name: &str) -> Result<Name, ProviderError> {
     Name::from_ascii(format!("{name}."))
-        .map_err(|error| ProviderError::new(ErrorKind::Refused, format!("{name} is no valid name in the DNS: {error}")))
+        .map_err(|error| ProviderError::new(ErrorKind::Refused, format!("{name} is not a valid DNS name: {error}")))
 }
 
 fn has_cname(answer: &Message, name: &Name) -> bool {
@@ -258,7 +258,7 @@ fn data_of(value: &Value) -> Result<RData, ProviderError> {
         Value::V6(address) => Ok(RData::AAAA((*address).into())),
         Value::Text(text) => TXT::try_new(std::iter::once(text.as_bytes()))
             .map(RData::TXT)
-            .map_err(|error| ProviderError::new(ErrorKind::Refused, format!("{text:?} is no valid text: {error}"))),
+            .map_err(|error| ProviderError::new(ErrorKind::Refused, format!("{text:?} is not a valid text: {error}"))),
     }
 }
 

@@ -14,7 +14,7 @@ use super::MachineId;
 use crate::api::{Api, WAIT_MAX, number, quote, retry_after};
 use crate::{ErrorKind, ProviderError, TokenFile};
 
-/// What to check after a refused request.
+/// The remedy for a refused request.
 pub(super) const REMEDY: &str =
     "check [lb.floating-ip], and that the address and this machine are in the same project and region";
 /// Maximum number of pages of one list: at least 2,000 machines.

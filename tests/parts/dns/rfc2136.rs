@@ -141,7 +141,7 @@ async fn wrong_key_is_named_by_its_file() {
         let expected = format!("the token in {} is refused", file.display());
         assert_error(&dns.list(&a(ZONE)).await.unwrap_err(), ErrorKind::Refused, &expected, key.secret());
         std::fs::write(&file, key.token().replace("sha256", "md5")).unwrap();
-        assert_error(&dns.list(&a(ZONE)).await.unwrap_err(), ErrorKind::Refused, "is no TSIG key", key.secret());
+        assert_error(&dns.list(&a(ZONE)).await.unwrap_err(), ErrorKind::Refused, "is not a TSIG key", key.secret());
         std::fs::write(&file, Key::Writer.token()).unwrap();
         assert_eq!(dns.list(&a(ZONE)).await, Ok(values(&[])), "the file is read for each call");
     }

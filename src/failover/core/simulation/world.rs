@@ -21,7 +21,7 @@ use crate::core::{Call, Core, DnsSetup, Event, Facts, FloatingSetup, Reply, Requ
 use crate::probes::{Answer, Probe, Probes};
 
 pub(super) const FLOATING: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 250));
-/// A web server that is no balancer.
+/// A web server that is not a balancer.
 pub(super) const STRANGER: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1));
 pub(super) const TTL: Duration = Duration::from_secs(5);
 
