@@ -177,6 +177,9 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
         listen: listen.get(),
         https: pools.as_ref().is_some_and(|pools| is_copied(pools, name, listen, domains)),
         domains: domains.iter().map(ToString::to_string).collect(),
+        domains_hidden: backend.is_some()
+            && domains.is_empty()
+            && !own_apps.clone().any(|own| (&own.name, own.listen, own.protocol) == (name, listen, protocol)),
         path: path.to_string(),
         clients: Clients::merge(lists.iter()),
         backends,

@@ -290,8 +290,11 @@ pub struct AppView {
     /// Whether balancers serve it on port 443 too, because they have a certificate for it.
     #[serde(default)]
     pub https: bool,
-    /// The hosts that it serves. Empty means any host.
+    /// The hosts that it serves. Empty means any host, unless `domains_hidden` is set.
     pub domains: Vec<String>,
+    /// Whether this node is a backend that does not offer it, and so does not learn its hosts. Left out of the JSON if not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub domains_hidden: bool,
     /// The path prefix that it serves.
     pub path: String,
     /// The clients that may use it, also by default. Left out of the JSON if all may.

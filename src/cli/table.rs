@@ -236,7 +236,8 @@ fn app(app: &AppView, now: SystemTime, width: usize) -> String {
     let mut head = format!("{}: {} on {ports}", app.name, app.protocol);
     if matches!(app.protocol.as_str(), "http" | "https" | "h2c") {
         let room = width.saturating_sub(head.len() + 8 + app.path.len()).max(24);
-        let _ = write!(head, " for {}", shorten(&app.domains, room, "any host"));
+        let none = if app.domains_hidden { "hosts that backends do not see" } else { "any host" };
+        let _ = write!(head, " for {}", shorten(&app.domains, room, none));
     }
     if app.path != "/" {
         let _ = write!(head, ", path {}", app.path);
@@ -639,6 +640,7 @@ mod tests {
         let view = AppsView {
             apps: vec![AppView {
                 clients: None,
+                domains_hidden: false,
                 name: "web".into(),
                 protocol: "http".into(),
                 listen: 80,
@@ -687,6 +689,7 @@ mod tests {
         let backend = |node: &str, address: &str| BackendView { address: address.into(), ..backend(node, None) };
         let app = |backends| AppView {
             clients: None,
+            domains_hidden: false,
             name: "web".into(),
             protocol: "http".into(),
             listen: 80,

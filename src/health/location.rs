@@ -123,7 +123,12 @@ impl Search {
                 "nothing listens at {address} any more, and {other} belongs to another user ({user}): if that is the \
                  application, set its `address`, or restart scrimp"
             ),
-            None => format!("cannot connect to {address}: connection refused: does it run, and is its port {port}?"),
+            None => {
+                let names_both = last.is_none() && !LOOPBACKS.contains(&address.ip());
+                let tried =
+                    if names_both { format!("{}:{port} or {address}", LOOPBACKS[0]) } else { address.to_string() };
+                format!("cannot connect to {tried}: connection refused: does it run, and is its port {port}?")
+            }
         }))
     }
 
@@ -184,6 +189,12 @@ mod tests {
             let found = search(&bound).listener(last).await.ok().map(|listener| listener.ip.to_string());
             assert_eq!(found.as_deref(), expected, "{last:?} {bound:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn application_that_was_never_found_is_missed_at_both_addresses() {
+        let error = search(&[]).listener(None).await.unwrap_err().to_string();
+        assert!(error.starts_with("cannot connect to 127.0.0.1:53 or 10.0.0.2:53: "), "{error}");
     }
 
     #[test]

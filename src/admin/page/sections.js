@@ -90,13 +90,14 @@ function figureList({ figures, history, backends, isHttp, unit }) {
 const errorClass = (figures) => (figures?.hasErrors ? "alarming" : "");
 
 /** Returns an item for each domain of a route. It is a link if a browser can open it. */
-function routeItems({ protocol, listen, https, usesTls, domains, path }) {
+function routeItems({ protocol, listen, https, usesTls, domains, domains_hidden, path }) {
   const item = (...content) => html("li", "", content);
   if (!isHttpRoute({ protocol })) {
     return item(`${protocol.toUpperCase()} port ${listen}`, domains.length && ` for ${formatNames(domains)}`);
   }
   const prefix = path === "/" ? "" : path;
   const ports = https ? `${listen} and 443` : listen;
+  if (domains_hidden) return item(`Port ${ports}, for hosts that backends do not see`);
   if (!domains.length) return item(`Any host on port ${ports}`, prefix && `, path ${prefix}`);
   const scheme = usesTls ? "https" : "http";
   const port = [80, 443].includes(listen) ? "" : `:${listen}`;

@@ -19,6 +19,8 @@ fn problem(member: &Member) -> Option<Problem> {
     let (role, name) = (member.role?.as_str(), member.name.as_ref()?);
     let (ip, since) = (member.address.ip(), Time::from(member.since));
     let text = format!("{role} {name} ({ip}) has vanished without leaving the cluster, and is down since {since}");
-    let remedy = "check its machine and its network, and start scrimp there. Otherwise this message ends after an hour";
+    // A backend does not learn of removals, so it cannot tell a removed member from one that has failed.
+    let remedy = "unless it was removed on purpose, check its machine and its network, and start scrimp there. Otherwise \
+                  this message ends after an hour";
     Some(Problem::new(name, text).with_remedy(remedy))
 }

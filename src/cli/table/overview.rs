@@ -184,6 +184,7 @@ mod tests {
             failover: Vec::new(),
             apps: vec![AppView {
                 clients: None,
+                domains_hidden: false,
                 name: "web".into(),
                 protocol: "http".into(),
                 listen: 80,

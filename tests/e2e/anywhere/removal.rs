@@ -238,6 +238,39 @@ fn balancer_that_was_down_learns_the_removal_from_another_before_it_serves() {
     site.check_only_good(&cluster, 2, &second);
 }
 
+#[test]
+fn balancer_that_may_have_missed_a_removal_says_so_until_it_reads_another() {
+    let mut cluster = Cluster::new();
+    let gossip = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
+    cluster.seed.clone_from(&gossip[0]);
+    let start = |number: u8| balancer(&cluster, number, "", &["--bind", &gossip[usize::from(number) - 1]]);
+    let (mut first, mut second, site) = (start(1), start(2), Site::start(&cluster));
+    [&first, &second].into_iter().for_each(|lb| lb.wait_ready_backends("web", 2));
+    let members = || fs::read_to_string(cluster.path("default.balancer.lb-2.members")).unwrap_or_default();
+    let has_saved = || members().contains(&gossip[0]) && members().contains("backend");
+    eventually("lb-2 has saved its state", || has_saved() && state_file(&cluster, 2).exists());
+    second.kill();
+    expect(&first, "remove bad", 0, &["These balancers are down: lb-2", "uses the backend again"]);
+    first.kill();
+    second = start(2);
+    second.wait_problem(&["may use a backend that was removed"]);
+    let _first = start(1);
+    eventually("the problem ends", || !second.problems().contains("may use a backend"));
+    eventually("the copy is saved", || saved(&cluster, 2).contains("bad"));
+    site.check_only_good(&cluster, 2, &second);
+}
+
+#[test]
+fn backend_does_not_show_another_site_as_one_for_any_host() {
+    let cluster = Cluster::new();
+    let (listen, _lb) = (cluster.listen().port(), cluster.balancer("lb", ""));
+    let _shop = cluster.invited_backend("a", &[], &[&format!("shop:1,listen={listen},domain=shop.test")]);
+    let backend = cluster.invited_backend("b", &[], &[&format!("web:1,listen={listen}")]);
+    eventually("both are listed", || ["shop: ", "web: "].iter().all(|app| command(&backend, "apps").1.contains(app)));
+    let shop = format!("shop: http on port {listen} for hosts that backends do not see");
+    expect(&backend, "apps", 0, &[&shop, &format!("web: http on port {listen} for any host")]);
+}
+
 fn set_keys(cluster: &Cluster, lb: &Node, keys: &str) {
     fs::write(&cluster.key, keys).unwrap();
     expect(lb, "reload", 0, &[]);

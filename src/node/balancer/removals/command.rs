@@ -220,7 +220,8 @@ impl Answer {
         }
         if !down.is_empty() {
             self.lines.push(format!(
-                "These balancers are down: {}. They learn it from a balancer or a seed store when they return.",
+                "These balancers are down: {}. They learn it from a balancer or a seed store when they return. One that \
+                 reaches neither uses the backend again: repeat this command there.",
                 list(down)
             ));
         }

@@ -2,6 +2,7 @@
 //!
 //! The wait ends when it has read a seed store or another balancer. Without a copy of its own, it waits for them as long
 //! as it takes. With a copy, it waits for a few seconds, because it may have missed a removal while it was down.
+//! If it knew another balancer and has read nothing by then, that is a problem until it has, for at most an hour.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,9 +27,13 @@ use crate::Node;
 const PEER_WAIT: Duration = Duration::from_secs(2);
 /// Time for a read that is in progress, if this balancer has a copy.
 const READ_WAIT: Duration = Duration::from_secs(5);
+/// Longest time for which [`OUTDATED`] is shown. The other balancer may be gone for good.
+const OUTDATED_MAX: Duration = Duration::from_secs(3600);
 
 /// Invited backends get no requests, because this balancer cannot tell whether they were removed.
 const UNKNOWN: Kind = Kind::new("removals-unknown", Alerting::Local("removals"));
+/// Invited backends get requests, although this balancer may have missed their removal.
+const OUTDATED: Kind = Kind::new("removals-outdated", Alerting::Local("removals"));
 
 /// The facts on which the wait depends.
 #[derive(Debug, Clone, Copy, Default)]
@@ -82,6 +87,8 @@ pub(super) fn start(node: &mut Node, ledger: &Ledger, peers: &PeerLists, places:
     let fixed: Vec<String> = node.config.cluster.seed_urls().filter(is_fixed).map(str::to_owned).collect();
     let knew_peer = KnownMembers::new(&node.config.state).read().iter().any(|known| known.role == Role::Balancer);
     node.spawn_until_closed(async move {
+        // The new process of an upgrade has missed nothing.
+        let may_have_missed = knew_peer && !is_known.get();
         while !is_known.get() {
             let (members, lists, all) = (roster.get_and_update(), peers.get_and_update(), places.get_and_update());
             let (stores, other_seeds) = (&all[1..], other_seeds(&fixed, &seeds.get_and_update(), &members));
@@ -116,6 +123,21 @@ pub(super) fn start(node: &mut Node, ledger: &Ledger, peers: &PeerLists, places:
         UNKNOWN.clear();
         is_known.send_replace(true);
         balancers.publish(|state| state.knows_removals = true);
+        let end = may_have_missed.then(|| began + OUTDATED_MAX);
+        while end.is_some_and(|end| Instant::now() < end) {
+            let has_read_store = places.get_and_update()[1..].iter().any(|store| store.was_read);
+            if has_read_store || !peers.get_and_update().is_empty() {
+                break;
+            }
+            OUTDATED.set(outdated(&roster.get_and_update()));
+            tokio::select! {
+                Ok(()) = roster.changed() => {}
+                Ok(()) = peers.changed() => {}
+                Ok(()) = places.changed() => {}
+                () = sleep_until(end) => {}
+            }
+        }
+        OUTDATED.clear();
     });
 }
 
@@ -143,6 +165,16 @@ fn problem(roster: &Roster, sources: Vec<String>) -> Option<Problem> {
     let remedy = "make one of them reachable (balancers need TCP port 7377); if none has the list, start this balancer \
                   once without cluster.seeds, and repeat each `scrimp remove`";
     Some(Problem::new("this balancer", text).with_remedy(remedy))
+}
+
+/// Returns the problem of a balancer that has only its own copy, if a backend could have been removed.
+fn outdated(roster: &Roster) -> Option<Problem> {
+    roster.members.iter().find(|member| member.pass.as_deref().is_some_and(is_removable))?;
+    let text = "this balancer may use a backend that was removed while it was down: no other balancer and no seed store \
+                has answered since its start";
+    let remedy = "start another balancer, or repeat here each `scrimp remove` of that time. This message ends when one \
+                  of them answers, or after an hour";
+    Some(Problem::new("this balancer", text.to_owned()).with_remedy(remedy))
 }
 
 #[cfg(test)]
