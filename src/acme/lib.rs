@@ -75,7 +75,7 @@ use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_report::{CertificateReport, HttpsCounters, ListenReport};
 use scrimp_sys::state_file::StateDirectory;
 use scrimp_sys::time::sleep_until;
-use scrimp_sys::watch::Watched;
+use scrimp_sys::watch::{SendIfNew as _, Watched};
 use serving::{Port443, Serving};
 pub use settings::{Authority, Mode, Settings};
 use tokio::sync::{OnceCell, watch};
@@ -492,14 +492,8 @@ impl Https {
         let alpn: Vec<_> =
             own.chain(core.challenges_of_others()).map(|(name, digest)| (name.clone(), digest)).collect();
         let thumbprint = chains.keys().map(|keys| keys.thumbprint().into());
-        self.managed.send_if_modified(|managed| {
-            let next = Managed { certificates, held, pending, everywhere, alpn, thumbprint, challenged };
-            let is_new = **managed != next;
-            if is_new {
-                *managed = Arc::new(next);
-            }
-            is_new
-        });
+        let next = Managed { certificates, held, pending, everywhere, alpn, thumbprint, challenged };
+        self.managed.send_if_new(Arc::new(next));
         let documents = exchange::documents(&chains, challenges, core.index());
         self.documents.send_if_modified(|old| {
             let is_new = old.index != documents.index;

@@ -9,7 +9,7 @@ use scrimp_model::pool::SecureHosts;
 use scrimp_report::CertificateReport;
 use scrimp_report::events::EventLog;
 use scrimp_sys::time::Time;
-use scrimp_sys::watch::Watched as _;
+use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -34,7 +34,7 @@ pub async fn watch(
             events.add(SystemTime::now(), false, None, &text);
         }
         known = ends;
-        published.send_if_modified(|last| std::mem::replace(last, hosts) != *last);
+        published.send_if_new(hosts);
         tokio::select! {
             // A channel without a sender disables its branch.
             Ok(()) = managed.changed() => {}

@@ -37,7 +37,7 @@ use scrimp_model::backend::{BackendHealth, CONNECT_PROBE_TIMEOUT, ConnectFailure
 use scrimp_model::backoff::Backoff;
 use scrimp_model::pool::{ConnectFailures, Endpoint, EndpointKey, Pools};
 use scrimp_sys::sock_diag::{KernelSockets, Traffic};
-use scrimp_sys::watch::Watched as _;
+use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use scrimp_tunnel::Tunnels;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -93,7 +93,7 @@ pub async fn run(
             });
         }
         let next = Arc::new(probes.failures(&current, Instant::now()));
-        failures.send_if_modified(|last| std::mem::replace(last, next) != *last);
+        failures.send_if_new(next);
         tokio::select! {
             Some(Ok((key, result))) = running.join_next() => probes.record(&key, result, &current, Instant::now()),
             changed = pools.changed() => if changed.is_err() { return },

@@ -36,7 +36,7 @@ use scrimp_report::LocalAppReport;
 use scrimp_sys::local_address::is_local;
 use scrimp_sys::probe::test_connect;
 use scrimp_sys::time::sleep_until;
-use scrimp_sys::watch::Watched as _;
+use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use scrimp_sys::{http_client, tls_client};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
@@ -337,13 +337,7 @@ impl Prober {
     fn publish(&self, out: &watch::Sender<Arc<Vec<LocalAppReport>>>) {
         let mut reports: Vec<_> = self.watched.values().map(report).collect();
         reports.sort_by(|one, other| one.app.cmp(&other.app));
-        out.send_if_modified(|last| {
-            let is_new = **last != reports;
-            if is_new {
-                *last = Arc::new(reports);
-            }
-            is_new
-        });
+        out.send_if_new(Arc::new(reports));
     }
 }
 

@@ -12,7 +12,7 @@ use scrimp_model::app::{AppState, Protocol};
 use scrimp_model::backend::{BackendHealth, CONNECT_PROBE_TIMEOUT};
 use scrimp_model::pool::{Endpoint, EndpointKey, Path, Pools};
 use scrimp_sys::time::sleep_until;
-use scrimp_sys::watch::Watched as _;
+use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -39,7 +39,7 @@ pub async fn run(
             });
         }
         let next = Arc::new(ports.open());
-        open.send_if_modified(|last| std::mem::replace(last, next) != *last);
+        open.send_if_new(next);
         let due = ports.next_due().filter(|_| running.len() < TESTS_MAX);
         tokio::select! {
             Some(Ok((key, is_open))) = running.join_next() => ports.record(&key, is_open, Instant::now()),

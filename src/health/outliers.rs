@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use scrimp_model::outlier::{Detector, Findings, INTERVAL};
 use scrimp_model::pool::Pools;
-use scrimp_sys::watch::Watched as _;
+use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -20,6 +20,6 @@ pub async fn run(
     let mut detector = Detector::new(RandomState::new().hash_one(0));
     while closed.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
         let next = Arc::new(detector.update(&pools.get(), Instant::now()));
-        findings.send_if_modified(|last| std::mem::replace(last, next) != *last);
+        findings.send_if_new(next);
     }
 }

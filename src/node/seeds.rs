@@ -8,7 +8,7 @@ use scrimp_model::member::{Role, Roster};
 use scrimp_report::{JoinReport, SeedReport};
 use scrimp_seed::{Pace, SeedUrl, Seeker};
 use scrimp_sys::address::{Advertise, reachable_addresses};
-use scrimp_sys::watch::Watched as _;
+use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -94,7 +94,7 @@ async fn watch_isolation(
         let lacks_balancer = role == Role::Backend && roster.get_and_update().active(Role::Balancer) == 0;
         let report = join.get_and_update();
         let is_alone = report.alone || report.misses_balancers || lacks_balancer;
-        alone.send_if_modified(|last| std::mem::replace(last, is_alone) != is_alone);
+        alone.send_if_new(is_alone);
         tokio::select! {
             changed = roster.changed() => if changed.is_err() { return },
             changed = join.changed() => if changed.is_err() { return },

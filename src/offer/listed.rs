@@ -16,7 +16,7 @@ use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role};
 use scrimp_model::name::{AppName, Port};
 use scrimp_model::pool::{ListedApp, ListedBackend};
 use scrimp_report::{ListReport, LocalAppReport};
-use scrimp_sys::watch::Watched as _;
+use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -95,11 +95,11 @@ async fn follow(
         saved.keep(&lists.answers);
         let all: Vec<(ListedApp, Vec<Target>)> = current.iter().map(|app| lists.app(app)).collect();
         let next: Vec<Target> = all.iter().flat_map(|(_, targets)| targets.clone()).collect();
-        targets.send_if_modified(|last| replace(last, next));
+        targets.send_if_new(Arc::new(next));
         let listed: Vec<ListedApp> = all.into_iter().map(|(app, _)| app).collect();
-        backends.send_if_modified(|last| replace(last, listed));
+        backends.send_if_new(Arc::new(listed));
         let now = lists.reports(&current);
-        reports.send_if_modified(|last| replace(last, now));
+        reports.send_if_new(Arc::new(now));
         tokio::select! {
             changed = apps.changed() => if changed.is_err() { return },
             changed = checks.changed() => if changed.is_err() { return },
@@ -107,15 +107,6 @@ async fn follow(
             () = closed.cancelled() => return,
         }
     }
-}
-
-/// Replaces a value. Returns whether the new one differs.
-fn replace<T: PartialEq>(last: &mut Arc<T>, next: T) -> bool {
-    let is_new = **last != next;
-    if is_new {
-        *last = Arc::new(next);
-    }
-    is_new
 }
 
 /// The newest lists and the health of all listed backends.

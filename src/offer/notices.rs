@@ -8,7 +8,7 @@ use scrimp_model::member::{Role, Roster};
 use scrimp_notice::{Heard, Notice, Planner, Source, has_stand_in};
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_report::{NoticeReport, Reaction};
-use scrimp_sys::watch::Watched as _;
+use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -56,13 +56,7 @@ async fn react(
         let next =
             decision.map_or_else(NoticeReport::default, |(notice, reaction)| describe(notice, reaction, role, now));
         NOTICE.set(next.text.as_ref().map(|text| Problem::new("this machine", text).logged_again_with_text()));
-        report.send_if_modified(|last| {
-            let is_new = **last != next;
-            if is_new {
-                *last = Arc::new(next);
-            }
-            is_new
-        });
+        report.send_if_new(Arc::new(next));
         tokio::select! {
             changed = heard.changed() => if changed.is_err() { return },
             changed = roster.changed() => if changed.is_err() { return },

@@ -23,6 +23,7 @@ use scrimp_model::alert::AlertState;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role};
 use scrimp_model::name::{DomainPattern, NodeName};
 use scrimp_model::shared_settings::SharedSetting;
+use scrimp_sys::watch::SendIfNew as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -199,7 +200,11 @@ impl Balancers {
         self.own.send_if_modified(|last| {
             let mut next = BalancerState::clone(last);
             change(&mut next);
-            replace(last, next)
+            let is_new = **last != next;
+            if is_new {
+                *last = Arc::new(next);
+            }
+            is_new
         });
     }
 
@@ -217,17 +222,8 @@ impl Balancers {
 
     /// Replaces the other balancers. The exchange of states calls this.
     pub fn set_others(&self, others: Vec<OtherBalancer>) {
-        self.others.send_if_modified(|last| replace(last, others));
+        self.others.send_if_new(Arc::new(others));
     }
-}
-
-/// Stores `next` if it differs from `last`, and returns whether it does.
-fn replace<T: PartialEq>(last: &mut Arc<T>, next: T) -> bool {
-    let is_new = **last != next;
-    if is_new {
-        *last = Arc::new(next);
-    }
-    is_new
 }
 
 #[cfg(test)]

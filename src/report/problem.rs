@@ -23,6 +23,7 @@ use std::time::{Duration, Instant, SystemTime};
 use scrimp_model::member::NodeId;
 use scrimp_model::name::{NodeName, Port};
 use scrimp_sys::time::Time;
+use scrimp_sys::watch::SendIfNew as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -301,11 +302,7 @@ impl Board {
                 lines.push(section.lines(now));
             }
             let impacts: Vec<Impact> = sections.iter().flat_map(|section| section.impacts(now)).collect();
-            self.impacts.send_if_modified(|last| {
-                let is_new = **last != impacts;
-                *last = Arc::new(impacts);
-                is_new
-            });
+            self.impacts.send_if_new(Arc::new(impacts));
         }
         let due = sections.iter().filter_map(|section| section.due).min();
         // Writing to the log can take 100 ms, and other threads use the board too.

@@ -1,4 +1,4 @@
-//! Reads tokio `watch` channels without holding their locks, which prevents deadlocks.
+//! Reads tokio `watch` channels without holding their locks, which prevents deadlocks, and sends only news.
 
 use tokio::sync::watch::{Receiver, Sender};
 
@@ -34,6 +34,24 @@ impl<T: Clone> Watched<T> for Sender<T> {
     }
 }
 
+/// A `watch` sender that wakes its receivers only for news.
+pub trait SendIfNew<T> {
+    /// Sends `value`, unless it equals the last one.
+    fn send_if_new(&self, value: T);
+}
+
+impl<T: PartialEq> SendIfNew<T> for Sender<T> {
+    fn send_if_new(&self, value: T) {
+        self.send_if_modified(|last| {
+            let is_new = *last != value;
+            if is_new {
+                *last = value;
+            }
+            is_new
+        });
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc;
@@ -43,6 +61,15 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
+
+    #[test]
+    fn equal_value_wakes_no_receiver() {
+        let (sender, receiver) = watch::channel(1);
+        sender.send_if_new(1);
+        assert!(!receiver.has_changed().unwrap());
+        sender.send_if_new(2);
+        assert_eq!((receiver.has_changed().unwrap(), receiver.get()), (true, 2));
+    }
 
     #[test]
     fn thread_may_read_twice_in_one_statement_while_another_sends() {

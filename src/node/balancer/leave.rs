@@ -17,7 +17,7 @@ use scrimp_report::balancers::{Balancers, OtherBalancer};
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_report::{NoticeReport, Reaction};
 use scrimp_sys::time::{Time, sleep_until};
-use scrimp_sys::watch::Watched as _;
+use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use sd_notify::NotifyState;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -139,12 +139,12 @@ impl Task {
             if announced.replace(is_leaving) != Some(is_leaving) {
                 self.announce(is_leaving).await;
             }
-            set(&self.closes_connections, stage.is_leaving());
-            set(&self.drain, leave.drain());
+            self.closes_connections.send_if_new(stage.is_leaving());
+            self.drain.send_if_new(leave.drain());
             if std::mem::replace(&mut shown, stage) != stage {
                 self.show(stage);
             }
-            set(&self.stopping, is_stopping.then_some(stage));
+            self.stopping.send_if_new(is_stopping.then_some(stage));
             requests.answer(stage);
             tokio::select! {
                 () = shutdown.cancelled() => break,
@@ -175,6 +175,9 @@ impl Task {
     }
 
     /// Tells the other balancers whether this one is leaving. Its readiness follows the gossip.
+    ///
+    /// The flag in the gossip arrives without a fetch, and tells a planned end from a death. The one in the state
+    /// outlasts an upgrade, whose new process joins as a new member.
     async fn announce(&self, is_leaving: bool) {
         self.balancers.publish(|state| state.is_leaving = is_leaving);
         self.gossip.set_stopping(is_leaving).await;
@@ -241,9 +244,4 @@ impl super::Balancer {
 /// Returns how long clients may cache the records that follow the balancers, if there are any.
 fn ttl(settings: &Settings) -> Option<Duration> {
     settings.dns.as_ref().filter(|dns| !dns.names.is_empty()).map(|dns| dns.provider.cache_time())
-}
-
-/// Sends `value` if it is new.
-fn set<T: PartialEq + Copy>(channel: &watch::Sender<T>, value: T) {
-    channel.send_if_modified(|last| std::mem::replace(last, value) != value);
 }

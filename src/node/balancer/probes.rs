@@ -14,7 +14,7 @@ use scrimp_report::balancers::{BalancerState, Balancers};
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_sys::address::{local_addresses, public_addresses};
 use scrimp_sys::time::sleep_until;
-use scrimp_sys::watch::Watched as _;
+use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -161,9 +161,7 @@ impl Finder {
             Problem::new("lb.public-addresses", "this balancer finds no public address of its own")
                 .with_remedy("set lb.public-addresses to the addresses at which clients reach this machine")
         }));
-        if self.addresses.get() != addresses {
-            self.addresses.send_replace(addresses);
-        }
+        self.addresses.send_if_new(addresses);
     }
 
     fn check_interface(&self, settings: &Settings) {
@@ -173,6 +171,6 @@ impl Finder {
             Problem::new(ip, format!("the floating address {ip} is on no interface of this machine"))
                 .with_remedy(format!("run `{}`, and make that permanent", interface_command(ip)))
         }));
-        self.missing_on_interface.send_if_modified(|last| std::mem::replace(last, missing) != missing);
+        self.missing_on_interface.send_if_new(missing);
     }
 }

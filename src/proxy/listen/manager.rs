@@ -14,7 +14,7 @@ use scrimp_model::pool::{AutoHttps, Pools, PortRoutes, RESTART};
 use scrimp_report::ListenReport;
 use scrimp_sys::inherited;
 use scrimp_sys::time::sleep_until;
-use scrimp_sys::watch::Watched as _;
+use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -318,11 +318,7 @@ impl Manager {
             !is_same
         });
         let reports = Arc::new(self.make_reports());
-        self.reports.send_if_modified(|old| {
-            let is_same = *old == reports;
-            *old = reports;
-            !is_same
-        });
+        self.reports.send_if_new(reports);
     }
 
     fn make_reports(&self) -> Vec<ListenReport> {
