@@ -27,13 +27,14 @@ fn partition(site: &Site, which: &str, time: Duration) {
     site.wait_settled(&PAIR);
 }
 
-fn suffer_common_faults(way: Way) -> Site {
+fn suffer_common_faults(way: Way) {
     let site = Site::start(way, &PAIR);
 
     let began = Instant::now();
     let gossip = format!("meta l4proto {{ tcp, udp }} th dport {GOSSIP_PORT}");
     partition(&site, &gossip, short_or_full(REACTION, Duration::from_secs(25)));
-    site.promise_changes("only the gossip is cut", began, 0);
+    // Without the gossip, one late answer to a probe is a death.
+    site.promise_changes_with_slack("only the gossip is cut", began, 0, site.false_death());
 
     let began = Instant::now();
     site.backends.iter().for_each(|backend| backend.application.set_well(false));
@@ -51,7 +52,7 @@ fn suffer_common_faults(way: Way) -> Site {
     sleep(short_or_full(Duration::from_secs(2), REACTION));
     site.promise_changes("everything between the balancers is cut", began, if way.is_floating() { 1 } else { 4 });
     site.wait_served();
-    site
+    site.assert_never_empty();
 }
 
 #[test]
@@ -63,13 +64,12 @@ fn address_does_not_flap() {
 #[test]
 #[ignore = "needs namespaces, nft, Knot and unbound"]
 fn records_do_not_flap() {
-    suffer_common_faults(Way::Rfc2136).assert_never_empty();
+    suffer_common_faults(Way::Rfc2136);
 }
 
 #[test]
 #[ignore = "long: takes 2 minutes"]
 fn records_do_not_flap_without_conditional_writes() {
-    let empty = suffer_common_faults(Way::DnsProgram).history().iter().filter(|one| one.balancers.is_empty()).count();
     // Only a pause of 5 s between a balancer's read and its write can empty the set.
-    support::promise::at_most("times that the record set was empty", empty as f64, 0.0, "");
+    suffer_common_faults(Way::DnsProgram);
 }

@@ -84,6 +84,8 @@ pub(super) struct Site {
     unbound: Unbound,
     /// The record sets of [`NAME`] that Knot has served. A thread asks every 20 ms.
     record_sets: Arc<Mutex<Vec<Change>>>,
+    /// The end of each pause of this machine.
+    pauses: Arc<Mutex<Vec<Instant>>>,
     /// The table `[lb.dns]` or `[lb.floating-ip]`.
     settings: String,
     pub(super) lab: Lab,
@@ -114,7 +116,8 @@ impl Site {
         if !way.is_floating() {
             watch_records(&lab, &knot, &record_sets);
         }
-        let mut site = Self { way, knot, cloud, backends: Vec::new(), unbound, record_sets, settings, lab };
+        let pauses = watch_pauses();
+        let mut site = Self { way, knot, cloud, backends: Vec::new(), unbound, record_sets, pauses, settings, lab };
         for host in BACKENDS {
             site.start_backend(host, "web", "");
         }
@@ -220,15 +223,27 @@ impl Site {
         pairs.map(|(a, b)| if self.way.is_floating() { 1 } else { only_in(a, b) + only_in(b, a) }).sum()
     }
 
-    /// Promises at most `limit` changes after `since`. A process that stalls for 2 s looks dead, which can remove and
-    /// restore its place. So the test itself fails only with more than 4 further changes.
+    /// Asserts at most `limit` changes after `since`, and that no record set was ever empty. A balancer looks dead
+    /// after a pause, so each pause of the whole machine excuses one [false death](Self::false_death).
     pub(super) fn promise_changes(&self, what: &str, since: Instant, limit: usize) {
+        self.promise_changes_with_slack(what, since, limit, 0);
+    }
+
+    /// Returns the changes for a balancer that only seems dead: a move, or the removal and the return of its record.
+    pub(super) fn false_death(&self) -> usize {
+        if self.way.is_floating() { 1 } else { 2 }
+    }
+
+    /// Like [`Site::promise_changes`], but only the benchmark fails because of `slack` further changes.
+    pub(super) fn promise_changes_with_slack(&self, what: &str, since: Instant, limit: usize, slack: usize) {
+        self.assert_never_empty();
         let count = self.changes_since(since);
         for change in self.history().iter().filter(|change| change.at >= since) {
             println!("after {:.1?}: {:?}", change.at - since, change.balancers);
         }
         promise::at_most(&format!("changes when {what}"), count as f64, limit as f64, "");
-        assert!(count <= limit + 4, "{count} changes when {what}");
+        let pauses = self.pauses.lock().unwrap().iter().filter(|end| **end >= since).count();
+        assert!(count <= limit + slack + pauses * self.false_death(), "{count} changes when {what}; {pauses} pauses");
     }
 
     #[track_caller]
@@ -356,6 +371,23 @@ until [ "$(holder)" = "$name" ]; do sleep 0.1; done
     fs::write(&path, text).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o700)).unwrap();
     path
+}
+
+/// Notes each time that a thread has overslept by half the timeout of a probe, until the result is dropped.
+fn watch_pauses() -> Arc<Mutex<Vec<Instant>>> {
+    let pauses = Arc::<Mutex<Vec<Instant>>>::default();
+    let weak = Arc::downgrade(&pauses);
+    thread::spawn(move || {
+        let mut last = Instant::now();
+        while let Some(pauses) = weak.upgrade() {
+            thread::sleep(Duration::from_millis(50));
+            let now = Instant::now();
+            if now - std::mem::replace(&mut last, now) > Duration::from_millis(550) {
+                pauses.lock().unwrap().push(now);
+            }
+        }
+    });
+    pauses
 }
 
 /// Notes each new record set of [`NAME`] in `changes`, until the site is dropped.
