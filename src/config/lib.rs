@@ -165,6 +165,7 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     };
     let mut node = root.section("node");
     let obsolete = node.take_obsolete("state-dir").into_iter().collect();
+    let advertise_place = node.place("advertise");
     let (mut node, has_addresses) = node::read(node, sources, role);
     let keys_for = match purpose {
         Purpose::Inspect => KeysFor::None,
@@ -175,6 +176,10 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     cluster.invited.iter().for_each(|invited| node.take_name(&invited.pass.node.name));
     let admin = admin::read(root.section("admin"), sources.flags, env, role, purpose != Purpose::Inspect);
     let lb = LbConfig::read(root.section("lb"), role != Some(Role::Backend) && purpose != Purpose::Inspect);
+    if let Some(floating) = lb.failover.floating_address().filter(|floating| node.fixed_address() == Some(*floating)) {
+        let message = format!("{floating} is the floating address, which moves: advertise this machine's own address");
+        config_errors.add(advertise_place, message);
+    }
     let log = log::read(root.section("log"), sources.flags, env);
     let has_only_lists = engine.is_none() && !apps.is_empty() && apps.iter().all(|(_, app)| !app.backends.is_empty());
     if role == Some(Role::Backend) && purpose != Purpose::Inspect && (!has_apps || has_only_lists) && is_whole {

@@ -47,6 +47,17 @@ impl NodeConfig {
     pub fn finds_address(&self) -> bool {
         self.advertise == Advertise::Auto && self.bind.ip().is_unspecified()
     }
+
+    /// Returns the address that the node advertises, if the settings name it.
+    pub(super) fn fixed_address(&self) -> Option<IpAddr> {
+        let address = match &self.advertise {
+            Advertise::Ip(ip) => *ip,
+            Advertise::Addr(address) => address.ip(),
+            Advertise::Auto if !self.finds_address() => self.bind.ip(),
+            _ => return None,
+        };
+        Some(address.to_canonical())
+    }
 }
 
 /// Reads `[node]`. Also returns whether its addresses are valid: wrong ones are replaced by defaults.

@@ -15,7 +15,7 @@ use scrimp_report::balancers::Balancers;
 use scrimp_report::failover::{FailoverCounters, FailoverReport};
 use scrimp_report::{changes, problem};
 use scrimp_sys::time::sleep_until;
-use scrimp_sys::watch::Watched as _;
+use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use tokio::sync::watch;
 
 use self::calls::Calls;
@@ -109,6 +109,7 @@ impl Driver {
                 self.announce(&event);
             }
             self.publish(&core, &settings, &reads);
+            problems::set_long_ttls(&calls.ttls, &settings);
             tokio::select! {
                 Ok(()) = reloads.changed() => {
                     let (new, now) = (reloads.get_and_update(), Instant::now());
@@ -169,9 +170,9 @@ impl Driver {
     fn publish(&self, core: &Core, settings: &Settings, reads: &Reads) {
         let findings = core.findings();
         problems::set(&findings, settings);
-        replace(&self.handle.place, core.place());
-        replace(&self.handle.suspects, core.suspects());
-        replace(&self.handle.reports, Arc::new(report::targets(settings, &core.sightings(), &findings, reads)));
+        self.handle.place.send_if_new(core.place());
+        self.handle.suspects.send_if_new(core.suspects());
+        self.handle.reports.send_if_new(Arc::new(report::targets(settings, &core.sightings(), &findings, reads)));
         self.balancers.publish(|state| {
             state.failover.misses_provider = core.misses_provider();
             // After an upgrade, the others must recognize the holder before this process has asked for its machine.
@@ -183,14 +184,9 @@ impl Driver {
 
     /// Takes back all that was published. The address and the records stay as they are.
     fn withdraw(&self) {
-        replace(&self.handle.place, Place::Unmanaged);
-        replace(&self.handle.suspects, BTreeSet::new());
-        replace(&self.handle.reports, Arc::default());
+        self.handle.place.send_if_new(Place::Unmanaged);
+        self.handle.suspects.send_if_new(BTreeSet::new());
+        self.handle.reports.send_if_new(Arc::default());
         self.balancers.publish(|state| (state.failover.machine, state.failover.misses_provider) = (None, false));
     }
-}
-
-/// Stores a value, and wakes the readers only if it is new.
-fn replace<T: PartialEq>(channel: &watch::Sender<T>, value: T) {
-    channel.send_if_modified(|last| std::mem::replace(last, value) != *last);
 }

@@ -11,9 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use scrimp_model::alert::shorten;
 use scrimp_model::name::Hostname;
-use scrimp_model::redact;
 
 use self::hosted::Hosted;
 pub use self::rfc2136::{NameServer, TsigKey};
@@ -135,7 +133,9 @@ impl RecordSet {
         }
     }
 
-    fn host(&self) -> &Hostname {
+    /// Returns the name to which the set belongs, without a label such as `_scrimp`.
+    #[must_use]
+    pub fn host(&self) -> &Hostname {
         let (Self::A(name) | Self::Aaaa(name) | Self::Marks(name) | Self::Challenges(name)) = self;
         name
     }
@@ -164,11 +164,14 @@ impl RecordSet {
             return Ok(unquote(text));
         }
         self.value(text).map(|value| value.to_string()).map_err(|_| {
-            let shown = shorten(redact::urls_in(text), 60);
-            ProviderError::new(ErrorKind::Unavailable, format!("the provider lists {shown:?} among the {self}"))
-                .with_remedy(
-                    "make sure that the name is not a CNAME, and that the provider lists one address in each value",
-                )
+            // The text may be anything, even a token.
+            ProviderError::new(
+                ErrorKind::Unavailable,
+                format!("the provider lists something else than an address among the {self}"),
+            )
+            .with_remedy(
+                "make sure that the name is not a CNAME, and that the provider lists one address in each value",
+            )
         })
     }
 }
@@ -181,6 +184,15 @@ impl fmt::Display for RecordSet {
 
 /// The values of a [`RecordSet`]: addresses as [`IpAddr`] prints them, and texts without quotes.
 pub type Values = BTreeSet<String>;
+
+/// A [`RecordSet`] as the provider has it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Listing {
+    /// Its values, which may be none.
+    pub values: Values,
+    /// The longest TTL of its records, in seconds. `None` if there are none, or if the provider does not tell.
+    pub ttl: Option<u32>,
+}
 
 /// A value that is to be written. It prints in the form of [`Values`].
 enum Value {
@@ -271,19 +283,18 @@ impl Dns {
     /// # Errors
     /// If the whole set cannot be read, or if its zone is unknown.
     pub async fn list(&self, set: &RecordSet) -> Result<Values, ProviderError> {
+        Ok(self.read(set).await?.values)
+    }
+
+    /// Like [`Dns::list`], with the TTL.
+    ///
+    /// # Errors
+    /// If the whole set cannot be read, or if its zone is unknown.
+    pub async fn read(&self, set: &RecordSet) -> Result<Listing, ProviderError> {
         let zone = self.zone_of(set).await?;
         let listed = match &self.client {
             Client::Rfc2136(server) => server.list(&zone.name, set).await,
-            Client::Program(program) => {
-                program.run(&["list", &set.name(), set.record_type()]).await.and_then(|output| {
-                    output
-                        .lines()
-                        .map(str::trim)
-                        .filter(|line| !line.is_empty())
-                        .map(|line| set.normalize(line))
-                        .collect()
-                })
-            }
+            Client::Program(program) => printed_values(program, set).await,
             Client::Route53(route53) => route53.list(&zone, set).await,
             Client::Hosted(hosted) => hosted.list(&zone, set).await,
         };
@@ -398,6 +409,18 @@ impl Dns {
     fn zones(&self) -> MutexGuard<'_, BTreeMap<String, Zone>> {
         self.zones.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Runs `PROGRAM list NAME TYPE`, and parses its output.
+async fn printed_values(program: &Program, set: &RecordSet) -> Result<Listing, ProviderError> {
+    let name = set.name();
+    let arguments = ["list", name.as_str(), set.record_type()];
+    let output = program.run(&arguments).await?;
+    let lines = output.lines().map(str::trim).filter(|line| !line.is_empty());
+    let values = lines.map(|line| set.normalize(line)).collect::<Result<Values, _>>();
+    let values =
+        values.map_err(|_| program.failure(&arguments, "has printed a line that is not an address of this type"))?;
+    Ok(Listing { values, ttl: None })
 }
 
 /// Returns a name and each of its endings that has two labels or more, the longest first.

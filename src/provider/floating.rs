@@ -13,7 +13,7 @@ use scrimp_model::name::NodeName;
 use self::digitalocean::DigitalOcean;
 use self::ec2::Ec2;
 use self::hetzner::Hetzner;
-use crate::{Endpoint, ErrorKind, Program, ProviderError, TokenFile};
+use crate::{Endpoint, Program, ProviderError, TokenFile};
 
 /// Maximum length of the name that a program prints: that of a host name.
 const NAME_BYTES_MAX: usize = 253;
@@ -146,7 +146,7 @@ impl FloatingIp {
             Client::Hetzner(client) => client.holder().await,
             Client::DigitalOcean(client) => client.holder().await,
             Client::Aws(client) => Box::pin(client.holder()).await,
-            Client::Exec { program, address, .. } => printed_holder(program, &program.run(&["get", address]).await?),
+            Client::Exec { program, address, .. } => printed_holder(program, address).await,
         }
     }
 
@@ -178,12 +178,14 @@ impl FloatingIp {
     }
 }
 
-/// Parses the output of `PROGRAM get ADDRESS`.
-fn printed_holder(program: &Program, output: &str) -> Result<Option<Holder>, ProviderError> {
+/// Runs `PROGRAM get ADDRESS`, and parses its output.
+async fn printed_holder(program: &Program, address: &str) -> Result<Option<Holder>, ProviderError> {
+    let arguments = ["get", address];
+    let output = program.run(&arguments).await?;
     let name = output.trim();
     if name.len() > NAME_BYTES_MAX || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let message = format!("`{} get` has printed something else than one name", program.0.display());
-        return Err(ProviderError::new(ErrorKind::Unavailable, message)
+        return Err(program
+            .failure(&arguments, "has printed something else than one name")
             .with_remedy("let it print only the node name of the holder, or nothing if there is none"));
     }
     Ok((!name.is_empty()).then(|| Holder { machine: MachineId(name.to_owned()), address: None }))

@@ -1,11 +1,12 @@
 //! The provider `exec:PROGRAM`.
+//!
+//! No error quotes the program's output. scrimp does not know its token, so it could not hide one that `set -x` or
+//! `curl -v` prints, and errors go to the log, the status, the other balancers and the alerts.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use scrimp_model::alert::shorten;
-use scrimp_model::redact;
-use scrimp_sys::program::{capture, one_line, private_variables};
+use scrimp_sys::program::{capture, private_variables};
 use tokio::process::Command;
 
 use crate::{ErrorKind, ProviderError};
@@ -14,8 +15,6 @@ use crate::{ErrorKind, ProviderError};
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of the standard output. A DNS message has at most 64 KiB too.
 const OUTPUT_BYTES_MAX: usize = 64 * 1024;
-/// Maximum length of the standard error in a message.
-const SHOWN_BYTES_MAX: usize = 200;
 
 /// A program of the user that stands in for a provider's API.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,19 +35,28 @@ impl Program {
             ProviderError::new(ErrorKind::Refused, format!("the program {path} cannot be started: {error}"))
                 .with_remedy("check its path and its first line, and that scrimp's user may execute it")
         })?;
-        let failure = |fault: String| {
-            ProviderError::new(ErrorKind::Unavailable, format!("`{path} {}` {fault}", arguments.join(" ")))
-                .with_remedy("run this command by hand, as scrimp's user")
-        };
+        let failure = |fault: String| self.failure(arguments, &fault);
         let output = output.ok_or_else(|| failure(format!("did not end within {TIMEOUT:?} and was killed")))?;
         if !output.status.success() {
-            let said = shorten(redact::urls_in(&one_line(&output.stderr)), SHOWN_BYTES_MAX);
-            let colon = if said.is_empty() { "" } else { ": " };
-            return Err(failure(format!("failed ({}){colon}{said}", output.status)));
+            return Err(failure(format!("failed ({})", output.status)));
         }
         if output.stdout.len() > OUTPUT_BYTES_MAX {
             return Err(failure(format!("printed more than {OUTPUT_BYTES_MAX} bytes")));
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
+
+    /// Returns the error for a run with these arguments. `fault` follows the command line.
+    pub(crate) fn failure(&self, arguments: &[&str], fault: &str) -> ProviderError {
+        let path = self.0.to_string_lossy();
+        let words: Vec<String> = [&*path].iter().chain(arguments).copied().map(shell_word).collect();
+        ProviderError::new(ErrorKind::Unavailable, format!("`{}` {fault}", words.join(" ")))
+            .with_remedy("run this command by hand, as scrimp's user, to see its output")
+    }
+}
+
+/// Quotes a word if a shell would split or expand it.
+fn shell_word(word: &str) -> String {
+    let is_plain = word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-:".contains(&byte));
+    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }

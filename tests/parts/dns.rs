@@ -57,6 +57,7 @@ async fn assert_round_trips(dns: &Dns, names: &[&str], stored: impl Fn(&RecordSe
                 dns.add(&set, value).await.unwrap();
             }
             expect(&[first, second]).await;
+            assert!(matches!(dns.read(&set).await.unwrap().ttl, None | Some(77)), "{set}");
             dns.remove(&set, first, Some(&values(&[first, second]))).await.unwrap();
             dns.remove(&set, first, None).await.unwrap();
             expect(&[second]).await;

@@ -1,12 +1,12 @@
 //! Makes the calls that the core asks for. Each runs in a task of its own, so a slow one delays no other.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::future::pending;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use scrimp_model::name::NodeName;
-use scrimp_provider::dns::{Dns, DnsSettings};
+use scrimp_provider::dns::{Dns, DnsSettings, RecordSet};
 use scrimp_provider::floating::{FloatingIp, FloatingSettings};
 use scrimp_provider::{ErrorKind, ProviderError};
 use scrimp_sys::address::local_addresses;
@@ -15,13 +15,18 @@ use tokio::task::{AbortHandle, Id, JoinSet};
 use crate::Settings;
 use crate::core::{Call, Reply, Request};
 
+/// A reply, and the TTL in seconds if it is a record set whose TTL is known.
+type Outcome = Result<(Reply, Option<u32>), ProviderError>;
+
 /// The clients of the providers, and the calls in progress. The core limits their number.
 #[derive(Default)]
 pub(super) struct Calls {
     dns: Option<(DnsSettings, Arc<Dns>)>,
     floating: Option<(FloatingSettings, Arc<FloatingIp>)>,
-    tasks: JoinSet<Result<Reply, ProviderError>>,
+    tasks: JoinSet<Outcome>,
     open: HashMap<Id, (Call, AbortHandle)>,
+    /// The TTLs in seconds that the last reads of A and AAAA records have found.
+    pub(super) ttls: BTreeMap<RecordSet, u32>,
 }
 
 impl Calls {
@@ -35,6 +40,7 @@ impl Calls {
     /// aborted, because the core reads again. Writes go on, so that no program is killed in the middle of a change.
     pub(super) fn configure(&mut self, settings: &Settings, node: &NodeName) {
         self.open.extract_if(|_, (call, _)| call.request.is_read()).for_each(|(_, (_, task))| task.abort());
+        self.ttls.retain(|set, _| settings.dns.iter().flat_map(|dns| &dns.names).any(|name| name == set.host()));
         let dns = settings.dns.as_ref().map(|dns| &dns.provider);
         if self.dns.as_ref().map(|(old, _)| old) != dns {
             self.dns = dns.map(|new| (new.clone(), Arc::new(Dns::new(new.clone()))));
@@ -62,7 +68,13 @@ impl Calls {
         while let Some(ended) = self.tasks.join_next_with_id().await {
             let (task, result) = ended.unwrap_or_else(|error| (error.id(), Err(unavailable("the call has crashed"))));
             if let Some((call, _)) = self.open.remove(&task) {
-                return (call, result);
+                if let (Request::List(set @ (RecordSet::A(_) | RecordSet::Aaaa(_))), Ok((_, ttl))) =
+                    (&call.request, &result)
+                {
+                    self.ttls.remove(set);
+                    self.ttls.extend(ttl.map(|ttl| (set.clone(), ttl)));
+                }
+                return (call, result.map(|(reply, _)| reply));
             }
         }
         pending().await
@@ -74,12 +86,12 @@ async fn make(
     dns: Option<Arc<Dns>>,
     floating: Option<Arc<FloatingIp>>,
     mut addresses: Vec<IpAddr>,
-) -> Result<Reply, ProviderError> {
+) -> Outcome {
     let dns = dns.ok_or_else(|| unavailable("[lb.dns] is missing"));
     let floating = floating.ok_or_else(|| unavailable("[lb.floating-ip] is missing"));
     let done = |()| Reply::Done;
-    match request {
-        Request::List(set) => dns?.list(&set).await.map(Reply::Values),
+    let reply = match request {
+        Request::List(set) => return dns?.read(&set).await.map(|read| (Reply::Values(read.values), read.ttl)),
         Request::Add(set, value) => dns?.add(&set, &value).await.map(done),
         Request::Remove(set, value, expected) => dns?.remove(&set, &value, expected.as_ref()).await.map(done),
         Request::CheckDns(name, value) => dns?.check_write(&name, &value).await.map(done),
@@ -90,7 +102,8 @@ async fn make(
         Request::Holder => floating?.holder().await.map(Reply::Holder),
         Request::Take(machine) => floating?.take(&machine).await.map(done),
         Request::CheckFloating(machine) => floating?.check_write(&machine).await.map(done),
-    }
+    };
+    Ok((reply?, None))
 }
 
 fn unavailable(message: &str) -> ProviderError {

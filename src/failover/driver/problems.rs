@@ -1,6 +1,9 @@
 //! Puts the findings of the core on the board of problems.
 
+use std::collections::BTreeMap;
+
 use scrimp_provider::ProviderError;
+use scrimp_provider::dns::RecordSet;
 use scrimp_report::problem::{Alerting, Kind, Problem};
 
 use crate::Settings;
@@ -14,6 +17,8 @@ const DEAD_RECORD: Kind = Kind::new("dead-record", Alerting::Shared("DNS record"
 const STRANGER: Kind = Kind::new("floating-ip-stranger", Alerting::Shared("floating IP"));
 /// No alert: the other balancer is silent, which has its own.
 const PARTITION: Kind = Kind::new("failover-partition", Alerting::Never);
+/// Records have a longer TTL than `lb.dns.ttl`: they were made by hand, or before that setting was lowered.
+const LONG_TTL: Kind = Kind::new("long-ttl", Alerting::Never);
 
 const KINDS: [Kind; 4] = [PROVIDER, DEAD_RECORD, STRANGER, PARTITION];
 
@@ -68,9 +73,19 @@ pub(super) fn set(findings: &[Finding], settings: &Settings) {
     }
 }
 
+/// Names the record sets that clients keep for longer than a leaving balancer waits. `ttls` are in seconds.
+pub(super) fn set_long_ttls(ttls: &BTreeMap<RecordSet, u32>, settings: &Settings) {
+    let wanted = settings.dns.as_ref().map_or(u64::MAX, |dns| dns.provider.ttl.as_secs());
+    LONG_TTL.set(ttls.iter().filter(|(_, ttl)| u64::from(**ttl) > wanted).map(|(set, ttl)| {
+        let text = format!("the {set} have a TTL of {ttl} s, so clients still come that long after a balancer is gone");
+        Problem::new(set, text).with_remedy(format!("set their TTL at the provider to {wanted} s, as in lb.dns.ttl"))
+    }));
+}
+
 /// Ends the problems of the failover.
 pub(super) fn clear() {
     KINDS.into_iter().for_each(Kind::clear);
+    LONG_TTL.clear();
 }
 
 /// Describes a failed call of `provider`, after a clause about its `harm`.

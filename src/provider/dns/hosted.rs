@@ -17,13 +17,18 @@ use serde_json::Value as Json;
 use tokio::sync::Mutex;
 
 use super::services::{Reader, Service, Zones};
-use super::{REMEDY, RecordSet, Value, Values, Zone, cname_error, possible_zones};
+use super::{Listing, REMEDY, RecordSet, Value, Zone, cname_error, possible_zones};
 use crate::api::{Api, Endpoint, quote};
 use crate::{ErrorKind, ProviderError, TokenFile};
 
 /// Timeout for one call of `dns-update`, which may make several requests. After status 429 or 503 it would wait for up to
 /// 3 min, and a problem must show within 10 s.
 const TIMEOUT: Duration = Duration::from_secs(8);
+/// The TTL "Auto" of a record that Cloudflare does not proxy, in seconds.
+const CLOUDFLARE_AUTO_TTL: u32 = 300;
+
+/// A value as the provider writes it, and its TTL in seconds if that is known.
+type Listed = (String, Option<u32>);
 
 pub(super) struct Hosted {
     service: &'static Service,
@@ -55,6 +60,8 @@ struct CloudflareRecord {
     #[serde(default)]
     content: String,
     proxied: Option<bool>,
+    /// In seconds. 1 stands for [`CLOUDFLARE_AUTO_TTL`].
+    ttl: Option<u32>,
 }
 
 #[derive(Deserialize)]
@@ -67,6 +74,8 @@ struct HetznerSet {
     #[serde(rename = "type")]
     record_type: String,
     records: Vec<HetznerRecord>,
+    /// In seconds. `None` stands for the default of the zone.
+    ttl: Option<u32>,
 }
 
 #[derive(Deserialize)]
@@ -100,13 +109,17 @@ impl Hosted {
         Ok(None)
     }
 
-    pub(super) async fn list(&self, zone: &Zone, set: &RecordSet) -> Result<Values, ProviderError> {
-        let values = match self.service.reader {
+    pub(super) async fn list(&self, zone: &Zone, set: &RecordSet) -> Result<Listing, ProviderError> {
+        let records = match self.service.reader {
             Reader::Cloudflare => self.list_at_cloudflare(zone, set).await?,
             Reader::Hetzner => self.list_at_hetzner(zone, set).await?,
-            Reader::Library => self.call(zone, set, Operation::List).await?.into_iter().filter_map(text_of).collect(),
+            Reader::Library => {
+                let records = self.call(zone, set, Operation::List).await?;
+                records.into_iter().filter_map(text_of).map(|value| (value, None)).collect()
+            }
         };
-        values.iter().map(|value| set.normalize(value)).collect()
+        let values = records.iter().map(|(value, _)| set.normalize(value)).collect::<Result<_, _>>()?;
+        Ok(Listing { values, ttl: records.iter().filter_map(|(_, ttl)| *ttl).max() })
     }
 
     pub(super) async fn add(&self, zone: &Zone, set: &RecordSet, value: &Value, ttl: u32) -> Result<(), ProviderError> {
@@ -128,11 +141,11 @@ impl Hosted {
         if self.service.reader == Reader::Library {
             return Ok(None);
         }
-        Ok(Some(self.list(zone, set).await?.contains(&value.to_string())))
+        Ok(Some(self.list(zone, set).await?.values.contains(&value.to_string())))
     }
 
     /// Reads the records of all types, because one proxied record makes Cloudflare proxy the whole name.
-    async fn list_at_cloudflare(&self, zone: &Zone, set: &RecordSet) -> Result<Vec<String>, ProviderError> {
+    async fn list_at_cloudflare(&self, zone: &Zone, set: &RecordSet) -> Result<Vec<Listed>, ProviderError> {
         let path = format!("/zones/{}/dns_records?name={}&per_page=1000", zone.id, set.name());
         let page: CloudflareRecords = self.get(&path).await?.ok_or_else(|| self.lost(zone))?;
         if !page.success || page.result_info["total_pages"].as_u64().is_some_and(|pages| pages > 1) {
@@ -149,11 +162,12 @@ impl Hosted {
             ));
         }
         let records = page.result.into_iter().filter(|record| record.record_type == set.record_type());
-        Ok(records.map(|record| record.content).collect())
+        let seconds = |ttl: u32| if ttl == 1 { CLOUDFLARE_AUTO_TTL } else { ttl };
+        Ok(records.map(|record| (record.content, record.ttl.map(seconds))).collect())
     }
 
     /// Reads all sets of the name. They fit into one page, because there are fewer than 50 types.
-    async fn list_at_hetzner(&self, zone: &Zone, set: &RecordSet) -> Result<Vec<String>, ProviderError> {
+    async fn list_at_hetzner(&self, zone: &Zone, set: &RecordSet) -> Result<Vec<Listed>, ProviderError> {
         let name = set.name();
         let relative = name.strip_suffix(&format!(".{}", zone.name)).unwrap_or("%40");
         let path = format!("/zones/{}/rrsets?name={relative}&per_page=50", zone.name);
@@ -162,7 +176,9 @@ impl Hosted {
             return Err(cname_error(set));
         }
         let sets = page.rrsets.into_iter().filter(|listed| listed.record_type == set.record_type());
-        Ok(sets.flat_map(|listed| listed.records).map(|record| record.value).collect())
+        Ok(sets
+            .flat_map(|HetznerSet { records, ttl, .. }| records.into_iter().map(move |one| (one.value, ttl)))
+            .collect())
     }
 
     /// Sends a request with scrimp's own client. Returns `None` for status 404.

@@ -15,7 +15,7 @@ use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType, TSigner};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::{RecordSet, Value, Values, cname_error, conflict};
+use super::{Listing, RecordSet, Value, Values, cname_error, conflict};
 use crate::{ErrorKind, ProviderError, TokenFile};
 
 /// Timeout for one message and its answer. A problem must show within 10 s.
@@ -75,8 +75,10 @@ impl NameServer {
         Ok(None)
     }
 
-    pub(super) async fn list(&self, zone: &str, set: &RecordSet) -> Result<Values, ProviderError> {
-        Ok(self.read(zone, set).await?.iter().filter_map(text_of).collect())
+    pub(super) async fn list(&self, zone: &str, set: &RecordSet) -> Result<Listing, ProviderError> {
+        let records = self.read(zone, set).await?;
+        let values = records.iter().filter_map(|record| text_of(&record.data)).collect();
+        Ok(Listing { values, ttl: records.iter().map(|record| record.ttl).max() })
     }
 
     pub(super) async fn add(&self, zone: &str, set: &RecordSet, value: &Value, ttl: u32) -> Result<(), ProviderError> {
@@ -100,7 +102,7 @@ impl NameServer {
             }
             // A prerequisite must be exact, and a value does not tell how its text is split into strings.
             Some(expected) => {
-                let present = self.read(zone, set).await?;
+                let present: Vec<RData> = self.read(zone, set).await?.into_iter().map(|record| record.data).collect();
                 if present.iter().filter_map(text_of).collect::<Values>() != *expected {
                     return Err(conflict(set));
                 }
@@ -116,7 +118,7 @@ impl NameServer {
         self.update(zone, set, prerequisites, vec![removal]).await
     }
 
-    async fn read(&self, zone: &str, set: &RecordSet) -> Result<Vec<RData>, ProviderError> {
+    async fn read(&self, zone: &str, set: &RecordSet) -> Result<Vec<Record>, ProviderError> {
         let name = parse_name(&set.name())?;
         let record_type = match set {
             RecordSet::A(_) => RecordType::A,
@@ -129,9 +131,35 @@ impl NameServer {
             self.update(zone, set, vec![without_cname(&name)], Vec::new()).await?;
             return Ok(Vec::new());
         }
-        let records = answer.answers.into_iter();
-        let records = records.filter(|record| record.name == name && record.record_type() == record_type);
-        Ok(records.map(|record| record.data).collect())
+        let mut records = answer.answers;
+        records.retain(|record| record.name == name && record.record_type() == record_type);
+        let may_be_synthesized = set.has_addresses() && !records.is_empty() && set.name() != zone;
+        if may_be_synthesized && self.is_synthesized(zone, set, name, record_type).await? {
+            records.clear();
+        }
+        Ok(records)
+    }
+
+    /// Returns whether the answer for `name` comes from a wildcard (RFC 4592). Only an update can tell, and servers log
+    /// each update. So it is sent only if a wildcard answers next to the name.
+    async fn is_synthesized(
+        &self,
+        zone: &str,
+        set: &RecordSet,
+        name: Name,
+        record_type: RecordType,
+    ) -> Result<bool, ProviderError> {
+        let wildcard = self.query(&name.clone().into_wildcard(), record_type).await?;
+        if wildcard.is_none_or(|answer| answer.answers.is_empty()) {
+            return Ok(false);
+        }
+        // The prerequisite that the set exists (RFC 2136, 2.4.1).
+        let mut exists: Record = Record::update0(name, 0, record_type);
+        exists.dns_class = DNSClass::ANY;
+        match self.update(zone, set, vec![exists], Vec::new()).await {
+            Err(error) if error.kind == ErrorKind::Conflict => Ok(true),
+            result => result.map(|()| false),
+        }
     }
 
     /// Returns the answer to a query, or `None` if the server is not authoritative for the name.

@@ -16,7 +16,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep};
 
-use super::{REMEDY, RecordSet, Value, Values, Zone, cname_error, conflict, possible_zones};
+use super::{Listing, REMEDY, RecordSet, Value, Values, Zone, cname_error, conflict, possible_zones};
 use crate::api::{Api, Endpoint, quote, retry_after};
 use crate::aws::{self, Signer};
 use crate::{ErrorKind, ProviderError};
@@ -168,8 +168,9 @@ impl Route53 {
         Ok(None)
     }
 
-    pub(super) async fn list(&self, zone: &Zone, set: &RecordSet) -> Result<Values, ProviderError> {
-        self.read(zone, set).await?.normalized(set)
+    pub(super) async fn list(&self, zone: &Zone, set: &RecordSet) -> Result<Listing, ProviderError> {
+        let stored = self.read(zone, set).await?;
+        Ok(Listing { values: stored.normalized(set)?, ttl: (!stored.values.is_empty()).then_some(stored.ttl) })
     }
 
     pub(super) async fn add(&self, zone: &Zone, set: &RecordSet, value: &Value, ttl: u32) -> Result<(), ProviderError> {

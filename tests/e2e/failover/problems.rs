@@ -226,7 +226,14 @@ fn foreign_record_and_stranger_are_named_and_stay() {
     lb.wait_problem(&[&FLOATING.to_string(), &stranger.to_string(), "no balancer of this cluster"]);
     wait_output(lb, "status", &format!("{name} has a record for {dead}, where no web server answers"));
     assert_eq!((site.knot.records(name, "A").len(), site.cloud.moves().len()), (3, 0));
-    site.knot.remove(name, "A", &dead.to_string());
+    let set_ttl = |ttl: u32| {
+        let records = [own, stranger].map(|address| format!("add {name}. {ttl} A {address}"));
+        site.knot.update(name, &format!("delete {name}. A\n{}", records.join("\n")));
+    };
+    set_ttl(3600);
+    command(lb, "reload");
+    lb.wait_problem(&[&format!("A records of {name} have a TTL of 3600 s")]);
+    set_ttl(2);
     site.lab.inside("provider", || site.cloud.assign("lb1"));
     command(lb, "reload");
     lb.wait_no_problem();
@@ -341,6 +348,10 @@ fn check_shows_the_settings_and_calls_no_provider() {
     ] {
         let (is_accepted, text) = check(public, names);
         assert!(is_accepted == is_valid && text.contains(fragment), "{fragment}: {text}");
+    }
+    for node in ["advertise = '203.0.113.100'", "advertise = '203.0.113.100:7000'", "bind = '203.0.113.100:7377'"] {
+        let (is_accepted, text) = check("'203.0.113.5'", &format!("{names}\n[node]\n{node}"));
+        assert!(!is_accepted && text.contains("is the floating address, which moves"), "{node}: {text}");
     }
     listener.set_nonblocking(true).unwrap();
     assert!(listener.accept().is_err());

@@ -49,13 +49,10 @@ async fn values_are_read_in_any_spelling() {
 #[ignore = "needs namespaces"]
 async fn failed_or_garbled_list_is_no_set() {
     for (text, expected) in [
-        (
-            "echo 192.0.2.1; echo 'no https://a.test/?hunter2' >&2; exit 3",
-            "A` failed (exit status: 3): no https://a.test/",
-        ),
-        ("head -c 1000000 /dev/zero | tr '\\0' x >&2; exit 1", "xxx…"),
+        ("set -x; echo 192.0.2.1; : 'Bearer hunter2'; exit 3", "/dns list example.com A` failed (exit status: 3)"),
+        ("head -c 1000000 /dev/zero | tr '\\0' x >&2; exit 1", "failed (exit status: 1)"),
         ("echo 192.0.2.1; kill -9 $$", "failed (signal: 9"),
-        ("echo 192.0.2.1; echo timeout", "lists \"timeout\" among the A records of example.com"),
+        ("echo 192.0.2.1; echo hunter2", "A` has printed a line that is not an address"),
         ("yes 192.0.2.1 | head -n 100000", "printed more than 65536 bytes"),
     ] {
         let (dns, _directory) = script(text);
@@ -63,6 +60,9 @@ async fn failed_or_garbled_list_is_no_set() {
         assert_error(&error, ErrorKind::Unavailable, expected, "hunter2");
         assert!(error.message.len() < 400, "{error}");
     }
+    let (dns, _directory) = script("echo hunter2; echo hunter2 >&2; exit 1");
+    let error = dns.add(&RecordSet::Marks(host(ZONE)), MARK).await.unwrap_err();
+    assert_error(&error, ErrorKind::Unavailable, " add _scrimp.example.com TXT 'shop 192.0.2.1' 77` failed", "hunter2");
     let error = client(DnsProvider::Program(Program("/nonexistent".into()))).list(&a(ZONE)).await.unwrap_err();
     assert_error(&error, ErrorKind::Refused, "/nonexistent cannot be started", "hunter2");
 }

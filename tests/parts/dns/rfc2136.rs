@@ -134,6 +134,20 @@ async fn cname_is_an_error_unless_a_wildcard_makes_it() {
 
 #[tokio::test]
 #[ignore = "needs knot"]
+async fn address_of_a_wildcard_is_no_record_of_the_name() {
+    let knot = Knot::start();
+    let dns = writer(&knot);
+    knot.add("*.example.com", "A", "192.0.2.1");
+    for name in ["www.example.com", "a.b.example.com"] {
+        assert_eq!(knot.records(name, "A"), values(&["192.0.2.1"]));
+        assert_eq!(dns.list(&a(name)).await, Ok(values(&[])));
+        dns.add(&a(name), "192.0.2.1").await.unwrap();
+        assert_eq!(dns.list(&a(name)).await, Ok(values(&["192.0.2.1"])));
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs knot"]
 async fn wrong_key_is_named_by_its_file() {
     let knot = Knot::start();
     for key in [Key::Wrong, Key::Unknown] {
