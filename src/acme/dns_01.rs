@@ -31,8 +31,6 @@ use crate::order::OrderError;
 const ORDER_CALLS: u32 = 8;
 /// How long it is remembered whether the token has the zone of a domain.
 const ZONE_LIFETIME: Duration = Duration::from_secs(600);
-/// The longest `Retry-After` of a provider that is obeyed.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 /// Time for removing values when the process stops. The next process removes the rest.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -66,7 +64,7 @@ impl Provider {
 
 fn retry_after(error: &ProviderError) -> Option<Duration> {
     let ErrorKind::RateLimited(wait) = error.kind else { return None };
-    wait.map(|wait| wait.min(RETRY_AFTER_MAX))
+    wait
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -8,10 +8,12 @@
 //! | `records` | the changes to the records of one name |
 //! | `floating` | the move of the floating address |
 //! | `schedule` | when to read, write and retry |
+//! | `budget` | how many rounds may repair nothing |
 //!
 //! The driver calls [`Core::update`] after each change of the [`Facts`], after each [`Core::finish`], and at
 //! [`Core::due`]. This module does no I/O.
 
+mod budget;
 mod floating;
 mod judge;
 mod records;
@@ -22,7 +24,7 @@ mod types;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use scrimp_provider::floating::MachineId;
 use scrimp_provider::{ErrorKind, ProviderError};
@@ -37,8 +39,6 @@ pub use self::types::{
 };
 use crate::Place;
 
-/// The longest `Retry-After` that is obeyed. Hetzner counts calls by the hour.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 /// Maximum number of addresses in [`Core::suspects`].
 const SUSPECTS_MAX: usize = 64;
 /// Maximum number of findings for one target.
@@ -64,8 +64,10 @@ trait Rules: std::fmt::Debug + Send + Sync {
     fn harmless_write(&self, judge: &Judge) -> Option<Request>;
     /// Returns what the judge must follow, each with the address at which a probe reaches it.
     fn occupants(&self) -> Vec<(Occupant, IpAddr)>;
-    /// Returns whether clients are led to this balancer.
-    fn place(&self, judge: &Judge, now: Instant) -> Place;
+    /// Returns whether clients are led to this balancer, by the floating address or by each record set.
+    fn places(&self, judge: &Judge) -> Vec<Place>;
+    /// Returns whether another balancer can take clients that come, or have come, to this one.
+    fn can_hand_over(&self, judge: &Judge) -> bool;
     /// Returns the findings that stand now or later, each with the time from which it does.
     fn findings(&self, judge: &Judge, now: Instant) -> Vec<(Instant, Finding)>;
     /// Returns what the last reads found, or `None` before the first.
@@ -73,10 +75,6 @@ trait Rules: std::fmt::Debug + Send + Sync {
     /// Returns whether this balancer waits for another one to take its place.
     fn expects_successor(&self, _judge: &Judge) -> bool {
         false
-    }
-    /// Returns when [`Rules::place`] changes by itself.
-    fn place_due(&self, _now: Instant) -> Option<Instant> {
-        None
     }
     /// Returns the id of this machine at the provider.
     fn machine(&self) -> Option<&MachineId> {
@@ -141,18 +139,20 @@ impl Core {
             schedule.restart(now);
             self.targets.insert(target, schedule);
         }
+        let names = self.targets.keys().filter(|target| matches!(target, Target::Name(_))).count();
+        for (_, schedule) in self.targets.iter_mut().filter(|(target, _)| matches!(target, Target::Name(_))) {
+            schedule.budget.share(names * schedule.rules.reads().len());
+        }
     }
 
     /// Returns the calls to start. They may run at the same time, and each must get a result.
     pub fn update(&mut self, facts: &Facts<'_>, now: Instant) -> Vec<Call> {
         self.now = now;
         let occupants = self.targets.values().flat_map(|schedule| schedule.rules.occupants());
-        let has_changed = self.judge.update(facts, occupants, now);
+        let news = self.judge.update(facts, occupants, now);
         let mut calls = Vec::new();
         for (target, schedule) in &mut self.targets {
-            if has_changed {
-                schedule.hurry(now);
-            }
+            schedule.note_news(news, now);
             let id = CallId(self.last_call.0 + 1);
             let limited_until = self.limited_until[provider(target)].filter(|end| now < *end);
             if let Some(request) = schedule.update(id, &self.judge, limited_until, now) {
@@ -170,7 +170,7 @@ impl Core {
         };
         if let Err(ProviderError { kind: ErrorKind::RateLimited(Some(wait)), .. }) = &result {
             let end = &mut self.limited_until[provider(target)];
-            *end = (*end).max(Some(now + (*wait).min(RETRY_AFTER_MAX)));
+            *end = (*end).max(Some(now + *wait));
         }
         self.events.extend(schedule.finish(target, result, &mut self.judge, now));
         self.events.drain(..self.events.len().saturating_sub(EVENTS_MAX));
@@ -181,16 +181,19 @@ impl Core {
     pub fn due(&self) -> Option<Instant> {
         let of_target = |schedule: &Schedule| {
             let findings = schedule.rules.findings(&self.judge, self.now).into_iter().map(|(from, _)| from);
-            findings.chain(schedule.due()).chain(schedule.rules.place_due(self.now))
+            findings.chain(schedule.due())
         };
         self.targets.values().flat_map(of_target).chain(self.judge.due()).filter(|due| *due > self.now).min()
     }
 
-    /// Returns whether clients are led to this balancer.
+    /// Returns whether clients are led to this balancer. A record without a successor, such as the last AAAA record, does
+    /// not count while the balancer can hand over other clients. It stays, and a finding names it.
     #[must_use]
     pub fn place(&self) -> Place {
-        let places = self.targets.values().map(|schedule| schedule.rules.place(&self.judge, self.now));
-        combine(places, &self.judge, self.now)
+        let rules = || self.targets.values().map(|schedule| &schedule.rules);
+        let can_hand_over = rules().any(|rules| rules.can_hand_over(&self.judge));
+        let places = rules().flat_map(|rules| rules.places(&self.judge));
+        places.filter(|place| *place != Place::Last || !can_hand_over).max().unwrap_or_default()
     }
 
     /// Returns the addresses of the records and of the holder, without this balancer's own. They must be probed.
@@ -246,25 +249,4 @@ impl Core {
 /// Returns the index of a target's provider.
 fn provider(target: &Target) -> usize {
     usize::from(matches!(target, Target::Name(_)))
-}
-
-/// Combines the places in several record sets or targets. A leaving balancer that must keep one record, such as the
-/// last AAAA record, counts as [`Place::Held`] until the clients of its other records have moved.
-fn combine(places: impl Iterator<Item = Place>, judge: &Judge, now: Instant) -> Place {
-    let (mut is_last, mut is_held, mut released) = (false, false, None);
-    for place in places {
-        match place {
-            Place::Last => is_last = true,
-            Place::Held => is_held = true,
-            Place::Released { cached_until } => released = released.max(Some(cached_until)),
-            Place::Unmanaged => {}
-        }
-    }
-    let clients_move = judge.is_leaving() && (is_held || released.flatten().is_some_and(|end| now < end));
-    match (is_last, is_held) {
-        (true, _) if clients_move => Place::Held,
-        (true, _) => Place::Last,
-        (false, true) => Place::Held,
-        (false, false) => released.map_or(Place::Unmanaged, |cached_until| Place::Released { cached_until }),
-    }
 }

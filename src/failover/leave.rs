@@ -11,13 +11,14 @@
 
 use std::time::{Duration, Instant};
 
-use crate::Place;
+use scrimp_model::name::NodeName;
+use scrimp_report::balancers::OtherBalancer;
+
+use crate::place::{CACHE_MARGIN, Place};
 
 /// Timeout for the release of the place. With DNS records the TTL is added, because some providers confirm a change only
 /// after a minute.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time after the TTL in which clients may still use a record.
-const CACHE_MARGIN: Duration = Duration::from_secs(5);
 /// Minimum length of a leave. The others must hear of it, and the failover may just be taking a place.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// Time for another balancer to become ready after it has taken its leave back, or to be heard after an upgrade.
@@ -37,6 +38,22 @@ pub struct Facts {
     pub has_substitute: bool,
     /// Whether a balancer with a lower name is present.
     pub has_lower_name: bool,
+}
+
+impl Facts {
+    /// Collects the facts of the balancer `name`.
+    #[must_use]
+    pub fn new(
+        place: Place,
+        ttl: Option<Duration>,
+        has_notice: bool,
+        name: &NodeName,
+        others: &[OtherBalancer],
+    ) -> Self {
+        let has_substitute = others.iter().any(|other| other.is_ready() && !other.is_stopping);
+        let has_lower_name = others.iter().any(|other| other.is_present() && other.name < *name);
+        Self { place, ttl, has_notice, has_substitute, has_lower_name }
+    }
 }
 
 /// The progress of a leave.
@@ -88,10 +105,9 @@ pub enum Drain {
 #[derive(Debug, Default)]
 pub struct Leave {
     drain: Option<Drain>,
+    is_stopping: bool,
     /// When the balancer was last told to leave. `None` while it is not leaving.
     since: Option<Instant>,
-    /// When a stop signal came.
-    stopped_at: Option<Instant>,
     /// Since when no other balancer has been ready.
     last_since: Option<Instant>,
     /// Until when the facts may be incomplete after an upgrade.
@@ -134,7 +150,7 @@ impl Leave {
 
     /// Notes a stop signal.
     pub fn stop(&mut self, now: Instant) {
-        self.stopped_at.get_or_insert(now);
+        self.is_stopping = true;
         self.since = self.since.map(|_| now);
     }
 
@@ -151,16 +167,8 @@ impl Leave {
     }
 
     fn decide(&mut self, facts: &Facts, now: Instant) -> Stage {
-        let is_stopping = self.stopped_at.is_some();
-        if self.drain.is_none() && !is_stopping && !facts.has_notice {
+        if self.drain.is_none() && !self.is_stopping && !facts.has_notice {
             return Stage::Staying;
-        }
-        // A balancer with the last AAAA record can still hand over its A record. Its place shows that once it leaves.
-        if let Some(end) = self.stopped_at.map(|at| at + SETTLE_TIME).filter(|end| now < *end)
-            && facts.place == Place::Last
-            && facts.has_substitute
-        {
-            return Stage::Moving(end);
         }
         let is_last = match facts.place {
             Place::Unmanaged => return Stage::Unmanaged,
@@ -169,11 +177,11 @@ impl Leave {
             Place::Released { cached_until } => {
                 self.cached_until = self.cached_until.max(cached_until);
                 // A balancer that stops would only exit sooner, while its last clients still come.
-                !facts.has_substitute && !is_stopping
+                !facts.has_substitute && !self.is_stopping
             }
         };
         let is_finished = self.drain == Some(Drain::Finished);
-        if is_last && (is_stopping || !is_finished) {
+        if is_last && (self.is_stopping || !is_finished) {
             return self.wait_for_return(facts, now).map_or(Stage::Last, Stage::Moving);
         }
         self.last_since = None;
@@ -253,19 +261,6 @@ mod tests {
             let noticed = [facts, HELD].map(|facts| leave.update(&Facts { has_notice: true, ..facts }, at(1)));
             assert_eq!(noticed, [Last, Moving(at(21))]);
         }
-    }
-
-    #[test]
-    fn stop_with_the_last_ipv6_record_waits_for_the_other_records() {
-        let last_of_a_type = Facts { has_substitute: true, ..LAST };
-        let [mut both_types, mut only_ipv6] = [(); 2].map(|()| Leave::default());
-        for leave in [&mut both_types, &mut only_ipv6] {
-            leave.stop(at(0));
-            assert_eq!(leave.update(&last_of_a_type, at(0)), Moving(at(0) + SETTLE_TIME));
-        }
-        assert_eq!(both_types.update(&HELD, at(0)), Moving(at(20)));
-        assert_eq!(both_types.update(&last_of_a_type, at(10)), Last);
-        assert_eq!([1, 1].map(|now| only_ipv6.update(&last_of_a_type, at(now))), [Last, Last]);
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //! balancer at its own addresses and at the floating one, and compare [`Answer::node`] with its name. The former holder
 //! publishes its new address some seconds after it has got it.
 
-mod results;
+pub(crate) mod results;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -8,7 +8,8 @@
 //! - With `[lb.dns]` or `[lb.floating-ip]`, clients can reach it: see `readiness/failover.rs`.
 //!
 //! A balancer tells the others about a new certificate only after 2 s. By then they have fetched it, so that a new
-//! domain does not make them all unready. This module does no I/O.
+//! domain does not make them all unready. It tells them none while it cannot serve for another reason, so that they can
+//! take over. This module does no I/O.
 
 mod failover;
 
@@ -31,7 +32,8 @@ use scrimp_report::{CertificateReport, GenerateReport, ListenReport};
 
 /// Time for which all conditions must hold.
 const WAIT: Duration = Duration::from_secs(3);
-/// The wait after the balancer has lost its place. It doubles with each loss within [`LOSS_MEMORY`].
+/// The wait after the balancer has lost its place. It doubles with each loss within [`LOSS_MEMORY`]. It applies
+/// only while another balancer may serve.
 const WAIT_AFTER_LOSS: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
 const LOSS_MEMORY: Duration = Duration::from_secs(3600);
 /// Number of losses that are remembered. The seventh leads to the longest wait.
@@ -154,16 +156,25 @@ impl fmt::Display for Obstacle {
 }
 
 impl Facts<'_> {
-    fn obstacle(&self) -> Option<Obstacle> {
+    fn own_obstacle(&self) -> Option<Obstacle> {
         if self.is_leaving {
             return Some(Obstacle::Leaving);
         }
         if !self.reaches_backend {
             return Some(Obstacle::NoBackend);
         }
-        if !self.accepts_clients {
-            return Some(Obstacle::NoPort);
-        }
+        (!self.accepts_clients).then_some(Obstacle::NoPort)
+    }
+
+    /// Whether another balancer is ready, or may be: it is silent in the gossip, but answers a probe.
+    fn has_substitute(&self) -> bool {
+        let answers =
+            |name: &NodeName| self.failover.is_some_and(|facts| facts.answers.values().any(|(node, _)| node == name));
+        let is_present = |name: &NodeName| self.others.iter().any(|other| other.is_present() && other.name == *name);
+        self.others.iter().any(|other| other.is_ready() || answers(&other.name) && !is_present(&other.name))
+    }
+
+    fn missing_certificate(&self) -> Option<Obstacle> {
         self.others.iter().filter(|other| other.is_present()).find_map(|other| {
             let missing = other.state.as_ref()?.certificates.iter().find(|name| !self.certificates.covers(name))?;
             Some(Obstacle::NoCertificate(missing.clone(), other.name.clone()))
@@ -182,6 +193,12 @@ pub struct ReadinessCheck {
     losses: Vec<Instant>,
     /// The served names, each with the time from which it is announced.
     names: BTreeMap<DomainPattern, Instant>,
+    /// When the wait ends.
+    ready_at: Option<Instant>,
+    /// Whether nothing but a certificate or the wait keeps this balancer from being ready.
+    can_serve: bool,
+    /// Whether its last obstacle was only a certificate, and it has not been ready since.
+    lacked_certificate: bool,
     failover: FailoverCheck,
 }
 
@@ -192,7 +209,16 @@ impl ReadinessCheck {
     pub fn new(last: &BalancerState, now: Instant) -> Self {
         let grace_ends = last.readiness.is_ready().then(|| now + UPGRADE_GRACE);
         let names = last.certificates.iter().map(|name| (name.clone(), now)).collect();
-        Self { wait: None, grace_ends, losses: Vec::new(), names, failover: FailoverCheck::new(grace_ends.is_none()) }
+        Self {
+            wait: None,
+            ready_at: None,
+            can_serve: true,
+            lacked_certificate: false,
+            grace_ends,
+            losses: Vec::new(),
+            names,
+            failover: FailoverCheck::new(grace_ends.is_none()),
+        }
     }
 
     /// Decides whether this balancer is ready. Call it after each change of the facts, and at [`ReadinessCheck::due`].
@@ -204,24 +230,32 @@ impl ReadinessCheck {
         self.names = facts.certificates.names.iter().map(|name| (name.clone(), from(name))).collect();
         self.grace_ends = self.grace_ends.filter(|end| now < *end && !facts.is_leaving);
         let of_failover = self.failover.update(facts.failover, facts.others, now);
-        if let Some(obstacle) = facts.obstacle().or(of_failover) {
-            self.wait = None;
+        let own = facts.own_obstacle();
+        self.can_serve = own.is_none() && of_failover.is_none() || self.grace_ends.is_some();
+        if let Some(obstacle) = own.or_else(|| facts.missing_certificate()).or(of_failover) {
+            (self.wait, self.ready_at, self.lacked_certificate) =
+                (None, None, self.can_serve && self.grace_ends.is_none());
             return if self.grace_ends.is_some() { Ok(()) } else { Err(obstacle) };
         }
         let wait = if self.grace_ends.take().is_some() { Duration::ZERO } else { self.next_wait(now) };
         let (since, wait) = *self.wait.get_or_insert((now, wait));
+        let wait = if facts.has_substitute() { wait } else { wait.min(WAIT) };
+        self.ready_at = Some(since + wait);
         if now < since + wait {
             return Err(Obstacle::Waiting(wait));
         }
-        self.failover.is_newcomer = false;
+        (self.wait, self.lacked_certificate, self.failover.is_newcomer) = (Some((since, Duration::ZERO)), false, false);
         Ok(())
     }
 
     /// Notes that this balancer has lost its place without planning to: its address or its DNS record was taken away.
     /// It is not ready then, and waits longer after each such loss, so that the place does not move back and forth.
+    /// A missing certificate does not lengthen the wait, because a new file reaches the balancers one after the other.
     pub fn lose_place(&mut self, now: Instant) {
-        self.losses.insert(0, now);
-        self.losses.truncate(LOSSES_MAX);
+        if !self.lacked_certificate {
+            self.losses.insert(0, now);
+            self.losses.truncate(LOSSES_MAX);
+        }
         (self.wait, self.grace_ends) = (None, None);
     }
 
@@ -233,14 +267,19 @@ impl ReadinessCheck {
             bytes += name.to_string().len() + r#""","#.len();
             bytes <= ANNOUNCED_BYTES_MAX
         };
-        self.names.iter().filter(|(_, from)| now >= **from).map(|(name, _)| name).take_while(fits).cloned().collect()
+        self.names
+            .iter()
+            .filter(|(_, from)| self.can_serve && now >= **from)
+            .map(|(name, _)| name)
+            .take_while(fits)
+            .cloned()
+            .collect()
     }
 
     /// Returns when a result changes although the facts do not, or `None` if none does.
     #[must_use]
     pub fn due(&self, now: Instant) -> Option<Instant> {
-        let ready_at = self.wait.map(|(since, wait)| since + wait);
-        let times = self.names.values().copied().chain(ready_at).chain(self.grace_ends).chain(self.failover.due);
+        let times = self.names.values().copied().chain(self.ready_at).chain(self.grace_ends).chain(self.failover.due);
         times.filter(|at| *at > now).min()
     }
 
@@ -326,7 +365,7 @@ pub(crate) mod tests {
         let present = OtherBalancer { state: Some(Arc::new(state)), ..other(2, "lb-2") };
         let obstacle = |own: ServedNames, other: &OtherBalancer| {
             let facts = Facts { certificates: &own, others: std::slice::from_ref(other), ..FINE };
-            facts.obstacle().map(|obstacle| obstacle.to_string())
+            facts.missing_certificate().map(|obstacle| obstacle.to_string())
         };
         for own in [&[][..], &["shop.de"], &["*.de"]] {
             assert_eq!(
@@ -353,6 +392,62 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn balancer_that_cannot_serve_announces_no_certificate() {
+        let certificates = served(&["shop.de"]);
+        let state = BalancerState { certificates: served(&["blog.de"]).names, ..BalancerState::default() };
+        let others = [OtherBalancer { state: Some(Arc::new(state)), ..other(2, "lb-2") }];
+        let lacking = Facts { certificates: &certificates, others: &others, ..FINE };
+        let failover =
+            FailoverFacts { missing_on_interface: Some([203, 0, 113, 9].into()), ..FailoverFacts::default() };
+        let mut check = fresh();
+        let _ = check.update(&lacking, at(0));
+        let mut announces =
+            |facts: Facts<'_>| check.update(&facts, at(2)).is_err() && !check.announced(at(2)).is_empty();
+        assert!(!announces(Facts { reaches_backend: false, ..lacking }));
+        assert!(!announces(Facts { accepts_clients: false, ..lacking }));
+        assert!(!announces(Facts { is_leaving: true, ..lacking }));
+        assert!(!announces(Facts { failover: Some(&failover), ..lacking }));
+        assert!(announces(lacking) && announces(Facts { others: &[], ..lacking }));
+    }
+
+    #[test]
+    fn place_lost_for_want_of_a_certificate_does_not_lengthen_the_wait() {
+        let state = BalancerState {
+            readiness: Readiness::Ready,
+            certificates: served(&["shop.de"]).names,
+            ..BalancerState::default()
+        };
+        let (others, certificates) =
+            ([OtherBalancer { state: Some(Arc::new(state)), ..other(2, "lb-2") }], served(&["shop.de"]));
+        let (mut check, reloaded) = (fresh(), Facts { certificates: &certificates, others: &others, ..FINE });
+        let _ = check.update(&Facts { others: &others, ..FINE }, at(0));
+        check.lose_place(at(3));
+        assert_eq!(check.update(&reloaded, at(4)), Err(Obstacle::Waiting(WAIT)));
+        assert_eq!(check.update(&reloaded, at(7)), Ok(()));
+        check.lose_place(at(8));
+        assert_eq!(check.update(&reloaded, at(8)), Err(Obstacle::Waiting(WAIT_AFTER_LOSS.initial)));
+    }
+
+    #[test]
+    fn wait_after_a_loss_is_short_while_no_other_balancer_may_serve() {
+        let ready = other(2, "lb-2");
+        let silent = OtherBalancer { reach: Reach::Silent, ..ready.clone() };
+        let unready = OtherBalancer { state: Some(Arc::default()), ..ready.clone() };
+        let answers = [([203, 0, 113, 2].into(), (ready.name.clone(), at(0)))].into();
+        let probed = FailoverFacts { answers, ..FailoverFacts::default() };
+        let cases =
+            [(&ready, None, 10), (&silent, Some(&probed), 10), (&silent, None, 3), (&unready, Some(&probed), 3)];
+        for (other, failover, seconds) in cases {
+            let (mut check, facts) = (fresh(), Facts { others: std::slice::from_ref(other), failover, ..FINE });
+            check.lose_place(at(0));
+            let _ = check.update(&facts, at(0));
+            assert!(check.update(&facts, at(seconds - 1)).is_err());
+            assert_eq!((check.due(at(seconds - 1)), check.update(&facts, at(seconds))), (Some(at(seconds)), Ok(())));
+            assert_eq!(check.update(&Facts { others: std::slice::from_ref(&ready), ..FINE }, at(seconds)), Ok(()));
+        }
+    }
+
+    #[test]
     fn announced_names_are_limited() {
         let names = (0..5000).map(|number| format!("shop-{number}.example.com").parse().unwrap()).collect();
         let mut check = fresh();
@@ -363,16 +458,17 @@ pub(crate) mod tests {
 
     #[test]
     fn wait_doubles_with_each_lost_place_within_an_hour() {
-        let mut check = fresh();
+        let (mut check, others) = (fresh(), [other(2, "lb-2")]);
+        let facts = Facts { others: &others, ..FINE };
         let mut wait_after_loss = |second| {
             check.lose_place(at(second));
-            let _ = check.update(&FINE, at(second));
+            let _ = check.update(&facts, at(second));
             (check.due(at(second)).unwrap() - at(second)).as_secs()
         };
         assert_eq!([0, 1, 2, 3, 4, 5, 6, 7].map(&mut wait_after_loss), [10, 20, 40, 80, 160, 320, 600, 600]);
         assert_eq!(wait_after_loss(4000), 10);
         let _ = check.update(&Facts { reaches_backend: false, ..FINE }, at(8000));
-        assert_eq!(check.update(&FINE, at(8000)), Err(Obstacle::Waiting(WAIT)));
+        assert_eq!(check.update(&facts, at(8000)), Err(Obstacle::Waiting(WAIT)));
     }
 
     #[test]

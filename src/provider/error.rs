@@ -20,7 +20,7 @@ pub enum ErrorKind {
     /// No usable answer came: a timeout, a failed connection, status 5xx or a malformed response. A write may have
     /// happened all the same.
     Unavailable,
-    /// The provider limits our calls. It may say how long to wait.
+    /// The provider limits our calls. It may say how long to wait, which is at most an hour here.
     RateLimited(Option<Duration>),
     /// A conditional write found other values, or another action is in progress. Nothing was changed.
     Conflict,

@@ -125,14 +125,18 @@ impl Rules for Floating {
         Vec::from_iter(self.other().map(|(occupant, holder)| (occupant, probed(holder))))
     }
 
-    fn place(&self, judge: &Judge, _: Instant) -> Place {
-        if self.read.is_some() && !self.is_holder() && !self.has_asked {
+    fn places(&self, judge: &Judge) -> Vec<Place> {
+        vec![if self.read.is_some() && !self.is_holder() && !self.has_asked {
             Place::Released { cached_until: None }
-        } else if judge.has_ready_peer(|_| true) {
+        } else if self.can_hand_over(judge) {
             Place::Held
         } else {
             Place::Last
-        }
+        }]
+    }
+
+    fn can_hand_over(&self, judge: &Judge) -> bool {
+        judge.has_ready_peer(|_| true)
     }
 
     fn findings(&self, judge: &Judge, now: Instant) -> Vec<(Instant, Finding)> {
@@ -140,7 +144,9 @@ impl Rules for Floating {
         if judge.standing(&occupant) == Some(&Standing::Stranger) {
             return vec![(now, Finding::Stranger { address: self.address, holder: holder.clone() })];
         }
-        Vec::from_iter(judge.partition(&occupant, Target::Floating(self.address), now))
+        let target = || Target::Floating(self.address);
+        let unclaimed = judge.unclaimed(&occupant, holder.address.unwrap_or(self.address), target());
+        Vec::from_iter(unclaimed.or_else(|| judge.partition(&occupant, target(), now)))
     }
 
     fn sighting(&self, judge: &Judge) -> Option<Sighting> {
@@ -158,7 +164,7 @@ impl Rules for Floating {
     }
 
     fn expects_successor(&self, judge: &Judge) -> bool {
-        judge.is_leaving() && self.is_holder() && judge.has_ready_peer(|_| true)
+        judge.is_leaving() && self.is_holder() && self.can_hand_over(judge)
     }
 
     fn machine(&self) -> Option<&MachineId> {

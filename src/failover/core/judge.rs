@@ -7,6 +7,9 @@
 //! | is silent in the gossip, and its last probe got no `ready` | at once |
 //! | is unknown, and its address has not answered as this cluster | after 10 s |
 //!
+//! Anybody who gets a freed address can answer `ready`. So that answer keeps a place, but only a present balancer can be
+//! a successor.
+//!
 //! In a partition, each side believes that the other is dead, and one acts first. The other then sees a change at the
 //! provider that proves that the first one lives, and leaves it alone for a while. This module does no I/O.
 
@@ -51,7 +54,10 @@ pub(super) enum Occupant {
 /// What the gossip and the probes say about an occupant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Standing {
+    /// It is a present balancer, and is ready.
     Ready(NodeName),
+    /// It answers `ready` with this name, but is no present balancer. The gossip may be cut, or it is a stranger.
+    Unclaimed(NodeName),
     /// It may lose its place.
     Faulty(Reason),
     /// It holds the floating address, is no balancer of this cluster, and answers on port 80.
@@ -84,6 +90,26 @@ struct Peer {
     is_ready: bool,
     is_leaving: bool,
     addresses: Vec<IpAddr>,
+}
+
+/// How the balancers have changed, this one included.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum News {
+    None,
+    /// Only their readiness has changed, which a flapping backend can cause every few seconds.
+    Readiness,
+    /// One has come, has fallen silent, is leaving or has other addresses.
+    Membership,
+}
+
+impl News {
+    fn new(has_other_membership: bool, has_other_readiness: bool) -> Self {
+        match (has_other_membership, has_other_readiness) {
+            (true, _) => Self::Membership,
+            (false, true) => Self::Readiness,
+            (false, false) => Self::None,
+        }
+    }
 }
 
 /// This balancer's opinion of itself and of the others.
@@ -119,14 +145,14 @@ impl Judge {
         }
     }
 
-    /// Judges the occupants and all known balancers. Returns whether a balancer has changed, perhaps this one.
+    /// Judges the occupants and all known balancers. Returns how the balancers have changed.
     pub(super) fn update(
         &mut self,
         facts: &Facts<'_>,
         occupants: impl Iterator<Item = (Occupant, IpAddr)>,
         now: Instant,
-    ) -> bool {
-        let has_changed = self.update_self(facts, now) | self.update_peers(facts);
+    ) -> News {
+        let news = self.update_self(facts, now).max(self.update_peers(facts));
         let mut named: BTreeMap<Occupant, Option<IpAddr>> = occupants.map(|(one, at)| (one, Some(at))).collect();
         for other in facts.others {
             for address in addresses(other) {
@@ -141,25 +167,26 @@ impl Judge {
         }
         let memory = if self.cases.len() > REMEMBERED_MAX { Duration::ZERO } else { MEMORY };
         self.cases.retain(|_, case| now <= case.named_at + memory);
-        has_changed
+        news
     }
 
-    fn update_self(&mut self, facts: &Facts<'_>, now: Instant) -> bool {
+    fn update_self(&mut self, facts: &Facts<'_>, now: Instant) -> News {
         self.held_until = self.held_until.filter(|end| now < *end);
         let own = facts.own;
         let is_ready = own.readiness.is_ready() && !own.is_leaving && self.held_until.is_none();
         let addresses = &own.failover.public_addresses;
-        let has_changed = (is_ready, own.is_leaving, addresses) != (self.is_ready, self.is_leaving, &self.addresses);
+        let news =
+            News::new((own.is_leaving, addresses) != (self.is_leaving, &self.addresses), is_ready != self.is_ready);
         if is_ready != self.is_ready {
             self.since = now;
         }
         (self.is_ready, self.is_leaving) = (is_ready, own.is_leaving);
         self.addresses.clone_from(addresses);
         self.serves_since = self.serves_since.or_else(|| is_ready.then_some(now)).filter(|_| !own.is_leaving);
-        has_changed
+        news
     }
 
-    fn update_peers(&mut self, facts: &Facts<'_>) -> bool {
+    fn update_peers(&mut self, facts: &Facts<'_>) -> News {
         let peer = |other: &OtherBalancer| {
             let is_present = other.is_present();
             let answers = |address| matches!(answer(facts, address), Some(Answer::Ready(name)) if *name == other.name);
@@ -173,9 +200,10 @@ impl Judge {
             })
         };
         let peers: Vec<_> = facts.others.iter().filter_map(peer).collect();
-        let has_changed = peers != self.peers;
+        let is_same = peers.iter().map(Peer::membership).eq(self.peers.iter().map(Peer::membership));
+        let news = News::new(!is_same, peers != self.peers);
         self.peers = peers;
-        has_changed
+        news
     }
 
     fn update_case(&mut self, facts: &Facts<'_>, occupant: Occupant, address: Option<IpAddr>, now: Instant) {
@@ -219,12 +247,18 @@ impl Judge {
         let answered = answers.max();
         let is_probed = address.iter().chain(own_addresses).any(|probed| facts.probes.contains_key(probed));
         let is_present = owner.is_some_and(OtherBalancer::is_present);
+        // A balancer that has not found its machine at the provider owns none.
+        let is_claimed = |name: &NodeName| {
+            let mut named = facts.others.iter().filter(|other| other.is_present() && other.name == *name);
+            named.any(|other| matches!(occupant, Occupant::Machine(_)) || owns(other, occupant, address))
+        };
         let standing = match (owner, answered) {
             (Some(owner), _) if is_present && is_leaving(owner) => {
                 Standing::Faulty(Reason::Leaving(owner.name.clone()))
             }
             // A probe is newer than the shared state.
-            (_, Some((true, name))) => Standing::Ready(name.clone()),
+            (_, Some((true, name))) if is_claimed(name) => Standing::Ready(name.clone()),
+            (_, Some((true, name))) => Standing::Unclaimed(name.clone()),
             (Some(owner), None) if is_ready(owner) => Standing::Ready(owner.name.clone()),
             (Some(owner), None) if is_present && owner.state.is_some() => {
                 Standing::Faulty(Reason::NotReady(owner.name.clone()))
@@ -280,6 +314,7 @@ impl Judge {
     pub(super) fn balancer(&self, occupant: &Occupant) -> Option<&NodeName> {
         match self.standing(occupant)? {
             Standing::Ready(name)
+            | Standing::Unclaimed(name)
             | Standing::Faulty(Reason::Leaving(name) | Reason::NotReady(name) | Reason::Silent(name)) => Some(name),
             Standing::Faulty(Reason::Unknown | Reason::Unassigned) | Standing::Stranger => None,
         }
@@ -326,7 +361,7 @@ impl Judge {
     pub(super) fn has_forfeited(&self, occupant: &Occupant, now: Instant) -> bool {
         self.cases.get(occupant).is_some_and(|case| match &case.standing {
             Standing::Faulty(reason) => now >= case.since + wait(reason),
-            Standing::Ready(_) | Standing::Stranger => false,
+            Standing::Ready(_) | Standing::Unclaimed(_) | Standing::Stranger => false,
         })
     }
 
@@ -376,11 +411,24 @@ impl Judge {
         counts
     }
 
+    /// Returns the finding for an occupant at `address` that only its own word protects.
+    pub(super) fn unclaimed(&self, occupant: &Occupant, address: IpAddr, target: Target) -> Option<(Instant, Finding)> {
+        let case = self.cases.get(occupant)?;
+        let Standing::Unclaimed(name) = &case.standing else { return None };
+        Some((case.since + UNKNOWN_WAIT, Finding::Unclaimed { target, address, name: name.clone() }))
+    }
+
     /// Returns the finding for an occupant that only the pause protects.
     pub(super) fn partition(&self, occupant: &Occupant, target: Target, now: Instant) -> Option<(Instant, Finding)> {
         let case = self.cases.get(occupant).filter(|case| case.pause_end().is_some_and(|end| now < end))?;
         let (sign, pause) = case.pause?;
         Some((sign, Finding::Partition { target, other: self.balancer(occupant)?.clone(), pause }))
+    }
+}
+
+impl Peer {
+    fn membership(&self) -> (NodeId, bool, bool, &[IpAddr]) {
+        (self.id, self.is_present, self.is_leaving, &self.addresses)
     }
 }
 

@@ -18,17 +18,16 @@ use scrimp_model::name::{ClusterName, Hostname};
 use scrimp_provider::dns::{RecordSet, Values};
 
 use super::judge::{Judge, Occupant, Standing, UNKNOWN_WAIT};
-use super::{Change, Entry, Event, Finding, Reason, Reply, Request, Rules, Setup, Sighting, Target, combine};
-use crate::Place;
+use super::{Change, Entry, Event, Finding, Reason, Reply, Request, Rules, Setup, Sighting, Target};
+use crate::place::{CACHE_MARGIN, Place};
 
-/// Time beyond the TTL for which a removed record may still bring clients.
-const CACHE_MARGIN: Duration = Duration::from_secs(5);
 /// The further wait of the balancer with the higher address, without conditional writes.
 const CROSSING_WAIT: Duration = Duration::from_secs(5);
 /// Time after the removal of its record in which a balancer refills an empty set although it is not ready.
 const RESTORE_TIME: Duration = Duration::from_secs(60);
-/// Time for which a mark may lack its record. The record may be on its way.
-const STRAY_WAIT: Duration = Duration::from_secs(10);
+/// Time for which a mark may lack its record. The record may be on its way, and without its mark it would stay for good.
+/// The slowest call, that of a program, takes 30 s.
+const STRAY_WAIT: Duration = Duration::from_secs(35);
 /// Maximum number of entries in a [`Sighting`].
 const ENTRIES_MAX: usize = 64;
 
@@ -148,7 +147,8 @@ impl Name {
         (set.values, set.is_adding) = (values, false);
         self.strays.retain(|address, _| !set.addresses.contains(address));
         for address in self.marks.keys().filter(|marked| set.fits(marked) && !set.addresses.contains(marked)) {
-            let wait = if removing == Some(*address) { Duration::ZERO } else { STRAY_WAIT };
+            let has_left = removing == Some(*address) && judge.is_leaving() && judge.own_addresses().contains(address);
+            let wait = if has_left { Duration::ZERO } else { STRAY_WAIT };
             self.strays.entry(*address).or_insert(now + wait);
         }
         let Some(read_at) = set.read_at.replace(now) else { return false };
@@ -219,7 +219,10 @@ impl Name {
             let due = if judge.own_addresses().contains(address) {
                 (!Self::belongs_in(set, judge, now)).then_some(*from)
             } else {
-                judge.verdict(&Occupant::Address(*address), Duration::ZERO).map(|(due, _)| due.max(*from))
+                // Its balancer may have sent the record just before it failed.
+                judge
+                    .verdict(&Occupant::Address(*address), Duration::ZERO)
+                    .map(|(due, _)| (due + STRAY_WAIT).max(*from))
             };
             if let (Some(due), Some(text)) = (due, self.marks.get(address)) {
                 changes.push(set.change(due, Request::Remove(self.mark_set(), text.clone(), None), None));
@@ -294,7 +297,7 @@ impl Rules for Name {
         self.marks.keys().chain(foreign).map(|address| (Occupant::Address(*address), *address)).collect()
     }
 
-    fn place(&self, judge: &Judge, now: Instant) -> Place {
+    fn places(&self, judge: &Judge) -> Vec<Place> {
         let place = |set: &Set| {
             let is_unread = set.read_at.is_none() && set.own(judge).next().is_some();
             if !is_unread && !set.is_adding && set.own_record(judge).is_none() {
@@ -305,14 +308,24 @@ impl Rules for Name {
                 Place::Last
             }
         };
-        combine(self.sets.iter().map(place), judge, now)
+        self.sets.iter().map(place).collect()
+    }
+
+    fn can_hand_over(&self, judge: &Judge) -> bool {
+        self.sets.iter().any(|set| set.own(judge).next().is_some() && set.has_successor(judge))
     }
 
     fn findings(&self, judge: &Judge, now: Instant) -> Vec<(Instant, Finding)> {
         let mut findings = Vec::new();
         for set in &self.sets {
+            let name = || self.name.clone();
+            if judge.is_leaving() && !set.has_successor(judge) && self.can_hand_over(judge) {
+                findings
+                    .extend(set.own_record(judge).map(|address| (now, Finding::LastRecord { name: name(), address })));
+            }
             for address in set.others(judge).filter(|other| !set.unmarked.contains(other)) {
-                let (occupant, name) = (Occupant::Address(address), || self.name.clone());
+                let occupant = Occupant::Address(address);
+                findings.extend(judge.unclaimed(&occupant, address, Target::Name(name())));
                 findings.extend(if !self.marks.contains_key(&address) {
                     let from = judge.missing_since(&occupant).map(|since| since + UNKNOWN_WAIT);
                     from.map(|from| (from, Finding::ForeignRecord { name: name(), address }))
@@ -339,9 +352,5 @@ impl Rules for Name {
             is_own: self.sets.iter().any(|set| set.own_record(judge).is_some()),
             entries: self.sets.iter().flat_map(|set| &set.addresses).take(ENTRIES_MAX).map(entry).collect(),
         })
-    }
-
-    fn place_due(&self, now: Instant) -> Option<Instant> {
-        self.sets.iter().filter_map(|set| self.cached_until(set)).filter(|end| now < *end).min()
     }
 }

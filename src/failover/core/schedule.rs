@@ -1,5 +1,6 @@
 //! Decides when one target is read and written. Its calls come one at a time, in *rounds*. A round reads everything,
-//! and then makes the writes that are due, each between two reads. A failure ends the round. This module does no I/O.
+//! and then makes the writes that are due, each between two reads. A failure ends the round. A round for which no
+//! repair is known must fit into the [`Budget`]. This module does no I/O.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -7,7 +8,8 @@ use std::time::{Duration, Instant};
 use scrimp_model::backoff::Backoff;
 use scrimp_provider::{ErrorKind, ProviderError};
 
-use super::judge::Judge;
+use super::budget::Budget;
+use super::judge::{Judge, News};
 use super::{CallId, Change, Event, Finding, Reply, Request, Rules, Target};
 
 /// Time between two rounds at rest. That makes 120 reads an hour, of the 3,600 calls that a Hetzner project has.
@@ -56,8 +58,11 @@ pub(super) struct Schedule {
     written: Option<Written>,
     /// When the last round has ended. `None` if the next one is due at once.
     ended_at: Option<Instant>,
-    /// Whether a balancer has changed since the last round began.
-    is_outdated: bool,
+    /// How the balancers have changed since the last round began.
+    news: News,
+    pub(super) budget: Budget,
+    /// Whether this round has tried to change something.
+    has_written: bool,
     busy_until: Instant,
     /// When the harmless write is due.
     check_at: Instant,
@@ -75,7 +80,9 @@ impl Schedule {
             last_read: None,
             written: None,
             ended_at: None,
-            is_outdated: true,
+            news: News::None,
+            budget: Budget::new(now),
+            has_written: false,
             busy_until: now,
             check_at: now,
             failures: None,
@@ -90,9 +97,11 @@ impl Schedule {
         self.failures = self.failures.take().map(|(_, error)| (0, error));
     }
 
-    /// Notes that a balancer has changed.
-    pub(super) fn hurry(&mut self, now: Instant) {
-        (self.is_outdated, self.busy_until) = (true, now + BUSY_TIME);
+    /// Notes how the balancers have changed.
+    pub(super) fn note_news(&mut self, news: News, now: Instant) {
+        if news != News::None {
+            (self.news, self.busy_until) = (self.news.max(news), now + BUSY_TIME);
+        }
     }
 
     pub(super) fn expects(&self, id: CallId) -> bool {
@@ -115,7 +124,9 @@ impl Schedule {
             return None;
         }
         if limited_until.is_some() {
-            self.is_outdated |= self.round.take().is_some();
+            if self.round.take().is_some() {
+                self.ended_at = None;
+            }
             self.due = limited_until;
             return None;
         }
@@ -130,27 +141,31 @@ impl Schedule {
         if self.due.is_some() {
             return None;
         }
-        self.is_outdated = false;
+        (self.news, self.has_written) = (News::None, false);
         self.round.insert(self.rules.reads().into()).pop_front()
     }
 
     /// Returns when the next round begins, or `None` for at once.
     fn next_round(&self, judge: &Judge, now: Instant) -> Option<Instant> {
-        let ended_at = self.ended_at.filter(|_| !self.is_outdated)?;
+        let ended_at = self.ended_at?;
         let repair = self.rules.changes(judge, now).iter().map(|change| change.due).min();
         let is_busy = ended_at < self.busy_until;
-        let (interval, earliest) = match self.failure_count() {
-            0 if is_busy && self.rules.expects_successor(judge) => (HANDOVER, Duration::ZERO),
-            0 => (if is_busy { BUSY } else { REST }, Duration::ZERO),
-            count => {
-                // Before the first read, a ready balancer must assume that a repair waits.
-                let is_blind = judge.is_ready() && self.rules.sighting(judge).is_none();
-                let delay = RETRY.delay(count - 1);
-                (if count <= QUICK_RETRIES || is_busy || is_blind { delay } else { RETRY_AT_REST }, delay)
-            }
+        let failures = self.failure_count();
+        let backoff = failures.checked_sub(1).map_or(Duration::ZERO, |retries| RETRY.delay(retries));
+        // Before the first read, a ready balancer must assume that a repair waits.
+        if failures > 0 && (failures <= QUICK_RETRIES || judge.is_ready() && self.rules.sighting(judge).is_none()) {
+            return Some(ended_at + backoff);
+        }
+        let interval = match (failures, is_busy) {
+            _ if self.news != News::None => backoff,
+            (0, true) if self.rules.expects_successor(judge) => HANDOVER,
+            (0, true) => BUSY,
+            (0, false) => REST.max(self.budget.rest()),
+            (_, true) => backoff,
+            (_, false) => RETRY_AT_REST,
         };
-        let regular = ended_at + interval;
-        Some(repair.map_or(regular, |due| due.clamp(ended_at + earliest, regular)))
+        let regular = self.budget.allow(ended_at + interval, self.news == News::Membership);
+        Some(repair.map_or(regular, |due| due.clamp(ended_at + backoff, regular)))
     }
 
     /// Returns the next request of this round, or ends the round.
@@ -168,13 +183,15 @@ impl Schedule {
             }
             let write = change.write.clone();
             self.rules.note_write(&write);
+            self.has_written = true;
             self.written = Some(Written { change, is_confirmed: false });
             return Some(write);
         }
         if let Some(check) = self.rules.harmless_write(judge).filter(|_| now >= self.check_at) {
             return Some(check);
         }
-        (self.round, self.ended_at, self.failures) = (None, Some(now), None);
+        self.failures = None;
+        self.end_round(now);
         None
     }
 
@@ -244,7 +261,14 @@ impl Schedule {
 
     fn fail(&mut self, error: ProviderError, now: Instant) {
         self.failures = Some((self.failure_count().saturating_add(1), error));
+        self.end_round(now);
+    }
+
+    fn end_round(&mut self, now: Instant) {
         (self.round, self.ended_at) = (None, Some(now));
+        if !self.has_written {
+            self.budget.spend(now);
+        }
     }
 
     fn failure_count(&self) -> u32 {

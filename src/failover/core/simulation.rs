@@ -31,6 +31,7 @@ enum Fault {
     Stop,
     Drain,
     DrainAll,
+    Notice,
     Backend,
     AllBackends,
     CutGossip,
@@ -44,11 +45,11 @@ enum Fault {
 
 impl Fault {
     #[rustfmt::skip]
-    const ALL: [Self; 22] = [
+    const ALL: [Self; 23] = [
         Self::Kill, Self::Start, Self::Start, Self::Restart, Self::Replace, Self::ReplaceAll, Self::Reload, Self::Stop,
         Self::Drain, Self::DrainAll, Self::Backend, Self::AllBackends, Self::CutGossip, Self::CutAll, Self::CutAll,
         Self::CutOneWay, Self::Split, Self::CutProvider, Self::ProviderTrouble, Self::ProviderTrouble, Self::Heal,
-        Self::Heal,
+        Self::Heal, Self::Notice,
     ];
 }
 
@@ -137,6 +138,7 @@ impl World {
             Fault::Stop => self.stop(index),
             Fault::Drain => self.drain(index, flag),
             Fault::DrainAll => all.for_each(|index| self.drain(index, flag)),
+            Fault::Notice => self.set_notice(index, flag),
             Fault::Backend => self.set_backend(index, !self.machines[index].has_backend),
             Fault::AllBackends => all.for_each(|index| self.set_backend(index, flag)),
             Fault::CutGossip => self.set_links(index, false, true),
@@ -166,11 +168,12 @@ impl World {
         let (survivor, began) = (self.rng.usize(..self.machines.len()), self.now);
         for index in 0..self.machines.len() {
             if index == survivor || self.rng.bool() {
-                if self.machines[index].run.as_ref().is_none_or(|run| run.stops_at.is_some()) {
+                if self.machines[index].run.as_ref().is_none_or(|run| run.is_stopping) {
                     self.kill(index);
                     self.start(index);
                 }
                 self.drain(index, false);
+                self.set_notice(index, false);
                 self.set_backend(index, true);
             }
         }
@@ -189,8 +192,6 @@ impl World {
 struct Totals {
     changes: usize,
     emptied: usize,
-    /// Histories that end with a dead record that has lost its mark in a race.
-    orphaned: u64,
     /// Histories that took more than a minute to be right.
     slow: u64,
 }
@@ -223,11 +224,15 @@ fn run_history(seed: u64, totals: &mut Totals) {
     world.pass(delay);
     totals.slow += u64::from(world.calm_down() > 60_000);
     let changes = world.provider.changes.len();
+    let end = world.now + SETTLE_TIME_MAX;
     world.pass(35_000);
+    while world.has_stray_mark() {
+        assert!(world.now < end, "a mark stays without its record");
+        world.pass(5000);
+    }
     assert_eq!(world.provider.changes.len(), changes, "a calm world has changed");
     totals.changes += changes;
     totals.emptied += world.emptied_count;
-    totals.orphaned += u64::from(world.names.iter().any(|name| !world.orphans(name).is_empty()));
 }
 
 /// Runs the histories of one kind of provider. Each third seed belongs to it.
@@ -241,7 +246,7 @@ fn run_histories(first: u64) {
     (first..count).step_by(3).for_each(|seed| run_history(seed, &mut totals));
     println!("{} histories: {totals:?}", count / 3);
     assert!(totals.changes as u64 > count / 3, "too little has happened");
-    assert!(totals.slow <= count / 30 && totals.orphaned <= count / 100);
+    assert!(totals.slow <= count / 30);
 }
 
 #[test]

@@ -158,6 +158,16 @@ pub enum Finding {
         /// The value of the record.
         address: IpAddr,
     },
+    /// For 10 s, an address has answered as a ready balancer, but no present balancer has that name and address. It keeps
+    /// its place, because only the gossip may be cut. No balancer withdraws in its favour.
+    Unclaimed {
+        /// The target that leads to it.
+        target: Target,
+        /// The address that answers.
+        address: IpAddr,
+        /// The name in its answer.
+        name: NodeName,
+    },
     /// The floating address stays with a machine that is not a balancer of this cluster, because its port 80 answers.
     Stranger {
         /// The floating address.

@@ -19,12 +19,14 @@ const STRANGER: Kind = Kind::new("floating-ip-stranger", Alerting::Shared("float
 const PARTITION: Kind = Kind::new("failover-partition", Alerting::Never);
 /// Records have a longer TTL than `lb.dns.ttl`: they were made by hand, or before that setting was lowered.
 const LONG_TTL: Kind = Kind::new("long-ttl", Alerting::Never);
+/// Clients are led to a machine that calls itself a ready balancer, and may be a stranger at a freed address.
+const UNCLAIMED: Kind = Kind::new("unclaimed-address", Alerting::Shared("public address"));
 
-const KINDS: [Kind; 4] = [PROVIDER, DEAD_RECORD, STRANGER, PARTITION];
+const KINDS: [Kind; 5] = [PROVIDER, DEAD_RECORD, STRANGER, PARTITION, UNCLAIMED];
 
 /// Replaces the problems of the failover.
 pub(super) fn set(findings: &[Finding], settings: &Settings) {
-    let (mut provider, mut dead, mut strangers, mut partitions) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let [mut provider, mut dead, mut strangers, mut partitions, mut unclaimed] = KINDS.map(|_| Vec::new());
     for finding in findings {
         match finding {
             Finding::Failed { target, error } => provider.push(failure(harm(target), name(target, settings), error)),
@@ -45,6 +47,15 @@ pub(super) fn set(findings: &[Finding], settings: &Settings) {
                     "add an IPv{version} address to lb.public-addresses of a balancer, or remove the record by hand"
                 );
                 dead.push(Problem::new(format!("{address} of {name}"), text).with_remedy(remedy));
+            }
+            Finding::Unclaimed { target, address, name } => {
+                let text = format!(
+                    "{target} leads to {address}, which answers as the ready balancer {name}, but the gossip hears no such \
+                     balancer"
+                );
+                let remedy = "if the machine is yours, repair the gossip between the balancers; otherwise remove the record \
+                              or move the floating IP by hand";
+                unclaimed.push(Problem::new(format!("{address} of {target}"), text).with_remedy(remedy));
             }
             Finding::Stranger { address, holder } => {
                 let at = holder.address.map(|own| format!(" at {own}")).unwrap_or_default();
@@ -68,7 +79,7 @@ pub(super) fn set(findings: &[Finding], settings: &Settings) {
             }
         }
     }
-    for (kind, problems) in KINDS.into_iter().zip([provider, dead, strangers, partitions]) {
+    for (kind, problems) in KINDS.into_iter().zip([provider, dead, strangers, partitions, unclaimed]) {
         kind.set(problems);
     }
 }

@@ -35,7 +35,7 @@ pub(super) fn targets(
 
 /// The recent probes of the addresses of the present balancers.
 #[derive(Debug, Default)]
-pub(super) struct Results {
+pub(crate) struct Results {
     /// By address and run of a balancer, so that a restart inherits nothing. The floating address has no run.
     histories: BTreeMap<(IpAddr, Option<NodeId>), History>,
 }
@@ -61,9 +61,16 @@ impl History {
 }
 
 impl Results {
+    /// Returns when a result changes although the probes do not.
+    #[cfg(test)]
+    pub(crate) fn due(&self, now: Instant) -> Option<Instant> {
+        let ends = self.histories.values().filter_map(|history| Some(history.failing_since? + UNREACHED_AFTER));
+        ends.filter(|end| now < *end).min()
+    }
+
     /// Returns the results to publish. It has only addresses of a family, IPv4 or IPv6, of which this balancer has one in
     /// `own`. An address counts as reached only if the balancer that claims it answers.
-    pub(super) fn update(
+    pub(crate) fn update(
         &mut self,
         probes: &Probes,
         others: &[OtherBalancer],

@@ -164,14 +164,9 @@ impl Task {
     }
 
     fn facts(&mut self, reaction: Option<Reaction>, others: &[OtherBalancer]) -> Facts {
-        Facts {
-            place: self.place.get_and_update(),
-            ttl: ttl(&self.settings.get()),
-            // `ServeOn` may be for the sake of this machine's applications. Other balancers can still use them.
-            has_notice: matches!(reaction, Some(Reaction::Drain | Reaction::ServeOn)),
-            has_substitute: others.iter().any(|other| other.is_ready() && !other.is_stopping),
-            has_lower_name: others.iter().any(|other| other.is_present() && other.name < self.name),
-        }
+        // `ServeOn` may be for the sake of this machine's applications. Other balancers can still use them.
+        let has_notice = matches!(reaction, Some(Reaction::Drain | Reaction::ServeOn));
+        Facts::new(self.place.get_and_update(), ttl(&self.settings.get()), has_notice, &self.name, others)
     }
 
     /// Tells the other balancers whether this one is leaving. Its readiness follows the gossip.

@@ -116,22 +116,32 @@ impl World {
         self.provider.values(&RecordSet::Marks(name.clone())).iter().filter_map(|text| marked(text)).collect()
     }
 
-    /// Returns the records of dead balancers that have no mark, so that nothing may remove them.
-    pub(super) fn orphans(&self, name: &Hostname) -> BTreeSet<IpAddr> {
-        let runs =
-            |address: &IpAddr| self.machines.iter().any(|one| one.run.is_some() && one.addresses.contains(address));
-        let unmarked = &self.records(name) - &self.marks(name);
-        unmarked.into_iter().filter(|one| self.balancer_addresses.contains(one) && !runs(one)).collect()
+    /// Returns the records that were made by hand, and that no balancer has ever adopted.
+    fn foreign(&self, name: &Hostname) -> BTreeSet<IpAddr> {
+        let was_marked =
+            |one: &IpAddr| self.provider.added.contains(&(RecordSet::Marks(name.clone()), format!("shop {one}")));
+        self.records(name).into_iter().filter(|one| !was_marked(one)).collect()
+    }
+
+    /// Returns whether a mark lacks its record.
+    pub(super) fn has_stray_mark(&self) -> bool {
+        self.names.iter().any(|name| !self.marks(name).is_subset(&self.records(name)))
     }
 
     /// Returns what is not yet as it must be in a calm world, in which some balancer can serve.
     pub(super) fn flaw(&self) -> Option<String> {
+        let ready = self.machines.iter().filter(|machine| is_ready(machine));
+        let ready: BTreeSet<IpAddr> = ready.flat_map(|machine| machine.addresses.clone()).collect();
         for (index, machine) in self.machines.iter().enumerate() {
             let Some(run) = &machine.run else { continue };
-            let has = |name| machine.addresses.iter().any(|own| self.records(name).contains(own));
+            // The last AAAA record stays with a balancer that has handed its clients over.
+            let counts = |own: &&IpAddr| own.is_ipv4() || ready.iter().any(IpAddr::is_ipv6);
+            let has = |name| machine.addresses.iter().filter(counts).any(|own| self.records(name).contains(own));
             let has_place = self.holder() == Some(index) || self.names.iter().any(has);
-            let is_trouble = |one: &Finding| matches!(one, Finding::Failed { .. } | Finding::Partition { .. });
-            if is_ready(machine) != (machine.has_backend && !run.state.is_leaving) || run.stops_at.is_some() {
+            let is_trouble = |one: &Finding| {
+                matches!(one, Finding::Failed { .. } | Finding::Partition { .. } | Finding::Unclaimed { .. })
+            };
+            if is_ready(machine) != (machine.has_backend && !run.state.is_leaving) || run.is_stopping {
                 return Some(format!("{index} has the readiness {:?}", run.state.readiness));
             } else if has_place == matches!(run.core.place(), Place::Released { .. }) {
                 return Some(format!("{index} has the place {:?}", run.core.place()));
@@ -143,15 +153,14 @@ impl World {
             let is_right = self.has_stranger() || self.holder().is_some_and(|holder| is_ready(&self.machines[holder]));
             return (!is_right).then(|| format!("the holder is {:?}", self.provider.holder));
         }
-        let ready = self.machines.iter().filter(|machine| is_ready(machine));
-        let ready: BTreeSet<IpAddr> = ready.flat_map(|machine| machine.addresses.clone()).collect();
         self.names.iter().find_map(|name| {
             let (records, marks) = (self.records(name), self.marks(name));
-            let managed: BTreeSet<_> = &(&records & &self.balancer_addresses) - &self.orphans(name);
+            let managed: BTreeSet<_> = &records - &self.foreign(name);
             // AAAA records stay while no ready balancer has IPv6.
             let kept = managed.iter().filter(|one| one.is_ipv6() && !ready.iter().any(IpAddr::is_ipv6));
             let right: BTreeSet<_> = ready.iter().chain(kept).copied().collect();
-            (managed != right || marks != right).then(|| format!("{name} has {records:?} and {marks:?}, not {right:?}"))
+            (managed != right || !marks.is_superset(&right))
+                .then(|| format!("{name} has {records:?} and {marks:?}, not {right:?}"))
         })
     }
 }

@@ -1,6 +1,6 @@
 //! A simulated provider of DNS records and of a floating address.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -72,6 +72,8 @@ impl Health {
 #[derive(Debug, Default)]
 pub(super) struct Provider {
     pub(super) sets: BTreeMap<RecordSet, Values>,
+    /// Each value that a balancer has ever added.
+    pub(super) added: BTreeSet<(RecordSet, String)>,
     pub(super) holder: Option<Holder>,
     /// The time of each move, and of each change of an A or AAAA set.
     pub(super) changes: Vec<u64>,
@@ -98,6 +100,7 @@ impl Provider {
                 return Err(ProviderError::new(ErrorKind::Conflict, ""));
             }
             Request::Add(set, value) => {
+                self.added.insert((set.clone(), value.clone()));
                 self.sets.entry(set.clone()).or_default().insert(value.clone()) && is_records(set)
             }
             Request::Remove(set, value, _) => {

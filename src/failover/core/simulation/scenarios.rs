@@ -10,7 +10,8 @@ use super::Seed;
 use super::provider::Health;
 use super::world::{Kind, STRANGER, TTL, World};
 use crate::Place;
-use crate::core::{Event, Finding, Request};
+use crate::core::{Event, Finding, Request, Target};
+use crate::leave::Stage;
 
 const DNS: [Kind; 2] = [Kind::ConditionalDns, Kind::PlainDns];
 const FLOATING: [Kind; 3] = [Kind::Hetzner, Kind::Aws, Kind::Exec];
@@ -196,7 +197,7 @@ fn refused_record_is_not_waited_for() {
         world.health = Health::ReadOnly;
         world.start(0);
         world.pass(10_000);
-        world.drain(0, true);
+        world.set_backend(0, false);
         world.pass(2000);
         world.heal();
         world.pass(8000);
@@ -210,6 +211,7 @@ fn cut_gossip_changes_nothing() {
         world.set_links(index, false, true);
         world.pass(40_000);
         assert_eq!(world.provider.changes.len(), 0);
+        assert!(matches!(world.findings((index + 1) % world.machines.len())[..], [Finding::Unclaimed { .. }]));
     });
 }
 
@@ -323,13 +325,21 @@ fn last_ipv6_record_stays_and_is_named() {
         world.machines[1] = world.new_machine(true);
         let (name, address) = (world.names[0].clone(), world.machines[1].addresses[1]);
         world.start_all();
-        // The clients of its A record must move before the balancer learns that it is the last.
+        let named = [Finding::LastRecord { name: name.clone(), address }];
         world.drain(1, true);
-        assert!(world.time_until(|world| world.run(1).core.place() == Place::Last) >= 10_000);
-        world.kill(1);
-        world.pass(5000);
+        assert!(world.time_until(|world| !world.leads_to(1)) <= 1500);
+        assert!(world.time_until(|world| world.run(1).stage == Stage::Gone) >= 9900);
+        world.pass(60_000);
+        assert_eq!((world.run(1).stage, world.leads_to(1)), (Stage::Gone, false));
+        assert!(world.findings(0) == named && world.findings(1) == named);
+        world.drain(1, false);
+        world.time_until(|world| world.leads_to(1));
+        world.pass(1000);
+        world.stop(1);
+        assert!(world.time_until(|world| world.machines[1].run.is_none()) >= 10_000);
+        world.pass(11_000);
         assert_eq!(world.records(&name), [world.machines[0].addresses[0], address].into());
-        assert_eq!(world.findings(0), [Finding::LastRecord { name, address }]);
+        assert_eq!(world.findings(0), named);
     });
 }
 
@@ -342,7 +352,7 @@ fn own_record_is_adopted_and_foreign_ones_stay() {
             world.put(RecordSet::Marks(name.clone()), mark.to_owned());
         }
         world.start(0);
-        world.pass(15_000);
+        world.pass(50_000);
         assert_eq!((world.marks(&name), world.provider.changes.len()), ([own].into(), 0));
         assert_eq!(world.provider.values(&RecordSet::Marks(name.clone())).len(), 4);
         assert_eq!(world.findings(0), [Finding::ForeignRecord { name, address: dead }]);
@@ -436,5 +446,90 @@ fn retries_slow_down_unless_a_repair_waits() {
         assert_eq!(gaps(world)[..4], [5; 4]);
         world.heal();
         assert!(world.time_until(|world| !world.leads_to(index)) <= 6000);
+    });
+}
+
+#[test]
+fn stranger_at_a_freed_address_is_named_and_is_no_successor() {
+    // It answers with a new name, with that of the dead balancer, or with that of a living one.
+    for name in ["lb-999", "lb-003", "lb-002"] {
+        each(&DNS, &[3], |world, _| {
+            let address = world.machines[2].addresses[0];
+            world.impostors.insert(address, name.parse().unwrap());
+            world.kill(2);
+            (0..2).for_each(|index| world.set_backend(index, false));
+            world.pass(15_000);
+            assert_eq!((world.provider.changes.len(), world.run(0).core.place()), (0, Place::Last));
+            let target = Target::Name(world.names[0].clone());
+            assert_eq!(world.findings(0), [Finding::Unclaimed { target, address, name: name.parse().unwrap() }]);
+        });
+    }
+}
+
+#[test]
+fn last_survivor_does_not_wait_for_its_lost_places() {
+    each(&DNS, &[2], |world, index| {
+        for _ in 0..4 {
+            world.time_until(|world| world.leads_to(index));
+            world.pass(1000);
+            world.set_backend(index, false);
+            world.pass(10_000);
+            world.set_backend(index, true);
+        }
+        world.pass(20_000);
+        assert_eq!((world.losses(index), world.leads_to(index)), (4, false));
+        world.kill(1 - index);
+        assert!(world.time_until(|world| world.leads_to(index)) <= 3000);
+    });
+}
+
+#[test]
+fn flapping_backend_leaves_the_quota_for_repairs() {
+    for names in [1, 2, 16] {
+        let mut world = World::new(0, Kind::ConditionalDns, 2);
+        world.names = (0..names).map(|number| format!("shop-{number}.example.com").parse().unwrap()).collect();
+        world.start_all();
+        for has_backend in [false, true].repeat(360) {
+            (0..2).for_each(|index| world.set_backend(index, has_backend));
+            world.pass(5000);
+        }
+        let times: Vec<_> = world.calls.iter().map(|call| call.0).collect();
+        assert!(times.len() <= 2000, "{} calls in an hour for {names} names", times.len());
+        assert!(times.windows(251).all(|calls| calls[250] > calls[0] + 60_000), "over 250 calls in a minute");
+        // The survivor has no calls to spare for seeing the record of the newcomer before it dies.
+        world.kill(1);
+        assert!(world.time_until(|world| !world.leads_to(1)) <= 2500);
+        world.start(1);
+        world.time_until(|world| world.names.iter().all(|name| world.records(name).len() == 2));
+        world.kill(1);
+        assert!(world.time_until(|world| !world.leads_to(1)) <= 2500);
+    }
+}
+
+#[test]
+fn change_of_a_balancer_does_not_shorten_the_backoff() {
+    each(&[Kind::ConditionalDns, Kind::Hetzner], &[2], |world, index| {
+        world.health = Health::Down;
+        world.pass(20_000);
+        world.calls.clear();
+        for is_drained in [true, false].repeat(10) {
+            world.drain(1 - index, is_drained);
+            world.pass(1000);
+        }
+        assert!(world.calls.iter().filter(|call| call.1 == index).count() <= 5);
+    });
+}
+
+#[test]
+fn mark_outlasts_a_late_write_of_a_dead_balancer() {
+    each(&DNS, &[2], |world, _| {
+        let (name, address) = (world.names[0].clone(), world.machines[1].addresses[0]);
+        world.kill(1);
+        world.time_until(|world| !world.leads_to(1));
+        world.pass(28_000);
+        world.put(RecordSet::A(name), address.to_string());
+        // The write counts as a sign of life, so a pause comes first.
+        world.pass(150_000);
+        assert!(!world.leads_to(1) && !world.has_stray_mark());
     });
 }

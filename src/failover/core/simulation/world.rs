@@ -1,5 +1,5 @@
-//! Balancers, their network and a provider in simulated time. Each balancer runs the real [`Core`] and the real
-//! [`ReadinessCheck`]. The gossip and the probes are modelled by their delays. Times are in milliseconds.
+//! Balancers, their network and a provider in simulated time. Each balancer runs the real [`Core`], [`Leave`],
+//! [`ReadinessCheck`] and [`Results`]. The gossip and the probes are modelled by their delays. Times are in milliseconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
-use scrimp_health::readiness::{self, ReadinessCheck, ServedNames};
+use scrimp_health::readiness::{self, FailoverFacts, ReadinessCheck, ServedNames};
 use scrimp_model::member::{MemberState, NodeId, Reach};
 use scrimp_model::name::{Hostname, NodeName};
 use scrimp_provider::dns::{RecordSet, Values};
@@ -16,8 +16,9 @@ use scrimp_provider::{ErrorKind, ProviderError};
 use scrimp_report::balancers::{BalancerState, OtherBalancer, Readiness};
 
 use super::provider::{Health, Provider};
-use crate::Place;
 use crate::core::{Call, Core, DnsSetup, Event, Facts, FloatingSetup, Reply, Request, Setup};
+use crate::leave::{self, Leave, Stage};
+use crate::probes::results::Results;
 use crate::probes::{Answer, Probe, Probes};
 
 pub(super) const FLOATING: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 250));
@@ -54,6 +55,8 @@ pub(super) struct Machine {
     pub(super) addresses: Vec<IpAddr>,
     pub(super) has_backend: bool,
     pub(super) reaches_provider: bool,
+    /// Whether a termination notice says that it stops.
+    pub(super) has_notice: bool,
     pub(super) run: Option<Run>,
 }
 
@@ -68,9 +71,11 @@ pub(super) struct Run {
     pub(super) state: Arc<BalancerState>,
     /// The time since which it is ready.
     pub(super) ready_since: Option<u64>,
-    pub(super) is_drained: bool,
-    /// After TERM, the latest time of its exit.
-    pub(super) stops_at: Option<u64>,
+    leave: Leave,
+    pub(super) stage: Stage,
+    /// Whether it has got TERM.
+    pub(super) is_stopping: bool,
+    results: Results,
     others: Vec<OtherBalancer>,
     probes: Probes,
     suspects: BTreeSet<IpAddr>,
@@ -115,6 +120,8 @@ pub(super) struct World {
     pub(super) links: Vec<Vec<Link>>,
     pub(super) provider: Provider,
     pub(super) health: Health,
+    /// Strangers that answer as a ready balancer with this name.
+    pub(super) impostors: BTreeMap<IpAddr, NodeName>,
     /// All addresses that have ever belonged to a balancer.
     pub(super) balancer_addresses: BTreeSet<IpAddr>,
     /// The sets that are empty although they had records, each with the time and the machine that has emptied it.
@@ -143,6 +150,7 @@ impl World {
             links: vec![vec![Link { gossip: true, http: true, since: 0 }; count]; count],
             provider: Provider::default(),
             health: Health::Good,
+            impostors: BTreeMap::new(),
             balancer_addresses: BTreeSet::new(),
             emptied: BTreeMap::new(),
             emptied_count: 0,
@@ -167,7 +175,8 @@ impl World {
         self.balancer_addresses.extend(&addresses);
         let name = format!("lb-{number:03}");
         let id = MachineId(if self.kind == Kind::Exec { name.clone() } else { number.to_string() });
-        Machine { name: name.parse().unwrap(), id, addresses, has_backend: true, reaches_provider: true, run: None }
+        let name = name.parse().unwrap();
+        Machine { name, id, addresses, has_backend: true, reaches_provider: true, has_notice: false, run: None }
     }
 
     pub(super) fn instant(&self) -> Instant {
@@ -184,6 +193,10 @@ impl World {
         self.machines[index].run.as_ref().unwrap()
     }
 
+    fn ttl(&self) -> Option<Duration> {
+        self.kind.is_dns().then_some(TTL)
+    }
+
     fn setup(&self, index: usize) -> Setup {
         let has_conditional_writes = self.kind == Kind::ConditionalDns;
         let floating = FloatingSetup { address: FLOATING, replaces_own_address: self.kind == Kind::Aws };
@@ -195,11 +208,16 @@ impl World {
         }
     }
 
-    /// Starts a balancer. If one runs, this is an upgrade.
+    /// Starts a balancer. If one runs, this is an upgrade, which a balancer that stops ignores.
     pub(super) fn start(&mut self, index: usize) {
+        if self.machines[index].run.as_ref().is_some_and(|run| run.is_stopping) {
+            return;
+        }
         self.counter += 1;
         let (last, now) = (self.machines[index].run.take(), self.instant());
         let state = last.as_ref().map(|last| last.state.clone()).unwrap_or_default();
+        let leaving = last.as_ref().filter(|last| last.state.is_leaving);
+        let leave = leaving.map(|last| Leave::resume(last.leave.drain(), self.ttl(), now)).unwrap_or_default();
         self.machines[index].run = Some(Run {
             id: last.as_ref().map_or(NodeId(self.counter), |last| last.id),
             process: self.counter,
@@ -207,8 +225,10 @@ impl World {
             check: ReadinessCheck::new(&state, now),
             state,
             ready_since: last.as_ref().and_then(|last| last.ready_since),
-            is_drained: last.as_ref().is_some_and(|last| last.is_drained),
-            stops_at: last.and_then(|last| last.stops_at),
+            leave,
+            stage: Stage::Staying,
+            is_stopping: false,
+            results: Results::default(),
             others: Vec::new(),
             probes: Probes::new(),
             suspects: BTreeSet::new(),
@@ -238,12 +258,21 @@ impl World {
 
     /// Sends TERM.
     pub(super) fn stop(&mut self, index: usize) {
-        let end = self.now + 30_000;
-        self.change(index, |run| run.stops_at = Some(end));
+        let now = self.instant();
+        self.change(index, |run| {
+            run.is_stopping = true;
+            run.leave.stop(now);
+        });
     }
 
     pub(super) fn drain(&mut self, index: usize, is_drained: bool) {
-        self.change(index, |run| run.is_drained = is_drained);
+        let now = self.instant();
+        self.change(index, |run| if is_drained { run.leave.begin_drain(now) } else { run.leave.end_drain() });
+    }
+
+    pub(super) fn set_notice(&mut self, index: usize, has_notice: bool) {
+        self.machines[index].has_notice = has_notice;
+        self.update(index);
     }
 
     pub(super) fn set_backend(&mut self, index: usize, has_backend: bool) {
@@ -305,7 +334,7 @@ impl World {
             match step {
                 Step::Apply(call, caller, delay) => self.apply(index, call, &caller, delay.filter(|_| lives)),
                 _ if !lives => {}
-                Step::Wake if self.run(index).wakes_at == Some(at) => self.update(index),
+                Step::Wake if self.run(index).wakes_at == Some(at) => self.change(index, |run| run.wakes_at = None),
                 Step::Wake => {}
                 Step::Hear(about, is_timeout) => self.hear(index, about, is_timeout),
                 Step::Probe(is_timeout) => self.probe(index, is_timeout),
@@ -367,8 +396,11 @@ impl World {
         if address == STRANGER || (address == FLOATING && is_strangers) {
             return Answer::Stranger;
         }
+        if let Some(name) = self.impostors.get(&address) {
+            return Answer::Ready(name.clone());
+        }
         let owner = self.machines.iter().position(|machine| machine.addresses.contains(&address));
-        let owner = owner.filter(|owner| self.kind != Kind::Aws || self.holder() != Some(*owner));
+        let owner = owner.filter(|owner| self.kind != Kind::Aws || address.is_ipv6() || self.holder() != Some(*owner));
         let target = if address == FLOATING { self.holder() } else { owner };
         match target.filter(|target| self.links[index][*target].http).map(|target| &self.machines[target]) {
             Some(Machine { name, run: Some(run), .. }) if run.ready_since.is_some() => Answer::Ready(name.clone()),
@@ -403,7 +435,10 @@ impl World {
     /// Does what the driver and the other parts of a balancer do after a change.
     fn update(&mut self, index: usize) {
         let (now, certificates) = (self.instant(), ServedNames::default());
-        let Machine { run: Some(run), has_backend, addresses, .. } = &mut self.machines[index] else { return };
+        let (ttl, floating) = (self.ttl(), (self.kind == Kind::Aws).then_some(FLOATING));
+        let Machine { run: Some(run), name, has_backend, has_notice, addresses, .. } = &mut self.machines[index] else {
+            return;
+        };
         for event in run.core.take_events() {
             if matches!(event, Event::Lost { .. }) {
                 run.check.lose_place(now);
@@ -411,14 +446,30 @@ impl World {
             run.events.push(event);
         }
         let mut state = BalancerState::clone(&run.state);
-        state.is_leaving = run.is_drained || run.stops_at.is_some();
+        let place = run.core.place();
+        run.stage = run.leave.update(&leave::Facts::new(place, ttl, *has_notice, name, &run.others), now);
+        if run.is_stopping && run.stage.waits_until().is_none() {
+            return self.exit(index);
+        }
+        state.is_leaving = run.stage.is_leaving();
+        state.failover.probes = run.results.update(&run.probes, &run.others, addresses, floating, now);
+        state.failover.misses_provider = run.core.misses_provider();
+        let answers = run.probes.iter().filter_map(|(address, probe)| {
+            Some((*address, (probe.answer.node().filter(|node| **node != *name)?.clone(), probe.since)))
+        });
+        let failover = FailoverFacts {
+            addresses: addresses.clone(),
+            missing_on_interface: None,
+            answers: answers.collect(),
+            misses_provider: state.failover.misses_provider,
+        };
         let facts = readiness::Facts {
             is_leaving: state.is_leaving,
             reaches_backend: *has_backend,
             accepts_clients: true,
             certificates: &certificates,
-            others: &[],
-            failover: None,
+            others: &run.others,
+            failover: Some(&failover),
         };
         state.readiness = run.check.update(&facts, now).map_or(Readiness::not_ready(""), |()| Readiness::Ready);
         state.failover.public_addresses.clone_from(addresses);
@@ -435,15 +486,10 @@ impl World {
         let suspects = run.core.suspects();
         let has_new_suspects = std::mem::replace(&mut run.suspects, suspects) != run.suspects;
         let millis = |due: Instant| u64::try_from((due - self.start).as_millis()).unwrap();
-        let due = run.core.due().into_iter().chain(run.check.due(now)).map(millis).chain(run.stops_at).min();
+        let dues = [run.core.due(), run.check.due(now), run.results.due(now), run.stage.waits_until()];
+        let is_stale = run.core.place() != place || run.core.misses_provider() != run.state.failover.misses_provider;
+        let due = dues.into_iter().flatten().chain(is_stale.then_some(now)).map(millis).min();
         let wakes_at = due.filter(|_| std::mem::replace(&mut run.wakes_at, due) != due);
-        let exits = run.stops_at.is_some_and(|end| match run.core.place() {
-            Place::Released { cached_until } => cached_until.is_none_or(|cached| now >= cached) || self.now >= end,
-            place => place == Place::Last || self.now >= end,
-        });
-        if exits {
-            return self.exit(index);
-        }
         if let Some(at) = wakes_at {
             self.schedule(index, at - self.now, Step::Wake);
         }
