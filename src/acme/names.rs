@@ -78,7 +78,7 @@ fn domains(pools: &Pools, files: &[CertificateReport], needs_public: bool) -> Na
         if let Some(backend) = route.pool.backends.first()
             && obstacle(domain, files, needs_public).is_none()
         {
-            names.entry(CertificateName::Host(domain.clone())).or_insert(Claimant::of(backend));
+            names.entry(CertificateName::Host(domain.clone())).or_insert_with(|| Claimant::of(backend));
         }
     }
     names

@@ -106,8 +106,11 @@ impl Template {
         let mut changed = sample.clone();
         match key.split_once('.').unwrap_or((key, "")) {
             // scrimp itself applies these. A template that ignores `backend-tls` is refused.
-            ("mode" | "generate" | "allow" | "direct" | "alerts" | "backend-tls", _)
-            | ("public-addresses" | "floating-ip" | "dns", _)
+            (
+                "mode" | "generate" | "allow" | "direct" | "alerts" | "backend-tls" | "public-addresses"
+                | "floating-ip" | "dns",
+                _,
+            )
             | ("https", "mode") => return Ok(true),
             ("policy", _) => changed.pools.iter_mut().for_each(|pool| pool.policy = "hash"),
             ("trusted-proxies", _) => changed.lb.trusted_proxies.push("192.0.2.0/24".to_owned()),

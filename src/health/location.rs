@@ -112,7 +112,7 @@ impl Search {
         for ip in addresses {
             let user = self.user(ip);
             if last.is_some_and(|last| last.ip != ip && last.user != user) {
-                foreign = foreign.or(user.map(|user| (SocketAddr::new(ip, port), user)));
+                foreign = foreign.or_else(|| user.map(|user| (SocketAddr::new(ip, port), user)));
             } else if self.test(ip).await != Test::Closed {
                 return Ok(Listener { ip, user });
             }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use scrimp_provider::ProviderError;
 use scrimp_provider::dns::RecordSet;
+use scrimp_provider::floating::FloatingSettings;
 use scrimp_report::problem::{Alerting, Kind, Problem};
 
 use crate::Settings;
@@ -119,7 +120,7 @@ fn harm(target: &Target) -> &'static str {
 /// Returns the provider of a target, as the settings name it.
 pub(super) fn name(target: &Target, settings: &Settings) -> String {
     let name = match target {
-        Target::Floating(_) => settings.floating.as_ref().map(|floating| floating.describe()),
+        Target::Floating(_) => settings.floating.as_ref().map(FloatingSettings::describe),
         Target::Name(_) => settings.dns.as_ref().map(|dns| dns.provider.describe()),
     };
     name.unwrap_or_default()

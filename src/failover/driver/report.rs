@@ -60,7 +60,7 @@ pub(super) fn targets(
             is_floating: matches!(of, Target::Floating(_)),
             provider: problems::name(&of, settings),
             ok: !findings.iter().any(fails),
-            read_at: sighting.and(reads.0.get(&of)).copied(),
+            read_at: sighting.and_then(|_| reads.0.get(&of)).copied(),
             leads_here: sighting.is_some_and(|sighting| sighting.is_own),
             destinations: sighting.iter().flat_map(|sighting| &sighting.entries).map(destination).collect(),
         }

@@ -141,7 +141,7 @@ impl State {
                 return Some(cloudflare(list(name, &show).into()));
             }
             ("POST", ["client", "v4", "zones", "z1", "dns_records"]) => {
-                self.add(text("name"), text("type"), text("content"))
+                self.add(text("name"), text("type"), text("content"));
             }
             ("GET", ["v1", "zones"]) => return Some(json!({ "zones": zones })),
             ("GET", ["v1", "zones", ZONE, "rrsets"]) => {

@@ -471,7 +471,8 @@ impl World {
             others: &run.others,
             failover: Some(&failover),
         };
-        state.readiness = run.check.update(&facts, now).map_or(Readiness::not_ready(""), |()| Readiness::Ready);
+        state.readiness =
+            run.check.update(&facts, now).map_or_else(|_| Readiness::not_ready(""), |()| Readiness::Ready);
         state.failover.public_addresses.clone_from(addresses);
         if let Some(machine) = run.core.machine() {
             state.failover.machine = Some(machine.0.clone().into());
@@ -564,7 +565,7 @@ impl World {
             if run.core.targets.values().any(|schedule| schedule.expects(call.id)) {
                 match (&call.request, &result) {
                     (Request::List(set), Ok(Reply::Values(values))) => {
-                        drop(run.seen.insert(set.clone(), values.clone()))
+                        run.seen.insert(set.clone(), values.clone());
                     }
                     (_, Ok(Reply::Holder(holder))) => run.seen_holder = holder.as_ref().map(|one| one.machine.clone()),
                     (_, Err(ProviderError { kind: ErrorKind::RateLimited(Some(wait)), .. })) => {
