@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::thread::sleep;
 use std::time::Duration;
 
+use support::node::Node;
 use support::promise;
 
 use super::site::{PAIR, Site, Way};
@@ -37,9 +38,13 @@ fn balancer_at_rest_reads_little_and_needs_little_memory() {
         promise::at_most(&format!("{what} by a balancer in {WINDOW:?}"), count as f64 / PAIR.len() as f64, 3.0, "");
     }
 
-    let resident = |site: &Site| PAIR.map(|host| site.lab.node(host).resident_kib() as f64).iter().sum::<f64>() / 2.0;
+    let mean =
+        |site: &Site, kib: fn(&Node) -> u64| PAIR.map(|host| kib(site.lab.node(host)) as f64).iter().sum::<f64>() / 2.0;
     for site in [hetzner, rfc2136, program] {
-        let more = resident(site) - resident(plain);
-        promise::at_most(&format!("more memory with {:?}", site.way), more, 1e6 / 1024.0, "KiB");
+        let more = |kib| mean(site, kib) - mean(plain, kib);
+        let way = &site.way;
+        promise::at_most(&format!("more data with {way:?}"), more(Node::anonymous_kib), 1e6 / 1024.0, "KiB");
+        // Most of this is code. The kernel maps it in pieces of 64 KiB, and can drop it.
+        promise::at_most(&format!("more data and code with {way:?}"), more(Node::resident_kib), 1500.0, "KiB");
     }
 }
