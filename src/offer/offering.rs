@@ -104,6 +104,19 @@ fn has(apps: &[AppConfig], app: &App) -> bool {
     apps.iter().any(|one| one.app.name == app.name && one.app.port == app.port)
 }
 
+/// Runs the health checks until `closed`.
+async fn check_health(
+    targets: watch::Receiver<Arc<Vec<Target>>>,
+    mut roster: watch::Receiver<Arc<Roster>>,
+    reports: watch::Sender<Arc<Vec<LocalAppReport>>>,
+    closed: CancellationToken,
+) {
+    // Without this node's address, the first check would find each application local-only.
+    let _ = closed.run_until_cancelled(roster.wait_for(|roster| roster.this_node().is_some())).await;
+    let advertised = move || roster.get().this_node().map(|me| me.address.ip());
+    scrimp_health::run(targets, advertised, reports, closed).await;
+}
+
 impl Offering {
     /// Returns the offering of `apps`, and the task that runs their health checks until `closed`. `open_here` is a
     /// balancer's own use of them.
@@ -128,13 +141,7 @@ impl Offering {
             open_here,
         };
         offering.set_apps(apps);
-        let (mut roster, targets) = (gossip.roster.clone(), offering.targets.subscribe());
-        let checks = async move {
-            // Without this node's address, the first check would find each application local-only.
-            let _ = closed.run_until_cancelled(roster.wait_for(|roster| roster.this_node().is_some())).await;
-            let advertised = move || roster.get().this_node().map(|me| me.address.ip());
-            scrimp_health::run(targets, advertised, reports, closed).await;
-        };
+        let checks = check_health(offering.targets.subscribe(), gossip.roster.clone(), reports, closed);
         (offering, checks)
     }
 

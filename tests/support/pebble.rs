@@ -20,8 +20,8 @@ pub struct Pebble {
     /// The address at which its DNS server takes changes.
     management: SocketAddr,
     address: SocketAddr,
-    /// The address at which it serves its root certificate.
-    roots: SocketAddr,
+    /// The address at which it serves its root certificate, and the status of those that it has issued.
+    pub certificates: SocketAddr,
     authority: Authority,
     site: TestCertificate,
 }
@@ -93,11 +93,11 @@ impl Pebble {
             processes,
             management: management.parse().unwrap(),
             address: server.parse().unwrap(),
-            roots: roots.parse().unwrap(),
+            certificates: roots.parse().unwrap(),
             authority,
             site,
         };
-        for address in [pebble.address, pebble.roots, pebble.management, dns.parse().unwrap()] {
+        for address in [pebble.address, pebble.certificates, pebble.management, dns.parse().unwrap()] {
             let what = format!("pebble listens at {address}");
             eventually_within(PATIENCE, &what, || pebble.log(), || TcpStream::connect(address).ok());
         }
@@ -161,7 +161,7 @@ impl Pebble {
 
     /// Returns a file with the root of the certificates that it issues.
     pub fn root(&self) -> PathBuf {
-        let mut stream = connect(self.roots, &any_client(), Some("localhost")).unwrap();
+        let mut stream = connect(self.certificates, &any_client(), Some("localhost")).unwrap();
         self.authority.write("root.pem", &get(&mut stream, "localhost", "/roots/0").unwrap().1)
     }
 

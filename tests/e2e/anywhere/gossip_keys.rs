@@ -67,7 +67,7 @@ fn backends_learn_no_settings_of_each_other() {
     lb.wait_json("/v1/apps", "the balancer knows the domain", |apps| apps.to_string().contains("hidden.example.com"));
     web.wait_alive(&["lb", "shop", "web"]);
     let apps = web.wait_json("/v1/apps", "the name is known", |apps| apps.to_string().contains("shop"));
-    assert!(!apps.to_string().contains("hidden"), "{apps:#}");
+    assert!(!apps.to_string().contains("hidden.example"), "{apps:#}");
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! A backend that was invited with `--domain` attacks other sites.
 
 use std::io::Write as _;
-use std::net::TcpStream;
+use std::net::{Shutdown, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use support::node::{Cluster, http_get, ready};
-use support::{Origin, eventually, ok};
+use support::{Origin, eventually, ok, read_all};
 
 #[test]
 fn stolen_key_takes_no_port() {
@@ -26,9 +26,14 @@ fn stolen_key_takes_no_port() {
     let site = format!("shop:{},listen={},domain=shop.example", shop.port(), web.port());
     let _shop = cluster.invited_backend("shop", &["shop.example"], &[&site]);
     let _db = cluster.backend("db", &[&format!("db:{}/tcp,listen={}", shop.port(), db.port())]);
-    for (listen, host) in [(web, "shop.example"), (db, "blog.example")] {
-        eventually("the other site answers", || http_get(listen, host, "/").is_ok_and(|(_, body)| body == "shop"));
-    }
+    eventually("the other site answers", || http_get(web, "shop.example", "/").is_ok_and(|(_, body)| body == "shop"));
+    eventually("the TCP application answers", || {
+        let Ok(stream) = TcpStream::connect(db) else { return false };
+        // The origin closes the connection only after its client.
+        let _ = (&stream).write_all(b"GET / HTTP/1.1\r\nHost: blog.example\r\n\r\n");
+        let _ = stream.shutdown(Shutdown::Write);
+        read_all(&stream).is_ok_and(|answer| answer.ends_with(b"shop"))
+    });
     lb.wait_problem(&["application c of blog", &format!("lb.allow does not list port {}", unlisted.port())]);
     lb.wait_problem(&["application d of blog", "is a listen port of the balancer"]);
     assert!(TcpStream::connect(unlisted).is_err());

@@ -365,18 +365,16 @@ struct Shop {
     cluster: Cluster,
     pebble: Pebble,
     /// The address at which the CA tells the state of certificates.
-    management: SocketAddr,
     origin: Origin,
 }
 
 impl Shop {
     fn start() -> Self {
-        let (mut cluster, management) = (Cluster::new(), SocketAddr::from((Ipv4Addr::LOCALHOST, free_port())));
-        let settings = serde_json::json!({ "managementListenAddress": management.to_string() });
-        let pebble = Pebble::start_with(ip(&cluster, 1), &[], &settings);
+        let mut cluster = Cluster::new();
+        let pebble = Pebble::start(ip(&cluster, 1), &[]);
         write_hosts(&["shop.test"], &[ip(&cluster, 1)]);
         cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
-        Self { cluster, pebble, management, origin: Origin::named("shop") }
+        Self { cluster, pebble, origin: Origin::named("shop") }
     }
 
     fn balancer(&self, number: u8, arguments: &[&str]) -> Node {
@@ -406,7 +404,7 @@ impl Shop {
 
     fn is_revoked(&self, certificate: &CertificateDer<'_>) -> bool {
         let serial: String = issuer_key_and_serial(certificate).unwrap().1.iter().map(|b| format!("{b:02x}")).collect();
-        let mut stream = connect(self.management, &any_client(), Some("localhost")).unwrap();
+        let mut stream = connect(self.pebble.certificates, &any_client(), Some("localhost")).unwrap();
         write!(stream, "GET /cert-status-by-serial/{serial} HTTP/1.0\r\n\r\n").unwrap();
         let mut answer = Vec::new();
         let _ = stream.read_to_end(&mut answer);

@@ -147,7 +147,7 @@ fn panic_in_a_part_ends_the_node() {
         ("lb", proxy, "proxy worker 0"),
         ("lb", proxy, "sweep of UDP flows"),
         ("lb", generate, "generate"),
-        ("backend", "", "health::run"),
+        ("backend", "", "offer::offering::check_health"),
         ("backend", "", "offer::offering::Offering::follow"),
     ] {
         let (_cluster, mut node) = start_failing(role, config, part);
