@@ -15,13 +15,13 @@ fn start(lab: &mut Lab, host: &str) {
     lab.start(host, "lb", &["--bind", &format!("[::]:{GOSSIP_PORT}")]);
 }
 
-/// Waits until the nodes on all `expected` hosts see each other alive, at the expected addresses.
+/// Waits until the nodes on all `expected` hosts see each other alive, at the expected addresses. `A|B` allows both.
 fn wait_joined(lab: &Lab, expected: &[(&str, &str)]) {
     let sees_all = |host: &str| {
         let members = lab.members(host);
-        let is_there = |(name, address): &(&str, &str)| {
-            let address = format!("{address}:{GOSSIP_PORT}");
-            members.iter().any(|seen| seen.name == *name && seen.state == "alive" && seen.address == address)
+        let is_there = |(name, addresses): &(&str, &str)| {
+            let is_expected = |seen: &str| addresses.split('|').any(|ip| seen == format!("{ip}:{GOSSIP_PORT}"));
+            members.iter().any(|seen| seen.name == *name && seen.state == "alive" && is_expected(&seen.address))
         };
         members.iter().filter(|seen| seen.is_active()).count() == expected.len() && expected.iter().all(is_there)
     };
@@ -81,7 +81,8 @@ fn machines_with_different_networks_form_one_cluster() {
     thread::sleep(delay.saturating_sub(lab.node("late").started.elapsed()));
     assert_eq!(seeds().len(), 2, "a node without an address leaves no seed: {:?}", seeds());
     lab.ip("late", "address add 10.77.0.3/24 dev eth0\naddress add fd77::3/64 dev eth0 nodad\n");
-    let expected = [("six", "[fd77::1]"), ("box", "[fd77::2]"), ("late", "[fd77::3]")];
+    // A balancer with both IP families may keep its IPv4 address for the members that reach it there.
+    let expected = [("six", "[fd77::1]"), ("box", "[fd77::2]"), ("late", "[fd77::3]|10.77.0.3")];
     wait_joined(&lab, &expected);
     restart_each(&mut lab, &expected);
 }

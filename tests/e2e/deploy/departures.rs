@@ -275,10 +275,14 @@ fn check_kills(site: &Site) {
         if kills_application {
             backend.application.end(Signal::KILL);
         }
-        if kills_application || site.via == Via::Tunnel {
-            kills.push(Kill(began, Instant::now()));
-        }
+        let killed = Instant::now();
         thread::sleep(pause);
+        if site.via == Via::Tunnel {
+            // The node passes the end of idle connections on. Until it has run, a balancer may send a POST on one.
+            kills.push(Kill(began, Instant::now()));
+        } else if kills_application {
+            kills.push(Kill(began, killed));
+        }
         if kills_node {
             backend.start();
         } else {
