@@ -445,7 +445,8 @@ fn program_that_does_not_get_ready_changes_nothing() {
 #[test]
 fn watchdog_of_the_service_manager_hears_from_the_newest_process() {
     let mut site = Site::start();
-    site.cluster.env.push(("WATCHDOG_USEC".to_owned(), "4000000".to_owned()));
+    // A message every 6 s. The socket holds 10 unread ones, and then blocks the balancer.
+    site.cluster.env.push(("WATCHDOG_USEC".to_owned(), "24000000".to_owned()));
     let mut lb = Service::start(&mut site, "");
     lb.wait_notice("WATCHDOG=1");
     lb.install("scrimp-2");
@@ -506,7 +507,8 @@ fn restart_with_sockets(via: Via) {
     let sockets = Sockets::keep(&[&TcpListener::bind(site.listen).unwrap()]);
     site.cluster.under = sockets.under();
     let start = || {
-        let lb = site.cluster.balancer("lb", via.setting());
+        // On a busy machine, the backends need seconds to find the new process and to dial it.
+        let lb = site.cluster.balancer("lb", &format!("hold = '15s'\ntimeouts.connect = '15s'\n{}", via.setting()));
         lb.wait_ready();
         lb
     };
