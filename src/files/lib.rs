@@ -1,0 +1,1 @@
+//! Serves a directory over HTTP, for an application with the key `files`.
