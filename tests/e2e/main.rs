@@ -49,6 +49,7 @@ mod https {
 }
 
 mod monitoring;
+mod sites;
 
 /// Each protocol through a balancer, and the balancer's limits.
 mod traffic {
