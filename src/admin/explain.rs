@@ -387,7 +387,7 @@ mod tests {
 
     #[test]
     fn nearest_name_can_be_the_same_on_another_port() {
-        let api = App { path: "/api".parse().unwrap(), ..app("api", Protocol::Http, 80, &["api.example.com"]) };
+        let api = App { paths: vec!["/api".parse().unwrap()], ..app("api", Protocol::Http, 80, &["api.example.com"]) };
         let web = app("web", Protocol::Http, 80, &["example.com", "*.pages.example"]);
         let pools = pools([web, api, app("shop", Protocol::Http, 80, &["shop.example.com"])]);
         let nearest = |url: &str| nearest(&pools, &url.parse().unwrap()).unwrap_or_default();

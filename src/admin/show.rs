@@ -164,14 +164,14 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
             // A backend knows the domains and settings only of its own applications.
             let is_same = |own: &&App| (&own.name, own.listen, own.protocol) == (&app.name, app.listen, app.protocol);
             let known = own_apps.clone().filter(|_| member.id != roster.me).find(is_same).unwrap_or(app);
-            let key = (&app.name, app.listen, app.protocol, &known.domains, &known.path);
+            let key = (&app.name, app.listen, app.protocol, &known.domains, &known.paths);
             let view = context.backend(member, app, *state).map(|view| BackendView { priority, ..view });
             let (backends, lists) = entries.entry(key).or_default();
             backends.extend(view);
             lists.push(known.clients());
         }
     }
-    let apps = entries.into_iter().map(|((name, listen, protocol, domains, path), (backends, lists))| AppView {
+    let apps = entries.into_iter().map(|((name, listen, protocol, domains, paths), (backends, lists))| AppView {
         name: name.to_string(),
         protocol: protocol.to_string(),
         listen: listen.get(),
@@ -180,7 +180,7 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
         domains_hidden: backend.is_some()
             && domains.is_empty()
             && !own_apps.clone().any(|own| (&own.name, own.listen, own.protocol) == (name, listen, protocol)),
-        path: path.to_string(),
+        path: paths.first().map_or_else(String::new, ToString::to_string),
         clients: Clients::merge(lists.iter()),
         backends,
     });

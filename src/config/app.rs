@@ -117,7 +117,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
         port: port.unwrap_or(if has_socket { SOCKET_PORT } else { listen }),
         listen,
         domains: domains.into_iter().map(|(_, domain)| domain).collect(),
-        path: path?,
+        paths: vec![path?],
         weight: weight?,
         settings: Arc::new(settings?),
     };
@@ -193,8 +193,7 @@ fn read_settings(section: &mut Section<'_>, protocol: Option<Protocol>) -> Optio
         buffer_requests: buffer_requests?,
         clients: clients.ok()?,
         drain_grace_ms,
-        is_local_only: false,
-        unknown: None,
+        ..AppSettings::default()
     })
 }
 
@@ -528,10 +527,13 @@ pub(super) fn check_conflicts(apps: &[Placed], config_errors: &ErrorCollector) {
 type RouteKey<'a> = (Port, Transport, Option<&'a DomainPattern>, &'a str);
 
 fn route_keys(app: &App) -> Vec<RouteKey<'_>> {
-    let key = |domain| (app.listen, app.protocol.transport(), domain, app.path.as_str().trim_end_matches('/'));
+    let keys = |domain| {
+        let paths = app.paths.iter().map(|path| path.as_str().trim_end_matches('/'));
+        paths.map(move |path| (app.listen, app.protocol.transport(), domain, path))
+    };
     match app.domains.as_slice() {
-        [] => vec![key(None)],
-        some => some.iter().map(|domain| key(Some(domain))).collect(),
+        [] => keys(None).collect(),
+        some => some.iter().flat_map(|domain| keys(Some(domain))).collect(),
     }
 }
 

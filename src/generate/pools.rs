@@ -193,7 +193,8 @@ pub(super) fn route_key(route: &Route) -> (u16, Transport, Option<DomainPattern>
 
 fn pool_key(route: &Route) -> PoolKey {
     // A last resort is not marked in the file. So nginx is not reloaded when all backends are suspected at once.
-    let Pool { app, settings, backends: _, spares: _, balancer: _, is_last_resort: _, ejection: _ } = &*route.pool;
+    let Pool { app, settings, rules: _, backends: _, spares: _, balancer: _, is_last_resort: _, ejection: _ } =
+        &*route.pool;
     let key = |backend: &Arc<Backend>| {
         let weight = backend.weight.get();
         (backend.address, backend.protocol, weight, backend.priority, backend.node_name.clone(), backend.limits)

@@ -38,6 +38,7 @@ fn given_keys(pool: &Pool, backend: &Backend) -> impl Iterator<Item = (&'static 
         drain_grace_ms: _,
         is_local_only: _,
         unknown: _,
+        ..
     } = &*backend.settings;
     let AppLimits { connections, connection_bandwidth, bandwidth } = limits;
     let keys: &[(&str, bool, Change)] = &[

@@ -594,7 +594,7 @@ impl Live {
 /// Returns a problem with each application of a member.
 fn refusals(member: &scrimp_model::member::Member) -> OfferFeedback {
     let apps = member.offer.iter().flat_map(|offer| &offer.apps);
-    let refused = |app: &App| OfferProblem::Refused(app.name.clone(), app.path.to_string().into());
+    let refused = |app: &App| OfferProblem::Refused(app.name.clone(), app.paths_text().into());
     OfferFeedback { problems: apps.map(|(app, _)| refused(app)).collect(), ..OfferFeedback::default() }
 }
 

@@ -300,7 +300,7 @@ impl Plan {
         let name = if name.is_empty() { format!("{host}{}", route.path) } else { name.clone() };
         let mut app = App {
             domains: site.domains.clone(),
-            path: route.path.clone(),
+            paths: vec![route.path.clone()],
             ..App::new(app_name(&name), *protocol, first.port, listen)
         };
         let settings = app.settings_mut();
@@ -380,7 +380,7 @@ impl Plan {
         self.services.retain_mut(|Service { place, setting, app, .. }| {
             let transport = app.protocol.transport();
             let is_free = transport == Transport::Udp || *ports.entry(app.listen).or_insert(transport) == transport;
-            let path = app.path.as_str().trim_end_matches('/').to_owned();
+            let path = app.paths_text().trim_end_matches('/').to_owned();
             let mut claim = |domain| is_free && routes.insert((app.listen, transport, domain, path.clone()));
             let had_domains = app.domains.len();
             let is_first = if had_domains == 0 {
@@ -484,16 +484,17 @@ impl Plan {
 impl Service {
     /// Whether this application may get requests of `other`, if that is left out.
     fn may_replace(&self, other: &App) -> bool {
-        let App { listen, domains, path, .. } = &self.app;
+        let App { listen, domains, paths, .. } = &self.app;
         let has_port = *listen == other.listen || (*listen, other.listen) == (HTTP, HTTPS);
         let is_mine = |host| domains.iter().any(|own| own.covers(host));
-        has_port && path.covers(other.path.as_str()) && (domains.is_empty() || other.domains.iter().any(is_mine))
+        let covers = |path: &PathPrefix| other.paths.iter().any(|other| path.covers(other.as_str()));
+        has_port && paths.iter().any(covers) && (domains.is_empty() || other.domains.iter().any(is_mine))
     }
 
     /// Returns everything but the listen port and the name, as text.
     fn key(&self) -> String {
-        let App { protocol, domains, path, settings, .. } = &self.app;
-        format!("{protocol} {domains:?} {path} {settings:?} {:?} {:?}", self.health, self.backends)
+        let App { protocol, domains, paths, settings, .. } = &self.app;
+        format!("{protocol} {domains:?} {paths:?} {settings:?} {:?} {:?}", self.health, self.backends)
     }
 }
 

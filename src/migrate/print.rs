@@ -102,8 +102,8 @@ impl Plan {
             let domains = app.domains.iter().map(ToString::to_string).collect();
             writeln!(f, "domains = {}", Setting::Texts(domains))?;
         }
-        if app.path != PathPrefix::root() {
-            writeln!(f, "path = \"{}\"", app.path)?;
+        if app.paths != [PathPrefix::root()] {
+            writeln!(f, "path = \"{}\"", app.paths_text())?;
         }
         if let Some(policy) = app.settings.policy {
             writeln!(f, "policy = \"{}\"", policy.as_str())?;
@@ -177,8 +177,8 @@ fn spec(app: &App, health: Option<&Health>) -> String {
         add(format!(",listen={}", app.listen));
     }
     app.domains.iter().for_each(|domain| add(format!(",domain={domain}")));
-    if app.path != PathPrefix::root() {
-        add(format!(",path={}", app.path));
+    if app.paths != [PathPrefix::root()] {
+        add(format!(",path={}", app.paths_text()));
     }
     if app.weight != Weight::default() {
         add(format!(",weight={}", app.weight.get()));

@@ -3,6 +3,7 @@
 mod clients;
 mod encoding;
 mod limits;
+mod rules;
 mod settings;
 
 use std::fmt;
@@ -13,6 +14,10 @@ pub use clients::{ClientRange, Clients, PRIVATE_NETWORKS};
 use encoding::EncodedApp;
 pub use encoding::RawField;
 pub use limits::AppLimits;
+pub use rules::{
+    Mistake, PATHS_MAX, PasswordHash, PathValues, Period, RULES_MAX, Rate, RateLimit, Redirect, ResponseHeader,
+    ResponseHeaders, ResponseValues, Rule, RuleRedirect, RuleTable, Switch, User, UserName, Users,
+};
 use serde::{Deserialize, Serialize};
 pub use settings::{AppSettings, shared};
 
@@ -20,7 +25,7 @@ use crate::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 
 /// Maximum number of applications that one node may offer.
 pub const APPS_MAX: usize = 256;
-/// Maximum number of domains that one node may name, over all its applications.
+/// Maximum number of domains that one node may name, over all its applications. A domain counts once for each path.
 pub const DOMAINS_MAX: usize = 1024;
 /// Maximum size of an encoded offer.
 pub const OFFER_BYTES_MAX: usize = 64 * 1024;
@@ -153,6 +158,8 @@ pub enum PolicyName {
     TwoChoices,
     /// Sticky sessions: always the same machine for a client address, as long as that machine is available.
     Hash,
+    /// Sticky sessions: always the machine that a cookie names, as long as that machine is available.
+    Cookie,
 }
 
 impl PolicyName {
@@ -165,6 +172,7 @@ impl PolicyName {
             Self::LeastConnections => "least-connections",
             Self::TwoChoices => "two-choices",
             Self::Hash => "hash",
+            Self::Cookie => "cookie",
         }
     }
 }
@@ -208,8 +216,9 @@ pub struct App {
     /// The hosts that the application serves, sorted and without duplicates; empty means any host. For `tcp`, they are
     /// compared with the server name in the client's TLS handshake. Always empty for `tls` and `udp`.
     pub domains: Vec<DomainPattern>,
-    /// The path prefix that the application serves. Always `/` for `tcp`, `tls` and `udp`.
-    pub path: PathPrefix,
+    /// The path prefixes that the application serves: at least one, sorted and without duplicates. Always only `/` for
+    /// `tcp`, `tls` and `udp`.
+    pub paths: Vec<PathPrefix>,
     /// The backend's share of requests, relative to the other backends of the pool.
     pub weight: Weight,
     /// How balancers treat its traffic. Copies of the application and its backends in pools share this value.
@@ -303,7 +312,7 @@ impl Offer {
     /// # Errors
     /// Returns the first limit or rule that the offer breaks.
     pub fn check(&self) -> Result<(), OfferError> {
-        let domains = self.apps.iter().map(|(app, _)| app.domains.len()).sum();
+        let domains = self.apps.iter().map(|(app, _)| app.domains.len() * app.paths.len()).sum();
         if self.apps.len() > APPS_MAX {
             return Err(OfferError::Apps(self.apps.len()));
         }
@@ -330,7 +339,7 @@ impl Offer {
 }
 
 impl App {
-    /// Sorts the domains, removes duplicates, and clears the fields that have no meaning for the protocol.
+    /// Sorts the domains and paths, removes duplicates, and clears the fields that have no meaning for the protocol.
     pub fn normalize(&mut self) {
         if self.has_domains() {
             self.domains.sort_unstable();
@@ -338,13 +347,21 @@ impl App {
         } else {
             self.domains.clear();
         }
-        if self.protocol.transport() != Transport::Http {
-            self.path = PathPrefix::root();
+        if self.protocol.transport() != Transport::Http || self.paths.is_empty() {
+            self.paths = vec![PathPrefix::root()];
         }
+        self.paths.sort_by_cached_key(|path| (path.trimmed(), path.clone()));
+        self.paths.dedup_by_key(|path| path.trimmed());
         let settings = AppSettings::clone(&self.settings).for_protocol(self.protocol);
         if settings != *self.settings {
             self.settings = Arc::new(settings);
         }
+    }
+
+    /// Returns the paths with commas: `/media, /static`.
+    #[must_use]
+    pub fn paths_text(&self) -> String {
+        self.paths.iter().map(PathPrefix::as_str).collect::<Vec<_>>().join(", ")
     }
 
     /// Returns the settings for a change. Copies of the application keep the old ones.
@@ -375,7 +392,7 @@ impl App {
             port,
             listen,
             domains: Vec::new(),
-            path: PathPrefix::root(),
+            paths: vec![PathPrefix::root()],
             weight: Weight::default(),
             settings: Arc::default(),
         }
@@ -407,11 +424,11 @@ mod tests {
     #[test]
     fn normalize_clears_fields_without_meaning() {
         let normal = |protocol| {
-            let mut app = App { protocol, path: "/x".parse().unwrap(), ..app("a") };
+            let mut app = App { protocol, paths: vec!["/x".parse().unwrap()], ..app("a") };
             app.settings_mut().compress = true;
             app.normalize();
             assert_eq!(app.settings.compress, protocol == Protocol::Https);
-            (app.domains.len(), app.path.to_string())
+            (app.domains.len(), app.paths_text())
         };
         assert_eq!(normal(Protocol::Https), (1, "/x".to_owned()));
         assert_eq!(normal(Protocol::Tcp), (1, "/".to_owned()));

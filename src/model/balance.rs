@@ -50,7 +50,7 @@ impl Balancer {
                 PolicyName::Random => Policy::Random(Random::new(&shares(backends))),
                 PolicyName::LeastConnections => Policy::LeastConnections(turns()),
                 PolicyName::TwoChoices => Policy::TwoChoices,
-                PolicyName::Hash => Policy::Hash(Ring::new(backends)),
+                PolicyName::Hash | PolicyName::Cookie => Policy::Hash(Ring::new(backends)),
             },
         }
     }
@@ -255,7 +255,9 @@ pub(crate) mod tests {
             let share = f64::from(counts[1]) / 8000.0;
             match policy {
                 PolicyName::RoundRobin | PolicyName::LeastConnections => assert_eq!(counts, [2000, 6000], "{policy:?}"),
-                PolicyName::Random | PolicyName::Hash => assert!((0.70..0.80).contains(&share), "{policy:?} {share}"),
+                PolicyName::Random | PolicyName::Hash | PolicyName::Cookie => {
+                    assert!((0.70..0.80).contains(&share), "{policy:?} {share}")
+                }
                 // Both backends are idle, so the one with the larger weight always wins.
                 PolicyName::TwoChoices => assert_eq!(counts, [0, 8000], "{policy:?}"),
             }

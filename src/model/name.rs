@@ -124,6 +124,39 @@ impl PathPrefix {
         path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
+    /// Like [`PathPrefix::covers`], but `/api` also covers `/API/x`. Rules match in this way.
+    #[must_use]
+    pub fn covers_any_case(&self, path: &str) -> bool {
+        let prefix = self.0.trim_end_matches('/');
+        let parts = path.split_at_checked(prefix.len());
+        parts
+            .is_some_and(|(head, rest)| head.eq_ignore_ascii_case(prefix) && (rest.is_empty() || rest.starts_with('/')))
+    }
+
+    /// Whether `path` is this very path, in any case, with or without a final slash.
+    #[must_use]
+    pub fn is_any_case(&self, path: &str) -> bool {
+        self.0.trim_end_matches('/').eq_ignore_ascii_case(path.trim_end_matches('/'))
+    }
+
+    /// Whether this is `/`.
+    #[must_use]
+    pub fn is_root(&self) -> bool {
+        &*self.0 == "/"
+    }
+
+    /// Returns the path without a final slash, unless it is `/`. `/api` and `/api/` are the same route.
+    #[must_use]
+    pub fn trimmed(&self) -> Self {
+        if self.is_root() { Self::root() } else { Self(self.0.trim_end_matches('/').into()) }
+    }
+
+    /// Returns the [trimmed](PathPrefix::trimmed) path in lower case. `/api` and `/API/` are the same rule.
+    #[must_use]
+    pub fn folded(&self) -> Self {
+        Self(self.trimmed().0.to_ascii_lowercase().into())
+    }
+
     /// Returns the segments. `/` has none.
     pub fn segments(&self) -> impl Iterator<Item = &str> {
         self.0.split('/').filter(|segment| !segment.is_empty())

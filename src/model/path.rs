@@ -94,20 +94,40 @@ impl<'t> RequestPath<'t> {
     /// Whether the undecoded path begins with `prefix`, also for servers that cut off the part behind a `;`.
     #[must_use]
     pub fn names(&self, prefix: &PathPrefix) -> bool {
-        let mut rest = self.written.get(1..).unwrap_or_default();
+        self.behind(prefix, str::eq).is_some()
+    }
+
+    /// Returns what follows `prefix` in the undecoded path, without the query. Matches like [`RequestPath::names`], but in
+    /// any case. The result is empty or begins with `/`, `;` or an escape.
+    #[must_use]
+    pub fn rest(&self, prefix: &PathPrefix) -> Option<&'t str> {
+        self.behind(prefix, str::eq_ignore_ascii_case)
+    }
+
+    fn behind(&self, prefix: &PathPrefix, is_same: fn(&str, &str) -> bool) -> Option<&'t str> {
+        let strip = |text: &'t str, segment: &str| {
+            text.split_at_checked(segment.len()).filter(|(head, _)| is_same(head, segment)).map(|(_, rest)| rest)
+        };
         let mut segments = prefix.segments();
-        let Some(first) = segments.next() else { return true };
-        let Some(after) = rest.strip_prefix(first) else { return false };
-        rest = after;
+        let Some(first) = segments.next() else { return Some(self.written) };
+        let mut rest = strip(self.written.get(1..)?, first)?;
         for segment in segments {
             // Parameters end at the next slash.
             let end = if rest.starts_with(';') { rest.find('/').unwrap_or(rest.len()) } else { 0 };
-            let Some(after) = rest[end..].strip_prefix('/') else { return false };
-            let Some(after) = after.trim_start_matches('/').strip_prefix(segment) else { return false };
-            rest = after;
+            rest = strip(rest[end..].strip_prefix('/')?.trim_start_matches('/'), segment)?;
         }
-        matches!(rest.as_bytes(), [] | [b'/' | b';', ..])
-            || matches!(escape(rest.as_bytes()), Some((b'/' | b';' | b'\\', _)))
+        let is_whole = matches!(rest.as_bytes(), [] | [b'/' | b';', ..])
+            || matches!(escape(rest.as_bytes()), Some((b'/' | b';' | b'\\', _)));
+        is_whole.then_some(rest)
+    }
+
+    /// Returns the path for a server that decodes it any number of times, takes `\` for a slash and cuts off parameters:
+    /// `/admin` for `/;x/%61dmin;y`.
+    pub(crate) fn loosest(&self) -> String {
+        let plain = decode_fully(self.resolved.as_bytes());
+        let plain = String::from_utf8_lossy(&plain);
+        let names = plain.split(['/', '\\']).filter_map(|segment| segment.split(';').next());
+        names.filter(|name| !matches!(*name, "" | ".")).flat_map(|name| ["/", name]).collect()
     }
 }
 
@@ -185,6 +205,12 @@ fn escape(text: &[u8]) -> Option<(u8, usize)> {
 /// Whether a path that was decoded and resolved has a segment that reads `..` for a server that decodes it once more,
 /// cuts off parameters or takes `\` for a slash.
 fn has_hidden_dot_dot(path: &[u8]) -> bool {
+    let plain = decode_fully(path);
+    plain.split(|byte| matches!(byte, b'/' | b'\\')).any(|segment| segment == b".." || segment.starts_with(b"..;"))
+}
+
+/// Undoes all escapes, also nested ones.
+fn decode_fully(path: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(path.len());
     let mut rest = path;
     while let [first, ..] = rest {
@@ -192,7 +218,7 @@ fn has_hidden_dot_dot(path: &[u8]) -> bool {
         plain.push(byte);
         rest = rest.get(length..).unwrap_or_default();
     }
-    plain.split(|byte| matches!(byte, b'/' | b'\\')).any(|segment| segment == b".." || segment.starts_with(b"..;"))
+    plain
 }
 
 /// Whether a decoded segment still has an escape of a byte that path rules are made of.

@@ -83,7 +83,7 @@ pub use paths::{Addresses, Path};
 pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
 pub use snapshot::{MissingPool, Snapshot};
 
-use crate::app::{App, AppSettings, AppState, IpProtocol, PRIVATE_NETWORKS, PolicyName};
+use crate::app::{App, AppSettings, AppState, IpProtocol, PRIVATE_NETWORKS, PolicyName, RuleTable};
 use crate::backend::{AppLoad, Backend, BackendHealth, Condition, ConnectFailure, Drain, HealthReason, Lease, Load};
 use crate::balance::Balancer;
 use crate::member::{Member, NodeId, Role, Roster};
@@ -173,6 +173,9 @@ pub struct Pool {
     pub app: AppName,
     /// The settings that hold for the whole pool, before a backend is chosen: see [`AppSettings::of_pool`].
     pub settings: Arc<AppSettings>,
+    /// The values of the keys that can differ by path, and of `canonical` and `strip-path`. `None` if no backend has one.
+    /// For HTTP, its `clients` replace those of `settings`.
+    pub rules: Option<Arc<RuleTable>>,
     /// The backends that get new requests, sorted by address. May be empty.
     pub backends: Vec<Arc<Backend>>,
     /// The backup backends: those with larger priority numbers, the smallest first. They get the requests that none of

@@ -374,7 +374,7 @@ fn all_settings_are_read() {
         port: port(8080),
         listen: port(8000),
         domains: vec!["example.com".parse().unwrap(), "*.example.com".parse().unwrap()],
-        path: "/shop".parse().unwrap(),
+        paths: vec!["/shop".parse().unwrap()],
         weight: Weight::try_from(50).unwrap(),
         settings: AppSettings { policy: Some(PolicyName::Hash), ..AppSettings::default() }.into(),
     };
@@ -649,7 +649,7 @@ fn spec_has_the_defaults_of_a_table() {
     let web = one("web:8080,domain=example.com,domain=www.example.com,health=/up");
     assert_eq!(web.app.domains.len(), 2);
     assert_eq!((web.app.protocol, web.app.port, web.app.listen), (Protocol::Http, port(8080), port(80)));
-    assert_eq!((&web.app.path, web.app.weight), (&PathPrefix::root(), Weight::default()));
+    assert_eq!((&web.app.paths, web.app.weight), (&vec![PathPrefix::root()], Weight::default()));
     assert_eq!(health_of(&web), (Check::Http { path: "/up".to_owned() }, Duration::from_secs(2)));
     assert_eq!(web.address, None);
 
@@ -667,7 +667,7 @@ fn spec_has_the_defaults_of_a_table() {
         assert_eq!((app.app.protocol, app.app.listen, health_of(&app)), (protocol, port(listen), health), "{spec}");
     }
     let full = one("a:1/http,listen=81,path=/a,weight=7,address=::1");
-    assert_eq!((full.app.listen, full.app.path.as_str(), full.app.weight.get()), (port(81), "/a", 7));
+    assert_eq!((full.app.listen, full.app.paths_text().as_str(), full.app.weight.get()), (port(81), "/a", 7));
     assert_eq!(full.address, Some(IpAddr::from(Ipv6Addr::LOCALHOST)));
 }
 

@@ -1314,7 +1314,7 @@ fn any_app(ports: Vec<u16>) -> impl Strategy<Value = Option<App>> {
             let mut app = App {
                 name: name.parse().ok()?,
                 domains: domains.iter().filter_map(|domain| domain.parse().ok()).collect(),
-                path: path.parse().ok()?,
+                paths: vec![path.parse().ok()?],
                 weight: Weight::try_from(weight).ok()?,
                 settings: Arc::new(AppSettings { policy, ..AppSettings::default() }),
                 ..app("x", protocol, port, listen)

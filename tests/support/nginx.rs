@@ -38,7 +38,7 @@ pub fn web(name: &str, port: u16, listen: u16, domains: &[&str]) -> App {
 
 /// Changes the path of an application.
 pub fn at_path(app: App, path: &str) -> App {
-    App { path: path.parse().unwrap(), ..app }
+    App { paths: vec![path.parse().unwrap()], ..app }
 }
 
 /// Creates a backend whose applications are ready.

@@ -82,7 +82,7 @@ pub fn http_app(name: &str, listen: Port, backend: SocketAddr, domains: &[&str],
     let mut app = app(name, Protocol::Http, listen, backend);
     app.domains = domains.iter().map(|domain| domain.parse().unwrap()).collect();
     app.domains.sort();
-    app.path = path.parse().unwrap();
+    app.paths = vec![path.parse().unwrap()];
     app
 }
 

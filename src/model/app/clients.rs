@@ -132,6 +132,12 @@ impl Clients {
         Self(vec![ClientRange::Any])
     }
 
+    /// Returns the list `none`.
+    #[must_use]
+    pub fn none() -> Self {
+        Self(vec![ClientRange::None])
+    }
+
     /// Returns the list `private`, `members`.
     #[must_use]
     pub fn internal() -> Self {

@@ -9,16 +9,20 @@
 //!
 //! The part before the fields cannot grow. Encode a new protocol as the nearest existing one with a required field.
 
+use std::fmt;
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{App, AppSettings, Protocol};
+use super::{App, AppSettings, Protocol, Rule};
 use crate::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 
+/// The tag of the field with an application's paths behind the first.
+const MORE_PATHS: u16 = 20;
+
 /// One setting as gossip carries it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RawField {
     /// Identifies the setting.
     pub tag: u16,
@@ -28,58 +32,141 @@ pub struct RawField {
     pub value: Vec<u8>,
 }
 
-/// One setting that this version knows, with its value in an [`AppSettings`].
+/// Leaves out the value, which may hold hashes of passwords.
+impl fmt::Debug for RawField {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RawField")
+            .field("tag", &self.tag)
+            .field("is_required", &self.is_required)
+            .finish_non_exhaustive()
+    }
+}
+
+/// One setting that this version knows, with its value in an [`AppSettings`] or a [`Rule`].
 pub(super) struct Field<'a> {
     pub(super) tag: u16,
     is_required: bool,
     /// The protocols that can have the setting.
     protocols: &'static [Protocol],
-    value: &'a mut dyn Value,
+    value: Box<dyn Value + 'a>,
 }
 
 impl<'a> Field<'a> {
     /// Describes a setting that a balancer may ignore.
-    pub(super) fn optional(tag: u16, value: &'a mut dyn Value, protocols: &'static [Protocol]) -> Self {
-        Self { tag, is_required: false, protocols, value }
+    pub(super) fn optional<T>(tag: u16, value: &'a mut T, protocols: &'static [Protocol]) -> Self
+    where
+        T: Default + PartialEq + Serialize + DeserializeOwned,
+    {
+        Self { tag, is_required: false, protocols, value: Box::new(value) }
     }
 
     /// Describes a setting without which a balancer must not serve the application.
-    pub(super) fn required(tag: u16, value: &'a mut dyn Value, protocols: &'static [Protocol]) -> Self {
-        Self { tag, is_required: true, protocols, value }
+    pub(super) fn required<T>(tag: u16, value: &'a mut T, protocols: &'static [Protocol]) -> Self
+    where
+        T: Default + PartialEq + Serialize + DeserializeOwned,
+    {
+        Self { is_required: true, ..Self::optional(tag, value, protocols) }
+    }
+
+    /// Describes the list of rules. It is required, and each rule has tagged fields of its own.
+    pub(super) fn rules(tag: u16, rules: &'a mut Vec<Rule>, protocols: &'static [Protocol]) -> Self {
+        Self { tag, is_required: true, protocols, value: Box::new(RuleList(rules)) }
     }
 }
 
 /// The value of a setting, whatever its type.
-pub(super) trait Value {
+trait Value {
     /// Encodes the value. Returns `None` if it is the default.
-    fn encode(&self) -> Option<Vec<u8>>;
+    fn encode(&mut self) -> Option<Vec<u8>>;
     /// Replaces the value. Returns `false` and changes nothing unless `bytes` are exactly one valid value.
     fn decode(&mut self, bytes: &[u8]) -> bool;
     /// Resets the value to the default.
     fn clear(&mut self);
 }
 
-impl<T: Default + PartialEq + Serialize + DeserializeOwned> Value for T {
-    fn encode(&self) -> Option<Vec<u8>> {
-        // Settings hold only vectors, strings and numbers, which postcard always encodes without an error.
-        (*self != T::default()).then(|| postcard::to_allocvec(self).unwrap_or_default())
+impl<T: Default + PartialEq + Serialize + DeserializeOwned> Value for &mut T {
+    fn encode(&mut self) -> Option<Vec<u8>> {
+        (**self != T::default()).then(|| to_bytes(&**self))
     }
 
     fn decode(&mut self, bytes: &[u8]) -> bool {
-        let Ok((value, [])) = postcard::take_from_bytes(bytes) else { return false };
-        *self = value;
+        let Some(value) = from_bytes(bytes) else { return false };
+        **self = value;
         true
     }
 
     fn clear(&mut self) {
-        *self = T::default();
+        **self = T::default();
     }
+}
+
+/// Encodes each rule as its path and its fields.
+struct RuleList<'a>(&'a mut Vec<Rule>);
+
+impl Value for RuleList<'_> {
+    fn encode(&mut self) -> Option<Vec<u8>> {
+        let encode = |rule: &mut Rule| {
+            let (path, unknown) = (rule.path.clone(), rule.unknown.clone());
+            (path, encode_fields(rule.fields(), unknown))
+        };
+        let rules: Vec<(PathPrefix, Vec<RawField>)> = self.0.iter_mut().map(encode).collect();
+        (!rules.is_empty()).then(|| to_bytes(&rules))
+    }
+
+    fn decode(&mut self, bytes: &[u8]) -> bool {
+        let received: Option<Vec<(PathPrefix, Vec<RawField>)>> = from_bytes(bytes);
+        let Some(received) = received.filter(|rules| rules.iter().all(|(_, fields)| is_ascending(fields))) else {
+            return false;
+        };
+        let decode = |(path, fields): (PathPrefix, Vec<RawField>)| {
+            let mut rule = Rule::new(path);
+            let unknown = decode_fields(rule.fields(), fields, Protocol::Http);
+            Rule { unknown, ..rule }
+        };
+        *self.0 = received.into_iter().map(decode).collect();
+        true
+    }
+
+    fn clear(&mut self) {
+        self.0.clear();
+    }
+}
+
+fn to_bytes(value: &impl Serialize) -> Vec<u8> {
+    // Settings hold only vectors, strings and numbers, which postcard always encodes without an error.
+    postcard::to_allocvec(value).unwrap_or_default()
+}
+
+fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    postcard::take_from_bytes(bytes).ok().and_then(|(value, rest)| rest.is_empty().then_some(value))
+}
+
+fn is_ascending(fields: &[RawField]) -> bool {
+    fields.is_sorted_by(|a, b| a.tag < b.tag)
+}
+
+/// Adds the known fields that are set to `encoded`, and sorts all.
+fn encode_fields(known: Vec<Field<'_>>, mut encoded: Vec<RawField>) -> Vec<RawField> {
+    for Field { tag, is_required, mut value, .. } in known {
+        encoded.extend(value.encode().map(|value| RawField { tag, is_required, value }));
+    }
+    encoded.sort();
+    encoded
+}
+
+/// Fills the known fields, and returns the received ones that are not understood.
+fn decode_fields(mut known: Vec<Field<'_>>, mut received: Vec<RawField>, protocol: Protocol) -> Vec<RawField> {
+    received.retain(|raw| {
+        let field = known.iter_mut().find(|field| field.tag == raw.tag && field.protocols.contains(&protocol));
+        !field.is_some_and(|field| field.value.decode(&raw.value))
+    });
+    received
 }
 
 impl AppSettings {
     /// Returns these settings without those that `protocol` cannot have.
     pub(super) fn for_protocol(mut self, protocol: Protocol) -> Self {
-        for field in self.fields() {
+        for mut field in self.fields() {
             if !field.protocols.contains(&protocol) {
                 field.value.clear();
             }
@@ -87,27 +174,11 @@ impl AppSettings {
         self
     }
 
-    fn encode(mut self) -> Vec<RawField> {
-        let mut encoded = Vec::from_iter(self.unknown.take());
-        for Field { tag, is_required, value, .. } in self.fields() {
-            encoded.extend(value.encode().map(|value| RawField { tag, is_required, value }));
-        }
-        encoded.sort();
-        encoded
-    }
-
-    fn decode(received: Vec<RawField>, protocol: Protocol) -> Self {
-        let mut settings = Self::default();
-        let mut known = settings.fields();
-        let mut unknown = None;
-        for raw in received {
-            let field = known.iter_mut().find(|field| field.tag == raw.tag && field.protocols.contains(&protocol));
-            let is_understood = field.is_some_and(|field| field.value.decode(&raw.value));
-            if !is_understood && raw.is_required {
-                unknown.get_or_insert(raw);
-            }
-        }
-        Self { unknown, ..settings }
+    /// Returns the tags of the received fields that this version does not understand, also in rules: the required ones, or
+    /// the optional ones.
+    pub fn unknown_tags(&self, is_required: bool) -> impl Iterator<Item = u16> {
+        let all = self.unknown.iter().chain(&self.ignored).chain(self.rules.iter().flat_map(|rule| &rule.unknown));
+        all.filter(move |field| field.is_required == is_required).map(|field| field.tag)
     }
 }
 
@@ -126,8 +197,12 @@ pub(super) struct EncodedApp {
 
 impl From<App> for EncodedApp {
     fn from(app: App) -> Self {
-        let App { name, protocol, port, listen, domains, path, weight, settings } = app;
-        let fields = Arc::unwrap_or_clone(settings).encode();
+        let App { name, protocol, port, listen, domains, paths, weight, settings } = app;
+        let mut paths = paths.into_iter();
+        let path = paths.next().unwrap_or_else(PathPrefix::root);
+        let (mut more_paths, mut settings): (Vec<PathPrefix>, _) = (paths.collect(), Arc::unwrap_or_clone(settings));
+        let unknown = settings.unknown.take().into_iter().chain(settings.ignored.drain(..)).collect();
+        let fields = encode_fields(all_fields(&mut settings, &mut more_paths), unknown);
         Self { name, protocol, port, listen, domains, path, weight, fields }
     }
 }
@@ -137,12 +212,22 @@ impl TryFrom<EncodedApp> for App {
 
     fn try_from(app: EncodedApp) -> Result<Self, Self::Error> {
         let EncodedApp { name, protocol, port, listen, domains, path, weight, fields } = app;
-        if !fields.is_sorted_by(|a, b| a.tag < b.tag) {
+        if !is_ascending(&fields) {
             return Err("the tags of the settings are not in ascending order");
         }
-        let settings = Arc::new(AppSettings::decode(fields, protocol));
-        Ok(Self { name, protocol, port, listen, domains, path, weight, settings })
+        let (mut settings, mut paths) = (AppSettings::default(), Vec::new());
+        let unknown = decode_fields(all_fields(&mut settings, &mut paths), fields, protocol);
+        let (required, ignored): (Vec<_>, Vec<_>) = unknown.into_iter().partition(|field| field.is_required);
+        let settings = Arc::new(AppSettings { unknown: required.into_iter().next(), ignored, ..settings });
+        paths.insert(0, path);
+        Ok(Self { name, protocol, port, listen, domains, paths, weight, settings })
     }
+}
+
+fn all_fields<'a>(settings: &'a mut AppSettings, more_paths: &'a mut Vec<PathPrefix>) -> Vec<Field<'a>> {
+    let mut fields = settings.fields();
+    fields.push(Field::optional(MORE_PATHS, more_paths, &[Protocol::Http, Protocol::Https, Protocol::H2c]));
+    fields
 }
 
 #[cfg(test)]
@@ -212,7 +297,8 @@ mod tests {
                 let new = field(tag, is_required, value);
                 let mut fields = [field(3, false, &[1]), new.clone()];
                 fields.sort();
-                let expected = AppSettings { unknown: is_required.then_some(new), ..compressed.clone() };
+                let ignored = if is_required { Vec::new() } else { vec![new.clone()] };
+                let expected = AppSettings { unknown: is_required.then_some(new), ignored, ..compressed.clone() };
                 assert_eq!(receive(&fields), Some(expected), "{fields:?}");
             }
         }

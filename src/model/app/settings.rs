@@ -6,18 +6,20 @@
 //! To add a setting:
 //!
 //! 1. Add its field here. The compiler then asks for its tag in `AppSettings::fields`, and for its value in
-//!    [`AppSettings::of_pool`]. Its default must mean "not set".
+//!    [`AppSettings::of_pool`]. Its default must mean "not set". If it can differ by path, also add it to [`Rule`].
 //! 2. Parse it in `read_settings` of `config/app.rs`.
 //! 3. Act on it in the proxy, and in the templates as `settings.NAME`. The compiler asks for it in `generate/probe.rs`,
 //!    which finds the templates that ignore it.
 
+use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::encoding::{Field, RawField};
-use super::{AppLimits, Clients, PolicyName, Protocol, ProxyProtocol};
+use super::{AppLimits, Clients, PolicyName, Protocol, ProxyProtocol, Rate, ResponseHeaders, Rule, Switch, Users};
+use crate::name::Hostname;
 
 /// Default of `drain-grace`. A stopping balancer gives its last clients 5 s, and their streams must end before that.
 const DRAIN_GRACE: Duration = Duration::from_secs(3);
@@ -45,6 +47,36 @@ pub struct AppSettings {
     /// The setting `drain-grace` in milliseconds: see [`AppSettings::drain_grace`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain_grace_ms: Option<u32>,
+    /// See [`Rule::max_body`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_body: Option<Switch<NonZeroU64>>,
+    /// See [`Rule::response_timeout_ms`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub response_timeout_ms: Option<NonZeroU32>,
+    /// See [`Rule::headers`].
+    #[serde(skip_serializing_if = "ResponseHeaders::is_empty")]
+    pub headers: ResponseHeaders,
+    /// See [`Rule::rate`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rate: Option<Switch<Rate>>,
+    /// See [`Rule::burst`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub burst: Option<NonZeroU32>,
+    /// See [`Rule::users`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub users: Option<Switch<Users>>,
+    /// The domain to which the other domains redirect.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub canonical: Option<Hostname>,
+    /// Whether the backend gets the client's path without that of the route.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub strip_path: bool,
+    /// Other values for paths inside the application, in the order of the configuration.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub rules: Vec<Rule>,
+    /// Whether the backend serves a directory (`files`), so that another backend may have a file that it lacks.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub serves_files: bool,
     /// Whether the application does not listen at its node's address, so that only the tunnel reaches it. The backend finds
     /// that out; it is not a key of the configuration.
     #[serde(skip)]
@@ -53,6 +85,9 @@ pub struct AppSettings {
     /// application if there is one.
     #[serde(skip)]
     pub unknown: Option<RawField>,
+    /// The optional fields of a received offer that this version does not understand.
+    #[serde(skip)]
+    pub ignored: Vec<RawField>,
 }
 
 impl AppSettings {
@@ -72,8 +107,19 @@ impl AppSettings {
             buffer_requests,
             clients,
             drain_grace_ms,
+            max_body,
+            response_timeout_ms,
+            headers,
+            rate,
+            burst,
+            users,
+            canonical,
+            strip_path,
+            rules,
+            serves_files,
             is_local_only,
             unknown: _,
+            ignored: _,
         } = self;
         let AppLimits { connections, connection_bandwidth, bandwidth } = limits;
         vec![
@@ -87,6 +133,17 @@ impl AppSettings {
             Field::required(8, clients, &Protocol::ALL),
             Field::required(10, is_local_only, &Protocol::ALL),
             Field::optional(12, drain_grace_ms, &Protocol::ALL),
+            Field::optional(13, max_body, HTTP),
+            Field::optional(14, response_timeout_ms, HTTP),
+            Field::optional(15, headers, HTTP),
+            Field::optional(16, rate, HTTP),
+            Field::optional(17, burst, HTTP),
+            Field::required(18, users, HTTP),
+            // 19 is `redirect` in a rule, and 20 is `MORE_PATHS`.
+            Field::optional(21, canonical, HTTP),
+            Field::required(22, strip_path, HTTP),
+            Field::rules(23, rules, HTTP),
+            Field::optional(24, serves_files, HTTP),
         ]
     }
 
@@ -120,8 +177,20 @@ impl AppSettings {
             // Each backend gets the header that it expects.
             proxy_protocol: None,
             drain_grace_ms: serving.iter().filter_map(|settings| settings.drain_grace_ms).max(),
+            serves_files: serving.iter().any(|settings| settings.serves_files),
+            // The pool's `RuleTable` has these.
+            max_body: None,
+            response_timeout_ms: None,
+            headers: ResponseHeaders::default(),
+            rate: None,
+            burst: None,
+            users: None,
+            canonical: None,
+            strip_path: false,
+            rules: Vec::new(),
             is_local_only: false,
             unknown: None,
+            ignored: Vec::new(),
         }
     }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::destination::forbidden;
 use super::{Pool, Pools, Route};
-use crate::app::Clients;
+use crate::app::{Clients, PathValues};
 use crate::backend::{Backend, BackendHealth, HealthReason};
 use crate::member::{Member, MemberState, Roster};
 
@@ -16,13 +16,19 @@ impl Pools {
         pool.settings.clients.as_ref().is_none_or(|clients| clients.admits(client, &self.members))
     }
 
-    /// Whether a client may keep its open connection to a backend. It may if a route of that backend admits it, or if
-    /// the backend has no route any more.
+    /// Whether a client may keep its open connection to a backend. It may if a route of that backend admits it at some
+    /// path, or if the backend has no route any more.
     #[must_use]
     pub fn still_admits(&self, backend: &Backend, client: IpAddr) -> bool {
         let is_its = |route: &&Route| route.pool.app == backend.app && route.nodes.contains(&backend.node_name);
         let mut routes = self.routes.iter().filter(is_its).peekable();
-        routes.peek().is_none() || routes.any(|route| self.admits(&route.pool, client))
+        let admits =
+            |values: &PathValues| values.clients.as_ref().is_none_or(|list| list.admits(client, &self.members));
+        routes.peek().is_none()
+            || routes.any(|route| match &route.pool.rules {
+                Some(rules) => rules.entries().any(admits),
+                None => self.admits(&route.pool, client),
+            })
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::destination::{CHOOSE_PORT, Refusal};
 use super::local_ports::LocalPorts;
 use super::{AutoHttps, Ejection, Pool, PoolInputs, Pools, PortRoutes, Refused, Route, slow_start};
-use crate::app::{AppSettings, IpProtocol, PolicyName, Transport};
+use crate::app::{AppSettings, IpProtocol, PolicyName, RuleTable, Transport};
 use crate::backend::{Backend, BackendHealth};
 use crate::balance::Balancer;
 use crate::member::NodeId;
@@ -76,6 +76,9 @@ pub(super) struct ReadyBackend {
     pub(super) backend: Arc<Backend>,
 }
 
+/// The arguments of [`RuleTable::merge`].
+type RuleSources = (PathPrefix, Vec<Arc<AppSettings>>, Vec<Arc<AppSettings>>);
+
 /// Turns claims into routes.
 pub(super) struct Assignment<'a> {
     last: &'a Pools,
@@ -87,6 +90,8 @@ pub(super) struct Assignment<'a> {
     last_pools: HashMap<&'a AppName, Vec<&'a Arc<Pool>>>,
     /// The pools of `routes`, each once, by application.
     pools: HashMap<AppName, Vec<Arc<Pool>>>,
+    /// The tables that were merged, by application. The domains of an application mostly share one.
+    tables: HashMap<AppName, Vec<(RuleSources, Option<Arc<RuleTable>>)>>,
     /// The nodes that claim a route for an application, also if that is not ready.
     claimants: HashSet<(AppName, NodeName)>,
     pub(super) routes: Vec<Route>,
@@ -115,7 +120,19 @@ impl<'a> Assignment<'a> {
             claimants.extend(claim.names.iter().map(|node| (app.clone(), node.clone())));
         }
         let (policy, findings) = (inputs.settings.policy, &*inputs.findings);
-        Self { last, policy, findings, now, last_pools, pools, claimants, routes, refused, recheck_at: None }
+        Self {
+            last,
+            policy,
+            findings,
+            now,
+            last_pools,
+            pools,
+            tables: HashMap::new(),
+            claimants,
+            routes,
+            refused,
+            recheck_at: None,
+        }
     }
 
     /// Adds a route for each claim that this balancer can serve, and refuses the others.
@@ -194,8 +211,9 @@ impl<'a> Assignment<'a> {
             None => Arc::new(claim.names.clone()),
         };
         let is_limited = !claim.has_unlimited;
-        let pool = self.pool(owner, claim, last_pool);
         let (listen, transport, domain, path) = key;
+        let rules = if transport == Transport::Http { self.rules(&owner, &path, &claim) } else { None };
+        let pool = self.pool(owner, claim, rules, last_pool);
         self.routes.push(Route {
             listen,
             transport,
@@ -241,17 +259,40 @@ impl<'a> Assignment<'a> {
             self.routes.iter().filter(|route| route.transport == Transport::Tcp).map(|route| route.listen).collect();
         for route in kept.into_iter().filter(|route| !tcp.contains(&route.listen) && !used.contains(&route.key())) {
             let claim = Claim { offered: vec![Arc::clone(&route.pool.settings)], ..Claim::default() };
-            let pool = self.pool(route.pool.app.clone(), claim, Some(&route.pool));
+            let pool = self.pool(route.pool.app.clone(), claim, route.pool.rules.clone(), Some(&route.pool));
             let ends_at = Some(route.ends_at.unwrap_or(now + ROUTE_KEPT));
             self.routes.push(Route { pool, ends_at, https: AutoHttps::None, ..route.clone() });
         }
         self.routes.sort_by_cached_key(Route::key);
     }
 
-    /// Returns the pool for a claim. Routes of one application with the same backends share one pool, and so one
+    /// Merges the rules of the backends that claim a route. Those of down nodes count as ready only if no others are.
+    fn rules(&mut self, app: &AppName, path: &PathPrefix, claim: &Claim) -> Option<Arc<RuleTable>> {
+        if !claim.offered.iter().any(|settings| settings.needs_rule_table()) {
+            return None;
+        }
+        let ready = claim.ready.iter().filter(|ready| ready.health != BackendHealth::Down);
+        let ready = ready.map(|ready| Arc::clone(&ready.backend.settings)).collect();
+        let sources: RuleSources = (path.clone(), claim.offered.clone(), ready);
+        let tables = self.tables.entry(app.clone()).or_default();
+        if let Some((_, table)) = tables.iter().find(|(known, _)| *known == sources) {
+            return table.clone();
+        }
+        let table = RuleTable::merge(path, &sources.1, &sources.2).map(Arc::new);
+        tables.push((sources, table.clone()));
+        table
+    }
+
+    /// Returns the pool for a claim. Routes of one application with the same backends and rules share one pool, and so one
     /// balancer. An unchanged pool is reused. A changed one continues the balancer of `last`, the former pool of the
     /// route.
-    fn pool(&mut self, app: AppName, mut claim: Claim, last: Option<&'a Arc<Pool>>) -> Arc<Pool> {
+    fn pool(
+        &mut self,
+        app: AppName,
+        mut claim: Claim,
+        rules: Option<Arc<RuleTable>>,
+        last: Option<&'a Arc<Pool>>,
+    ) -> Arc<Pool> {
         if claim.ready.iter().all(|ready| ready.health > BackendHealth::Busy) {
             claim.ready.append(&mut claim.draining);
         }
@@ -278,6 +319,7 @@ impl<'a> Assignment<'a> {
         let backends: Vec<Arc<Backend>> = ready.into_iter().map(|ready| ready.backend).collect();
         let is_same = |pool: &Pool| {
             *pool.settings == settings
+                && pool.rules == rules
                 && pool.is_last_resort == is_last_resort
                 && (&pool.backends, &pool.spares, &pool.ejection) == (&backends, &spares, &ejection)
         };
@@ -297,6 +339,7 @@ impl<'a> Assignment<'a> {
                 Arc::new(Pool {
                     app,
                     settings: Arc::new(settings),
+                    rules,
                     backends,
                     spares,
                     is_last_resort,

@@ -10,13 +10,15 @@ use super::endpoint::Endpoints;
 use super::limited::LimitedOffers;
 use super::paths::{Addresses, Paths, Way};
 use super::{Allow, ListedApp, ListedBackend, Refused};
-use crate::app::{App, AppSettings, AppState, RawField};
+use crate::app::{App, AppSettings, AppState, PATHS_MAX};
 use crate::backend::{Backend, BackendHealth, ConnectFailure, FULL_SHARE, HealthReason, Load};
 use crate::member::{Member, MemberState, NodeId, Roster};
 use crate::name::{DomainPattern, NodeName, PathPrefix};
 
 /// Remedy for an application with an unknown required setting.
 const UPGRADE: &str = "upgrade scrimp on the balancer, or remove the newer setting from the application";
+/// Remedy for an application whose keys do not fit together.
+const CORRECT: &str = "run `scrimp check` on that node, and use the same version of scrimp there and on the balancer";
 
 /// Collects the offers of all members.
 pub(super) struct Offers<'a> {
@@ -49,8 +51,9 @@ impl Offers<'_> {
     pub(super) fn add_listed(&mut self, listed: &[ListedApp], me: NodeId) {
         for ListedApp { app, backends } in listed {
             // The routes also exist without a backend, so that clients get 503 and not 404.
+            let offered = offered_settings(app, true);
             for (host, path) in claimed_routes(app) {
-                self.claim(app, host, path, false).nodes.push(me);
+                self.claim(app, &offered, host, path, false).nodes.push(me);
             }
             for ListedBackend { member, priority } in backends {
                 if let (Some(name), Some(offer)) = (&member.name, &member.offer) {
@@ -97,12 +100,13 @@ impl Offers<'_> {
         if let Some(allow) = allow.filter(|allow| !allow.allows_port(ip, app.listen)) {
             return self.refuse(member, app, reason, allow.refusal(ip, &format!("port {}", app.listen)));
         }
-        let added = match &app.settings.unknown {
+        let refusal = unusable(app);
+        let offered = offered_settings(app, refusal.is_none());
+        let added = match refusal {
             // The routes stay, without this backend. Otherwise a broader route would get the requests that the setting
             // may protect.
-            Some(RawField { tag, .. }) => {
-                let text = format!("it requires a setting that this balancer's version does not know (tag {tag})");
-                self.refuse(member, app, reason, Refusal { reason: text, remedy: UPGRADE });
+            Some(refusal) => {
+                self.refuse(member, app, reason, refusal);
                 None
             }
             None => {
@@ -127,7 +131,7 @@ impl Offers<'_> {
                 self.refuse(member, app, reason, allow.refusal(ip, &format!("{host} on port {}", app.listen)));
                 continue;
             }
-            let claim = self.claim(app, host, path, member.is_limited());
+            let claim = self.claim(app, &offered, host, path, member.is_limited());
             if reason.health() != BackendHealth::Down {
                 claim.nodes.push(member.id);
                 claim.names.insert(node_name.clone());
@@ -146,15 +150,18 @@ impl Offers<'_> {
         Ok(self.paths.choose(&self.map, member, app, self.map.destination(member, app)?))
     }
 
-    fn claim(&mut self, app: &App, host: Option<DomainPattern>, path: PathPrefix, is_limited: bool) -> &mut Claim {
+    fn claim(
+        &mut self,
+        app: &App,
+        offered: &Arc<AppSettings>,
+        host: Option<DomainPattern>,
+        path: PathPrefix,
+        is_limited: bool,
+    ) -> &mut Claim {
         let key = (app.listen, app.protocol.transport(), host, path);
         let claim = self.claims.entry(key).or_default().entry(app.name.clone()).or_default();
         claim.has_unlimited |= !is_limited;
-        claim.offered.push(match app.clients() {
-            clients if clients.is_any() => Arc::clone(&app.settings),
-            // The default protects a route like a list that is written out.
-            clients => Arc::new(AppSettings { clients: Some(clients), ..AppSettings::clone(&app.settings) }),
-        });
+        claim.offered.push(Arc::clone(offered));
         claim
     }
 
@@ -164,6 +171,28 @@ impl Offers<'_> {
             self.refused.push(refusal.of(member.id, &app.name));
         }
     }
+}
+
+/// Returns the reason why this balancer cannot apply all that an application requires.
+fn unusable(app: &App) -> Option<Refusal> {
+    if let Some(tag) = app.settings.unknown_tags(true).next() {
+        let reason = format!("it requires a setting that this balancer's version does not know (tag {tag})");
+        return Some(Refusal { reason, remedy: UPGRADE });
+    }
+    app.check()
+        .first()
+        .map(|mistake| Refusal { reason: format!("its settings are not valid ({mistake})"), remedy: CORRECT })
+}
+
+/// Returns the settings with which an application claims its routes. Of an unusable one, only the protections count.
+fn offered_settings(app: &App, is_usable: bool) -> Arc<AppSettings> {
+    let mut settings = if is_usable { Arc::clone(&app.settings) } else { Arc::new(app.settings.protections()) };
+    let clients = app.clients();
+    // The default protects a route like a list that is written out.
+    if !clients.is_any() && settings.clients.is_none() {
+        Arc::make_mut(&mut settings).clients = Some(clients);
+    }
+    settings
 }
 
 /// Returns the members whose offers count, the healthiest first: of two runs at one address, that one decides.
@@ -222,9 +251,9 @@ fn claimed_routes(app: &App) -> Vec<(Option<DomainPattern>, PathPrefix)> {
     if !app.has_domains() {
         return vec![(None, PathPrefix::root())];
     }
-    let path = app.path.as_str().trim_end_matches('/').parse().unwrap_or_else(|_| PathPrefix::root());
+    let paths = || app.paths.iter().take(PATHS_MAX).map(PathPrefix::trimmed);
     match app.domains.as_slice() {
-        [] => vec![(None, path)],
-        some => some.iter().map(|domain| (Some(domain.clone()), path.clone())).collect(),
+        [] => paths().map(|path| (None, path)).collect(),
+        some => some.iter().flat_map(|domain| paths().map(move |path| (Some(domain.clone()), path))).collect(),
     }
 }

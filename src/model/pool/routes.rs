@@ -97,7 +97,7 @@ impl HttpRoutes {
     /// Finds the pool for a request by its host, as [`HttpRoutes::find`] does, and its target.
     ///
     /// # Errors
-    /// The host has path rules, and another server could read the path as one of another application.
+    /// The host has path rules, and another server could read the path as one of another application or rule.
     pub fn route(&self, host: &str, target: &str) -> Result<Option<&Arc<Pool>>, UnclearPath> {
         let path = RequestPath::read(target);
         if path.is_plain() {
@@ -115,7 +115,11 @@ impl HttpRoutes {
         if path.is_unclear(depth) || named.map(ptr::from_ref) != route.map(ptr::from_ref) {
             return Err(UnclearPath);
         }
-        Ok(route.map(|(_, pool)| pool))
+        let pool = route.map(|(_, pool)| pool);
+        match pool.and_then(|pool| pool.rules.as_ref()) {
+            Some(rules) if rules.is_unclear(&path) => Err(UnclearPath),
+            _ => Ok(pool),
+        }
     }
 
     /// Whether clients of a host must use HTTPS.
@@ -125,7 +129,7 @@ impl HttpRoutes {
         self.redirected.contains(host) || !self.exact.contains_key(host) && is_below()
     }
 
-    /// Whether a host has routes by path, so that the path selects the application.
+    /// Whether a host has routes or rules by path, so that the path selects the application or its rule.
     #[must_use]
     pub fn has_path_rules(&self, host: &str) -> bool {
         self.depth(host) > 0
@@ -137,10 +141,11 @@ impl HttpRoutes {
         self.exact.get(host).into_iter().chain(wildcards).chain([&self.any])
     }
 
-    /// Returns how many segments of a path can select the application for a host; 0 if there are no path rules.
+    /// Returns how many segments of a path can select the application or a rule for a host; 0 if there are no path rules.
     fn depth(&self, host: &str) -> usize {
         let mut depth = 0;
-        for (prefix, _) in self.layers(host).flat_map(|routes| &routes.0) {
+        for (prefix, pool) in self.layers(host).flat_map(|routes| &routes.0) {
+            depth = depth.max(pool.rules.as_ref().map_or(0, |rules| rules.depth));
             match prefix.segments().count() {
                 // A route for `/` is the last of its host, and covers all that is left.
                 0 => break,

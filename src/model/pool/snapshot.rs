@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{AutoHttps, Ejection, LocalApp, Pool, Pools, Route, routes};
-use crate::app::{AppSettings, IpProtocol, Transport};
+use crate::app::{AppSettings, IpProtocol, RuleTable, Transport};
 use crate::backend::Backend;
 use crate::balance::Balancer;
 use crate::name::{AppName, DomainPattern, PathPrefix, Port};
@@ -43,6 +43,9 @@ struct SavedRoute {
 struct SavedPool {
     app: AppName,
     settings: AppSettings,
+    /// Without the hashes of passwords: in restored pools, nobody can log in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    rules: Option<RuleTable>,
     backends: Vec<Backend>,
     spares: Vec<Backend>,
     is_last_resort: bool,
@@ -100,11 +103,12 @@ impl Snapshot {
 
 impl SavedPool {
     fn of(pool: &Pool) -> Self {
-        let Pool { app, settings, backends, spares, is_last_resort, ejection: _, balancer: _ } = pool;
+        let Pool { app, settings, rules, backends, spares, is_last_resort, ejection: _, balancer: _ } = pool;
         let copy = |backends: &[Arc<Backend>]| backends.iter().map(|backend| Backend::clone(backend)).collect();
         Self {
             app: app.clone(),
             settings: AppSettings::clone(settings),
+            rules: rules.as_deref().cloned(),
             backends: copy(backends),
             spares: copy(spares),
             is_last_resort: *is_last_resort,
@@ -112,12 +116,13 @@ impl SavedPool {
     }
 
     fn restore(self) -> Pool {
-        let Self { app, settings, backends, spares, is_last_resort } = self;
+        let Self { app, settings, rules, backends, spares, is_last_resort } = self;
         let [backends, spares] = [backends, spares].map(|all| all.into_iter().map(Arc::new).collect::<Vec<_>>());
         let balancer = Balancer::new(settings.policy.unwrap_or_default(), &backends);
         Pool {
             app,
             settings: Arc::new(settings),
+            rules: rules.map(Arc::new),
             backends,
             spares,
             is_last_resort,

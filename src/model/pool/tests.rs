@@ -121,7 +121,7 @@ fn port(number: u16) -> Port {
 fn app(name: &str, domains: &[&str], path: &str) -> App {
     let mut app = App {
         domains: domains.iter().map(|domain| domain.parse().unwrap()).collect(),
-        path: path.parse().unwrap(),
+        paths: vec![path.parse().unwrap()],
         ..App::new(name.parse().unwrap(), Protocol::Http, port(8080), port(80))
     };
     app.normalize();

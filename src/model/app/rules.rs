@@ -1,0 +1,219 @@
+//! Rules: other values of an application's keys for a path inside it (`[[app.rule]]`).
+//!
+//! The configuration fills the fields of [`AppSettings`] and its [`Rule`]s. Each value checks itself when it is parsed, and
+//! [`App::check`](super::App::check) checks how they fit together. A balancer merges the settings of all backends of a route
+//! into a [`RuleTable`], which has the final values for each path.
+//!
+//! ```text
+//! // Configuration:
+//! settings.max_body = Some(Switch::On(bytes));
+//! settings.headers = vec![ResponseHeader::new("X-Frame-Options", "DENY")?].try_into()?;
+//! settings.rules.push(Rule { rate: Some("5/m".parse()?), ..Rule::new("/login".parse()?) });
+//! app.normalize();
+//! for Mistake { rule, key, message } in app.check() { ... }
+//!
+//! // A request. `HttpRoutes::route` has refused unclear paths already.
+//! let Some(table) = &pool.rules else { return };
+//! table.canonical;
+//! let values = table.find(target);
+//! values.clients; values.rate; values.users; values.redirect(target); values.max_body;
+//! if backend.settings.strip_path { RequestPath::read(target).rest(&table.prefix) }
+//! let response = values.response(Some(&backend.settings)); // `None` for the balancer's own pages
+//! response.headers; response.timeout;
+//! ```
+
+mod check;
+mod headers;
+mod rate;
+mod redirect;
+mod table;
+mod users;
+
+use std::fmt;
+use std::num::{NonZeroU32, NonZeroU64};
+use std::str::FromStr;
+
+pub use check::{Mistake, PATHS_MAX, RULES_MAX};
+pub use headers::{ResponseHeader, ResponseHeaders};
+pub use rate::{Period, Rate};
+pub use redirect::Redirect;
+use serde::{Deserialize, Serialize};
+pub use table::{PathValues, RateLimit, ResponseValues, RuleRedirect, RuleTable};
+pub use users::{PasswordHash, User, UserName, Users};
+
+use super::encoding::{Field, RawField};
+use super::{AppSettings, Clients, Protocol};
+use crate::name::PathPrefix;
+
+/// The value of a key that can also be `"off"`. In a rule, `Off` overrides the value of the application.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Switch<T> {
+    /// `"off"`.
+    Off,
+    /// Any other value.
+    On(T),
+}
+
+impl<T> Switch<T> {
+    /// Returns the value, or `None` for `"off"`.
+    #[must_use]
+    pub fn on(&self) -> Option<&T> {
+        match self {
+            Self::Off => None,
+            Self::On(value) => Some(value),
+        }
+    }
+}
+
+impl<T: FromStr> FromStr for Switch<T> {
+    type Err = T::Err;
+
+    fn from_str(text: &str) -> Result<Self, T::Err> {
+        if text == "off" { Ok(Self::Off) } else { text.parse().map(Self::On) }
+    }
+}
+
+impl<T: fmt::Display> fmt::Display for Switch<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Off => f.write_str("off"),
+            Self::On(value) => value.fmt(f),
+        }
+    }
+}
+
+/// One `[[app.rule]]`. A key that is `None` has the value of the next shorter rule, or else that of the application.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Rule {
+    /// The client's path, before `strip-path`. It matches whole segments, in any case.
+    pub path: PathPrefix,
+    /// The largest body of a request, in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_body: Option<Switch<NonZeroU64>>,
+    /// The key `response-timeout`, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub response_timeout_ms: Option<NonZeroU32>,
+    /// Headers of responses. They merge by name with those of shorter rules.
+    #[serde(default, skip_serializing_if = "ResponseHeaders::is_empty")]
+    pub headers: ResponseHeaders,
+    /// The rate limit for each client.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rate: Option<Switch<Rate>>,
+    /// The number of requests that a client may send at once. It belongs to the `rate` beside it, and is not inherited
+    /// without that. The default is [`Rate::count`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub burst: Option<NonZeroU32>,
+    /// The clients that may use the path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clients: Option<Clients>,
+    /// The users who may log in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub users: Option<Switch<Users>>,
+    /// Where clients are sent instead.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub redirect: Option<Redirect>,
+    /// The fields of a received rule that this version does not understand: see [`AppSettings::unknown_tags`].
+    #[serde(skip)]
+    pub unknown: Vec<RawField>,
+}
+
+impl Rule {
+    /// Creates a rule that sets nothing.
+    #[must_use]
+    pub fn new(path: PathPrefix) -> Self {
+        Self {
+            path,
+            max_body: None,
+            response_timeout_ms: None,
+            headers: ResponseHeaders::default(),
+            rate: None,
+            burst: None,
+            clients: None,
+            users: None,
+            redirect: None,
+            unknown: Vec::new(),
+        }
+    }
+
+    /// Lists each key with its tag in gossip, like `AppSettings::fields`. A key has the same tag in both.
+    pub(super) fn fields(&mut self) -> Vec<Field<'_>> {
+        const ALL: &[Protocol] = &Protocol::ALL;
+        let Self { path: _, max_body, response_timeout_ms, headers, rate, burst, clients, users, redirect, unknown: _ } =
+            self;
+        vec![
+            Field::required(8, clients, ALL),
+            Field::optional(13, max_body, ALL),
+            Field::optional(14, response_timeout_ms, ALL),
+            Field::optional(15, headers, ALL),
+            Field::optional(16, rate, ALL),
+            Field::optional(17, burst, ALL),
+            Field::required(18, users, ALL),
+            Field::optional(19, redirect, ALL),
+        ]
+    }
+}
+
+impl AppSettings {
+    /// Returns the application's own values of the keys that rules can have, as a rule for `/`.
+    #[must_use]
+    pub fn own_rule(&self) -> Rule {
+        Rule {
+            max_body: self.max_body,
+            response_timeout_ms: self.response_timeout_ms,
+            headers: self.headers.clone(),
+            rate: self.rate,
+            burst: self.burst,
+            clients: self.clients.clone(),
+            users: self.users.clone(),
+            ..Rule::new(PathPrefix::root())
+        }
+    }
+
+    /// Whether a key is set that a [`RuleTable`] holds.
+    #[must_use]
+    pub fn needs_rule_table(&self) -> bool {
+        self.max_body.is_some()
+            || self.response_timeout_ms.is_some()
+            || !self.headers.is_empty()
+            || self.rate.is_some()
+            || self.clients.as_ref().is_some_and(|clients| !clients.is_any())
+            || self.users.is_some()
+            || self.canonical.is_some()
+            || self.strip_path
+            || !self.rules.is_empty()
+    }
+
+    /// Whether the application or one of its rules asks for a password.
+    #[must_use]
+    pub fn has_users(&self) -> bool {
+        let mut all = self.rules.iter().map(|rule| &rule.users).chain([&self.users]);
+        all.any(|users| matches!(users, Some(Switch::On(_))))
+    }
+
+    /// Returns only `clients` and `users`, also of the rules.
+    pub(crate) fn protections(&self) -> Self {
+        let protections = |rule: &Rule| Rule {
+            clients: rule.clients.clone(),
+            users: rule.users.clone(),
+            ..Rule::new(rule.path.clone())
+        };
+        let rules = self.rules.iter().map(protections).collect();
+        Self { clients: self.clients.clone(), users: self.users.clone(), rules, ..Self::default() }
+    }
+
+    /// Returns the rules that cover a path, the longest first.
+    fn rules_for(&self, path: &PathPrefix) -> Vec<&Rule> {
+        let mut rules: Vec<&Rule> = self.rules.iter().filter(|rule| rule.path.covers_any_case(path.as_str())).collect();
+        rules.sort_by_key(|rule| std::cmp::Reverse(rule.path.segments().count()));
+        rules
+    }
+}
+
+/// Returns the beginning of a text for an error message.
+fn shorten(text: &str) -> &str {
+    &text[..text.floor_char_boundary(80)]
+}
+
+#[cfg(test)]
+mod tests;

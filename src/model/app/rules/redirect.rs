@@ -1,0 +1,121 @@
+//! The key `redirect`: the address to which a rule sends its clients.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use super::shorten;
+use crate::name::{Hostname, Port};
+
+/// Maximum length of the value.
+const BYTES_MAX: usize = 1024;
+
+/// An `http://` or `https://` URL, or a path that begins with one `/`. It ends with `/*` if it also holds for the paths
+/// below its rule. Otherwise it may have a query and a fragment.
+///
+/// It has letters, digits and `-._~/:?#&=%+,@!()`. So it needs no escapes inside quotes, except for HAProxy's `%`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Redirect(Box<str>);
+
+impl Redirect {
+    /// Whether it ends with `*`.
+    #[must_use]
+    pub fn keeps_rest(&self) -> bool {
+        self.0.ends_with('*')
+    }
+
+    /// Returns the address without `*`, query and fragment. With `*`, it ends with a slash.
+    #[must_use]
+    pub fn base(&self) -> &str {
+        self.0.split(['*', '?', '#']).next().unwrap_or_default()
+    }
+
+    /// Returns its own query without the `?`, or an empty text. The client's query follows it.
+    #[must_use]
+    pub fn query(&self) -> &str {
+        self.0.split('#').next().and_then(|address| address.split_once('?')).map_or("", |(_, query)| query)
+    }
+
+    /// Returns its fragment with the `#`, or an empty text.
+    #[must_use]
+    pub fn fragment(&self) -> &str {
+        self.0.find('#').map_or("", |at| &self.0[at..])
+    }
+
+    /// Returns the `Location` for a request. `rest` is its path behind that of the rule, and `query` has no `?`.
+    pub(super) fn location(&self, rest: &str, query: &str) -> String {
+        // Behind `/*`, a second slash would begin the name of another host.
+        let rest = if self.keeps_rest() { rest.trim_start_matches(['/', '\\']) } else { "" };
+        let own = self.query();
+        let mark = if own.is_empty() && query.is_empty() { "" } else { "?" };
+        let and = if own.is_empty() || query.is_empty() { "" } else { "&" };
+        [self.base(), rest, mark, own, and, query, self.fragment()].concat()
+    }
+
+    /// Returns the host with its port, if it is a URL, and the path.
+    pub(super) fn split(&self) -> (Option<&str>, &str) {
+        let base = self.base();
+        match base.strip_prefix("https://").or_else(|| base.strip_prefix("http://")) {
+            Some(rest) => rest.find('/').map_or((Some(rest), "/"), |at| (Some(&rest[..at]), &rest[at..])),
+            None => (None, base),
+        }
+    }
+}
+
+/// Parses `HOST` or `HOST:PORT`.
+pub(super) fn host_and_port(authority: &str) -> Option<(Hostname, Option<Port>)> {
+    let (host, port) = match authority.split_once(':') {
+        Some((host, port)) => (host, Some(port.parse().ok()?)),
+        None => (authority, None),
+    };
+    Some((Hostname::from_ascii(host).ok()?, port))
+}
+
+impl FromStr for Redirect {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let wrong =
+            |remedy: &str| Err(format!("redirect {:?} is not valid: {remedy}", shorten(&crate::redact::url(text))));
+        let address = text.strip_suffix('*').unwrap_or(text);
+        if address.contains('*') || address != text && (!address.ends_with('/') || address.contains(['?', '#'])) {
+            return wrong("a * can only end the path, as in \"/new/*\", without a query");
+        }
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/:?#&=%+,@!()".contains(&byte);
+        if text.len() > BYTES_MAX || !address.bytes().all(is_allowed) {
+            return wrong("use at most 1024 bytes without variables, and percent-encode spaces and special characters");
+        }
+        let redirect = Self(text.into());
+        let is_valid = match redirect.split() {
+            (Some(authority), _) => host_and_port(authority).is_some(),
+            (None, path) => path.starts_with('/') && !path.starts_with("//"),
+        };
+        if is_valid {
+            Ok(redirect)
+        } else {
+            wrong("write a URL like \"https://example.com/new\", or a path like \"/new\"")
+        }
+    }
+}
+
+impl fmt::Display for Redirect {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+impl TryFrom<String> for Redirect {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl From<Redirect> for String {
+    fn from(redirect: Redirect) -> Self {
+        redirect.0.into()
+    }
+}
