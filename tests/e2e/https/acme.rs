@@ -225,9 +225,10 @@ fn certificates_survive_a_wrong_clock_and_restarts_without_the_authority() {
     lb.end();
     cluster.env.extend(node::wrong_clock(46 * 86_400));
     let lb = cluster.balancer("lb", &settings);
-    let problem = lb.wait_problem(&["the certificate of shop.test expired on", "and could not be renewed"]);
-    assert!(lb.log().contains(&problem), "{}", lb.log());
-    assert_eq!(shown(), Some(first), "an expired certificate is better than none");
+    // The reason behind these words changes while the balancer starts.
+    lb.wait_problem(&["the certificate of shop.test expired on", "and could not be renewed"]);
+    eventually("the log has the problem", || lb.log().contains("WARN the certificate of shop.test expired on"));
+    eventually("an expired certificate is better than none", || shown().as_ref() == Some(&first));
 }
 
 #[test]
