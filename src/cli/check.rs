@@ -98,6 +98,17 @@ fn summary(config: &Config, roles: &[Role], generator: Option<&Generator>) -> St
             app.listen,
             app.clients()
         );
+        if let Some(files) = &one.files {
+            let directory = files.directory.display();
+            text += &format!("files of {}: {directory}\n", app.name);
+            if !files.directory.is_dir() {
+                text += &format!("note: {}: {directory} is no directory here, so it gets no requests yet\n", app.name);
+            }
+        }
+        if !app.settings.rules.is_empty() {
+            let paths: Vec<&str> = app.settings.rules.iter().map(|rule| rule.path.as_str()).collect();
+            text += &format!("rules of {}: {}\n", app.name, paths.join(", "));
+        }
         let of_template = generator.iter().flat_map(|generator| generator.warnings(app));
         for note in app.tls_note().into_iter().chain(one.ignored_keys()).chain(of_template) {
             text += &format!("note: {}: {note}\n", app.name);

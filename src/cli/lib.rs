@@ -16,6 +16,7 @@ mod invite;
 mod join;
 mod keygen;
 mod migrate;
+mod password;
 mod render;
 mod seeds;
 mod service;
@@ -86,6 +87,7 @@ pub async fn run(command: Command) -> Result<(), End> {
         Command::Migrate(args) => migrate::run(&args),
         Command::Seeds(args) => seeds::run(&args).await,
         Command::Keygen(args) => keygen::run(&args),
+        Command::Password(args) => password::run(&args),
         Command::Invite(args) => invite::run(&args).await,
         Command::Join(args) => join::run(&args).await,
         Command::Remove(args) => ask::remove(&args).await,

@@ -1,5 +1,10 @@
 //! Reads the applications and their health checks from `[[app]]`, `apps.d/` and `--app SPEC`.
 
+mod files;
+mod health;
+mod rules;
+mod spec;
+
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
@@ -7,23 +12,22 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use files::FilesConfig;
+use rules::RuleReader;
 use scrimp_discovery::Engine;
-use scrimp_health::Check;
+use scrimp_health::{Check, CheckOptions};
 use scrimp_model::app::{
-    App, AppLimits, AppSettings, AppState, ClientRange, Clients, Offer, OfferError, PolicyName, Protocol,
-    ProxyProtocol, Transport,
+    App, AppLimits, AppSettings, AppState, Offer, OfferError, PolicyName, Protocol, ProxyProtocol, Rule, Transport,
 };
+use scrimp_model::member::Role;
 use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
-use scrimp_model::redact;
 use scrimp_model::tunnel::SOCKET_PORT;
+pub(super) use spec::spec_table;
 
 use super::error::{ErrorCollector, SourcePosition};
-use super::section::{Section, unknown};
-use super::tree::{Entry, Node, Value, quote};
+use super::section::Section;
+use super::tree::{Node, Value, quote};
 use super::value;
-
-/// Default time between two health checks.
-const HEALTH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// An application and its health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,10 +43,16 @@ pub struct AppConfig {
     pub socket: Option<PathBuf>,
     /// The kind of health check.
     pub health: Check,
+    /// Another port for the health check, and the statuses that it expects.
+    pub health_options: CheckOptions,
     /// The time between two health checks while the application is healthy.
     pub health_interval: Duration,
     /// The lists of its backends, if they run no scrimp. Only balancers use them.
     pub backends: Vec<scrimp_discovery::Source>,
+    /// The directory that this node serves at `app.port`. Such an application needs no program, also with port `auto`.
+    pub files: Option<FilesConfig>,
+    /// The files that `users` names in the application and its rules. Their content is in `app`.
+    pub users_files: Vec<PathBuf>,
 }
 
 impl AppConfig {
@@ -50,7 +60,7 @@ impl AppConfig {
     #[must_use]
     pub fn ignored_keys(&self) -> Vec<String> {
         let protocol = self.app.protocol;
-        let has_no_path = !matches!(protocol, Protocol::Http | Protocol::Https);
+        let has_no_path = !matches!(protocol, Protocol::Http | Protocol::Https) && self.health_options.port.is_none();
         let path = (has_no_path && matches!(self.health, Check::Http { .. })).then(|| {
             format!("the path in `health` has no effect: of {protocol} applications, only the port is tested")
         });
@@ -86,10 +96,12 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
     let address = section.take_or("address", None, |node| health_address(node).map(Some));
     let listen = section.take_or("listen", None, |node| value::port(node).map(Some));
     let domains = section.take_list("domains", value::word::<DomainPattern>).unwrap_or_default();
-    let path = section.take_or("path", PathPrefix::root(), value::word);
+    let paths = section.take_filled_list("path", value::word::<PathPrefix>).unwrap_or_else(|| vec![PathPrefix::root()]);
     let backends = section.take_list("backends", value::word::<scrimp_discovery::Source>).unwrap_or_default();
     let weight = section.take_or("weight", Weight::default(), weight);
-    let settings = read_settings(&mut section, protocol);
+    let files = files::read(&mut section);
+    let mut rule_reader = RuleReader::default();
+    let settings = read_settings(&mut section, &mut rule_reader, protocol);
     let is_http = protocol.is_none_or(|protocol| protocol.transport() == Transport::Http);
     if port == Some(None) && !is_http && !section.was_given("listen") {
         let cause = if has_socket { "a socket" } else { "port auto" };
@@ -97,19 +109,17 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
             format!("listen is missing: with {cause}, name the port at which balancers serve the application");
         section.note(section.own_place().clone(), message);
     }
-    let health = health(&mut section, protocol);
-    for (key, message) in
-        protocol.into_iter().flat_map(unsupported_keys).chain(NOT_WITH_SOCKET.into_iter().filter(|_| has_socket))
-    {
-        if section.was_given(key) {
-            section.note(section.place(key), format!("{message}: remove {key}"));
-        }
+    let health = health::read(&mut section, protocol);
+    let has_auto_port = port == Some(None) && !has_socket;
+    if has_auto_port && health.as_ref().is_some_and(|(_, options, _)| options.port.is_some()) {
+        let message = "with port auto, a new program runs beside the old one, and both cannot have the port of the health \
+                       check: remove that port, or write the application's port";
+        section.note(section.place("health"), message);
     }
-    let place = section.own_place().clone();
-    let has_all_domains = !section.is_wrong("domains");
-    section.finish();
+    note_unsupported_keys(&section, protocol);
+    section.finish_keys();
 
-    let port = port.filter(|_| has_all_domains)?;
+    let port = port.filter(|_| !section.is_wrong("domains") && !section.is_wrong("path"))?;
     let listen = listen?.or_else(|| port.filter(|_| !is_http)).unwrap_or(const { Port::new(80).unwrap() });
     let mut app = App {
         name: name?,
@@ -117,18 +127,45 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
         port: port.unwrap_or(if has_socket { SOCKET_PORT } else { listen }),
         listen,
         domains: domains.into_iter().map(|(_, domain)| domain).collect(),
-        paths: vec![path?],
+        paths,
         weight: weight?,
-        settings: Arc::new(settings?),
+        settings: Arc::new(AppSettings { serves_files: files.is_some(), ..settings? }),
     };
     app.normalize();
-    let backends = backends.into_iter().map(|(_, place)| place).collect();
-    let has_auto_port = port.is_none() && !has_socket;
-    let (health, health_interval) = health?;
-    Some((
-        place,
-        AppConfig { app, has_auto_port, address: address?, socket: socket?, health, health_interval, backends },
-    ))
+    let users_files = rule_reader.finish(&app, &section);
+    let (health, health_options, health_interval) = health?;
+    let config = AppConfig {
+        app,
+        has_auto_port,
+        address: address?,
+        socket: socket?,
+        health,
+        health_options,
+        health_interval,
+        backends: backends.into_iter().map(|(_, source)| source).collect(),
+        files,
+        users_files,
+    };
+    Some((section.own_place().clone(), config))
+}
+
+/// Records the keys that do not go with the protocol, with `socket` or with `files`. Call it after all keys were taken.
+fn note_unsupported_keys(section: &Section<'_>, protocol: Option<Protocol>) {
+    let mut unsupported = protocol.map(unsupported_keys).unwrap_or_default();
+    if protocol.is_some_and(|protocol| protocol.transport() != Transport::Http) {
+        unsupported.extend(HTTP_KEYS.map(|key| (key, "only HTTP applications can have it")));
+    } else if section.was_given("files") {
+        unsupported.extend(NOT_WITH_FILES);
+        if protocol.is_some_and(|protocol| protocol != Protocol::Http) {
+            unsupported.push(("protocol", "scrimp serves files with protocol http"));
+        }
+    }
+    if section.was_given("socket") {
+        unsupported.extend(NOT_WITH_SOCKET);
+    }
+    for (key, message) in unsupported.into_iter().filter(|(key, _)| section.was_given(key)) {
+        section.note(section.place(key), format!("{message}: remove {key}"));
+    }
 }
 
 /// An application, or a container engine whose containers declare their applications in labels.
@@ -157,6 +194,9 @@ pub fn container_app(spec: &str) -> Result<AppConfig, String> {
     let place = SourcePosition::flag(format!("scrimp.app={}", quote(spec)));
     let app = spec_table(&place, spec, &config_errors).and_then(|table| read(Section::new(table, &config_errors)));
     match config_errors.into_result(app) {
+        Ok(Some((_, app))) if app.files.is_some() => {
+            Err(format!("{place}: files: a label cannot publish a directory of this machine: move it to an [[app]]"))
+        }
         Ok(Some((_, app))) if !app.has_auto_port && app.backends.is_empty() && app.socket.is_none() => Ok(app),
         Ok(_) => Err(format!("{place}: write the port of the container, and no backend or socket")),
         Err(config_errors) => Err(config_errors.0.first().map_or_else(String::new, ToString::to_string)),
@@ -165,7 +205,11 @@ pub fn container_app(spec: &str) -> Result<AppConfig, String> {
 
 /// Reads the settings of an application. Returns `None` if one has a mistake, which is noted. `protocol` is `None` if that
 /// has a mistake itself.
-fn read_settings(section: &mut Section<'_>, protocol: Option<Protocol>) -> Option<AppSettings> {
+fn read_settings<'n>(
+    section: &mut Section<'n>,
+    rule_reader: &mut RuleReader<'n>,
+    protocol: Option<Protocol>,
+) -> Option<AppSettings> {
     let policy = section.take_or("policy", None, |node| policy(node).map(Some));
     let proxy_protocol = section.take_or("proxy-protocol", None, |node| {
         let versions = [ProxyProtocol::V1, ProxyProtocol::V2].map(|version| (version.as_str(), version));
@@ -176,12 +220,13 @@ fn read_settings(section: &mut Section<'_>, protocol: Option<Protocol>) -> Optio
     let limits = read_limits(section);
     let grace = section.take("drain-grace", |node| value::duration(node, Duration::ZERO..=Duration::from_hours(24)));
     let drain_grace_ms = grace.and_then(|grace| u32::try_from(grace.as_millis()).ok());
-    let clients = read_clients(section);
-    for key in ["compress", "buffer-requests"] {
-        if protocol.is_some_and(|protocol| protocol.transport() != Transport::Http) && section.was_given(key) {
-            section.note(section.place(key), format!("only HTTP applications can have it: remove {key}"));
-        }
-    }
+    let canonical = section.take("canonical", value::word);
+    let strip_path = section.take_or("strip-path", false, value::boolean);
+    let Rule { max_body, response_timeout_ms, headers, rate, burst, clients, users, .. } = rule_reader.values(section);
+    let rules = rule_reader.rules(section);
+    section.take::<()>("redirect", |_| {
+        Err("only a rule can have it: move it to an [[app.rule]] with a path, or in --app behind rule=PATH".to_owned())
+    });
     if protocol.is_some_and(|protocol| protocol != Protocol::Tcp) && section.was_given("proxy-protocol") {
         section.note(section.place("proxy-protocol"), "only tcp applications can have it: remove proxy-protocol");
     }
@@ -191,20 +236,19 @@ fn read_settings(section: &mut Section<'_>, protocol: Option<Protocol>) -> Optio
         compress: compress?,
         limits,
         buffer_requests: buffer_requests?,
-        clients: clients.ok()?,
+        clients,
         drain_grace_ms,
+        max_body,
+        response_timeout_ms,
+        headers,
+        rate,
+        burst,
+        users,
+        canonical,
+        strip_path: strip_path?,
+        rules,
         ..AppSettings::default()
     })
-}
-
-/// Reads `clients`: one entry, or a list. A mistake is noted.
-fn read_clients(section: &mut Section<'_>) -> Result<Option<Clients>, ()> {
-    let Some(ranges) = section.take_list("clients", value::word::<ClientRange>) else { return Ok(None) };
-    if section.is_wrong("clients") {
-        return Err(());
-    }
-    let ranges: Vec<ClientRange> = ranges.into_iter().map(|(_, range)| range).collect();
-    Clients::try_from(ranges).map(Some).map_err(|message| section.note(section.place("clients"), message))
 }
 
 fn read_limits(section: &mut Section<'_>) -> AppLimits {
@@ -241,11 +285,21 @@ fn socket_path(node: &Node) -> Result<PathBuf, String> {
 /// Records an error for applications whose port can only be chosen for a program that scrimp starts. `may_start` says
 /// whether this node may start one. It never starts the backends in lists.
 pub(super) fn check_auto_ports(apps: &[Placed], may_start: bool, config_errors: &ErrorCollector) {
-    let is_wrong = |app: &AppConfig| app.has_auto_port && (!may_start || !app.backends.is_empty());
+    let is_wrong =
+        |app: &AppConfig| app.has_auto_port && app.files.is_none() && (!may_start || !app.backends.is_empty());
     for (place, _) in apps.iter().filter(|(_, app)| is_wrong(app)) {
         let message = "scrimp starts no program here, so it cannot choose the port: write the port, or name the program \
                        after --, as in `scrimp backend ... -- ./server`";
         config_errors.add(place.key("port"), message);
+    }
+}
+
+/// Records an error for each application with `files` if the node is a balancer.
+pub(super) fn check_files(apps: &[Placed], role: Role, config_errors: &ErrorCollector) {
+    for (place, _) in apps.iter().filter(|(_, app)| role == Role::Balancer && app.files.is_some()) {
+        let message = "a balancer serves no files: give this application to `scrimp backend`, which may run on the same \
+                       machine, with --app or in a file of its own";
+        config_errors.add(place.key("files"), message);
     }
 }
 
@@ -269,6 +323,26 @@ fn not_http(port: Port) -> Option<(Port, (u16, &'static str, &'static str))> {
     ];
     SERVICES.into_iter().find(|(number, ..)| *number == port.get()).map(|service| (port, service))
 }
+
+/// The keys that only `http`, `https` and `h2c` applications can have.
+const HTTP_KEYS: [&str; 12] = [
+    "compress",
+    "buffer-requests",
+    "max-body",
+    "response-timeout",
+    "headers",
+    "rate",
+    "burst",
+    "users",
+    "canonical",
+    "strip-path",
+    "rule",
+    "files",
+];
+
+/// The keys that an application with `files` cannot have, each with the reason.
+const NOT_WITH_FILES: [(&str, &str); 2] =
+    [("socket", "scrimp serves files at a port"), ("backends", "scrimp serves files from this machine")];
 
 /// The keys that an application at a Unix socket cannot have, each with the reason.
 const NOT_WITH_SOCKET: [(&str, &str); 3] = [
@@ -307,6 +381,7 @@ pub(super) fn policy(node: &Node) -> Result<PolicyName, String> {
         PolicyName::LeastConnections,
         PolicyName::TwoChoices,
         PolicyName::Hash,
+        PolicyName::Cookie,
     ];
     value::choice(node, &choices.map(|policy| (policy.as_str(), policy)))
 }
@@ -324,173 +399,6 @@ fn health_address(node: &Node) -> Result<IpAddr, String> {
         ));
     }
     Ok(address)
-}
-
-/// Reads `health`: `"tcp"`, `"dns"`, `"none"`, `"/path"`, or a table with `path` and `interval`.
-fn health(section: &mut Section<'_>, protocol: Option<Protocol>) -> Option<(Check, Duration)> {
-    let is_udp = protocol == Some(Protocol::Udp);
-    let default = if is_udp { Check::Udp } else { Check::Tcp };
-    let health = if section.has_table("health") {
-        let mut table = section.section("health");
-        let range = Duration::from_millis(100)..=Duration::from_secs(3600);
-        let check = table.take_or("path", default, check);
-        let interval = table.take_or("interval", HEALTH_INTERVAL, |node| value::duration(node, range));
-        table.finish();
-        check.zip(interval)
-    } else {
-        section.take_or("health", default, check).map(|check| (check, HEALTH_INTERVAL))
-    };
-    let (check, interval) = health?;
-    let wrong = match (&check, is_udp) {
-        (Check::Tcp | Check::Http { .. }, true) => "a udp application can only have \"dns\" or \"none\"",
-        (Check::Udp | Check::Dns | Check::None, false) => "only udp applications can have it",
-        _ => return Some((check, interval)),
-    };
-    section.note(section.place("health"), format!("{wrong}: remove health"));
-    None
-}
-
-fn check(node: &Node) -> Result<Check, String> {
-    const EXPECTED: &str = "a path like \"/up\", or \"tcp\"";
-    const BYTES_MAX: usize = 256;
-    let given = value::text(node, EXPECTED)?;
-    let is_target = given.len() <= BYTES_MAX && given.bytes().all(|b| b.is_ascii_graphic() && b != b'#');
-    match given {
-        "tcp" => Ok(Check::Tcp),
-        "dns" => Ok(Check::Dns),
-        "none" => Ok(Check::None),
-        path if path.starts_with('/') && is_target => Ok(Check::Http { path: path.to_owned() }),
-        _ => Err(format!("expected {EXPECTED} (at most {BYTES_MAX} visible ASCII characters), found {}", quote(given))),
-    }
-}
-
-/// Converts `NAME:PORT[/PROTOCOL][,key=value]...` to the table that `[[app]]` would have. Records an error for each
-/// part that does not have this form. With the key `socket`, `:PORT` is left out. Returns `None` if there is
-/// not even a `NAME:PORT`.
-pub(super) fn spec_table(place: &SourcePosition, spec: &str, config_errors: &ErrorCollector) -> Option<Node> {
-    const FORM: &str = "write NAME:PORT[/PROTOCOL][,key=value]..., for example web:8080,domain=example.com";
-    let has_secret = redact::url(spec) != spec;
-    let mut parts = spec.split(',');
-    let head = parts.next().unwrap_or_default();
-    let has_socket = parts.clone().any(|part| part.starts_with("socket="));
-    // A URL in place of NAME:PORT would be quoted in pieces, which cannot be redacted.
-    if !head.contains(':') && !has_socket || head.contains(['@', '?']) || head.contains("://") {
-        config_errors.add(place.clone(), format!("expected NAME:PORT, found {}: {FORM}", quote(head)));
-        return None;
-    }
-    let (name, port, protocol) = match head.split_once(':') {
-        Some((name, rest)) => {
-            let (port, protocol) = split_protocol(rest);
-            (name, Some(port), protocol)
-        }
-        None => {
-            let (name, protocol) = split_protocol(head);
-            (name, None, protocol)
-        }
-    };
-    let mut spec = Spec {
-        place,
-        entries: Vec::new(),
-        domains: Vec::new(),
-        backends: Vec::new(),
-        clients: Vec::new(),
-        config_errors,
-    };
-    spec.put("name", name);
-    if let Some(port) = port {
-        spec.put("port", port);
-    }
-    if let Some(protocol) = protocol {
-        spec.put("protocol", protocol);
-    }
-    for part in parts {
-        match part.split_once('=') {
-            // A comma in a password or a query cuts off a part of it.
-            None if has_secret => {
-                spec.refuse(format!("expected key=value after each comma (in a URL, write %2C): {FORM}"));
-            }
-            Some((key, value)) => spec.pair(key, value),
-            None => spec.refuse(format!("expected key=value, found {}: {FORM}", quote(part))),
-        }
-    }
-    Some(spec.table())
-}
-
-/// Splits `8080/tcp` at its slash.
-fn split_protocol(text: &str) -> (&str, Option<&str>) {
-    text.split_once('/').map_or((text, None), |(before, protocol)| (before, Some(protocol)))
-}
-
-/// Builds the table for an application that is given as SPEC.
-struct Spec<'a> {
-    place: &'a SourcePosition,
-    entries: Vec<Entry>,
-    domains: Vec<Node>,
-    backends: Vec<Node>,
-    clients: Vec<Node>,
-    config_errors: &'a ErrorCollector,
-}
-
-impl Spec<'_> {
-    fn pair(&mut self, key: &str, value: &str) {
-        const KEYS: [&str; 17] = [
-            "listen",
-            "domain",
-            "backend",
-            "client",
-            "path",
-            "weight",
-            "policy",
-            "health",
-            "address",
-            "socket",
-            "drain-grace",
-            "proxy-protocol",
-            "compress",
-            "buffer-requests",
-            "connections",
-            "connection-bandwidth",
-            "bandwidth",
-        ];
-        // The log and the file say `clients`.
-        let key = if key == "clients" { "client" } else { key };
-        match KEYS.into_iter().find(|known| *known == key) {
-            Some("domain") => self.domains.push(Node::word(self.place.key("domain"), value)),
-            Some("backend") => self.backends.push(Node::word(self.place.key("backend"), value)),
-            Some("client") => self.clients.push(Node::word(self.place.key("client"), value)),
-            Some(known) if self.entries.iter().any(|entry| entry.key == known) => {
-                self.refuse(format!("{known} is given twice"));
-            }
-            Some(known) => self.put(known, value),
-            None => self.refuse(unknown(key, &KEYS)),
-        }
-    }
-
-    fn put(&mut self, key: &str, value: &str) {
-        let place = self.place.key(key);
-        self.entries.push(Entry { key: key.to_owned(), place: place.clone(), node: Node::word(place, value) });
-    }
-
-    fn refuse(&mut self, message: String) {
-        self.config_errors.add(self.place.clone(), message);
-    }
-
-    /// Returns the table. It is also read if a part of the SPEC was refused, so that all errors are reported at once.
-    fn table(mut self) -> Node {
-        let lists = [
-            ("domain", "domains", self.domains),
-            ("backend", "backends", self.backends),
-            ("client", "clients", self.clients),
-        ];
-        for (word, key, nodes) in lists {
-            if !nodes.is_empty() {
-                let place = self.place.key(word);
-                let node = Node { place: place.clone(), value: Value::List(nodes) };
-                self.entries.push(Entry { key: key.to_owned(), place, node });
-            }
-        }
-        Node { place: self.place.clone(), value: Value::Table(self.entries) }
-    }
 }
 
 /// Records conflicts between applications that are valid by themselves: exceeded limits, and names, ports or routes
@@ -527,14 +435,9 @@ pub(super) fn check_conflicts(apps: &[Placed], config_errors: &ErrorCollector) {
 type RouteKey<'a> = (Port, Transport, Option<&'a DomainPattern>, &'a str);
 
 fn route_keys(app: &App) -> Vec<RouteKey<'_>> {
-    let keys = |domain| {
-        let paths = app.paths.iter().map(|path| path.as_str().trim_end_matches('/'));
-        paths.map(move |path| (app.listen, app.protocol.transport(), domain, path))
-    };
-    match app.domains.as_slice() {
-        [] => keys(None).collect(),
-        some => some.iter().flat_map(|domain| keys(Some(domain))).collect(),
-    }
+    let domains = app.domains.iter().map(Some).chain(app.domains.is_empty().then_some(None));
+    let paths = || app.paths.iter().map(|path| path.as_str().trim_end_matches('/'));
+    domains.flat_map(|domain| paths().map(move |path| (app.listen, app.protocol.transport(), domain, path))).collect()
 }
 
 /// Returns a message if another application uses the listen port for another transport. HTTP and TCP cannot share a

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, StringValueParser, TypedValueParser};
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueHint};
+use scrimp_model::app::UserName;
 use scrimp_model::member::Role;
 use scrimp_model::name::{AppName, NodeName};
 
@@ -70,7 +71,7 @@ configuration again.")]
     #[command(after_help = "\
 SPEC is NAME:PORT[/PROTOCOL][,key=value]...
   PORT       where the application runs on this machine, or auto if scrimp
-             starts its program
+             starts its program or serves its files
   PROTOCOL   http (default), https (TLS to the backend), h2c, tcp,
              tls (TCP, TLS to the backend) or udp
   listen     port at which the balancers serve it
@@ -78,7 +79,12 @@ SPEC is NAME:PORT[/PROTOCOL][,key=value]...
   domain     host name of the requests, such as example.com or *.example.com;
              repeatable (default: any host); a tcp application with a domain
              gets only clients that begin with TLS
-  path       path of the requests, including all paths below it (default: /)
+  path       path of the requests, including all paths below it; repeatable
+             (default: /)
+  strip-path true: the application gets /a.css for /static/a.css
+  canonical  the one of its domains to which the others redirect
+  files      a directory of static files, which scrimp serves itself
+  fallback   with files: the file for unknown paths, such as /index.html
   client     who may connect: an address, a network, private, members, any or
              none; repeatable (default: any; for tcp, tls and udp without a
              domain: private and members)
@@ -86,12 +92,17 @@ SPEC is NAME:PORT[/PROTOCOL][,key=value]...
   health     health check: a path for GET requests, or tcp to only connect
              (default: tcp); for udp: dns to send a query, or none
              (default: a program has the port)
+  health-port
+             another port for the health check
+  health-status
+             a status of a healthy application, such as 401 or 200-299;
+             repeatable (default: 200-399)
   address    where it listens (default: this node's address, 127.0.0.1 or ::1)
   socket     its Unix socket, in place of PORT: web,socket=/run/web.sock
   proxy-protocol
              v1 or v2: sends the client's address to a tcp application
   policy     how balancers choose: round-robin, random, least-connections,
-             two-choices or hash
+             two-choices, or for sticky sessions hash or cookie
   drain-grace
              how long a drain leaves WebSockets, other streams and idle
              connections open (default: 3s)
@@ -107,11 +118,27 @@ SPEC is NAME:PORT[/PROTOCOL][,key=value]...
              (default: no limit)
   bandwidth  bytes per second for all clients together (default: no limit)
   backend    only with `scrimp lb`: a backend that runs no scrimp; repeatable
+  max-body   largest request body, such as 25MB (default: off)
+  response-timeout
+             how long balancers wait for a response, such as 2m
+  header     NAME:VALUE sets a response header, NAME: removes it; repeatable
+  rate       rate limit for each client at each balancer: 20/s, 5/m or 100/h
+             (default: off)
+  burst      requests that a client may send at once (default: as in rate)
+  users      file with lines from `scrimp password`: asks for a password
+             (default: off)
+  rule       begins a rule for a path; repeatable; the keys after it hold for
+             that path: client, users, rate, burst, max-body, header,
+             response-timeout and redirect
+  redirect   only in a rule: a URL or a path; with /* at its end, the paths
+             below the rule's are redirected too
 
 Examples:
   scrimp backend --seed s3://bucket/prefix --app web:8080
   scrimp backend --app web:8080,domain=example.com,health=/up
   scrimp backend --app db:5432/tcp --app dns:5353/udp,listen=53
+  scrimp backend --app shop:8080,max-body=25MB,rule=/login,rate=5/m
+  scrimp backend --app site:auto,domain=example.com,files=/srv/site
   scrimp backend --app docker:
       offers the containers on this machine that have a label, such as
       scrimp.app=web:8080,domain=example.com
@@ -247,6 +274,14 @@ Examples:
 Only balancers need this file. To replace the key, put a new one first on each balancer and reload,
 run `scrimp join --renew` on each backend, then delete the old line and reload.")]
     Keygen(Keygen),
+    /// Ask for a password, and print its line for the file in an application's `users`
+    #[command(after_help = "\
+Examples:
+  scrimp password anna >> /etc/scrimp/shop.users        asks twice; then run `scrimp reload`
+  scrimp password ci < secret >> /etc/scrimp/shop.users
+
+The line is NAME:BCRYPT-HASH, as from `htpasswd -B`. A password has 1 to 72 bytes.")]
+    Password(Password),
     /// Print the line with which a new machine joins the cluster
     #[command(after_help = "\
 Run it on a balancer. The line works once and for an hour. A restart of the balancer revokes it,
@@ -460,6 +495,14 @@ pub struct Keygen {
     /// Write the key to this new file, with mode 0600; an existing file is never overwritten
     #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub file: Option<PathBuf>,
+}
+
+/// Arguments of `password`.
+#[derive(Debug, Clone, Args)]
+pub struct Password {
+    /// The name of the user
+    #[arg(value_name = "NAME", value_hint = ValueHint::Other)]
+    pub name: UserName,
 }
 
 /// Arguments of `invite`.

@@ -52,29 +52,49 @@ pub fn compose(
         else {
             continue;
         };
-        text += "\n[[app]]\n";
-        if let Value::Table(entries) = &table.value {
-            for Entry { key, node, .. } in entries {
-                let _ = writeln!(text, "{key} = {}", value(key, node));
-            }
-        }
+        write_table(&mut text, "app", &table);
         read.extend(app::read(Section::new(table, &config_errors)));
     }
     app::check_auto_ports(&read, false, &config_errors);
+    app::check_files(&read, role, &config_errors);
     app::check_conflicts(&read, &config_errors);
     config_errors.into_result(text)
+}
+
+/// Appends `[[name]]` with its keys, and then its rules, which are the last entry.
+fn write_table(text: &mut String, name: &str, table: &Node) {
+    let Value::Table(entries) = &table.value else { return };
+    let _ = write!(text, "\n[[{name}]]\n");
+    for Entry { key, node, .. } in entries {
+        match &node.value {
+            Value::List(rules) if key == "rule" => rules.iter().for_each(|rule| write_table(text, "app.rule", rule)),
+            _ => *text += &format!("{key} = {}\n", value(key, node)),
+        }
+    }
 }
 
 /// Formats a value. In the format of `--app`, every value is a word.
 fn value(key: &str, node: &Node) -> String {
     match &node.value {
+        Value::List(nodes) if key == "path" && nodes.len() == 1 => value(key, &nodes[0]),
         Value::List(nodes) => {
-            let values: Vec<String> = nodes.iter().map(|node| value("", node)).collect();
+            let values: Vec<String> = nodes.iter().map(|node| value(key, node)).collect();
             format!("[{}]", values.join(", "))
         }
-        Value::Word(word) if ["compress", "buffer-requests"].contains(&key) => word.clone(),
-        Value::Word(word) if ["port", "listen", "weight", "connections"].contains(&key) => {
+        Value::Table(entries) => {
+            let pair = |entry: &Entry| match key {
+                "headers" => format!("{} = {}", quote(&entry.key), value("", &entry.node)),
+                _ => format!("{} = {}", entry.key, value(&entry.key, &entry.node)),
+            };
+            format!("{{ {} }}", entries.iter().map(pair).collect::<Vec<_>>().join(", "))
+        }
+        Value::Word(word) if ["compress", "buffer-requests", "strip-path"].contains(&key) => word.clone(),
+        Value::Word(word) if ["port", "listen", "weight", "connections", "burst", "status"].contains(&key) => {
             word.parse::<u32>().map_or_else(|_| quote(word), |number| number.to_string())
+        }
+        // In the file, a relative path would refer to another directory.
+        Value::Word(word) if key == "socket" || (key == "users" && word != "off") => {
+            std::path::absolute(word).map_or_else(|_| quote(word), |path| quote(&path.to_string_lossy()))
         }
         Value::Word(word) => quote(word),
         _ => String::new(),
@@ -97,6 +117,10 @@ mod tests {
             "web:8080,domain=example.com,domain=*.example.com,health=/up?a=\"b\",weight=50,compress=true,buffer-requests=false,path=/shop,connections=100,\
              bandwidth=1MB",
             "db:5432/tcp,listen=5433,proxy-protocol=v2,address=10.0.0.7",
+            "api:8081,domain=a.example,domain=b.example,canonical=a.example,path=/a,path=/b,strip-path=true,max-body=1MB,\
+             header=X.A:\"1\",header=port:80,health=/up,health-port=9000,health-status=401,health-status=200-204,\
+             rule=/a/login,rate=5/m,burst=2,users=off,client=private,header=X-B:,rule=/b/old,redirect=/b/new",
+            "site:auto,files=/srv/site,fallback=/index.html",
             "docker:",
         ]
         .map(str::to_owned);
@@ -109,7 +133,7 @@ mod tests {
         let sources = Sources { etc: directory.path(), ..Sources::new(&flags, &none) };
         let written = crate::load(&sources, Purpose::Inspect).unwrap();
         let given = crate::load(&Sources { apps: &specs, ..sources }, Purpose::Inspect).unwrap();
-        assert_eq!((written.apps.len(), written.apps), (2, given.apps));
+        assert_eq!((written.apps.len(), written.apps), (4, given.apps));
         assert!(written.engine.is_some() && written.engine == given.engine);
         assert_eq!(written.cluster.name.as_str(), "shop");
         assert!(written.cluster.seed_urls().eq(seeds.iter().map(String::as_str)));

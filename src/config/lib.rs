@@ -39,7 +39,7 @@ use std::path::{Path, PathBuf};
 
 pub use admin::{AdminConfig, admin_socket};
 use app::Given;
-pub use app::{AppConfig, container_app};
+pub use app::{AppConfig, FilesConfig, container_app};
 use cluster::KeysFor;
 pub use cluster::{ClusterConfig, Seed};
 pub use compose::compose;
@@ -148,7 +148,7 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     let files = source::locate(named.as_ref().map(|(_, path)| path.as_path()), sources.etc, &config_errors);
     let parsed = source::read_main(files.main.as_deref(), named.map(|(place, _)| place), &config_errors);
     let app_files = source::read_apps(&files.apps, &config_errors);
-    let read = files.main.iter().chain(app_files.iter().map(|(file, _)| file)).cloned().collect();
+    let mut read: Vec<PathBuf> = files.main.iter().chain(app_files.iter().map(|(file, _)| file)).cloned().collect();
 
     // If a file could not be parsed to its end, its settings can seem to be missing. Do not report them then.
     let is_whole = parsed.is_whole && app_files.iter().all(|(_, parsed)| parsed.is_whole);
@@ -190,6 +190,14 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     root.finish();
     app::check_auto_ports(&apps, role != Some(Role::Backend) || sources.has_program, &config_errors);
     app::check_conflicts(&apps, &config_errors);
+    if let Some(role) = role.filter(|_| purpose != Purpose::Inspect) {
+        app::check_files(&apps, role, &config_errors);
+    }
+    for file in apps.iter().flat_map(|(_, app)| &app.users_files) {
+        if !read.contains(file) {
+            read.push(file.clone());
+        }
+    }
     // Backends do not offer applications with lists: balancers serve these.
     let is_used = |app: &AppConfig| role != Some(Role::Backend) || app.backends.is_empty();
     let apps = apps.into_iter().map(|(_, app)| app).filter(is_used).collect();
@@ -276,7 +284,8 @@ fn read_apps(
     for (_, parsed) in files.into_iter().filter(|(_, parsed)| parsed.is_whole) {
         let section = Section::new(parsed.root, config_errors);
         if section.has("app") {
-            let message = "write one application's settings at the top of its file, without [[app]]";
+            let message =
+                "write one application's settings at the top of its file, without [[app]], and each rule as [[rule]]";
             config_errors.add(section.own_place().clone(), message);
             continue;
         }

@@ -148,6 +148,21 @@ impl<'n> Section<'n> {
         self.take_list_or_override(key, Vec::new(), convert)
     }
 
+    /// Like [`Section::take_list`], without source positions. An empty list is recorded as an error.
+    pub(super) fn take_filled_list<T>(
+        &mut self,
+        key: &'static str,
+        convert: impl FnMut(&Node) -> Result<T, String>,
+    ) -> Option<Vec<T>> {
+        let is_empty = self.has_empty_list(key);
+        let list = self.take_list(key, convert)?;
+        if is_empty {
+            self.note(self.place(key), format!("the list is empty: add a value, or remove {key}"));
+            self.wrong.push(key);
+        }
+        Some(list.into_iter().map(|(_, value)| value).collect())
+    }
+
     /// Like [`Section::take_list`], but values from flags or the environment (`over`) replace the whole list. Both are
     /// checked for errors.
     pub(super) fn take_list_or_override<T>(
@@ -187,6 +202,8 @@ impl<'n> Section<'n> {
             Value::List(list) => list.into_iter().map(|node| Section::new(node, self.config_errors)).collect(),
             other => {
                 let (found, path) = (other.describe(), self.place.key(key).key_path().to_owned());
+                // The header of `app[1].rule` is `app.rule`.
+                let path: String = path.split(['[', ']']).step_by(2).collect();
                 self.config_errors
                     .add(node.place, format!("expected a list of tables, found {found}: write [[{path}]]"));
                 Vec::new()
@@ -195,11 +212,24 @@ impl<'n> Section<'n> {
     }
 
     /// Records every remaining key as unknown. Call this after all known keys were taken.
-    pub(super) fn finish(self) {
+    pub(super) fn finish(mut self) {
+        self.finish_keys();
+    }
+
+    /// Like [`Section::finish`], for a caller that needs the source positions for further checks.
+    pub(super) fn finish_keys(&mut self) {
         let known: Vec<&str> = self.asked.keys().copied().collect();
-        for entry in self.entries.into_values() {
+        for entry in std::mem::take(&mut self.entries).into_values() {
             self.config_errors.add(entry.place, unknown(&entry.key, &known));
         }
+    }
+
+    /// Takes all entries of a table whose keys the user chooses. Wrong ones are recorded and left out.
+    pub(super) fn take_all<T>(self, convert: impl Fn(&str, &Node) -> Result<T, String>) -> Vec<T> {
+        let one = |entry: &Entry| {
+            convert(&entry.key, &entry.node).map_err(|message| self.note(entry.place.clone(), message)).ok()
+        };
+        self.entries.values().filter_map(one).collect()
     }
 
     /// Returns this section with another collector for further errors.

@@ -142,7 +142,8 @@ pub(super) fn remedy(path: &Path) -> &'static str {
     }
 }
 
-fn read_text(path: &Path) -> Result<String, String> {
+/// Reads a text file of at most 1 MiB.
+pub(super) fn read_text(path: &Path) -> Result<String, String> {
     let mut bytes = Vec::new();
     let file = File::open(path).map_err(|error| error.to_string())?;
     file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| error.to_string())?;

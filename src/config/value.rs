@@ -103,7 +103,7 @@ pub(super) fn bandwidth(node: &Node) -> Result<NonZeroU64, String> {
 
 /// Parses a number of bytes. `kB`, `MB`, `GB` and `k`, `M`, `G` are powers of 1000; `KiB`, `MiB` and `GiB` are powers of
 /// 1024. `expected` describes the range for the error message.
-fn bytes(node: &Node, range: RangeInclusive<u64>, expected: &str) -> Result<u64, String> {
+pub(super) fn bytes(node: &Node, range: RangeInclusive<u64>, expected: &str) -> Result<u64, String> {
     let error = || format!("expected {expected}, found {}", node.value.describe());
     let bytes = match &node.value {
         Value::Integer(number) => u64::try_from(*number).ok(),

@@ -12,6 +12,7 @@
 pub mod connect_probes;
 mod location;
 pub mod open_ports;
+mod options;
 pub mod outliers;
 pub mod readiness;
 pub mod silence;
@@ -25,8 +26,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::Request;
 use http::header::{CONNECTION, HOST, USER_AGENT};
-use http::{Request, StatusCode};
 use http_body_util::Full;
 use scrimp_model::app::{App, AppState, Protocol};
 use scrimp_model::name::{AppName, DomainPattern, Port};
@@ -47,6 +48,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::trace;
 
 use crate::location::Listener;
+pub use crate::options::{CheckOptions, StatusRange};
 
 /// An application of this node and its health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,6 +61,8 @@ pub struct Target {
     pub socket: Option<PathBuf>,
     /// The kind of probe.
     pub check: Check,
+    /// Another port for the probes, and the expected statuses.
+    pub options: CheckOptions,
     /// The time between two probes while the application is up.
     pub interval: Duration,
 }
@@ -70,8 +74,8 @@ pub enum Check {
     None,
     /// The application is up if it accepts a TCP connection.
     Tcp,
-    /// The application is up if it answers a GET request for `path` with status 2xx or 3xx. For protocols other than
-    /// plain HTTP/1 this is the same as [`Check::Tcp`].
+    /// The application is up if it answers a GET request for `path` with an expected status. At the own port of an
+    /// application that does not speak HTTP/1, this is the same as [`Check::Tcp`].
     Http {
         /// The path, optionally with a query.
         path: String,
@@ -368,17 +372,33 @@ async fn find_and_check(
     limit: Duration,
 ) -> (Place, Result<(), ProbeError>) {
     trace!("started: health check of {}", target.app.name);
-    let mut found = None;
+    let (mut found, mut other_address) = (None, None);
     let work = async {
         let location = found.insert(location::find(target, advertised, &mut listener, limit / 4).await?);
-        check(target, &location.address).await
+        let Some(port) = target.options.port else { return check(target, &location.address).await };
+        let (own, other) = split(target, port);
+        check(&own, &location.address).await?;
+        // The other port may be open at another address, such as only 127.0.0.1.
+        let mut last = listener;
+        let address = location::find(&other, advertised, &mut last, limit / 4).await?.address;
+        check(&other, other_address.insert(address)).await
     };
     let result = timeout(limit, work).await.unwrap_or_else(|_| {
-        let place = found.as_ref().map_or_else(|| format!("port {}", target.app.port), |at| at.address.to_string());
+        let address = other_address.as_ref().or(found.as_ref().map(|at| &at.address));
+        let place = address.map_or_else(|| format!("port {}", target.app.port), ToString::to_string);
         let query = if target.check == Check::Dns { " to a DNS query" } else { "" };
         Err(ProbeError::TimedOut(format!("no answer{query} from {place} within {} ms", limit.as_millis())))
     });
     (Place { location: found, listener }, result)
+}
+
+/// Splits a check at another `port` in two: whether the application's own port is open, and the check itself. That
+/// uses TLS only for an `https` application.
+fn split(target: &Target, port: Port) -> (Target, Target) {
+    let is_open = if target.app.protocol == Protocol::Udp { Check::Udp } else { Check::Tcp };
+    let protocol = if target.app.protocol == Protocol::Https { Protocol::Https } else { Protocol::Http };
+    let app = App { port, protocol, ..target.app.clone() };
+    (Target { check: is_open, ..target.clone() }, Target { app, socket: None, ..target.clone() })
 }
 
 /// Checks the application at `address`, without a timeout.
@@ -451,14 +471,7 @@ async fn get(
         .map_err(|error| format!("the path {shown:?} of the health check is not valid: {error}"))?;
     let response = http_client::send(stream, request).await;
     let response = response.map_err(|error| format!("GET {shown} at {address} failed: {error}"))?;
-    check_status(response.status(), &shown, address)
-}
-
-fn check_status(status: StatusCode, path: &str, address: &LocalAddress) -> Result<(), String> {
-    if status.is_success() || status.is_redirection() {
-        return Ok(());
-    }
-    Err(format!("GET {path} at {address} answers {}", status.as_u16()))
+    target.options.check_status(response.status()).map_err(|answer| format!("GET {shown} at {address} {answer}"))
 }
 
 /// Returns the value for the `Host` header. Many applications answer only requests for their own domains.
@@ -583,7 +596,14 @@ mod tests {
             domains: vec!["*.example.com".parse().unwrap(), "www.example.com".parse().unwrap()],
             ..App::new(name.parse().unwrap(), Protocol::Http, Port::new(port).unwrap(), Port::new(80).unwrap())
         };
-        Target { app, address: None, socket: None, check, interval: Duration::from_millis(200) }
+        Target {
+            app,
+            address: None,
+            socket: None,
+            check,
+            options: CheckOptions::default(),
+            interval: Duration::from_millis(200),
+        }
     }
 
     fn http(path: &str) -> Check {

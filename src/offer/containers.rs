@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use scrimp_config::AppConfig;
 use scrimp_discovery::{Container, Containers, Engine};
+use scrimp_model::app::Transport;
 use scrimp_report::ListReport;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
@@ -63,5 +64,8 @@ fn app(container: &Container, spec: &str) -> Result<AppConfig, String> {
     let mut config = scrimp_config::container_app(spec)?;
     let (address, port) = container.published_port(config.app.port, config.app.protocol.transport())?;
     (config.address, config.app.port) = (config.address.or(address), port);
+    if let Some(port) = &mut config.health_options.port {
+        *port = container.published_port(*port, Transport::Tcp)?.1;
+    }
     Ok(config)
 }

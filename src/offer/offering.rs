@@ -439,6 +439,7 @@ pub fn target(app: &AppConfig) -> Target {
         address: app.address,
         socket: app.socket.clone(),
         check: app.health.clone(),
+        options: app.health_options.clone(),
         interval: app.health_interval,
     }
 }

@@ -1,1 +1,3 @@
 //! The keys of an application that a real site needs: rules for paths, static files and sticky sessions.
+
+mod config;

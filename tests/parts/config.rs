@@ -726,7 +726,10 @@ fn invalid_spec_names_the_wrong_part() {
         ("web:80,tcp", "expected key=value, found \"tcp\""),
         ("web:80,domains=a.com", "\"domains\" is not known here: did you mean domain?"),
         ("web:80,lsten=1", "did you mean listen?"),
-        ("web:80,name=x", "proxy-protocol, compress, buffer-requests, connections, connection-bandwidth or bandwidth"),
+        (
+            "web:80,name=x",
+            "proxy-protocol, compress, buffer-requests, connections, connection-bandwidth, bandwidth, client",
+        ),
         ("web:80,proxy-protocol=v1", "only tcp applications can have it: remove proxy-protocol"),
         ("db:1/tcp,proxy-protocol=v3", "proxy-protocol: \"v3\" is not known here"),
         ("web:80,listen=1,listen=2", "listen is given twice"),

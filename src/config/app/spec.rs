@@ -1,0 +1,184 @@
+//! Converts an application in the format of `--app`, a SPEC, to the table that `[[app]]` would have.
+
+use scrimp_model::redact;
+
+use crate::error::{ErrorCollector, SourcePosition};
+use crate::section::unknown;
+use crate::tree::{Entry, Node, Value, quote};
+
+/// The keys that only the application has. They come before the first `rule=`.
+const APP_KEYS: [&str; 22] = [
+    "listen",
+    "domain",
+    "canonical",
+    "backend",
+    "path",
+    "strip-path",
+    "files",
+    "fallback",
+    "weight",
+    "policy",
+    "health",
+    "health-port",
+    "health-status",
+    "address",
+    "socket",
+    "drain-grace",
+    "proxy-protocol",
+    "compress",
+    "buffer-requests",
+    "connections",
+    "connection-bandwidth",
+    "bandwidth",
+];
+/// The keys that a rule can have. All but `redirect` are also keys of the application.
+const RULE_KEYS: [&str; 9] =
+    ["client", "users", "rate", "burst", "max-body", "response-timeout", "header", "rule", "redirect"];
+
+/// Converts `NAME:PORT[/PROTOCOL][,key=value]...`. Records an error for each part that does not have this form. With the
+/// key `socket`, `:PORT` is left out. Returns `None` if there is not even a `NAME:PORT`.
+pub(crate) fn spec_table(place: &SourcePosition, spec: &str, config_errors: &ErrorCollector) -> Option<Node> {
+    const FORM: &str = "write NAME:PORT[/PROTOCOL][,key=value]..., for example web:8080,domain=example.com";
+    let has_secret = redact::url(spec) != spec;
+    let mut parts = spec.split(',');
+    let head = parts.next().unwrap_or_default();
+    let has_socket = parts.clone().any(|part| part.starts_with("socket="));
+    // A URL in place of NAME:PORT would be quoted in pieces, which cannot be redacted.
+    if !head.contains(':') && !has_socket || head.contains(['@', '?']) || head.contains("://") {
+        config_errors.add(place.clone(), format!("expected NAME:PORT, found {}: {FORM}", quote(head)));
+        return None;
+    }
+    let (name, port, protocol) = match head.split_once(':') {
+        Some((name, rest)) => {
+            let (port, protocol) = split_protocol(rest);
+            (name, Some(port), protocol)
+        }
+        None => {
+            let (name, protocol) = split_protocol(head);
+            (name, None, protocol)
+        }
+    };
+    let mut spec = Spec { app: Table::new(place.clone()), rules: Vec::new() };
+    for (key, value) in [("name", Some(name)), ("port", port), ("protocol", protocol)] {
+        spec.app.entries.extend(value.map(|value| entry(key, Node::word(place.key(key), value))));
+    }
+    for part in parts {
+        let added = match part.split_once('=') {
+            Some((key, value)) => spec.add(key, value),
+            // A comma in a password or a query cuts off a part of it.
+            None if has_secret => Err(format!("expected key=value after each comma (in a URL, write %2C): {FORM}")),
+            None => {
+                Err(format!("expected key=value, found {}: {FORM}. A value with a comma needs a file", quote(part)))
+            }
+        };
+        // The rest is read all the same, so that all errors are reported at once.
+        if let Err(message) = added {
+            config_errors.add(place.clone(), message);
+        }
+    }
+    let Spec { mut app, rules } = spec;
+    if !rules.is_empty() {
+        let value = Value::List(rules.into_iter().map(Table::into_node).collect());
+        app.entries.push(entry("rule", Node { place: place.key("rule"), value }));
+    }
+    Some(app.into_node())
+}
+
+/// Splits `8080/tcp` at its slash.
+fn split_protocol(text: &str) -> (&str, Option<&str>) {
+    text.split_once('/').map_or((text, None), |(before, protocol)| (before, Some(protocol)))
+}
+
+fn entry(key: &str, node: Node) -> Entry {
+    Entry { key: key.to_owned(), place: node.place.clone(), node }
+}
+
+/// The tables of an application and its rules.
+struct Spec {
+    app: Table,
+    rules: Vec<Table>,
+}
+
+impl Spec {
+    /// Adds one `key=value` to the last rule, or to the application before the first rule.
+    fn add(&mut self, key: &str, value: &str) -> Result<(), String> {
+        // The log and the file say `clients`.
+        let key = if key == "clients" { "client" } else { key };
+        if key == "rule" {
+            let place = self.app.place.key("rule").element(self.rules.len() + 1);
+            let path = entry("path", Node::word(place.clone(), value));
+            self.rules.push(Table { entries: vec![path], ..Table::new(place) });
+            return Ok(());
+        }
+        match (self.rules.last_mut(), APP_KEYS.contains(&key)) {
+            (_, false) if !RULE_KEYS.contains(&key) => Err(unknown(key, &[&APP_KEYS[..], &RULE_KEYS[..]].concat())),
+            (Some(_), true) => Err(format!("a rule cannot have {key}: write it before the first rule=")),
+            (Some(rule), false) => rule.add(key, value),
+            (None, _) => self.app.add(key, value),
+        }
+    }
+}
+
+/// The table of an application or of a rule.
+struct Table {
+    place: SourcePosition,
+    entries: Vec<Entry>,
+    headers: Vec<Entry>,
+    health: Vec<Entry>,
+}
+
+impl Table {
+    fn new(place: SourcePosition) -> Self {
+        Self { place, entries: Vec::new(), headers: Vec::new(), health: Vec::new() }
+    }
+
+    fn add(&mut self, key: &str, value: &str) -> Result<(), String> {
+        let node = Node::word(self.place.key(key), value);
+        let is_new = match key {
+            "domain" | "backend" | "client" => append(&mut self.entries, &format!("{key}s"), node),
+            "path" => append(&mut self.entries, key, node),
+            "health" => insert(&mut self.health, "path", node),
+            "health-port" => insert(&mut self.health, "port", node),
+            "health-status" => append(&mut self.health, "status", node),
+            "header" => return self.add_header(value),
+            _ => insert(&mut self.entries, key, node),
+        };
+        if is_new { Ok(()) } else { Err(format!("{key} is given twice")) }
+    }
+
+    fn add_header(&mut self, header: &str) -> Result<(), String> {
+        let no_colon = || format!("expected header=NAME:VALUE, or header=NAME: to remove it, found {}", quote(header));
+        let (name, value) = header.split_once(':').ok_or_else(no_colon)?;
+        let is_new = insert(&mut self.headers, name, Node::word(self.place.key("header").key(name), value.trim()));
+        if is_new { Ok(()) } else { Err(format!("the header {} is given twice", quote(name))) }
+    }
+
+    fn into_node(mut self) -> Node {
+        let table = |word, entries| Node { place: self.place.key(word), value: Value::Table(entries) };
+        if !self.headers.is_empty() {
+            self.entries.push(entry("headers", table("header", self.headers)));
+        }
+        match self.health.as_slice() {
+            [] => {}
+            [only] if only.key == "path" => self.entries.push(entry("health", only.node.clone())),
+            _ => self.entries.push(entry("health", table("health", self.health))),
+        }
+        Node { place: self.place, value: Value::Table(self.entries) }
+    }
+}
+
+/// Adds a key that has one value. Returns `false` if it is there already.
+fn insert(entries: &mut Vec<Entry>, key: &str, node: Node) -> bool {
+    let is_new = entries.iter().all(|entry| entry.key != key);
+    entries.extend(is_new.then(|| entry(key, node)));
+    is_new
+}
+
+/// Adds a value to the list of a key. Always returns `true`, to be used like [`insert`].
+fn append(entries: &mut Vec<Entry>, key: &str, node: Node) -> bool {
+    match entries.iter_mut().find(|entry| entry.key == key).map(|entry| &mut entry.node.value) {
+        Some(Value::List(list)) => list.push(node),
+        _ => entries.push(entry(key, Node { place: node.place.clone(), value: Value::List(vec![node]) })),
+    }
+    true
+}
