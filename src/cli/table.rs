@@ -234,7 +234,7 @@ pub fn apps(view: &AppsView, now: SystemTime, width: usize) -> String {
 fn app(app: &AppView, now: SystemTime, width: usize) -> String {
     let ports = if app.https { format!("ports {} and 443", app.listen) } else { format!("port {}", app.listen) };
     let mut head = format!("{}: {} on {ports}", app.name, app.protocol);
-    if matches!(app.protocol.as_str(), "http" | "https" | "h2c") {
+    if matches!(app.protocol.as_str(), "http" | "https" | "h2c" | "h2") {
         let room = width.saturating_sub(head.len() + 8 + app.path.len()).max(24);
         let none = if app.domains_hidden { "hosts that backends do not see" } else { "any host" };
         let _ = write!(head, " for {}", shorten(&app.domains, room, none));

@@ -356,7 +356,7 @@ fn unsupported_keys(protocol: Protocol) -> Vec<(&'static str, &'static str)> {
     const BY_PORT: &str = "a udp application is selected only by its listen port";
     const NO_CONNECTIONS: &str = "a udp application has no connections that could be limited";
     match protocol {
-        Protocol::Http | Protocol::Https | Protocol::H2c => vec![],
+        Protocol::Http | Protocol::Https | Protocol::H2c | Protocol::H2 => vec![],
         Protocol::Tcp => vec![("path", "a tcp application has no paths")],
         Protocol::Tls => vec![
             ("domains", "clients of a tls application do not use TLS, so they send no host name"),

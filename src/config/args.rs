@@ -72,8 +72,8 @@ configuration again.")]
 SPEC is NAME:PORT[/PROTOCOL][,key=value]...
   PORT       where the application runs on this machine, or auto if scrimp
              starts its program or serves its files
-  PROTOCOL   http (default), https (TLS to the backend), h2c, tcp,
-             tls (TCP, TLS to the backend) or udp
+  PROTOCOL   http (default), https (TLS to the backend), h2c (HTTP/2),
+             h2 (HTTP/2 with TLS), tcp, tls (TCP, TLS to the backend) or udp
   listen     port at which the balancers serve it
              (default: 80; for tcp and udp the same as PORT)
   domain     host name of the requests, such as example.com or *.example.com;

@@ -24,8 +24,9 @@ pub fn warnings(source: &TemplateSource, model: &Model, ignored: &BTreeSet<(&App
             headers.chain(model.tcp.iter().filter_map(tls_beside_names)).chain(backups(model, false)).collect()
         }
         TemplateSource::Nginx => {
-            let h2c = model.all_pools().filter(|pool| pool.protocol == "h2c");
-            let bodies = h2c.filter_map(|pool| buffering(pool, "nginx cannot buffer bodies for h2c"));
+            let http2 = model.all_pools().filter(|pool| ["h2c", "h2"].contains(&pool.protocol));
+            let bodies =
+                http2.filter_map(|pool| buffering(pool, &format!("nginx cannot buffer bodies for {}", pool.protocol)));
             backups(model, true).chain(bodies).collect()
         }
         TemplateSource::File(_) => Vec::new(),
@@ -48,7 +49,7 @@ pub fn caveat(source: &TemplateSource) -> Option<&'static str> {
         ),
         TemplateSource::Nginx | TemplateSource::NginxStream => Some(
             "with the policy hash, nginx moves clients to other machines when a port changes: give applications with sticky \
-             sessions a fixed port",
+             sessions a fixed port; for the policy cookie, nginx uses hash",
         ),
         TemplateSource::File(_) => None,
     }
@@ -59,6 +60,12 @@ fn ignored_key(source: &TemplateSource, app: &AppName, key: &str) -> String {
         return format!(
             "application {app} is not served: the template does not check its setting `clients`; use restricted_pools and \
              access as the built-in templates do, or set clients = \"any\""
+        );
+    }
+    if key == "cookie" {
+        return format!(
+            "application {app} gets no cookie for its sticky sessions: the template uses the policy hash instead; set policy = \
+             \"hash\", or use lb.mode = \"proxy\" or the template haproxy"
         );
     }
     let remedy =

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use scrimp_model::app::{AppLimits, AppSettings, PolicyName, Protocol, ProxyProtocol, Transport, shared};
 use scrimp_model::backend::Backend;
+use scrimp_model::balance::Cookie;
 use scrimp_model::name::{DomainPattern, Hostname, NodeName, PathPrefix};
 use scrimp_model::pool::{Pool, Route};
 use serde::Serialize;
@@ -22,9 +23,12 @@ pub struct PoolModel {
     pub app: String,
     /// `http`, `tcp` or `udp`.
     pub transport: &'static str,
-    /// `round-robin`, `random`, `least-connections`, `two-choices` or `hash`.
+    /// `round-robin`, `random`, `least-connections`, `two-choices` or `hash`. The policy `cookie` is `hash` with a `cookie`,
+    /// so that it stays sticky in a template that sets no cookies.
     pub policy: &'static str,
-    /// The protocol of its backends: `http`, `https`, `h2c`, `tcp`, `tls` or `udp`.
+    /// The name of the cookie for sticky sessions. Empty unless the pool has HTTP and the policy `cookie`.
+    pub cookie: String,
+    /// The protocol of its backends: `http`, `https`, `h2c`, `h2`, `tcp`, `tls` or `udp`.
     pub protocol: &'static str,
     /// The backends that get requests, sorted by address, then the spares.
     pub backends: Vec<BackendModel>,
@@ -85,6 +89,8 @@ pub struct BackendModel {
     pub weight: u16,
     /// Whether it is a backup for failover: it gets requests only while no other backend of the pool takes them.
     pub backup: bool,
+    /// The value of the pool's cookie that names it. Empty if it has none.
+    pub cookie: String,
     /// The node's name.
     pub node: String,
     /// The protocol that it speaks.
@@ -210,7 +216,8 @@ fn next_backends(pool: &Pool) -> impl Iterator<Item = &Arc<Backend>> {
 }
 
 fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> PoolModel {
-    let policy = route.pool.balancer.policy();
+    let has_cookies = route.pool.balancer.has_cookies();
+    let policy = if has_cookies { PolicyName::Hash } else { route.pool.balancer.policy() };
     let protocol = common_protocol(&route.pool);
     // Two nodes can write the same address differently: one may map IPv4 into IPv6.
     let (mut seen, mut ids) = (BTreeSet::new(), BTreeSet::new());
@@ -236,6 +243,11 @@ fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> Po
         app: route.pool.app.to_string(),
         transport: route.transport.as_str(),
         policy: policy.as_str(),
+        cookie: if has_cookies && route.transport == Transport::Http {
+            Cookie::name(&route.pool.app)
+        } else {
+            String::new()
+        },
         protocol: protocol.as_str(),
         // nginx needs about 0.5 KiB for each backend, including its name and configuration.
         zone_kib: 64 + backends.len(),
@@ -262,6 +274,7 @@ fn backend_model(address: String, id: u64, backend: &Backend, server_name: Optio
         address,
         weight: backend.weight.get(),
         backup: false,
+        cookie: backend.cookie.map(|cookie| cookie.to_string()).unwrap_or_default(),
         node: backend.node_name.to_string(),
         protocol: backend.protocol.as_str(),
         certificate_name: certificate_name(backend, server_name),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use scrimp_model::app::{
-    App, AppLimits, AppSettings, AppState, ClientRange, Clients, Offer, PolicyName, Protocol, ProxyProtocol,
+    App, AppLimits, AppSettings, AppState, ClientRange, Clients, Offer, PolicyName, Protocol, ProxyProtocol, Transport,
 };
 use scrimp_model::backend::Backend;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
@@ -44,6 +44,10 @@ fn given_keys(pool: &Pool, backend: &Backend) -> impl Iterator<Item = (&'static 
     let keys: &[(&str, bool, Change)] = &[
         ("weight", backend.weight != Weight::default(), |app| app.weight = Weight::try_from(7).unwrap_or_default()),
         ("policy", policy.is_some(), |app| app.settings_mut().policy = Some(PolicyName::Hash)),
+        // The pool also knows the default.
+        ("cookie", pool.balancer.has_cookies() && backend.protocol.transport() == Transport::Http, |app| {
+            app.settings_mut().policy = Some(PolicyName::Cookie);
+        }),
         ("proxy-protocol", proxy_protocol.is_some(), |app| app.settings_mut().proxy_protocol = Some(ProxyProtocol::V1)),
         ("compress", *compress, |app| app.settings_mut().compress = true),
         ("connections", connections.is_some(), |app| app.settings_mut().limits.connections = NonZeroU32::new(7)),
@@ -51,8 +55,8 @@ fn given_keys(pool: &Pool, backend: &Backend) -> impl Iterator<Item = (&'static 
             app.settings_mut().limits.connection_bandwidth = NonZeroU64::new(70_000);
         }),
         ("bandwidth", bandwidth.is_some(), |app| app.settings_mut().limits.bandwidth = NonZeroU64::new(70_000)),
-        // nginx and HAProxy never buffer for h2c. `omitted` warns of that.
-        ("buffer-requests", buffer_requests.is_some() && backend.protocol != Protocol::H2c, |app| {
+        // nginx and HAProxy never buffer for HTTP/2 backends. `omitted` warns of that.
+        ("buffer-requests", buffer_requests.is_some() && !backend.protocol.is_http2(), |app| {
             app.settings_mut().buffer_requests = Some(false);
         }),
         // The pool also knows the default.
@@ -99,7 +103,12 @@ impl Probe<'_> {
     fn ignores(&self, protocol: Protocol, key: &str, change: Change) -> bool {
         let (usual, changed) = (self.render(protocol, |_| {}), self.render(protocol, change));
         // A list of clients changes the text of an older template too, which then gets no pool.
-        let is_used = if key == "clients" { changed.contains(&CLIENT.to_string()) } else { changed != usual };
+        let is_used = match key {
+            "clients" => changed.contains(&CLIENT.to_string()),
+            // The name of the sample's cookie.
+            "cookie" => changed.contains("scrimp-sample"),
+            _ => changed != usual,
+        };
         usual.contains(&BACKEND.to_string()) && !is_used
     }
 

@@ -132,7 +132,7 @@ pub struct HttpServer {
     pub proxies: bool,
     /// Whether some location has a pool that speaks `https`.
     pub https: bool,
-    /// Whether some location has a pool that speaks `h2c`.
+    /// Whether some location has a pool that speaks `h2c` or `h2`.
     pub grpc: bool,
     /// The number of the path map. A location refuses requests for which the map gives another path. 0 means that the
     /// server needs no map.
@@ -159,7 +159,7 @@ pub struct Location {
     pub app: String,
     /// The name of its pool. Empty if no backend is ready, or if the pool has a list of clients.
     pub pool: String,
-    /// The protocol of the pool: `http`, `https` or `h2c`. Empty without a pool.
+    /// The protocol of the pool: `http`, `https`, `h2c` or `h2`. Empty without a pool.
     pub protocol: &'static str,
     /// The settings of its pool.
     #[serde(flatten)]
@@ -474,7 +474,7 @@ fn server(
         names,
         proxies: speaks(&["http", "https"]),
         https: speaks(&["https"]),
-        grpc: speaks(&["h2c"]),
+        grpc: speaks(&["h2c", "h2"]),
         path_map: 0,
         challenges: false,
         redirects: false,

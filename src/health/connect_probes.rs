@@ -112,7 +112,7 @@ fn greeting(endpoint: &Endpoint) -> Vec<u8> {
             b"OPTIONS * HTTP/1.1\r\nhost: localhost\r\nuser-agent: scrimp-health\r\nconnection: close\r\n\r\n"
         }
         // The HTTP/2 connection preface, with an empty SETTINGS frame.
-        Protocol::H2c => b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0",
+        Protocol::H2c | Protocol::H2 => b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0",
         Protocol::Tcp | Protocol::Tls | Protocol::Udp => b"",
     };
     // The header says that the connection is the proxy's own.

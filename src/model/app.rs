@@ -47,6 +47,8 @@ pub enum Protocol {
     Udp,
     /// TCP connections inside TLS.
     Tls,
+    /// HTTP/2 over TLS.
+    H2,
 }
 
 /// The kind of listen port that a balancer opens. HTTP and TCP applications cannot share a port.
@@ -94,7 +96,7 @@ impl Transport {
 
 impl Protocol {
     /// All protocols, in the order in which messages and tables list them.
-    pub const ALL: [Self; 6] = [Self::Http, Self::Https, Self::H2c, Self::Tcp, Self::Tls, Self::Udp];
+    pub const ALL: [Self; 7] = [Self::Http, Self::Https, Self::H2c, Self::H2, Self::Tcp, Self::Tls, Self::Udp];
 
     /// Returns the name used in configurations.
     #[must_use]
@@ -103,6 +105,7 @@ impl Protocol {
             Self::Http => "http",
             Self::Https => "https",
             Self::H2c => "h2c",
+            Self::H2 => "h2",
             Self::Tcp => "tcp",
             Self::Tls => "tls",
             Self::Udp => "udp",
@@ -112,14 +115,20 @@ impl Protocol {
     /// Whether the balancer connects to the backend with TLS.
     #[must_use]
     pub fn is_tls(self) -> bool {
-        matches!(self, Self::Https | Self::Tls)
+        matches!(self, Self::Https | Self::H2 | Self::Tls)
+    }
+
+    /// Whether the balancer speaks HTTP/2 to the backend.
+    #[must_use]
+    pub fn is_http2(self) -> bool {
+        matches!(self, Self::H2c | Self::H2)
     }
 
     /// Returns the kind of listen port that the balancer opens for this protocol.
     #[must_use]
     pub fn transport(self) -> Transport {
         match self {
-            Self::Http | Self::Https | Self::H2c => Transport::Http,
+            Self::Http | Self::Https | Self::H2c | Self::H2 => Transport::Http,
             Self::Tcp | Self::Tls => Transport::Tcp,
             Self::Udp => Transport::Udp,
         }
@@ -138,7 +147,7 @@ impl FromStr for Protocol {
         Self::ALL
             .into_iter()
             .find(|protocol| protocol.as_str() == text)
-            .ok_or_else(|| format!("protocol {text:?} is not known: use http, https, h2c, tcp, tls or udp"))
+            .ok_or_else(|| format!("protocol {text:?} is not known: use http, https, h2c, h2, tcp, tls or udp"))
     }
 }
 
@@ -163,6 +172,12 @@ pub enum PolicyName {
 }
 
 impl PolicyName {
+    /// Whether the policy keeps each client on one machine.
+    #[must_use]
+    pub fn is_sticky(self) -> bool {
+        matches!(self, Self::Hash | Self::Cookie)
+    }
+
     /// Returns the name used in configurations.
     #[must_use]
     pub fn as_str(self) -> &'static str {

@@ -27,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use crate::app::{AppLimits, AppSettings, AppState, Protocol, shared};
+use crate::balance::Cookie;
 use crate::member::NodeId;
 use crate::name::{AppName, Hostname, NodeName, Weight};
 use crate::pass::Pass;
@@ -281,6 +282,9 @@ pub struct Backend {
     /// How many tenths of its full share it gets now. Less than [`FULL_SHARE`] while it is new in its pool.
     #[serde(skip, default = "full_share")]
     pub tenths: u8,
+    /// The value of the cookie that names it, in a pool with the policy `cookie`. Spares have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cookie: Option<Cookie>,
     /// How much this balancer uses it.
     #[serde(skip)]
     pub load: Arc<Load>,
@@ -330,7 +334,7 @@ impl PartialEq for Backend {
             == (other.node, other.address, other.protocol, &other.domain, &other.settings, other.weight)
             && (&self.app, self.has_domains, self.limits, self.tenths, self.priority)
                 == (&other.app, other.has_domains, other.limits, other.tenths, other.priority)
-            && self.tunnel == other.tunnel
+            && (&self.tunnel, self.cookie) == (&other.tunnel, other.cookie)
             && Arc::ptr_eq(&self.load, &other.load)
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Tables are built together with the pool, so that a choice takes about the same time for 3 and for 10,000 backends.
 
+mod cookie;
 mod hash;
 mod least_connections;
 mod random;
@@ -12,6 +13,8 @@ mod two_choices;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use cookie::Cookies;
+pub use cookie::{Cookie, CookieKey};
 use hash::Ring;
 use random::Random;
 use round_robin::RoundRobin;
@@ -37,6 +40,7 @@ enum Policy {
     LeastConnections(RoundRobin),
     TwoChoices,
     Hash(Ring),
+    Cookie(Ring, Cookies),
 }
 
 impl Balancer {
@@ -50,7 +54,8 @@ impl Balancer {
                 PolicyName::Random => Policy::Random(Random::new(&shares(backends))),
                 PolicyName::LeastConnections => Policy::LeastConnections(turns()),
                 PolicyName::TwoChoices => Policy::TwoChoices,
-                PolicyName::Hash | PolicyName::Cookie => Policy::Hash(Ring::new(backends)),
+                PolicyName::Hash => Policy::Hash(Ring::new(backends)),
+                PolicyName::Cookie => Policy::Cookie(Ring::new(backends), Cookies::new(backends)),
             },
         }
     }
@@ -78,7 +83,21 @@ impl Balancer {
             Policy::LeastConnections(_) => PolicyName::LeastConnections,
             Policy::TwoChoices => PolicyName::TwoChoices,
             Policy::Hash(_) => PolicyName::Hash,
+            Policy::Cookie(..) => PolicyName::Cookie,
         }
+    }
+
+    /// Whether the policy is `cookie`.
+    #[inline]
+    #[must_use]
+    pub fn has_cookies(&self) -> bool {
+        matches!(self.policy, Policy::Cookie(..))
+    }
+
+    /// Returns the index of the backend for a client with this cookie, or `None` if its machine has none.
+    pub(crate) fn find_cookie(&self, cookie: Cookie) -> Option<usize> {
+        let Policy::Cookie(_, cookies) = &self.policy else { return None };
+        cookies.find(cookie)
     }
 
     /// Chooses a backend whose address is not in `tried` and returns its index, or `None` if all were tried.
@@ -91,7 +110,7 @@ impl Balancer {
                 Policy::Random(random) => random.draw(),
                 Policy::LeastConnections(turns) => least_connections::pick(backends, turns, &tried),
                 Policy::TwoChoices => two_choices::pick(backends),
-                Policy::Hash(ring) => ring.find(backends, client, &tried),
+                Policy::Hash(ring) | Policy::Cookie(ring, _) => ring.find(backends, client, &tried),
             };
             let Some(at) = chosen else { break };
             let backend = backends.get(at)?;
@@ -133,6 +152,7 @@ pub(crate) mod tests {
             weight: Weight::try_from(weight).unwrap(),
             priority: 0,
             tenths: FULL_SHARE,
+            cookie: None,
             load: Arc::default(),
         })
     }

@@ -58,6 +58,7 @@ mod ready_port;
 mod routes;
 mod slow_start;
 mod snapshot;
+mod sticky;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -85,7 +86,7 @@ pub use snapshot::{MissingPool, Snapshot};
 
 use crate::app::{App, AppSettings, AppState, IpProtocol, PRIVATE_NETWORKS, PolicyName, RuleTable};
 use crate::backend::{AppLoad, Backend, BackendHealth, Condition, ConnectFailure, Drain, HealthReason, Lease, Load};
-use crate::balance::Balancer;
+use crate::balance::{Balancer, CookieKey};
 use crate::member::{Member, NodeId, Role, Roster};
 use crate::name::{AppName, Port};
 use crate::outlier::Findings;
@@ -132,6 +133,8 @@ pub struct PoolInputs {
     pub settings: PoolSettings,
     /// The machine on which this balancer runs.
     pub machine: Machine,
+    /// The key for the cookies of the policy `cookie`.
+    pub cookie_key: CookieKey,
     /// The endpoints to which this balancer cannot connect. They get requests only as a last resort.
     pub connect_failures: Arc<ConnectFailures>,
     /// The nodes that have a tunnel to this balancer.
@@ -197,14 +200,19 @@ impl Pool {
     }
 
     /// Chooses a backend that is not in `tried`. Returns `None` if no such backend is left, or if all have as many
-    /// connections as their limits allow. The policy `hash` hashes `client`.
+    /// connections as their limits allow. The policies `hash` and `cookie` hash `client`.
     pub fn pick(&self, client: IpAddr, tried: &[SocketAddr]) -> Option<Lease> {
         if self.ejection.has_experiments()
             && tried.is_empty()
-            && let Some(lease) = self.pick_for_experiment(client)
+            && let Some(lease) = self.pick_for_experiment(client, None)
         {
             return Some(lease);
         }
+        self.pick_by_policy(client, tried)
+    }
+
+    #[inline]
+    fn pick_by_policy(&self, client: IpAddr, tried: &[SocketAddr]) -> Option<Lease> {
         let backend = self.choose(client, tried)?;
         match backend.limits.connections {
             None => Some(Lease::new(Arc::clone(backend))),

@@ -155,6 +155,7 @@ impl Balancer {
         let inputs = InputChannels {
             trust,
             settings: pool_settings.subscribe(),
+            credentials: node.credentials.subscribe(),
             connect_failures: connect_failures.subscribe(),
             open_ports: open_ports.subscribe(),
             tunnels: node.tunnels.connected(),

@@ -35,6 +35,7 @@ mod queue;
 mod request_body;
 mod retry;
 pub(crate) mod route;
+mod sticky;
 mod stream;
 mod upload;
 

@@ -24,7 +24,7 @@ use crate::io::proxy_protocol;
 use crate::io::stream::{Stream, reset_on_close};
 use crate::limit::memory::{Account, Charge};
 use crate::tcp::relay::{Endpoint, Payload};
-use crate::tls;
+use crate::tls::{self, BackendHello};
 use crate::upstream::connect;
 use crate::upstream::connect::is_local_error;
 use crate::upstream::removal::run_until_removed;
@@ -149,7 +149,7 @@ fn connect(
             }
             let connected = {
                 let timeout = attempts.connect_timeout(&worker, &config, &pool, lease.backend());
-                let connecting = pin!(connect::backend(&worker, &lease, None, timeout));
+                let connecting = pin!(connect::backend(&worker, &lease, BackendHello::default(), timeout));
                 tokio::select! {
                     biased;
                     connected = run_until_removed(shared, &lease, connecting) => connected,

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+pub(crate) use backends::BackendHello;
 use backends::Backends;
 use bytes::{Bytes, BytesMut};
 use hello::Hello;
@@ -132,11 +133,11 @@ impl Tls {
         &self,
         carrier: Carrier,
         backend: &Backend,
-        host: Option<&str>,
+        hello: BackendHello<'_>,
     ) -> std::io::Result<Stream> {
         // Holds the current settings, since new ones may come during the handshake.
         let backends = self.backends.load_full();
-        backends.connect(carrier, backend, host).await
+        backends.connect(carrier, backend, hello).await
     }
 
     /// Whether a client's connection may carry a request for `host` (lower case, no port, no final dot). If not, the

@@ -1,3 +1,4 @@
 //! The keys of an application that a real site needs: rules for paths, static files and sticky sessions.
 
 mod config;
+mod sticky;

@@ -720,7 +720,7 @@ fn invalid_spec_names_the_wrong_part() {
         ("web:70000", "port: expected a port"),
         (":80", "name: application name \"\" is not valid"),
         ("Web:80", "name: application name \"Web\" is not valid"),
-        ("web:80/", "protocol: protocol \"\" is not known: use http, https, h2c, tcp, tls or udp"),
+        ("web:80/", "protocol: protocol \"\" is not known: use http, https, h2c, h2, tcp, tls or udp"),
         ("web:80/htpp", "protocol: protocol \"htpp\" is not known"),
         ("web:80,", "expected key=value, found \"\""),
         ("web:80,tcp", "expected key=value, found \"tcp\""),

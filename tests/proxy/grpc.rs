@@ -4,8 +4,12 @@ use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 
-use scrimp_model::app::Protocol;
-use support::{Node, TestProxy, app, repository, require};
+use scrimp_generate::{BackendTls, Config, TemplateSource};
+use scrimp_model::app::{App, Protocol};
+use support::haproxy::Haproxy;
+use support::nginx::{self, Nginx, Running};
+use support::tls::{self, Authority, TestCertificate};
+use support::{Node, Origin, TestProxy, Wire, app, free_port, repository, require, until_ok};
 
 /// A gRPC server process and its address. It is killed on drop.
 struct Server(Child, SocketAddr);
@@ -25,8 +29,10 @@ fn python(script: &str) -> Command {
     python
 }
 
-fn serve() -> Server {
-    let mut child = python("server.py").stdout(Stdio::piped()).spawn().unwrap();
+/// Starts a server, with TLS if there is a certificate.
+fn serve(certificate: Option<&TestCertificate>) -> Server {
+    let files = certificate.into_iter().flat_map(|certificate| [&certificate.files.key, &certificate.files.chain]);
+    let mut child = python("server.py").args(files).stdout(Stdio::piped()).spawn().unwrap();
     let mut line = String::new();
     BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
     let port: u16 = line.trim().parse().expect("the server's port");
@@ -36,18 +42,68 @@ fn serve() -> Server {
 #[test]
 #[ignore = "needs python3 and grpcio"]
 fn every_kind_of_grpc_call_works() {
-    let servers = [serve(), serve()];
-    let proxy = TestProxy::new();
+    let authority = Authority::new();
+    let servers = [(Protocol::H2c, serve(None)), (Protocol::H2, serve(Some(&authority.site("a", &["127.0.0.1"]))))];
+    let proxy = TestProxy::with(|config| config.backend_tls.ca = Some(authority.file()));
     let port = proxy.free_port();
     // One backend at a time, because some cases ask the server which calls were cancelled there. The second round shows
     // that nothing of the first backend is left.
-    for server in &servers {
-        proxy.publish_and_open(&[Node::new(1, vec![app("grpc", Protocol::H2c, port, server.1)])], port);
+    for (protocol, server) in &servers {
+        proxy.publish_and_open(&[Node::new(1, vec![app("grpc", *protocol, port, server.1)])], port);
         let output = python("client.py").arg(proxy.address(port).to_string()).output().unwrap();
         let stdout = String::from_utf8_lossy(&output.stdout);
         let cases: Vec<&str> = stdout.lines().collect();
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "after {cases:?}:\n{errors}");
         assert!(cases.len() == 13 && cases.last() == Some(&"all"), "{cases:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs python3 and grpcio"]
+fn h2_backend_needs_a_good_certificate_and_alpn() {
+    let authority = Authority::new();
+    let [right, wrong] = ["127.0.0.1", "other.example"].map(|name| authority.site(name, &[name]));
+    let (good, unknown, config) = (serve(Some(&right)), serve(Some(&wrong)), right.server());
+    let without_alpn = Origin::start(move |stream| drop(tls::read_head(&mut tls::accept(stream, &config))));
+    let upgrade = "Connection: upgrade\r\nUpgrade: websocket\r\n";
+    // A refused upgrade is not the fault of a backend that speaks only HTTP/2.
+    for (backend, headers, failures) in [(unknown.1, "", 1), (without_alpn.address, "", 1), (good.1, upgrade, 0)] {
+        let proxy = TestProxy::with(|config| config.backend_tls.ca = Some(authority.file()));
+        let port = proxy.free_port();
+        proxy.publish_and_open(&[Node::new(1, vec![app("grpc", Protocol::H2, port, backend)])], port);
+        let mut client = Wire::new(proxy.connect(port));
+        client.send(format!("GET / HTTP/1.1\r\nHost: a\r\n{headers}\r\n"));
+        assert_eq!((client.response().status(), proxy.counters.connect_failures.get()), (502, failures), "{headers}");
+    }
+}
+
+#[test]
+#[ignore = "needs nginx, haproxy, python3 and grpcio"]
+fn nginx_and_haproxy_reach_h2_backends() {
+    const CALL: &str = "POST /test.Test/Echo HTTP/1.1\r\nHost: HOST\r\nContent-Type: application/grpc\r\nTE: trailers\r\n\
+                        Content-Length: 10\r\n\r\n\0\0\0\0\x05hello";
+    let authority = Authority::new();
+    let server = serve(Some(&authority.site("a", &["right.example"])));
+    let (nginx, haproxy) = (Nginx::start(), Haproxy::start());
+    for config in [nginx.config(TemplateSource::Nginx), haproxy.config()] {
+        let listen = free_port();
+        let apps = ["right", "wrong"].map(|name| App {
+            protocol: Protocol::H2,
+            ..nginx::web(name, server.1.port(), listen, &[&format!("{name}.example")])
+        });
+        let backend_tls = BackendTls { ca: Some(authority.file()), ..BackendTls::default() };
+        let pools = nginx::pools(vec![nginx::member(1, "127.0.0.1", apps.into())]);
+        let running = Running::start(Config { backend_tls, ..config }, pools);
+        let call = |host: &str| {
+            let stream = until_ok("the port is open", || {
+                std::net::TcpStream::connect(("127.0.0.1", listen)).map_err(|_| running.report())
+            });
+            let mut client = Wire::new(stream);
+            client.send(CALL.replace("HOST", host));
+            client.response()
+        };
+        assert!([502, 503].contains(&call("wrong.example").status()));
+        assert_eq!(call("right.example").text(), "\0\0\0\0\x05hello", "{}{}", nginx.error_log(), haproxy.log());
     }
 }

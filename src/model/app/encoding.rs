@@ -226,7 +226,11 @@ impl TryFrom<EncodedApp> for App {
 
 fn all_fields<'a>(settings: &'a mut AppSettings, more_paths: &'a mut Vec<PathPrefix>) -> Vec<Field<'a>> {
     let mut fields = settings.fields();
-    fields.push(Field::optional(MORE_PATHS, more_paths, &[Protocol::Http, Protocol::Https, Protocol::H2c]));
+    fields.push(Field::optional(
+        MORE_PATHS,
+        more_paths,
+        &[Protocol::Http, Protocol::Https, Protocol::H2c, Protocol::H2],
+    ));
     fields
 }
 
@@ -259,6 +263,7 @@ mod tests {
         let numbers = |protocol: Protocol| postcard::to_allocvec(&protocol).unwrap();
         let all = [Protocol::Http, Protocol::Https, Protocol::H2c, Protocol::Tcp, Protocol::Udp, Protocol::Tls];
         assert_eq!(all.map(numbers), [[0], [1], [2], [3], [4], [5]]);
+        assert_eq!(numbers(Protocol::H2), [6]);
         let check = |protocol, change: fn(&mut AppSettings), fields: &[u8]| {
             let mut app = App { domains: vec!["example.com".parse().unwrap()], ..app(protocol) };
             change(app.settings_mut());

@@ -96,9 +96,9 @@ impl AppSettings {
     /// Never reuse a tag or change the type of its value. Make a field required if serving the application without it does
     /// harm: a password, or a header that the backend expects.
     pub(super) fn fields(&mut self) -> Vec<Field<'_>> {
-        use Protocol::{H2c, Http, Https, Tcp, Tls};
-        const HTTP: &[Protocol] = &[Http, Https, H2c];
-        const STREAMS: &[Protocol] = &[Http, Https, H2c, Tcp, Tls];
+        use Protocol::{H2, H2c, Http, Https, Tcp, Tls};
+        const HTTP: &[Protocol] = &[Http, Https, H2c, H2];
+        const STREAMS: &[Protocol] = &[Http, Https, H2c, H2, Tcp, Tls];
         let Self {
             policy,
             proxy_protocol,

@@ -9,7 +9,7 @@ use super::local_ports::LocalPorts;
 use super::{AutoHttps, Ejection, Pool, PoolInputs, Pools, PortRoutes, Refused, Route, slow_start};
 use crate::app::{AppSettings, IpProtocol, PolicyName, RuleTable, Transport};
 use crate::backend::{Backend, BackendHealth};
-use crate::balance::Balancer;
+use crate::balance::{Balancer, CookieKey};
 use crate::member::NodeId;
 use crate::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
 use crate::outlier::Findings;
@@ -85,6 +85,7 @@ pub(super) struct Assignment<'a> {
     /// The policy of applications that name none.
     policy: PolicyName,
     findings: &'a Findings,
+    cookie_key: &'a CookieKey,
     now: Instant,
     /// The pools of `last`, each once, by application.
     last_pools: HashMap<&'a AppName, Vec<&'a Arc<Pool>>>,
@@ -124,6 +125,7 @@ impl<'a> Assignment<'a> {
             last,
             policy,
             findings,
+            cookie_key: &inputs.cookie_key,
             now,
             last_pools,
             pools,
@@ -310,10 +312,13 @@ impl<'a> Assignment<'a> {
         let serving: Vec<&AppSettings> = ready.iter().map(|ready| &*ready.backend.settings).collect();
         let settings = AppSettings::of_pool(&claim.offered, &serving, self.policy);
         let policy = settings.policy.unwrap_or(self.policy);
+        if policy == PolicyName::Cookie {
+            self.cookie_key.assign(ready.iter_mut().map(|ready| &mut ready.backend));
+        }
         let ejection =
             if is_last_resort { Ejection::default() } else { Ejection::apply(self.findings, policy, &mut ready) };
-        // With `hash`, slow start would move the clients of a restarted program to other machines and back.
-        if !is_last_resort && policy != PolicyName::Hash {
+        // With sticky sessions, slow start would move the clients of a restarted program to other machines and back.
+        if !is_last_resort && !policy.is_sticky() {
             self.slow_start(&mut ready);
         }
         let backends: Vec<Arc<Backend>> = ready.into_iter().map(|ready| ready.backend).collect();

@@ -7,7 +7,7 @@ use super::Pool;
 use super::claims::ReadyBackend;
 use crate::app::PolicyName;
 use crate::backend::{Backend, Lease};
-use crate::balance::Balancer;
+use crate::balance::{Balancer, Cookie};
 use crate::outlier::{Experiment, Findings, Side};
 
 /// The part that outlier detection has in one pool.
@@ -17,7 +17,7 @@ pub struct Ejection {
     /// smallest priority number, so the last one always stays.
     pub ejected: Vec<Arc<Backend>>,
     experiments: Vec<(Arc<Backend>, Arc<Experiment>)>,
-    /// With the policy `hash`, while there are experiments: the choice among all backends, also the ejected ones.
+    /// With sticky sessions, while there are experiments: the choice among all backends, also the ejected ones.
     homes: Option<Box<Homes>>,
 }
 
@@ -29,12 +29,13 @@ struct Homes {
 }
 
 impl Homes {
-    fn new(backends: Vec<Arc<Backend>>) -> Self {
-        Self { balancer: Balancer::new(PolicyName::Hash, &backends), backends }
+    fn new(policy: PolicyName, backends: Vec<Arc<Backend>>) -> Self {
+        Self { balancer: Balancer::new(policy, &backends), backends }
     }
 
-    fn of(&self, client: IpAddr) -> Option<SocketAddr> {
-        Some(self.backends.get(self.balancer.pick(&self.backends, client, &[])?)?.address)
+    fn of(&self, client: IpAddr, cookie: Option<Cookie>) -> Option<SocketAddr> {
+        let named = cookie.and_then(|cookie| self.balancer.find_cookie(cookie));
+        Some(self.backends.get(named.or_else(|| self.balancer.pick(&self.backends, client, &[]))?)?.address)
     }
 }
 
@@ -57,8 +58,8 @@ impl Ejection {
             outliers.extend(findings.outliers.get(&key).map(|outlier| (outlier.since, Arc::clone(backend))));
             experiments.extend(findings.experiments.get(&key).map(|one| (Arc::clone(backend), Arc::clone(one))));
         }
-        let homes = (policy == PolicyName::Hash && !experiments.is_empty())
-            .then(|| Box::new(Homes::new(ready.iter().map(|ready| Arc::clone(&ready.backend)).collect())));
+        let homes = (policy.is_sticky() && !experiments.is_empty())
+            .then(|| Box::new(Homes::new(policy, ready.iter().map(|ready| Arc::clone(&ready.backend)).collect())));
         outliers.sort_by_key(|(since, _)| *since);
         let ejected: Vec<_> = outliers.into_iter().take(ready.len() / 2).map(|(_, backend)| backend).collect();
         ready.retain(|ready| !ejected.iter().any(|backend| Arc::ptr_eq(backend, &ready.backend)));
@@ -75,11 +76,11 @@ impl Pool {
     /// Chooses the backend for a request that an experiment takes. Returns `None` if none takes it. A client with sticky
     /// sessions takes part only in the experiment of its own backend.
     #[cold]
-    pub(super) fn pick_for_experiment(&self, client: IpAddr) -> Option<Lease> {
+    pub(super) fn pick_for_experiment(&self, client: IpAddr, cookie: Option<Cookie>) -> Option<Lease> {
         let Ejection { experiments, homes, .. } = &self.ejection;
         let (backend, experiment) = experiments.iter().find(|(backend, experiment)| {
             experiment.wants(client, homes.is_some())
-                && homes.as_ref().is_none_or(|homes| homes.of(client) == Some(backend.address))
+                && homes.as_ref().is_none_or(|homes| homes.of(client, cookie) == Some(backend.address))
         })?;
         let (side, tally) = experiment.toss()?;
         let lease = match side {

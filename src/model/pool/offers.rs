@@ -242,6 +242,7 @@ fn backend(member: &Member, node_name: &NodeName, app: &App, way: &Way, load: Ar
         weight: app.weight,
         priority: 0,
         tenths: FULL_SHARE,
+        cookie: None,
         load,
     }
 }

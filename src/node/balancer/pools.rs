@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use scrimp_gossip::Gossip;
+use scrimp_model::balance::CookieKey;
 use scrimp_model::key::derive;
 use scrimp_model::outlier::Findings;
-use scrimp_model::pass::PassDigest;
+use scrimp_model::pass::{Credentials, PassDigest};
 use scrimp_model::pool::{
     Aliases, ConnectFailures, EndpointKey, ListedApp, Machine, PoolInputs, PoolSettings, Pools, SecureHosts,
 };
@@ -31,6 +32,8 @@ pub(super) struct InputChannels {
     pub(super) trust: Trust,
     /// Written by a reload.
     pub(super) settings: watch::Receiver<PoolSettings>,
+    /// Written by a change of the cluster key.
+    pub(super) credentials: watch::Receiver<Arc<Credentials>>,
     /// Written by the probes of backends.
     pub(super) connect_failures: watch::Receiver<Arc<ConnectFailures>>,
     /// Written by the tests of the ports of tunnelled applications.
@@ -53,6 +56,7 @@ impl InputChannels {
         PoolInputs {
             settings: self.settings.get_and_update(),
             machine,
+            cookie_key: self.credentials.get_and_update().cluster_keys.first().map(CookieKey::of).unwrap_or_default(),
             connect_failures: self.connect_failures.get_and_update(),
             open_ports: self.open_ports.get_and_update(),
             tunnels: self.tunnels.get_and_update(),
@@ -69,6 +73,7 @@ impl InputChannels {
         tokio::select! {
             Ok(()) = self.trust.changed() => true,
             Ok(()) = self.settings.changed() => true,
+            Ok(()) = self.credentials.changed() => true,
             Ok(()) = self.connect_failures.changed() => true,
             Ok(()) = self.open_ports.changed() => true,
             Ok(()) = self.tunnels.changed() => true,
@@ -196,9 +201,11 @@ mod tests {
     async fn postponed_suspicion_takes_effect_without_a_new_roster() {
         let (rosters, roster_rx) = watch::channel(roster(Reach::Answers));
         let (_settings, settings) = watch::channel(PoolSettings::default());
+        let credentials = Credentials::self_issued(&[], &"lb".parse().unwrap(), ([127, 0, 0, 1], 7377).into());
         let inputs = InputChannels {
             trust: Trust::new(watch::channel(Arc::default()).1, watch::channel(true).1),
             settings,
+            credentials: watch::channel(Arc::new(credentials)).1,
             connect_failures: watch::channel(Arc::default()).1,
             open_ports: watch::channel(Arc::default()).1,
             tunnels: watch::channel(Arc::default()).1,

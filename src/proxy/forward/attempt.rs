@@ -27,6 +27,7 @@ use crate::forward::http1::Exchange;
 use crate::forward::http2;
 use crate::forward::retry;
 use crate::forward::route::{self, Route};
+use crate::forward::sticky;
 use crate::forward::stream;
 use crate::forward::upload;
 use crate::http::chunked::Output;
@@ -37,6 +38,7 @@ use crate::io::notify::Notified;
 use crate::io::stream::Stream;
 use crate::limit::admission::BackendSlot;
 use crate::rules::{self, ResponseContext};
+use crate::tls::BackendHello;
 use crate::upstream::connect;
 use crate::upstream::drain::DrainWatch;
 use crate::upstream::http1_pool::Upstream;
@@ -230,8 +232,7 @@ impl<'a> Attempt<'a> {
         }
         let now = Instant::now();
         self.request.waits_since.get_or_insert(now);
-        // Only HTTP/1.1 has upgrades.
-        if self.lease.backend().protocol == Protocol::H2c && !self.request.is_upgrade() {
+        if self.uses_http2() {
             return Box::pin(http2::run(self, downstream)).await;
         }
         let server_name = self.server_name();
@@ -258,6 +259,12 @@ impl<'a> Attempt<'a> {
             .await?
         };
         self.send(Box::new(upstream), downstream, Instant::now()).await
+    }
+
+    /// Whether the request goes to the backend in HTTP/2. Only HTTP/1.1 has upgrades.
+    #[inline]
+    fn uses_http2(&self) -> bool {
+        self.lease.backend().protocol.is_http2() && !self.request.is_upgrade()
     }
 
     /// Takes an idle connection to the backend: one of the client's own, or else one of the worker's pool.
@@ -334,6 +341,11 @@ impl<'a> Attempt<'a> {
                 // The backend's chunks are not passed on, so that the stream can end in the middle of one.
                 (head.length, length) = (Length::UntilClose, Length::UntilClose);
             }
+        }
+        if self.request.needs_cookie {
+            let is_https = self.client.is_tls() || self.request.is_from_https;
+            let send = |head: &ResponseHead<'_, '_>| downstream.begin_response(head, length);
+            return sticky::with_cookie(&head, self.lease.backend(), is_https, send);
         }
         downstream.begin_response(&head, length)
     }
@@ -418,7 +430,8 @@ impl<'a> Attempt<'a> {
     async fn dial(&mut self) -> Option<io::Result<Stream>> {
         let (lease, deadline) = (self.lease, self.connect_timeout);
         let server_name = self.server_name();
-        let mut connecting = pin!(connect::backend(&self.client.worker, lease, server_name.as_deref(), deadline));
+        let hello = BackendHello { host: server_name.as_deref(), is_http2: self.uses_http2() };
+        let mut connecting = pin!(connect::backend(&self.client.worker, lease, hello, deadline));
         poll_fn(|cx| match self.watch_backend(cx, true) {
             Some(_) => Poll::Ready(None),
             // Until the backend has the request, it may go elsewhere as often as necessary.

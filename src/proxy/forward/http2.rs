@@ -53,7 +53,8 @@ pub(crate) async fn run<F: Downstream + ?Sized>(
             permit.connection.retire();
             continue;
         }
-        let (request, up) = Up::of(attempt.request).ok_or(AttemptError::NotSent)?;
+        let scheme = if lease.backend().protocol.is_tls() { "https" } else { "http" };
+        let (request, up) = Up::of(attempt.request, scheme).ok_or(AttemptError::NotSent)?;
         let is_grpc = request.headers().get(CONTENT_TYPE).is_some_and(|value| stream::is_grpc(value.as_bytes()));
         let Ok((response, send)) = permit.sender.send_request(request, up.is_done) else {
             permit.connection.retire();
@@ -129,10 +130,10 @@ enum Down {
 
 impl Up {
     /// Builds the head for `h2`. Returns `None` if HTTP/2 cannot express it, or if it was freed.
-    fn of(from: &Request) -> Option<(http::Request<()>, Self)> {
+    fn of(from: &Request, scheme: &str) -> Option<(http::Request<()>, Self)> {
         let mut request = http::Request::new(());
         *request.method_mut() = Method::from_bytes(from.method()?).ok()?;
-        let uri = Uri::builder().scheme("http").authority(from.authority()?).path_and_query(target(&from.path()?)?);
+        let uri = Uri::builder().scheme(scheme).authority(from.authority()?).path_and_query(target(&from.path()?)?);
         *request.uri_mut() = uri.build().ok()?;
         *request.version_mut() = http::Version::HTTP_2;
         let (headers, framing) = (request.headers_mut(), from.framing());

@@ -7,7 +7,6 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use scrimp_model::app::Protocol;
 use scrimp_model::backend::Lease;
 use tokio::time::Instant;
 
@@ -16,7 +15,7 @@ use crate::forward::client::Client;
 use crate::forward::downstream::Downstream;
 use crate::forward::queue::{Hold, HoldEnd};
 use crate::forward::route::{self, Route};
-use crate::forward::{Outcome, Upgrade, stream};
+use crate::forward::{Outcome, Upgrade, sticky, stream};
 use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::log::requests::Entry;
@@ -131,7 +130,7 @@ pub(super) async fn until_answered<F: Downstream>(
 /// Picks a backend that is not in `tried`. Returns `None` if no such backend can take the request.
 fn pick(
     client: &Client,
-    request: &Request,
+    request: &mut Request,
     route: Route,
     tried: &[SocketAddr],
 ) -> Result<Option<(Lease, Route)>, Page> {
@@ -144,7 +143,11 @@ fn pick(
     {
         return Ok(Some((lease, route)));
     }
-    Ok(route.pool.pick(request.client, tried).map(|lease| (lease, route)))
+    let lease = match route.pool.balancer.has_cookies() {
+        true => sticky::pick(&route.pool, request, tried),
+        false => route.pool.pick(request.client, tried),
+    };
+    Ok(lease.map(|lease| (lease, route)))
 }
 
 /// Returns whether a request that a backend has received is sent again after `error`, and counts that.
@@ -163,8 +166,8 @@ pub(super) fn take(error: AttemptError, lease: &Lease, request: &Request) -> boo
 
 /// Handles a failed attempt. Returns the page for the client if no other backend may be tried.
 fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &Request) -> Result<(), Page> {
-    // An `h2c` backend need not speak HTTP/1.1. Otherwise any client could get it suspected with upgrades.
-    let may_fail = request.is_upgrade() && lease.backend().protocol == Protocol::H2c;
+    // An `h2c` or `h2` backend need not speak HTTP/1.1. Otherwise any client could get it suspected with upgrades.
+    let may_fail = request.is_upgrade() && lease.backend().protocol.is_http2();
     let is_failure = !may_fail
         && matches!(
             error,

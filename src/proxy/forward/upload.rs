@@ -5,7 +5,7 @@
 //! with its length and without trailers. It answers `Expect: 100-continue` itself. The body of an upgrade is buffered too:
 //! the stream begins after it.
 //!
-//! Two kinds of bodies are streams, which the proxy passes on as they arrive: gRPC calls to `h2c` backends, and all bodies
+//! Two kinds of bodies are streams, which the proxy passes on as they arrive: gRPC calls to `h2c` and `h2` backends, and all bodies
 //! of an application with `buffer-requests = false`. Size, speed and load never decide. If a body cannot be buffered, the
 //! client gets an error.
 
@@ -13,7 +13,6 @@ use std::future::poll_fn;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use scrimp_model::app::Protocol;
 use scrimp_model::backend::Backend;
 use scrimp_model::pool::Pool;
 use tokio::time::Instant;
@@ -39,12 +38,12 @@ const MEMORY_BYTES_MIN: usize = 4 << 10;
 /// Whether the body of `request` is a stream for all backends of `pool`.
 pub(super) fn is_stream(pool: &Pool, request: &Request) -> bool {
     pool.settings.streams_requests()
-        || pool.all_backends().all(|backend| backend.protocol == Protocol::H2c) && is_grpc(request)
+        || pool.all_backends().all(|backend| backend.protocol.is_http2()) && is_grpc(request)
 }
 
 /// Whether `backend` accepts the body of `request` as a stream.
 pub(super) fn takes_stream(backend: &Backend, request: &Request) -> bool {
-    backend.settings.streams_requests() || backend.protocol == Protocol::H2c && is_grpc(request)
+    backend.settings.streams_requests() || backend.protocol.is_http2() && is_grpc(request)
 }
 
 /// Whether a request is a gRPC call. An upgrade is not, because it reaches the backend over HTTP/1.1. Nor is gRPC-Web,

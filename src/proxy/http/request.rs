@@ -50,6 +50,8 @@ pub(crate) struct Request {
     pub(crate) is_repeatable: bool,
     /// Whether a backend that had received the request was given up because it was suspected.
     pub(crate) has_moved: bool,
+    /// Whether the response must set the cookie of its backend: see `forward::sticky`.
+    pub(crate) needs_cookie: bool,
     /// When the request began to wait for a backend, at its first attempt or in the queue. The response time counts from
     /// here.
     pub(crate) waits_since: Option<Instant>,
@@ -95,6 +97,7 @@ impl Request {
             is_safe,
             is_repeatable: is_idempotent && !head.length.has_body(),
             has_moved: false,
+            needs_cookie: false,
             waits_since: None,
             has_upload: false,
             charge: account.charge(0),

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rustls_pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
-use scrimp_model::app::Protocol;
+use scrimp_model::app::Transport;
 use scrimp_model::backend::Backend;
 use scrimp_model::certificate::{BackendTls, public_key_info};
 use scrimp_model::name::Hostname;
@@ -18,17 +18,26 @@ use tokio_rustls::rustls::crypto::{
 };
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::{
-    self, CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+    self, AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
 };
 use tokio_rustls::{TlsConnector, TlsStream};
 use webpki::RawPublicKeyEntity;
 
-use crate::io::stream::Stream;
+use crate::io::stream::{ALPN_HTTP2, Stream};
 use crate::io::tls_socket::{Carrier, TlsSocket};
 use crate::tls::{TlsError, load};
 
-/// The ALPN protocol that is offered to HTTP backends.
+/// The ALPN identifier of HTTP/1.1.
 const ALPN_HTTP: &[u8] = b"http/1.1";
+
+/// The parts of a handshake with a backend that depend on the request.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct BackendHello<'a> {
+    /// The host of the request, for SNI, if the application has domains and the connection serves only this host.
+    pub(crate) host: Option<&'a str>,
+    /// Whether the connection is for HTTP/2. The backend must then agree to that by ALPN (RFC 9113, 3.2).
+    pub(crate) is_http2: bool,
+}
 
 /// TLS towards backends.
 #[derive(Debug)]
@@ -53,6 +62,7 @@ enum Source {
 #[derive(Debug)]
 struct Clients {
     http: Arc<ClientConfig>,
+    http2: Arc<ClientConfig>,
     tcp: Arc<ClientConfig>,
     verifier: Arc<Verifier>,
 }
@@ -68,33 +78,48 @@ impl Backends {
         Ok(Self { name, source, clients: OnceCell::new() })
     }
 
-    /// Does the TLS handshake of a new connection to a backend, and verifies its certificate. `host` is the host of the request
-    /// for which it is opened, if the application has domains. A failure has the kind
+    /// Does the TLS handshake of a new connection to a backend, and verifies its certificate. A failure has the kind
     /// `InvalidData`, and names the remedy if the certificate is the cause.
-    pub(super) async fn connect(&self, carrier: Carrier, backend: &Backend, host: Option<&str>) -> io::Result<Stream> {
-        self.handshake(carrier, backend, host).await.map_err(|error| {
+    pub(super) async fn connect(
+        &self,
+        carrier: Carrier,
+        backend: &Backend,
+        hello: BackendHello<'_>,
+    ) -> io::Result<Stream> {
+        self.handshake(carrier, backend, hello).await.map_err(|error| {
             let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
             let remedy = match cause {
                 Some(rustls::Error::InvalidCertificate(_)) => {
                     let names: Vec<_> =
-                        self.names(backend, host).iter().map(|name| name.to_str().into_owned()).collect();
+                        self.names(backend, hello.host).iter().map(|name| name.to_str().into_owned()).collect();
                     let names = names.join(" or ");
                     format!("; it must be for {names} and from a CA that this machine, or lb.backend-tls.ca, knows")
                 }
+                Some(
+                    rustls::Error::NoApplicationProtocol
+                    | rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol),
+                ) if hello.is_http2 => "; it does not speak HTTP/2: give the application the protocol https".to_owned(),
                 _ => String::new(),
             };
             io::Error::new(io::ErrorKind::InvalidData, format!("{error}{remedy}"))
         })
     }
 
-    async fn handshake(&self, carrier: Carrier, backend: &Backend, host: Option<&str>) -> io::Result<Stream> {
+    async fn handshake(&self, carrier: Carrier, backend: &Backend, hello: BackendHello<'_>) -> io::Result<Stream> {
         let clients = self.clients.get_or_try_init(|| Clients::new(&self.source)).await?;
-        let config = if backend.protocol == Protocol::Https { &clients.http } else { &clients.tcp };
-        let names = self.names(backend, host);
+        let config = match backend.protocol.transport() {
+            Transport::Http if hello.is_http2 => &clients.http2,
+            Transport::Http => &clients.http,
+            Transport::Tcp | Transport::Udp => &clients.tcp,
+        };
+        let names = self.names(backend, hello.host);
         let name = names.first().cloned().unwrap_or_else(|| ServerName::from(node_ip(backend)));
         let stream = TlsConnector::from(Arc::clone(config)).connect(name, TlsSocket::to_backend(carrier)).await?;
         let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         clients.verifier.check_name(leaf, &names).map_err(io::Error::other)?;
+        if hello.is_http2 && stream.get_ref().1.alpn_protocol() != Some(ALPN_HTTP2) {
+            return Err(io::Error::other(rustls::Error::NoApplicationProtocol));
+        }
         Ok(Stream::from(TlsStream::from(stream)))
     }
 
@@ -159,9 +184,13 @@ impl Clients {
         let algorithms = provider.signature_verification_algorithms;
         let verifier = Arc::new(Verifier { roots, pins, is_off: matches!(source, Source::Unverified), algorithms });
         let tcp = client_config(provider, Arc::clone(&verifier)).map_err(io::Error::other)?;
-        let mut http = tcp.clone();
-        http.alpn_protocols = vec![ALPN_HTTP.to_vec()];
-        Ok(Self { http: Arc::new(http), tcp: Arc::new(tcp), verifier })
+        let offering = |protocol: &[u8]| {
+            let mut config = tcp.clone();
+            config.alpn_protocols = vec![protocol.to_vec()];
+            Arc::new(config)
+        };
+        let (http, http2) = (offering(ALPN_HTTP), offering(ALPN_HTTP2));
+        Ok(Self { http, http2, tcp: Arc::new(tcp), verifier })
     }
 }
 

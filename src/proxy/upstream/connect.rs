@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use rustix::io::Errno;
-use scrimp_model::app::Transport;
+use scrimp_model::app::{Protocol, Transport};
 use scrimp_model::backend::{Backend, Lease};
 use scrimp_model::tunnel::TunnelTarget;
 use scrimp_sys::local_address::is_local;
@@ -22,12 +22,13 @@ use crate::io::tls_socket::Carrier;
 use crate::io::tunnel::Tunnel;
 use crate::limit::admission::BackendSlot;
 use crate::shared::Shared;
+use crate::tls::BackendHello;
 use crate::worker::Worker;
 
 /// TCP keepalive: the silence before the first probe, the interval between probes, and their number.
 pub(crate) const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(60), Duration::from_secs(15), 4);
 
-/// Connects to the backend of `lease`. `server_name` is the SNI, if it depends on the request. Counts an error, and
+/// Connects to the backend of `lease`. `hello` matters only for a backend with TLS. Counts an error, and
 /// records it as the backend's failure unless this machine caused it.
 ///
 /// A busy application does no TLS handshake, and its listen queue may be full. Unless another backend is healthy, it gets
@@ -35,11 +36,11 @@ pub(crate) const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(60)
 pub(crate) async fn backend(
     worker: &Worker,
     lease: &Lease,
-    server_name: Option<&str>,
+    hello: BackendHello<'_>,
     deadline: Duration,
 ) -> io::Result<Stream> {
     let (shared, backend) = (&worker.shared, lease.backend());
-    let mut opening = pin!(open(shared, backend, server_name));
+    let mut opening = pin!(open(shared, backend, hello));
     let (mut waited, mut was_busy) = (Duration::ZERO, false);
     let result = loop {
         if let Ok(result) = tokio::time::timeout(deadline, opening.as_mut()).await {
@@ -53,6 +54,10 @@ pub(crate) async fn backend(
             break Err(io::ErrorKind::TimedOut.into());
         }
     };
+    // An `h2` backend may refuse the handshake for HTTP/1.1. Otherwise any client could get it suspected with upgrades.
+    if backend.protocol == Protocol::H2 && !hello.is_http2 && result.as_ref().is_err_and(|error| !is_transient(error)) {
+        return result;
+    }
     let now = std::time::Instant::now();
     backend.load.record_connect(result.is_ok(), now);
     if let Err(error) = &result {
@@ -64,7 +69,7 @@ pub(crate) async fn backend(
     result
 }
 
-async fn open(shared: &Shared, backend: &Backend, server_name: Option<&str>) -> io::Result<Stream> {
+async fn open(shared: &Shared, backend: &Backend, hello: BackendHello<'_>) -> io::Result<Stream> {
     // Boxed, so that direct connections without TLS need less memory.
     let carrier = match &backend.tunnel {
         Some(target) => Box::pin(open_tunnel(shared, backend.address, target)).await?,
@@ -81,7 +86,7 @@ async fn open(shared: &Shared, backend: &Backend, server_name: Option<&str>) -> 
         }
     };
     if backend.protocol.is_tls() {
-        return Box::pin(shared.tls.connect(carrier, backend, server_name)).await;
+        return Box::pin(shared.tls.connect(carrier, backend, hello)).await;
     }
     Ok(Stream::from(carrier))
 }

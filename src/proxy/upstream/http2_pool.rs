@@ -79,6 +79,8 @@ pub(crate) struct Connection {
     is_over: Rc<Cell<bool>>,
     idle_since: Cell<Instant>,
     load: Arc<Load>,
+    /// Its memory without its streams, with that of its encryption.
+    bytes: usize,
     /// The worker's charge. It is 0 while the client that has opened the connection is charged.
     charge: Charge,
 }
@@ -126,10 +128,10 @@ impl StreamPermit {
 
 impl Drop for StreamPermit {
     fn drop(&mut self) {
-        let Connection { open, idle_since, window, charge, .. } = &*self.connection;
+        let Connection { open, idle_since, window, bytes, charge, .. } = &*self.connection;
         if let Some(opener) = self.opener.take() {
             drop(opener);
-            charge.set(CONNECTION_BYTES);
+            charge.set(*bytes);
         }
         open.set(open.get() - 1);
         idle_since.set(Instant::now());
@@ -220,7 +222,7 @@ impl Connections {
             return connections.least();
         };
         connections.connections.borrow_mut().push(Rc::clone(&connection));
-        Some(StreamPermit::new(&connections, &connection, Some(client.charge(CONNECTION_BYTES))))
+        Some(StreamPermit::new(&connections, &connection, Some(client.charge(connection.bytes))))
     }
 
     /// Drops connections that are closed or have been idle for long, or whose backend was removed.
@@ -244,6 +246,7 @@ async fn open(upstream: Upstream, load: &Arc<Load>, account: &Rc<Account>) -> Op
     // A machine that has lost its power does not close its connections. If the option cannot be set, the loss is
     // noticed later.
     let _ = SockRef::from(upstream.stream.tcp()).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX));
+    let bytes = CONNECTION_BYTES + upstream.stream.encryption_bytes();
     let wire = Wire::to_backend(upstream);
     let (sender, mut connection) = Builder::new()
         .enable_push(false)
@@ -287,6 +290,7 @@ async fn open(upstream: Upstream, load: &Arc<Load>, account: &Rc<Account>) -> Op
         is_over,
         idle_since: Cell::new(Instant::now()),
         load: Arc::clone(load),
+        bytes,
         charge: account.charge(0),
     })
 }

@@ -1,5 +1,7 @@
-"""A gRPC server without .proto files: all methods take and return bytes. Prints its port once it listens."""
+"""A gRPC server without .proto files: all methods take and return bytes. Prints its port once it listens.
+With the files of a key and a chain as arguments, it speaks TLS."""
 
+import sys
 import time
 from concurrent import futures
 
@@ -91,7 +93,11 @@ server = grpc.server(
     futures.ThreadPoolExecutor(max_workers=32), options=[("grpc.max_receive_message_length", 32 << 20)]
 )
 server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test.Test", handlers),))
-port = server.add_insecure_port("127.0.0.1:0")
+if sys.argv[1:]:
+    pair = [open(file, "rb").read() for file in sys.argv[1:]]
+    port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([pair]))
+else:
+    port = server.add_insecure_port("127.0.0.1:0")
 server.start()
 print(port, flush=True)
 server.wait_for_termination()

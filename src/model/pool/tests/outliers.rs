@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use super::*;
+use crate::balance::Cookie;
 use crate::outlier::{Detector, INTERVAL};
 
 const POLICIES: [PolicyName; 5] = [
@@ -35,6 +36,8 @@ struct Site {
     /// How long an error takes, and the requests that wait for one.
     error_delay: Duration,
     waiting: VecDeque<(Instant, Lease, IpAddr)>,
+    /// The cookie of each client, with the policy `cookie`.
+    cookies: HashMap<u32, Cookie>,
     seen: Seen,
 }
 
@@ -86,6 +89,7 @@ impl Site {
             failing: vec![0.0; backends.into()],
             error_delay: Duration::ZERO,
             waiting: VecDeque::new(),
+            cookies: HashMap::new(),
             seen: Seen { requests: vec![0; backends.into()], ..Seen::default() },
         };
         site.compute_pools();
@@ -116,7 +120,12 @@ impl Site {
     fn request(&mut self) {
         let (client, is_page_broken) = (self.visit)(self.sent);
         self.sent += 1;
-        let lease = self.pool().pick(address_of(client), &[]).unwrap();
+        let cookie = self.cookies.get(&client).copied();
+        let (lease, is_new) = match self.pool().balancer.has_cookies() {
+            true => self.pool().pick_with_cookie(address_of(client), cookie, &[]).unwrap(),
+            false => (self.pool().pick(address_of(client), &[]).unwrap(), false),
+        };
+        self.cookies.extend(lease.backend().cookie.filter(|_| is_new).map(|cookie| (client, cookie)));
         let at = index_of(lease.backend());
         let fails = !is_page_broken && fastrand::f64() < self.failing[at];
         self.seen.requests[at] += 1;
@@ -286,9 +295,29 @@ fn pattern_that_resonates_with_round_robin_ejects_nothing() {
 }
 
 #[test]
+fn clients_with_cookies_leave_a_broken_backend_for_good() {
+    for mut site in sites(PolicyName::Cookie, 100, 3) {
+        // The address of no client leads to the machine of its cookie.
+        let (broken, other) = (site.home(1), usize::from(site.home(1) == 0));
+        let [broken_cookie, other_cookie] = [broken, other].map(|at| site.pool().backends[at].cookie.unwrap());
+        for client in 1..=12 {
+            site.cookies.insert(client, if site.home(client) == broken { other_cookie } else { broken_cookie });
+        }
+        site.run(10);
+        site.failing[broken] = 1.0;
+        site.until(10, |site| site.ejected() == [broken]);
+        assert_eq!(site.run(5).errors, 0);
+        site.failing[broken] = 0.0;
+        site.visit = Box::new(|number| (100 + number / 5, false));
+        site.until(45, |site| site.ejected().is_empty());
+        assert!((1..=12).all(|client| site.cookies[&client] != broken_cookie));
+    }
+}
+
+#[test]
 fn stranger_moves_no_sticky_session() {
     for (rate, strangers_in_10) in [(10, 5), (10, 9), (200, 9), (200, 10)] {
-        for mut site in sites(PolicyName::Hash, rate, 2) {
+        for mut site in sites(PolicyName::Hash, rate, 2).chain(sites(PolicyName::Cookie, rate, 1)) {
             site.visit = Box::new(move |_| match fastrand::u8(..10) < strangers_in_10 {
                 true => (STRANGER, true),
                 false => (fastrand::u32(1..=12), false),

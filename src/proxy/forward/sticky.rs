@@ -1,0 +1,36 @@
+//! Sticky sessions with the policy `cookie`: reads the client's cookie, and sets the one of the backend that answers.
+
+use std::net::SocketAddr;
+
+use scrimp_model::backend::{Backend, Lease};
+use scrimp_model::balance::Cookie;
+use scrimp_model::pool::Pool;
+
+use crate::http::head::{Field, ResponseHead};
+use crate::http::request::Request;
+
+/// Picks a backend that is not in `tried`, if possible the one that the request's cookie names. Records in `request`
+/// whether the response needs a cookie, because the head may be freed before it arrives.
+#[inline(never)]
+pub(super) fn pick(pool: &Pool, request: &mut Request, tried: &[SocketAddr]) -> Option<Lease> {
+    let cookie = request.header_values("cookie").find_map(|header| Cookie::find(header, &pool.app));
+    let (lease, is_new) = pool.pick_with_cookie(request.client, cookie, tried)?;
+    request.needs_cookie = is_new;
+    Some(lease)
+}
+
+/// Calls `send` with `head` and one more `Set-Cookie`, which names `backend`. The backend's own cookies stay. The cookie
+/// ends with the browser's session.
+#[cold]
+pub(super) fn with_cookie<T>(
+    head: &ResponseHead<'_, '_>,
+    backend: &Backend,
+    is_https: bool,
+    send: impl FnOnce(&ResponseHead<'_, '_>) -> T,
+) -> T {
+    let Some(cookie) = backend.cookie else { return send(head) };
+    let (name, secure) = (Cookie::name(&backend.app), if is_https { "; Secure" } else { "" });
+    let value = format!("{name}={cookie}; Path=/; HttpOnly; SameSite=Lax{secure}");
+    let fields = [head.fields, &[Field { name: "set-cookie", value: value.as_bytes() }]].concat();
+    send(&ResponseHead { fields: &fields, ..*head })
+}
