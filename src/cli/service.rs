@@ -139,7 +139,7 @@ impl Named {
             Some(directory) => (directory, "x"),
             None if access(&self.real, self.needs).is_ok() => return None,
             None if self.needs.contains(Access::WRITE_OK) => (self.real.as_path(), "rwx"),
-            None if self.needs.contains(Access::EXEC_OK) && self.real.is_file() => (self.real.as_path(), "rx"),
+            None if self.needs.contains(Access::EXEC_OK) => (self.real.as_path(), "rx"),
             None => (self.real.as_path(), "r"),
         };
         let (file, path) = (self.path.display(), path.display());
@@ -152,7 +152,7 @@ fn files(config: &Config, role: Role) -> Vec<Named> {
     let mut paths = config.files.clone();
     paths.extend(config.cluster.key_path.clone());
     paths.extend(config.admin.token.clone());
-    let (mut stores, mut programs) = (Vec::new(), Vec::new());
+    let (mut stores, mut executable) = (Vec::new(), Vec::new());
     for url in config.cluster.seed_urls().filter_map(|url| url.parse().ok()) {
         match url {
             SeedUrl::File(directory) => {
@@ -169,16 +169,20 @@ fn files(config: &Config, role: Role) -> Vec<Named> {
         paths.extend(lb.proxy.backend_tls.ca.clone());
         paths.extend(lb.https.iter().flat_map(|https| https.binding_file.clone()));
         paths.extend(lb.failover.token_files().map(Path::to_owned));
-        programs.extend(lb.failover.programs().map(|path| (path.to_owned(), Access::READ_OK | Access::EXEC_OK)));
+        executable.extend(lb.failover.programs().map(|path| (path.to_owned(), Access::READ_OK | Access::EXEC_OK)));
         if let (Mode::Generate, Some(TemplateSource::File(template))) =
             (lb.mode, lb.generate.as_ref().map(|generate| &generate.template))
         {
             paths.push(template.clone());
         }
     }
+    if role == Role::Backend {
+        let served = config.apps.iter().filter_map(|app| app.files.as_ref());
+        executable.extend(served.map(|files| (files.directory.clone(), Access::READ_OK | Access::EXEC_OK)));
+    }
     // Balancers write to a seed store, backends only read it.
     let store = if role == Role::Balancer { Access::READ_OK | Access::WRITE_OK } else { Access::READ_OK };
-    let all = paths.into_iter().map(|path| (path, Access::READ_OK)).chain(programs);
+    let all = paths.into_iter().map(|path| (path, Access::READ_OK)).chain(executable);
     let all = all.chain(stores.into_iter().map(|directory| (directory, store | Access::EXEC_OK)));
     all.filter_map(|(path, needs)| Some(Named { real: path.canonicalize().ok()?, path, needs })).collect()
 }

@@ -22,7 +22,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,6 +59,8 @@ pub struct Target {
     pub address: Option<IpAddr>,
     /// The Unix socket for the probes, in place of the address and the port.
     pub socket: Option<PathBuf>,
+    /// The directory that the node serves as this application. The application is down while it cannot be read.
+    pub directory: Option<PathBuf>,
     /// The kind of probe.
     pub check: Check,
     /// Another port for the probes, and the expected statuses.
@@ -375,6 +377,9 @@ async fn find_and_check(
     let (mut found, mut other_address) = (None, None);
     let work = async {
         let location = found.insert(location::find(target, advertised, &mut listener, limit / 4).await?);
+        if let Some(directory) = &target.directory {
+            check_directory(directory).await?;
+        }
         let Some(port) = target.options.port else { return check(target, &location.address).await };
         let (own, other) = split(target, port);
         check(&own, &location.address).await?;
@@ -399,6 +404,17 @@ fn split(target: &Target, port: Port) -> (Target, Target) {
     let protocol = if target.app.protocol == Protocol::Https { Protocol::Https } else { Protocol::Http };
     let app = App { port, protocol, ..target.app.clone() };
     (Target { check: is_open, ..target.clone() }, Target { app, socket: None, ..target.clone() })
+}
+
+/// Checks that this process can list a directory and open its files.
+async fn check_directory(directory: &Path) -> Result<(), ProbeError> {
+    // The final dot needs the permission to enter the directory.
+    tokio::fs::read_dir(directory.join(".")).await.map(drop).map_err(|error| {
+        let directory = directory.display();
+        ProbeError::Failed(format!(
+            "cannot read the directory {directory}: {error}: scrimp's user must be able to read it"
+        ))
+    })
 }
 
 /// Checks the application at `address`, without a timeout.
@@ -600,6 +616,7 @@ mod tests {
             app,
             address: None,
             socket: None,
+            directory: None,
             check,
             options: CheckOptions::default(),
             interval: Duration::from_millis(200),

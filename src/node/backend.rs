@@ -8,6 +8,7 @@ use std::time::Duration;
 use scrimp_config::{AppConfig, Config};
 use scrimp_model::app::AppState;
 use scrimp_model::member::Role;
+use scrimp_offer::files::FileServers;
 use scrimp_offer::offering::Offering;
 use scrimp_offer::program::{ProgramSupervisor, choose_ports};
 use scrimp_offer::{DRAIN_TIMEOUT, containers, feedback, offering};
@@ -35,6 +36,7 @@ pub async fn run(config: Config, program: &[OsString], read_config: ReadConfig) 
         );
     }
     let apps = choose_ports(std::mem::take(&mut node.config.apps), |_| None)?;
+    let mut file_servers = FileServers::default().next(&apps).map_err(anyhow::Error::msg)?;
     let offering = node.start_offering(apps, None);
     let events = Arc::clone(&node.events);
     let keeper = ProgramSupervisor::start(program, node.config.node.restarts_program, offering.clone(), events)?;
@@ -67,7 +69,7 @@ pub async fn run(config: Config, program: &[OsString], read_config: ReadConfig) 
                     break (None, Some(error));
                 }
                 NodeEvent::Reload(answer) => {
-                    let outcome = reload(&mut node, &read_config, &offering).await;
+                    let outcome = reload(&mut node, &read_config, &offering, &mut file_servers).await;
                     node.finish_reload(answer, outcome);
                 }
                 NodeEvent::Upgrade => warn!("USR2 replaces only balancers: restart this backend, which drains it first"),
@@ -107,17 +109,23 @@ async fn reload(
     node: &mut Node,
     read_config: &ReadConfig,
     offering: &Offering,
+    file_servers: &mut FileServers,
 ) -> Result<(String, ConfigReport), Refusal> {
     let (mut new, note, report) = read_again(&node.config, Role::Backend, read_config)?;
     let running = offering.apps();
-    let port = |app: &AppConfig| Some(running.iter().find(|other| other.app.name == app.app.name)?.app.port);
+    // The program and a file server cannot take over each other's port.
+    let is_same = |a: &AppConfig, b: &AppConfig| a.app.name == b.app.name && a.files.is_some() == b.files.is_some();
+    let port = |app: &AppConfig| Some(running.iter().find(|other| is_same(other, app))?.app.port);
     let apps = choose_ports(std::mem::take(&mut new.apps), port).map_err(|error| error.to_string())?;
     offering.check_apps(&apps)?;
+    let next_servers = file_servers.next(&apps)?;
     let keys = node.apply_keys(&new).await?;
     let word = if running == apps { "the same" } else { "now" };
     let count = apps.len();
     offering.replace_apps(apps).await;
     let refused = feedback::refusals(&node.gossip).await;
+    // Only now do the balancers have the rules that protect a new directory.
+    file_servers.replace(next_servers);
     let plural = if count == 1 { "" } else { "s" };
     Ok((format!("{word} {count} application{plural} offered{keys}{note}{refused}"), report))
 }

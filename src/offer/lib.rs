@@ -4,6 +4,7 @@
 
 pub mod containers;
 pub mod feedback;
+pub mod files;
 pub mod listed;
 pub mod notices;
 pub mod offering;

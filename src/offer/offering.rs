@@ -436,8 +436,9 @@ impl Offering {
 pub fn target(app: &AppConfig) -> Target {
     Target {
         app: app.app.clone(),
-        address: app.address,
+        address: crate::files::address(app).map(|address| address.ip()).or(app.address),
         socket: app.socket.clone(),
+        directory: app.files.as_ref().map(|files| files.directory.clone()),
         check: app.health.clone(),
         options: app.health_options.clone(),
         interval: app.health_interval,

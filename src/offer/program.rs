@@ -146,8 +146,13 @@ impl ProgramSupervisor {
         self.report.get().name
     }
 
+    /// Returns the applications that the program may serve: all but those with `files`, which this node serves itself.
+    fn apps(&self) -> Vec<AppConfig> {
+        self.offering.apps().into_iter().filter(|app| app.files.is_none()).collect()
+    }
+
     fn start_program(&mut self) -> Result<(), CommandError> {
-        self.set_program(Program::start(&self.words, &variables(&self.offering.apps()))?);
+        self.set_program(Program::start(&self.words, &variables(&self.apps()))?);
         Ok(())
     }
 
@@ -195,7 +200,7 @@ impl ProgramSupervisor {
     /// Chooses another port for each application whose port now belongs to another program.
     fn replace_taken_ports(&self) {
         let old = self.offering.apps();
-        let keep = |app: &AppConfig| Some(app.app.port).filter(|port| process::is_free(*port));
+        let keep = |app: &AppConfig| Some(app.app.port).filter(|port| app.files.is_some() || process::is_free(*port));
         let Ok(new) = choose_ports(old.clone(), keep) else { return };
         for (old, new) in old.iter().zip(&new).filter(|(old, new)| old.app.port != new.app.port) {
             let (name, taken, port) = (&old.app.name, old.app.port, new.app.port);

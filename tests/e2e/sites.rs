@@ -1,4 +1,5 @@
 //! The keys of an application that a real site needs: rules for paths, static files and sticky sessions.
 
 mod config;
+mod files;
 mod sticky;

@@ -4,6 +4,7 @@
 //! to [`TARGETS`] and a directory with its first inputs.
 
 mod chunked;
+mod files;
 mod request;
 mod response;
 mod seed;
@@ -18,11 +19,12 @@ use scrimp_model::ready_path::Identity;
 pub type Target = fn(&[u8]);
 
 /// The targets, by the name of their corpus.
-pub const TARGETS: [(&str, Target); 14] = [
+pub const TARGETS: [(&str, Target); 15] = [
     ("chunked", chunked::check),
     ("datagrams", scrimp_tunnel::udp::check_frames),
     ("directories", directories),
     ("envelope", envelope),
+    ("files", files::check),
     ("gossip", gossip),
     ("hello", hello),
     ("invitation", gossip_testing::invite),

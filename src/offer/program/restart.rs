@@ -82,7 +82,7 @@ impl ProgramSupervisor {
     ) {
         let BackendRequest { limit, watch, answer, .. } = request;
         let is_beside = self.can_run_twice();
-        let apps = self.offering.apps().into_iter().filter(|app| app.has_auto_port || !is_beside);
+        let apps = self.apps().into_iter().filter(|app| app.has_auto_port || !is_beside);
         let apps: Vec<AppName> = apps.map(|app| app.app.name).collect();
         match watch {
             Some(_) if !is_beside => return refuse(answer, WATCH_NEEDS_AUTO),
@@ -137,7 +137,7 @@ impl ProgramSupervisor {
     /// Returns whether a new program can run beside the old one: there is a port `auto`, and the program has none of the
     /// fixed ports. Those may belong to other programs. A Unix socket counts as the program's: a second run would remove it.
     fn can_run_twice(&self) -> bool {
-        let (auto, fixed): (Vec<_>, Vec<_>) = self.offering.apps().into_iter().partition(|app| app.has_auto_port);
+        let (auto, fixed): (Vec<_>, Vec<_>) = self.apps().into_iter().partition(|app| app.has_auto_port);
         let has_port = |app: &AppConfig| self.program.as_ref().is_some_and(|program| program.has_port(app.app.port));
         !auto.is_empty() && !fixed.iter().any(|app| app.socket.is_some() || has_port(app))
     }
@@ -274,7 +274,7 @@ impl ProgramSupervisor {
     /// Starts a new program beside the running one, and waits until it is healthy. Returns it with its applications.
     /// Stops it if the client leaves before.
     async fn start_next(&self, restart: &mut Restart) -> Result<(Program, Vec<AppConfig>), String> {
-        let mut apps = choose_ports(self.offering.apps(), |_| None).map_err(|error| error.to_string())?;
+        let mut apps = choose_ports(self.apps(), |_| None).map_err(|error| error.to_string())?;
         apps.retain(|app| app.has_auto_port);
         self.offering.check_next(apps.clone())?;
         let mut next = self.start_new(&apps, restart)?;

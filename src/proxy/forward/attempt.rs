@@ -73,6 +73,8 @@ pub(crate) enum AttemptError {
     FileUnreadable,
     /// The backend was removed, and the setting `on-removal` is `kill`.
     BackendRemoved,
+    /// A backend that serves `files` has answered with 404, and another one may have the file.
+    FileNotFound,
 }
 
 impl AttemptError {
@@ -114,6 +116,7 @@ impl fmt::Display for FailedAttempt {
             (AttemptError::BackendTimeout, _) => "sent nothing for too long (lb.timeouts)",
             (AttemptError::FileUnreadable, _) => "was given up: cannot read the buffered body from its temporary file",
             (AttemptError::BackendRemoved, _) => "was removed (lb.on-removal)",
+            (AttemptError::FileNotFound, _) => "does not have the file",
             // The errors of clients are not logged.
             (
                 AttemptError::ConnectionLost
@@ -132,6 +135,9 @@ impl fmt::Display for FailedAttempt {
 const WAITING_MAX: usize = 16;
 /// How long a request waits for a connection to a backend.
 const WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// Maximum number of other backends that are asked for a file after a 404.
+const NOT_FOUND_RETRIES_MAX: usize = 2;
 
 /// The other requests on an HTTP/2 connection.
 #[derive(Clone, Copy)]
@@ -185,6 +191,8 @@ pub(crate) struct Attempt<'a> {
     connect_timeout: Duration,
     /// Why the last connect failed.
     pub(crate) connect_error: Option<io::Error>,
+    /// Whether a backend that serves `files` has answered with 404.
+    pub(super) lacks_file: bool,
 }
 
 impl<'a> Attempt<'a> {
@@ -214,6 +222,7 @@ impl<'a> Attempt<'a> {
             drain: DrainWatch::default(),
             connect_timeout,
             connect_error: None,
+            lacks_file: false,
         }
     }
 
@@ -348,6 +357,19 @@ impl<'a> Attempt<'a> {
             return sticky::with_cookie(&head, self.lease.backend(), is_https, send);
         }
         downstream.begin_response(&head, length)
+    }
+
+    /// Returns whether the backend's 404 is dropped and another backend is asked, and counts that in the retry budget.
+    /// During a deploy, only some backends of an application with `files` have a new file.
+    #[cold]
+    pub(super) fn retries_not_found(&mut self) -> bool {
+        let backend = self.lease.backend();
+        self.lacks_file = backend.settings.serves_files;
+        self.lacks_file
+            && self.request.is_safe_to_repeat()
+            && self.tried.len() < NOT_FOUND_RETRIES_MAX
+            && self.pool.as_ref().is_some_and(|pool| self.has_untried_backend(pool))
+            && backend.load.app().take_retry(Instant::now().into())
     }
 
     /// Counts the outcome of the request for outlier detection. Call it once.

@@ -199,7 +199,12 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 self.upstream = Some(upstream);
                 Poll::Pending
             }
-            Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
+            Poll::Ready(Err(error)) => {
+                if error == AttemptError::FileNotFound {
+                    self.keep(upstream, Instant::now());
+                }
+                Poll::Ready(Err(error))
+            }
             Poll::Ready(Ok(())) if matches!(self.down, Down::Switched) => {
                 Poll::Ready(Ok(AttemptResult::Upgraded(upstream)))
             }
@@ -519,9 +524,9 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                     upstream.is_private |= head.challenges_connection();
                     self.take_head(head).map(|down| (head.status, down))
                 });
-                let (status, down) = taken.map_err(AttemptError::InvalidResponse)??;
                 upstream.input.consume(end);
                 upstream.input.release();
+                let (status, down) = taken.map_err(AttemptError::InvalidResponse)??;
                 if let Some(down) = down {
                     if self.up == Up::Done {
                         self.attempt.request.release_upload();
@@ -550,6 +555,10 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
 
     /// Handles a response head. Returns the state that follows, or `None` after an interim response.
     fn take_head(&mut self, head: &ResponseHead<'_, '_>) -> Result<Option<Down>, AttemptError> {
+        if head.status == 404 && self.attempt.retries_not_found() {
+            self.keeps_alive = head.keeps_alive && head.length == Length::Known(0);
+            return Err(AttemptError::FileNotFound);
+        }
         let request = &*self.attempt.request;
         match head.status {
             101 if head.upgrade.is_some_and(|to| request.asked_for_protocols(to)) => {

@@ -37,6 +37,8 @@ pub(super) async fn until_answered<F: Downstream>(
     let mut failed = None;
     let mut attempts = Attempts::default();
     let mut hold = None;
+    // A backend's 404 was dropped. If no other backend answers, the client gets a 404 of the proxy.
+    let mut lacks_file = false;
     let page = loop {
         let picked = if attempts.allows_another() {
             let route = first_route.take().map_or_else(|| route::find_permitted(client, request), Ok);
@@ -46,6 +48,7 @@ pub(super) async fn until_answered<F: Downstream>(
         };
         let (lease, route) = match picked {
             Ok(Some(picked)) => picked,
+            Ok(None) if lacks_file => return Err(Page::FileNotFound),
             Ok(None) if !attempts.may_wait() || !failed.as_ref().is_none_or(FailedAttempt::is_transient) => {
                 break Page::BadGateway;
             }
@@ -78,7 +81,8 @@ pub(super) async fn until_answered<F: Downstream>(
             true => Box::pin(attempt.run_with_filters(downstream)).await,
             false => attempt.run(downstream).await,
         };
-        if result.is_ok() && attempts.received() > 0 {
+        // Requests for a file that no backend has must use up the budget.
+        if result.is_ok() && attempts.received() > 0 && !attempt.lacks_file {
             lease.backend().load.app().refund_retries(attempts.received());
         }
         match result {
@@ -110,6 +114,7 @@ pub(super) async fn until_answered<F: Downstream>(
                 drop(attempt);
                 failed = Some(FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error });
                 let was_given = !matches!(error, AttemptError::NotSent);
+                lacks_file |= error == AttemptError::FileNotFound;
                 request.has_moved |= error == AttemptError::BackendSuspected;
                 if let Err(page) = retry_or_fail(client, error, &lease, request) {
                     break page;
@@ -181,7 +186,7 @@ fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &
         lease.record_failure(Instant::now().into());
     }
     let result = match error {
-        AttemptError::NotSent => Ok(()),
+        AttemptError::NotSent | AttemptError::FileNotFound => Ok(()),
         _ if take(error, lease, request) => Ok(()),
         AttemptError::ConnectionLost
         | AttemptError::ConnectionFailed

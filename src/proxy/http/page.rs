@@ -10,6 +10,8 @@ pub(crate) enum Page {
     /// The application's setting `clients` does not admit the client.
     Forbidden,
     NoRoute,
+    /// A backend that serves `files` does not have the file, and the others could not be asked.
+    FileNotFound,
     /// The TLS connection was opened for another host, whose certificate is not valid for the requested one.
     Misdirected,
     MethodNotAllowed,
@@ -38,7 +40,7 @@ impl Page {
         match self {
             Self::BadRequest(_) => 400,
             Self::Forbidden => 403,
-            Self::NoRoute => 404,
+            Self::NoRoute | Self::FileNotFound => 404,
             Self::Misdirected => 421,
             Self::MethodNotAllowed => 405,
             Self::RequestTimeout => 408,
@@ -61,6 +63,7 @@ impl Page {
             Self::BadRequest(reason) => reason,
             Self::Forbidden => "this application does not serve your address",
             Self::NoRoute => "no application is served for this host and path",
+            Self::FileNotFound => "this file does not exist",
             Self::Misdirected => "this connection was opened for another host; open a new one for this host",
             Self::MethodNotAllowed => "this method is not allowed here",
             Self::RequestTimeout => "the request body stopped arriving",

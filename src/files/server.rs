@@ -1,0 +1,134 @@
+//! Accepts the connections of one directory, on a thread of its own. So neither many requests nor a slow disk delay the
+//! gossip or other directories.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use http::{Request, StatusCode};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use scrimp_sys::watch::Watched as _;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::respond::{empty, respond};
+use crate::site::Site;
+
+/// Maximum number of connections. As many further ones wait in the kernel's queue.
+const CONNECTIONS_MAX: u16 = 4096;
+/// Timeout for a request head, with the pause before it. Balancers close an idle connection first, after 60 s.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(75);
+/// Timeout for a client that reads nothing, in milliseconds.
+const STALL_TIMEOUT_MS: u32 = 300_000;
+/// Maximum size of a request head, and of the buffered part of a response.
+const BUFFER_BYTES_MAX: usize = 72 * 1024;
+/// How long open requests can continue after the server was dropped.
+const GRACE: Duration = Duration::from_secs(30);
+/// Pause after a failed accept, for example when no file descriptor is free.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Minimum time between two log lines about files that cannot be opened.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A running file server. When it is dropped, it closes its port and finishes the open requests.
+#[derive(Debug)]
+pub struct Server {
+    site: watch::Sender<Arc<Site>>,
+}
+
+impl Server {
+    /// Starts to serve `site` at `address`.
+    ///
+    /// # Errors
+    /// If the port cannot be opened, or the thread cannot start.
+    pub fn start(address: SocketAddr, site: Arc<Site>) -> io::Result<Self> {
+        scrimp_sys::descriptors::raise_limit();
+        let listener = std::net::TcpListener::bind(address)?;
+        listener.set_nonblocking(true)?;
+        rustix::net::listen(&listener, CONNECTIONS_MAX.into())?;
+        // Accepted connections inherit both options.
+        rustix::net::sockopt::set_tcp_nodelay(&listener, true)?;
+        rustix::net::sockopt::set_tcp_user_timeout(&listener, STALL_TIMEOUT_MS)?;
+        let (site, sites) = watch::channel(site);
+        std::thread::Builder::new().name("files".to_owned()).spawn(move || {
+            // After a failure the port is closed, so the health check reports the application.
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            if let Err(error) = runtime.and_then(|runtime| runtime.block_on(accept_all(listener, sites))) {
+                tracing::error!("cannot serve files at {address}: {error}: restart scrimp");
+            }
+        })?;
+        Ok(Self { site })
+    }
+
+    /// Replaces the site for all further requests.
+    pub fn set_site(&self, site: Arc<Site>) {
+        self.site.send_replace(site);
+    }
+}
+
+/// Waits until the [`Server`] is dropped.
+async fn dropped(mut sites: watch::Receiver<Arc<Site>>) {
+    while sites.changed().await.is_ok() {}
+}
+
+async fn accept_all(listener: std::net::TcpListener, sites: watch::Receiver<Arc<Site>>) -> io::Result<()> {
+    let listener = TcpListener::from_std(listener)?;
+    let mut connections = JoinSet::new();
+    let mut end = pin!(dropped(sites.clone()));
+    loop {
+        tokio::select! {
+            () = &mut end => break,
+            Some(_) = connections.join_next() => {}
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX.into() => match accepted {
+                Ok((stream, _)) => drop(connections.spawn(serve_connection(stream, sites.clone()))),
+                Err(_) => sleep(ACCEPT_PAUSE).await,
+            },
+        }
+    }
+    drop(listener);
+    while connections.join_next().await.is_some() {}
+    Ok(())
+}
+
+/// Serves one connection. Its errors are not logged, because they only concern the client.
+async fn serve_connection(stream: TcpStream, sites: watch::Receiver<Arc<Site>>) {
+    let end = dropped(sites.clone());
+    let service = service_fn(move |request: Request<Incoming>| {
+        let (site, request) = (sites.get(), request.map(drop));
+        async move {
+            Ok::<_, Infallible>(respond(&site, request).await.unwrap_or_else(|error| {
+                log_failure(&site, &error);
+                empty(StatusCode::INTERNAL_SERVER_ERROR)
+            }))
+        }
+    });
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(BUFFER_BYTES_MAX)
+        .serve_connection(TokioIo::new(stream), service);
+    let mut connection = pin!(connection);
+    tokio::select! {
+        biased;
+        _ = connection.as_mut() => return,
+        () = end => {}
+    }
+    connection.as_mut().graceful_shutdown();
+    let _ = timeout(GRACE, connection).await;
+}
+
+fn log_failure(site: &Site, error: &io::Error) {
+    static LOGGED_AT: Mutex<Option<Instant>> = Mutex::new(None);
+    let mut logged_at = LOGGED_AT.lock().unwrap_or_else(PoisonError::into_inner);
+    if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+        *logged_at = Some(Instant::now());
+        tracing::warn!("cannot open a file in {}, so the request gets 500: {error}", site.directory.display());
+    }
+}

@@ -1,0 +1,164 @@
+//! Finds the file for a request's path, and opens it.
+
+use std::fs::{File, Metadata};
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+
+use cap_std::fs::{Dir, OpenOptions, OpenOptionsExt as _};
+use percent_encoding::percent_decode_str;
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+use scrimp_model::name::PathPrefix;
+
+/// The only name with a leading dot that is served (RFC 8615).
+const WELL_KNOWN: &str = ".well-known";
+
+/// A directory, and how it is served.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Site {
+    /// It is resolved for each request, so a link that has moved counts at once.
+    pub directory: PathBuf,
+    /// The file for paths that match no file, such as `/index.html`.
+    pub fallback: Option<String>,
+    /// The prefixes that balancers remove from paths, such as `/static`. Empty without `strip-path`.
+    pub stripped: Vec<String>,
+    /// The paths of the rules that admit only some clients or users, as clients write them.
+    pub protected: Vec<PathPrefix>,
+}
+
+/// The parts of a request that choose a file.
+#[derive(Debug, Clone, Copy)]
+pub struct Wanted<'a> {
+    /// The path with its escapes, without the query.
+    pub path: &'a str,
+    /// The value of `X-Forwarded-Prefix`.
+    pub prefix: Option<&'a str>,
+    /// Whether `Accept` names `text/html`.
+    pub accepts_html: bool,
+}
+
+/// An open regular file.
+#[derive(Debug)]
+pub struct Found {
+    /// The path below the directory, without a leading slash.
+    pub name: String,
+    /// The file, open for reading.
+    pub file: File,
+    /// The metadata of `file`.
+    pub metadata: Metadata,
+}
+
+/// Why no file is served.
+#[derive(Debug)]
+pub enum Miss {
+    /// No file has this name. The fallback may answer.
+    Absent,
+    /// The name is hidden or malformed, leaves the directory, or is no readable regular file.
+    Refused,
+    /// The machine has failed, for example because no file descriptor is free.
+    Failed(io::Error),
+}
+
+impl From<io::Error> for Miss {
+    fn from(error: io::Error) -> Self {
+        match (error.kind(), Errno::from_io_error(&error)) {
+            (ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidFilename, _) => Self::Absent,
+            // cap-std reports a path that leaves the directory as denied. The others are a loop of links, a socket and a
+            // device.
+            (ErrorKind::PermissionDenied, _) | (_, Some(Errno::LOOP | Errno::NXIO | Errno::NODEV)) => Self::Refused,
+            _ => Self::Failed(error),
+        }
+    }
+}
+
+impl Site {
+    /// Opens the first of `PATH`, `PATH/index.html`, `PATH.html` and the fallback that exists. It blocks while the disk
+    /// works.
+    ///
+    /// # Errors
+    /// If there is no such file, or if it must not be served.
+    pub fn find(&self, wanted: Wanted<'_>) -> Result<Found, Miss> {
+        let path = decode(wanted.path).ok_or(Miss::Refused)?;
+        let directory = Dir::open_ambient_dir(&self.directory, cap_std::ambient_authority())?;
+        let names_file = !wanted.path.ends_with('/');
+        let has_extension = names_file && path.rsplit('/').next().is_some_and(|last| last.contains('.'));
+        let fallback = self.fallback.as_deref().filter(|_| !has_extension || wanted.accepts_html);
+        let candidates = [
+            names_file.then_some((path.as_str(), "")),
+            Some((path.as_str(), "/index.html")),
+            names_file.then_some((path.as_str(), ".html")),
+            fallback.map(|fallback| (fallback, "")),
+        ];
+        for (stem, suffix) in candidates.into_iter().flatten() {
+            let found = match open(&directory, stem.to_owned() + suffix) {
+                Err(Miss::Absent) => continue,
+                other => other?,
+            };
+            let is_bypass = !self.protected.is_empty()
+                && !self.is_protected(self.prefix(wanted), &path)
+                && self.has_protected_url(&directory, &found.name)?;
+            return if is_bypass { Err(Miss::Refused) } else { Ok(found) };
+        }
+        Err(Miss::Absent)
+    }
+
+    /// Returns the prefix that the balancer has removed from the request's path.
+    fn prefix(&self, wanted: Wanted<'_>) -> &str {
+        match self.stripped.as_slice() {
+            [only] => only,
+            several => several.iter().find(|one| Some(one.as_str()) == wanted.prefix).map_or("", String::as_str),
+        }
+    }
+
+    /// Returns whether a rule protects `prefix` followed by `path`. Rules match whole segments in any case.
+    fn is_protected(&self, prefix: &str, path: &str) -> bool {
+        let url = format!("{prefix}{path}/");
+        self.protected.iter().any(|rule| rule.covers_any_case(&url))
+    }
+
+    /// Returns whether a rule protects one of the URLs of a file. Balancers see only the URL of the request, but a file
+    /// has several: with and without `.html`, behind each stripped prefix, and through links.
+    fn has_protected_url(&self, directory: &Dir, name: &str) -> io::Result<bool> {
+        let real = directory.canonicalize(name)?;
+        let paths = [format!("/{name}"), format!("/{}", real.display())];
+        let mut paths = paths.iter().flat_map(|path| [path.as_str(), path.strip_suffix(".html").unwrap_or(path)]);
+        Ok(paths.any(|path| match self.stripped.as_slice() {
+            [] => self.is_protected("", path),
+            prefixes => prefixes.iter().any(|prefix| self.is_protected(prefix, path)),
+        }))
+    }
+}
+
+/// Decodes a path once, and drops its empty segments: `/a//b%20c/` becomes `/a/b c`, and `/` the empty string. Returns
+/// `None` if a name is hidden, is not UTF-8, or contains a slash or a zero byte.
+fn decode(path: &str) -> Option<String> {
+    let mut decoded = String::with_capacity(path.len());
+    for segment in path.strip_prefix('/')?.split('/').filter(|segment| !segment.is_empty()) {
+        let name = percent_decode_str(segment).decode_utf8().ok()?;
+        if name.starts_with('.') && name != WELL_KNOWN || name.contains(['/', '\0']) {
+            return None;
+        }
+        decoded.push('/');
+        decoded.push_str(&name);
+    }
+    Some(decoded)
+}
+
+/// Opens the regular file at `path`, which begins with a slash. A directory counts as absent.
+fn open(directory: &Dir, mut path: String) -> Result<Found, Miss> {
+    // Otherwise a named pipe would block the thread.
+    const FLAGS: OFlags = OFlags::NONBLOCK.union(OFlags::NOCTTY);
+    if path.starts_with('/') {
+        path.remove(0);
+    }
+    let file = directory.open_with(&path, OpenOptions::new().read(true).custom_flags(FLAGS.bits().cast_signed()))?;
+    let file = file.into_std();
+    let metadata = file.metadata()?;
+    if metadata.is_dir() {
+        return Err(Miss::Absent);
+    }
+    if !metadata.is_file() {
+        return Err(Miss::Refused);
+    }
+    Ok(Found { name: path, file, metadata })
+}

@@ -1,0 +1,66 @@
+//! Runs a file server for each application with `files`.
+
+use std::collections::HashMap;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use scrimp_config::{AppConfig, FilesConfig};
+use scrimp_files::{Server, Site};
+use scrimp_model::app::{App, Rule, Switch};
+use scrimp_model::name::PathPrefix;
+
+/// The file servers of one configuration. A server stops when no configuration has it any more.
+#[derive(Debug, Default)]
+pub struct FileServers {
+    servers: HashMap<SocketAddr, (Arc<Server>, Arc<Site>)>,
+}
+
+impl FileServers {
+    /// Returns the servers for `apps`, whose ports are chosen. It starts those at new addresses. The others change only
+    /// with [`Self::replace`], so dropping the result undoes everything.
+    ///
+    /// # Errors
+    /// If a port cannot be opened. The text names the application and the remedy.
+    pub fn next(&self, apps: &[AppConfig]) -> Result<Self, String> {
+        let mut servers = HashMap::new();
+        for config in apps {
+            let (Some(files), Some(address)) = (&config.files, address(config)) else { continue };
+            let site = Arc::new(site(&config.app, files));
+            let server = match self.servers.get(&address).filter(|_| !servers.contains_key(&address)) {
+                Some((server, _)) => Arc::clone(server),
+                None => Arc::new(Server::start(address, Arc::clone(&site)).map_err(|error| {
+                    let name = &config.app.name;
+                    format!("application {name} cannot listen at {address} for its files: {error}: use another port, or auto")
+                })?),
+            };
+            servers.insert(address, (server, site));
+        }
+        Ok(Self { servers })
+    }
+
+    /// Applies the result of [`Self::next`], and stops the servers that it does not have.
+    pub fn replace(&mut self, next: Self) {
+        next.servers.values().for_each(|(server, site)| server.set_site(Arc::clone(site)));
+        *self = next;
+    }
+}
+
+/// Returns the address of an application's file server, or `None` without `files`. The default is loopback, where no
+/// client can pass by the balancers' rules.
+pub(crate) fn address(config: &AppConfig) -> Option<SocketAddr> {
+    let ip = config.address.unwrap_or_else(|| Ipv4Addr::LOCALHOST.into());
+    config.files.is_some().then(|| SocketAddr::new(ip, config.app.port.get()))
+}
+
+fn site(app: &App, files: &FilesConfig) -> Site {
+    let protects = |rule: &&Rule| {
+        rule.clients.as_ref().is_some_and(|clients| !clients.is_any()) || matches!(rule.users, Some(Switch::On(_)))
+    };
+    let prefix = |path: &PathPrefix| path.as_str().trim_end_matches('/').to_owned();
+    Site {
+        directory: files.directory.clone(),
+        fallback: files.fallback.clone(),
+        stripped: app.paths.iter().filter(|_| app.settings.strip_path).map(prefix).collect(),
+        protected: app.settings.rules.iter().filter(protects).map(|rule| rule.path.clone()).collect(),
+    }
+}

@@ -1,0 +1,288 @@
+//! `files`: `scrimp backend` serves a directory.
+
+use std::fs;
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use scrimp_generate::TemplateSource;
+use support::nginx::Nginx;
+use support::node::{self, Cluster, Node};
+use support::{Message, PATIENCE, Wire, eventually, free_port, program, promise, require, short_or_full};
+
+/// Writes files below `root`. Each has its own name as its content.
+fn write(root: &Path, names: &[&str]) {
+    for name in names {
+        let path = root.join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, name).unwrap();
+    }
+}
+
+/// Returns an `[[app]]` for the domain `NAME.example` that serves `directory`.
+fn app(cluster: &Cluster, name: &str, directory: &str, more: &str) -> String {
+    let (listen, directory) = (cluster.listen().port(), cluster.path(directory));
+    let port = if more.contains("port =") { "" } else { "port = 'auto'\n" };
+    format!(
+        "[[app]]\nname = '{name}'\n{port}listen = {listen}\ndomains = ['{name}.example']\nfiles = {directory:?}\n{more}\n"
+    )
+}
+
+fn connect(address: SocketAddr) -> Wire {
+    let stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    Wire::new(stream)
+}
+
+/// Sends a request such as `GET /` for `APP.example`. Each line of `fields` ends with CR LF.
+fn ask(address: SocketAddr, app: &str, line: &str, fields: &str) -> Message {
+    let mut wire = connect(address);
+    wire.send(format!("{line} HTTP/1.1\r\nHost: {app}.example\r\nConnection: close\r\n{fields}\r\n"));
+    let mut response = wire.head().unwrap();
+    response.body = wire.rest().unwrap();
+    response
+}
+
+/// Returns the body of a response with status 200, and otherwise the status.
+fn get(address: SocketAddr, app: &str, path: &str) -> String {
+    let response = ask(address, app, &format!("GET {path}"), "");
+    if response.status() == 200 { response.text().to_owned() } else { response.status().to_string() }
+}
+
+/// Runs a command of scrimp for a node. Returns whether it has succeeded, and its output.
+fn command(node: &Node, name: &str) -> (bool, String) {
+    let (status, text) = node::run(&[name, "--admin", &format!("unix:{}", node.socket.display())]);
+    (status.success(), text)
+}
+
+#[test]
+fn directory_is_served_and_nothing_else() {
+    let cluster = Cluster::new();
+    let (root, at, port) = (cluster.path("site"), cluster.listen(), free_port());
+    write(&cluster.path(""), &["secret", "site.html"]);
+    write(&root, &["index.html", "a.css", "about.html", "docs/index.html", "docs.html", "bare/a b.txt", "v1.2.html"]);
+    write(&root, &[".git/config", ".env", ".well-known/security.txt", "admin/index.html", "admin.html", "pay.html"]);
+    write(&root, &["old.txt"]);
+    let before_1970 = UNIX_EPOCH - Duration::from_secs(1000);
+    fs::File::open(root.join("old.txt")).unwrap().set_modified(before_1970).unwrap();
+    let large: Vec<u8> = (0..1_000_003_u32).map(|number| (number % 251) as u8).collect();
+    fs::write(root.join("large.bin"), &large).unwrap();
+    for (name, target) in [("in.css", "a.css"), ("out", ".."), ("up", "../secret"), ("loop", "loop"), ("back", "admin")]
+    {
+        symlink(target, root.join(name)).unwrap();
+    }
+    symlink(cluster.path("secret"), root.join("absolute")).unwrap();
+    cluster.pipe("site/pipe");
+    let closed = |path: &str| format!("[[app.rule]]\npath = '{path}'\nclients = 'none'\n");
+    let config = [
+        app(&cluster, "site", "site", &format!("port = {port}")),
+        app(&cluster, "spa", "site", "fallback = '/index.html'"),
+        app(&cluster, "shop", "site", &(closed("/admin") + &closed("/pay.html"))),
+        app(
+            &cluster,
+            "cut",
+            "site",
+            &format!("path = ['/static', '/media']\nstrip-path = true\n{}", closed("/static/admin")),
+        ),
+    ];
+    let (lb, _web) = (cluster.balancer("lb", ""), cluster.start("backend", "web", &config.concat(), &[]));
+    for app in ["site", "spa", "shop", "cut"] {
+        lb.wait_ready_backends(app, 1);
+    }
+
+    let table = [
+        ("site", "/", "index.html"),
+        ("site", "/a.css?v=1", "a.css"),
+        ("site", "/about", "about.html"),
+        ("site", "/about/", "404"),
+        ("site", "/v1.2", "v1.2.html"),
+        ("site", "/docs", "docs/index.html"),
+        ("site", "/docs/", "docs/index.html"),
+        ("site", "/bare/a%20b.txt", "bare/a b.txt"),
+        ("site", "/bare/", "404"),
+        ("site", "/a.css/", "404"),
+        ("site", "/in.css", "a.css"),
+        ("site", "/old.txt", "old.txt"),
+        ("site", "/.well-known/security.txt", ".well-known/security.txt"),
+        ("spa", "/a.css", "a.css"),
+        ("spa", "/users/7", "index.html"),
+        ("spa", "/bare", "index.html"),
+        ("spa", "/missing.js", "404"),
+        ("spa", "/.git/config", "404"),
+        ("spa", "/up", "404"),
+        // A protected file has no unprotected URL.
+        ("shop", "/about", "about.html"),
+        ("shop", "/admin/", "403"),
+        ("shop", "/admin.html", "404"),
+        ("shop", "/back/index.html", "404"),
+        ("shop", "/pay.html", "403"),
+        ("shop", "/pay", "404"),
+        ("cut", "/static/a.css", "a.css"),
+        ("cut", "/media/a.css", "a.css"),
+        ("cut", "/static/admin/", "403"),
+        ("cut", "/media/admin/", "404"),
+    ];
+    let wrong = table.iter().map(|row| (row, get(at, row.0, row.1))).filter(|(row, answer)| row.2 != answer);
+    assert_eq!(wrong.collect::<Vec<_>>(), []);
+    assert_eq!(ask(at, "spa", "GET /users/j.doe", "Accept: text/html,*/*\r\n").text(), "index.html");
+    assert_eq!(ask(at, "cut", "GET /media/admin/", "X-Forwarded-Prefix: /static\r\n").status(), 404);
+
+    // The server itself refuses these, without the help of a balancer.
+    let direct = SocketAddr::from(([127, 0, 0, 1], port));
+    let long = format!("/{}", "x".repeat(5000));
+    let evasions = "/../secret /%2e%2e/secret /..%2fsecret /docs%2f..%2f..%2fsecret /%252e%252e/secret /docs/../../secret \
+                    //../secret /..\\secret /.env /%2eenv /.git/config /.well-known/../.env /a.css%00 /%ff /out/secret \
+                    /out/site/a.css /up /absolute /loop /pipe";
+    for path in evasions.split(' ').chain([long.as_str()]) {
+        assert_eq!(get(direct, "site", path), "404", "{path}");
+    }
+    assert!(TcpStream::connect(("127.0.0.2", port)).is_err(), "the port is open at other addresses");
+
+    let (style, page) = (ask(at, "site", "HEAD /a.css", ""), ask(at, "site", "GET /about", ""));
+    let fields = ["content-type", "content-length", "cache-control"];
+    assert_eq!(fields.map(|name| style.field(name)), [Some("text/css"), Some("5"), None]);
+    assert_eq!(fields.map(|name| page.field(name)), [Some("text/html"), Some("10"), Some("no-cache")]);
+    assert_eq!(style.text(), "");
+    let unchanged = ask(at, "site", "GET /about", &format!("If-None-Match: {}\r\n", page.field("etag").unwrap()));
+    assert_eq!((unchanged.status(), unchanged.field("cache-control")), (304, Some("no-cache")));
+    let post = ask(at, "site", "POST /a.css", "Content-Length: 0\r\n");
+    assert_eq!((post.status(), post.field("allow")), (405, Some("GET, HEAD")));
+
+    let whole = ask(at, "site", "GET /large.bin", "");
+    assert!(whole.body == large);
+    let resume = |validator: &str| {
+        let response = ask(at, "site", "GET /large.bin", &format!("Range: bytes=70000-\r\nIf-Range: {validator}\r\n"));
+        (response.status(), response.body)
+    };
+    assert!(resume(whole.field("etag").unwrap()) == (206, large[70_000..].to_vec()));
+    assert!(resume("\"older\"") == (200, large), "a changed file must be sent whole");
+    assert_eq!(ask(at, "site", "GET /a.css", "Range: bytes=9-\r\n").status(), 416);
+}
+
+#[test]
+fn missing_file_is_sought_at_two_other_backends_within_the_budget() {
+    let cluster = Cluster::new();
+    let (at, lb) = (cluster.listen(), cluster.balancer("lb", ""));
+    let start = |name: &str| {
+        write(&cluster.path(name), &[&format!("{name}.js")]);
+        cluster.start("backend", name, &app(&cluster, "site", name, ""), &[])
+    };
+    let _backends = ["a", "b", "c"].map(start);
+    lb.wait_ready_backends("site", 3);
+    for name in ["a.js", "b.js", "c.js"].repeat(4) {
+        assert_eq!(get(at, "site", &format!("/{name}")), name);
+    }
+
+    let _fourth = start("d");
+    lb.wait_ready_backends("site", 4);
+    let retries_of_a_miss = || {
+        let retries = || lb.metric("scrimp_retries_total").unwrap();
+        let before = retries();
+        assert_eq!(get(at, "site", "/none.js"), "404");
+        retries() - before
+    };
+    assert_eq!(retries_of_a_miss(), 2.0);
+    let mut wire = connect(at);
+    eventually("misses use up the retry budget", || {
+        for _ in 0..50 {
+            wire.send("GET /none.js HTTP/1.1\r\nHost: site.example\r\n\r\n");
+            assert_eq!(wire.response().status(), 404);
+        }
+        retries_of_a_miss() < 2.0
+    });
+}
+
+#[test]
+fn files_follow_the_directory_and_reloads_beside_a_program() {
+    let cluster = Cluster::new();
+    let (at, lb) = (cluster.listen(), cluster.balancer("lb", ""));
+    write(&cluster.path("one"), &["one.txt"]);
+    write(&cluster.path("two"), &["two.txt"]);
+    let api = format!("[[app]]\nname = 'api'\nport = 'auto'\nlisten = {}\ndomains = ['api.example']\n", at.port());
+    let config = |directory: &str, more: &str| app(&cluster, "site", directory, more) + &api;
+    let script = format!("exec {} demo-app --listen 127.0.0.1:$PORT --name api", program());
+    let web = cluster.start("backend", "web", &config("current", ""), &["--", "sh", "-c", &script]);
+    lb.wait_ready_backends("api", 1);
+    web.wait_problem(&["site", "cannot read the directory", "current"]);
+
+    let link = |target: &str| {
+        symlink(target, cluster.path("next")).unwrap();
+        fs::rename(cluster.path("next"), cluster.path("current")).unwrap();
+    };
+    let served = || ["/one.txt", "/two.txt"].map(|path| get(at, "site", path));
+    link("one");
+    lb.wait_ready_backends("site", 1);
+    assert_eq!(served(), ["one.txt", "404"]);
+    link("two");
+    assert_eq!(served(), ["404", "two.txt"]);
+
+    let (is_done, text) = command(&web, "restart");
+    assert!(is_done, "{text}");
+    assert_eq!(served(), ["404", "two.txt"]);
+
+    let reload = |directory: &str, more: &str| {
+        fs::write(&web.config, config(directory, more)).unwrap();
+        command(&web, "reload")
+    };
+    let port = free_port();
+    let taken = TcpListener::bind(("127.0.0.1", port)).unwrap();
+    let (is_done, text) = reload("one", &format!("port = {port}"));
+    assert!(!is_done && text.contains(&format!("cannot listen at 127.0.0.1:{port}")), "{text}");
+    assert_eq!(served(), ["404", "two.txt"]);
+    drop(taken);
+    assert!(reload("one", "").0);
+    assert_eq!(served(), ["one.txt", "404"]);
+
+    let port = free_port();
+    assert!(reload("two", &format!("port = {port}")).0);
+    eventually("the new port is in use", || served() == ["404", "two.txt"]);
+    fs::write(&web.config, &api).unwrap();
+    assert!(command(&web, "reload").0);
+    eventually("the port is closed", || TcpStream::connect(("127.0.0.1", port)).is_err());
+}
+
+/// Returns the processor time of the children of the process whose id is in `pid_file`.
+fn cpu_time_of_workers(pid_file: &Path) -> Duration {
+    let pid = fs::read_to_string(pid_file).unwrap().trim().to_owned();
+    let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap();
+    let used = |child: &str| {
+        let figures = fs::read_to_string(format!("/proc/{child}/schedstat")).unwrap();
+        Duration::from_nanos(figures.split(' ').next().unwrap().parse().unwrap())
+    };
+    children.split_whitespace().map(used).sum()
+}
+
+#[test]
+#[ignore = "benchmark: compares the processor time with nginx"]
+fn files_cost_a_few_times_the_processor_time_of_nginx() {
+    let cluster = Cluster::new();
+    let (root, ports) = (cluster.path("site"), [free_port(), free_port()]);
+    fs::create_dir(&root).unwrap();
+    let web = cluster.start("backend", "web", &app(&cluster, "site", "site", &format!("port = {}", ports[0])), &[]);
+    let mut nginx = Nginx::prepare();
+    let target = nginx.config(TemplateSource::Nginx).target;
+    // Debian's default configuration has both settings.
+    let server = format!("server {{ listen 127.0.0.1:{}; root {root:?}; sendfile on; tcp_nopush on; }}", ports[1]);
+    fs::write(&target, server).unwrap();
+    nginx.launch();
+    let pid_file = target.ancestors().nth(2).unwrap().join("nginx.pid");
+    for port in ports {
+        eventually("the port is open", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+    }
+    for (kib, requests, limit) in [(1, 10_000, 3.0), (100, 2000, 5.0), (10_000, 50, 10.0)] {
+        fs::write(root.join("file.bin"), vec![b'x'; kib * 1024]).unwrap();
+        let requests = short_or_full(requests, 5 * requests).to_string();
+        let cost = |port: u16, used: &dyn Fn() -> Duration| {
+            let (before, url) = (used(), format!("http://127.0.0.1:{port}/file.bin"));
+            let output = require::command("h2load").args(["--h1", "-c", "16", "-n", &requests, &url]).output().unwrap();
+            let text = String::from_utf8(output.stdout).unwrap();
+            assert!(text.contains(&format!("status codes: {requests} 2xx")), "{text}");
+            (used() - before).as_secs_f64()
+        };
+        let round = |_| cost(ports[0], &|| web.cpu_time()) / cost(ports[1], &|| cpu_time_of_workers(&pid_file));
+        let mut ratios = [0; 3].map(round);
+        ratios.sort_by(f64::total_cmp);
+        promise::at_most(&format!("processor time for a file of {kib} KiB"), ratios[1], limit, "× nginx");
+    }
+}

@@ -1,0 +1,85 @@
+//! Fuzzes the paths of `files`: no path may open a file that is hidden, protected or outside of the directory.
+
+use std::fs;
+use std::io::Read as _;
+use std::os::unix::fs::symlink;
+
+use scrimp_files::{Miss, Site, Wanted};
+use tempfile::TempDir;
+
+/// The pieces that the bytes from 128 on stand for, so that the fuzzer soon writes whole names.
+const PIECES: [&str; 16] = [
+    "/",
+    "..",
+    "%2e",
+    "%2F",
+    "%25",
+    "%00",
+    "site",
+    "secret",
+    "admin",
+    "docs",
+    "index",
+    ".html",
+    ".git",
+    "out",
+    "in",
+    ".well-known",
+];
+
+fn directory() -> TempDir {
+    let root = tempfile::tempdir().unwrap();
+    let files = [
+        ("secret", "outside"),
+        ("site.html", "outside"),
+        ("index.html", "outside"),
+        ("site/.git/index", "hidden"),
+        ("site/.html", "hidden"),
+        ("site/docs/.html", "hidden"),
+        ("site/.well-known/.git", "hidden"),
+        ("site/admin/index.html", "admin"),
+        ("site/admin.html", "admin"),
+        ("site/index.html", "public"),
+        ("site/docs/index.html", "public"),
+        ("site/.well-known/index", "public"),
+    ];
+    for (name, text) in files {
+        let path = root.path().join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+    for (name, target) in [("out", ".."), ("out.html", "../secret"), ("in", "admin"), ("docs/in", "..")] {
+        symlink(target, root.path().join("site").join(name)).unwrap();
+    }
+    symlink(root.path().join("secret"), root.path().join("site/secret")).unwrap();
+    root
+}
+
+/// Requests a path. The first byte says whether the site has a fallback.
+pub(super) fn check(bytes: &[u8]) {
+    thread_local! {
+        static ROOT: TempDir = directory();
+    }
+    let Some((kind, bytes)) = bytes.split_first() else { return };
+    let piece = |byte: &u8| match byte {
+        ..128 => char::from(*byte).to_string(),
+        _ => PIECES[usize::from(*byte) % PIECES.len()].to_owned(),
+    };
+    let path: String = bytes.iter().map(piece).collect();
+    let site = Site {
+        directory: ROOT.with(|root| root.path().join("site")),
+        fallback: (kind % 2 == 1).then(|| "/index.html".to_owned()),
+        stripped: Vec::new(),
+        protected: vec!["/admin".parse().unwrap()],
+    };
+    let mut text = String::new();
+    match site.find(Wanted { path: &path, prefix: None, accepts_html: true }) {
+        Ok(mut found) => _ = found.file.read_to_string(&mut text).unwrap(),
+        Err(Miss::Absent | Miss::Refused) => return,
+        Err(Miss::Failed(error)) => panic!("{path:?}: {error}"),
+    }
+    // The balancer's view of the path.
+    let routed = scrimp_model::path::RequestPath::read(&path);
+    let meets_rule = routed.resolved().split('/').nth(1).is_some_and(|first| first.eq_ignore_ascii_case("admin"));
+    assert!(text == "public" || text == "admin" && meets_rule, "{path:?} opens a file that is {text}");
+}
