@@ -20,7 +20,9 @@ use prometheus_client::registry::Registry;
 use scrimp_model::app::AppState;
 use scrimp_model::backend::{BOUNDS_MICROS, ResponseCounts};
 use scrimp_model::member::{MemberState, Reach, Role};
-use scrimp_report::{CertificateReport, Counter, GenerateCounters, GossipCounters, ProxyCounters, SeedCounters, log};
+use scrimp_report::{
+    CertificateReport, Counter, GenerateCounters, GossipCounters, ProxyCounters, RuleStep, SeedCounters, log,
+};
 use scrimp_sys::procfs;
 use scrimp_sys::watch::Watched;
 
@@ -466,6 +468,7 @@ fn proxy(of: &ProxyCounters) -> Vec<Family> {
         ("gateway-timeout", &of.gateway_timeout),
         ("loop", &of.loops),
     ];
+    let rule_answers = RuleStep::ALL.map(|step| (step.key(), &of.rule_answers[step as usize]));
     let crowded_out = [
         ("connection-refused", &of.connections_refused),
         ("connection-ended", &of.connections_ended),
@@ -505,6 +508,7 @@ fn proxy(of: &ProxyCounters) -> Vec<Family> {
         counter("scrimp_http_requests", "HTTP requests taken", &of.requests),
         counters("scrimp_http_responses", "HTTP responses, whoever made them", "class", responses),
         counters("scrimp_http_errors", "HTTP responses that the balancer made itself", "reason", errors),
+        counters("scrimp_http_rule_answers", "HTTP requests that a key refused or redirected", "step", rule_answers),
         counter("scrimp_retries", "Attempts made again on another backend", &of.retries),
         counter("scrimp_connect_failures", "Connects to backends that failed", &of.connect_failures),
         counter("scrimp_killed_connections", "Connections ended because their backend was gone", &of.killed),

@@ -9,7 +9,9 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::Poll;
 
+use scrimp_model::app::Clients;
 use scrimp_model::backend::Backend;
+use scrimp_model::name::AppName;
 use scrimp_model::pool::Pool;
 
 use crate::io::notify::{LocalNotify, Notified};
@@ -29,11 +31,15 @@ impl Worker {
     /// Whether a client may use a pool. A refusal is counted and logged. `place` begins its line, such as "TCP port 5432".
     #[inline]
     pub(crate) fn admits(&self, pool: &Pool, client: IpAddr, place: impl fmt::Display) -> bool {
-        let Some(clients) = &pool.settings.clients else { return true };
-        if self.with_pools(|pools| pools.admits(pool, client)) {
+        pool.settings.clients.as_ref().is_none_or(|clients| self.is_listed(&pool.app, clients, client, place))
+    }
+
+    /// Like [`Worker::admits`], for the list of an application or of one of its rules.
+    pub(crate) fn is_listed(&self, app: &AppName, clients: &Clients, client: IpAddr, place: impl fmt::Display) -> bool {
+        if self.with_pools(|pools| pools.is_listed(clients, client)) {
             return true;
         }
-        let (app, client) = (&pool.app, client.to_canonical());
+        let client = client.to_canonical();
         self.shared.counters.forbidden.inc();
         self.shared.failures.record(app, || {
             format!(
@@ -55,9 +61,11 @@ impl Worker {
     }
 
     /// Whether a client has lost its access to a backend, which is counted and logged. `since` is the number of
-    /// notifications of `changes` at the last check.
-    pub(crate) fn is_revoked(&self, backend: &Backend, client: IpAddr, since: u64) -> bool {
-        if self.list_changes.changed_at.get() <= since || self.with_pools(|pools| pools.still_admits(backend, client)) {
+    /// notifications of `changes` at the last check. `path` is that of its HTTP request, if it is known.
+    pub(crate) fn is_revoked(&self, backend: &Backend, client: IpAddr, path: Option<&str>, since: u64) -> bool {
+        if self.list_changes.changed_at.get() <= since
+            || self.with_pools(|pools| pools.still_admits(backend, client, path))
+        {
             return false;
         }
         let (app, client) = (&backend.app, client.to_canonical());
@@ -72,6 +80,7 @@ impl Worker {
         &'a self,
         backend: &'a Backend,
         client: IpAddr,
+        path: Option<&'a str>,
         mut since: u64,
         mut work: Pin<&'a mut impl Future<Output = T>>,
     ) -> impl Future<Output = Option<T>> + 'a {
@@ -82,7 +91,7 @@ impl Worker {
                 notified.insert(Notified::new(&self.list_changes.notify)).register(cx);
             }
             let changed_at = self.list_changes.changed_at.get();
-            if changed_at > since && self.is_revoked(backend, client, std::mem::replace(&mut since, changed_at)) {
+            if changed_at > since && self.is_revoked(backend, client, path, std::mem::replace(&mut since, changed_at)) {
                 return Poll::Ready(None);
             }
             work.as_mut().poll(cx).map(Some)

@@ -3,7 +3,7 @@
 //! ```text
 //!  1 parse             server/http1, server/http2 ── malformed ──────────┐
 //!  2 route             forward/route                                     │
-//!  3 request rules     rules ─────────────────────── a rule answers ─────┤
+//!  3 balancer's rules  rules ─────────────────────── a rule answers ─────┤
 //!  4 write the head    http/request                                      │
 //!  5 receive the body  forward/upload ────────────── bad or slow body ───┤
 //!  6 attempt           forward/retry ─────────────── no route, failure ──┤
@@ -16,6 +16,9 @@
 //! phases use the [`Request`] that phase 4 has written, and a [`Downstream`](downstream::Downstream) that supplies the
 //! rest of the body and receives the response.
 //!
+//! Phase 5 and each attempt begin with the rules of the application (`rules::on_route`). So a client that they refuse
+//! fills no temporary file, and a request that is routed again meets the rules of its new application.
+//!
 //! An attempt (`attempt`) runs the exchange of the backend's HTTP version (`http1`, `http2`), whose timeouts are in
 //! `progress`. `compress` and `bandwidth` are body filters (`filter`). `queue` holds a request while no backend can take
 //! it, and `backlog` buffers the response for a slow client. `stream` ends endless responses during a drain.
@@ -26,7 +29,7 @@ mod bandwidth;
 pub(crate) mod client;
 mod compress;
 pub(crate) mod downstream;
-mod filter;
+pub(crate) mod filter;
 mod http1;
 pub(crate) mod http2;
 mod interim;
@@ -44,7 +47,6 @@ use std::ops::ControlFlow;
 use std::rc::Rc;
 
 use scrimp_model::backend::Lease;
-use scrimp_model::pool::Pool;
 
 use crate::forward::attempt::{AttemptError, OtherRequests};
 use crate::forward::client::Client;
@@ -55,8 +57,8 @@ use crate::http::head::RequestHead;
 use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::http::request_id::REQUEST_ID;
-use crate::log::requests::Entry;
-use crate::rules::{self, RequestContext, ResponseContext};
+use crate::log::requests::{Entry, RuleAnswer};
+use crate::rules::{self, AppRules, RequestContext, ResponseContext};
 use crate::upstream::http1_pool::Upstream;
 
 /// How a request ended.
@@ -82,6 +84,8 @@ pub(super) struct Upgrade {
     pub(super) is_websocket: bool,
     /// The address of the original client.
     pub(super) client: IpAddr,
+    /// The path of the request, without the query.
+    pub(super) path: Option<Box<str>>,
     /// The line in the request log. It is written when this is dropped, so keep it until the connection ends.
     pub(super) log_entry: Option<Box<Entry>>,
 }
@@ -109,7 +113,7 @@ pub(super) fn run_phases<S: Server>(
     let target = Target::read(client, &mut head);
     let route = route::find(client, &target);
 
-    // 3. Request rules.
+    // 3. The rules of the balancer.
     let pool = route.as_ref().map(|route| &*route.pool);
     let verdict = rules::on_request(&RequestContext { client, head: &head, target: &target, pool });
 
@@ -152,10 +156,16 @@ pub(super) fn run_phases<S: Server>(
                 // An upload can take long, so the request is routed again after it. The future is in a box, so that
                 // requests without a body need no memory for it.
                 if !server.is_body_done() {
-                    let route = match route.take().map_or_else(|| route::find_permitted(client, request), Ok) {
+                    let route = match route.take().map_or_else(|| route::find_again(client, request), Ok) {
                         Ok(route) => route,
                         Err(page) => break 'forward Err(page),
                     };
+                    if rules::are_needed(request, &route.pool)
+                        && let ControlFlow::Break(answer) =
+                            Box::pin(rules::on_route(client, request, &route.pool)).await
+                    {
+                        break 'forward Ok(Outcome::Answer(answer));
+                    }
                     if let Err(end) = Box::pin(upload::receive(client, route, request, server)).await {
                         break 'forward end;
                     }
@@ -171,8 +181,7 @@ pub(super) fn run_phases<S: Server>(
         // 7. Response rules. A backend's response is streamed, so `Attempt::begin_response` has applied them to it.
         let mut outcome = forwarded.unwrap_or_else(|page| Outcome::Answer(page_answer(client, request, page)));
         if let Outcome::Answer(answer) = &mut outcome {
-            answer.headers.set(REQUEST_ID, request.id().to_owned());
-            finish_answer(client, route::current_pool(client, request).as_deref(), request.is_head, answer);
+            finish_request(client, request, answer);
         }
 
         // 8. Log. The line is written when its entry is dropped.
@@ -198,6 +207,7 @@ fn body_failure(error: AttemptError) -> Result<Outcome, Page> {
     match error {
         AttemptError::InvalidRequestBody(reason) => Err(Page::BadRequest(reason)),
         AttemptError::ClientTimeout => Err(Page::RequestTimeout),
+        AttemptError::OverMaxBody => Err(Page::OverMaxBody),
         _ => Ok(Outcome::ClientGone),
     }
 }
@@ -211,10 +221,35 @@ fn page_answer(client: &Client, request: &Request, page: Page) -> Box<Answer> {
     Answer::application_failure(page, request, client.config.error_page(pool.as_ref().map(|pool| &pool.app)))
 }
 
+/// Completes the proxy's own response to a request. If a rule of the application has made it, names that in the log.
+fn finish_request(client: &Client, request: &mut Request, answer: &mut Answer) {
+    answer.headers.set(REQUEST_ID, request.id().to_owned());
+    let pool = route::current_pool(client, request).filter(|_| !answer.is_unrecorded);
+    // The request has no values yet if a rule of the balancer has answered it.
+    let rules = match request.rules.take() {
+        Some(rules) => Some(rules.without_backend()),
+        None => pool.as_ref().and_then(|pool| AppRules::find(pool, request)),
+    };
+    if let (Some(step), Some(rules)) = (answer.step, &rules) {
+        let app = pool.map(|pool| pool.app.clone());
+        request.log(|entry| entry.set_rule(RuleAnswer { step, app, rule: rules.values().path.clone() }));
+    }
+    finish_answer(client, rules.as_ref(), request.is_head, answer);
+}
+
 /// Applies the response rules to one of the proxy's own responses, and counts it.
-fn finish_answer(client: &Client, pool: Option<&Pool>, is_head: bool, answer: &mut Answer) {
-    for header in rules::on_response(&ResponseContext { client, pool }).as_slice() {
-        answer.headers.set(header.name.to_string(), header.value.to_string());
+fn finish_answer(client: &Client, rules: Option<&AppRules>, is_head: bool, answer: &mut Answer) {
+    for header in rules::on_response(&ResponseContext { client, rules, status: answer.status, fields: &[] }).as_slice()
+    {
+        // The server adds the date.
+        if header.value.is_empty() || header.name.eq_ignore_ascii_case("date") {
+            answer.headers.remove(&header.name);
+        } else {
+            answer.headers.set(header.name.to_string(), header.value.to_string());
+        }
+    }
+    if let Some(step) = answer.step {
+        client.worker.shared.counters.rule_answers[step as usize].inc();
     }
     answer.omits_body = is_head;
     if !answer.is_unrecorded {

@@ -9,7 +9,7 @@
 //! | `listen` | opens and closes listen ports |
 //! | `server` | accepts clients, and speaks HTTP/1 and HTTP/2 with them |
 //! | `forward` | the phases of an HTTP request; `forward/route.rs` routes it |
-//! | `rules` | request and response rules, such as the HTTPS redirect |
+//! | `rules` | the rules of the balancer, such as the HTTPS redirect, and those of applications, such as `max-body` |
 //! | `access` | the IP allowlist of an application, for all protocols |
 //! | `upstream` | connections to backends |
 //! | `tcp`, `udp` | applications that speak no HTTP |
@@ -68,6 +68,8 @@ use crate::listen::manager;
 pub use crate::listen::visited::Visited;
 use crate::log::failures::FailureLog;
 use crate::log::requests;
+#[cfg(feature = "testing")]
+pub use crate::rules::strip_path::strip as strip_path;
 use crate::server::pressure;
 
 /// How long a draining proxy accepts new clients at least.

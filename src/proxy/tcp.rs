@@ -64,7 +64,7 @@ pub(super) fn serve(
         let backend_end = Endpoint { stream: &mut backend, ahead: Bytes::new(), sent: Some(&counters.bytes_out) };
         let relay =
             pin!(relay::run(&worker, guard.account(), &lease, peer.ip(), client_end, backend_end, Payload::Tcp));
-        worker.run_while_admitted(lease.backend(), peer.ip(), changes_seen, relay).await;
+        worker.run_while_admitted(lease.backend(), peer.ip(), None, changes_seen, relay).await;
     }
 }
 

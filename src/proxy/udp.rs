@@ -456,7 +456,11 @@ fn spawn_answers(worker: &Rc<Worker>, flow: &Rc<Flow>) -> AbortHandle {
     let changes_seen = worker.changes.notifications();
     let answer = async move {
         let answers = pin!(forward_answers(&worker, &flow));
-        if worker.run_while_admitted(flow.lease.backend(), flow.client.ip(), changes_seen, answers).await.is_none() {
+        if worker
+            .run_while_admitted(flow.lease.backend(), flow.client.ip(), None, changes_seen, answers)
+            .await
+            .is_none()
+        {
             end_flow(&worker, &flow);
         }
     };

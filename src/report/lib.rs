@@ -176,6 +176,8 @@ pub struct ProxyCounters {
     pub empty_pool: Counter,
     /// Requests, connections and datagrams that the setting `clients` of their application has refused or ended.
     pub forbidden: Counter,
+    /// HTTP requests that a key of their application has refused or redirected. The index is the [`RuleStep`].
+    pub rule_answers: [Counter; RuleStep::ALL.len()],
     /// HTTP requests received.
     pub requests: Counter,
     /// HTTP responses by class: index 1 to 5 for 1xx to 5xx, from backends and from the proxy.
@@ -224,6 +226,45 @@ pub struct ProxyCounters {
     pub udp_unsent: Counter,
     /// Datagrams dropped: their source address cannot be answered.
     pub udp_unanswerable: Counter,
+}
+
+/// A key of an application that can answer an HTTP request in place of a backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RuleStep {
+    /// A redirect to the canonical domain.
+    Canonical,
+    /// Status 403.
+    Clients,
+    /// Status 429.
+    Rate,
+    /// Status 401, or 429 after too many wrong passwords.
+    Users,
+    /// The redirect of a rule.
+    Redirect,
+    /// Status 413.
+    MaxBody,
+    /// The redirect that adds a slash, or status 400 for a path that leaves the prefix.
+    StripPath,
+}
+
+impl RuleStep {
+    /// All steps, in the order in which a request meets them.
+    pub const ALL: [Self; 7] =
+        [Self::Canonical, Self::Clients, Self::Rate, Self::Users, Self::Redirect, Self::MaxBody, Self::StripPath];
+
+    /// Returns the name of the key in the configuration.
+    #[must_use]
+    pub fn key(self) -> &'static str {
+        match self {
+            Self::Canonical => "canonical",
+            Self::Clients => "clients",
+            Self::Rate => "rate",
+            Self::Users => "users",
+            Self::Redirect => "redirect",
+            Self::MaxBody => "max-body",
+            Self::StripPath => "strip-path",
+        }
+    }
 }
 
 /// Counters of the configuration generator.

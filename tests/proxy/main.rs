@@ -7,6 +7,7 @@ mod http2;
 mod https;
 mod proxy_protocol;
 mod rules;
+mod sites;
 mod sticky;
 mod tcp;
 mod tls;

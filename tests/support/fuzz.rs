@@ -7,6 +7,7 @@ mod chunked;
 mod files;
 mod request;
 mod response;
+pub mod rules;
 mod seed;
 
 use std::cell::RefCell;
@@ -19,7 +20,7 @@ use scrimp_model::ready_path::Identity;
 pub type Target = fn(&[u8]);
 
 /// The targets, by the name of their corpus.
-pub const TARGETS: [(&str, Target); 15] = [
+pub const TARGETS: [(&str, Target); 16] = [
     ("chunked", chunked::check),
     ("datagrams", scrimp_tunnel::udp::check_frames),
     ("directories", directories),
@@ -33,6 +34,7 @@ pub const TARGETS: [(&str, Target); 15] = [
     ("ready", ready),
     ("request", request::check),
     ("response", response::check),
+    ("rules", rules::check),
     ("seed", seed::check),
     ("tunnel", scrimp_tunnel::check_messages),
 ];

@@ -65,6 +65,18 @@ impl Node {
     }
 }
 
+/// Returns the roster of a balancer that knows these backends.
+pub(crate) fn roster(nodes: &[Node]) -> Roster {
+    // Balancers use loopback backends only if their own address is a loopback address too. No backend has this one.
+    let me = Member {
+        role: Some(Role::Balancer),
+        address: SocketAddr::from(([127, 255, 255, 254], 7377)),
+        ..Node::new(0, Vec::new()).member()
+    };
+    let members = std::iter::once(me).chain(nodes.iter().map(Node::member)).collect();
+    Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members }
+}
+
 pub fn app(name: &str, protocol: Protocol, listen: Port, backend: SocketAddr) -> App {
     App::new(name.parse().unwrap(), protocol, Port::new(backend.port()).unwrap(), listen)
 }
@@ -165,15 +177,7 @@ impl TestProxy {
 
     /// Makes these the proxy's only backends, and returns the new pools.
     pub fn publish(&self, nodes: &[Node]) -> Arc<Pools> {
-        // Balancers use loopback backends only if their own address is a loopback address too. No backend has this one.
-        let me = Member {
-            role: Some(Role::Balancer),
-            address: SocketAddr::from(([127, 255, 255, 254], 7377)),
-            ..Node::new(0, Vec::new()).member()
-        };
-        let members = std::iter::once(me).chain(nodes.iter().map(Node::member)).collect();
-        let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members };
-        let next = Arc::new(self.pools.get().next(&roster, &self.pool_inputs, Instant::now()));
+        let next = Arc::new(self.pools.get().next(&roster(nodes), &self.pool_inputs, Instant::now()));
         self.pools.send_replace(Arc::clone(&next));
         next
     }

@@ -8,6 +8,8 @@ use super::{Pool, Pools, Route};
 use crate::app::{Clients, PathValues};
 use crate::backend::{Backend, BackendHealth, HealthReason};
 use crate::member::{Member, MemberState, Roster};
+use crate::name::PathPrefix;
+use crate::path::RequestPath;
 
 impl Pools {
     /// Whether a client may use a pool.
@@ -16,18 +18,32 @@ impl Pools {
         pool.settings.clients.as_ref().is_none_or(|clients| clients.admits(client, &self.members))
     }
 
-    /// Whether a client may keep its open connection to a backend. It may if a route of that backend admits it at some
-    /// path, or if the backend has no route any more.
+    /// Whether a client is in a list, such as that of a rule.
     #[must_use]
-    pub fn still_admits(&self, backend: &Backend, client: IpAddr) -> bool {
+    pub fn is_listed(&self, clients: &Clients, client: IpAddr) -> bool {
+        clients.admits(client, &self.members)
+    }
+
+    /// Whether a client may keep its open connection to a backend. It may if a route of that backend admits it, or if the
+    /// backend has no route any more. `target` is that of its HTTP request. Without one, any path that admits it is enough.
+    #[must_use]
+    pub fn still_admits(&self, backend: &Backend, client: IpAddr, target: Option<&str>) -> bool {
+        let path = target.map(RequestPath::read);
         let is_its = |route: &&Route| route.pool.app == backend.app && route.nodes.contains(&backend.node_name);
-        let mut routes = self.routes.iter().filter(is_its).peekable();
-        let admits =
-            |values: &PathValues| values.clients.as_ref().is_none_or(|list| list.admits(client, &self.members));
+        let covers = |route: &&Route| {
+            route.path.is_root() || path.as_ref().is_none_or(|path| route.path.covers(path.resolved()))
+        };
+        let mut routes = self.routes.iter().filter(is_its).filter(covers).peekable();
+        let admits = |values: &PathValues| values.clients.as_ref().is_none_or(|list| self.is_listed(list, client));
         routes.peek().is_none()
-            || routes.any(|route| match &route.pool.rules {
-                Some(rules) => rules.entries().any(admits),
-                None => self.admits(&route.pool, client),
+            || routes.any(|route| match (&route.pool.rules, target.zip(path.as_ref())) {
+                (None, _) => self.admits(&route.pool, client),
+                (Some(rules), None) => rules.entries().any(admits),
+                // The request may be older than the rules, so that nothing has refused its unclear path.
+                (Some(rules), Some((_, path))) if path.is_unclear(rules.depth) || rules.is_unclear(path) => {
+                    rules.entries().all(admits)
+                }
+                (Some(rules), Some((target, _))) => admits(rules.find(target)),
             })
     }
 }
@@ -48,10 +64,15 @@ pub(super) fn member_addresses(roster: &Roster) -> BTreeSet<IpAddr> {
     addresses.filter(|ip| forbidden(*ip).is_none()).collect()
 }
 
-/// Whether two routing tables differ in the routes that have a list of clients, or in these lists.
+/// Whether two routing tables differ in the routes that have a list of clients, or in these lists. Those of rules count.
 pub(super) fn lists_differ(last: &[Route], next: &[Route]) -> bool {
-    fn lists(routes: &[Route]) -> impl Iterator<Item = (super::claims::RouteKey, &Clients)> {
-        routes.iter().filter_map(|route| route.pool.settings.clients.as_ref().map(|clients| (route.key(), clients)))
+    type Lists<'a> = Vec<(&'a PathPrefix, Option<&'a Clients>)>;
+    fn lists(route: &Route) -> Option<(super::claims::RouteKey, Lists<'_>)> {
+        let lists: Lists<'_> = match &route.pool.rules {
+            Some(rules) => rules.entries().map(|values| (&values.path, values.clients.as_ref())).collect(),
+            None => vec![(&route.path, Some(route.pool.settings.clients.as_ref()?))],
+        };
+        lists.iter().any(|(_, clients)| clients.is_some()).then(|| (route.key(), lists))
     }
-    lists(last).ne(lists(next))
+    last.iter().filter_map(lists).ne(next.iter().filter_map(lists))
 }

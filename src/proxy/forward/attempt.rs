@@ -33,10 +33,12 @@ use crate::forward::upload;
 use crate::http::chunked::Output;
 use crate::http::head::{Length, ResponseHead};
 use crate::http::request::Request;
+use crate::http::request_id::REQUEST_ID;
 use crate::io::boundary::Boundaries;
 use crate::io::notify::Notified;
 use crate::io::stream::Stream;
 use crate::limit::admission::BackendSlot;
+use crate::rules::max_body::BodyLimit;
 use crate::rules::{self, ResponseContext};
 use crate::tls::BackendHello;
 use crate::upstream::connect;
@@ -67,6 +69,8 @@ pub(crate) enum AttemptError {
     ClientForbidden,
     /// The client sent a malformed body.
     InvalidRequestBody(&'static str),
+    /// The body has passed the limit `max-body`.
+    OverMaxBody,
     /// The backend did not answer in time.
     BackendTimeout,
     /// The temporary file with the rest of the body cannot be read.
@@ -113,7 +117,7 @@ impl fmt::Display for FailedAttempt {
             (AttemptError::InvalidResponse(reason), _) => return write!(f, "sent an invalid response: {reason}"),
             (AttemptError::ConnectionFailed, _) => "has not answered: its connection failed, or it reset the request",
             (AttemptError::BackendSuspected, _) => "does not answer any more",
-            (AttemptError::BackendTimeout, _) => "sent nothing for too long (lb.timeouts)",
+            (AttemptError::BackendTimeout, _) => "sent nothing for too long (response-timeout, lb.timeouts)",
             (AttemptError::FileUnreadable, _) => "was given up: cannot read the buffered body from its temporary file",
             (AttemptError::BackendRemoved, _) => "was removed (lb.on-removal)",
             (AttemptError::FileNotFound, _) => "does not have the file",
@@ -123,6 +127,7 @@ impl fmt::Display for FailedAttempt {
                 | AttemptError::ClientTimeout
                 | AttemptError::ClientGone
                 | AttemptError::ClientForbidden
+                | AttemptError::OverMaxBody
                 | AttemptError::InvalidRequestBody(_),
                 _,
             ) => "closed the connection too early",
@@ -175,7 +180,7 @@ pub(crate) struct Attempt<'a> {
     others: Option<OtherRequests<'a>>,
     pub(crate) request: &'a mut Request,
     pub(crate) lease: &'a Lease,
-    /// The pool of the backend, for the response rules. `None` after the response has begun, which can take hours.
+    /// The pool of the backend. `None` after the response has begun, which can take hours.
     pool: Option<Arc<Pool>>,
     /// Backends of earlier attempts.
     tried: &'a [SocketAddr],
@@ -301,14 +306,18 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Like [`Self::run`], for an application whose responses are compressed or whose bandwidth is limited.
+    /// Like [`Self::run`], for an application that compresses responses, or limits its bandwidth or a streamed body.
     pub(crate) async fn run_with_filters<F: Downstream>(
         &mut self,
         downstream: &mut F,
     ) -> Result<AttemptResult, AttemptError> {
         let backend = self.lease.backend();
-        let (mut limited, mut compressed);
+        let (mut bounded, mut limited, mut compressed);
         let mut downstream: &mut dyn Downstream = downstream;
+        if let Some(limit) = BodyLimit::of(self.request).filter(|_| self.request.is_streamed) {
+            bounded = Filtered::new(downstream, limit);
+            downstream = &mut bounded;
+        }
         // The limit is nearer to the client, so that it counts compressed bytes.
         if backend.limits.has_bandwidth() {
             limited = Filtered::new(downstream, Bandwidth::new(self.client.throttles(self.request, backend)));
@@ -340,10 +349,8 @@ impl<'a> Attempt<'a> {
         head: &ResponseHead<'_, '_>,
         mut length: Length,
     ) -> Output {
-        let pool = self.pool.take();
-        let added = rules::on_response(&ResponseContext { client: self.client, pool: pool.as_deref() });
-        let request_id = Some(self.request.id_bytes());
-        let mut head = ResponseHead { request_id, added: added.as_slice(), ..*head };
+        self.pool = None;
+        let mut head = *head;
         if matches!(length, Length::Chunked | Length::UntilClose) {
             self.stream = stream::recognize(&head);
             if self.stream.is_some() {
@@ -351,12 +358,34 @@ impl<'a> Attempt<'a> {
                 (head.length, length) = (Length::UntilClose, Length::UntilClose);
             }
         }
-        if self.request.needs_cookie {
-            let is_https = self.client.is_tls() || self.request.is_from_https;
-            let send = |head: &ResponseHead<'_, '_>| downstream.begin_response(head, length);
-            return sticky::with_cookie(&head, self.lease.backend(), is_https, send);
+        self.with_rules(&head, |head| {
+            if self.request.needs_cookie {
+                let is_https = self.client.is_tls() || self.request.is_from_https;
+                let send = |head: &ResponseHead<'_, '_>| downstream.begin_response(head, length);
+                return sticky::with_cookie(head, self.lease.backend(), is_https, send);
+            }
+            downstream.begin_response(head, length)
+        })
+    }
+
+    /// Calls `send` with a head of the backend to which the response rules are applied.
+    #[inline]
+    pub(crate) fn with_rules<T>(
+        &self,
+        head: &ResponseHead<'_, '_>,
+        send: impl FnOnce(&ResponseHead<'_, '_>) -> T,
+    ) -> T {
+        let (client, rules) = (self.client, self.request.rules.as_deref());
+        let added = rules::on_response(&ResponseContext { client, rules, status: head.status, fields: head.fields });
+        let fields;
+        let mut head = ResponseHead { request_id: Some(self.request.id_bytes()), added: added.as_slice(), ..*head };
+        if rules.is_some() {
+            // Body filters read and extend an application's headers, such as `Cache-Control` and `Vary`.
+            fields = added.replace_in(head.fields);
+            (head.fields, head.added) = (&fields, &[]);
+            head.request_id = head.request_id.filter(|_| !added.has(REQUEST_ID));
         }
-        downstream.begin_response(&head, length)
+        send(&head)
     }
 
     /// Returns whether the backend's 404 is dropped and another backend is asked, and counts that in the retry budget.
@@ -481,7 +510,12 @@ impl<'a> Attempt<'a> {
     /// Checks the backend after a change of the pools. `seen` is the number of notifications at the last check.
     #[cold]
     fn judge_change(&self, seen: u64, can_retry: bool) -> Option<AttemptError> {
-        if self.client.worker.is_revoked(self.lease.backend(), self.request.client, seen) {
+        if self.client.worker.is_revoked(
+            self.lease.backend(),
+            self.request.client,
+            self.request.path().as_deref(),
+            seen,
+        ) {
             return Some(AttemptError::ClientForbidden);
         }
         let load = &self.lease.backend().load;

@@ -3,6 +3,7 @@
 use std::io;
 use std::task::{Context, Poll, ready};
 
+use crate::forward::attempt::AttemptError;
 use crate::forward::downstream::Downstream;
 use crate::forward::filter::BodyFilter;
 use crate::limit::throttle::Throttle;
@@ -23,8 +24,8 @@ impl Bandwidth {
 }
 
 impl BodyFilter for Bandwidth {
-    fn poll_request_body(&mut self, cx: &mut Context<'_>, available: usize) -> Poll<usize> {
-        self.up.poll_permit(cx, available)
+    fn poll_request_body(&mut self, cx: &mut Context<'_>, available: usize) -> Poll<Result<usize, AttemptError>> {
+        self.up.poll_permit(cx, available).map(Ok)
     }
 
     fn request_body_passed(&mut self, count: usize) {

@@ -1,5 +1,5 @@
-//! Body filters: they change or delay the bodies of a request and its response on their way. `compress` and `bandwidth`
-//! are such filters. Applications without them use the server's [`Downstream`] directly.
+//! Body filters: they change or delay the bodies of a request and its response on their way. `compress`, `bandwidth`
+//! and `max-body` are such filters. Applications without them use the server's [`Downstream`] directly.
 
 use std::io;
 use std::task::{Context, Poll, ready};
@@ -14,9 +14,10 @@ use crate::http::head::{Length, ResponseHead};
 
 /// A filter between an exchange and the client. `next` is the client, or the next filter towards it.
 pub(crate) trait BodyFilter {
-    /// Ready when a part of the request's body may pass. Returns its length: at least 1 and at most `available`.
-    fn poll_request_body(&mut self, _cx: &mut Context<'_>, available: usize) -> Poll<usize> {
-        Poll::Ready(available)
+    /// Ready when a part of the request's body may pass. Returns its length: at least 1 and at most `available`. An
+    /// error ends the request.
+    fn poll_request_body(&mut self, _cx: &mut Context<'_>, available: usize) -> Poll<Result<usize, AttemptError>> {
+        Poll::Ready(Ok(available))
     }
 
     /// Records that `count` bytes of the request's body have passed.
@@ -75,7 +76,7 @@ impl<B: BodyFilter> Downstream for Filtered<'_, B> {
         if bytes.is_empty() {
             return Poll::Ready(Ok(bytes));
         }
-        let permitted = ready!(self.filter.poll_request_body(cx, bytes.len()));
+        let permitted = ready!(self.filter.poll_request_body(cx, bytes.len()))?;
         Poll::Ready(Ok(bytes.get(..permitted).unwrap_or(bytes)))
     }
 

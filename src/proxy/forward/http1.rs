@@ -306,7 +306,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 Stage::Body { is_upload_open: self.up == Up::Sending && request.is_streamed && request.is_upload() }
             }
         };
-        self.progress.poll_deadline(cx, self.downstream, &self.attempt.client.config.timeouts, stage)
+        self.progress.poll_deadline(cx, self.downstream, self.attempt, stage)
     }
 
     /// Sends the request. Ready when all of it was sent, or after [`PIECES_MAX`] pieces.
@@ -562,7 +562,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
         let request = &*self.attempt.request;
         match head.status {
             101 if head.upgrade.is_some_and(|to| request.asked_for_protocols(to)) => {
-                self.downstream.send_upgrade(&ResponseHead { request_id: Some(request.id_bytes()), ..*head });
+                self.attempt.with_rules(head, |head| self.downstream.send_upgrade(head));
                 Ok(Some(Down::Switched))
             }
             101 => Err(AttemptError::InvalidResponse("it switches to a protocol that the client did not ask for")),

@@ -133,7 +133,8 @@ impl Up {
     fn of(from: &Request, scheme: &str) -> Option<(http::Request<()>, Self)> {
         let mut request = http::Request::new(());
         *request.method_mut() = Method::from_bytes(from.method()?).ok()?;
-        let uri = Uri::builder().scheme(scheme).authority(from.authority()?).path_and_query(target(&from.path()?)?);
+        let uri =
+            Uri::builder().scheme(scheme).authority(from.authority()?).path_and_query(target(&from.backend_path()?)?);
         *request.uri_mut() = uri.build().ok()?;
         *request.version_mut() = http::Version::HTTP_2;
         let (headers, framing) = (request.headers_mut(), from.framing());
@@ -227,7 +228,7 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
                 Stage::Body { is_upload_open: is_upload && self.attempt.request.is_streamed && !self.up.is_done }
             }
         };
-        self.progress.poll_deadline(cx, self.downstream, &self.attempt.client.config.timeouts, stage)
+        self.progress.poll_deadline(cx, self.downstream, self.attempt, stage)
     }
 
     /// Sends the request. Ready when all of it was sent.

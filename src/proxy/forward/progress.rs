@@ -8,7 +8,6 @@ use tokio::time::Instant;
 use crate::forward::attempt::{Attempt, AttemptError};
 use crate::forward::downstream::Downstream;
 use crate::http::body_timeout::BodyTimeout;
-use crate::settings::Timeouts;
 
 /// How long a backend may take to answer `Expect: 100-continue`. Then the proxy asks the client for the body, because many
 /// applications ignore that header. curl waits 1 s before it sends the body anyway.
@@ -88,7 +87,7 @@ impl Progress {
         &mut self,
         cx: &mut Context<'_>,
         downstream: &mut F,
-        timeouts: &Timeouts,
+        attempt: &Attempt<'_>,
         stage: Stage,
     ) -> Poll<AttemptError> {
         // Writing a response's last bytes may take a while and counts as progress. Writing interim responses does not.
@@ -107,11 +106,16 @@ impl Progress {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+        let timeouts = &attempt.client.config.timeouts;
         let (wait, error) = match stage {
-            Stage::Head { .. } if !self.waits_for_client => (
-                if self.awaits_stream { timeouts.response_pause } else { timeouts.response },
-                AttemptError::BackendTimeout,
-            ),
+            Stage::Head { .. } if !self.waits_for_client => {
+                let own = attempt.request.rules.as_ref().and_then(|rules| rules.response().timeout);
+                let wait = match self.awaits_stream {
+                    true => timeouts.response_pause.max(own.unwrap_or_default()),
+                    false => own.unwrap_or(timeouts.response),
+                };
+                (wait, AttemptError::BackendTimeout)
+            }
             Stage::Head { is_stream: true } => (timeouts.response_pause, AttemptError::ClientTimeout),
             Stage::Head { is_stream: false } => (self.body_timeout.left(), AttemptError::ClientTimeout),
             // Events may be rare. TCP keepalive finds out whether both sides are still there.

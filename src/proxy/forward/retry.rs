@@ -19,6 +19,8 @@ use crate::forward::{Outcome, Upgrade, sticky, stream};
 use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::log::requests::Entry;
+use crate::rules::max_body::BodyLimit;
+use crate::rules::{self, Verdict};
 use crate::upstream::retries::Attempts;
 use crate::worker::is_full;
 
@@ -41,7 +43,13 @@ pub(super) async fn until_answered<F: Downstream>(
     let mut lacks_file = false;
     let page = loop {
         let picked = if attempts.allows_another() {
-            let route = first_route.take().map_or_else(|| route::find_permitted(client, request), Ok);
+            let route = first_route.take().map_or_else(|| route::find_again(client, request), Ok);
+            if let Ok(Route { pool, .. }) = &route
+                && rules::are_needed(request, pool)
+                && let Verdict::Break(answer) = Box::pin(rules::on_route(client, request, pool)).await
+            {
+                return Ok(Outcome::Answer(answer));
+            }
             route.and_then(|route| pick(client, request, route, attempts.addresses()))
         } else {
             Ok(None)
@@ -66,14 +74,20 @@ pub(super) async fn until_answered<F: Downstream>(
                 }
                 continue;
             }
-            Err(page) if attempts.is_empty() || page == Page::Forbidden => break page,
+            Err(page) if attempts.is_empty() => break page,
             // The route was removed in the meantime.
             Err(_) => break Page::BadGateway,
         };
+        let mut has_filters = lease.backend().settings.compress || lease.backend().limits.has_bandwidth();
+        if request.rules.is_some() {
+            if let Verdict::Break(answer) = rules::on_backend(request, lease.backend()) {
+                return Ok(Outcome::Answer(answer));
+            }
+            has_filters |= request.is_streamed && BodyLimit::of(request).is_some();
+        }
         if !attempts.is_empty() {
             client.worker.shared.counters.retries.inc();
         }
-        let has_filters = lease.backend().settings.compress || lease.backend().limits.has_bandwidth();
         let timeout = attempts.connect_timeout(&client.worker, &client.config, &route.pool, lease.backend());
         let mut attempt = Attempt::new(client, others, request, &lease, attempts.addresses(), route, timeout);
         let result = match has_filters {
@@ -99,6 +113,7 @@ pub(super) async fn until_answered<F: Downstream>(
                     lease,
                     is_websocket: request.asked_for_protocols(b"websocket"),
                     client: request.client,
+                    path: request.path().and_then(|target| target.split('?').next().map(Box::from)),
                     log_entry: None,
                 })));
             }
@@ -196,6 +211,7 @@ fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &
         | AttemptError::FileUnreadable
         | AttemptError::Refused => Err(Page::BadGateway),
         AttemptError::ClientForbidden => Err(Page::Forbidden),
+        AttemptError::OverMaxBody => Err(Page::OverMaxBody),
         AttemptError::ClientTimeout => Err(Page::RequestTimeout),
         AttemptError::InvalidRequestBody(reason) => Err(Page::BadRequest(reason)),
         AttemptError::BackendTimeout => Err(Page::GatewayTimeout),
@@ -215,7 +231,10 @@ fn record_interrupted(client: &Client, request: &mut Request, lease: &Lease, err
     let counters = &client.worker.shared.counters;
     match error {
         AttemptError::BackendRemoved => counters.killed.inc(),
-        AttemptError::ClientGone | AttemptError::ClientForbidden | AttemptError::InvalidRequestBody(_) => return,
+        AttemptError::ClientGone
+        | AttemptError::ClientForbidden
+        | AttemptError::OverMaxBody
+        | AttemptError::InvalidRequestBody(_) => return,
         _ => counters.broken.inc(),
     }
     if error == AttemptError::ClientTimeout {

@@ -14,7 +14,6 @@ use crate::forward::client::Client;
 use crate::http::head::RequestHead;
 use crate::http::page::Page;
 use crate::http::request::Request;
-use crate::rules::{self, RouteContext};
 
 /// The parts of a request by which it is routed, and its client.
 pub(crate) struct Target<'b> {
@@ -74,17 +73,11 @@ pub(super) fn find(client: &Client, target: &Target<'_>) -> Result<Route, Page> 
     })
 }
 
-/// Like [`find`], for a request whose head is written already. A request whose head was freed has no route.
-fn find_again(client: &Client, request: &Request) -> Result<Route, Page> {
+/// Like [`find`], for a request whose head is written already. A request whose head was freed has no route. The route
+/// may be that of another application, so apply `rules::on_route` before the request uses it.
+pub(super) fn find_again(client: &Client, request: &Request) -> Result<Route, Page> {
     let (Some(host), Some(path)) = (request.host(), request.path()) else { return Err(Page::NoRoute) };
     find(client, &Target { host, path, client: request.client, is_from_https: request.is_from_https })
-}
-
-/// Like [`find_again`], for an upload or an attempt. The route may be that of another application, so its rules apply.
-pub(super) fn find_permitted(client: &Client, request: &Request) -> Result<Route, Page> {
-    let route = find_again(client, request)?;
-    rules::on_route(&RouteContext { client, address: request.client, pool: &route.pool })?;
-    Ok(route)
 }
 
 /// Returns the newest pool for a request, or `None` if it has no route.

@@ -29,6 +29,7 @@ use crate::http::head::Length;
 use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::limit::temporary_file::{FileError, Purpose, TemporaryFile};
+use crate::rules::max_body::BodyLimit;
 
 /// Maximum length of a body that stays in memory. A longer one goes to a temporary file, in pieces of this length.
 const MEMORY_BYTES_MAX: usize = 64 << 10;
@@ -88,10 +89,17 @@ pub(super) async fn receive<F: Downstream>(
         return Err(Ok(Outcome::Refused));
     }
     let limited = pool.all_backends().next().filter(|backend| backend.limits.has_bandwidth());
-    let received = match limited.map(|backend| Bandwidth::new(client.throttles(request, backend))) {
-        Some(bandwidth) => Upload::new(client, request, &mut Filtered::new(downstream, bandwidth)).receive().await,
-        None => Upload::new(client, request, downstream).receive().await,
-    };
+    let (mut throttled, mut bounded);
+    let mut downstream: &mut dyn Downstream = downstream;
+    if let Some(limit) = BodyLimit::of(request) {
+        bounded = Filtered::new(downstream, limit);
+        downstream = &mut bounded;
+    }
+    if let Some(backend) = limited {
+        throttled = Filtered::new(downstream, Bandwidth::new(client.throttles(request, backend)));
+        downstream = &mut throttled;
+    }
+    let received = Upload::new(client, request, downstream).receive().await;
     received.map_err(|failure| match failure {
         Failure::Client(error) => body_failure(error),
         Failure::File(error) => Err(refuse(client, &pool, request, &error)),

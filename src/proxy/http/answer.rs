@@ -1,6 +1,7 @@
 //! A complete response that the proxy makes itself: the answer of a rule, or an error page.
 
 use http::StatusCode;
+use scrimp_report::RuleStep;
 
 use crate::http::headers::Headers;
 use crate::http::page::Page;
@@ -32,6 +33,8 @@ pub(crate) struct Answer {
     pub(crate) omits_body: bool,
     /// The error that this response reports, if it is an error page.
     pub(crate) page: Option<Page>,
+    /// The key of the application that has caused this response, if one has.
+    pub(crate) step: Option<RuleStep>,
     /// Whether the request stays out of the request log and the counters.
     pub(crate) is_unrecorded: bool,
 }
@@ -46,12 +49,26 @@ impl Answer {
     pub(crate) fn new(status: u16, content_type: &'static str, body: String) -> Box<Self> {
         let mut headers = Headers::default();
         headers.set("content-type", content_type);
-        Box::new(Self { status, headers, body, omits_body: false, page: None, is_unrecorded: false })
+        Box::new(Self { status, headers, body, omits_body: false, page: None, step: None, is_unrecorded: false })
     }
 
     /// Creates a response with one line of plain text, such as `404: no application is served for this host and path`.
     pub(crate) fn message(status: u16, message: &str) -> Box<Self> {
         Self::new(status, "text/plain; charset=utf-8", format!("{status}: {message}\n"))
+    }
+
+    /// Creates a permanent redirect: 301 for GET and HEAD, and otherwise 308, with which the client keeps its method and
+    /// body.
+    pub(crate) fn redirect(is_get_or_head: bool, message: &str, location: String) -> Box<Self> {
+        let mut answer = Self::message(if is_get_or_head { 301 } else { 308 }, message);
+        answer.headers.set("location", location);
+        answer
+    }
+
+    /// Names the key of the application that has caused this response, for the request log and the counters.
+    pub(crate) fn by_step(mut self: Box<Self>, step: RuleStep) -> Box<Self> {
+        self.step = Some(step);
+        self
     }
 
     /// Creates an error page in plain text.
@@ -76,6 +93,7 @@ impl Answer {
             self.headers.set(name, value);
         }
         self.page = Some(page);
+        self.step = page.step();
         self
     }
 

@@ -30,9 +30,23 @@ impl<'a> Headers<'a> {
         let (name, value) = (name.into(), value.into());
         let is_one_line = |text: &str| memchr3(b'\r', b'\n', 0, text.as_bytes()).is_none();
         if is_one_line(&name) && is_one_line(&value) {
-            self.0.retain(|header| !header.name.eq_ignore_ascii_case(&name));
+            self.remove(&name);
             self.0.push(Header { name, value });
         }
+    }
+
+    pub(crate) fn remove(&mut self, name: &str) {
+        self.0.retain(|header| !header.name.eq_ignore_ascii_case(name));
+    }
+
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.0.iter().any(|header| header.name.eq_ignore_ascii_case(name))
+    }
+
+    /// Returns `fields` with these headers in place of those with the same names. An empty header only removes.
+    pub(crate) fn replace_in<'f>(&'f self, fields: &[Field<'f>]) -> Vec<Field<'f>> {
+        let own = self.0.iter().filter(|header| !header.value.is_empty()).map(Header::as_field);
+        fields.iter().filter(|field| !self.has(field.name)).copied().chain(own).collect()
     }
 
     pub(crate) fn as_slice(&self) -> &[Header<'a>] {

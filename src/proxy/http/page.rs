@@ -2,6 +2,8 @@
 //!
 //! This module does no I/O.
 
+use scrimp_report::RuleStep;
+
 /// An error page. `Answer::page` makes the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Page {
@@ -18,6 +20,8 @@ pub(crate) enum Page {
     RequestTimeout,
     /// The body is larger than the temporary files may be.
     BodyTooLarge,
+    /// The body is larger than the application's `max-body`.
+    OverMaxBody,
     /// The body cannot be buffered at the moment.
     NoRoomForBody,
     TargetTooLong,
@@ -44,7 +48,7 @@ impl Page {
             Self::Misdirected => 421,
             Self::MethodNotAllowed => 405,
             Self::RequestTimeout => 408,
-            Self::BodyTooLarge => 413,
+            Self::BodyTooLarge | Self::OverMaxBody => 413,
             Self::TargetTooLong => 414,
             Self::ExpectationFailed => 417,
             Self::HeaderTooLarge => 431,
@@ -67,7 +71,7 @@ impl Page {
             Self::Misdirected => "this connection was opened for another host; open a new one for this host",
             Self::MethodNotAllowed => "this method is not allowed here",
             Self::RequestTimeout => "the request body stopped arriving",
-            Self::BodyTooLarge => "the request body is too large",
+            Self::BodyTooLarge | Self::OverMaxBody => "the request body is too large",
             Self::NoRoomForBody => "there is no room for the request body at the moment",
             Self::TargetTooLong => "the request target is too long",
             Self::HeaderTooLarge => "the request headers are too large or too many",
@@ -85,6 +89,15 @@ impl Page {
     /// Whether the application has failed, and not the client.
     pub(crate) fn is_application_failure(self) -> bool {
         matches!(self, Self::BadGateway | Self::NoBackend | Self::Busy | Self::GatewayTimeout)
+    }
+
+    /// Returns the key of the application that has refused the request, if one has.
+    pub(crate) fn step(self) -> Option<RuleStep> {
+        match self {
+            Self::Forbidden => Some(RuleStep::Clients),
+            Self::OverMaxBody => Some(RuleStep::MaxBody),
+            _ => None,
+        }
     }
 
     /// Returns an additional header, if the page has one.

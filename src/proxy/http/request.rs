@@ -3,11 +3,14 @@
 //! The head is written once, as HTTP/1.1, and never parsed or searched again. Its parts are found by their recorded
 //! positions ([`Written`]), also for backends that speak HTTP/2.
 
+mod edit;
+
 use std::borrow::Cow;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+pub(crate) use edit::HeadEdit;
 use tokio::time::Instant;
 
 use crate::http::head::{Length, RequestHead, lower_case, raw_bytes};
@@ -19,6 +22,7 @@ use crate::io::buffer::Scratch;
 use crate::limit::memory::{Account, Charge};
 use crate::limit::temporary_file::TemporaryFile;
 use crate::log::requests::{Entry, Facts, Lines};
+use crate::rules::AppRules;
 use crate::settings::RequestLog;
 
 /// Maximum number of characters of a path in the log.
@@ -39,6 +43,10 @@ pub(crate) struct Request {
     /// Position of the body.
     body_at: usize,
     written: Written,
+    /// The head before rules have changed it, if they have.
+    original: Option<Box<edit::Head>>,
+    /// The values of its application's keys, if that has any. Each route replaces them.
+    pub(crate) rules: Option<Box<AppRules>>,
     /// Whether the method is HEAD. The response has no body then, even if it declares one.
     pub(crate) is_head: bool,
     /// The length of the body that the client has declared.
@@ -91,6 +99,8 @@ impl Request {
             body_at: bytes.len(),
             bytes,
             written,
+            original: None,
+            rules: None,
             is_head: head.method == "HEAD",
             length: head.length,
             is_idempotent,
@@ -118,7 +128,8 @@ impl Request {
         let entry = self.entry.as_ref().map_or(0, |entry| entry.memory());
         let upgrade = self.upgrade.as_ref().map_or(0, |protocols| protocols.len());
         let trailers = if self.length == Length::Chunked { TRAILER_BYTES } else { 0 };
-        self.charge.set(STATE_BYTES + self.bytes.capacity() + entry + upgrade + trailers);
+        let original = self.original.as_ref().map_or(0, |head| head.bytes.capacity());
+        self.charge.set(STATE_BYTES + self.bytes.capacity() + original + entry + upgrade + trailers);
     }
 
     /// Begins the line of this request in the request log. `head` is the head that the client has sent.
@@ -167,6 +178,11 @@ impl Request {
         self.is_safe && self.is_repeatable
     }
 
+    /// Whether the method is GET or HEAD.
+    pub(crate) fn is_get_or_head(&self) -> bool {
+        matches!(self.method(), Some(b"GET" | b"HEAD"))
+    }
+
     /// Whether there is a body whose length is known.
     pub(crate) fn is_upload(&self) -> bool {
         matches!(self.length, Length::Known(1..))
@@ -186,6 +202,7 @@ impl Request {
     /// Frees the head after a backend got it. No other backend can get the request then.
     pub(crate) fn release(&mut self) {
         self.bytes = Scratch::default();
+        self.original = None;
         self.is_repeatable = false;
         self.has_upload = false;
         self.count_memory();
@@ -216,6 +233,11 @@ impl Request {
         self.bytes.get(self.body_at..).unwrap_or_default()
     }
 
+    /// Returns the length of the body that is buffered, in memory and in the file.
+    pub(crate) fn buffered_bytes(&self) -> u64 {
+        self.file.as_ref().map_or(0, |file| file.length()) + self.body().len() as u64
+    }
+
     /// Frees the part of the body that is in memory.
     pub(crate) fn clear_body(&mut self) {
         self.bytes.truncate(self.body_at);
@@ -230,7 +252,7 @@ impl Request {
         self.is_repeatable = self.is_idempotent;
         let framing = self.framing();
         if self.length == Length::Chunked || framing.expects_continue {
-            let length = self.file.as_ref().map_or_else(|| self.body().len() as u64, |file| file.length());
+            let length = self.buffered_bytes();
             self.set_framing(RequestFraming { length: Length::Known(length), expects_continue: false, ..framing });
         }
     }
@@ -322,8 +344,14 @@ impl Request {
         self.text_at((self.written.host.0, self.written.headers_at - "\r\n".len()))
     }
 
-    /// Returns the path with its query. Bytes that are not UTF-8 are percent-encoded.
+    /// Returns the client's path with its query. Bytes that are not UTF-8 are percent-encoded.
     pub(crate) fn path(&self) -> Option<Cow<'_, str>> {
+        let Some(head) = &self.original else { return self.backend_path() };
+        head.bytes.get(head.written.path.0..head.written.path.1).map(raw_bytes::escape)
+    }
+
+    /// Like [`Self::path`], but as the backend gets it, after `strip-path`.
+    pub(crate) fn backend_path(&self) -> Option<Cow<'_, str>> {
         self.text_at(self.written.path).map(raw_bytes::escape)
     }
 
@@ -369,6 +397,25 @@ mod tests {
         assert_eq!((request.method().unwrap(), request.authority().unwrap()), (&b"PUT"[..], &b"A.example:81"[..]));
         request.release();
         assert_eq!((request.headers().count(), request.method(), request.host()), (0, None, None));
+    }
+
+    #[test]
+    fn edits_are_undone_but_framing_and_body_stay() {
+        let mut request = request("Transfer-Encoding: chunked\r\nA: 1\r\nB: 2");
+        let before = String::from_utf8_lossy(request.bytes()).into_owned();
+        request.push_body(b"abc");
+        request.edit_head(&HeadEdit { removed: &["a"], added: &[("c", b"3")], ..HeadEdit::default() });
+        request.edit_head(&HeadEdit { path: Some("/longer"), ..HeadEdit::default() });
+        request.finish_body();
+        let text = String::from_utf8_lossy(request.bytes());
+        assert!(text.starts_with("PUT /longer?b HTTP/1.1\r\nhost: A.example:81\r\nB: 2\r\n"), "{text}");
+        assert!(text.ends_with("\r\nc: 3\r\ncontent-length: 3\r\n\r\nabc"), "{text}");
+        let parts = [request.path(), request.backend_path(), request.host()].map(Option::unwrap);
+        assert_eq!(parts, ["/a?b", "/longer?b", "a.example"]);
+        assert_eq!(request.header_values("c").collect::<Vec<_>>(), [b"3"]);
+        request.restore_head();
+        let expected = before.replace("transfer-encoding: chunked", "content-length: 3") + "abc";
+        assert_eq!((&*String::from_utf8_lossy(request.bytes()), request.body()), (&*expected, &b"abc"[..]));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-pub(crate) use line::Facts;
+pub(crate) use line::{Facts, RuleAnswer};
 use scrimp_model::backend::Backend;
 use scrimp_report::{Counter, ProxyCounters};
 use tokio::sync::{Notify, mpsc};
@@ -131,6 +131,7 @@ pub(crate) struct Entry {
     outcome_at: usize,
     backend: Option<Arc<Backend>>,
     attempts: u32,
+    rule: Option<Box<RuleAnswer>>,
     /// 0 until the response begins.
     status: u16,
     /// When the response began.
@@ -153,6 +154,7 @@ impl Entry {
             outcome_at,
             backend: None,
             attempts: 0,
+            rule: None,
             status: 0,
             first_byte: None,
             bytes: 0,
@@ -188,6 +190,11 @@ impl Entry {
         self.complete();
     }
 
+    /// Records that a key of the application has refused or redirected the request.
+    pub(crate) fn set_rule(&mut self, rule: RuleAnswer) {
+        self.rule = Some(Box::new(rule));
+    }
+
     /// Records that the client has the whole response.
     pub(crate) fn complete(&mut self) {
         self.duration = Some(self.began.elapsed());
@@ -215,6 +222,7 @@ impl Drop for Entry {
             first_byte: self.first_byte,
             backend: self.backend.as_deref(),
             attempts: self.attempts,
+            rule: self.rule.as_deref(),
             // After a protocol upgrade, the connection ends when either side wants that.
             is_incomplete: self.duration.is_none() && status != 101,
         };

@@ -1,13 +1,19 @@
-//! Refuses a client that is not in the application's IP allowlist, the setting `clients`.
+//! Refuses a client that is not in the IP allowlist for its path, the key `clients`.
 
+use crate::http::answer::Answer;
 use crate::http::page::Page;
-use crate::rules::RouteContext;
+use crate::http::request::Request;
+use crate::rules::{RouteContext, Verdict};
 
 /// Answers with status 403.
-#[inline]
-pub(super) fn apply(route: &RouteContext<'_>) -> Result<(), Page> {
-    let RouteContext { client, address, pool } = route;
-    let is_admitted = pool.settings.clients.is_none()
-        || client.worker.admits(pool, *address, format_args!("HTTP port {}", client.port));
-    if is_admitted { Ok(()) } else { Err(Page::Forbidden) }
+pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
+    let RouteContext { client, pool, table, values } = route;
+    let Some(clients) = &values.clients else { return Verdict::Continue(()) };
+    let rule = if std::ptr::eq(*values, &raw const table.base) { "" } else { values.path.as_str() };
+    let separator = if rule.is_empty() { "" } else { ", rule " };
+    let place = format_args!("HTTP port {}{separator}{rule}", client.port);
+    match client.worker.is_listed(&pool.app, clients, request.client, place) {
+        true => Verdict::Continue(()),
+        false => Verdict::Break(Answer::page(Page::Forbidden)),
+    }
 }

@@ -21,10 +21,7 @@ pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
         return Verdict::Continue(());
     }
     let Some(location) = location(request) else { return Verdict::Break(Answer::page(Page::NoRoute)) };
-    let status = if request.head.is_get_or_head() { 301 } else { 308 };
-    let mut answer = Answer::message(status, "this host is served over HTTPS");
-    answer.headers.set("location", location);
-    Verdict::Break(answer)
+    Verdict::Break(Answer::redirect(request.head.is_get_or_head(), "this host is served over HTTPS", location))
 }
 
 /// Whether the request is served on port 443, with a certificate that every balancer has.

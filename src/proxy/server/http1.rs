@@ -353,12 +353,13 @@ impl Connection {
 
     /// Relays both directions after the backend has switched to another protocol.
     async fn relay(&mut self, upgrade: Box<Upgrade>) -> ConnectionAction {
-        let Upgrade { backend, lease, is_websocket, client, log_entry } = *upgrade;
+        let Upgrade { backend, lease, is_websocket, client, path, log_entry } = *upgrade;
         let ahead = Bytes::copy_from_slice(self.input.filled());
         self.input = Input::default();
         self.count_buffers();
-        let _tunnel = self.client.account.charge(TUNNEL_BYTES + log_entry.as_ref().map_or(0, |entry| entry.memory()));
-        Tunnel { backend, lease, is_websocket }
+        let texts = path.as_deref().map_or(0, str::len) + log_entry.as_ref().map_or(0, |entry| entry.memory());
+        let _tunnel = self.client.account.charge(TUNNEL_BYTES + texts);
+        Tunnel { backend, lease, is_websocket, path }
             .run(&self.client.worker, &self.client.account, client, &mut self.stream, ahead)
             .await;
         ConnectionAction::Close

@@ -19,6 +19,8 @@ pub(crate) struct Tunnel {
     pub(crate) backend: Upstream,
     pub(crate) lease: Lease,
     pub(crate) is_websocket: bool,
+    /// The path of the request, which selects the list of `clients`.
+    pub(crate) path: Option<Box<str>>,
 }
 
 impl Tunnel {
@@ -32,13 +34,14 @@ impl Tunnel {
         client: &mut Stream,
         ahead: Bytes,
     ) {
-        let Self { backend: Upstream { stream: mut backend, input, slot: _slot, .. }, lease, is_websocket } = self;
+        let Self { backend: Upstream { stream: mut backend, input, slot: _slot, .. }, lease, is_websocket, path } =
+            self;
         let behind = Bytes::copy_from_slice(input.filled());
         drop(input);
         let payload = if is_websocket { Payload::WebSocket } else { Payload::Upgraded };
         let client_end = Endpoint { stream: client, ahead, sent: None };
         let backend_end = Endpoint { stream: &mut backend, ahead: behind, sent: None };
         let relay = pin!(relay::run(worker, account, &lease, peer, client_end, backend_end, payload));
-        worker.run_while_admitted(lease.backend(), peer, worker.changes.notifications(), relay).await;
+        worker.run_while_admitted(lease.backend(), peer, path.as_deref(), worker.changes.notifications(), relay).await;
     }
 }

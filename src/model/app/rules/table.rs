@@ -132,7 +132,7 @@ impl RuleTable {
         let strip_path = merger.column("strip-path", variants.iter().map(|variant| variant.settings.strip_path));
         let deepest = below.iter().map(|values| values.path.segments().count()).max();
         Some(Self {
-            prefix: prefix.clone(),
+            prefix: prefix.trimmed(),
             canonical: merger.agreed(&canonical),
             strip_path: merger.most_common(&strip_path),
             has_users: variants.iter().any(|variant| variant.settings.has_users()),

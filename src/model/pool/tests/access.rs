@@ -51,7 +51,7 @@ fn any_backend_protects_the_route_and_a_kept_route_stays_protected() {
     assert_eq!([&first, &both, &kept].map(|pools| admits(pools, "8.8.8.8")), [true, false, false]);
     assert_eq!([&first, &both, &kept].map(|pools| pools.clients_revision), [0, 1, 1]);
     let backend = &first.routes[0].pool.backends[0];
-    assert_eq!(["8.8.8.8", "10.0.0.7"].map(|ip| both.still_admits(backend, ip.parse().unwrap())), [false, true]);
+    assert_eq!(["8.8.8.8", "10.0.0.7"].map(|ip| both.still_admits(backend, ip.parse().unwrap(), None)), [false, true]);
 }
 
 #[test]

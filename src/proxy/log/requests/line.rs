@@ -8,7 +8,9 @@ use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use scrimp_model::backend::Backend;
+use scrimp_model::name::{AppName, PathPrefix};
 use scrimp_model::redact;
+use scrimp_report::RuleStep;
 use scrimp_sys::time::Time;
 
 use crate::io::decimal::{put_decimal, put_three_digits};
@@ -32,6 +34,15 @@ pub(crate) struct Facts<'a> {
     pub(crate) id: &'a str,
 }
 
+/// The key of an application that has refused or redirected a request.
+pub(crate) struct RuleAnswer {
+    pub(crate) step: RuleStep,
+    /// `None` if the request has no route any more.
+    pub(crate) app: Option<AppName>,
+    /// The path of the longest rule that covers the request, or else that of the route.
+    pub(crate) rule: PathPrefix,
+}
+
 /// The outcome of a request.
 pub(super) struct Outcome<'a> {
     pub(super) status: u16,
@@ -43,6 +54,7 @@ pub(super) struct Outcome<'a> {
     /// The last backend that was tried.
     pub(super) backend: Option<&'a Backend>,
     pub(super) attempts: u32,
+    pub(super) rule: Option<&'a RuleAnswer>,
     pub(super) is_incomplete: bool,
 }
 
@@ -117,6 +129,12 @@ pub(super) fn put_outcome(format: RequestLogFormat, outcome: &Outcome<'_>, out: 
     if let Some(backend) = outcome.backend {
         put_text(out, "app", backend.app.as_str().as_bytes());
         put_text(out, "backend", backend.node_name.as_str().as_bytes());
+    } else if let Some(app) = outcome.rule.and_then(|rule| rule.app.as_ref()) {
+        put_text(out, "app", app.as_str().as_bytes());
+    }
+    if let Some(RuleAnswer { step, rule, .. }) = outcome.rule {
+        put_text(out, "rule", rule.as_str().as_bytes());
+        put_text(out, "step", step.key().as_bytes());
     }
     for (name, number) in [("status", status.into()), ("bytes", bytes), ("attempts", attempts.into())] {
         put_name(out, name);
@@ -232,6 +250,7 @@ mod tests {
             first_byte: Some(Duration::from_millis(1)),
             backend: None,
             attempts: 1,
+            rule: None,
             is_incomplete: false,
         };
         put_outcome(format, &outcome, &mut out);

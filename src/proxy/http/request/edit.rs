@@ -1,0 +1,86 @@
+//! Changes the written head of a request for one application or backend. The next route begins with the original again.
+
+use crate::http::header_index::IndexWriter;
+use crate::http::request::Request;
+use crate::http::write::{Written, put_field};
+
+/// A change of a request's head.
+#[derive(Default)]
+pub(crate) struct HeadEdit<'a> {
+    /// The new path. The query stays.
+    pub(crate) path: Option<&'a str>,
+    /// The names of the headers to remove.
+    pub(crate) removed: &'a [&'a str],
+    /// The names and values of the headers to add. They must be valid, since they are not checked.
+    pub(crate) added: &'a [(&'a str, &'a [u8])],
+}
+
+/// The part of a request's bytes before its framing: the index, the request line and the other headers.
+pub(super) struct Head {
+    pub(super) bytes: Vec<u8>,
+    pub(super) written: Written,
+}
+
+impl Request {
+    /// Changes the head that backends get. [`Self::path`] still returns the client's path. Does nothing after
+    /// [`Self::release`].
+    pub(crate) fn edit_head(&mut self, edit: &HeadEdit<'_>) {
+        if let Some(edited) = self.edited_head(edit) {
+            let last = self.replace_head(edited);
+            self.original.get_or_insert_with(|| Box::new(last));
+            self.count_memory();
+        }
+    }
+
+    /// Undoes all calls of [`Self::edit_head`].
+    pub(crate) fn restore_head(&mut self) {
+        if let Some(original) = self.original.take() {
+            self.replace_head(*original);
+            self.count_memory();
+        }
+    }
+
+    fn edited_head(&self, edit: &HeadEdit<'_>) -> Option<Head> {
+        let old = self.written;
+        let is_kept = |name: &[u8]| !edit.removed.iter().any(|removed| name.eq_ignore_ascii_case(removed.as_bytes()));
+        let kept = || self.headers().filter(|(name, _)| is_kept(name));
+        let mut bytes = Vec::with_capacity(old.framing_at + 128);
+        let mut index = IndexWriter::new(&mut bytes, kept().count() + edit.added.len());
+        let start = bytes.len();
+        bytes.extend_from_slice(self.text_at((old.start, old.path.0))?);
+        let (path_at, target) = (bytes.len(), self.text_at(old.path)?);
+        let (path, query) = target.split_at(memchr::memchr(b'?', target).unwrap_or(target.len()));
+        bytes.extend_from_slice(edit.path.map_or(path, str::as_bytes));
+        bytes.extend_from_slice(query);
+        let path_end = bytes.len();
+        let moved = |at: usize| at - old.path.1 + path_end;
+        bytes.extend_from_slice(self.text_at((old.path.1, old.headers_at))?);
+        let mut client = (0, 0);
+        for (name, value) in kept().chain(edit.added.iter().map(|(name, value)| (name.as_bytes(), *value))) {
+            put_field(&mut bytes, name, value);
+            index.add(&mut bytes, str::from_utf8(name).ok()?, value.len());
+            if name == b"x-real-ip" {
+                let end = bytes.len() - "\r\n".len();
+                client = (end - value.len(), end);
+            }
+        }
+        let written = Written {
+            start,
+            path: (path_at, path_end),
+            host: (moved(old.host.0), moved(old.host.1)),
+            headers_at: moved(old.headers_at),
+            framing_at: bytes.len(),
+            client,
+            ..old
+        };
+        Some(Head { bytes, written })
+    }
+
+    /// Replaces the head and returns the old one. The framing and the body stay.
+    fn replace_head(&mut self, head: Head) -> Head {
+        let written = self.written;
+        self.body_at = self.body_at - written.framing_at + head.bytes.len();
+        self.written = Written { framing: written.framing, ..head.written };
+        Head { bytes: self.bytes.splice(..written.framing_at, head.bytes).collect(), written }
+    }
+}

@@ -1,0 +1,23 @@
+//! Redirects the other domains of an application to the one in its key `canonical`.
+
+use scrimp_report::RuleStep;
+
+use crate::http::answer::Answer;
+use crate::http::request::Request;
+use crate::rules::{RouteContext, Verdict};
+
+/// Answers with status 301 or 308. Scheme, port, path and query stay as the client has written them.
+pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
+    let Some(canonical) = &route.table.canonical else { return Verdict::Continue(()) };
+    let (host, target) = (request.host().unwrap_or_default(), request.path().unwrap_or_default());
+    // `OPTIONS *` has no URL.
+    if host == canonical.as_str() || !target.starts_with('/') {
+        return Verdict::Continue(());
+    }
+    let scheme = if route.client.is_tls() || request.is_from_https { "https" } else { "http" };
+    let behind_host = request.authority().and_then(|authority| authority.get(host.len()..)).unwrap_or_default();
+    let port = str::from_utf8(behind_host).unwrap_or_default().trim_start_matches('.').trim_end_matches(':');
+    let location = format!("{scheme}://{}{port}{target}", canonical.as_str());
+    let answer = Answer::redirect(request.is_get_or_head(), "this site has another name", location);
+    Verdict::Break(answer.by_step(RuleStep::Canonical))
+}

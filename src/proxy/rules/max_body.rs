@@ -1,0 +1,55 @@
+//! Refuses a request whose body is larger than the key `max-body`: at once if its length is known, and otherwise when
+//! it passes the limit.
+
+use std::io;
+use std::task::{Context, Poll};
+
+use crate::forward::attempt::AttemptError;
+use crate::forward::downstream::Downstream;
+use crate::forward::filter::BodyFilter;
+use crate::http::answer::Answer;
+use crate::http::head::Length;
+use crate::http::page::Page;
+use crate::http::request::Request;
+use crate::rules::{RouteContext, Verdict};
+
+/// Answers with status 413 if the declared length, or the part that is buffered already, is too large.
+pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
+    let bytes = if let Length::Known(length) = request.length { length } else { request.buffered_bytes() };
+    match route.values.max_body {
+        Some(limit) if bytes > limit.get() => Verdict::Break(Answer::page(Page::OverMaxBody)),
+        _ => Verdict::Continue(()),
+    }
+}
+
+/// The body filter that fails when a body of unknown length passes the limit. No byte above the limit gets through.
+pub(crate) struct BodyLimit {
+    /// How many more bytes may pass.
+    left: u64,
+}
+
+impl BodyLimit {
+    /// Creates the filter for the part of the body that is not buffered yet. Returns `None` if the request needs none.
+    pub(crate) fn of(request: &Request) -> Option<Self> {
+        let limit = request.rules.as_ref().filter(|_| request.length == Length::Chunked)?.values().max_body?;
+        Some(Self { left: limit.get().saturating_sub(request.buffered_bytes()) })
+    }
+}
+
+impl BodyFilter for BodyLimit {
+    fn poll_request_body(&mut self, _cx: &mut Context<'_>, available: usize) -> Poll<Result<usize, AttemptError>> {
+        Poll::Ready(if available as u64 <= self.left { Ok(available) } else { Err(AttemptError::OverMaxBody) })
+    }
+
+    fn request_body_passed(&mut self, count: usize) {
+        self.left = self.left.saturating_sub(count as u64);
+    }
+
+    fn poll_send(&mut self, cx: &mut Context<'_>, next: &mut dyn Downstream, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        next.poll_send(cx, bytes)
+    }
+
+    fn may_be_bypassed(&self) -> bool {
+        true
+    }
+}

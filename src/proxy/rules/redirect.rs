@@ -1,0 +1,15 @@
+//! Sends clients to the address in the key `redirect` of a rule.
+
+use scrimp_report::RuleStep;
+
+use crate::http::answer::Answer;
+use crate::http::request::Request;
+use crate::rules::{RouteContext, Verdict};
+
+/// Answers with status 301 or 308.
+pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
+    let target = request.path().filter(|target| target.starts_with('/'));
+    let Some(location) = target.and_then(|target| route.values.redirect(&target)) else { return Verdict::Continue(()) };
+    let answer = Answer::redirect(request.is_get_or_head(), "this page has moved", location);
+    Verdict::Break(answer.by_step(RuleStep::Redirect))
+}

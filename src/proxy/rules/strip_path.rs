@@ -1,0 +1,60 @@
+//! The key `strip-path`: the backend gets `/a.css` for `/static/a.css`, and its redirects get the prefix back.
+
+use scrimp_model::name::PathPrefix;
+use scrimp_model::path::{RequestPath, UnclearPath};
+use scrimp_report::RuleStep;
+
+use crate::http::answer::Answer;
+use crate::http::head::{Field, raw_bytes};
+use crate::http::headers::Headers;
+use crate::http::page::Page;
+use crate::http::request::{HeadEdit, Request};
+use crate::rules::{AppRules, Verdict};
+
+/// The header that tells the backend which prefix was removed.
+const PREFIX_HEADER: &str = "x-forwarded-prefix";
+
+/// Returns the prefix that is removed for the chosen backend, if any.
+fn prefix(rules: &AppRules) -> Option<&PathPrefix> {
+    let is_stripped = rules.backend.as_ref().is_some_and(|backend| backend.strip_path);
+    Some(&rules.table.prefix).filter(|prefix| is_stripped && !prefix.is_root())
+}
+
+/// Removes the prefix from the request. A GET or HEAD of the prefix itself gets a redirect that adds a slash, since
+/// relative links would otherwise lead out of the application. WebSocket clients follow no redirect, so they get none.
+pub(super) fn apply(request: &mut Request) -> Verdict {
+    let Some(prefix) = request.rules.as_deref().and_then(prefix).cloned() else { return Verdict::Continue(()) };
+    let target = request.path().unwrap_or_default();
+    if request.is_get_or_head() && !request.is_upgrade() && RequestPath::read(&target).rest(&prefix) == Some("") {
+        let query = target.find('?').map_or("", |at| &target[at..]);
+        let answer = Answer::redirect(true, "this path ends with a slash", format!("{prefix}/{query}"));
+        return Verdict::Break(answer.by_step(RuleStep::StripPath));
+    }
+    let Ok(path) = strip(&target, &prefix) else {
+        return Verdict::Break(Answer::page(Page::BadRequest(UnclearPath::REASON)).by_step(RuleStep::StripPath));
+    };
+    let added = [(PREFIX_HEADER, prefix.as_str().as_bytes())];
+    request.edit_head(&HeadEdit { path: Some(&path), removed: &[PREFIX_HEADER], added: &added });
+    Verdict::Continue(())
+}
+
+/// Returns the path of a target without `prefix` and without the query. Escapes stay, and it begins with one slash.
+///
+/// # Errors
+/// The rest climbs out of the prefix. For `/app/../app/x`, the backend would serve what clients know as `/app/app/x`.
+pub fn strip(target: &str, prefix: &PathPrefix) -> Result<String, UnclearPath> {
+    let rest = RequestPath::read(target).rest(prefix).ok_or(UnclearPath)?;
+    let path = format!("/{}", rest.trim_start_matches('/'));
+    if RequestPath::read(&path).resolved().is_empty() { Err(UnclearPath) } else { Ok(path) }
+}
+
+/// Puts the prefix before a `Location` that begins with one slash, unless it has the prefix already.
+pub(super) fn restore_location(rules: &AppRules, fields: &[Field<'_>], headers: &mut Headers<'_>) {
+    let Some(prefix) = prefix(rules) else { return };
+    let Some(field) = fields.iter().find(|field| field.name.eq_ignore_ascii_case("location")) else { return };
+    let location = raw_bytes::escape(field.value);
+    let path = location.split(['?', '#']).next().unwrap_or_default();
+    if path.starts_with('/') && !path.starts_with("//") && !prefix.covers(path) {
+        headers.set("location", format!("{prefix}{location}"));
+    }
+}

@@ -1,0 +1,140 @@
+//! Paths against rules: whatever the proxy lets pass without a protection, no server may read as a protected path.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, LazyLock};
+use std::time::Instant;
+
+use scrimp_model::app::{Clients, Rule};
+use scrimp_model::name::Port;
+use scrimp_model::path::merge_first_slashes;
+use scrimp_model::pool::{HttpRoutes, PoolInputs, Pools, PortRoutes};
+
+use crate::proxy::roster;
+use crate::{Node, http_app};
+
+/// Input bytes from 128 on stand for these parts of paths, so that few bytes make a hard case.
+const PARTS: [&str; 24] = [
+    "/",
+    "/",
+    "/",
+    "/admin",
+    "/admin",
+    "/app",
+    "/pub",
+    "/a",
+    "/b",
+    "admin",
+    "ADMIN",
+    "%61dmin",
+    "%2561dmin",
+    "/..",
+    "/.",
+    "%2e",
+    "%2f",
+    "%252f",
+    "%5c",
+    "\\",
+    ";",
+    "%3b",
+    "%3f",
+    "?",
+];
+
+/// The protected paths. The application at `/app` has `strip-path`.
+const PROTECTED: [&str; 4] = ["/admin", "/a/b", "/app/admin", "/app/app"];
+/// A path for all clients inside a protected one.
+const OPEN: &str = "/admin/pub";
+
+static ROUTES: LazyLock<Arc<HttpRoutes>> = LazyLock::new(|| {
+    let port = Port::new(8000).unwrap();
+    let app = |name, at, path| http_app(name, port, SocketAddr::from(([127, 0, 0, 1], at)), &[], path);
+    let (mut site, mut stripped) = (app("site", 8001, "/"), app("stripped", 8002, "/app"));
+    let rule = |path: &str, clients| Rule { clients: Some(clients), ..Rule::new(path.parse().unwrap()) };
+    for path in PROTECTED {
+        let app = if path.starts_with("/app/") { &mut stripped } else { &mut site };
+        app.settings_mut().rules.push(rule(path, Clients::none()));
+    }
+    site.settings_mut().rules.push(rule(OPEN, Clients::any()));
+    stripped.settings_mut().strip_path = true;
+    let roster = roster(&[Node::new(1, vec![site, stripped])]);
+    match Pools::default().next(&roster, &PoolInputs::default(), Instant::now()).stream(port) {
+        Some(PortRoutes::Http(routes)) => Arc::clone(routes),
+        other => panic!("no routes: {other:?}"),
+    }
+});
+
+pub(super) fn check(bytes: &[u8]) {
+    passes(bytes);
+}
+
+/// Makes a target from the bytes, and returns whether the proxy lets all clients pass. Panics if it should not.
+pub fn passes(bytes: &[u8]) -> bool {
+    let mut target = String::new();
+    for byte in bytes {
+        match byte {
+            128.. => target.push_str(PARTS[usize::from(byte - 128) % PARTS.len()]),
+            // The parsers of heads refuse the others.
+            b'!'..=b'~' if *byte != b'#' => target.push(char::from(*byte)),
+            _ => {}
+        }
+    }
+    let target = if target.starts_with('/') { target } else { format!("/{target}") };
+    let target = merge_first_slashes(&target);
+    let Ok(Some(pool)) = ROUTES.route("a.example", target) else { return false };
+    let table = pool.rules.as_ref().unwrap();
+    if table.find(target).clients.is_some() {
+        return false;
+    }
+    let (prefix, sent) = match table.strip_path.then(|| scrimp_proxy::strip_path(target, &table.prefix)) {
+        Some(Ok(path)) => (table.prefix.as_str(), path),
+        Some(Err(_)) => return false,
+        None => ("", target.split('?').next().unwrap().to_owned()),
+    };
+    assert!(sent.starts_with('/') && !sent.starts_with("//"), "{target} is sent as {sent}");
+    for habits in 0..1 << STEPS.len() {
+        let steps = STEPS.iter().enumerate().filter(|(at, _)| habits >> at & 1 == 1);
+        let path = steps.fold(sent.clone(), |path, (_, step)| step(&path));
+        let path = merge_slashes(&format!("{prefix}{path}/")).to_ascii_lowercase();
+        let is_own = |rule: &&&str| rule.starts_with("/app/") != prefix.is_empty();
+        let is_protected = PROTECTED.iter().filter(is_own).any(|rule| path.starts_with(&format!("{rule}/")));
+        assert!(!is_protected || path.starts_with(OPEN), "{target} passes, but server {habits:#b} reads {path}");
+    }
+    true
+}
+
+/// The steps that a server may take to read a path. Each subset stands for one server.
+const STEPS: [fn(&str) -> String; 7] =
+    [cut_parameters, decode, decode, |path| path.replace('\\', "/"), cut_parameters, merge_slashes, resolve_dots];
+
+fn cut_parameters(path: &str) -> String {
+    path.split('/').map(|segment| segment.split(';').next().unwrap()).collect::<Vec<_>>().join("/")
+}
+
+fn decode(path: &str) -> String {
+    let mut pieces = path.split('%');
+    let mut decoded = pieces.next().unwrap().to_owned();
+    for piece in pieces {
+        let digits = piece.get(..2).filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()));
+        decoded.push(digits.map_or('%', |digits| char::from(u8::from_str_radix(digits, 16).unwrap())));
+        decoded.push_str(&piece[digits.map_or(0, str::len)..]);
+    }
+    decoded
+}
+
+fn merge_slashes(path: &str) -> String {
+    let mut characters: Vec<char> = path.chars().collect();
+    characters.dedup_by(|a, b| *a == '/' && *b == '/');
+    characters.into_iter().collect()
+}
+
+fn resolve_dots(path: &str) -> String {
+    let mut segments = Vec::new();
+    for segment in path.split('/').skip(1) {
+        match segment {
+            "." => {}
+            ".." => drop(segments.pop()),
+            _ => segments.push(segment),
+        }
+    }
+    format!("/{}", segments.join("/"))
+}
