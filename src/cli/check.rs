@@ -127,7 +127,7 @@ fn summary(config: &Config, roles: &[Role], generator: Option<&Generator>) -> St
     for place in &config.obsolete {
         text += &format!("note: {place}: this setting has no effect any more: remove it\n");
     }
-    if let Some(caveat) = generator.and_then(Generator::caveat) {
+    for caveat in generator.map(Generator::caveats).unwrap_or_default() {
         text += &format!("caveat: {caveat}\n");
     }
     if let (Mode::Generate, Some(generate)) = (config.lb.mode, &config.lb.generate) {

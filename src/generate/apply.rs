@@ -119,6 +119,11 @@ impl Apply {
         self.in_use = false;
     }
 
+    /// Declares whether the next texts have secrets, so that other users must not read the file.
+    pub fn set_private(&mut self, is_private: bool) {
+        self.target.is_private = is_private;
+    }
+
     /// Restores the old file if a crash interrupted an earlier run while it replaced the file, and removes what that run
     /// has left. [`Apply::apply`] does this too.
     ///

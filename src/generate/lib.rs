@@ -7,12 +7,13 @@
 //!
 //! Changes within 0.1 s lead to one reload. Many changes in a row lead to about one reload in 2 s ([`reload_limiter`]).
 //!
-//! - Rendering: `template.rs`, with the variables of `variables.rs`, `pools.rs` and `paths.rs`. `omitted.rs` warns of
-//!   what a template cannot serve. `settings.rs` and `probe.rs` find the settings that it ignores.
+//! - Rendering: `template.rs`, with the variables of `variables.rs`, `pools.rs`, `rules.rs` and `paths.rs`. `omitted.rs`
+//!   warns of what a template cannot serve. `settings.rs` and `probe.rs` find the settings that it ignores.
 //! - Applying: `apply.rs`, which uses `target.rs` (atomic file replacement), `program.rs` (subprocesses) and
 //!   `workers.rs` (confirms the reload).
 //! - Specific to one program: `nginx.rs`, `include.rs` and `haproxy.rs`.
 //! - TLS: `certificate.rs` (configured files) and `managed.rs` (certificates from ACME).
+//! - `passwords.rs` writes the files of users for nginx.
 //! - `ready_path.rs` answers the requests for the ready path that nginx or HAProxy passes on.
 
 pub mod apply;
@@ -22,12 +23,14 @@ pub mod include;
 mod managed;
 pub mod nginx;
 pub mod omitted;
+mod passwords;
 pub mod paths;
 pub mod pools;
 mod probe;
 pub mod program;
 pub mod ready_path;
 pub mod reload_limiter;
+pub mod rules;
 pub mod settings;
 pub mod target;
 pub mod template;
@@ -199,6 +202,7 @@ impl Renderer {
             backend_tls,
             lb: config.lb.clone(),
             ready_address: ready_path::Address::of(&config.target),
+            passwords: passwords::directory(&config.target),
             ..Environment::default()
         };
         Ok(Self { source: config.template.clone(), template, environment })
@@ -211,7 +215,7 @@ impl Renderer {
         environment.challenged = own.challenged.clone();
         let model = Model::new(pools, &environment)?;
         let omitted = omitted::warnings(&self.source, &model, &self.probe().ignored_keys(pools));
-        Ok(Rendered { omitted, text: self.template.render(&model)? })
+        Ok(Rendered { omitted, text: self.template.render(&model)?, user_lists: model.shared.user_lists })
     }
 
     fn probe(&self) -> Probe<'_> {
@@ -235,6 +239,8 @@ struct Rendered {
     text: String,
     /// Warnings for the applications that the configuration does not serve as configured.
     omitted: Vec<String>,
+    /// The users whose hashes or files the text may have.
+    user_lists: Vec<rules::UserList>,
 }
 
 impl Generator {
@@ -303,8 +309,8 @@ impl Generator {
 
     /// Returns what users of the template must know, whichever applications the backends offer.
     #[must_use]
-    pub fn caveat(&self) -> Option<&'static str> {
-        omitted::caveat(&self.renderer.source)
+    pub fn caveats(&self) -> &'static [&'static str] {
+        omitted::caveats(&self.renderer.source)
     }
 
     /// Checks an empty configuration together with nginx's current one. Changes nothing.
@@ -423,7 +429,9 @@ impl Run {
         let directory = self.generator.directory.clone();
         let render = move || {
             let own = directory.write(&managed)?;
-            Ok::<_, Error>((renderer.render(&rendered, &own)?, own))
+            let rendered = renderer.render(&rendered, &own)?;
+            passwords::write(&renderer.environment.passwords, &rendered.user_lists, &rendered.text)?;
+            Ok::<_, Error>((rendered, own))
         };
         self.generator.counters.renders.inc();
         // From here on, nginx may use the backends that are ready, so record that in their loads before the reload.
@@ -437,10 +445,12 @@ impl Run {
             self.generator.apply.force_reload();
         }
         let (outcome, mut warnings) = match apply::blocking(render).await {
-            Ok((Rendered { text, omitted }, own)) => {
+            Ok((Rendered { text, omitted, user_lists }, own)) => {
+                self.generator.apply.set_private(!user_lists.is_empty());
                 let outcome = self.generator.apply.apply(&text).await;
                 if outcome.is_ok() {
                     self.generator.directory.tidy(&own);
+                    passwords::tidy(&self.generator.renderer.environment.passwords, &user_lists);
                 }
                 (outcome, omitted)
             }

@@ -6,6 +6,7 @@ use scrimp_model::name::AppName;
 
 use super::TemplateSource;
 use super::pools::PoolModel;
+use crate::rules::RuleModel;
 use crate::variables::{Model, StreamPort};
 
 /// Maximum number of warnings. One more says how many are left out.
@@ -17,7 +18,7 @@ pub fn warnings(source: &TemplateSource, model: &Model, ignored: &BTreeSet<(&App
         TemplateSource::Haproxy => {
             let bodies =
                 model.all_pools().filter_map(|pool| buffering(pool, "HAProxy buffers at most 16 KiB of a body"));
-            model.udp.iter().map(udp).chain(bodies).collect()
+            model.udp.iter().map(udp).chain(bodies).chain(of_rules(model, haproxy_rule)).collect()
         }
         TemplateSource::NginxStream => {
             let headers = model.tcp.iter().filter_map(|port| proxy_protocol(model, port));
@@ -27,7 +28,7 @@ pub fn warnings(source: &TemplateSource, model: &Model, ignored: &BTreeSet<(&App
             let http2 = model.all_pools().filter(|pool| ["h2c", "h2"].contains(&pool.protocol));
             let bodies =
                 http2.filter_map(|pool| buffering(pool, &format!("nginx cannot buffer bodies for {}", pool.protocol)));
-            backups(model, true).chain(bodies).collect()
+            backups(model, true).chain(bodies).chain(of_rules(model, nginx_rule)).collect()
         }
         TemplateSource::File(_) => Vec::new(),
     };
@@ -40,19 +41,77 @@ pub fn warnings(source: &TemplateSource, model: &Model, ignored: &BTreeSet<(&App
     all
 }
 
-/// Returns how a template can lose data or sessions although no setting is ignored.
-pub fn caveat(source: &TemplateSource) -> Option<&'static str> {
+/// Returns how a template can lose data or sessions, or answers differently, although no setting is ignored.
+pub fn caveats(source: &TemplateSource) -> &'static [&'static str] {
+    const HASH: &str = "with the policy hash, nginx moves clients to other machines when a port changes: give applications \
+        with sticky sessions a fixed port; for the policy cookie, nginx uses hash";
+    const TIMEOUT: &str = "response-timeout also limits the pauses inside a response: give event streams a rule with a \
+        longer one";
+    const MAJORITY: &str = "while backends disagree, headers and response-timeout are those of most backends, and backends \
+        with the rarer strip-path get no requests";
+    const DOTS: &str =
+        "with strip-path, each path with a .. segment gets 400, also one that stays inside the application";
     match source {
-        TemplateSource::Haproxy => Some(
+        TemplateSource::Haproxy => &[
             "HAProxy passes on a chunked upload without a Content-Length, and some applications, such as Django, read it as \
              empty: for those, use lb.mode = \"proxy\" or the template nginx",
-        ),
-        TemplateSource::Nginx | TemplateSource::NginxStream => Some(
-            "with the policy hash, nginx moves clients to other machines when a port changes: give applications with sticky \
-             sessions a fixed port; for the policy cookie, nginx uses hash",
-        ),
-        TemplateSource::File(_) => None,
+            "HAProxy forgets the counters of rate and of wrong passwords at each reload, and verifies passwords in the \
+             threads that serve requests: keep the bcrypt cost at 10 or less",
+            TIMEOUT,
+            DOTS,
+            MAJORITY,
+        ],
+        TemplateSource::Nginx => &[
+            HASH,
+            "with users, nginx verifies the password of each request in its workers, and does not limit wrong ones: set a \
+             rate beside users",
+            "nginx answers 413 for max-body before it checks canonical, clients, rate and users, and adds the final slash \
+             for strip-path before rate and users",
+            TIMEOUT,
+            DOTS,
+            MAJORITY,
+        ],
+        TemplateSource::NginxStream => &[HASH],
+        TemplateSource::File(_) => &[],
     }
+}
+
+/// Returns the warnings for the rules of all pools, each one once.
+fn of_rules(model: &Model, warnings: fn(&PoolModel, &RuleModel) -> Vec<String>) -> BTreeSet<String> {
+    model.all_pools().flat_map(|pool| pool.settings.rules.iter().flat_map(move |rule| warnings(pool, rule))).collect()
+}
+
+fn haproxy_rule(pool: &PoolModel, rule: &RuleModel) -> Vec<String> {
+    let warning = || {
+        format!(
+            "max-body of application {} does not hold for chunked uploads: HAProxy limits only bodies with a \
+             Content-Length; use lb.mode = \"proxy\" or the template nginx",
+            pool.app
+        )
+    };
+    (rule.max_body > 0).then(warning).into_iter().collect()
+}
+
+fn nginx_rule(pool: &PoolModel, rule: &RuleModel) -> Vec<String> {
+    let app = &pool.app;
+    let rate = rule.rate.iter().filter(|rate| rate.is_rounded).map(|rate| {
+        format!(
+            "rate of application {app} is rounded up to {}: nginx counts whole requests in a minute; write it as N/m, or \
+             use lb.mode = \"proxy\"",
+            rate.nginx
+        )
+    });
+    let headers = rule.headers.iter().filter(|header| !header.fits_nginx).map(|header| {
+        format!(
+            "header {} of application {app} has no effect: nginx cannot set or remove Server, Date and values of over \
+             4000 bytes; use lb.mode = \"proxy\"",
+            header.name
+        )
+    });
+    let strip = rule.strip.iter().filter(|_| ["h2c", "h2"].contains(&pool.protocol)).map(|_| {
+        format!("strip-path of application {app} decodes %2F: nginx rewrites paths for HTTP/2; use lb.mode = \"proxy\"")
+    });
+    rate.chain(headers).chain(strip).collect()
 }
 
 fn ignored_key(source: &TemplateSource, app: &AppName, key: &str) -> String {
@@ -66,6 +125,12 @@ fn ignored_key(source: &TemplateSource, app: &AppName, key: &str) -> String {
         return format!(
             "application {app} gets no cookie for its sticky sessions: the template uses the policy hash instead; set policy = \
              \"hash\", or use lb.mode = \"proxy\" or the template haproxy"
+        );
+    }
+    if key == crate::probe::GUARDED {
+        return format!(
+            "application {app} is not served: the template does not apply the rules with its `clients`, `users` or \
+             `strip-path`; use guarded_pools and rules as the built-in templates do"
         );
     }
     let remedy =

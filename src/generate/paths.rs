@@ -6,6 +6,8 @@
 //!
 //! This module does no I/O.
 
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 
 /// A map from `"$request_uri\n$uri"` to the path rule that a request names, or to `/` if none of `rules` matches.
@@ -29,18 +31,24 @@ pub struct PathRule {
 /// Matches a slash, semicolon or backslash that was escaped once or several times.
 const ESCAPED_END: &str = "%(?:25)*(?:2f|3b|5c)";
 
-/// Returns the rules for the paths of a host's locations, or none if the host has only the path `/`. The location
-/// depends on the first `depth` segments of a path.
-pub fn rules<'p>(paths: impl Iterator<Item = &'p str>, depth: usize) -> Vec<PathRule> {
+/// Matches a letter, a digit or one of `-._~` that was escaped once or several times.
+const ESCAPED_WORD: &str = "%(?:25)*(?:2[de]|3[0-9]|[46][1-9a-f]|5[0-9af]|7[0-9ae])";
+
+/// Returns the rules for the paths of a host's locations, or none if the path selects nothing. `inner` are the paths of the
+/// applications' own rules. Location and rule depend on the first `depth` segments of a path.
+pub fn rules<'p>(paths: impl Iterator<Item = &'p str>, inner: &BTreeSet<&str>, depth: usize) -> Vec<PathRule> {
     let mut paths: Vec<&str> = paths.filter(|path| *path != "/").collect();
-    if paths.is_empty() {
+    if depth == 0 {
         return Vec::new();
     }
     // Longer paths are tried first.
     paths.sort_by(|a, b| (b.len(), a).cmp(&(a.len(), b)));
-    let unclear = PathRule { pattern: unclear(depth), path: String::new() };
+    // Behind a parameter or an escaped slash, a rule's path can go on in later segments.
+    let shifted = format!(r"(?is)^[^\n]*\n(?=(?:/[^/]*){{1,{depth}}}[;%\x5c]).*{ESCAPED_WORD}");
+    let inner = inner.iter().flat_map(|path| evasions(path)).chain((!inner.is_empty()).then_some(shifted));
+    let refused = std::iter::once(unclear(depth)).chain(inner).map(|pattern| PathRule { pattern, path: String::new() });
     let named = paths.iter().map(|path| PathRule { pattern: named(path), path: (*path).to_owned() });
-    std::iter::once(unclear).chain(named).collect()
+    refused.chain(named).collect()
 }
 
 /// Returns a pattern for the paths for which `RequestPath::is_unclear` is true.
@@ -49,8 +57,7 @@ fn unclear(depth: usize) -> String {
     let is_odd = r"(?=/++[^?\n]*(?:[%;\x5c]|//))";
     let has_backslash = r"[^?\n]*\x5c";
     let climbs = r"[^?\n]*(?:/|%2f)(?:\.|%2e){2}(?:/|%2f|[?\n])";
-    let escaped_word =
-        format!(r"[^\n]*\n(?:/[^/]*){{1,{depth}}}%(?:25)*(?:2[de]|3[0-9]|[46][1-9a-f]|5[0-9af]|7[0-9ae])");
+    let escaped_word = format!(r"[^\n]*\n(?:/[^/]*){{1,{depth}}}{ESCAPED_WORD}");
     let hidden_dot_dot =
         format!(r"[^\n]*\n(?s:.*)(?:[/\x5c]|%(?:25)*(?:2f|5c))(?:\.|%(?:25)*2e){{2}}(?:[/;\x5c]|{ESCAPED_END}|\z)");
     format!("(?i)^{is_odd}(?:{has_backslash}|{climbs}|{escaped_word}|{hidden_dot_dot})")
@@ -58,6 +65,35 @@ fn unclear(depth: usize) -> String {
 
 /// Returns a pattern for the paths for which `RequestPath::names` is true.
 fn named(path: &str) -> String {
-    let segments = path.trim_start_matches('/').replace('.', r"\.").replace('/', r"(?:;[^/?\n]*)?/+");
-    format!(r"^/+{segments}(?i:[/;?\n]|{ESCAPED_END})")
+    format!(r"^{}(?i:[/;?\n]|{ESCAPED_END})", written(path))
+}
+
+/// Returns a pattern for the beginning of an undecoded path that names `path`.
+pub(crate) fn written(path: &str) -> String {
+    format!("/+{}", literal(path.trim_start_matches('/')).replace('/', r"(?:;[^/?\n]*)?/+"))
+}
+
+/// Returns a pattern for the decoded paths of the route `prefix` that an application's rule for `path` covers, or only for
+/// that path itself. Neither has a final slash.
+pub(crate) fn rule(prefix: &str, path: &str, is_exact: bool) -> String {
+    let route = if prefix.is_empty() { String::new() } else { format!(r"(?={}(?:/|\z))", literal(prefix)) };
+    format!("^{route}(?i){}{}", literal(path), if is_exact { r"/?\z" } else { r"(?:/|\z)" })
+}
+
+/// Returns patterns for the requests that are below an application's rule for some servers, but not for all. They follow
+/// `RuleTable::is_unclear`.
+fn evasions(path: &str) -> [String; 2] {
+    let resolved = format!(r"{}(?:/|\z)", literal(path));
+    let (slash, semicolon) = (r"[/\x5c]|%(?:25)*+(?:2f|5c)", "(?:;|%(?:25)*+3b)");
+    // Group 1 is all that can stand between two names: slashes, single dots and parameters.
+    let gap = format!(r"((?:(?:{slash})(?:\.(?={slash}|{semicolon}))?|{semicolon}(?:(?!{slash}).)*+)++)");
+    let loosest = literal(path.trim_start_matches('/')).replace('/', "(?1)");
+    [
+        format!(r"(?i)^(?(?={})(?![^\n]*\n{resolved})|[^\n]*\n{resolved})", named(path)),
+        format!(r"(?is)^[^\n]*\n(?!{resolved}){gap}{loosest}(?:{slash}|{semicolon}|\z)"),
+    ]
+}
+
+fn literal(path: &str) -> String {
+    path.replace('.', r"\.")
 }

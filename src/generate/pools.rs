@@ -3,15 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::num::{NonZeroU32, NonZeroU64};
+use std::path::Path;
 use std::sync::Arc;
 
-use scrimp_model::app::{AppLimits, AppSettings, PolicyName, Protocol, ProxyProtocol, Transport, shared};
+use scrimp_model::app::{AppLimits, AppSettings, PolicyName, Protocol, ProxyProtocol, RuleTable, Transport, shared};
 use scrimp_model::backend::Backend;
 use scrimp_model::balance::Cookie;
 use scrimp_model::name::{DomainPattern, Hostname, NodeName, PathPrefix};
 use scrimp_model::pool::{Pool, Route};
 use serde::Serialize;
 
+use crate::rules::{self, RuleModel, Shared};
 use crate::settings::networks_text;
 
 /// The backends of one application.
@@ -32,7 +34,7 @@ pub struct PoolModel {
     pub protocol: &'static str,
     /// The backends that get requests, sorted by address, then the spares.
     pub backends: Vec<BackendModel>,
-    /// Backends that speak another protocol than most others of the pool. nginx must leave them out.
+    /// Backends with another protocol or another `strip-path` than most others of the pool. nginx must leave them out.
     pub left_out: Vec<BackendModel>,
     /// The settings that hold for the pool.
     #[serde(flatten)]
@@ -59,16 +61,21 @@ pub struct SettingsModel {
     pub connection_bandwidth: u64,
     /// The pool for templates that check the setting `clients`.
     pub access: Access,
+    /// The values of the keys that can differ by path. The first rule that matches decides.
+    #[serde(with = "shared")]
+    pub rules: Arc<Vec<RuleModel>>,
 }
 
 /// The pool of a route, and whether all clients may use it.
 ///
 /// A pool with a list of clients is named only here and in `restricted_pools`. A template that does not know these
-/// variables sees a route without backends, and so opens nothing.
+/// variables sees a route without backends, and so opens nothing. The same holds for `guarded_pool` and `guarded_pools`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Access {
-    /// The name of the pool. Empty if no backend is ready.
+    /// The name of the pool. Empty if no backend is ready, or if it is guarded.
     pub pool: String,
+    /// The name of the pool if only a template that applies its rules may use it. Otherwise empty.
+    pub guarded_pool: String,
     /// A number for the pool's list of clients, unique in the file. 0 means that all clients may use the pool.
     pub list: usize,
 }
@@ -76,7 +83,7 @@ pub struct Access {
 impl SettingsModel {
     pub(super) fn new(settings: Arc<AppSettings>) -> Self {
         let connection_bandwidth = settings.limits.connection_bandwidth.map_or(0, NonZeroU64::get);
-        Self { compress: settings.compress, connection_bandwidth, settings, access: Access::default() }
+        Self { compress: settings.compress, connection_bandwidth, settings, ..Self::default() }
     }
 }
 
@@ -101,6 +108,8 @@ pub struct BackendModel {
     pub proxy_protocol: &'static str,
     /// Maximum number of connections that this balancer may open to it. 0 means no limit.
     pub connections: u32,
+    /// Whether it has the pool's `strip-path`. Otherwise it would get wrong paths.
+    pub is_usable: bool,
     /// A number from 1 to 2³¹ - 1 that no other backend of the pool has. HAProxy's `hash` policy finds the same backend
     /// after a reload by it. With that policy it depends on the node's name, unless the node has several backends. Otherwise
     /// it depends on the address.
@@ -123,10 +132,12 @@ pub(super) struct Target {
     pub(super) protocol: &'static str,
     pub(super) proxy_protocol: &'static str,
     pub(super) settings: SettingsModel,
+    /// How many segments of a path can select a rule.
+    pub(super) rule_depth: usize,
 }
 
-type BackendKey = (SocketAddr, Protocol, u16, u16, NodeName, AppLimits);
-type PoolKey = (u16, Transport, String, Arc<AppSettings>, Vec<BackendKey>);
+type BackendKey = (SocketAddr, Protocol, u16, u16, NodeName, AppLimits, bool);
+type PoolKey = (u16, Transport, String, Arc<AppSettings>, Option<RuleTable>, Vec<BackendKey>);
 
 /// All pools. Routes with the same backends share one.
 pub(super) struct PoolTable<'a> {
@@ -134,21 +145,28 @@ pub(super) struct PoolTable<'a> {
     members: &'a BTreeSet<IpAddr>,
     /// The configured name for the certificates of all backends.
     server_name: Option<&'a Hostname>,
+    /// The directory for the files of users.
+    passwords: &'a Path,
     pub(super) pools: Vec<PoolModel>,
+    pub(super) shared: Shared,
     by_content: BTreeMap<PoolKey, usize>,
     names: BTreeSet<String>,
 }
 
 impl<'a> PoolTable<'a> {
-    pub(super) fn new(members: &'a BTreeSet<IpAddr>, server_name: Option<&'a Hostname>) -> Self {
-        Self { members, server_name, pools: Vec::new(), by_content: BTreeMap::new(), names: BTreeSet::new() }
+    pub(super) fn new(members: &'a BTreeSet<IpAddr>, server_name: Option<&'a Hostname>, passwords: &'a Path) -> Self {
+        let (by_content, names) = (BTreeMap::new(), BTreeSet::new());
+        Self { members, server_name, passwords, pools: Vec::new(), shared: Shared::default(), by_content, names }
     }
 
     /// Returns the names for a route. Adds its pool if no earlier route has the same backends.
     pub(super) fn target(&mut self, route: &Route) -> Target {
         let app = route.pool.app.to_string();
-        if route.pool.backends.is_empty() {
-            return Target { app, ..Target::default() };
+        let rule_depth = route.pool.rules.as_ref().map_or(0, |table| table.depth);
+        let has_rules = route.transport == Transport::Http && rules::table(&route.pool).is_some();
+        // Rules also hold while no backend is ready.
+        if route.pool.backends.is_empty() && !has_rules {
+            return Target { app, rule_depth, ..Target::default() };
         }
         let key = pool_key(route);
         let at = match self.by_content.get(&key) {
@@ -156,7 +174,12 @@ impl<'a> PoolTable<'a> {
             None => {
                 let name = self.unique_name(route);
                 let mut pool = pool_model(name, route, self.server_name);
-                if let Some(clients) = &route.pool.settings.clients {
+                if has_rules {
+                    pool.settings.rules = Arc::new(self.shared.rules(&route.pool, self.members, self.passwords));
+                    if pool.backends.is_empty() || rules::is_guarded(&route.pool) {
+                        pool.settings.access = Access { guarded_pool: pool.name.clone(), ..Access::default() };
+                    }
+                } else if let Some(clients) = &route.pool.settings.clients {
                     pool.clients = networks_text(&clients.networks(self.members));
                     pool.settings.access.list = self.pools.len() + 1;
                 }
@@ -169,8 +192,9 @@ impl<'a> PoolTable<'a> {
         let proxy_protocol = pool.backends.first().map_or("", |backend| backend.proxy_protocol);
         Target {
             app,
-            pool: if pool.settings.access.list == 0 { pool.name.clone() } else { String::new() },
-            protocol: pool.protocol,
+            pool: if pool.settings.access.list == 0 { pool.settings.access.pool.clone() } else { String::new() },
+            protocol: if pool.backends.is_empty() { "" } else { pool.protocol },
+            rule_depth,
             proxy_protocol,
             settings: pool.settings.clone(),
         }
@@ -203,10 +227,18 @@ fn pool_key(route: &Route) -> PoolKey {
         &*route.pool;
     let key = |backend: &Arc<Backend>| {
         let weight = backend.weight.get();
-        (backend.address, backend.protocol, weight, backend.priority, backend.node_name.clone(), backend.limits)
+        let (node, strips) = (backend.node_name.clone(), backend.settings.strip_path);
+        (backend.address, backend.protocol, weight, backend.priority, node, backend.limits, strips)
     };
     let backends = next_backends(&route.pool).map(key).collect();
-    (route.listen.get(), route.transport, app.to_string(), Arc::clone(settings), backends)
+    (
+        route.listen.get(),
+        route.transport,
+        app.to_string(),
+        Arc::clone(settings),
+        rules::table(&route.pool).cloned(),
+        backends,
+    )
 }
 
 /// Returns the backends of a pool, and the spares with the smallest priority number. nginx would use all spares alike.
@@ -218,7 +250,8 @@ fn next_backends(pool: &Pool) -> impl Iterator<Item = &Arc<Backend>> {
 fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> PoolModel {
     let has_cookies = route.pool.balancer.has_cookies();
     let policy = if has_cookies { PolicyName::Hash } else { route.pool.balancer.policy() };
-    let protocol = common_protocol(&route.pool);
+    let strips_path = rules::strips_path(&route.pool);
+    let protocol = common_protocol(&route.pool, strips_path);
     // Two nodes can write the same address differently: one may map IPv4 into IPv6.
     let (mut seen, mut ids) = (BTreeSet::new(), BTreeSet::new());
     let mut all: Vec<BackendModel> = Vec::new();
@@ -231,13 +264,15 @@ fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> Po
             let is_machine = policy == PolicyName::Hash && !next_backends(&route.pool).any(is_sibling);
             let id = unused_id(if is_machine { backend.node_name.as_str() } else { &address }, &mut ids);
             let model = backend_model(address, id, backend, server_name);
-            all.push(BackendModel { backup: at >= serving, ..model });
+            let is_usable = backend.settings.strip_path == strips_path;
+            all.push(BackendModel { backup: at >= serving, is_usable, ..model });
         }
     }
     reduce_weights(&mut all, policy);
-    let (backends, left_out) = all.into_iter().partition::<Vec<_>, _>(|backend| backend.protocol == protocol.as_str());
+    let (backends, left_out) =
+        all.into_iter().partition::<Vec<_>, _>(|backend| backend.is_usable && backend.protocol == protocol.as_str());
     let bandwidth_shares = route.pool.backends.iter().filter_map(|backend| backend.limits.bandwidth);
-    let access = Access { pool: name.clone(), list: 0 };
+    let access = Access { pool: name.clone(), ..Access::default() };
     PoolModel {
         name,
         app: route.pool.app.to_string(),
@@ -275,6 +310,7 @@ fn backend_model(address: String, id: u64, backend: &Backend, server_name: Optio
         weight: backend.weight.get(),
         backup: false,
         cookie: backend.cookie.map(|cookie| cookie.to_string()).unwrap_or_default(),
+        is_usable: true,
         node: backend.node_name.to_string(),
         protocol: backend.protocol.as_str(),
         certificate_name: certificate_name(backend, server_name),
@@ -294,8 +330,9 @@ fn certificate_name(backend: &Backend, server_name: Option<&Hostname>) -> String
 
 /// Returns the protocol of most backends of the pool. nginx supports only one protocol for a pool. Backends differ only
 /// while an application changes its protocol.
-fn common_protocol(pool: &Pool) -> Protocol {
-    let count = |protocol: &Protocol| pool.backends.iter().filter(|backend| backend.protocol == *protocol).count();
+fn common_protocol(pool: &Pool, strips_path: bool) -> Protocol {
+    let usable = || pool.backends.iter().filter(|backend| backend.settings.strip_path == strips_path);
+    let count = |protocol: &Protocol| usable().filter(|backend| backend.protocol == *protocol).count();
     Protocol::ALL.into_iter().rev().max_by_key(count).unwrap_or(Protocol::Http)
 }
 
@@ -328,7 +365,7 @@ fn address_text(address: SocketAddr) -> String {
 }
 
 /// Returns the 64-bit FNV-1a hash, folded to 32 bits. It must be the same on all machines and in all versions.
-fn fnv1a(text: &str) -> u64 {
+pub(crate) fn fnv1a(text: &str) -> u64 {
     let hash = text
         .bytes()
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3));

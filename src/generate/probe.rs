@@ -8,19 +8,27 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use scrimp_model::app::{
-    App, AppLimits, AppSettings, AppState, ClientRange, Clients, Offer, PolicyName, Protocol, ProxyProtocol, Transport,
+    App, AppLimits, AppSettings, AppState, ClientRange, Clients, Offer, PolicyName, Protocol, ProxyProtocol,
+    ResponseHeader, Rule, Switch, Transport,
 };
 use scrimp_model::backend::Backend;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
-use scrimp_model::name::{AppName, Port, Weight};
+use scrimp_model::name::{AppName, PathPrefix, Port, Weight};
 use scrimp_model::pool::{Allow, AllowRule, Pool, PoolInputs, PoolSettings, Pools};
 
+use crate::rules;
 use crate::template::Template;
 use crate::variables::{Environment, Model};
 
 /// The address of the first sample backend, and that of a sample client (RFC 5737).
 const BACKEND: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
+
+/// The host to which the sample redirect leads.
+const MOVED: &str = "moved.example";
+
+/// Stands for all keys that a template must apply to get the pool: see [`rules::is_guarded`].
+pub(crate) const GUARDED: &str = "rule";
 
 /// Gives a sample application one setting.
 type Change = fn(&mut App);
@@ -36,11 +44,25 @@ fn given_keys(pool: &Pool, backend: &Backend) -> impl Iterator<Item = (&'static 
         buffer_requests,
         clients: _,
         drain_grace_ms: _,
+        canonical,
+        // `own_rule` has these.
+        max_body: _,
+        response_timeout_ms: _,
+        headers: _,
+        rate: _,
+        burst: _,
+        rules: inner,
+        // See `GUARDED`.
+        users: _,
+        strip_path: _,
+        serves_files: _,
         is_local_only: _,
         unknown: _,
-        ..
+        ignored: _,
     } = &*backend.settings;
     let AppLimits { connections, connection_bandwidth, bandwidth } = limits;
+    let own = backend.settings.own_rule();
+    let any = |is_set: fn(&Rule) -> bool| inner.iter().chain([&own]).any(is_set);
     let keys: &[(&str, bool, Change)] = &[
         ("weight", backend.weight != Weight::default(), |app| app.weight = Weight::try_from(7).unwrap_or_default()),
         ("policy", policy.is_some(), |app| app.settings_mut().policy = Some(PolicyName::Hash)),
@@ -60,13 +82,38 @@ fn given_keys(pool: &Pool, backend: &Backend) -> impl Iterator<Item = (&'static 
             app.settings_mut().buffer_requests = Some(false);
         }),
         // The pool also knows the default.
-        ("clients", pool.settings.clients.is_some(), |app| {
-            app.settings_mut().clients =
-                Clients::try_from(vec![ClientRange::Network(ipnet::Ipv4Net::from(CLIENT).into())]).ok();
+        ("clients", pool.settings.clients.is_some() && rules::table(pool).is_none(), |app| {
+            app.settings_mut().clients = sample_clients();
+        }),
+        (GUARDED, rules::is_guarded(pool), |app| {
+            let rule = |path| Rule { clients: sample_clients(), ..Rule::new(path) };
+            app.settings_mut().rules.extend("/admin".parse().map(rule));
+        }),
+        ("max-body", any(|rule| matches!(rule.max_body, Some(Switch::On(_)))), |app| {
+            app.settings_mut().max_body = NonZeroU64::new(70_000).map(Switch::On);
+        }),
+        ("response-timeout", any(|rule| rule.response_timeout_ms.is_some()), |app| {
+            app.settings_mut().response_timeout_ms = NonZeroU32::new(7000);
+        }),
+        ("headers", any(|rule| !rule.headers.is_empty()), |app| {
+            let headers: Vec<_> = ResponseHeader::new("X-Sample", "7").into_iter().collect();
+            app.settings_mut().headers = headers.try_into().unwrap_or_default();
+        }),
+        ("rate", any(|rule| matches!(rule.rate, Some(Switch::On(_)))), |app| {
+            app.settings_mut().rate = "7/s".parse().ok()
+        }),
+        ("canonical", canonical.is_some(), |app| app.settings_mut().canonical = "sample.example".parse().ok()),
+        ("redirect", any(|rule| rule.redirect.is_some()), |app| {
+            let redirect = format!("https://{MOVED}/").parse().ok();
+            app.settings_mut().rules.push(Rule { redirect, ..Rule::new(PathPrefix::root()) });
         }),
     ];
     let given = keys.iter().filter(|(_, is_given, _)| *is_given).map(|(key, _, change)| (*key, *change));
     given.collect::<Vec<_>>().into_iter()
+}
+
+fn sample_clients() -> Option<Clients> {
+    Clients::try_from(vec![ClientRange::Network(ipnet::Ipv4Net::from(CLIENT).into())]).ok()
 }
 
 /// Tests a template with sample applications.
@@ -102,9 +149,10 @@ impl Probe<'_> {
 
     fn ignores(&self, protocol: Protocol, key: &str, change: Change) -> bool {
         let (usual, changed) = (self.render(protocol, |_| {}), self.render(protocol, change));
-        // A list of clients changes the text of an older template too, which then gets no pool.
+        // These keys change the text of an older template too, which then gets no pool, or a path map.
         let is_used = match key {
-            "clients" => changed.contains(&CLIENT.to_string()),
+            "clients" | GUARDED => changed.contains(&CLIENT.to_string()),
+            "redirect" => changed.contains(MOVED),
             // The name of the sample's cookie.
             "cookie" => changed.contains("scrimp-sample"),
             _ => changed != usual,
@@ -118,6 +166,9 @@ impl Probe<'_> {
         let Ok(name) = "sample".parse() else { return String::new() };
         let mut app = App::new(name, protocol, port, listen);
         app.settings_mut().clients = Some(Clients::any());
+        if protocol.transport() == Transport::Http {
+            app.domains.extend("sample.example".parse());
+        }
         change(&mut app);
         let second = App { weight: Weight::default(), ..app.clone() };
         let model = Model::new(&sample_pools(&[vec![app], vec![second]], self.now), self.environment);

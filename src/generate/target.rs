@@ -18,8 +18,10 @@ use super::template::RENDERED_BYTES_MAX;
 /// Content of the `previous` file if there was no file before.
 const NO_FILE: &str = "# scrimp: there was no file before this one\n";
 
-/// The mode of all files. They are readable for all users: they have no secrets, and nginx may run as another user.
+/// The mode of files without secrets. They are readable for all users, because nginx may run as another user.
 const MODE: u32 = 0o644;
+/// The mode of files that have hashes of passwords, or lead to them.
+const PRIVATE_MODE: u32 = 0o600;
 
 /// The generated file and the hidden files beside it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,6 +33,8 @@ pub struct Target {
     pub candidate: PathBuf,
     previous: PathBuf,
     rejected: PathBuf,
+    /// Whether the next text has secrets.
+    pub is_private: bool,
 }
 
 impl Target {
@@ -54,6 +58,7 @@ impl Target {
             candidate: beside("candidate"),
             previous: beside("previous"),
             rejected: beside("rejected"),
+            is_private: false,
             path,
         };
         target.check_folder()?;
@@ -142,7 +147,7 @@ impl Target {
     /// # Errors
     /// If it cannot be written. No partial file remains.
     pub fn stage(&self, text: &str) -> Result<(), Error> {
-        write_whole(&self.candidate, text.as_bytes()).map_err(|error| {
+        write_whole(&self.candidate, text.as_bytes(), self.mode()).map_err(|error| {
             let _ = fs::remove_file(&self.candidate);
             Error::Target(format!("cannot write {}: {error}; {}", self.candidate.display(), self.remedy(&error)))
         })
@@ -181,7 +186,9 @@ impl Target {
             Err(_) => fs::read(&self.path)?,
         };
         // The `rejected` file is free now: a check has accepted the candidate, or has not run yet.
-        let copied = write_whole(&self.rejected, &content).and_then(|()| fs::rename(&self.rejected, &self.previous));
+        let mode = fs::metadata(&self.path).map_or(MODE, |metadata| metadata.mode() & 0o777);
+        let copied =
+            write_whole(&self.rejected, &content, mode).and_then(|()| fs::rename(&self.rejected, &self.previous));
         copied.inspect_err(|_| drop(fs::remove_file(&self.rejected)))
     }
 
@@ -210,9 +217,13 @@ impl Target {
     /// Removes the candidate, and keeps its text in the `rejected` file for the administrator. Errors are ignored.
     pub fn reject(&self, text: &str) {
         let _ = remove_if_exists(&self.candidate);
-        if write_whole(&self.rejected, text.as_bytes()).is_err() {
+        if write_whole(&self.rejected, text.as_bytes(), self.mode()).is_err() {
             let _ = fs::remove_file(&self.rejected);
         }
+    }
+
+    fn mode(&self) -> u32 {
+        if self.is_private { PRIVATE_MODE } else { MODE }
     }
 
     /// Builds the error for a failed `operation` on the target, such as "read".
@@ -237,10 +248,10 @@ impl Target {
 }
 
 /// Writes a new file and syncs it. An existing file is removed first and not opened: it could be a symbolic link.
-fn write_whole(path: &Path, content: &[u8]) -> io::Result<()> {
+fn write_whole(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     remove_if_exists(path)?;
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(MODE).open(path)?;
-    file.set_permissions(Permissions::from_mode(MODE))?;
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
+    file.set_permissions(Permissions::from_mode(mode))?;
     file.write_all(content)?;
     file.sync_all()
 }

@@ -15,6 +15,7 @@ use super::TemplateSource;
 use super::paths::{PathMap, PathRule};
 use super::pools::{Access, BackendModel, PoolModel, SettingsModel};
 use super::ready_path::{Address, ReadyModel};
+use super::rules::Shared;
 use super::settings::{LbModel, LbSettings};
 use crate::variables::{BackendTlsModel, HostRule, HttpPort, HttpServer, Location, Model, StreamName, StreamPort};
 
@@ -29,7 +30,7 @@ const HAPROXY: &str = include_str!("../../templates/haproxy.cfg.tera");
 
 /// A compiled template.
 ///
-/// Values are not escaped. No value has a character that would need it (see [`Model`]).
+/// Values are not escaped. Only those of rules have characters that need it (see [`Model`]).
 #[derive(Clone)]
 pub struct Template {
     tera: Tera,
@@ -235,6 +236,8 @@ impl Model {
             lb: LbModel::new(&LbSettings::default()),
             pools: Vec::new(),
             restricted_pools: Vec::new(),
+            guarded_pools: Vec::new(),
+            shared: Shared::default(),
             protocols: BTreeSet::new(),
             backend_tls: BackendTlsModel { verify: true, ca: String::new() },
             thumbprint: String::new(),
@@ -278,6 +281,8 @@ impl Model {
                 ..LbModel::new(&LbSettings::default())
             },
             restricted_pools: vec![restricted],
+            guarded_pools: Vec::new(),
+            shared: Shared::default(),
             pools: vec![
                 sample_pool("scrimp-443-web-0", "http", "http"),
                 sample_pool("scrimp-443-shop-0", "http", "https"),
@@ -309,7 +314,7 @@ impl Model {
 fn sample_settings(pool: &str) -> SettingsModel {
     let limits = AppLimits { connection_bandwidth: NonZeroU64::new(1_000_000), ..AppLimits::default() };
     let settings = Arc::new(AppSettings { compress: true, limits, ..AppSettings::default() });
-    SettingsModel { access: Access { pool: pool.to_owned(), list: 0 }, ..SettingsModel::new(settings) }
+    SettingsModel { access: Access { pool: pool.to_owned(), ..Access::default() }, ..SettingsModel::new(settings) }
 }
 
 fn sample_pool(name: &str, transport: &'static str, protocol: &'static str) -> PoolModel {
@@ -318,6 +323,7 @@ fn sample_pool(name: &str, transport: &'static str, protocol: &'static str) -> P
         weight: 1,
         backup: false,
         cookie: "0123456789abcdef".to_owned(),
+        is_usable: true,
         node: "web-1".to_owned(),
         protocol,
         certificate_name: "web-1".to_owned(),
@@ -355,6 +361,7 @@ fn sample_port(listen: u16, tls: bool) -> HttpPort {
         proxies: true,
         https: true,
         grpc: true,
+        has_rules: false,
         path_map: 1,
         challenges: true,
         redirects: true,

@@ -1,8 +1,8 @@
 //! The variables of templates, computed from pools.
 //!
 //! All values are numbers, come from the balancer's own configuration, or were parsed into the types of `name` and
-//! `app`. So no value has white space, quotes, braces, semicolons or dollar signs. The same pools always give the same
-//! model, independent of the order of the members.
+//! `app`. So no value has white space, quotes, braces, semicolons or dollar signs, except for those of `rules.rs`. The
+//! same pools always give the same model, independent of the order of the members.
 //!
 //! The comment at the top of `templates/nginx.conf.tera` documents all fields. This module does no I/O.
 
@@ -10,7 +10,7 @@ mod secure;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use scrimp_model::app::{IpProtocol, Transport};
 use scrimp_model::certificate::BackendTls;
@@ -24,6 +24,7 @@ use super::certificate::CertificateNames;
 use super::paths::{self, PathMap, PathRule};
 use super::pools::{PoolModel, PoolTable, SettingsModel, Target, route_key};
 use super::ready_path::{Address, ReadyModel};
+use super::rules::Shared;
 use super::settings::{LbModel, LbSettings};
 
 /// Facts about this machine that templates need.
@@ -45,6 +46,8 @@ pub struct Environment {
     pub lb: LbSettings,
     /// The address at which scrimp answers the ready path.
     pub ready_address: Address,
+    /// The directory for the files of users.
+    pub passwords: PathBuf,
 }
 
 /// All top-level variables of a template.
@@ -59,6 +62,11 @@ pub struct Model {
     pub pools: Vec<PoolModel>,
     /// The pools that have a list of clients: see [`Access`](super::pools::Access).
     pub restricted_pools: Vec<PoolModel>,
+    /// The pools that only a template that applies their rules may use. They can be without backends.
+    pub guarded_pools: Vec<PoolModel>,
+    /// The lists and rates of all rules.
+    #[serde(flatten)]
+    pub shared: Shared,
     /// The protocols of all pools, sorted.
     pub protocols: BTreeSet<&'static str>,
     /// Verification of the certificates of `https` and `tls` backends.
@@ -134,6 +142,8 @@ pub struct HttpServer {
     pub https: bool,
     /// Whether some location has a pool that speaks `h2c` or `h2`.
     pub grpc: bool,
+    /// Whether some location has rules.
+    pub has_rules: bool,
     /// The number of the path map. A location refuses requests for which the map gives another path. 0 means that the
     /// server needs no map.
     pub path_map: usize,
@@ -223,7 +233,8 @@ impl Model {
     pub fn new(pools: &Pools, environment: &Environment) -> Result<Self, TooManyRoutes> {
         let mut routes: Vec<&Route> = pools.routes.iter().collect();
         routes.sort_by_cached_key(|route| route_key(route));
-        let mut table = PoolTable::new(&pools.members, environment.backend_tls.server_name.as_ref());
+        let mut table =
+            PoolTable::new(&pools.members, environment.backend_tls.server_name.as_ref(), &environment.passwords);
         let targets: Vec<Target> = routes.iter().map(|route| table.target(route)).collect();
         let mut path_maps = PathMaps::default();
         let http = http_ports(pools, &routes, &targets, environment, &mut path_maps)?;
@@ -231,7 +242,9 @@ impl Model {
         let tcp = stream(Transport::Tcp);
         let protocols = table.pools.iter().map(|pool| pool.protocol).collect();
         let ready = ReadyModel::new(environment.ready_address, pools.identity.as_ref());
-        let (pools, restricted_pools) = table.pools.into_iter().partition(|pool| pool.settings.access.list == 0);
+        let (others, guarded_pools): (Vec<_>, _) =
+            table.pools.into_iter().partition(|pool| pool.settings.access.guarded_pool.is_empty());
+        let (pools, restricted_pools) = others.into_iter().partition(|pool| pool.settings.access.list == 0);
         Ok(Self {
             ipv6: environment.ipv6,
             lb: LbModel::new(&environment.lb),
@@ -245,6 +258,8 @@ impl Model {
             protocols,
             pools,
             restricted_pools,
+            guarded_pools,
+            shared: table.shared,
             backend_tls: BackendTlsModel {
                 verify: environment.backend_tls.verify,
                 ca: environment.backend_tls.ca.as_deref().map(path_text).unwrap_or_default(),
@@ -255,9 +270,9 @@ impl Model {
         })
     }
 
-    /// Returns the pools with and without a list of clients.
+    /// Returns the pools with and without protections.
     pub fn all_pools(&self) -> impl Iterator<Item = &PoolModel> {
-        self.pools.iter().chain(&self.restricted_pools)
+        self.pools.iter().chain(&self.restricted_pools).chain(&self.guarded_pools)
     }
 }
 
@@ -274,7 +289,7 @@ fn stream_ports(routes: &[&Route], targets: &[Target], transport: Transport) -> 
             settings: SettingsModel::default(),
             names: Vec::new(),
         });
-        let Target { app, pool, protocol, proxy_protocol, settings } = target.clone();
+        let Target { app, pool, protocol, proxy_protocol, settings, rule_depth: _ } = target.clone();
         match &route.domain {
             None => {
                 let names = std::mem::take(&mut port.names);
@@ -376,7 +391,9 @@ impl PathMaps {
     /// Returns the number of the map for a host, or 0 if it needs none. `layers` are its routes, as
     /// [`HttpTable::layers`] returns them, and `locations` the result.
     fn number(&mut self, layers: &[&Layer<'_>], locations: &[Location]) -> usize {
-        let rules = paths::rules(locations.iter().map(|location| location.path.as_str()), depth(layers));
+        let inner = locations.iter().flat_map(|location| location.settings.rules.iter());
+        let inner = inner.map(|rule| rule.path.as_str()).filter(|path| !path.is_empty()).collect();
+        let rules = paths::rules(locations.iter().map(|location| location.path.as_str()), &inner, depth(layers));
         if rules.is_empty() {
             return 0;
         }
@@ -389,11 +406,12 @@ impl PathMaps {
     }
 }
 
-/// Returns how many segments of a path can decide about the application. Same as `HttpRoutes::depth`.
+/// Returns how many segments of a path can decide about the application or its rule. Same as `HttpRoutes::depth`.
 fn depth(layers: &[&Layer<'_>]) -> usize {
     let is_root = |(path, _): &(&PathPrefix, &Target)| path.segments().next().is_none();
     let last = layers.iter().position(|layer| layer.iter().any(is_root)).map_or(layers.len(), |at| at + 1);
-    layers.iter().take(last).copied().flatten().map(|(path, _)| path.segments().count()).max().unwrap_or(0)
+    let routes = layers.iter().take(last).copied().flatten();
+    routes.map(|(path, target)| path.segments().count().max(target.rule_depth)).max().unwrap_or(0)
 }
 
 fn http_port(
@@ -475,6 +493,7 @@ fn server(
         proxies: speaks(&["http", "https"]),
         https: speaks(&["https"]),
         grpc: speaks(&["h2c", "h2"]),
+        has_rules: locations.iter().any(|location| !location.settings.rules.is_empty()),
         path_map: 0,
         challenges: false,
         redirects: false,
@@ -548,7 +567,7 @@ fn location(path: &PathPrefix, target: &Target) -> Location {
         "" => ("/".to_owned(), vec!["/".to_owned()]),
         stem => (stem.to_owned(), vec![format!("= {stem}"), format!("{stem}/")]),
     };
-    let Target { app, pool, protocol, settings, proxy_protocol: _ } = target.clone();
+    let Target { app, pool, protocol, settings, proxy_protocol: _, rule_depth: _ } = target.clone();
     Location { path, matches, app, pool, protocol, settings }
 }
 

@@ -3,3 +3,4 @@
 mod config;
 mod files;
 mod sticky;
+mod table;

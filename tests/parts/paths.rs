@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use scrimp_generate::TemplateSource;
-use scrimp_model::app::App;
+use scrimp_model::app::{App, Clients, Rule};
 use scrimp_model::name::Port;
 use support::frames::{self, END_HEADERS, END_STREAM, HEADERS};
 use support::haproxy::Haproxy;
@@ -18,8 +18,11 @@ const ONLY: &str = "only.example";
 /// One application for all paths.
 const ROOT: &str = "root.example";
 
+/// One application whose rules refuse all clients at `/admin` and `/public/private`.
+const GUARDED: &str = "guarded.example";
+
 /// Each application with its host and its path.
-const APPS: [(&str, &str, &str); 7] = [
+const APPS: [(&str, &str, &str); 8] = [
     ("root", RULES, "/"),
     ("public", RULES, "/public"),
     ("private", RULES, "/public/private"),
@@ -27,6 +30,7 @@ const APPS: [(&str, &str, &str); 7] = [
     ("dotted", RULES, "/my-app.v1"),
     ("only", ONLY, "/public"),
     ("site", ROOT, "/"),
+    ("guarded", GUARDED, "/"),
 ];
 
 /// Host, target, and the application that answers or the status of the refusal.
@@ -157,7 +161,12 @@ impl Balancers {
             let apps = apps.iter().zip(&origins);
             let app = |((name, host, path), origin): (&(&str, &str, &str), &Origin)| {
                 let hosts = if host.is_empty() { &[][..] } else { &[*host] };
-                http_app(name, listen, origin.address, hosts, path)
+                let mut app = http_app(name, listen, origin.address, hosts, path);
+                if *host == GUARDED {
+                    let rule = |path: &str| Rule { clients: Some(Clients::none()), ..Rule::new(path.parse().unwrap()) };
+                    app.settings_mut().rules = ["/admin", "/public/private"].map(rule).into();
+                }
+                app
             };
             apps.map(app).collect()
         };
@@ -228,7 +237,9 @@ fn proxy_nginx_and_haproxy_find_the_same_application() {
 #[test]
 #[ignore = "needs nginx and haproxy"]
 fn proxy_nginx_and_haproxy_agree_on_any_path() {
-    const PIECES: [&str; 40] = [
+    const PIECES: [&str; 42] = [
+        "/ADMIN",
+        "admin",
         "/",
         "/",
         "/",
@@ -273,13 +284,17 @@ fn proxy_nginx_and_haproxy_agree_on_any_path() {
     let balancers = Balancers::new();
     let mut random = fastrand::Rng::with_seed(7);
     let mut counts = std::collections::BTreeMap::<String, usize>::new();
-    let paths = short_or_full(1500, 4000);
+    let paths = short_or_full(2000, 20_000);
     for _ in 0..paths {
-        let host = [RULES, RULES, ONLY, ROOT][random.usize(..4)];
+        let host = [RULES, RULES, ONLY, ROOT, GUARDED, GUARDED][random.usize(..6)];
         let pieces = (0..random.usize(1..9)).map(|_| PIECES[random.usize(..PIECES.len())]);
         let pieces: String = pieces.collect();
         let target = if pieces.starts_with('/') { pieces } else { format!("/{pieces}") };
         let [proxy, nginx, haproxy] = balancers.ask(host, &target);
+        // For rules, the templates refuse a few more paths with nested escapes.
+        if host == GUARDED && target.contains("%25") && [&nginx, &haproxy] == ["400"; 2] {
+            continue;
+        }
         // nginx refuses malformed paths wherever they lead.
         let is_refused_by_nginx = host == ROOT && proxy == "site" && nginx == "400";
         assert!(proxy == nginx || is_refused_by_nginx, "{host}{target}: the proxy says {proxy}, nginx {nginx}");
@@ -287,6 +302,7 @@ fn proxy_nginx_and_haproxy_agree_on_any_path() {
         *counts.entry(nginx).or_default() += 1;
     }
     assert!(APPS.iter().all(|(name, ..)| counts.contains_key(*name)) && counts["400"] > paths / 8, "{counts:?}");
+    assert!(counts.contains_key("403"), "{counts:?}");
 }
 
 #[test]

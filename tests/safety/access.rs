@@ -1,7 +1,5 @@
 //! Access control: the clients of an application, and the addresses that a balancer connects to.
 
-pub(crate) mod site;
-
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpStream, UdpSocket};
@@ -13,13 +11,13 @@ use scrimp_gossip::Bound;
 use scrimp_model::app::{AppState, Offer, RawField};
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::Role;
-use site::{
-    Mode, NEIGHBOUR, OFFICE, OFFICE_V6, PROXY, STRANGER, STRANGER_V6, Site, app, ask, connect, get, listen_address,
-    wait_status,
-};
 use support::hosts::Lab;
 use support::nginx::{at_path, web};
 use support::node::{self, Cluster, http_get};
+use support::site::{
+    Mode, NEIGHBOUR, OFFICE, OFFICE_V6, PROXY, STRANGER, STRANGER_V6, Site, app, ask, connect, get, listen_address,
+    wait_status,
+};
 use support::{Origin, PATIENCE, Running, Wire, echo, eventually, is_ended, require, tls};
 
 const OFFICE_ONLY: &str = "clients = [\"198.51.100.0/24\", \"2001:db8:1::/48\"]";

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use support::node::{self, Cluster};
+use support::site::{Mode, NEIGHBOUR, PROXY, STRANGER, Site, app, connect, get, wait_status};
 use support::{Origin, Wire, eventually, ok, tls};
-
-use crate::access::site::{Mode, NEIGHBOUR, PROXY, STRANGER, Site, app, connect, get, wait_status};
 
 const TRUSTED: &str = "trusted-proxies = [\"10.0.0.0/8\"]";
 

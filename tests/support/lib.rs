@@ -41,6 +41,7 @@ pub mod require;
 pub mod resolver;
 mod running;
 pub mod s3;
+pub mod site;
 mod sockets;
 pub mod stub_s3;
 pub mod tls;

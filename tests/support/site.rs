@@ -2,25 +2,27 @@
 
 use std::fs;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream};
+use std::path::PathBuf;
 
 use scrimp_generate::TemplateSource;
-use support::haproxy::Haproxy;
-use support::nginx::Nginx;
-use support::node::{Cluster, Node};
-use support::{Message, Wire, connect_from, require, until_ok};
+
+use crate::haproxy::Haproxy;
+use crate::nginx::Nginx;
+use crate::node::{Cluster, Node};
+use crate::{Message, Wire, connect_from, require, until_ok};
 
 /// Public addresses of the sandbox (RFC 5737, RFC 3849).
-pub(crate) const STRANGER: &str = "203.0.113.7";
-pub(crate) const STRANGER_V6: &str = "2001:db8::7";
-pub(crate) const OFFICE: &str = "198.51.100.1";
-pub(crate) const OFFICE_V6: &str = "2001:db8:1::1";
+pub const STRANGER: &str = "203.0.113.7";
+pub const STRANGER_V6: &str = "2001:db8::7";
+pub const OFFICE: &str = "198.51.100.1";
+pub const OFFICE_V6: &str = "2001:db8:1::1";
 /// Private addresses of the sandbox.
-pub(crate) const NEIGHBOUR: &str = "192.168.0.9";
-pub(crate) const PROXY: &str = "10.0.0.6";
+pub const NEIGHBOUR: &str = "192.168.0.9";
+pub const PROXY: &str = "10.0.0.6";
 
 /// The program that serves the clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub enum Mode {
     Proxy,
     Nginx,
     NginxStream,
@@ -28,16 +30,18 @@ pub(crate) enum Mode {
 }
 
 /// The running nodes and servers.
-pub(crate) struct Site {
-    pub(crate) lb: Node,
+pub struct Site {
+    pub lb: Node,
     backend: Node,
-    _cluster: Cluster,
+    pub cluster: Cluster,
+    /// The generated file, if there is one.
+    pub target: Option<PathBuf>,
     _servers: (Option<Nginx>, Option<Haproxy>),
 }
 
 impl Site {
     /// Starts a balancer with the keys `lb` of `[lb]`, and a backend with the applications `apps` in TOML.
-    pub(crate) fn start(mode: Mode, lb: &str, apps: &str) -> Self {
+    pub fn start(mode: Mode, lb: &str, apps: &str) -> Self {
         require::sandbox();
         for address in [STRANGER, STRANGER_V6, OFFICE, OFFICE_V6, NEIGHBOUR, PROXY] {
             let arguments = ["address", "replace", address, "dev", "lo", "nodad"];
@@ -51,6 +55,7 @@ impl Site {
             (Some(nginx), _) => Some(("nginx-stream", nginx.config(TemplateSource::NginxStream))),
             (_, haproxy) => haproxy.as_ref().map(|haproxy| ("haproxy", haproxy.config())),
         };
+        let target = generate.as_ref().map(|(_, config)| config.target.clone());
         let config = match generate {
             None => format!("[lb]\n{lb}\n"),
             Some((template, scrimp_generate::Config { target, check, reload, .. })) => {
@@ -61,43 +66,43 @@ impl Site {
         };
         let cluster = Cluster::new();
         let (lb, backend) = (cluster.start("lb", "lb", &config, &[]), cluster.start("backend", "web", apps, &[]));
-        Self { lb, backend, _cluster: cluster, _servers: (nginx, haproxy) }
+        Self { lb, backend, cluster, target, _servers: (nginx, haproxy) }
     }
 
     /// Gives the backend other applications.
-    pub(crate) fn reload(&self, apps: &str) {
+    pub fn reload(&self, apps: &str) {
         fs::write(&self.backend.config, apps).unwrap();
         self.backend.signal(rustix::process::Signal::HUP);
     }
 }
 
 /// Returns an `[[app]]` with further keys.
-pub(crate) fn app(name: &str, protocol: &str, port: u16, listen: u16, more: &str) -> String {
+pub fn app(name: &str, protocol: &str, port: u16, listen: u16, more: &str) -> String {
     format!("[[app]]\nname = {name:?}\nprotocol = {protocol:?}\nport = {port}\nlisten = {listen}\n{more}\n")
 }
 
 /// Returns the address of a listen port for a client at `source`.
-pub(crate) fn listen_address(source: &str, port: u16) -> SocketAddr {
+pub fn listen_address(source: &str, port: u16) -> SocketAddr {
     if source.contains(':') { (Ipv6Addr::LOCALHOST, port).into() } else { ([127, 0, 0, 1], port).into() }
 }
 
-pub(crate) fn connect(source: &str, port: u16) -> std::io::Result<TcpStream> {
+pub fn connect(source: &str, port: u16) -> std::io::Result<TcpStream> {
     connect_from(source.parse::<IpAddr>().unwrap(), listen_address(source, port))
 }
 
 /// Sends a GET request with further header lines on an open connection.
-pub(crate) fn ask(wire: &mut Wire, path: &str, headers: &str) -> Message {
+pub fn ask(wire: &mut Wire, path: &str, headers: &str) -> Message {
     wire.send(format!("GET {path} HTTP/1.1\r\nHost: site.example\r\n{headers}\r\n"));
     wire.response()
 }
 
 /// Sends a GET request on a new connection.
-pub(crate) fn get(source: &str, port: u16, path: &str, headers: &str) -> Message {
+pub fn get(source: &str, port: u16, path: &str, headers: &str) -> Message {
     ask(&mut Wire::new(connect(source, port).unwrap()), path, headers)
 }
 
 /// Waits until a request from `source` gets this status.
-pub(crate) fn wait_status(source: &str, port: u16, path: &str, status: u16) {
+pub fn wait_status(source: &str, port: u16, path: &str, status: u16) {
     until_ok(&format!("{path} gets {status}"), || {
         let mut wire = Wire::new(connect(source, port).map_err(|error| error.to_string())?);
         let request = format!("GET {path} HTTP/1.1\r\nHost: site.example\r\n\r\n");

@@ -1,0 +1,307 @@
+//! Template variables for the keys of a site: `canonical`, `strip-path`, and those that `[[app.rule]]` can change.
+//!
+//! The comment at the top of `templates/nginx.conf.tera` documents all fields. This module does no I/O.
+
+use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::net::IpAddr;
+use std::path::Path;
+
+use scrimp_model::app::{
+    Clients, PasswordHash, PathValues, Period, RateLimit, ResponseHeader, RuleRedirect, RuleTable, Users,
+};
+use scrimp_model::pool::Pool;
+use serde::{Serialize, Serializer};
+
+use crate::paths;
+use crate::pools::fnv1a;
+use crate::settings::networks_text;
+
+/// Maximum length of a header's value with its escapes. nginx reads no word of more than 4096 bytes.
+const NGINX_VALUE_BYTES_MAX: usize = 4000;
+
+/// The final values for some paths of a route.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct RuleModel {
+    /// The path of the rule in lower case, or empty if it holds for the whole route.
+    #[serde(skip)]
+    pub path: String,
+    /// The regular expression for the decoded paths. It matches none outside of the route.
+    pub pattern: String,
+    /// The host to which the other domains redirect, or empty.
+    pub canonical: String,
+    /// The clients that may pass.
+    pub clients: Option<ClientList>,
+    /// The rate limit for each client.
+    pub rate: Option<RateModel>,
+    /// A user must be in one of these lists, if there are any.
+    pub users: Vec<UserFile>,
+    /// Whether the application asks for a password anywhere.
+    pub has_users: bool,
+    /// Where clients are sent instead.
+    pub redirect: Option<RedirectModel>,
+    /// The largest body of a request in bytes. 0 means no limit.
+    pub max_body: u64,
+    /// The key `response-timeout` in milliseconds. 0 means that of the balancer.
+    pub response_timeout: u128,
+    /// The prefix that `strip-path` removes.
+    pub strip: Option<Strip>,
+    /// The headers of responses.
+    pub headers: Vec<HeaderModel>,
+}
+
+/// One value of `clients`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct ClientList {
+    /// Its position in [`Shared::client_lists`], from 1.
+    pub number: usize,
+    /// The networks. Empty for `none`.
+    pub networks: Vec<String>,
+}
+
+/// One value of `rate`, with its own counters.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct RateModel {
+    /// Its position in [`Shared::rates`], from 1.
+    pub number: usize,
+    /// A name that stays while the rule does. nginx keeps the counters of a name in a reload.
+    pub name: String,
+    /// The number of requests at once.
+    pub burst: u32,
+    /// The time between two requests in nanoseconds, at least 1000.
+    pub interval_ns: u128,
+    /// The same in seconds, rounded up.
+    pub pause: u128,
+    /// The rate in nginx's notation, which has no hours.
+    pub nginx: String,
+    /// Whether `nginx` was rounded up.
+    #[serde(skip)]
+    pub is_rounded: bool,
+}
+
+/// The names of a [`UserList`].
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct UserFile {
+    /// Its position in [`Shared::user_lists`], from 1.
+    pub number: usize,
+    /// The path of its file: see `passwords.rs`.
+    pub file: String,
+}
+
+/// Users with one password each.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct UserList {
+    /// Its number and file.
+    #[serde(flatten)]
+    pub names: UserFile,
+    /// The users, sorted.
+    pub users: Vec<UserModel>,
+}
+
+/// One user.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
+pub struct UserModel {
+    /// The name.
+    pub name: String,
+    /// The bcrypt hash.
+    #[serde(serialize_with = "expose")]
+    pub hash: PasswordHash,
+}
+
+fn expose<S: Serializer>(hash: &PasswordHash, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(hash.expose())
+}
+
+/// The parts of a redirect's address.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct RedirectModel {
+    /// The address without query and fragment, and without `/*`.
+    pub base: String,
+    /// With `/*`: the regular expression for the part of the client's path that `base` replaces. Otherwise empty.
+    pub pattern: String,
+    /// Its own query without the `?`.
+    pub query: String,
+    /// Its fragment with the `#`.
+    pub fragment: String,
+}
+
+/// The prefix that `strip-path` removes.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Strip {
+    /// The path of the route, without a final slash.
+    pub prefix: String,
+    /// The regular expression for it in the client's path.
+    pub pattern: String,
+}
+
+/// One entry of `headers`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct HeaderModel {
+    /// The name as it was written.
+    pub name: String,
+    /// The name in lower case.
+    pub lower_name: String,
+    /// The value, or empty to remove the header. It may have quotes, backslashes and `%`, but no `$` or line end.
+    pub value: String,
+    /// Whether it holds only below status 400.
+    pub is_only_for_success: bool,
+    /// Whether nginx can set it. nginx always sends its own `Server` and `Date`, unless it passes on the backend's.
+    pub fits_nginx: bool,
+}
+
+/// The values that several rules can have, and that a file declares once.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct Shared {
+    /// Whether any pool has rules.
+    pub has_rules: bool,
+    /// The values of `clients`.
+    pub client_lists: Vec<ClientList>,
+    /// The values of `rate`.
+    pub rates: Vec<RateModel>,
+    /// The values of `users`.
+    pub user_lists: Vec<UserList>,
+}
+
+/// Returns the table of a pool, unless it has nothing but the application's own `clients`, which `access` covers.
+pub(crate) fn table(pool: &Pool) -> Option<&RuleTable> {
+    let table = pool.rules.as_deref()?;
+    let PathValues { clients, rate, redirect_here, redirect_below, max_body, .. } = &table.base;
+    let response = table.base.response(None);
+    let is_plain = table.below.is_empty()
+        && *clients == pool.settings.clients
+        && (table.canonical.is_none() && rate.is_none() && max_body.is_none())
+        && (redirect_here.is_none() && redirect_below.is_none())
+        && (response.headers.is_empty() && response.timeout.is_none())
+        && !(table.has_users || table.strip_path || has_stripping_backend(pool));
+    (!is_plain).then_some(table)
+}
+
+/// Whether a template that ignores the rules of a pool would open a protected path, or send a backend wrong paths.
+pub(crate) fn is_guarded(pool: &Pool) -> bool {
+    table(pool).is_some_and(|table| {
+        table.has_users || has_stripping_backend(pool) || table.entries().any(|values| values.clients.is_some())
+    })
+}
+
+fn has_stripping_backend(pool: &Pool) -> bool {
+    pool.all_backends().any(|backend| backend.settings.strip_path)
+}
+
+/// Returns the `strip-path` that holds for a pool: that of most ready backends, if one of these is in use.
+pub(crate) fn strips_path(pool: &Pool) -> bool {
+    let usual = pool.rules.as_ref().is_some_and(|table| table.strip_path);
+    let is_used = pool.backends.iter().any(|backend| backend.settings.strip_path == usual);
+    if is_used || pool.backends.is_empty() { usual } else { !usual }
+}
+
+impl Shared {
+    /// Returns the rules of a pool in the order in which they are tried, and adds their lists and rates. `members` are the
+    /// addresses of the cluster's members, and `passwords` is the directory for the files of users.
+    pub(crate) fn rules(&mut self, pool: &Pool, members: &BTreeSet<IpAddr>, passwords: &Path) -> Vec<RuleModel> {
+        let Some(table) = table(pool) else { return Vec::new() };
+        self.has_rules = true;
+        let prefix = table.prefix.as_str().trim_end_matches('/');
+        let strip = strips_path(pool).then(|| Strip { prefix: prefix.to_owned(), pattern: paths::written(prefix) });
+        let mut rules = Vec::new();
+        for (at, values) in table.entries().enumerate() {
+            let (path, response) = (values.path.as_str().trim_end_matches('/'), values.response(None));
+            let rule = RuleModel {
+                path: if at < table.below.len() { path.to_owned() } else { String::new() },
+                pattern: paths::rule(prefix, path, false),
+                canonical: table.canonical.as_ref().map(ToString::to_string).unwrap_or_default(),
+                clients: values.clients.as_ref().map(|clients| self.client_list(clients, members)),
+                rate: values.rate.as_ref().map(|limit| self.rate(pool, limit)),
+                users: values.users.as_ref().map(|users| self.user_files(users, passwords)).unwrap_or_default(),
+                has_users: table.has_users,
+                redirect: values.redirect_below.as_ref().map(redirect),
+                // Both programs read signed numbers.
+                max_body: values.max_body.map_or(0, |bytes| bytes.get().min(u64::MAX >> 1)),
+                response_timeout: response.timeout.map_or(0, |timeout| timeout.as_millis().min(0x7fff_ffff)),
+                strip: strip.clone(),
+                headers: response.headers.as_slice().iter().map(header).collect(),
+            };
+            if values.redirect_here != values.redirect_below {
+                let (pattern, redirect) =
+                    (paths::rule(prefix, path, true), values.redirect_here.as_ref().map(redirect));
+                rules.push(RuleModel { pattern, redirect, ..rule.clone() });
+            }
+            rules.push(rule);
+        }
+        rules
+    }
+
+    fn client_list(&mut self, clients: &Clients, members: &BTreeSet<IpAddr>) -> ClientList {
+        let networks = networks_text(&clients.networks(members));
+        if let Some(known) = self.client_lists.iter().find(|list| list.networks == networks) {
+            return known.clone();
+        }
+        let list = ClientList { number: self.client_lists.len() + 1, networks };
+        self.client_lists.push(list.clone());
+        list
+    }
+
+    fn rate(&mut self, pool: &Pool, limit: &RateLimit) -> RateModel {
+        let (count, period, burst) = (limit.rate.count().get(), limit.rate.period(), limit.burst.get());
+        let rule = fnv1a(limit.rule.as_str());
+        let name = format!("scrimp-rate-{}-{rule:08x}-{count}{}-{burst}", pool.app, period.as_str());
+        if let Some(known) = self.rates.iter().find(|rate| rate.name == name) {
+            return known.clone();
+        }
+        let interval_ns = limit.rate.interval().as_nanos();
+        let rate = RateModel {
+            number: self.rates.len() + 1,
+            name,
+            burst,
+            interval_ns,
+            pause: interval_ns.div_ceil(1_000_000_000),
+            nginx: match period {
+                Period::Second => format!("{count}r/s"),
+                Period::Minute => format!("{count}r/m"),
+                Period::Hour => format!("{}r/m", count.div_ceil(60)),
+            },
+            is_rounded: period == Period::Hour && count % 60 != 0,
+        };
+        self.rates.push(rate.clone());
+        rate
+    }
+
+    /// Splits users into lists that have each name once. There are several only while backends disagree.
+    fn user_files(&mut self, users: &Users, passwords: &Path) -> Vec<UserFile> {
+        let list = |at: usize| -> Vec<UserModel> {
+            let users = users.as_slice().chunk_by(|a, b| a.name == b.name).filter_map(|same| same.get(at));
+            users.map(|user| UserModel { name: user.name.to_string(), hash: user.hash.clone() }).collect()
+        };
+        (0..).map(list).take_while(|users| !users.is_empty()).map(|users| self.user_file(users, passwords)).collect()
+    }
+
+    fn user_file(&mut self, users: Vec<UserModel>, passwords: &Path) -> UserFile {
+        if let Some(known) = self.user_lists.iter().find(|list| list.users == users) {
+            return known.names.clone();
+        }
+        let mut hasher = DefaultHasher::new();
+        users.hash(&mut hasher);
+        let file = passwords.join(format!("{:016x}", hasher.finish())).to_string_lossy().into_owned();
+        let names = UserFile { number: self.user_lists.len() + 1, file };
+        self.user_lists.push(UserList { names: names.clone(), users });
+        names
+    }
+}
+
+fn redirect(RuleRedirect { rule, to }: &RuleRedirect) -> RedirectModel {
+    let (base, pattern) = match to.base().strip_suffix('/').filter(|_| to.keeps_rest()) {
+        Some(base) => (base, paths::written(rule.as_str())),
+        None => (to.base(), String::new()),
+    };
+    RedirectModel { base: base.to_owned(), pattern, query: to.query().to_owned(), fragment: to.fragment().to_owned() }
+}
+
+fn header(header: &ResponseHeader) -> HeaderModel {
+    let escaped_bytes = header.value().len() + header.value().matches(['"', '\\']).count();
+    HeaderModel {
+        name: header.name().to_owned(),
+        lower_name: header.lower_name().to_owned(),
+        value: header.value().to_owned(),
+        is_only_for_success: header.is_only_for_success(),
+        fits_nginx: escaped_bytes <= NGINX_VALUE_BYTES_MAX && !["server", "date"].contains(&header.lower_name()),
+    }
+}

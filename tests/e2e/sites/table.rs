@@ -1,0 +1,339 @@
+//! One table of requests and expected answers for all keys of a site. It runs against the proxy, nginx and HAProxy.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use support::node::{self, Cluster};
+use support::site::{Mode, NEIGHBOUR, OFFICE, PROXY, STRANGER, Site, app, connect};
+use support::{Message, Origin, Wire, eventually, until_ok};
+
+/// The user `ann` with the password `secret`, and with `newer`.
+const USERS: &str = "ann:$2b$04$X6AGMGslU8.PBZsrm9ARQOsjnhUsCUwNBOgeI1/sIKy8PyuV3W4wC\n";
+const NEWER_USERS: &str = "ann:$2b$04$lq0gJVYqlL/1EebQzLHG.u6iuoQuu2yjiOeLOdL/45CzfiK2UvRke\n";
+const LOGIN: &str = "Authorization: Basic YW5uOnNlY3JldA==";
+const NEWER_LOGIN: &str = "Authorization: Basic YW5uOm5ld2Vy";
+const WRONG_LOGIN: &str = "Authorization: Basic YW5uOndyb25n";
+
+const SHOP: &str = r#"
+domains = ["shop.example", "www.shop.example"]
+canonical = "shop.example"
+max-body = "1000B"
+headers = { X-Frame-Options = "DENY", X-Powered-By = "", Cache-Control = "max-age=60", X-Odd = "a \"b\" 'c' \\n %[src] #;{}" }
+rule = [
+    { path = "/admin", clients = ["198.51.100.0/24"], users = "USERS", headers = { X-Frame-Options = "SAMEORIGIN" } },
+    { path = "/admin/open", clients = "any", users = "off" },
+    { path = "/admin/old", redirect = "/admin/new" },
+    { path = "/team", users = "USERS" },
+    { path = "/.git", clients = "none" },
+    { path = "/api/v1/keys", clients = "none" },
+    { path = "/blog", redirect = "https://blog.example/a%20b/*" },
+    { path = "/about", redirect = "/company?from=about#top" },
+    { path = "/legacy", redirect = "/*" },
+    { path = "/upload", max-body = "off" },
+    { path = "/slow", response-timeout = "1s" },
+    { path = "/login", rate = "1/m", burst = 2 },
+    { path = "/login/help", rate = "off" },
+    { path = "/search", rate = "1/m", users = "USERS" },
+    { path = "/feed", rate = "2/s", burst = 1 },
+]
+"#;
+const ASSETS: &str = r#"
+domains = ["shop.example"]
+path = ["/static", "/media/img"]
+strip-path = true
+rule = [{ path = "/static/private", clients = "none" }]
+"#;
+const PLAIN: &str = "domains = [\"shop.example\"]\npath = \"/admin/plain\"";
+
+/// The client, the request, and the answer.
+///
+/// A request is `METHOD TARGET` with headers. An answer is a status with headers of the response, and with lines that the
+/// backend has received, behind `>`. `!` means that no line begins so.
+type Case = (&'static str, &'static [&'static str], u16, &'static [&'static str]);
+
+const WWW: &str = "Host: www.shop.example";
+const FORGED: &str = "X-Forwarded-User: root";
+
+#[rustfmt::skip]
+const CASES: &[Case] = &[
+    // headers
+    (STRANGER, &["GET /"], 200, &["x-frame-options: DENY", "!x-frame-options: ALLOW", "!x-powered-by", "cache-control: max-age=60", "!cache-control: private"]),
+    (STRANGER, &["GET /"], 200, &["x-odd: a \"b\" 'c' \\n %[src] #;{}", "> host: shop.example", "> x-real-ip: 203.0.113.7"]),
+    (STRANGER, &["GET /missing"], 404, &["x-frame-options: DENY", "cache-control: private", "!cache-control: max-age"]),
+    (STRANGER, &["GET /.git/config"], 403, &["x-frame-options: DENY", "!cache-control: max-age"]),
+    (STRANGER, &["GET /admin/open"], 200, &["x-frame-options: SAMEORIGIN", "!x-frame-options: DENY", "!x-powered-by"]),
+    // Another application below a rule has its own values.
+    (STRANGER, &["GET /admin/plain/x", FORGED], 200, &["x-frame-options: ALLOW", "> x-forwarded-user: root"]),
+    (STRANGER, &["GET /admin/PLAIN/x"], 403, &[]),
+    // canonical
+    (STRANGER, &["GET /a%2Fb?c=%20", WWW], 301, &["location: http://shop.example/a%2Fb?c=%20"]),
+    (STRANGER, &["POST /admin", "Host: WWW.shop.example:8000"], 308, &["location: http://shop.example:8000/admin"]),
+    (PROXY, &["GET /", WWW, "X-Forwarded-Proto: https"], 301, &["location: https://shop.example/"]),
+    (STRANGER, &["GET /", "Host: Shop.Example.:8000"], 200, &[]),
+    // clients
+    (STRANGER, &["GET /admin", LOGIN], 403, &[]),
+    (STRANGER, &["GET /admin", LOGIN, "X-Forwarded-For: 198.51.100.1"], 403, &[]),
+    (PROXY, &["GET /admin", LOGIN, "X-Forwarded-For: 198.51.100.1, 203.0.113.7"], 403, &[]),
+    (PROXY, &["GET /admin", LOGIN, "X-Forwarded-For: 198.51.100.1, 10.0.0.5"], 200, &[]),
+    (STRANGER, &["GET /admin.json"], 200, &[]),
+    (STRANGER, &["GET /administrator"], 200, &[]),
+    (STRANGER, &["GET /xgit"], 200, &[]),
+    // users
+    (OFFICE, &["GET /admin/x"], 401, &["x-frame-options: SAMEORIGIN"]),
+    (OFFICE, &["GET /admin/x", WRONG_LOGIN], 401, &[]),
+    (OFFICE, &["GET /admin/x", LOGIN, FORGED], 200, &["> x-forwarded-user: ann", "!> x-forwarded-user: root", "!> authorization", "> x-real-ip: 198.51.100.1"]),
+    (OFFICE, &["GET /admin/x", LOGIN], 200, &["> x-forwarded-user: ann"]),
+    (OFFICE, &["GET /admin/x", NEWER_LOGIN], 401, &[]),
+    (STRANGER, &["GET /", FORGED, "X_Forwarded_User: root", "Authorization: Bearer a"], 200, &["!> x-forwarded-user", "!> x_forwarded_user", "> authorization: Bearer a"]),
+    // redirect
+    (STRANGER, &["GET /blog"], 301, &["location: https://blog.example/a%20b/", "x-frame-options: DENY"]),
+    (STRANGER, &["GET /Blog/x%2Fy/Z?q=%26"], 301, &["location: https://blog.example/a%20b/x%2Fy/Z?q=%26"]),
+    (STRANGER, &["POST /blog/x"], 308, &["location: https://blog.example/a%20b/x"]),
+    (STRANGER, &["GET /about/"], 301, &["location: /company?from=about#top"]),
+    (STRANGER, &["GET /about?a=1"], 301, &["location: /company?from=about&a=1#top"]),
+    (STRANGER, &["GET /about/us"], 200, &[]),
+    (STRANGER, &["GET /legacy//evil.example"], 301, &["location: /evil.example"]),
+    (STRANGER, &["GET /legacy/a%0d%0aX:1"], 301, &["location: /a%0d%0aX:1"]),
+    (OFFICE, &["GET /admin/old"], 401, &["!location"]),
+    (OFFICE, &["GET /admin/old", LOGIN], 301, &["location: /admin/new"]),
+    // max-body
+    (STRANGER, &["POST /", "Content-Length: 1000"], 200, &["> 1000 bytes"]),
+    (STRANGER, &["POST /", "Content-Length: 1001"], 413, &["x-frame-options: DENY"]),
+    (STRANGER, &["POST /", "Transfer-Encoding: chunked"], 413, &[]),
+    (STRANGER, &["POST /upload", "Content-Length: 5000"], 200, &["> 5000 bytes"]),
+    // response-timeout
+    (STRANGER, &["GET /slow"], 504, &["x-frame-options: DENY"]),
+    // rate
+    (STRANGER, &["GET /login"], 200, &["!retry-after"]),
+    (STRANGER, &["GET /LOGIN/x"], 200, &[]),
+    (STRANGER, &["GET /login"], 429, &["x-frame-options: DENY"]),
+    (PROXY, &["GET /login", "X-Forwarded-For: 203.0.113.7"], 429, &[]),
+    (STRANGER, &["GET /login/help"], 200, &[]),
+    (OFFICE, &["GET /login"], 200, &[]),
+    (STRANGER, &["GET /search"], 401, &[]),
+    (STRANGER, &["GET /search", LOGIN], 429, &[]),
+    (PROXY, &["GET /search", "X-Forwarded-For: 2001:db8:0:1::1"], 401, &[]),
+    (PROXY, &["GET /search", "X-Forwarded-For: 2001:db8:0:1:a::2"], 429, &[]),
+    (PROXY, &["GET /search", "X-Forwarded-For: 2001:db8:0:2::1"], 401, &[]),
+    // strip-path, with several paths
+    (STRANGER, &["GET /static/a%2Fb%20.css?v=/1", "X-Forwarded-Prefix: /x"], 200, &["> GET /a%2Fb%20.css?v=/1 HTTP/1.1", "> x-forwarded-prefix: /static", "!> x-forwarded-prefix: /x", "> host: shop.example"]),
+    (STRANGER, &["GET /media//img///a//b"], 200, &["> GET /a//b HTTP/1.1", "> x-forwarded-prefix: /media/img"]),
+    (STRANGER, &["GET /static/"], 200, &["> GET / HTTP/1.1"]),
+    (STRANGER, &["GET /static?a=1"], 301, &["location: /static/?a=1"]),
+    (STRANGER, &["POST /static?a=1"], 200, &["> POST /?a=1 HTTP/1.1"]),
+    (STRANGER, &["GET /static/x", "X-Location: /next?a"], 302, &["location: /static/next?a", "!location: /next"]),
+    (STRANGER, &["GET /static/x", "X-Location: /static/next"], 302, &["location: /static/next"]),
+    (STRANGER, &["GET /static/x", "X-Location: /statics"], 302, &["location: /static/statics"]),
+    (STRANGER, &["GET /static/x", "X-Location: //other.example/"], 302, &["location: //other.example/"]),
+    (STRANGER, &["GET /static/PRIVATE/x"], 403, &[]),
+    (STRANGER, &["GET /static/../static/x"], 400, &[]),
+];
+
+/// Paths that some server reads as a protected one, with the status that a stranger gets.
+const EVASIONS: [(u16, &str); 2] = [
+    (
+        403,
+        "/ADMIN /Admin/ //admin /admin//x /admin/./x /admin%2fx /admin?/open /admin/openx /admin/x%0a /api//V1///keys",
+    ),
+    (
+        400,
+        "/%61dmin /%41DMIN /%2561dmin /./admin /x/../admin /x/%2e%2e/ADMIN /x/..%2fadmin /x/..;/admin /admin/.. /admin;x \
+         /ADMIN%3bx /admin\\x /admin%5cx /admin%252fx /;x/admin /;/;/;/%2561dmin /%5cadmin /%252fadmin /.;/admin /%2fadmin \
+         /admin/open/../x /admin/%6fpen /%2egit /api;x/v1/keys /api%2fv1/keys /api/./v1/keys /api/;/v1/keys /api/v1%5ckeys \
+         /admin%00 /static/x/../private /static/%70rivate /static/;/private",
+    ),
+];
+
+/// Starts an application that answers with the request. It never answers `/slow`.
+fn mirror(name: &'static str) -> Origin {
+    Origin::http(move |request| {
+        let fields: String = request.fields.iter().map(|(name, value)| format!("> {name}: {value}\n")).collect();
+        let text = format!("{name}\n> {}\n{fields}> {} bytes\n", request.line, request.body.len());
+        let status = match (request.line.split(' ').nth(1), request.field("x-location")) {
+            (Some("/slow"), _) => return Some(Vec::new()),
+            (Some("/missing"), _) => "404 Not Found".to_owned(),
+            (_, Some(location)) => format!("302 Found\r\nLocation: {location}"),
+            _ => "200 OK".to_owned(),
+        };
+        let own = "X-Frame-Options: ALLOW\r\nX-Powered-By: PHP\r\nCache-Control: private";
+        Some(format!("HTTP/1.1 {status}\r\n{own}\r\nContent-Length: {}\r\n\r\n{text}", text.len()).into_bytes())
+    })
+}
+
+/// Sends the request of a [`Case`] on a new connection. Returns `None` if that fails.
+fn ask(client: &str, request: &[&str]) -> Option<Message> {
+    let (line, headers) = request.split_first()?;
+    let value = |name: &str| headers.iter().find_map(|header| header.strip_prefix(name));
+    let host = if value("Host: ").is_none() { "Host: shop.example\r\n" } else { "" };
+    let body = match (value("Content-Length: "), value("Transfer-Encoding: ")) {
+        (Some(length), _) => "x".repeat(length.parse().unwrap()),
+        (_, Some(_)) => format!("3e9\r\n{}\r\n0\r\n\r\n", "x".repeat(1001)),
+        _ => String::new(),
+    };
+    let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();
+    let mut wire = Wire::new(connect(client, 8000).ok()?);
+    std::io::Write::write_all(&mut wire.stream, format!("{line} HTTP/1.1\r\n{host}{headers}\r\n{body}").as_bytes())
+        .ok()?;
+    let mut response = wire.head()?;
+    wire.body(&mut response);
+    Some(response)
+}
+
+fn status(client: &str, request: &[&str]) -> u16 {
+    ask(client, request).map_or(0, |response| response.status())
+}
+
+/// Returns what is wrong with the answer to a request.
+fn mistake(client: &str, request: &[&str], status: u16, expected: &[&str]) -> Option<String> {
+    let Some(response) = ask(client, request) else { return Some(format!("{request:?}: no answer")) };
+    let headers = response.fields.iter().map(|(name, value)| format!("{name}: {value}"));
+    let lines: Vec<String> = headers.chain(response.text().lines().map(str::to_owned)).collect();
+    let holds = |expected: &&str| match expected.strip_prefix('!') {
+        Some(start) => !lines.iter().any(|line| line.starts_with(start)),
+        None => lines.iter().any(|line| line == expected),
+    };
+    let has_its_header = match status {
+        401 => response.field("www-authenticate").is_some_and(|value| value.starts_with("Basic realm=")),
+        429 => response.field("retry-after").is_some_and(|value| matches!(value.parse::<u32>(), Ok(1..=60))),
+        _ => true,
+    };
+    let is_right = response.status() == status && has_its_header && expected.iter().all(holds);
+    (!is_right)
+        .then(|| format!("{client} {request:?}: expected {status} {expected:?}, got {} {lines:?}", response.line))
+}
+
+fn shop(port: u16, users: &Path) -> String {
+    app("shop", "http", port, 8000, &SHOP.replace("USERS", users.to_str().unwrap()))
+}
+
+fn answers_follow_the_table(mode: Mode) {
+    let (origin, directory) = (mirror("first"), tempfile::tempdir().unwrap());
+    let [users, newer_users] = [("users", USERS), ("newer", NEWER_USERS)].map(|(name, text)| {
+        fs::write(directory.path().join(name), text).unwrap();
+        directory.path().join(name)
+    });
+    let others = app("assets", "http", origin.port(), 8000, ASSETS) + &app("plain", "http", origin.port(), 8000, PLAIN);
+    let site = Site::start(mode, "trusted-proxies = [\"10.0.0.0/8\"]", &(shop(origin.port(), &users) + &others));
+    until_ok("all applications are served", || {
+        let wrong = mistake(STRANGER, &["GET /"], 200, &["x-frame-options: DENY"])
+            .or_else(|| mistake(STRANGER, &["GET /static/a"], 200, &["> GET /a HTTP/1.1"]))
+            .or_else(|| mistake(STRANGER, &["GET /admin/plain"], 200, &[]));
+        wrong.map_or(Ok(()), |wrong| Err((wrong, site.lb.log())))
+    });
+
+    let mut wrong: Vec<String> = CASES.iter().filter_map(|case| mistake(case.0, case.1, case.2, case.3)).collect();
+    // Long paths could exhaust the stack of a regular expression, which then would not match.
+    let long = format!("{}/admin {}/admin", "/;".repeat(3000), "/%252f".repeat(1000));
+    for (status, paths) in EVASIONS.into_iter().chain([(400, long.as_str())]) {
+        wrong.extend(paths.split(' ').filter_map(|path| mistake(STRANGER, &[&format!("GET {path}")], status, &[])));
+    }
+    assert!(wrong.is_empty(), "{} wrong answers:\n{}", wrong.len(), wrong.join("\n"));
+
+    eventually("a fast client is refused", || status(OFFICE, &["GET /feed"]) == 429);
+    eventually("its allowance returns", || status(OFFICE, &["GET /feed"]) == 200);
+    // `scrimp check` says that nginx has no such limit.
+    if mode != Mode::Nginx {
+        eventually("wrong passwords are limited", || status(NEIGHBOUR, &["GET /team", WRONG_LOGIN]) == 429);
+    }
+    if mode == Mode::Haproxy {
+        site.lb.wait_problem(&["max-body of application shop does not hold for chunked uploads"]);
+    }
+    if let Some(target) = &site.target {
+        assert_eq!(fs::metadata(target).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+
+    // A second machine has a new password.
+    let second = mirror("second");
+    let _node = site.cluster.start("backend", "second", &shop(second.port(), &newer_users), &[]);
+    for login in [NEWER_LOGIN, LOGIN] {
+        until_ok("both passwords work", || {
+            let request = ["POST /team", login, "Content-Length: 7"];
+            mistake(OFFICE, &request, 200, &["> x-forwarded-user: ann", "> 7 bytes"]).map_or(Ok(()), Err)
+        });
+    }
+    assert_eq!(status(OFFICE, &["GET /team", WRONG_LOGIN]), 401);
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn proxy_follows_the_table() {
+    answers_follow_the_table(Mode::Proxy);
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn nginx_follows_the_table() {
+    answers_follow_the_table(Mode::Nginx);
+}
+
+#[test]
+#[ignore = "needs haproxy"]
+fn haproxy_follows_the_table() {
+    answers_follow_the_table(Mode::Haproxy);
+}
+
+/// A template that checks `clients`, but knows no rules.
+const OLDER_TEMPLATE: &str = "{% for pool in [...pools, ...restricted_pools] %}\
+    {{ pool.name }} {{ pool.backends[0].address }} {{ pool.clients | join(sep=' ') }}\n{% endfor %}\
+    {% for port in http %}{% for server in port.servers %}{% for location in server.locations %}\
+    {{ location.path }} to [{{ location.pool }}] [{{ location.access.pool }}]\n{% endfor %}{% endfor %}{% endfor %}";
+
+/// Returns the beginning of a configuration for a template whose file no program loads.
+fn generate(cluster: &Cluster, template: &str) -> String {
+    let (target, commands) = (cluster.path("out.conf"), "check = [\"true\"], reload = [\"true\"]");
+    format!("[lb]\nmode = \"generate\"\ngenerate = {{ template = {template:?}, target = {target:?}, {commands} }}\n")
+}
+
+#[test]
+fn older_template_serves_no_protected_application() {
+    let (cluster, origin) = (Cluster::new(), Origin::named("web"));
+    let (template, users) = (cluster.path("older.tera"), cluster.path("users"));
+    fs::write(&template, OLDER_TEMPLATE).unwrap();
+    fs::write(&users, USERS).unwrap();
+    let keys = [
+        ("a", format!("users = {users:?}")),
+        ("b", "strip-path = true".to_owned()),
+        ("c", "rule = [{ path = \"/c/admin\", clients = \"private\" }]".to_owned()),
+        ("d", "max-body = \"1MB\"".to_owned()),
+    ];
+    let one =
+        |(name, keys): &(&str, String)| app(name, "http", origin.port(), 8000, &format!("path = \"/{name}\"\n{keys}"));
+    let lb = cluster.start("lb", "lb", &generate(&cluster, template.to_str().unwrap()), &[]);
+    let _backend = cluster.start("backend", "web", &keys.iter().map(one).collect::<String>(), &[]);
+    for name in ["a", "b", "c"] {
+        lb.wait_ready_backends(name, 1);
+        lb.wait_problem(&[&format!("application {name} is not served")]);
+    }
+    lb.wait_problem(&["`max-body` of application d has no effect"]);
+    let text = fs::read_to_string(cluster.path("out.conf")).unwrap();
+    assert!(["a", "b", "c"].iter().all(|name| text.contains(&format!("/{name} to [] []"))), "{text}");
+    assert!(text.contains("/d to [scrimp-8000-d-") && text.matches("127.0.0.1").count() == 1, "{text}");
+}
+
+#[test]
+fn check_names_each_difference_of_a_template() {
+    let cluster = Cluster::new();
+    let (older, file) = (cluster.path("older.tera"), cluster.path("check.toml"));
+    fs::write(&older, OLDER_TEMPLATE).unwrap();
+    let all = "canonical = \"a.example\"\nrate = \"5/m\"\nresponse-timeout = \"2s\"\nheaders = { A = \"b\" }\n\
+               rule = [{ path = \"/old\", redirect = \"/new\" }]";
+    for (template, keys, expected) in [
+        ("nginx", all, &[][..]),
+        ("haproxy", all, &[]),
+        (older.to_str().unwrap(), all, &["`canonical`", "`headers`", "`rate`", "`redirect`", "`response-timeout`"]),
+        ("nginx", "rate = \"100/h\"\nheaders = { Server = \"\" }", &["header Server", "rounded up to 2r/m"]),
+        ("haproxy", "max-body = \"1MB\"", &["chunked uploads"]),
+    ] {
+        let app = app("a", "http", 8080, 8000, &format!("domains = [\"a.example\"]\n{keys}"));
+        fs::write(&file, generate(&cluster, template) + &app).unwrap();
+        let (status, text) =
+            node::run(&["check", "--key", cluster.key.to_str().unwrap(), "--config", file.to_str().unwrap()]);
+        let notes: Vec<&str> = text.lines().filter(|line| line.starts_with("note: ")).collect();
+        let is_named = |part: &&str| notes.iter().any(|note| note.contains(part));
+        assert!(
+            status.success() && notes.len() == expected.len() && expected.iter().all(is_named),
+            "{template}: {text}"
+        );
+    }
+}
