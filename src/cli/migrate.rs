@@ -24,6 +24,10 @@ pub(super) fn run(args: &args::Migrate) -> Result<(), End> {
     }
     print(&plan.to_string())?;
     log::complain(notes(&plan.notes));
+    if plan.has_lost_backends {
+        log::complain("\nthe configuration is not complete: a location with a backend is left out, see above");
+        return Err(End::Status(1));
+    }
     Ok(())
 }
 
@@ -68,6 +72,9 @@ fn notes(notes: &Notes) -> String {
     for (reason, settings) in &notes.unneeded {
         let settings = settings.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
         writeln!(text, "not needed ({reason}): {settings}").unwrap_or_default();
+    }
+    if let Some(defaults) = notes.defaults {
+        writeln!(text, "other defaults: {defaults}").unwrap_or_default();
     }
     if notes.findings.is_empty() {
         return text + "everything else was taken over";

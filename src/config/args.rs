@@ -261,7 +261,7 @@ Examples:
 The comments in the result say what to run on which machine. What could not be taken over is listed
 on standard error, each line with its place and what to do. Nothing is changed.
 
-Exit status: 0 if an application or a setting was found, 1 if not.")]
+Exit status: 1 if a location with a backend is left out or nothing was found, otherwise 0.")]
     Migrate(Migrate),
     /// List the content of the seed stores
     Seeds(Seeds),

@@ -6,6 +6,12 @@ use scrimp_model::name::{Hostname, Port};
 
 use crate::notes::{Notes, SourceLine};
 
+/// The message for an application whose only backend is a Unix socket.
+pub(super) const SOCKET: &str =
+    "scrimp uses no Unix sockets, so this is left out: its [[app]] is a comment at the end, with a port to fill in";
+/// The message for sticky sessions by cookie.
+pub(super) const OWN_COOKIE: &str = "this became policy = \"cookie\": scrimp sets a cookie of its own, so each session changes its backend at most once";
+
 /// The machine of a backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Host {

@@ -1,28 +1,41 @@
 //! Translates Caddy's JSON configuration, as `caddy adapt` prints it.
 
 mod guards;
+mod keys;
+mod label;
 mod matcher;
 mod proxy;
+mod serve;
 mod tls;
 
 use std::collections::HashSet;
-use std::time::Duration;
 
+use keys::{Change, Effect};
 use matcher::{Matched, PathRule, matched};
 use scrimp_model::name::{DomainPattern, Port};
 
+use super::Disk;
 use super::json::Json;
-use super::notes::{UNKNOWN, shown};
-use super::plan::{HTTP, HTTPS, ONE_ADDRESS, Origin, Plan, Redirect, Route, Setting, Site, Upstream};
-use super::protection::Guard;
+use super::notes::UNKNOWN;
+use super::plan::{HTTP, HTTPS, ONE_ADDRESS, Origin, Plan, Redirect, Setting};
+use super::protection::LineId;
+use super::site::Site;
 
 const BY_ITSELF: &str = "scrimp does this by itself";
-const NO_ANSWERS: &str = "scrimp serves no files and gives no answers of its own: these requests go to the application that \
-                          has the path above, or get 404";
-const NO_CHANGES: &str = "scrimp changes no requests and responses: let the application do this";
+const NO_ANSWERS: &str = "`files` serves one directory at a plain path, and scrimp gives no answers of its own, so this is \
+                          left out: its requests go to the application of a shorter path, unless a note says otherwise";
+const NO_CHANGES: &str = "scrimp changes only fixed headers of responses: let the application do this";
+const NO_CONDITIONS: &str = "scrimp's rules depend only on the beginning of the path, so this is left out";
+const ONLY_STRIPS: &str = "scrimp only strips the path of an application, so the applications behind this are left out: let \
+                           them serve the path that clients see, and add an [[app]] with `path`";
+/// The defaults that differ, with those of Caddy in parentheses. The manual of Caddy has their values.
+const DEFAULTS: &str = "unless set, scrimp waits 2 s for a connection to a backend (Caddy: 3 s), 75 s between two requests \
+    (5 min), 10 s for a request's header, 30 s for a client that pauses, and 1 h for a response, and it buffers 1GiB of \
+    uploads (Caddy is more patient, and has no such limit): see [lb.timeouts] and [lb.temporary-files] in settings.md";
 
-pub(super) fn read(root: &Json, plan: &mut Plan) {
-    plan.origin = Origin::Caddy;
+pub(super) fn read(root: &mut Json, disk: &dyn Disk, plan: &mut Plan) {
+    (plan.origin, plan.notes.defaults) = (Origin::Caddy, Some(DEFAULTS));
+    label::routes(root, "", "");
     for (key, value) in root.entries() {
         match key.as_str() {
             "apps" => {}
@@ -38,7 +51,7 @@ pub(super) fn read(root: &Json, plan: &mut Plan) {
     let tls = apps.iter().find_map(|(name, app)| (name == "tls").then_some(app));
     for (name, app) in apps {
         match name.as_str() {
-            "http" => http(app, tls, plan),
+            "http" => http(app, tls, disk, plan),
             "tls" => tls::files(app, plan),
             _ => list(plan, app, "scrimp has no such part: leave it to Caddy or to another program"),
         }
@@ -54,13 +67,23 @@ fn port_of(app: &Json, key: &str, default: Port) -> Port {
     app.text_of(key).and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-fn http(app: &Json, tls: Option<&Json>, plan: &mut Plan) {
+fn http<'j>(app: &'j Json, tls: Option<&Json>, disk: &dyn Disk, plan: &mut Plan) {
     let clear = port_of(app, "http_port", HTTP);
     for (key, value) in app.entries() {
         match key.as_str() {
             "servers" => {
+                // scrimp trusts the same proxies at all ports, and then takes the client from their header.
+                let proxies = |server: &'j Json| {
+                    server.get("trusted_proxies").map(|all| (all.text_of("source"), texts_of(all, "ranges")))
+                };
+                let all: Vec<_> = value.entries().iter().map(|(_, server)| proxies(server)).collect();
+                let matchers: &[&str] = match all.iter().flatten().next() {
+                    None => &["remote_ip", "client_ip"],
+                    Some((Some("static"), _)) if all.iter().all(|one| *one == all[0]) => &["client_ip"],
+                    Some(_) => &[],
+                };
                 for (_, server) in value.entries() {
-                    self::server(server, clear, tls, plan);
+                    self::server(server, clear, tls, (disk, matchers), plan);
                 }
             }
             "http_port" | "https_port" => {}
@@ -70,15 +93,33 @@ fn http(app: &Json, tls: Option<&Json>, plan: &mut Plan) {
     }
 }
 
-fn server(server: &Json, clear: Port, tls: Option<&Json>, plan: &mut Plan) {
+/// Returns the texts in the array of a key.
+fn texts_of<'j>(table: &'j Json, key: &str) -> Vec<&'j str> {
+    table.get(key).into_iter().flat_map(Json::texts).collect()
+}
+
+fn server(
+    server: &Json,
+    clear: Port,
+    tls: Option<&Json>,
+    (disk, address_matchers): (&dyn Disk, &[&str]),
+    plan: &mut Plan,
+) {
     for (key, value) in server.entries() {
-        let time = Duration::from_nanos(value.text().parse().unwrap_or(0));
-        let time = Some(time).filter(|time| !time.is_zero());
+        let time = value.duration();
         match key.as_str() {
             "listen" | "routes" | "automatic_https" | "tls_connection_policies" => {}
-            "idle_timeout" => plan.set_time(&value.place, &value.path, "idle", time),
-            "read_header_timeout" => plan.set_time(&value.place, &value.path, "header", time),
-            "read_timeout" | "write_timeout" => plan.set_time(&value.place, &value.path, "body-progress", time),
+            "idle_timeout" => plan.set_time(&value.place, &value.path, "idle", time, false),
+            "read_header_timeout" => plan.set_time(&value.place, &value.path, "header", time, false),
+            "read_timeout" | "write_timeout" => {
+                list(
+                    plan,
+                    value,
+                    "this limits a whole body, and became lb.timeouts.body-progress, which limits its pauses",
+                );
+                plan.set_time(&value.place, &value.path, "body-progress", time, false);
+            }
+            "max_header_bytes" => list(plan, value, "this is not copied: set lb.limits.header-bytes, 32KiB by default"),
             "trusted_proxies" if value.text_of("source") == Some("static") => {
                 let ranges = value.get("ranges").map(|ranges| ranges.texts().map(str::to_owned).collect());
                 let ranges = Setting::Texts(ranges.unwrap_or_default());
@@ -95,7 +136,6 @@ fn server(server: &Json, clear: Port, tls: Option<&Json>, plan: &mut Plan) {
             | "strict_sni_host"
             | "metrics"
             | "enable_full_duplex"
-            | "max_header_bytes"
             | "trusted_proxies_strict" => plan.notes.skip(key, BY_ITSELF),
             "errors" => {
                 list(plan, value, "scrimp shows a page of your own if an application cannot answer: set lb.error-page");
@@ -124,7 +164,11 @@ fn server(server: &Json, clear: Port, tls: Option<&Json>, plan: &mut Plan) {
         tls,
         hosts: Vec::new(),
         compress: false,
-        rewrite: None,
+        rewrites: Vec::new(),
+        fallback: None,
+        changes: Vec::new(),
+        disk,
+        address_matchers,
         is_partial: false,
         condition: None,
         inexact: None,
@@ -133,7 +177,7 @@ fn server(server: &Json, clear: Port, tls: Option<&Json>, plan: &mut Plan) {
 }
 
 /// The state that enclosing routes and earlier handlers pass on to a route.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 struct Context<'j> {
     server: &'j Json,
     ports: Vec<Port>,
@@ -143,8 +187,14 @@ struct Context<'j> {
     /// The `host` matchers that match the hosts of this site.
     hosts: Vec<&'j Json>,
     compress: bool,
-    /// The handler that has rewritten the path.
-    rewrite: Option<&'j Json>,
+    /// The handlers that have rewritten the path.
+    rewrites: Vec<&'j Json>,
+    /// The route of a `try_files`, and its last file.
+    fallback: Option<(&'j Json, &'j str)>,
+    changes: Vec<Change>,
+    disk: &'j dyn Disk,
+    /// The matchers that see the same address of a client as scrimp.
+    address_matchers: &'j [&'j str],
     /// Whether an enclosing route has matchers that scrimp does not support.
     is_partial: bool,
     /// The matcher of an enclosing route that may tell clients apart.
@@ -175,12 +225,6 @@ impl<'j> Context<'j> {
             context.routes(routes, &PathRule::root(), &mut site, plan);
             context.add(site, plan);
         }
-        for route in routes {
-            let mut hosts = route.get("match").map(Json::elements).unwrap_or_default().iter();
-            if let Some(host) = hosts.find_map(|matcher| matcher.get("host")?.elements().first()) {
-                plan.labels.push((route.path.clone(), shown(host.text())));
-            }
-        }
     }
 
     fn site(&self, domains: Vec<DomainPattern>) -> Site {
@@ -209,8 +253,18 @@ impl<'j> Context<'j> {
     /// Adds the routes for requests below `outer`. Returns whether an earlier route takes all requests.
     fn routes(&mut self, routes: &'j [Json], outer: &PathRule, site: &mut Site, plan: &mut Plan) -> bool {
         for (at, route) in routes.iter().enumerate() {
-            let Some(matched) = matched(route, &self.hosts, outer) else { continue };
+            let Some(matched) = matched(route, &self.hosts, outer, !self.rewrites.is_empty()) else { continue };
             route.note_unknown_keys(&["match", "handle", "group", "terminal"], &mut plan.notes);
+            if let Some(file) = keys::fallback(route).filter(|_| !self.is_partial && self.fallback.is_none()) {
+                self.fallback = Some((route, file));
+                continue;
+            }
+            let clients = keys::allowed_clients(route, self.address_matchers);
+            if let Some(clients) = clients.filter(|_| !self.is_partial && !matched.is_vague) {
+                guards::protect(route, &matched.paths, site);
+                self.change(route, &matched, &Effect::Clients(clients));
+                continue;
+            }
             let is_whole = matched.paths.contains(outer) && !matched.is_partial;
             // Handlers of a route with conditions change nothing for the later routes.
             let mut inner = Self {
@@ -225,14 +279,22 @@ impl<'j> Context<'j> {
             // Only one route of a group runs. A route that does not answer keeps its requests from the others.
             let group = route.text_of("group");
             let has_rival = || group.is_some() && routes[at + 1..].iter().any(|later| later.text_of("group") == group);
-            if !is_last && ((is_terminal && !is_whole) || has_rival()) {
+            let only_sets_root =
+                handlers.iter().all(|one| one.text_of("handler") == Some("vars")) && !handlers.is_empty();
+            // Later routes would get other paths than their matchers and backends expect.
+            let changes_some_paths = !is_whole
+                && (inner.rewrites.len(), inner.fallback.is_some()) != (self.rewrites.len(), self.fallback.is_some());
+            if !is_last && ((is_terminal && !is_whole) || (has_rival() && !only_sets_root) || changes_some_paths) {
                 guards::protect(route, &matched.paths, site);
+            }
+            if !is_last {
+                self.changes = inner.changes;
             }
             if is_whole {
                 if is_last || is_terminal {
                     return true;
                 }
-                (self.compress, self.rewrite) = (inner.compress, inner.rewrite);
+                (self.compress, self.rewrites, self.fallback) = (inner.compress, inner.rewrites, inner.fallback);
             }
         }
         false
@@ -251,9 +313,16 @@ impl<'j> Context<'j> {
             "subroute" => {
                 handler.note_unknown_keys(&["handler", "routes"], &mut plan.notes);
                 let inner = handler.get("routes").map(Json::elements).unwrap_or_default();
-                let mut is_done = true;
+                let (mut is_done, start) = (true, self.clone());
                 for path in &matched.paths {
-                    is_done &= self.clone().routes(inner, path, site, plan);
+                    let mut context = start.clone();
+                    if !context.routes(inner, path, site, plan) {
+                        // The requests go on to the next handler, as this one has changed them.
+                        is_done = false;
+                        self.changes.extend(context.changes.into_iter().skip(start.changes.len()));
+                        self.rewrites.extend(context.rewrites.into_iter().skip(start.rewrites.len()));
+                        self.fallback = self.fallback.or(context.fallback);
+                    }
                 }
                 return is_done;
             }
@@ -261,6 +330,7 @@ impl<'j> Context<'j> {
                 let message = "scrimp has no forward_auth and no handle_response, so this is left out: let the application \
                                check the login";
                 list(plan, handler, message);
+                plan.has_lost_backends = true;
             }
             "reverse_proxy" => {
                 self.reverse_proxy(handler, matched, site, plan);
@@ -271,17 +341,31 @@ impl<'j> Context<'j> {
                     .note_unknown_keys(&["handler", "encodings", "prefer", "minimum_length", "match"], &mut plan.notes);
                 self.compress = true;
             }
-            "vars" | "tracing" | "map" => plan.notes.skip(name, BY_ITSELF),
-            "headers" => headers(handler, plan),
-            "request_body" => {
-                list(plan, handler, crate::notes::UPLOAD_LIMIT);
+            "vars" if handler.get("root").is_some() => {
+                let root = handler.text_of("root").filter(|_| !self.is_partial).unwrap_or_default();
+                self.change(handler, matched, &Effect::Root(root.to_owned()));
             }
-            "rewrite" => self.rewrite = Some(handler),
-            "authentication" => {}
+            "vars" | "tracing" | "map" => plan.notes.skip(name, BY_ITSELF),
+            "headers" | "request_body" | "authentication" if self.is_partial => list(plan, handler, NO_CONDITIONS),
+            "headers" | "request_body" | "authentication" => {
+                self.effects(handler, matched, site, plan)
+                    .iter()
+                    .for_each(|effect| self.change(handler, matched, effect));
+            }
+            "rewrite" => self.rewrites.push(handler),
             "error" => return true,
             "static_response" if guards::status(handler).starts_with('4') => return true,
             "static_response" | "file_server" => {
-                list(plan, handler, NO_ANSWERS);
+                let is_files = name == "file_server";
+                let is_taken = !self.is_partial
+                    && if is_files {
+                        self.files(handler, matched, site, plan)
+                    } else {
+                        self.redirect(handler, matched, site, plan)
+                    };
+                if !is_taken {
+                    list(plan, handler, NO_ANSWERS);
+                }
                 return true;
             }
             _ => list(plan, handler, UNKNOWN),
@@ -289,42 +373,9 @@ impl<'j> Context<'j> {
         false
     }
 
-    /// Returns the backends of a `reverse_proxy`. Returns `None`, and adds a note, if it cannot become a route.
-    fn upstream(&self, handler: &Json, plan: &mut Plan) -> Option<Upstream> {
-        if self.is_partial {
-            let message = "scrimp chooses applications by host and by the beginning of the path, so this is left out";
-            list(plan, handler, message);
-            return None;
-        }
-        if let Some(rewrite) = self.rewrite {
-            let message = "scrimp does not change paths, so the applications behind this are left out: let them serve the path \
-                           that clients see, and add an [[app]] with `path`";
-            list(plan, rewrite, message);
-            return None;
-        }
-        proxy::upstream(handler, plan)
-    }
-
-    fn reverse_proxy(&self, handler: &Json, matched: &Matched, site: &mut Site, plan: &mut Plan) {
-        let Some(upstream) = self.upstream(handler, plan) else {
-            // Its backend may check a login.
-            return guards::protect(handler, &matched.paths, site);
-        };
-        if let Some(path) = self.inexact {
-            list(plan, path, "scrimp uses this for the path itself and for all below it, and for no others");
-        }
-        for PathRule { prefix, is_exact } in &matched.paths {
-            if site.prefix_route(prefix).is_some() {
-                list(plan, handler, "an earlier route takes these requests");
-                continue;
-            }
-            // An earlier handler runs first, even if its path is shorter.
-            if let Some(guard) = site.guards.iter().find(|guard| guard.is_around(prefix)).cloned() {
-                site.guards.push(Guard { path: prefix.to_string(), ..guard });
-            }
-            let route = Route::new(handler.place.clone(), handler.path.clone(), upstream.clone());
-            site.routes.push(Route { path: prefix.clone(), is_exact: *is_exact, compress: self.compress, ..route });
-        }
+    fn change(&mut self, line: &Json, matched: &Matched, effect: &Effect) {
+        let change = |path: &PathRule| Change { path: path.clone(), line: LineId::of(line), effect: effect.clone() };
+        self.changes.extend(matched.paths.iter().map(change));
     }
 }
 
@@ -341,25 +392,6 @@ fn host_matchers<'j>(routes: &'j [Json], all: &mut Vec<(&'j Json, Vec<DomainPatt
         }
         for handler in route.get("handle").map(Json::elements).unwrap_or_default() {
             host_matchers(handler.get("routes").map(Json::elements).unwrap_or_default(), all, plan);
-        }
-    }
-}
-
-fn headers(handler: &Json, plan: &mut Plan) {
-    for (key, value) in handler.entries().iter().filter(|(key, _)| key != "handler") {
-        let fields = value.get("set").map(Json::entries).unwrap_or_default();
-        let hsts = fields.iter().find(|(name, _)| name.eq_ignore_ascii_case("strict-transport-security"));
-        match hsts.and_then(|(_, values)| values.elements().first()) {
-            Some(hsts) if key == "response" && hsts.text().starts_with("max-age=") && hsts.text().is_ascii() => {
-                plan.set(&hsts.place, &hsts.path, "lb", "hsts", Setting::Text(hsts.text().to_owned()));
-                fields
-                    .iter()
-                    .filter(|(name, _)| !name.eq_ignore_ascii_case("strict-transport-security"))
-                    .for_each(|(_, field)| list(plan, field, NO_CHANGES));
-                let others = value.entries().iter().filter(|(key, _)| !matches!(key.as_str(), "set" | "deferred"));
-                others.for_each(|(_, other)| list(plan, other, NO_CHANGES));
-            }
-            _ => list(plan, value, NO_CHANGES),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! JSON values with the line and the path of each, for messages.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use jsonc_parser::common::Ranged as _;
 use jsonc_parser::{CollectOptions, ParseOptions, ast, parse_to_ast};
@@ -79,6 +80,11 @@ impl Json {
     /// Returns the text of a key, if it has one.
     pub(super) fn text_of(&self, key: &str) -> Option<&str> {
         self.get(key).map(Self::text).filter(|text| !text.is_empty())
+    }
+
+    /// Returns a duration of Caddy: nanoseconds, or a text such as `30s`.
+    pub(super) fn duration(&self) -> Option<Duration> {
+        self.text().parse().map(Duration::from_nanos).ok().or_else(|| humantime::parse_duration(self.text()).ok())
     }
 
     /// Returns the text of each element of an array.

@@ -6,19 +6,24 @@
 //! caddy adapt ──────► caddy ────┘       └───► notes ──► the lines that could not be translated
 //! ```
 //!
+//! The translators describe sites (`site.rs`). `layout.rs` arranges their routes as applications with rules.
+//!
 //! This crate does no I/O. Each setting of the input is translated, or known to be unneeded, or listed in
 //! [`Plan::notes`]. Access control fails closed: a setting that is not known to be harmless counts as protection, and
-//! scrimp does not serve the paths behind it (see `protection.rs`).
+//! scrimp does not serve the paths behind it unless a key stands for it (see `protection.rs`).
 
 mod backend;
 mod caddy;
 mod json;
+mod keys;
+mod layout;
 mod nginx;
 mod notes;
 mod plan;
 mod print;
 mod protection;
 mod scrimplb;
+mod site;
 #[cfg(test)]
 mod tests;
 
@@ -49,7 +54,7 @@ pub enum MigrateError {
 /// An input file: its name, for messages, and its content.
 pub type Input = (Arc<str>, String);
 
-/// The files that nginx's `include` can name.
+/// The files that a configuration can name: those of nginx's `include`, and files of users.
 pub trait Disk {
     /// Returns the text of a file.
     ///
@@ -83,16 +88,17 @@ impl Disk for BTreeMap<&str, &str> {
 pub fn migrate(files: &[Input], disk: &dyn Disk) -> Result<Plan, MigrateError> {
     let mut plan = Plan::default();
     let is_json = files.iter().all(|(_, text)| text.trim_start().starts_with('{'));
-    let result = if is_json { json(files, &mut plan) } else { nginx::read(files, disk, &mut plan) };
+    let result = if is_json { json(files, disk, &mut plan) } else { nginx::read(files, disk, &mut plan) };
     result.map_err(|error| other_format(files).map_or(error, MigrateError::Unknown))?;
     plan.finish();
     Ok(plan)
 }
 
-fn json(files: &[Input], plan: &mut Plan) -> Result<(), MigrateError> {
-    let documents: Vec<Json> = files.iter().map(|(name, text)| Json::parse(name, text)).collect::<Result<_, _>>()?;
-    match documents.as_slice() {
-        [caddy] if caddy.get("apps").is_some() => caddy::read(caddy, plan),
+fn json(files: &[Input], disk: &dyn Disk, plan: &mut Plan) -> Result<(), MigrateError> {
+    let mut documents: Vec<Json> =
+        files.iter().map(|(name, text)| Json::parse(name, text)).collect::<Result<_, _>>()?;
+    match documents.as_mut_slice() {
+        [caddy] if caddy.get("apps").is_some() => caddy::read(caddy, disk, plan),
         all if all.iter().all(scrimplb::is_known) => scrimplb::read(all, plan)?,
         _ => return Err(MigrateError::Unknown("this JSON is neither scrimplb's configuration nor from `caddy adapt`")),
     }

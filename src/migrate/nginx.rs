@@ -1,31 +1,43 @@
 //! Translates nginx's configuration: the top level, and the `server` blocks of `http`. The files in `nginx/` handle the
 //! syntax and the other blocks.
 
+mod answer;
 mod directives;
 mod guards;
 mod include;
+mod keys;
 mod listen;
 mod location;
 mod parse;
+mod pattern;
 mod scope;
+mod simplify;
 mod stream;
 mod upstream;
 
+use answer::is_permanent;
 use guards::Restrictions;
+use keys::Definitions;
 use listen::{Addresses, Defaults, Listen, listens};
-use location::{Locations, Matcher, https_redirect, matcher};
+use location::{Locations, Matcher, https_redirect, matcher, same_path_redirect};
 use parse::Directive;
 use scope::Scope;
 use scrimp_model::name::{DomainPattern, PathPrefix, Port};
 use upstream::{Upstreams, upstreams};
 
 use super::notes::SourceLine;
-use super::plan::{OTHER_HOST, Plan, Setting, Site};
+use super::plan::{Plan, Setting};
+use super::site::Site;
 use super::{Disk, Input, MigrateError};
 
 /// Directives of a `server` that this file translates.
 const OWN: [&str; 9] =
     ["listen", "server_name", "ssl", "ssl_certificate", "ssl_certificate_key", "location", "return", "if", "rewrite"];
+
+/// The defaults that differ, with those of nginx in parentheses. The manual of nginx has their values.
+const DEFAULTS: &str = "unless set, scrimp waits 2 s for a connection to a backend (nginx: 60 s), 10 s for a request's header \
+    (60 s), 30 s for a client that pauses (60 s), 1 h for a response that pauses (60 s), and 1 h or 30 s on an idle TCP or UDP \
+    connection (10 min): see [lb.timeouts] in settings.md";
 
 pub(super) fn read(inputs: &[Input], disk: &dyn Disk, plan: &mut Plan) -> Result<(), MigrateError> {
     let all = include::expand(inputs, disk, &mut plan.notes)?;
@@ -39,21 +51,24 @@ pub(super) fn read(inputs: &[Input], disk: &dyn Disk, plan: &mut Plan) -> Result
         |name: &str| all.iter().filter(|one| one.name == name).map(|one| one.inner().to_vec()).collect::<Vec<_>>();
     // A site's own file has no enclosing `http` block.
     let fragment = all.iter().filter(|one| !["http", "stream", "events"].contains(&&*one.name)).cloned();
-    let http: Vec<Directive> = blocks("http").into_iter().flatten().chain(fragment).collect();
+    let mut http: Vec<Directive> = blocks("http").into_iter().flatten().chain(fragment).collect();
+    http.iter_mut().filter(|one| one.name == "server").for_each(|server| simplify::server(server, &mut plan.notes));
+    plan.notes.defaults = Some(DEFAULTS);
     let stream: Vec<Directive> = blocks("stream").into_iter().flatten().collect();
     blocks("events").iter().flatten().for_each(|directive| directives::known(directive, plan));
     let servers = || http.iter().chain(&stream).filter(|one| one.name == "server");
     let addresses = Addresses::of(servers());
     addresses.bind(plan);
-    read_http(&http, &addresses, plan);
+    read_http(&http, &addresses, disk, plan);
     stream::read(&stream, &addresses, plan);
     Ok(())
 }
 
-fn read_http(block: &[Directive], addresses: &Addresses, plan: &mut Plan) {
+fn read_http(block: &[Directive], addresses: &Addresses, disk: &dyn Disk, plan: &mut Plan) {
+    let definitions = Definitions::of(block, disk);
     let upstreams = upstreams(block);
     let is_own = |name: &str| matches!(name, "server" | "upstream" | "ssl_certificate" | "ssl_certificate_key");
-    let scope = Scope::default().enter(block, plan, is_own);
+    let scope = Scope::new(&definitions).enter(block, plan, is_own);
     certificates(block, plan);
     let servers: Vec<&Directive> = block.iter().filter(|directive| directive.name == "server").collect();
     let (defaults, restrictions) = (Defaults::of(&servers), Restrictions::default().enter(block, &[]));
@@ -85,12 +100,21 @@ struct Server<'a, 'd> {
 }
 
 impl Server<'_, '_> {
-    fn read<'d>(mut self, server: &'d Directive, outer: &Scope, restrictions: &Restrictions<'d>) {
+    fn read<'d>(mut self, server: &'d Directive, outer: &Scope<'_>, restrictions: &Restrictions<'d>) {
         let block = server.inner();
         let scope = outer.enter(block, self.plan, |name| OWN.contains(&name));
         certificates(block, self.plan);
-        let (domains, has_patterns) = self.domains(block);
+        let (mut domains, has_patterns) = self.domains(block);
         let (ports, guards) = (self.ports(server, &domains), restrictions.guards(block, &domains));
+        for (condition, from, to) in block.iter().filter_map(host_redirect) {
+            if domains.contains(&from) && domains.len() > 1 {
+                domains.retain(|domain| *domain != from);
+                let alias = Site { ports: ports.clone(), domains: vec![from], ..Site::default() };
+                self.plan.add_alias(&condition.place, &condition.text(), &alias, to, is_permanent(condition));
+            } else {
+                directives::known(condition, self.plan);
+            }
+        }
         let mut site = Site { ports: ports.clone(), domains, guards, ..Site::default() };
         if !self.answers_itself(block, &mut site) {
             self.locations(server, &scope, &mut site);
@@ -104,7 +128,7 @@ impl Server<'_, '_> {
             }
             if listen.ip.is_some() && !ports.iter().any(|(port, _)| *port == listen.port) {
                 // At its address, nginx uses no server that listens at the wildcard address.
-                let hides_all_hosts = site.routes.is_empty() && (listen.is_default || site.domains.is_empty());
+                let hides_all_hosts = !site.has_backends() && (listen.is_default || site.domains.is_empty());
                 self.plan.add_site(Site { domains: site.domains.clone(), hides_all_hosts, ..guards });
             }
         }
@@ -112,16 +136,15 @@ impl Server<'_, '_> {
     }
 
     /// Adds the routes of the server's locations to `site`.
-    fn locations(&mut self, server: &Directive, scope: &Scope, site: &mut Site) {
+    fn locations(&mut self, server: &Directive, scope: &Scope<'_>, site: &mut Site) {
         let block = server.inner();
         let named = block.iter().filter(|one| one.name == "location" && one.arg(0).starts_with('@')).collect();
         let (own, redirects) = (own_location(block), self.plan.redirects.len());
-        let mut locations = Locations { upstreams: self.upstreams, named, open_ends: Vec::new(), plan: self.plan };
+        let mut locations = Locations::new(self.upstreams, named, scope, self.plan);
         for location in block.iter().filter(|directive| directive.name == "location").chain(&own) {
-            locations.add(location, scope, site);
+            locations.add(location, scope, "/", site);
         }
-        let open_ends = locations.open_ends;
-        for (place, text, path) in open_ends {
+        for (place, text, path) in locations.finish(site) {
             check_open_end(&place, &text, &path, site, self.plan);
         }
         let is_default = listens(block).iter().any(|listen| self.defaults.is_default(self.index, listen));
@@ -197,10 +220,10 @@ impl Server<'_, '_> {
     /// Handles servers that answer all requests themselves. Returns whether this is one.
     fn answers_itself(&mut self, block: &[Directive], site: &mut Site) -> bool {
         let had_ports = !site.ports.is_empty();
-        for directive in block {
+        for directive in block.iter().filter(|directive| host_redirect(directive).is_none()) {
             match (directive.name.as_str(), https_redirect(directive, &site.domains)) {
                 (name, Some(hosts)) => {
-                    self.plan.add_redirect(&directive.place, &directive.text(), site, hosts);
+                    self.plan.add_redirect(&directive.place, &directive.text(), site, hosts, is_permanent(directive));
                     if name != "if" {
                         return true;
                     }
@@ -209,7 +232,7 @@ impl Server<'_, '_> {
                 }
                 ("if" | "rewrite", None) => directives::known(directive, self.plan),
                 ("return", None) => {
-                    self.answer(directive);
+                    self.answer(directive, site);
                     return true;
                 }
                 _ => {}
@@ -219,17 +242,26 @@ impl Server<'_, '_> {
     }
 
     /// Handles a `return` that applies to all requests of a server.
-    fn answer(&mut self, answer: &Directive) {
+    fn answer(&mut self, answer: &Directive, site: &Site) {
         let (place, text) = (&answer.place, answer.text());
         if answer.arg(0).starts_with('4') {
             self.plan.notes.skip(&text, "scrimp answers 404 for hosts that it does not know");
-        } else if answer.args.iter().any(|argument| argument.starts_with("http")) {
-            self.plan.notes.list(place, &text, OTHER_HOST);
+        } else if let Some((_, host)) = same_path_redirect(answer) {
+            self.plan.add_alias(place, &text, site, host, is_permanent(answer));
         } else {
             let message = "scrimp gives no answers of its own: let an application answer for this host";
             self.plan.notes.list(place, &text, message);
         }
     }
+}
+
+/// Returns an `if ($host = FROM)` that redirects to the same path at another host, with both hosts.
+fn host_redirect(directive: &Directive) -> Option<(&Directive, DomainPattern, &str)> {
+    let ([answer], "if") = (directive.inner(), directive.name.as_str()) else { return None };
+    let ["$host" | "$http_host", "=", from] = guards::condition(directive)[..] else { return None };
+    let from = from.trim_matches(['"', '\'']);
+    let (_, to) = same_path_redirect(answer).filter(|(_, to)| !to.contains('$') && *to != from)?;
+    Some((directive, from.parse().ok()?, to))
 }
 
 /// Builds an implicit `location /` from the server's own `root` and `try_files`. Returns `None` if it has neither, or

@@ -6,9 +6,6 @@ use std::sync::Arc;
 
 use scrimp_model::redact;
 
-/// The note for a limit on the size of request bodies.
-pub(super) const UPLOAD_LIMIT: &str =
-    "scrimp has one limit for all uploads: lb.temporary-files.max-size, 1GiB by default";
 /// The message for settings that are in no table.
 pub(super) const UNKNOWN: &str = "`scrimp migrate` does not know this: see whether your site needs it";
 /// Maximum length of a text from the input in a message.
@@ -54,6 +51,8 @@ pub struct Notes {
     pub findings: Vec<Finding>,
     /// The settings that scrimp does not need, grouped by reason.
     pub unneeded: BTreeMap<&'static str, BTreeSet<String>>,
+    /// The timeouts and limits that differ although the input does not set them.
+    pub defaults: Option<&'static str>,
 }
 
 impl Notes {
@@ -64,14 +63,6 @@ impl Notes {
             Some(finding) if finding.settings.contains(&entry) => {}
             Some(finding) => finding.settings.push(entry),
             None => self.findings.push(Finding { message, settings: vec![entry] }),
-        }
-    }
-
-    /// Writes `label` in place of `path`.
-    pub(super) fn rename(&mut self, path: &str, label: &str) {
-        for Finding { message, settings } in &mut self.findings {
-            let texts = settings.iter_mut().map(|(_, setting)| setting).chain([message]);
-            texts.filter(|text| text.contains(path)).for_each(|text| *text = text.replace(path, label));
         }
     }
 

@@ -3,23 +3,27 @@
 //! The translators for nginx, Caddy and scrimplb describe each site with a [`Site`]. This file turns these into
 //! applications, and leaves out what scrimp would refuse.
 
+mod canonical;
+
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use scrimp_model::app::{App, AppState, Clients, Offer, PolicyName, Protocol, ProxyProtocol, Transport};
+use canonical::Alias;
+use scrimp_model::app::{App, AppState, Offer, PATHS_MAX, Rule, Transport, Users};
 use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port};
 
 use super::backend::Backend;
+use super::layout::{Draft, arrange};
 use super::notes::{Notes, SourceLine};
-use super::protection::{Extent, Guard, Protection};
+use super::protection::Protection;
+use super::site::{Health, Local, Route, Site, Upstream};
 
 pub(super) const HTTP: Port = const { Port::new(80).unwrap() };
 pub(super) const HTTPS: Port = const { Port::new(443).unwrap() };
 /// Maximum number of backends that one application gets.
 const BACKENDS_MAX: usize = 64;
-/// The message for redirects to another host.
-pub(super) const OTHER_HOST: &str = "scrimp leads no host to another one: add the hosts that are redirected here to \
-                                     `domains` of the application, and let that redirect them";
+/// The longest `connect` timeout that is copied. A request waits that long before it tries another backend.
+const CONNECT_MAX: Duration = Duration::from_secs(10);
 /// The message for a port that the old server opened at some addresses only.
 pub(super) const ONE_ADDRESS: &str = "scrimp opens all ports at the same addresses, so this is left out: it would be open \
                                       to other machines. Add an [[app]] that names its clients in `clients`, or use a \
@@ -49,108 +53,6 @@ pub(super) enum Setting {
     Time(Duration),
 }
 
-/// The HTTP health check of an application.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Health {
-    pub(super) path: String,
-    pub(super) interval: Option<Duration>,
-}
-
-/// A group of equivalent backends, and their protocol and settings.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Upstream {
-    /// A name for the application. It need not be valid or unique. Without one, host and path name it.
-    pub(super) name: String,
-    pub(super) protocol: Protocol,
-    pub(super) policy: Option<PolicyName>,
-    pub(super) proxy_protocol: Option<ProxyProtocol>,
-    pub(super) health: Option<Health>,
-    pub(super) backends: Vec<Backend>,
-}
-
-/// A path of a site and the upstream that serves it.
-#[derive(Debug, Clone)]
-pub(super) struct Route {
-    pub(super) place: SourceLine,
-    /// The setting, for messages.
-    pub(super) setting: String,
-    pub(super) path: PathPrefix,
-    /// Whether the old server passed on only this path, and none below it.
-    pub(super) is_exact: bool,
-    pub(super) upstream: Upstream,
-    pub(super) compress: bool,
-    /// Whether the old server was told not to buffer request bodies.
-    pub(super) streams_requests: bool,
-}
-
-impl Route {
-    /// Returns a route for all paths, with the default settings.
-    pub(super) fn new(place: SourceLine, setting: String, upstream: Upstream) -> Self {
-        let path = PathPrefix::root();
-        Self { place, setting, path, is_exact: false, upstream, compress: false, streams_requests: false }
-    }
-
-    /// Returns the guard that stands for this route if it is left out.
-    fn into_guard(self) -> Guard {
-        let extent = if self.is_exact { Extent::Exact } else { Extent::Prefix };
-        Guard { place: self.place, setting: self.setting, path: self.path.to_string(), extent }
-    }
-}
-
-/// The hosts, ports and paths of one server block.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Site {
-    /// The ports, each with whether clients speak TLS there.
-    pub(super) ports: Vec<(Port, bool)>,
-    /// The hosts; empty for any host.
-    pub(super) domains: Vec<DomainPattern>,
-    pub(super) routes: Vec<Route>,
-    /// The clients that may connect. `None`: the default of scrimp.
-    pub(super) clients: Option<Clients>,
-    pub(super) guards: Vec<Guard>,
-    /// Whether its guards also hold for the hosts of all other sites at its ports.
-    pub(super) hides_all_hosts: bool,
-}
-
-impl Site {
-    pub(super) fn has_port(&self, port: Port) -> bool {
-        self.ports.iter().any(|(own, _)| *own == port)
-    }
-
-    /// Returns the route with the longest prefix that covers `path`. Exact routes do not count.
-    pub(super) fn prefix_route(&self, path: &PathPrefix) -> Option<&Route> {
-        let routes = self.routes.iter().filter(|route| !route.is_exact && route.path.covers(path.as_str()));
-        routes.max_by_key(|route| route.path.as_str().len())
-    }
-
-    /// Keeps the routes that can become applications. The others become guards, unless their backends keep the requests.
-    fn choose_routes(&mut self, notes: &mut Notes) {
-        let mut kept: Vec<Route> = Vec::new();
-        for route in self.routes.clone() {
-            let has_same_path = |other: &Route| other.path.segments().eq(route.path.segments());
-            let outer = self.prefix_route(&route.path).filter(|_| route.is_exact);
-            if outer.is_some_and(|outer| outer.upstream == route.upstream) {
-                continue;
-            }
-            let message = if route.is_exact && outer.is_none_or(has_same_path) {
-                "scrimp would pass on the paths below this one too, so this is left out. If the application may get \
-                 them, make this a prefix and run this again"
-            } else if kept.iter().any(|other| has_same_path(other) && other.upstream != route.upstream) {
-                "scrimp has one application for a path with and without the last slash, so this is left out"
-            } else {
-                if route.is_exact {
-                    notes.list(&route.place, &route.setting, "scrimp uses this for the paths below it too");
-                }
-                kept.push(route);
-                continue;
-            };
-            notes.list(&route.place, &route.setting, message);
-            self.guards.push(route.into_guard());
-        }
-        self.routes = kept;
-    }
-}
-
 /// A redirect from HTTP to HTTPS.
 #[derive(Debug, Clone)]
 pub(super) struct Redirect {
@@ -172,6 +74,7 @@ pub(super) struct Service {
     is_secure: bool,
     pub(super) health: Option<Health>,
     pub(super) backends: Vec<Backend>,
+    pub(super) local: Option<Local>,
 }
 
 /// The translated configuration. `Display` prints it as a `scrimp.toml`.
@@ -184,16 +87,16 @@ pub struct Plan {
     /// The sites of the old configuration. They become `services` when all are known.
     sites: Vec<Site>,
     pub(super) services: Vec<Service>,
-    /// Whether an application is left out because the old server protected it.
-    pub(super) has_protected_routes: bool,
+    /// Whether a location with a backend is left out.
+    pub has_lost_backends: bool,
     /// Settings by table and key.
     pub(super) settings: BTreeMap<&'static str, BTreeMap<&'static str, Setting>>,
     /// The files of the certificates: chain and key.
     pub(super) certificates: Vec<(String, String)>,
     pub(super) redirects: Vec<Redirect>,
-    /// Names for parts of the input that messages would otherwise call by their path, such as
-    /// `apps.http.servers.srv0.routes[0]`.
-    pub(super) labels: Vec<(String, String)>,
+    aliases: Vec<Alias>,
+    /// The file that each list of users comes from.
+    pub(super) user_files: BTreeMap<Users, String>,
 }
 
 impl Plan {
@@ -229,13 +132,53 @@ impl Plan {
         entry.insert(key, next);
     }
 
-    /// Sets a key of `lb.timeouts`, clamped to between 1 ms and 24 h. Reports `None` as an invalid duration.
-    pub(super) fn set_time(&mut self, place: &SourceLine, setting: &str, key: &'static str, time: Option<Duration>) {
-        const RANGE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(24 * 3600));
-        match time {
-            Some(time) => self.set(place, setting, "lb.timeouts", key, Setting::Time(time.clamp(RANGE.0, RANGE.1))),
-            None => self.notes.list(place, setting, format!("this is not a duration: set lb.timeouts.{key} yourself")),
+    /// Returns a timeout for the key `key`, clamped to between 1 ms and 24 h. Notes that, and `None` as an invalid
+    /// duration.
+    pub(super) fn time(
+        &mut self,
+        place: &SourceLine,
+        setting: &str,
+        key: &str,
+        time: Option<Duration>,
+    ) -> Option<Duration> {
+        const RANGE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_hours(24));
+        let Some(time) = time.filter(|time| !time.is_zero()) else {
+            self.notes.list(place, setting, format!("scrimp needs a duration above 0, so {key} keeps its default"));
+            return None;
+        };
+        let clamped = time.clamp(RANGE.0, RANGE.1);
+        if clamped != time {
+            self.notes.list(place, setting, format!("{key} is between 1 ms and 24 h: scrimp uses the nearest value"));
         }
+        Some(clamped)
+    }
+
+    /// Sets a key of `lb.timeouts`. `is_local` says whether the old server had the value only for some requests.
+    pub(super) fn set_time(
+        &mut self,
+        place: &SourceLine,
+        setting: &str,
+        key: &'static str,
+        time: Option<Duration>,
+        is_local: bool,
+    ) {
+        let Some(time) = self.time(place, setting, &format!("lb.timeouts.{key}"), time) else { return };
+        if key == "connect" && time > CONNECT_MAX {
+            let message = "this is not copied: scrimp tries another backend after lb.timeouts.connect, 2 s by default";
+            return self.notes.list(place, setting, message);
+        }
+        if is_local {
+            self.notes.list(place, setting, format!("this became lb.timeouts.{key}, which holds for all applications"));
+        }
+        self.set(place, setting, "lb.timeouts", key, Setting::Time(time));
+    }
+
+    /// Records the file of a list of users.
+    pub(super) fn add_users(&mut self, place: &SourceLine, setting: &str, users: &Users, file: &str) {
+        let message = "this became `users`: the user scrimp must be able to read its file, and the application gets \
+                       X-Forwarded-User in place of Authorization";
+        self.notes.list(place, setting, message);
+        self.user_files.entry(users.clone()).or_insert_with(|| file.to_owned());
     }
 
     /// Adds a site.
@@ -244,9 +187,17 @@ impl Plan {
     }
 
     /// Adds a redirect of a whole site to HTTPS at the hosts `to`.
-    pub(super) fn add_redirect(&mut self, place: &SourceLine, setting: &str, site: &Site, to: Vec<DomainPattern>) {
+    pub(super) fn add_redirect(
+        &mut self,
+        place: &SourceLine,
+        setting: &str,
+        site: &Site,
+        to: Vec<DomainPattern>,
+        is_permanent: bool,
+    ) {
         if to != site.domains {
-            self.notes.list(place, setting, OTHER_HOST);
+            let host = to.first().map(ToString::to_string).unwrap_or_default();
+            self.add_alias(place, setting, site, &host, is_permanent);
         }
         if site.ports.iter().any(|(_, is_tls)| !is_tls) {
             let (place, setting, from) = (place.clone(), setting.to_owned(), site.domains.clone());
@@ -276,49 +227,54 @@ impl Plan {
     fn add_services(&mut self) {
         let mut sites = std::mem::take(&mut self.sites);
         for site in &mut sites {
-            site.choose_routes(&mut self.notes);
+            self.has_lost_backends |= site.choose_routes(&mut self.notes);
+            self.has_lost_backends |= site.ports.is_empty() && site.has_backends();
         }
         let redirects = self.redirects.clone();
         let protection = Protection::new(&sites, &redirects);
         for site in &sites {
-            for route in &site.routes {
-                for (listen, is_secure) in &site.ports {
-                    if protection.allows(site, route, *listen, &mut self.notes) {
-                        self.add_route(site, route, *listen, *is_secure);
-                    } else {
-                        self.has_protected_routes = true;
-                    }
+            for (listen, is_secure) in &site.ports {
+                let (routes, lost) = protection.open_routes(site, *listen, &mut self.notes);
+                self.has_lost_backends |= !lost.is_empty();
+                for draft in arrange(site, &routes, &lost, &mut self.notes) {
+                    self.add_draft(site, &draft, *listen, *is_secure);
                 }
             }
         }
     }
 
-    fn add_route(&mut self, site: &Site, route: &Route, listen: Port, is_secure: bool) {
-        let Upstream { name, protocol, policy, proxy_protocol, health, backends } = &route.upstream;
+    fn add_draft(&mut self, site: &Site, draft: &Draft<'_>, listen: Port, is_secure: bool) {
+        let route: &Route = draft.route;
+        let Upstream { protocol, policy, proxy_protocol, health, backends, local, .. } = route.upstream.clone();
         let Some(first) = backends.first() else { return };
-        let host = site.domains.first().map_or_else(|| "web".to_owned(), |domain| domain.to_string().replace("*.", ""));
-        let name = if name.is_empty() { format!("{host}{}", route.path) } else { name.clone() };
         let mut app = App {
             domains: site.domains.clone(),
             paths: vec![route.path.clone()],
-            ..App::new(app_name(&name), *protocol, first.port, listen)
+            ..App::new(app_name(&site.name_of(route)), protocol, first.port, listen)
         };
+        let (Rule { max_body, response_timeout_ms, headers, rate, burst, clients, users, .. }, rules) = draft.rules();
         let settings = app.settings_mut();
-        settings.policy = *policy;
-        settings.proxy_protocol = *proxy_protocol;
-        settings.compress = route.compress;
+        (settings.policy, settings.proxy_protocol) = (policy, proxy_protocol);
+        (settings.compress, settings.strip_path) = (route.compress, route.stripped.is_some());
         settings.buffer_requests = route.streams_requests.then_some(false);
-        settings.clients.clone_from(&site.clients);
+        settings.clients = clients.or_else(|| site.clients.clone());
+        (settings.max_body, settings.response_timeout_ms) = (max_body, response_timeout_ms);
+        (settings.headers, settings.rate, settings.burst) = (headers, rate, burst);
+        (settings.users, settings.rules) = (users, rules);
         app.normalize();
-        let (place, setting) = (route.place.clone(), route.setting.clone());
-        let mut backends = backends.clone();
+        let (place, setting, mut backends) = (route.place.clone(), route.setting.clone(), backends);
         if backends.len() > BACKENDS_MAX {
             let message =
                 format!("scrimp takes {BACKENDS_MAX} addresses in `backends`: put all into a file, and name that");
             self.notes.list(&place, &setting, message);
             backends.truncate(BACKENDS_MAX);
         }
-        self.services.push(Service { place, setting, app, is_secure, health: health.clone(), backends });
+        if route.serves_files() {
+            let message = "a backend serves files, not the balancer: its [[app]] is a comment at the end of the \
+                           configuration. Until that runs, these requests go to the application of a shorter path, or get 404";
+            self.notes.list(&place, &setting, message);
+        }
+        self.services.push(Service { place, setting, app, is_secure, health, backends, local });
     }
 
     /// Turns the sites into applications, and resolves conflicts between them.
@@ -330,29 +286,31 @@ impl Plan {
             tls.retain(|key, _| *key == "verify");
         }
         self.add_services();
+        self.apply_aliases();
         self.join_ports();
         self.drop_clear_ports();
         self.drop_taken_routes();
         self.join_domains();
         self.check_redirects();
+        self.join_paths();
         self.drop_beyond_limits();
         if self.origin != Origin::ScrimplbBackend {
             // Without a setting, scrimp gets certificates and redirects sites that had no HTTPS before.
             let https = self.settings.entry("lb.https").or_default();
             https.entry("mode").or_insert_with(|| Setting::Text("off".to_owned()));
         }
-        for (path, label) in &self.labels {
-            self.notes.rename(&format!("{path}."), &format!("{label}: "));
-        }
     }
 
     /// Drops applications on port 443 that duplicate one on port 80: scrimp serves that on both ports if there is a
     /// certificate for its domain.
     fn join_ports(&mut self) {
-        let clear: HashSet<String> =
-            self.services.iter().filter(|one| one.app.listen == HTTP).map(Service::key).collect();
+        let clear: Vec<Service> = self.services.iter().filter(|one| one.app.listen == HTTP).cloned().collect();
         self.services.retain(|one| {
-            !(one.is_secure && one.app.listen == HTTPS && !one.app.domains.is_empty() && clear.contains(&one.key()))
+            let is_twin = |other: &Service| {
+                one.has_backends_of(other)
+                    && other.app == App { name: other.app.name.clone(), listen: HTTP, ..one.app.clone() }
+            };
+            !(one.is_secure && one.app.listen == HTTPS && !one.app.domains.is_empty() && clear.iter().any(is_twin))
         });
     }
 
@@ -363,11 +321,12 @@ impl Plan {
         }
         let message = "with certificates, scrimp speaks HTTP without TLS only on port 80, so this port is left out: use \
                        port 80 with another host name, or a balancer of its own";
-        let notes = &mut self.notes;
+        let (notes, has_lost) = (&mut self.notes, &mut self.has_lost_backends);
         self.services.retain(|one| {
             let is_clear = !one.is_secure && one.app.listen != HTTP && one.app.protocol.transport() == Transport::Http;
             if is_clear {
                 notes.list(&one.place, &format!("{} (port {})", one.setting, one.app.listen), message);
+                *has_lost |= !one.serves_files();
             }
             !is_clear
         });
@@ -405,11 +364,37 @@ impl Plan {
                 let domains = &other.app.domains;
                 let both_have = !domains.is_empty() && !service.app.domains.is_empty();
                 let app = App { domains: domains.clone(), ..service.app.clone() };
-                both_have && other.app == app && other.backends == service.backends && other.health == service.health
+                both_have && other.app == app && other.has_backends_of(&service)
             };
             match joined.iter_mut().find(is_same) {
                 Some(other) => {
                     other.app.domains.extend(service.app.domains);
+                    other.app.normalize();
+                }
+                None => joined.push(service),
+            }
+        }
+        self.services = joined;
+    }
+
+    /// Merges applications without rules that differ only in their paths.
+    fn join_paths(&mut self) {
+        let mut joined: Vec<Service> = Vec::new();
+        for service in std::mem::take(&mut self.services) {
+            let is_same = |other: &&mut Service| {
+                let App { name, paths, settings, .. } = &other.app;
+                let is_apart = |own: &PathPrefix| {
+                    service.app.paths.iter().all(|new| !new.covers(own.as_str()) && !own.covers(new.as_str()))
+                };
+                settings.rules.is_empty()
+                    && paths.len() < PATHS_MAX
+                    && paths.iter().all(is_apart)
+                    && other.has_backends_of(&service)
+                    && other.app == App { name: name.clone(), paths: paths.clone(), ..service.app.clone() }
+            };
+            match joined.iter_mut().find(is_same) {
+                Some(other) => {
+                    other.app.paths.extend(service.app.paths);
                     other.app.normalize();
                 }
                 None => joined.push(service),
@@ -443,9 +428,19 @@ impl Plan {
     }
 
     fn drop_beyond_limits(&mut self) {
+        let invalid: Vec<Service> = self.services.extract_if(.., |one| !one.app.check().is_empty()).collect();
+        for Service { place, setting, app, .. } in &invalid {
+            let reason = app.check().first().map(ToString::to_string).unwrap_or_default();
+            self.notes.list(
+                place,
+                setting,
+                format!("scrimp would refuse this, so it is left out ({})", super::notes::shown(&reason)),
+            );
+        }
         // Cut to the maximum number of applications first. The loop below then drops more until the offer is valid.
         let rest = self.services.split_off(self.services.len().min(scrimp_model::app::APPS_MAX));
-        let mut dropped: Vec<Service> = rest;
+        let invalid_count = invalid.len();
+        let mut dropped: Vec<Service> = [invalid, rest].concat();
         let offer = |services: &[Service]| Offer {
             apps: services.iter().map(|one| (one.app.clone(), AppState::Ready)).collect(),
         };
@@ -459,11 +454,13 @@ impl Plan {
             dropped.extend(self.services.extract_if(.., |one| one.may_replace(&lost)));
             at += 1;
         }
-        for Service { place, setting, .. } in &dropped {
+        self.has_lost_backends |= !dropped.iter().all(Service::serves_files);
+        for Service { place, setting, .. } in dropped.iter().skip(invalid_count) {
             self.notes.list(
                 place,
                 setting,
-                "this is more than one balancer takes: divide the sites among two clusters",
+                "this is more than one balancer takes, or would get the requests of an application that is left out: divide \
+                 the sites among two clusters",
             );
         }
     }
@@ -491,15 +488,17 @@ impl Service {
         has_port && paths.iter().any(covers) && (domains.is_empty() || other.domains.iter().any(is_mine))
     }
 
-    /// Returns everything but the listen port and the name, as text.
-    fn key(&self) -> String {
-        let App { protocol, domains, paths, settings, .. } = &self.app;
-        format!("{protocol} {domains:?} {paths:?} {settings:?} {:?} {:?}", self.health, self.backends)
+    fn has_backends_of(&self, other: &Self) -> bool {
+        (&self.backends, &self.health, &self.local) == (&other.backends, &other.health, &other.local)
+    }
+
+    pub(super) fn serves_files(&self) -> bool {
+        matches!(self.local, Some(Local::Files { .. }))
     }
 }
 
 /// Converts any text into a valid application name.
-fn app_name(text: &str) -> AppName {
+pub(super) fn app_name(text: &str) -> AppName {
     let dashed: String =
         text.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' }).collect();
     let short: String = dashed.trim_matches('-').chars().take(63).collect();

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::net::IpAddr;
+use std::time::Duration;
 
-use scrimp_model::app::{App, Clients, Protocol, Transport};
+use scrimp_model::app::{App, Protocol, Rule, Switch, Transport};
 use scrimp_model::name::{PathPrefix, Weight};
 
 use super::backend::{Backend, Host};
-use super::plan::{Health, Origin, Plan, Service, Setting};
+use super::plan::{Origin, Plan, Service, Setting};
+use super::site::{Health, Local};
 
 /// Weights of nginx and Caddy begin at 1, and scrimp's default weight is 100.
 const WEIGHT_UNIT: u32 = 100;
@@ -29,8 +31,37 @@ impl fmt::Display for Plan {
         for (chain, key) in &self.certificates {
             write!(f, "\n[[lb.certificate]]\nchain = {}\nkey = {}\n", text(chain), text(key))?;
         }
-        self.services.iter().try_for_each(|service| self.service(f, service))
+        for service in self.services.iter().filter(|service| service.local.is_none()) {
+            write!(f, "\n{}", self.service(service))?;
+        }
+        for service in &self.services {
+            match &service.local {
+                Some(Local::Files { .. }) => {
+                    writeln!(
+                        f,
+                        "\n# For the scrimp.toml of the machine with these files, which runs `scrimp backend`:"
+                    )?;
+                }
+                Some(Local::Socket(address)) => writeln!(
+                    f,
+                    "\n# Let this application listen on a port in place of {}. Then write it for PORT:",
+                    super::notes::shown(address)
+                )?,
+                None => continue,
+            }
+            self.service(service).lines().try_for_each(|line| writeln!(f, "{}", format!("# {line}").trim_end()))?;
+        }
+        Ok(())
     }
+}
+
+/// The applications of a machine that could run scrimp.
+#[derive(Default)]
+struct Machine {
+    /// The `--app` arguments.
+    specs: String,
+    /// The names of those that need a file, because a value has a comma.
+    copied: Vec<String>,
 }
 
 impl Plan {
@@ -43,8 +74,8 @@ impl Plan {
         };
         let machine = if role == "lb" { "On the balancer" } else { "On this backend" };
         writeln!(f, "# Made by `scrimp migrate` from the configuration of {from}.\n#")?;
-        if self.has_protected_routes {
-            writeln!(f, "# Not complete: applications that {from} protected are left out. The messages name them.\n#")?;
+        if self.has_lost_backends {
+            writeln!(f, "# Not complete: some locations with a backend are left out. The messages name them.\n#")?;
         }
         writeln!(f, "# {machine}, save this as /etc/scrimp/scrimp.toml. Then run:")?;
         if role == "lb" {
@@ -65,16 +96,23 @@ impl Plan {
              # each, and run its command. Write the balancer's address for BALANCER. Then remove the machine's address from\n\
              # `backends` below, and an [[app]] that has none left."
         )?;
-        for (ip, specs) in machines {
-            writeln!(f, "#\n# On {ip}:\n#   scrimp backend --seed BALANCER:7377{specs}")?;
+        for (ip, Machine { specs, copied }) in machines {
+            writeln!(f, "#\n# On {ip}:")?;
+            for name in copied {
+                writeln!(
+                    f,
+                    "#   copy the [[app]] {name} to /etc/scrimp/scrimp.toml, with its port there and without `backends`"
+                )?;
+            }
+            writeln!(f, "#   scrimp backend --seed BALANCER:7377{specs}")?;
         }
         Ok(())
     }
 
-    /// Returns the `--app` arguments for each machine that could run scrimp. A node offers an application only at one
+    /// Returns the applications of each machine that could run scrimp. A node offers an application only at one
     /// port, so machines on which it runs several times stay in the list.
-    fn machines(&self) -> BTreeMap<IpAddr, String> {
-        let mut machines: BTreeMap<IpAddr, String> = BTreeMap::new();
+    fn machines(&self) -> BTreeMap<IpAddr, Machine> {
+        let mut machines: BTreeMap<IpAddr, Machine> = BTreeMap::new();
         if self.origin == Origin::ScrimplbBackend {
             return machines;
         }
@@ -86,64 +124,176 @@ impl Plan {
                 // A name may stand for several machines, or for a container.
                 let Host::Ip(ip) = host else { continue };
                 if !ip.is_loopback() && backends.iter().filter(|other| other.host == *host).count() == 1 {
-                    let spec = spec(&App { port: *port, weight, ..app.clone() }, health.as_ref());
-                    write!(machines.entry(*ip).or_default(), " --app {spec}").unwrap_or_default();
+                    let machine = machines.entry(*ip).or_default();
+                    match self.spec(&App { port: *port, weight, ..app.clone() }, health.as_ref()) {
+                        Some(spec) => write!(machine.specs, " --app {spec}").unwrap_or_default(),
+                        None => machine.copied.push(app.name.to_string()),
+                    }
                 }
             }
         }
         machines
     }
 
-    fn service(&self, f: &mut fmt::Formatter<'_>, service: &Service) -> fmt::Result {
-        let Service { app, health, backends, .. } = service;
-        write!(f, "\n[[app]]\nname = \"{}\"\n", app.name)?;
-        writeln!(f, "protocol = \"{}\"\nport = {}\nlisten = {}", app.protocol, app.port, app.listen)?;
+    /// Returns the `[[app]]` of a service, with its rules.
+    fn service(&self, service: &Service) -> String {
+        let Service { app, health, backends, local, .. } = service;
+        let mut lines = vec!["[[app]]".to_owned(), format!("name = \"{}\"", app.name)];
+        if service.serves_files() {
+            lines.push("port = \"auto\"".to_owned());
+        } else {
+            let port = if local.is_some() { "PORT".to_owned() } else { app.port.to_string() };
+            lines.push(format!("protocol = \"{}\"\nport = {port}", app.protocol));
+        }
+        lines.push(format!("listen = {}", app.listen));
         if !app.domains.is_empty() {
-            let domains = app.domains.iter().map(ToString::to_string).collect();
-            writeln!(f, "domains = {}", Setting::Texts(domains))?;
+            lines.push(format!("domains = {}", Setting::Texts(texts(&app.domains))));
         }
-        if app.paths != [PathPrefix::root()] {
-            writeln!(f, "path = \"{}\"", app.paths_text())?;
+        lines.extend(own_keys(app).iter().chain(&self.rule_keys(&app.settings.own_rule())).map(Key::line));
+        lines.extend(health.as_ref().map(health_line));
+        if let Some(Local::Files { directory, fallback }) = local {
+            lines.push(format!("files = {}", text(directory)));
+            lines.extend(fallback.iter().map(|file| format!("fallback = {}", text(file))));
+        } else if self.origin != Origin::ScrimplbBackend {
+            let line = |(backend, weight): (&Backend, Weight)| {
+                let address = backend.address(app.port);
+                if weight == Weight::default() { address } else { format!("{address},weight={}", weight.get()) }
+            };
+            let all = backends.iter().zip(weights(backends)).map(line).collect();
+            lines.push(format!("backends = {}", Setting::Texts(all)));
         }
-        if let Some(policy) = app.settings.policy {
-            writeln!(f, "policy = \"{}\"", policy.as_str())?;
+        for rule in &app.settings.rules {
+            lines.push(format!("\n[[app.rule]]\npath = \"{}\"", rule.path));
+            lines.extend(self.rule_keys(rule).iter().map(Key::line));
         }
-        if let Some(version) = app.settings.proxy_protocol {
-            writeln!(f, "proxy-protocol = \"{}\"", version.as_str())?;
-        }
-        if app.settings.compress {
-            writeln!(f, "compress = true")?;
-        }
-        if app.settings.streams_requests() {
-            writeln!(f, "buffer-requests = false")?;
-        }
-        match clients(app).as_slice() {
-            [] => {}
-            [only] => writeln!(f, "clients = {}", text(only))?,
-            several => writeln!(f, "clients = {}", Setting::Texts(several.to_vec()))?,
-        }
-        match health {
-            Some(Health { path, interval: Some(interval) }) => {
-                writeln!(f, "health = {{ path = {}, interval = {} }}", text(path), Setting::Time(*interval))?;
-            }
-            Some(Health { path, interval: None }) => writeln!(f, "health = {}", text(path))?,
-            None => {}
-        }
-        if self.origin == Origin::ScrimplbBackend {
-            return Ok(());
-        }
-        let line = |(backend, weight): (&Backend, Weight)| {
-            let address = backend.address(app.port);
-            if weight == Weight::default() { address } else { format!("{address},weight={}", weight.get()) }
+        lines.join("\n") + "\n"
+    }
+
+    /// Returns the keys that a rule sets.
+    fn rule_keys(&self, rule: &Rule) -> Vec<Key> {
+        let Rule { max_body, response_timeout_ms, headers, rate, burst, clients, users, redirect, .. } = rule;
+        let off = || "off".to_owned();
+        let file = |users: &Switch<_>| {
+            users.on().map_or_else(off, |all| self.user_files.get(all).cloned().unwrap_or_default())
         };
-        let lines = backends.iter().zip(weights(backends)).map(line).collect();
-        writeln!(f, "backends = {}", Setting::Texts(lines))
+        let time = |millis: u32| humantime::format_duration(Duration::from_millis(millis.into())).to_string();
+        let headers: Vec<(String, String)> =
+            headers.as_slice().iter().map(|one| (one.name().to_owned(), one.value().to_owned())).collect();
+        let keys = [
+            max_body.map(|bytes| Key::Text("max-body", bytes.on().map_or_else(off, |bytes| size(bytes.get())))),
+            response_timeout_ms.map(|millis| Key::Text("response-timeout", time(millis.get()))),
+            rate.map(|rate| Key::Text("rate", rate.to_string())),
+            burst.map(|burst| Key::Word("burst", burst.to_string())),
+            clients.as_ref().map(|clients| Key::List("clients", "client", texts(clients.ranges()))),
+            users.as_ref().map(|users| Key::Text("users", file(users))),
+            redirect.as_ref().map(|to| Key::Text("redirect", to.to_string())),
+            (!headers.is_empty()).then_some(Key::Headers(headers)),
+        ];
+        keys.into_iter().flatten().collect()
+    }
+
+    /// Returns an application as `--app` takes it, in quotes if a shell needs them. Returns `None` if a value has a comma.
+    fn spec(&self, app: &App, health: Option<&Health>) -> Option<String> {
+        // On ports that other services commonly use, `scrimp check` wants the protocol HTTP to be explicit.
+        let is_usual = app.protocol == Protocol::Http && matches!(app.port.get(), 80 | 443 | 3000 | 8000..=8999);
+        let protocol = if is_usual { String::new() } else { format!("/{}", app.protocol) };
+        let mut parts = vec![format!("{}:{}{protocol}", app.name, app.port)];
+        let usual = if app.protocol.transport() == Transport::Http { 80 } else { app.port.get() };
+        parts.extend((app.listen.get() != usual).then(|| format!("listen={}", app.listen)));
+        parts.extend(app.domains.iter().map(|domain| format!("domain={domain}")));
+        parts.extend((app.weight != Weight::default()).then(|| format!("weight={}", app.weight.get())));
+        parts.extend(own_keys(app).iter().chain(&self.rule_keys(&app.settings.own_rule())).flat_map(Key::parts));
+        if let Some(Health { path, port, status, .. }) = health {
+            parts.push(format!("health={path}"));
+            parts.extend(port.map(|port| format!("health-port={port}")));
+            parts.extend(status.iter().map(|status| format!("health-status={status}")));
+        }
+        for rule in &app.settings.rules {
+            parts.push(format!("rule={}", rule.path));
+            parts.extend(self.rule_keys(rule).iter().flat_map(Key::parts));
+        }
+        let spec = parts.iter().all(|part| !part.contains(',')).then(|| parts.join(","))?;
+        let is_plain = spec.bytes().all(|b| b.is_ascii_alphanumeric() || b",.:/=-_~".contains(&b));
+        Some(if is_plain { spec } else { format!("'{}'", spec.replace('\'', r"'\''")) })
     }
 }
 
-/// Returns the entries of `clients`, if it is set.
-fn clients(app: &App) -> Vec<String> {
-    app.settings.clients.iter().flat_map(Clients::ranges).map(ToString::to_string).collect()
+/// A key of an application or rule, with its value.
+enum Key {
+    Text(&'static str, String),
+    /// A number or a flag.
+    Word(&'static str, String),
+    /// The name in a file, the name that repeats in `--app`, and the values.
+    List(&'static str, &'static str, Vec<String>),
+    Headers(Vec<(String, String)>),
+}
+
+impl Key {
+    /// Returns the text for a file.
+    fn line(&self) -> String {
+        match self {
+            Self::Text(key, value) => format!("{key} = {}", text(value)),
+            Self::Word(key, value) => format!("{key} = {value}"),
+            Self::List(key, _, values) => match values.as_slice() {
+                [only] => format!("{key} = {}", text(only)),
+                _ => format!("{key} = {}", Setting::Texts(values.clone())),
+            },
+            Self::Headers(all) => all
+                .iter()
+                .map(|(name, value)| format!("headers.{name} = {}", text(value)))
+                .collect::<Vec<_>>()
+                .join("\n"),
+        }
+    }
+
+    /// Returns the parts for `--app`.
+    fn parts(&self) -> Vec<String> {
+        match self {
+            Self::Text(key, value) | Self::Word(key, value) => vec![format!("{key}={value}")],
+            Self::List(_, key, values) => values.iter().map(|value| format!("{key}={value}")).collect(),
+            Self::Headers(all) => all.iter().map(|(name, value)| format!("header={name}:{value}")).collect(),
+        }
+    }
+}
+
+/// Returns the keys of an application that a rule cannot have.
+fn own_keys(app: &App) -> Vec<Key> {
+    let (settings, word) = (&app.settings, |key, value: bool| Key::Word(key, value.to_string()));
+    let keys = [
+        settings.canonical.as_ref().map(|host| Key::Text("canonical", host.to_string())),
+        (!app.paths.iter().all(PathPrefix::is_root)).then(|| Key::List("path", "path", texts(&app.paths))),
+        settings.strip_path.then(|| word("strip-path", true)),
+        settings.policy.map(|policy| Key::Text("policy", policy.as_str().to_owned())),
+        settings.proxy_protocol.map(|version| Key::Text("proxy-protocol", version.as_str().to_owned())),
+        settings.compress.then(|| word("compress", true)),
+        settings.streams_requests().then(|| word("buffer-requests", false)),
+    ];
+    keys.into_iter().flatten().collect()
+}
+
+fn health_line(health: &Health) -> String {
+    let Health { path, interval, port, status } = health;
+    let more = [
+        port.map(|port| format!(", port = {port}")),
+        status.as_ref().map(|status| format!(", status = {}", text(status))),
+        interval.map(|interval| format!(", interval = {}", Setting::Time(interval))),
+    ];
+    match more.into_iter().flatten().collect::<String>().as_str() {
+        "" => format!("health = {}", text(path)),
+        more => format!("health = {{ path = {}{more} }}", text(path)),
+    }
+}
+
+fn texts(values: &[impl ToString]) -> Vec<String> {
+    values.iter().map(ToString::to_string).collect()
+}
+
+/// Returns a number of bytes in the largest unit that divides it.
+fn size(bytes: u64) -> String {
+    const UNITS: [(u64, &str); 5] =
+        [(1 << 30, "GiB"), (1_000_000_000, "GB"), (1 << 20, "MiB"), (1_000_000, "MB"), (1 << 10, "KiB")];
+    let (factor, unit) = UNITS.into_iter().find(|(factor, _)| bytes.is_multiple_of(*factor)).unwrap_or((1, "B"));
+    format!("{}{unit}", bytes / factor)
 }
 
 /// Returns the weights in scrimp's scale, in which 100 is the default and 1000 the maximum.
@@ -161,46 +311,6 @@ fn weights(backends: &[Backend]) -> Vec<Weight> {
     };
     let weight = |backend: &Backend| u16::try_from(scaled(backend.weight).max(1)).ok()?.try_into().ok();
     backends.iter().map(|backend| weight(backend).unwrap_or_default()).collect()
-}
-
-/// Returns an application as `--app` takes it, in quotes if a shell needs them.
-fn spec(app: &App, health: Option<&Health>) -> String {
-    let mut spec = format!("{}:{}", app.name, app.port);
-    let mut add = |text: String| spec.push_str(&text);
-    // On ports that other services commonly use, `scrimp check` wants the protocol HTTP to be explicit.
-    let is_usual = matches!(app.port.get(), 80 | 443 | 3000 | 8000..=8999);
-    if app.protocol != Protocol::Http || !is_usual {
-        add(format!("/{}", app.protocol));
-    }
-    let usual = if app.protocol.transport() == Transport::Http { 80 } else { app.port.get() };
-    if app.listen.get() != usual {
-        add(format!(",listen={}", app.listen));
-    }
-    app.domains.iter().for_each(|domain| add(format!(",domain={domain}")));
-    if app.paths != [PathPrefix::root()] {
-        add(format!(",path={}", app.paths_text()));
-    }
-    if app.weight != Weight::default() {
-        add(format!(",weight={}", app.weight.get()));
-    }
-    if let Some(policy) = app.settings.policy {
-        add(format!(",policy={}", policy.as_str()));
-    }
-    if let Some(version) = app.settings.proxy_protocol {
-        add(format!(",proxy-protocol={}", version.as_str()));
-    }
-    if app.settings.compress {
-        add(",compress=true".to_owned());
-    }
-    if app.settings.streams_requests() {
-        add(",buffer-requests=false".to_owned());
-    }
-    clients(app).iter().for_each(|client| add(format!(",client={client}")));
-    if let Some(health) = health {
-        add(format!(",health={}", health.path));
-    }
-    let is_plain = spec.bytes().all(|b| b.is_ascii_alphanumeric() || b",.:/=-_~".contains(&b));
-    if is_plain { spec } else { format!("'{}'", spec.replace('\'', r"'\''")) }
 }
 
 impl fmt::Display for Setting {

@@ -4,7 +4,8 @@
 //! each other one. A location with a backend that is left out is a guard too: that backend may check a login.
 //!
 //! An application is left out if it would get a request below a guard: at its own path, at a longer one, or at a host
-//! that falls to its wildcard.
+//! that falls to its wildcard. There are two exceptions, both for guards of its own site: a key stands for the guard, such
+//! as `clients`, or a rule can refuse all clients at the guard's path (see `layout.rs`).
 
 #[cfg(test)]
 mod tests;
@@ -13,7 +14,8 @@ use scrimp_model::app::Transport;
 use scrimp_model::name::{DomainPattern, PathPrefix, Port};
 
 use crate::notes::{Notes, SourceLine, shown};
-use crate::plan::{HTTP, HTTPS, Redirect, Route, Site};
+use crate::plan::{HTTP, HTTPS, Redirect};
+use crate::site::{Route, Site};
 
 /// Maximum number of guards that the notes name for one application.
 const NAMED_GUARDS_MAX: usize = 8;
@@ -21,10 +23,25 @@ const NAMED_GUARDS_MAX: usize = 8;
 /// Request headers that describe the connection or the proxy. An application grants no access because of them.
 const HARMLESS_HEADERS: &str = "accept-encoding cache-control connection early-data forwarded front-end-https host \
     http2-settings if-modified-since if-none-match if-range keep-alive origin proxy proxy-connection range \
-    sec-websocket-extensions sec-websocket-key sec-websocket-protocol sec-websocket-version te upgrade via \
+    sec-websocket-extensions sec-websocket-key sec-websocket-protocol sec-websocket-version scheme te upgrade via \
     x-correlation-id x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-prefix x-forwarded-proto \
     x-forwarded-protocol x-forwarded-scheme x-forwarded-server x-forwarded-ssl x-frame-options x-host x-nginx-proxy \
     x-queue-start x-real-ip x-real-port x-request-id x-request-start x-scheme x-script-name x-url-scheme";
+
+/// The identity of a directive or handler while its input is in memory. Two may have the same line and text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct LineId(usize);
+
+impl LineId {
+    /// Stands for each route that is left out. No key enforces it.
+    pub(super) const LEFT_OUT: Self = Self(0);
+    /// Stands for each route to a Unix socket.
+    pub(super) const SOCKET: Self = Self(1);
+
+    pub(super) fn of<T>(line: &T) -> Self {
+        Self(std::ptr::from_ref(line).addr())
+    }
+}
 
 /// A setting of the old server that may refuse requests, such as a password.
 #[derive(Debug, Clone)]
@@ -32,6 +49,7 @@ pub(super) struct Guard {
     pub(super) place: SourceLine,
     /// The setting, for messages.
     pub(super) setting: String,
+    pub(super) id: LineId,
     /// A path, or its first characters. It is compared in any case, as Caddy and `location ~*` do.
     pub(super) path: String,
     pub(super) extent: Extent,
@@ -47,9 +65,36 @@ pub(super) enum Extent {
     Prefix,
     /// All paths that begin with its path. A regular expression of nginx also wins over longer prefixes.
     Pattern,
+    /// Like `Pattern`, but only names that begin with a dot. `files` serves none of these.
+    DotFiles,
 }
 
 impl Guard {
+    /// Whether a redirect of the site answers all of its requests.
+    pub(super) fn is_replaced(&self, site: &Site) -> bool {
+        site.moves.iter().any(|one| one.replaced == Some(self.id) && one.path.as_str() == self.path)
+    }
+
+    /// Returns its path, if that is a valid path below that of a route.
+    fn path_below(&self, route: &Route) -> Option<PathPrefix> {
+        let path: PathPrefix = self.path.parse().ok().filter(|_| self.is_within(&route.path))?;
+        (path.segments().count() > route.path.segments().count()).then_some(path)
+    }
+
+    /// Whether a rule in the application of a route can cover all of its requests. Rules match whole segments.
+    pub(super) fn can_close(&self, route: &Route) -> bool {
+        // `files` also serves `/a.html` as `/a`, and `/a/index.html` as `/a/`.
+        let has_other_name = route.serves_files() && self.path.to_ascii_lowercase().contains(".html");
+        let is_whole = self.path.ends_with('/') || (self.extent == Extent::Exact && !has_other_name);
+        is_whole && self.path_below(route).is_some()
+    }
+
+    /// Whether the application of a route in its own site would open it.
+    fn blocks(&self, route: &Route, site: &Site) -> bool {
+        let is_kept = route.enforced.contains(&self.id) || self.is_replaced(site) || self.can_close(route);
+        self.affects(&route.path, site) && !is_kept && !(self.extent == Extent::DotFiles && route.serves_files())
+    }
+
     /// Whether the guard's path is `path` or below it.
     fn is_within(&self, path: &PathPrefix) -> bool {
         let rest = strip_prefix(&self.path, path.as_str().trim_end_matches('/'));
@@ -87,15 +132,39 @@ impl<'p> Protection<'p> {
         Self { sites, redirects }
     }
 
+    /// Returns the routes of a site that open nothing at this port, and a guard for each other one that has a backend.
+    pub(super) fn open_routes<'s>(
+        &self,
+        site: &'s Site,
+        listen: Port,
+        notes: &mut Notes,
+    ) -> (Vec<&'s Route>, Vec<Guard>) {
+        let (mut routes, mut lost): (Vec<&Route>, Vec<Guard>) = (site.routes.iter().collect(), Vec::new());
+        // A route that is left out concerns those with shorter paths.
+        routes.sort_by_key(|route| std::cmp::Reverse(route.path.segments().count()));
+        routes.retain(|route| {
+            let is_open = self.allows(site, route, listen, &lost, notes);
+            lost.extend((!is_open && !route.serves_files()).then(|| route.guard()));
+            is_open
+        });
+        (routes, lost)
+    }
+
     /// Whether a route of `site` opens nothing at this port. If it does, the notes get the reason and the remedy.
     ///
-    /// The guards of `site` count, and those of sites with more specific hosts: requests for a host without an
+    /// The guards of `site` and `lost` count, and those of sites with more specific hosts: requests for a host without an
     /// application go to a wildcard, or to the application for any host.
-    pub(super) fn allows(&self, site: &Site, route: &Route, listen: Port, notes: &mut Notes) -> bool {
-        for (other, host) in self.overlapping(site, route, listen) {
-            let mut guards = other.guards.iter().filter(|guard| guard.affects(&route.path, other));
-            let Some(first) = guards.next() else { continue };
-            notes.list(&route.place, &route.setting, reason(first, &host, std::ptr::eq(site, other)));
+    fn allows(&self, site: &Site, route: &Route, listen: Port, lost: &[Guard], notes: &mut Notes) -> bool {
+        let own_host = site.domains.first().map(ToString::to_string).unwrap_or_default();
+        let others = self.overlapping(site, route, listen).filter(|(other, _)| !std::ptr::eq(site, *other));
+        for (other, host) in std::iter::once((site, own_host)).chain(others) {
+            let is_own = std::ptr::eq(site, other);
+            let is_opened =
+                |guard: &&Guard| if is_own { guard.blocks(route, site) } else { guard.affects(&route.path, other) };
+            let mut guards = other.guards.iter().filter(is_opened);
+            let first = guards.next().or_else(|| lost.iter().filter(|_| is_own).find(is_opened));
+            let Some(first) = first else { continue };
+            notes.list(&route.place, &route.setting, reason(first, route, &host, is_own));
             for guard in guards.take(NAMED_GUARDS_MAX).filter(|guard| guard.place != first.place) {
                 let message = "this may refuse requests too: the application stays left out until it is removed";
                 notes.list(&guard.place, &guard.setting, message);
@@ -130,8 +199,16 @@ fn shared_host(site: &Site, other: &Site) -> Option<String> {
 }
 
 /// Returns the message for an application that is left out. `is_own` says whether the guard is in its own site.
-fn reason(guard: &Guard, host: &str, is_own: bool) -> String {
-    let hosts = if is_own { "" } else { ". Or name the hosts of this site one by one" };
+fn reason(guard: &Guard, route: &Route, host: &str, is_own: bool) -> String {
+    let hosts = match guard.path_below(route) {
+        _ if !is_own => ". Or name the hosts of this site one by one".to_owned(),
+        Some(path) if guard.extent == Extent::Prefix => {
+            format!(
+                ". Or write its path as {path}/, if {path}.json and {path}x need no protection: a rule can cover that"
+            )
+        }
+        _ => String::new(),
+    };
     format!(
         "scrimp cannot protect {host}{} as {} line {} does ({}), so this is left out: it would be open to all. If that \
          line refuses requests, let the application refuse them. Then remove the line and run this again{hosts}",
@@ -151,7 +228,7 @@ pub(super) fn is_harmless_header(name: &str) -> bool {
 /// Whether a fixed response for a path hides nothing of the application. `location` is the target of a redirect.
 pub(super) fn is_harmless_answer(path: &str, is_exact: bool, status: &str, location: &str) -> bool {
     const PUBLIC: [&str; 5] = ["/favicon.ico", "/robots.txt", "/health", "/healthz", "/ping"];
-    let is_public = PUBLIC.contains(&path) || path.starts_with("/.well-known/");
+    let is_public = PUBLIC.contains(&path) || path == "/.well-known" || path.starts_with("/.well-known/");
     let adds_slash = is_exact && location.strip_suffix('/') == Some(path);
     path.starts_with("/.well-known/acme-challenge") || (status.starts_with(['2', '3']) && (is_public || adds_slash))
 }

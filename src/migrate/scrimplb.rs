@@ -7,7 +7,8 @@ use super::MigrateError;
 use super::backend::{Backend, Host};
 use super::json::Json;
 use super::notes::{UNKNOWN, shown};
-use super::plan::{HTTP, Origin, Plan, Route, Setting, Site, Upstream};
+use super::plan::{HTTP, Origin, Plan, Setting};
+use super::site::{Route, Site, Upstream};
 
 /// The port of scrimplb's gossip.
 const GOSSIP_PORT: &str = "9999";
@@ -194,11 +195,8 @@ fn application(app: &Json, plan: &mut Plan) {
     let backend = Backend { host: Host::LOOPBACK, port, weight: 1 };
     let upstream = Upstream {
         name: app.text_of("name").unwrap_or("app").to_owned(),
-        protocol,
-        policy: None,
-        proxy_protocol: None,
-        health: None,
         backends: vec![backend],
+        ..Upstream::new(protocol)
     };
     let route = Route { compress: true, ..Route::new(app.place.clone(), app.path.clone(), upstream) };
     plan.add_site(Site { ports: vec![(listen, true)], domains, routes: vec![route], ..Site::default() });

@@ -1,6 +1,11 @@
 //! Tests of whole translations.
 
+mod keys;
+
 use super::*;
+
+/// The beginning of an application that is not a comment.
+pub(super) const APP: &str = "\n[[app]]\n";
 
 pub(super) fn translated(text: &str) -> (String, String) {
     let plan = migrate(&[(Arc::from("f"), text.to_owned())], &BTreeMap::new()).unwrap();
@@ -19,17 +24,17 @@ pub(super) fn site(more: &str) -> (String, String) {
 #[test]
 fn what_scrimp_cannot_do_is_left_out_and_listed() {
     for (line, message) in [
-        ("location /old/ { proxy_pass http://10.0.0.6/; }", "does not change paths"),
+        ("location /old { proxy_pass http://10.0.0.6/new; }", "only strips the path"),
         ("location ~ x { proxy_pass http://10.0.0.6; }", "by host and by the beginning of the path"),
-        ("location /a/ { proxy_pass http://10.0.0.300; }", "not the address of a backend"),
-        ("location /a/ { fastcgi_pass 10.0.0.6:80; }", "passes on only HTTP"),
+        ("location /a { proxy_pass http://10.0.0.300; }", "not the address of a backend"),
+        ("location /a { fastcgi_pass 10.0.0.6:80; }", "passes on only HTTP"),
     ] {
         let (config, notes) = site(line);
-        assert!(!config.contains("\n[[app]]\n"), "{config}");
+        assert!(!config.contains(APP), "{config}");
         assert!(notes.contains("f:3: ") && notes.contains(message), "{notes}");
     }
     let (config, notes) = site("location /a/ { root /a; }");
-    assert!(config.matches("\n[[app]]\n").count() == 1 && notes.contains("serves no files"), "{config}{notes}");
+    assert!(config.matches(APP).count() == 1 && notes.contains("a backend serves files"), "{config}{notes}");
     let (config, notes) = site("} server { listen 127.0.0.1:81; location / { proxy_pass http://10.0.0.6; }");
     assert!(!config.contains("10.0.0.6") && notes.contains("open to other machines"), "{config}{notes}");
 }
@@ -48,15 +53,16 @@ fn redirect_to_https_keeps_port_80() {
         ("server_name a.b www.a.b; if ($scheme = http) { return 301 https://a.b$request_uri; }", true),
     ] {
         let (config, notes) = translated(&format!("{secure}\nserver {{ listen 80; {redirect} }}"));
-        assert!(config.contains("[[app]]") && !config.contains("https-redirect"), "{redirect}\n{config}");
+        assert!(config.contains(APP) && !config.contains("https-redirect"), "{redirect}\n{config}");
         let findings: Vec<&str> = notes.lines().filter(|line| line.starts_with("f:2: ")).collect();
         assert_eq!(findings.len(), usize::from(leads_others), "{redirect}\n{notes}");
-        assert_eq!(notes.contains("leads no host to another"), leads_others, "{redirect}\n{notes}");
+        let is_named = leads_others && !redirect.contains("server_name _");
+        assert_eq!(config.contains("canonical = \"a.b\""), is_named, "{redirect}\n{config}");
     }
     let other = "server { server_name a.b www.a.b; if ($host = www.a.b) { return 301 https://a.b$request_uri; } \
                  location / { proxy_pass http://10.0.0.5; } }";
     let (config, notes) = translated(other);
-    assert!(config.contains("listen = 80") && notes.contains("has no conditions"), "{config}{notes}");
+    assert!(config.contains("listen = 80") && config.contains("canonical = \"a.b\""), "{config}{notes}");
 }
 
 #[test]
@@ -68,8 +74,8 @@ fn files_beside_an_application_are_listed() {
         ("location /x/ { proxy_pass http://10.0.0.5; }\nroot /srv;", "f:3: location /"),
     ] {
         let (config, notes) = translated(&format!("server {{ server_name a.b; {app}\n{files} }}"));
-        assert!(config.contains("[[app]]") && notes.contains(place), "{files}\n{config}\n{notes}");
-        assert!(notes.contains("scrimp serves no files") && !notes.contains("no location"), "{files}\n{notes}");
+        assert!(config.contains(APP) && notes.contains(place), "{files}\n{config}\n{notes}");
+        assert!(notes.contains(" files") && !notes.contains("no location"), "{files}\n{notes}");
     }
 }
 
@@ -98,8 +104,7 @@ fn upstream_keeps_weights_and_policy() {
     let (config, _) = translated(&format!("{upstream} {server}"));
     assert!(config.contains("backends = [\"10.0.0.5,weight=300\", \"10.0.0.6:82\"]"), "{config}");
     assert!(config.contains("policy = \"hash\"") && config.contains("path = \"/x/\""), "{config}");
-    let command =
-        "# On 10.0.0.6:\n#   scrimp backend --seed BALANCER:7377 --app u:82/http,domain=a.b,path=/x/,policy=hash\n";
+    let command = "# On 10.0.0.6:\n#   scrimp backend --seed BALANCER:7377 --app u:82/http,domain=a.b,path=/x/,policy=hash,max-body=1MiB\n";
     assert!(config.contains(command), "{config}");
 }
 
@@ -116,7 +121,7 @@ fn host_names_of_backends_are_kept() {
         assert!(config.contains("port = 9000") && config.contains(&format!("backends = [\"{host}\"]")), "{config}");
     }
     for dial in ["", "a:0", "a:80-89", "a,weight=5", "exec:sh", "srv:a.b", "file:///a", "-", "unix//a"] {
-        assert!(!caddy(&[&to_app("", dial)]).0.contains("\n[[app]]\n"), "{dial}");
+        assert!(!caddy(&[&to_app("", dial)]).0.contains(APP), "{dial}");
     }
 }
 
@@ -161,7 +166,7 @@ fn password_of_a_whole_caddy_site_protects_its_paths() {
     let api = to_app(r#""path": ["/api/*"]"#, "10.0.0.5:80");
     assert!(caddy(&[&api]).0.contains("path = \"/api/\""), "{}", caddy(&[&api]).0);
     let (config, notes) = caddy(&[r#"{"handle": [{"handler": "authentication"}]}"#, &api]);
-    assert!(!config.contains("[[app]]") && notes.contains("scrimp cannot protect /api/"), "{config}{notes}");
+    assert!(!config.contains(APP) && notes.contains("scrimp cannot protect /api/"), "{config}{notes}");
 }
 
 #[test]
@@ -171,7 +176,7 @@ fn hosts_within_a_caddy_site_become_sites() {
     let wiki = subroute(r#""wiki.a.b""#, &[r#"{"handle": [{"handler": "authentication"}]}"#, &wiki]);
     let rest = r#"{"handle": [{"handler": "static_response", "abort": true}]}"#;
     let (config, notes) = caddy(&[&subroute(r#""*.a.b""#, &[&app, &wiki, rest])]);
-    assert!(config.matches("\n[[app]]\n").count() == 1 && config.contains("domains = [\"app.a.b\"]"), "{config}");
+    assert!(config.matches(APP).count() == 1 && config.contains("domains = [\"app.a.b\"]"), "{config}");
     assert!(notes.contains("scrimp cannot protect wiki.a.b/ as"), "{notes}");
 }
 

@@ -109,8 +109,9 @@ impl Machine {
         assert!(!config.is_empty(), "nothing was translated");
         self.lab.start_with(LB, "lb", &config, &[]);
         eventually("the balancer answers", || open.iter().all(|request| self.is_served(request)));
-        // Any other answer, such as 503, shows a route.
-        let is_routed = |request: &&Request| self.ask(request).is_some_and(|(status, _)| status != 404);
+        // Any other answer, such as 503, shows that the request was meant for a backend.
+        let is_routed =
+            |request: &&Request| self.ask(request).is_some_and(|(status, _)| ![301, 403, 404].contains(&status));
         let opened: Vec<&Request> = protected.iter().filter(is_routed).collect();
         assert!(opened.is_empty(), "scrimp opens {opened:?}");
         notes
@@ -144,9 +145,11 @@ fn included_files_of_nginx_are_read_from_the_disk() {
     let (text, protected) =
         sites(server, &[("file", "include office;", "/"), ("pattern", "include rules/*.conf;", "/admin/")]);
     let nginx = machine.nginx(&format!("{text} include sites/*.conf;"), "");
-    let notes = machine.compare(nginx, "nginx.conf", &[request(80, "open", "/")], &protected);
+    machine.compare(nginx, "nginx.conf", &[request(80, "open", "/")], &protected);
     eventually("the included site answers", || machine.is_served(&request(80, "more", "/")));
-    assert!(notes.contains("office line 1 does (deny all)"), "{notes}");
+    let statuses: Vec<Option<u16>> = protected.iter().map(|one| machine.ask(one).map(|(status, _)| status)).collect();
+    assert_eq!(statuses, [Some(403); 2]);
+    assert!(machine.is_served(&request(80, "pattern", "/")));
 }
 
 #[test]
@@ -179,6 +182,16 @@ fn paths_that_nginx_refuses_stay_closed() {
             ("nested", "location /a { root /srv; location /a/b { deny all; } }", "/a/b"),
             ("rewrite", "rewrite ^/admin /login redirect;", "/admin"),
             ("referer", "valid_referers a.test; if ($invalid_referer) { return 302 /; }", "/"),
+            (
+                "encoded",
+                "location /admin/ { allow 10.8.0.0/24; deny all; proxy_pass http://127.0.0.1:8000; }",
+                "/%61dmin/",
+            ),
+            (
+                "longer",
+                "location /admin { allow 10.8.0.0/24; deny all; proxy_pass http://127.0.0.1:8000; }",
+                "/admin.json",
+            ),
             ("backend", "location /admin { proxy_pass http://$by_client; }", "/admin"),
         ],
     );
@@ -281,6 +294,7 @@ fn paths_that_caddy_refuses_stay_closed() {
             ("files", "@out not client_ip 10.8.0.0/24\nhandle @out {\nfile_server\n}", "/"),
             ("proxy", "@out not header X-Token a\nreverse_proxy @out 127.0.0.1:8001", "/"),
             ("rewrite", "rewrite /admin/* /robots.txt\nrespond /robots.txt no", "/admin/"),
+            ("network", "@out {\npath /admin/*\nnot remote_ip 10.8.0.0/24\n}\nrespond @out 403", "/ADMIN/"),
             ("import", "import closed", "/admin"),
         ],
     );
@@ -308,9 +322,9 @@ fn login_proxy_that_is_left_out_stays_protection() {
     let (text, protected) = sites(
         server,
         &[
-            ("pattern", "location ~ ^/admin { proxy_pass http://oauth2-proxy; }", "/admin"),
-            ("path", "location /admin/ { proxy_pass http://oauth2-proxy/; }", "/admin/"),
-            ("gate", "location /admin/ { proxy_pass http://gate:9000/; }", "/admin/"),
+            ("pattern", "location ~ ^/admin[0-9]* { proxy_pass http://oauth2-proxy; }", "/admin"),
+            ("path", "location /admin/ { proxy_pass http://oauth2-proxy/a/; }", "/admin/"),
+            ("gate", "location /admin/ { proxy_pass http://gate:9000/a/; }", "/admin/"),
             ("socket", "location /admin/ { proxy_pass http://unix:/run/a.sock; }", "/admin/"),
             ("fastcgi", "location /admin/ { fastcgi_pass unix:/run/a.sock; }", "/admin/"),
             ("files", "location /admin/ { root /srv; try_files $uri =403; }", "/admin/"),
@@ -328,12 +342,12 @@ fn proxy_of_caddy_that_is_left_out_opens_nothing() {
     let (mut text, mut protected) =
         sites(site, &[("pattern", "@admin path_regexp ^/admin\nreverse_proxy @admin gate:9000", "/admin")]);
     text += "http://order {\nroute {\nreverse_proxy /a/* unix//none\nreverse_proxy /a/b/* 127.0.0.1:8000\n}\n}\n";
-    text += &site("shop", "handle_path /api/* {\nreverse_proxy 127.0.0.1:8001\n}");
+    text += &site("shop", "handle /api/* {\nrewrite * /v1{uri}\nreverse_proxy 127.0.0.1:8001\n}");
     protected.extend([request(80, "order", "/a/b/"), request(80, "shop", "/api/")]);
     let mut machine = Machine::new();
     write_hosts(&["gate"], &["127.0.0.1"]);
     let notes = machine.compare(machine.caddy(&text), "caddy.json", &[request(80, "open", "/")], &protected);
-    assert!(notes.contains("scrimp cannot protect shop/api/"), "{notes}");
+    assert!(notes.contains("shop would get them, so it refuses all clients at /api/"), "{notes}");
 }
 
 #[test]
@@ -355,8 +369,13 @@ fn notes_name_the_left_out_location_and_no_password() {
         location /c/ { proxy_pass http://me:secret/secret@relay; }";
     let cluster = Cluster::new();
     fs::write(cluster.path("site"), server("shop.test", lines)).unwrap();
-    let notes = String::from_utf8(scrimp().arg("migrate").arg(cluster.path("site")).output().unwrap().stderr).unwrap();
-    assert!(notes.contains("scrimp cannot protect shop.test/a/") && notes.contains("location /c/"), "{notes}");
+    let output = scrimp().arg("migrate").arg(cluster.path("site")).output().unwrap();
+    let notes = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.code() == Some(1) && !output.stdout.is_empty(), "{notes}");
+    assert!(
+        notes.contains("shop-test would get them, so it refuses all clients at /a/") && notes.contains("location /c/"),
+        "{notes}"
+    );
     assert!(!notes.contains("secret"), "{notes}");
 }
 

@@ -4,8 +4,8 @@ use scrimp_model::name::DomainPattern;
 
 use super::matcher::PathRule;
 use crate::json::Json;
-use crate::plan::Site;
-use crate::protection::{Extent, Guard, is_harmless_answer, is_harmless_header, is_same_site};
+use crate::protection::{Extent, Guard, LineId, is_harmless_answer, is_harmless_header, is_same_site};
+use crate::site::Site;
 
 /// The harmless keys of a server.
 const SERVER: &str = "automatic_https client_ip_headers enable_full_duplex errors idle_timeout keepalive_count \
@@ -26,9 +26,14 @@ fn others<'j>(table: &'j Json, harmless: &'static str) -> impl Iterator<Item = &
 }
 
 fn guard(line: &Json, path: &PathRule) -> Guard {
-    let setting = line.text_of("handler").map_or_else(|| line.setting(), |name| format!("{}: {name}", line.path));
     let extent = if path.is_exact { Extent::Exact } else { Extent::Prefix };
-    Guard { place: line.place.clone(), setting, path: path.prefix.to_string(), extent }
+    Guard {
+        place: line.place.clone(),
+        setting: line.setting(),
+        id: LineId::of(line),
+        path: path.prefix.to_string(),
+        extent,
+    }
 }
 
 /// Records that a setting may refuse requests for these paths.

@@ -26,6 +26,8 @@ pub(super) struct Matched<'j> {
     pub(super) paths: Vec<PathRule>,
     /// Whether the route may match only some requests for these paths.
     pub(super) is_partial: bool,
+    /// Whether it has a host or path that scrimp cannot name.
+    pub(super) is_vague: bool,
     /// A matcher that may tell clients apart, such as `remote_ip`.
     pub(super) condition: Option<&'j Json>,
     /// A path rule that ends with `*` within a segment.
@@ -33,8 +35,13 @@ pub(super) struct Matched<'j> {
 }
 
 /// Returns the paths below `outer` that a route matches. `hosts` are the `host` matchers of the site. Returns `None` if
-/// the route matches only other hosts.
-pub(super) fn matched<'j>(route: &'j Json, hosts: &[&Json], outer: &PathRule) -> Option<Matched<'j>> {
+/// the route matches only other hosts. After a rewrite, its paths are not those of the client.
+pub(super) fn matched<'j>(
+    route: &'j Json,
+    hosts: &[&Json],
+    outer: &PathRule,
+    is_rewritten: bool,
+) -> Option<Matched<'j>> {
     let all = route.get("match").map(Json::elements).unwrap_or_default();
     let mut matched = Matched::default();
     if all.is_empty() {
@@ -42,17 +49,22 @@ pub(super) fn matched<'j>(route: &'j Json, hosts: &[&Json], outer: &PathRule) ->
     }
     for matcher in all {
         match matcher.get("host").filter(|names| !hosts.contains(names)) {
-            Some(names) if names.texts().any(|name| may_match(name, hosts.is_empty())) => matched.is_partial = true,
+            Some(names) if names.texts().any(|name| may_match(name, hosts.is_empty())) => matched.is_vague = true,
             Some(_) => continue,
             None => {}
         }
         matched.is_partial |= matcher.entries().iter().any(|(key, _)| !matches!(key.as_str(), "host" | "path"));
         matched.condition = matched.condition.or_else(|| condition(matcher));
         match matcher.get("path") {
+            Some(_) if is_rewritten => {
+                matched.is_vague = true;
+                matched.paths.push(outer.clone());
+            }
             Some(paths) => paths.elements().iter().for_each(|path| matched.add(path, outer)),
             None => matched.paths.push(outer.clone()),
         }
     }
+    matched.is_partial |= matched.is_vague;
     matched.paths.sort_unstable();
     matched.paths.dedup();
     Some(matched).filter(|matched| !matched.paths.is_empty())
@@ -74,7 +86,7 @@ impl<'j> Matched<'j> {
             }
             // A path rule that scrimp does not know could be for any path.
             _ => {
-                self.is_partial = true;
+                self.is_vague = true;
                 outer.clone()
             }
         };

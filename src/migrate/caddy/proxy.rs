@@ -5,10 +5,13 @@ use std::time::Duration;
 use scrimp_model::app::{PolicyName, Protocol};
 
 use super::{BY_ITSELF, NO_CHANGES, list};
-use crate::backend::Backend;
+use crate::backend::{Backend, OWN_COOKIE, SOCKET};
 use crate::json::Json;
 use crate::notes::UNKNOWN;
-use crate::plan::{HTTP, Health, Plan, Setting, Upstream};
+use crate::plan::{HTTP, Plan, Setting};
+use crate::site::{Health, Local, Upstream};
+
+const NO_LIMIT: &str = "this is not copied: scrimp has no such limit";
 
 /// Longest path of a health check.
 const HEALTH_PATH_BYTES_MAX: usize = 256;
@@ -26,22 +29,16 @@ const SAME_HEADERS: [(&str, &str); 7] = [
 
 /// Returns the handler's backends and their settings. Returns `None`, and adds a note, if scrimp can use none.
 pub(super) fn upstream(handler: &Json, plan: &mut Plan) -> Option<Upstream> {
-    let mut upstream = Upstream {
-        name: String::new(),
-        protocol: Protocol::Http,
-        policy: None,
-        proxy_protocol: None,
-        health: None,
-        backends: Vec::new(),
-    };
+    let mut upstream = Upstream::new(Protocol::Http);
     for (key, value) in handler.entries() {
         match key.as_str() {
             "handler" | "upstreams" => {}
             "transport" => upstream.protocol = transport(value, plan)?,
             "health_checks" => health(value, &mut upstream, plan),
             "headers" => headers(value, plan),
-            "flush_interval" | "request_buffers" | "response_buffers" | "stream_timeout" | "stream_close_delay"
-            | "trusted_proxies" | "verbose_logs" => plan.notes.skip(key, BY_ITSELF),
+            "flush_interval" | "request_buffers" | "response_buffers" | "stream_close_delay" | "trusted_proxies"
+            | "verbose_logs" => plan.notes.skip(key, BY_ITSELF),
+            "stream_timeout" => list(plan, value, NO_LIMIT),
             "load_balancing" => {}
             "dynamic_upstreams" => list(
                 plan,
@@ -54,6 +51,12 @@ pub(super) fn upstream(handler: &Json, plan: &mut Plan) -> Option<Upstream> {
     }
     let weights = handler.get("load_balancing").map(|balancing| self::balancing(balancing, &mut upstream, plan));
     let weights = weights.unwrap_or_default();
+    if let [only] = handler.get("upstreams").map(Json::elements).unwrap_or_default()
+        && let Some(socket) = only.text_of("dial").filter(|dial| dial.starts_with("unix/"))
+    {
+        list(plan, handler, SOCKET);
+        return Some(upstream.with_local(Local::Socket(socket.to_owned())));
+    }
     for (at, member) in handler.get("upstreams").map(Json::elements).unwrap_or_default().iter().enumerate() {
         let weight = weights.get(at).copied().unwrap_or(1);
         if member.get("max_requests").is_some() {
@@ -80,14 +83,19 @@ fn transport(transport: &Json, plan: &mut Plan) -> Option<Protocol> {
     }
     let mut protocol = Protocol::Http;
     for (key, value) in transport.entries() {
-        let time = || Some(Duration::from_nanos(value.text().parse().unwrap_or(0)));
         match key.as_str() {
-            "protocol" => {}
+            // `keys::add_proxy` takes the timeouts.
+            "protocol" | "response_header_timeout" => {}
+            "read_timeout" if transport.get("response_header_timeout").is_none() => {}
+            "read_timeout" | "write_timeout" => list(plan, value, NO_LIMIT),
+            "max_conns_per_host" => {
+                list(plan, value, "set `connections` in the [[app]]: it limits the open requests of each backend");
+            }
             "versions" if value.texts().any(|version| version == "h2c") => protocol = Protocol::H2c,
-            "dial_timeout" => plan.set_time(&value.place, &value.path, "connect", time()),
-            "response_header_timeout" => plan.set_time(&value.place, &value.path, "response", time()),
+            "dial_timeout" => plan.set_time(&value.place, &value.path, "connect", value.duration(), true),
             "tls" => {
-                protocol = Protocol::Https;
+                let is_h2 = super::texts_of(transport, "versions") == ["2"];
+                protocol = if is_h2 { Protocol::H2 } else { Protocol::Https };
                 backend_tls(value, plan);
             }
             "versions"
@@ -96,10 +104,7 @@ fn transport(transport: &Json, plan: &mut Plan) -> Option<Protocol> {
             | "read_buffer_size"
             | "write_buffer_size"
             | "dial_fallback_delay"
-            | "expect_continue_timeout"
-            | "max_conns_per_host"
-            | "read_timeout"
-            | "write_timeout" => {
+            | "expect_continue_timeout" => {
                 plan.notes.skip(key, BY_ITSELF);
             }
             _ => list(plan, value, UNKNOWN),
@@ -136,15 +141,19 @@ fn balancing(balancing: &Json, upstream: &mut Upstream, plan: &mut Plan) -> Vec<
         &mut plan.notes,
     );
     let Some(policy) = balancing.get("selection_policy") else { return Vec::new() };
-    policy.note_unknown_keys(&["policy", "weights", "choose"], &mut plan.notes);
+    policy.note_unknown_keys(&["policy", "weights", "choose", "name"], &mut plan.notes);
     upstream.policy = match policy.text_of("policy").unwrap_or_default() {
         "random" => Some(PolicyName::Random),
         "least_conn" => Some(PolicyName::LeastConnections),
         "random_choose" => Some(PolicyName::TwoChoices),
         "ip_hash" | "client_ip_hash" => Some(PolicyName::Hash),
         "round_robin" | "weighted_round_robin" => Some(PolicyName::RoundRobin),
-        "cookie" | "header" | "query" | "uri_hash" => {
-            let message = "scrimp keeps a client at one backend only by its address: that is policy = \"hash\"";
+        "cookie" => {
+            list(plan, policy, OWN_COOKIE);
+            Some(PolicyName::Cookie)
+        }
+        "header" | "query" | "uri_hash" => {
+            let message = "scrimp hashes only the client's address: that is policy = \"hash\"";
             list(plan, policy, message);
             Some(PolicyName::Hash)
         }
@@ -174,17 +183,23 @@ fn health(checks: &Json, upstream: &mut Upstream, plan: &mut Plan) {
     if let Some(path) = text("uri").or_else(|| text("path")).filter(is_target) {
         let interval = text("interval").and_then(|nanos| nanos.parse().ok()).map(Duration::from_nanos);
         let interval = interval.map(|time| time.clamp(Duration::from_millis(100), Duration::from_secs(3600)));
-        upstream.health = Some(Health { path: path.to_owned(), interval });
+        let status = text("expect_status").and_then(|status| match status.parse::<u16>().ok()? {
+            class @ 2..=5 => Some(format!("{class}00-{class}99")),
+            status => (200..600).contains(&status).then(|| status.to_string()),
+        });
+        let port = text("port").and_then(|port| port.parse().ok());
+        upstream.health = Some(Health { path: path.to_owned(), interval, port, status });
     }
     for (key, value) in active {
         match key.as_str() {
             "uri" | "path" | "interval" => {}
-            "timeout" | "passes" | "fails" | "follow_redirects" => plan.notes.skip(key, BY_ITSELF),
-            _ => list(
-                plan,
-                value,
-                "scrimp's health check is a GET request to the application's port, and needs status 2xx or 3xx",
-            ),
+            "port" if upstream.health.as_ref().is_some_and(|health| health.port.is_some()) => {}
+            "expect_status" if upstream.health.as_ref().is_some_and(|health| health.status.is_some()) => {}
+            "timeout" => {
+                list(plan, value, "this is not copied: see `health` in settings.md for the timeout of a check")
+            }
+            "passes" | "fails" | "follow_redirects" => plan.notes.skip(key, BY_ITSELF),
+            _ => list(plan, value, "scrimp's health check is a GET request for a path, and looks only at the status"),
         }
     }
     checks.note_unknown_keys(&["active", "passive"], &mut plan.notes);
@@ -197,7 +212,8 @@ fn health(checks: &Json, upstream: &mut Upstream, plan: &mut Plan) {
 
 fn headers(headers: &Json, plan: &mut Plan) {
     headers.note_unknown_keys(&["request", "response"], &mut plan.notes);
-    for (key, value) in headers.entries() {
+    // `keys::add_proxy` takes the headers of responses.
+    for (key, value) in headers.entries().iter().filter(|(key, _)| key == "request") {
         let fields = value.get("set").map(Json::entries).unwrap_or_default();
         for (name, values) in fields {
             let lower = name.to_ascii_lowercase();

@@ -6,11 +6,12 @@ use crate::notes::UNKNOWN;
 use crate::plan::Plan;
 
 pub(super) const BY_ITSELF: &str = "scrimp does this by itself";
-pub(super) const NO_CHANGES: &str = "scrimp changes no responses: let the application do this";
+pub(super) const NO_CHANGES: &str = "scrimp changes only fixed headers of responses: let the application do this";
 
 /// Directives that the other files translate. `allow` alone refuses no client, and `satisfy` only combines others.
-const TRANSLATED: &str = "access_log add_header allow brotli client_body_timeout client_header_timeout \
-    client_max_body_size grpc_connect_timeout grpc_read_timeout grpc_send_timeout gzip keepalive_timeout \
+const TRANSLATED: &str = "access_log add_header allow auth_basic_user_file brotli client_body_timeout client_header_timeout \
+    client_max_body_size expires grpc_hide_header limit_req proxy_hide_header \
+    grpc_connect_timeout grpc_read_timeout grpc_send_timeout gzip keepalive_timeout \
     large_client_header_buffers listen location proxy_connect_timeout proxy_protocol proxy_read_timeout \
     proxy_redirect proxy_request_buffering proxy_responses proxy_send_timeout proxy_ssl proxy_timeout real_ip_header \
     satisfy send_timeout server server_name set_real_ip_from ssl ssl_certificate ssl_certificate_key ssl_preread \
@@ -160,7 +161,7 @@ const UNNEEDED: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "only for files, and each location with files is listed",
+        "scrimp serves files in one way, see sites.md",
         &[
             "root",
             "alias",
@@ -209,7 +210,6 @@ const UNNEEDED: &[(&str, &[&str])] = &[
             "fastcgi_index",
             "fastcgi_split_path_info",
             "fastcgi_cache_path",
-            "auth_basic_user_file",
             "proxy_cache_key",
             "proxy_cache_valid",
             "proxy_cache_lock",
@@ -226,6 +226,7 @@ const UNNEEDED: &[(&str, &[&str])] = &[
             "ssl_verify_depth",
             "ssl_crl",
             "auth_request_set",
+            "break",
             "rewrite_log",
             "uninitialized_variable_warn",
         ],
@@ -239,8 +240,9 @@ const LISTED: &[(&str, &[&str])] = &[
         &["proxy_cache", "fastcgi_cache", "proxy_store"],
     ),
     (
-        "scrimp does not limit how often clients ask: `connections` in the [[app]] limits the open requests of each backend",
-        &["limit_req", "limit_conn"],
+        "scrimp does not limit the connections of each client: `rate` limits its requests, and `connections` in the [[app]] \
+         the open requests of each backend",
+        &["limit_conn"],
     ),
     (
         NO_CHANGES,
@@ -248,7 +250,6 @@ const LISTED: &[(&str, &[&str])] = &[
             "sub_filter",
             "sub_filter_once",
             "sub_filter_types",
-            "proxy_hide_header",
             "proxy_pass_header",
             "proxy_cookie_path",
             "proxy_cookie_domain",
@@ -263,7 +264,6 @@ const LISTED: &[(&str, &[&str])] = &[
             "userid",
             "proxy_force_ranges",
             "charset",
-            "expires",
         ],
     ),
     (
@@ -318,7 +318,9 @@ pub(super) fn known(directive: &Directive, plan: &mut Plan) {
         }
         (_, Some(remedy), _) => remedy,
         (.., "if") => "scrimp has no conditions: let the application do this",
-        (.., "rewrite") => "scrimp does not change paths: let the application serve the path that clients see",
+        (.., "rewrite") => {
+            "scrimp only strips the path of an application: let the application serve the path that clients see"
+        }
         // The note of the application that is left out names these.
         (.., "allow" | "deny" | "satisfy" | "include" | "internal" | "limit_except") => return,
         _ if has(SWITCHES, name) => return,

@@ -7,7 +7,8 @@ use scrimp_model::name::DomainPattern;
 use super::directives;
 use super::location::{Matcher, has_harmless_condition, matcher, same_path_redirect};
 use super::parse::Directive;
-use crate::protection::{Extent, Guard, is_harmless_answer, is_harmless_header, is_same_site};
+use super::pattern::{beginnings, is_for_dot_files};
+use crate::protection::{Extent, Guard, LineId, is_harmless_answer, is_harmless_header, is_same_site};
 
 /// Directives that show that a location without a backend is meant to serve something.
 const CONTENT: [&str; 9] =
@@ -104,8 +105,13 @@ impl<'d> Server<'_, 'd> {
     }
 
     fn protect(&mut self, lines: impl Iterator<Item = &'d Directive>, path: &str, extent: Extent) {
-        let guard =
-            |line: &Directive| Guard { place: line.place.clone(), setting: line.text(), path: path.to_owned(), extent };
+        let guard = |line: &Directive| Guard {
+            place: line.place.clone(),
+            setting: line.text(),
+            id: LineId::of(line),
+            path: path.to_owned(),
+            extent,
+        };
         self.guards.extend(lines.map(guard));
     }
 }
@@ -115,6 +121,7 @@ pub(super) fn paths(matcher: &Matcher<'_>, outer: &str) -> Option<(Vec<String>, 
     match *matcher {
         Matcher::Prefix(path) => Some((vec![path.to_owned()], Extent::Prefix)),
         Matcher::Exact(path) => Some((vec![path.to_owned()], Extent::Exact)),
+        Matcher::Pattern(pattern) if is_for_dot_files(pattern) => Some((vec![outer.to_owned()], Extent::DotFiles)),
         Matcher::Pattern(pattern) => Some((beginnings(pattern, outer), Extent::Pattern)),
         Matcher::Named => None,
     }
@@ -172,7 +179,15 @@ pub(super) fn condition(directive: &Directive) -> Vec<&str> {
 
 /// Whether a location is for a path such as `/favicon.ico`, and refuses no request with `return`.
 fn is_public(matcher: &Matcher<'_>, block: &[Directive]) -> bool {
-    let (Matcher::Prefix(path) | Matcher::Exact(path)) = matcher else { return false };
+    let path = match *matcher {
+        Matcher::Prefix(path) | Matcher::Exact(path) => path,
+        // Guides for certbot have this form.
+        Matcher::Pattern(pattern) => match pattern.trim_start_matches('^').replace('\\', "").trim_end_matches('/') {
+            "/.well-known" | "/.well-known/acme-challenge" => "/.well-known",
+            _ => return false,
+        },
+        Matcher::Named => return false,
+    };
     let (status, target) = find(block, "return").map_or(("200", ""), |answer| (answer.arg(0), answer.arg(1)));
     let own_host = ["$scheme://$host", "$scheme://$http_host", "https://$host"];
     let target = own_host.iter().find_map(|start| target.strip_prefix(start)).unwrap_or(target);
@@ -193,23 +208,4 @@ fn hiding_line<'d>(location: &'d Directive, matcher: &Matcher<'_>) -> Option<&'d
     }
     let is_content = |one: &Directive| CONTENT.contains(&one.name.as_str()) || one.name.ends_with("_pass");
     Some(location).filter(|_| !block.iter().any(is_content))
-}
-
-/// Returns the beginnings of the paths that a regular expression matches: `/a` and `/b` for `^/(a|b)$`. If the pattern
-/// does not tell, that is `outer`.
-fn beginnings(pattern: &str, outer: &str) -> Vec<String> {
-    const OPTIONAL: [char; 3] = ['?', '*', '{'];
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-_".contains(c);
-    let whole = pattern.strip_prefix('^').unwrap_or_default();
-    let (path, rest) = whole.split_at(whole.find(|c| !is_plain(c)).unwrap_or(whole.len()));
-    let path = if rest.starts_with(OPTIONAL) { &path[..path.len().saturating_sub(1)] } else { path };
-    let group = rest.strip_prefix('(').and_then(|rest| rest.strip_prefix("?:").unwrap_or(rest).split_once(')'));
-    let group = group.filter(|(words, _)| words.chars().all(|c| is_plain(c) || c == '|'));
-    let (words, after) = match group {
-        Some((_, after)) if after.starts_with(OPTIONAL) => ("", after),
-        group => group.unwrap_or(("", rest)),
-    };
-    // Another alternative may begin with anything.
-    let known = |start: String| if start.len() > 1 && !after.contains('|') { start } else { outer.to_owned() };
-    words.split('|').map(|word| known(format!("{path}{word}"))).collect()
 }

@@ -6,13 +6,19 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use super::directives::{BY_ITSELF, NO_CHANGES, known};
+use super::keys::{Definitions, Values};
 use super::parse::Directive;
-use crate::notes::UPLOAD_LIMIT;
 use crate::plan::{Plan, Setting};
 
 /// The inherited directives of a block.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Scope {
+#[derive(Clone)]
+pub(super) struct Scope<'a> {
+    pub(super) definitions: &'a Definitions<'a>,
+    /// The number of blocks that were entered. It is 1 in `http`.
+    depth: usize,
+    pub(super) values: Values,
+    /// The value of `root`.
+    pub(super) root: String,
     pub(super) compress: bool,
     /// Whether `proxy_request_buffering` is off.
     pub(super) streams_requests: bool,
@@ -35,10 +41,26 @@ const SAME_HEADERS: &[(&str, &[&str])] = &[
     ("proxy", &[""]),
 ];
 
-impl Scope {
+impl<'a> Scope<'a> {
+    /// Returns the scope outside of `http`, with the defaults of nginx.
+    pub(super) fn new(definitions: &'a Definitions<'a>) -> Self {
+        let (values, root) = (Values::default(), String::new());
+        Self {
+            definitions,
+            depth: 0,
+            values,
+            root,
+            compress: false,
+            streams_requests: false,
+            host: None,
+            verifies: false,
+        }
+    }
+
     /// Returns the scope of a nested block. Translates all of its directives that `is_own` does not name.
     pub(super) fn enter(&self, block: &[Directive], plan: &mut Plan, is_own: impl Fn(&str) -> bool) -> Self {
-        let mut scope = self.clone();
+        let mut scope = Self { depth: self.depth + 1, ..self.clone() };
+        scope.values.enter(block, self.definitions);
         let sets_fields = |directive: &Directive| matches!(&*directive.name, "proxy_set_header" | "grpc_set_header");
         if block.iter().any(sets_fields) {
             // A block with such a directive inherits none.
@@ -63,12 +85,14 @@ impl Scope {
             "proxy_request_buffering" => self.streams_requests = value == "off",
             "gzip" | "brotli" | "zstd" => self.compress = value == "on",
             "proxy_set_header" | "grpc_set_header" => self.request_header(directive, plan),
-            "add_header" => response_header(directive, plan),
+            "root" => value.clone_into(&mut self.root),
+            "autoindex" if value == "on" => {
+                plan.notes.list(place, &text, "scrimp lists no directories: add an index.html")
+            }
             "access_log" if value != "off" => {
                 let message = "scrimp logs requests only if you ask for it: add [lb.request-log], see operations.md";
                 plan.notes.list(place, &text, message);
             }
-            "client_max_body_size" => plan.notes.list(place, &text, UPLOAD_LIMIT),
             "proxy_redirect" if matches!(value, "off" | "default") => plan.notes.skip(&text, BY_ITSELF),
             "proxy_redirect" => plan.notes.list(place, &text, NO_CHANGES),
             "real_ip_header" if ["x-forwarded-for", "proxy_protocol"].contains(&&*value.to_ascii_lowercase()) => {}
@@ -77,8 +101,11 @@ impl Scope {
                     "scrimp takes the client's address only from X-Forwarded-For: let the proxy in front send that";
                 plan.notes.list(place, &text, message);
             }
-            _ if !global(directive, plan) => known(directive, plan),
-            _ => {}
+            _ => {
+                if !self.values.apply(directive, self.definitions, plan) && !global(directive, self.depth > 1, plan) {
+                    known(directive, plan);
+                }
+            }
         }
     }
 
@@ -103,29 +130,40 @@ impl Scope {
     }
 }
 
-/// Translates the directives that belong to the whole balancer. Returns whether this is one of them.
-pub(super) fn global(directive: &Directive, plan: &mut Plan) -> bool {
+/// Translates the directives that belong to the whole balancer. Returns whether this is one of them. `is_local` says
+/// whether it is in a server or location.
+pub(super) fn global(directive: &Directive, is_local: bool, plan: &mut Plan) -> bool {
     let (place, text, value) = (&directive.place, directive.text(), directive.arg(0));
     let timeouts = [
         ("proxy_connect_timeout", "connect"),
         ("grpc_connect_timeout", "connect"),
-        ("proxy_read_timeout", "response"),
-        ("grpc_read_timeout", "response"),
         ("keepalive_timeout", "idle"),
         ("client_header_timeout", "header"),
         ("client_body_timeout", "body-progress"),
         ("send_timeout", "body-progress"),
-        ("proxy_send_timeout", "body-progress"),
-        ("grpc_send_timeout", "body-progress"),
     ];
     if let Some((_, key)) = timeouts.iter().find(|(name, _)| *name == directive.name) {
-        plan.set_time(place, &text, key, duration(value));
+        plan.set_time(place, &text, key, duration(value), is_local);
         return true;
     }
     match directive.name.as_str() {
+        "proxy_send_timeout" | "grpc_send_timeout" => {
+            plan.notes.list(
+                place,
+                &text,
+                "this is not copied: scrimp has no timeout of its own for sending to a backend",
+            );
+        }
         "large_client_header_buffers" => {
             let line = size(directive.arg(1)).unwrap_or(8192);
             let all = line.saturating_mul(value.parse().unwrap_or(4));
+            if is_local || line < 256 || !(1024..=1 << 20).contains(&all) {
+                plan.notes.list(
+                    place,
+                    &text,
+                    "this became lb.limits, which hold for all applications and are at most 1MiB",
+                );
+            }
             let clamp = |bytes: u64, least| Setting::Number(bytes.clamp(least, 1 << 20));
             plan.set(place, &text, "lb.limits", "header-bytes", clamp(all.max(line), 1024));
             plan.set(place, &text, "lb.limits", "target-bytes", clamp(line, 256));
@@ -154,18 +192,6 @@ fn trust(directive: &Directive, plan: &mut Plan) {
     }
 }
 
-fn response_header(directive: &Directive, plan: &mut Plan) {
-    let (place, value) = (&directive.place, directive.arg(1));
-    let is_plain = value.len() <= 256 && value.bytes().all(|b| b == b' ' || b.is_ascii_graphic());
-    if directive.arg(0).eq_ignore_ascii_case("strict-transport-security") && value.starts_with("max-age=") && is_plain {
-        plan.set(place, &directive.text(), "lb", "hsts", Setting::Text(value.to_owned()));
-    } else {
-        let message =
-            "scrimp adds no headers to responses, except Strict-Transport-Security: let the application send it";
-        plan.notes.list(place, &directive.text(), message);
-    }
-}
-
 /// Parses a duration of nginx: `60`, `90s`, `1h 30m`.
 pub(super) fn duration(text: &str) -> Option<Duration> {
     let mut total = Duration::ZERO;
@@ -181,6 +207,9 @@ pub(super) fn duration(text: &str) -> Option<Duration> {
             "m" => Duration::from_secs(60),
             "h" => Duration::from_secs(3600),
             "d" => Duration::from_secs(86400),
+            "w" => Duration::from_secs(7 * 86400),
+            "M" => Duration::from_secs(30 * 86400),
+            "y" => Duration::from_secs(365 * 86400),
             _ => return None,
         };
         total = total.checked_add(unit.checked_mul(number)?)?;
@@ -189,14 +218,11 @@ pub(super) fn duration(text: &str) -> Option<Duration> {
     Some(total).filter(|_| !text.trim().is_empty())
 }
 
-/// Parses a size of nginx: `8192`, `8k`, `1m`.
-fn size(text: &str) -> Option<u64> {
-    let lower = text.to_ascii_lowercase();
-    let (digits, factor) = match (lower.strip_suffix('k'), lower.strip_suffix('m')) {
-        (Some(digits), _) => (digits, 1 << 10),
-        (_, Some(digits)) => (digits, 1 << 20),
-        _ => (lower.as_str(), 1),
-    };
+/// Parses a size of nginx: `8192`, `8k`, `1m`, `2g`.
+pub(super) fn size(text: &str) -> Option<u64> {
+    let with_unit = |(unit, factor): (char, u64)| Some((text.strip_suffix([unit, unit.to_ascii_uppercase()])?, factor));
+    let (digits, factor) =
+        [('k', 1 << 10), ('m', 1 << 20), ('g', 1 << 30)].into_iter().find_map(with_unit).unwrap_or((text, 1));
     digits.parse::<u64>().ok()?.checked_mul(factor)
 }
 

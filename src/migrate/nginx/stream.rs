@@ -1,12 +1,13 @@
 //! Translates nginx's `stream` block: TCP and UDP proxying.
 
-use scrimp_model::app::{ClientRange, Clients, Protocol, ProxyProtocol};
+use scrimp_model::app::{Clients, Protocol, ProxyProtocol};
 
 use super::listen::{Addresses, Listen};
 use super::parse::Directive;
 use super::upstream::{upstream, upstreams};
-use super::{directives, scope};
-use crate::plan::{Plan, Route, Setting, Site};
+use super::{directives, keys, scope};
+use crate::plan::{Plan, Setting};
+use crate::site::{Route, Site};
 
 /// Directives that this file translates.
 const OWN: [&str; 11] = [
@@ -25,16 +26,17 @@ const OWN: [&str; 11] = [
 
 pub(super) fn read(block: &[Directive], addresses: &Addresses, plan: &mut Plan) {
     let upstreams = upstreams(block);
-    notes(block, plan);
+    notes(block, false, plan);
     for server in block.iter().filter(|directive| directive.name == "server") {
         let inner = server.inner();
-        notes(inner, plan);
+        notes(inner, true, plan);
         let clients = match clients(inner, block) {
             Ok(clients) => clients,
             Err(line) => {
                 let message = "this may refuse clients, so its server is left out: add an [[app]] that names them in \
                                `clients`, or remove this line and run this again";
                 plan.notes.list(&line.place, &line.text(), message);
+                plan.has_lost_backends = true;
                 continue;
             }
         };
@@ -47,8 +49,10 @@ pub(super) fn read(block: &[Directive], addresses: &Addresses, plan: &mut Plan) 
         let is_on = |name: &str| {
             inner.iter().chain(block).find(|one| one.name == name).is_some_and(|directive| directive.arg(0) == "on")
         };
+        plan.has_lost_backends |= ports.is_empty();
         for port in ports {
             if port.is_tls {
+                plan.has_lost_backends = true;
                 let message =
                     "scrimp ends TLS only for HTTP, so this port is left out: let the application speak TLS itself";
                 plan.notes.list(&pass.place, &pass.text(), message);
@@ -63,7 +67,10 @@ pub(super) fn read(block: &[Directive], addresses: &Addresses, plan: &mut Plan) 
                 let verify = Setting::Text(if is_on("proxy_ssl_verify") { "on" } else { "off" }.to_owned());
                 plan.set(&pass.place, &pass.text(), "lb.backend-tls", "verify", verify);
             }
-            let Some(mut upstream) = upstream(&upstreams, pass, pass.arg(0), protocol, plan) else { continue };
+            let Some(mut upstream) = upstream(&upstreams, pass, pass.arg(0), protocol, plan) else {
+                plan.has_lost_backends = true;
+                continue;
+            };
             if is_on("proxy_protocol") && protocol == Protocol::Tcp {
                 upstream.proxy_protocol = Some(ProxyProtocol::V1);
             }
@@ -92,37 +99,24 @@ fn clients<'d>(server: &'d [Directive], stream: &'d [Directive]) -> Result<Clien
     }
     // A server with a rule inherits none.
     let rules = if server.iter().any(|one| is_rule(&one)) { server } else { stream };
-    let mut allowed = Vec::new();
-    for rule in rules.iter().filter(is_rule) {
-        match (rule.name.as_str(), rule.arg(0)) {
-            ("allow", "all") => break,
-            ("allow", network) => match network.parse() {
-                Ok(network @ ClientRange::Network(_)) => allowed.push(network),
-                _ => return Err(rule),
-            },
-            // With `set_real_ip_from`, the rules are for the address in a PROXY header.
-            (_, "all") if !all().any(|one| one.name == "set_real_ip_from") => {
-                return allowed.try_into().map_err(|_| rule);
-            }
-            _ => return Err(rule),
-        }
-    }
-    Ok(Clients::any())
+    let clients = keys::clients(rules)?;
+    // With `set_real_ip_from`, the rules are for the address in a PROXY header.
+    all().find(|one| one.name == "set_real_ip_from" && !clients.is_any()).map_or(Ok(clients), Err)
 }
 
 /// Translates the directives of one level that do not belong to one application.
-fn notes(block: &[Directive], plan: &mut Plan) {
+fn notes(block: &[Directive], is_local: bool, plan: &mut Plan) {
     for directive in block {
         let (place, text) = (&directive.place, directive.text());
         match directive.name.as_str() {
             "proxy_timeout" => {
-                plan.set_time(place, &text, "tcp-idle", scope::duration(directive.arg(0)));
-                plan.set_time(place, &text, "udp-idle", scope::duration(directive.arg(0)));
+                plan.set_time(place, &text, "tcp-idle", scope::duration(directive.arg(0)), is_local);
+                plan.set_time(place, &text, "udp-idle", scope::duration(directive.arg(0)), is_local);
             }
             "proxy_responses" if directive.arg(0) != "0" => {
                 plan.notes.skip(&text, "scrimp ends UDP flows after a pause");
             }
-            name if OWN.contains(&name) || scope::global(directive, plan) => {}
+            name if OWN.contains(&name) || scope::global(directive, is_local, plan) => {}
             _ => directives::known(directive, plan),
         }
     }

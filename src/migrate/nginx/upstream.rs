@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 
-use scrimp_model::app::{PolicyName, Protocol};
+use scrimp_model::app::{PolicyName, Protocol, Transport};
 use scrimp_model::name::Port;
 
 use super::parse::Directive;
 use crate::backend::Backend;
 use crate::notes::shown;
-use crate::plan::{HTTP, HTTPS, Plan, Upstream};
+use crate::plan::{HTTP, HTTPS, Plan};
+use crate::site::{Local, Upstream};
 
 /// The `upstream` blocks, by name.
 pub(super) type Upstreams<'d> = HashMap<&'d str, &'d Directive>;
@@ -31,12 +32,22 @@ pub(super) fn upstream(
     let port = if protocol.is_tls() { HTTPS } else { HTTP };
     let mut upstream = Upstream {
         name: if all.contains_key(target) { target.to_owned() } else { String::new() },
-        protocol,
-        policy: None,
-        proxy_protocol: None,
-        health: None,
-        backends: Vec::new(),
+        ..Upstream::new(protocol)
     };
+    let addresses: Vec<&str> = all.get(target).map_or_else(
+        || vec![target],
+        |block| block.inner().iter().filter(|one| one.name == "server").map(|one| one.arg(0)).collect(),
+    );
+    // A colon after the socket begins a path.
+    let is_socket = |address: &str| {
+        address.strip_prefix("unix:").is_some_and(|file| !file.trim_end_matches(':').contains([':', '$']))
+    };
+    if let ([socket], Transport::Http) = (addresses.as_slice(), protocol.transport())
+        && is_socket(socket)
+    {
+        plan.notes.list(&pass.place, &pass.text(), crate::backend::SOCKET);
+        return Some(upstream.with_local(Local::Socket((*socket).to_owned())));
+    }
     match all.get(target) {
         Some(block) => members(block, port, &mut upstream, plan),
         None => upstream.backends.extend(Backend::read(&pass.place, target, port, 1, &mut plan.notes)),
@@ -63,8 +74,16 @@ fn members(block: &Directive, port: Port, upstream: &mut Upstream, plan: &mut Pl
             "hash" if ["$remote_addr", "$binary_remote_addr"].contains(&directive.arg(0)) => PolicyName::Hash,
             "random" if argument("two") => PolicyName::TwoChoices,
             "random" => PolicyName::Random,
-            "hash" | "sticky" | "sticky_cookie_insert" => {
-                let message = "scrimp keeps a client at one backend only by its address: that is policy = \"hash\"";
+            "sticky" | "sticky_cookie_insert" => {
+                plan.notes.list(place, &text, crate::backend::OWN_COOKIE);
+                PolicyName::Cookie
+            }
+            "hash" if directive.arg(0).starts_with("$cookie_") => {
+                plan.notes.list(place, &text, crate::backend::OWN_COOKIE);
+                PolicyName::Cookie
+            }
+            "hash" => {
+                let message = "scrimp hashes only the client's address: that is policy = \"hash\"";
                 plan.notes.list(place, &text, message);
                 PolicyName::Hash
             }

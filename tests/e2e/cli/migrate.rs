@@ -49,6 +49,7 @@ fn copy(cluster: &Cluster, name: &str, replacements: &[(&str, String)]) -> PathB
 fn copy_nginx(cluster: &Cluster, ports: &[(&str, String)]) -> PathBuf {
     fs::create_dir(cluster.path("sites")).unwrap();
     copy(cluster, "headers", &[]);
+    copy(cluster, "users", &[]);
     fs::rename(copy(cluster, "shop.conf", ports), cluster.path("sites/shop.conf")).unwrap();
     copy(cluster, "nginx.conf", ports)
 }
@@ -214,6 +215,12 @@ fn balancer_answers_like_the_nginx_that_it_replaces() {
         "https://www.shop.test/x%20y?z",
         "https://shop.test/api/v1",
         "https://shop.test/socket/a",
+        "https://shop.test/files/a?b",
+        "https://shop.test/api/office/a",
+        "https://shop.test/api/staff/a",
+        "https://shop.test/news/a?b",
+        "http://www.wiki.test/a?b",
+        "http://wiki.test/",
         "http://blog.test/",
         "https://a.blog.test/x",
         "http://other.test/",
@@ -230,9 +237,12 @@ fn balancer_answers_like_the_nginx_that_it_replaces() {
     let (config, notes) = migrate(&[&file]);
     check(&lab, &config);
     let findings: Vec<&str> = notes.lines().filter(|line| line.starts_with("    ")).collect();
-    let expected = ["uploads", "unknown hosts", "clients"];
-    assert!(findings.len() == 3 && findings.iter().zip(expected).all(|(line, word)| line.contains(word)), "{notes}");
-    assert!(config.contains("weight=300") && config.contains("response = \"5m\""), "{config}");
+    let expected = ["uploads", "`users`", "unknown hosts", "clients", "serves files"];
+    assert!(findings.len() == 5 && findings.iter().zip(expected).all(|(line, word)| line.contains(word)), "{notes}");
+    assert!(config.contains("weight=300") && config.contains("response-timeout = \"5m\""), "{config}");
+    // The application for the files is a comment, for a backend.
+    let (_, files) = config.split_once("`scrimp backend`:\n").unwrap();
+    check(&lab, &files.lines().map(|line| format!("{}\n", line.trim_start_matches('#'))).collect::<Vec<_>>().concat());
     start_balancer(&mut lab, &config, &[80, 443, 5432]);
     eventually("the same answers", || answers(&lab, &urls) == before);
     assert!(before[2].contains("a: GET / HTTP/1.1 shop.test https") && before[0].contains("301"), "{before:#?}");
@@ -253,6 +263,10 @@ fn balancer_answers_like_the_caddy_that_it_replaces() {
         "https://a.blog.test/x",
         "https://news.blog.test/x",
         "http://plain.test/",
+        "http://www.plain.test/a?b",
+        "https://shop.test/old",
+        "https://shop.test/office/a",
+        "https://shop.test/files/a?b",
     ];
     let server = lab.inside(LB, || Server::start(caddy(&lab.cluster, "run", &config)));
     wait_open(&lab, &[80, 443]);

@@ -1,0 +1,131 @@
+//! Rewrites roundabout forms of a `server` into plain ones with the same meaning, before it is translated.
+
+use super::guards::condition;
+use super::location::{Matcher, matcher};
+use super::parse::Directive;
+use crate::notes::Notes;
+
+/// The message for a location that serves a file if there is one, and otherwise asks the application.
+pub(super) const FILES_FIRST: &str = "the application gets the requests for files too. If it does not serve them, add an \
+                                      [[app]] with `files` on its machine, and list the paths of the files in `path`";
+
+/// A `set` of a server.
+struct Assignment {
+    /// The variable, with its `$`.
+    name: String,
+    value: String,
+}
+
+pub(super) fn server(server: &mut Directive, notes: &mut Notes) {
+    let mut all = Vec::new();
+    assignments(server.inner(), &mut all);
+    block(server, &all, &[], notes);
+}
+
+fn assignments(block: &[Directive], all: &mut Vec<Assignment>) {
+    for directive in block {
+        // Modules have directives such as `set_by_lua` and `auth_request_set`, whose value is not known.
+        if directive.name.contains("set") && directive.arg(0).starts_with('$') {
+            let value = if directive.name == "set" { directive.arg(1) } else { "$" };
+            all.push(Assignment { name: directive.arg(0).to_owned(), value: value.to_owned() });
+        }
+        assignments(directive.inner(), all);
+    }
+}
+
+/// Simplifies the block of a server or location. `outer` are the variables that the server has set.
+fn block(owner: &mut Directive, all: &[Assignment], outer: &[String], notes: &mut Notes) {
+    let prefix = match matcher(owner) {
+        Matcher::Prefix(path) if owner.name == "location" => path.trim_end_matches('/').to_owned(),
+        _ => String::new(),
+    };
+    let is_server = owner.name == "server";
+    let Some(inner) = &mut owner.block else { return };
+    file_conditions(inner, notes);
+    let mut known = outer.to_vec();
+    known.extend(inner.iter().filter(|one| one.name == "set").map(|one| one.arg(0).to_owned()));
+    for directive in inner.iter_mut() {
+        match (directive.name.as_str(), directive.args.first_mut()) {
+            ("proxy_pass" | "grpc_pass", Some(url)) => {
+                if let Some(plain) = plain_url(url, all, &known) {
+                    *url = plain;
+                }
+            }
+            // A location does not run the `set` of the location around it.
+            ("location", _) => block(directive, all, if is_server { &known } else { outer }, notes),
+            _ => {}
+        }
+    }
+    strip_by_rewrite(inner, &prefix);
+}
+
+/// Returns the URL of a `proxy_pass` without variables, if these are constants or only repeat the client's path or query.
+/// `known` are the variables that are set for each request.
+fn plain_url(url: &str, all: &[Assignment], known: &[String]) -> Option<String> {
+    let url = url.strip_suffix("$request_uri").unwrap_or(url);
+    let mut pieces = url.split('$');
+    let mut plain = pieces.next()?.to_owned();
+    for piece in pieces {
+        let end = piece.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(piece.len());
+        let (name, rest) = piece.strip_prefix('{').map_or(Some(piece.split_at(end)), |piece| piece.split_once('}'))?;
+        let name = format!("${name}");
+        let values: Vec<&str> = all.iter().filter(|one| one.name == name).map(|one| one.value.as_str()).collect();
+        let first = *values.first().filter(|_| known.contains(&name))?;
+        if values.iter().all(|value| *value == first && !value.contains('$')) {
+            plain += first;
+        } else if !rest.is_empty() || !values.iter().all(|value| ["", "?$query_string", "?$args"].contains(value)) {
+            return None;
+        }
+        plain += rest;
+    }
+    // With a variable, a path in the URL replaces the client's whole path.
+    let address = plain.split_once("://").map_or(plain.as_str(), |(_, address)| address);
+    (!address.contains(['/', '?'])).then_some(plain)
+}
+
+/// Replaces `rewrite ^/a/(.*) /$1 break` in `location /a/` by a slash after the address of `proxy_pass`.
+fn strip_by_rewrite(block: &mut Vec<Directive>, prefix: &str) {
+    const FORMS: [(&str, &str); 3] = [("/(.*)", "/$1"), ("/?(.*)", "/$1"), ("(/.*)", "$1")];
+    let strips = |one: &Directive| {
+        let rest = one.arg(0).trim_start_matches('^').trim_end_matches('$').strip_prefix(prefix);
+        one.name == "rewrite" && one.arg(2) == "break" && rest.is_some_and(|rest| FORMS.contains(&(rest, one.arg(1))))
+    };
+    // `break` skips the `return` and `if` after it.
+    let steps = block.iter().filter(|one| matches!(&*one.name, "rewrite" | "return" | "if")).count();
+    let Some(at) = block.iter().position(strips).filter(|_| steps == 1 && !prefix.is_empty()) else { return };
+    let is_plain = |url: &&mut String| url.matches('/').count() == 2 && !url.contains('$');
+    let pass = block.iter_mut().find(|one| one.name == "proxy_pass");
+    if let Some(url) = pass.and_then(|pass| pass.args.first_mut()).filter(is_plain) {
+        url.push('/');
+        block.remove(at);
+    }
+}
+
+/// Removes each `if` that only serves a file because it exists, and lifts `proxy_pass` out of one for missing files.
+fn file_conditions(block: &mut Vec<Directive>, notes: &mut Notes) {
+    let tests = |one: &Directive, tests: [&str; 2], file: &str| {
+        one.name == "if"
+            && matches!(condition(one)[..], [test, name] if tests.contains(&test) && name.starts_with(file))
+    };
+    let has_only = |one: &Directive, name: &str| one.inner().iter().all(|one| one.name == name || one.name == "break");
+    let is_fallback = |one: &Directive| tests(one, ["!-f", "!-e"], "$request_filename") && has_only(one, "proxy_pass");
+    let is_pass = |one: &&Directive| one.name == "proxy_pass";
+    if !block.iter().any(|one| is_pass(&one))
+        && let Some(condition) = block.iter_mut().find(|one| is_fallback(one))
+        && let Some(pass) = condition.inner().iter().find(is_pass).cloned()
+    {
+        notes.list(&condition.place, &condition.text(), FILES_FIRST);
+        *condition = pass;
+        block.retain(|one| !(tests(one, ["-f", "-e"], "$request_filename") && has_only(one, "rewrite")));
+    }
+    block.retain(|one| {
+        let is_maintenance = tests(one, ["-f", "-e"], "$document_root/")
+            && one.text().contains("maintenance")
+            && one.text().matches('$').count() == 1;
+        if is_maintenance {
+            let message = "scrimp looks for no such file: stop the application instead, and set lb.error-page";
+            notes.list(&one.place, &one.text(), message);
+        }
+        !is_maintenance
+    });
+}
