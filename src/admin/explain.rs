@@ -1,6 +1,8 @@
 //! Explains what a request for a URL gets. It asks the same functions as the proxy: `HttpRoutes::route` and
 //! [`Pools::redirects`].
 
+mod rules;
+
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -129,14 +131,16 @@ pub(super) fn explain(sources: &Sources, target: &Target) -> Option<ExplainView>
             view.answer = served(&pools, target, &pool);
             view.backends = backends(&show::apps(sources).apps, &pools, target, &pool);
             view.notes.push(next_backend(&pool));
-            view.notes.extend(only_for(&pool).map(|only| format!("{only}; others get 403")));
+            if let Some(table) = &pool.rules {
+                view.notes.extend(rules::notes(table, target, merge_first_slashes(&target.path)));
+            }
         }
         Verdict::Redirect => {
             view.answer = format!("{target}: clients are sent to https://{}{}", target.host, target.path);
         }
         Verdict::UnclearPath => {
             view.answer = format!(
-                "{target}: a request gets 400, because other servers could read this path as one of another application"
+                "{target}: a request gets 400, because other servers could read this path as one of another application or rule"
             );
         }
         Verdict::NoRoute | Verdict::NoHttp => {
@@ -383,6 +387,18 @@ mod tests {
         assert!(plain.contains("only clients that begin with TLS") && plain.contains("without a domain"), "{plain}");
         assert!(answer("https://db.example.com:5432").contains("passes on TCP connections to db"));
         assert!(answer("https://other.example:5432").contains("no application on TCP port 5432 has the domain"));
+    }
+
+    #[test]
+    fn lasting_difference_names_application_and_keys() {
+        let old = [app("web", Protocol::Http, 80, &[]), app("db", Protocol::Tcp, 5432, &[])];
+        let mut new = old.clone().map(|app| App { port: Port::new(8081).unwrap(), ..app });
+        new[0].settings_mut().rate = "5/m".parse().ok();
+        new[1].settings_mut().clients = Some(scrimp_model::app::Clients::any());
+        assert_eq!(crate::problems::rules::differences(&pools(new.clone())), []);
+        let problems = crate::problems::rules::differences(&pools(old.into_iter().chain(new)));
+        assert!(problems[0].to_string().starts_with("the backends of application db differ in clients: "));
+        assert!(problems[1].to_string().starts_with("the backends of application web differ in rate: "));
     }
 
     #[test]

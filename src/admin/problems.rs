@@ -3,6 +3,7 @@
 //! A part that knows a problem by itself sets it in its own file instead. See [`scrimp_report::problem`].
 
 mod paths;
+pub(crate) mod rules;
 mod settings;
 mod vanished;
 
@@ -115,6 +116,7 @@ fn update(sources: &Sources, now: SystemTime) {
         let pools = pools.get();
         set_offers(board, &roster, &pools);
         paths::set(board, &roster, &pools, Instant::now());
+        rules::set(board, &pools);
         let empty = show::routes(&pools, |pool| pool.backends.is_empty());
         set_routes(board, &empty, &show::routes(&pools, |pool| pool.is_last_resort));
         board.set(FAILING_APP, failing(&pools, Instant::now()));

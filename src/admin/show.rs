@@ -181,6 +181,7 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
             && domains.is_empty()
             && !own_apps.clone().any(|own| (&own.name, own.listen, own.protocol) == (name, listen, protocol)),
         path: paths.first().map_or_else(String::new, ToString::to_string),
+        more_paths: paths.iter().skip(1).map(ToString::to_string).collect(),
         clients: Clients::merge(lists.iter()),
         backends,
     });

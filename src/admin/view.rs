@@ -295,8 +295,11 @@ pub struct AppView {
     /// Whether this node is a backend that does not offer it, and so does not learn its hosts. Left out of the JSON if not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub domains_hidden: bool,
-    /// The path prefix that it serves.
+    /// The first path prefix that it serves.
     pub path: String,
+    /// Its further path prefixes. Left out of the JSON if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub more_paths: Vec<String>,
     /// The clients that may use it, also by default. Left out of the JSON if all may.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clients: Option<Clients>,

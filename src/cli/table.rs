@@ -239,10 +239,13 @@ fn app(app: &AppView, now: SystemTime, width: usize) -> String {
         let none = if app.domains_hidden { "hosts that backends do not see" } else { "any host" };
         let _ = write!(head, " for {}", shorten(&app.domains, room, none));
     }
-    if app.path != "/" {
+    if app.path != "/" && app.more_paths.is_empty() {
         let _ = write!(head, ", path {}", app.path);
     }
     head.push('\n');
+    if !app.more_paths.is_empty() {
+        head += &wrap("  ", &format!("paths: {}, {}", app.path, app.more_paths.join(", ")), width);
+    }
     if let Some(clients) = &app.clients {
         head += &wrap("  ", &format!("clients: {clients}"), width);
     }
@@ -647,6 +650,7 @@ mod tests {
                 https: true,
                 domains: (0..30).map(|i| format!("d{i}.example.com")).collect(),
                 path: "/api".into(),
+                more_paths: Vec::new(),
                 backends: vec![backend("a", reason), backend("b", None), backend("c", reason), draining],
             }],
         };
@@ -696,6 +700,7 @@ mod tests {
             https: false,
             domains: Vec::new(),
             path: "/".into(),
+            more_paths: Vec::new(),
             backends,
         };
         let uncounted = BackendView {

@@ -80,7 +80,8 @@ impl LbConfig {
         let failover = super::failover::read(&mut section, needs_files);
         section.finish();
         let (https_redirect, can_hold, keeps_port_80) = (proxy.https.redirect, mode == Mode::Proxy, failover.is_on());
-        let pools = PoolSettings { allow, direct, policy, https_redirect, can_hold, keeps_port_80 };
+        let trusts_any_proxy = proxy.trusted_proxies.iter().any(|network| network.prefix_len() == 0);
+        let pools = PoolSettings { allow, direct, policy, https_redirect, can_hold, keeps_port_80, trusts_any_proxy };
         generate.iter_mut().for_each(|generate| generate.lb.needs_ready_path = failover.is_on());
         Self {
             mode,

@@ -121,13 +121,16 @@ impl<'t> RequestPath<'t> {
         is_whole.then_some(rest)
     }
 
-    /// Returns the path for a server that decodes it any number of times, takes `\` for a slash and cuts off parameters:
-    /// `/admin` for `/;x/%61dmin;y`.
-    pub(crate) fn loosest(&self) -> String {
-        let plain = decode_fully(self.resolved.as_bytes());
-        let plain = String::from_utf8_lossy(&plain);
-        let names = plain.split(['/', '\\']).filter_map(|segment| segment.split(';').next());
-        names.filter(|name| !matches!(*name, "" | ".")).flat_map(|name| ["/", name]).collect()
+    /// Returns the path for servers that decode it any number of times, take `\` for a slash and cut off parameters:
+    /// `/admin` for `/;x/%61dmin;y`. They cut before they decode, after they have decoded once, or at the end.
+    pub(crate) fn loose_readings(&self) -> [String; 3] {
+        fn without_parameters<'a>(segments: impl Iterator<Item = &'a str>) -> String {
+            let names = segments.filter_map(|segment| segment.split(';').next());
+            names.filter(|name| !matches!(*name, "" | ".")).flat_map(|name| ["/", name]).collect()
+        }
+        let cut = |path: &str| without_parameters(path.split('/'));
+        [cut(self.written), cut(self.resolved()), self.resolved().to_owned()]
+            .map(|path| without_parameters(String::from_utf8_lossy(&decode_fully(path.as_bytes())).split(['/', '\\'])))
     }
 }
 

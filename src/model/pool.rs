@@ -37,7 +37,8 @@
 //! `lb.allow` or the node's pass (`limited`) forbids them, if they require a setting that this version does not know, or if an
 //! application on the balancer's own machine has the listen port ([`Pools::local_ports`]).
 //!
-//! The setting `clients` decides who may use a pool ([`Pools::admits`]).
+//! The setting `clients` decides who may use a pool ([`Pools::admits`]). The keys that can differ by path are in
+//! [`Pool::rules`].
 //!
 //! [`Pools`] is immutable. Values that connections change (counters, the position of round robin) are atomics behind
 //! `Arc`s. [`Pools::next`] carries them over.
@@ -109,6 +110,8 @@ pub struct PoolSettings {
     pub can_hold: bool,
     /// Whether port 80 is always open for the ready path, because the failover is on.
     pub keeps_port_80: bool,
+    /// Whether `lb.trusted-proxies` has all addresses of an IP family.
+    pub trusts_any_proxy: bool,
 }
 
 impl Default for PoolSettings {
@@ -120,6 +123,7 @@ impl Default for PoolSettings {
             https_redirect: true,
             can_hold: true,
             keeps_port_80: false,
+            trusts_any_proxy: false,
         }
     }
 }
@@ -316,6 +320,8 @@ pub struct Pools {
     pub findings: Arc<Findings>,
     /// See [`PoolSettings::keeps_port_80`].
     pub keeps_port_80: bool,
+    /// See [`PoolSettings::trusts_any_proxy`].
+    pub trusts_any_proxy: bool,
     /// See [`PoolSettings::https_redirect`].
     pub https_redirect: bool,
     /// Time at which the pools must be computed again even if the roster does not change: an endpoint that is healthy
@@ -437,6 +443,7 @@ impl Pools {
             own_address,
             identity: name.map(|node| Identity { cluster: roster.cluster.clone(), node }),
             keeps_port_80,
+            trusts_any_proxy: inputs.settings.trusts_any_proxy,
             aliases: offers.paths.finish(&endpoints),
             endpoints,
             addresses: offers.addresses,

@@ -53,6 +53,8 @@ pub struct Kind {
     alerting: Alerting,
     /// How long a problem must last before it is logged. `None` if it is never logged.
     log_delay: Option<Duration>,
+    /// How long a problem must last before the status shows it.
+    show_delay: Duration,
 }
 
 impl Kind {
@@ -60,13 +62,19 @@ impl Kind {
     /// unique. `alerting` says whether a lasting problem is sent to the user.
     #[must_use]
     pub const fn new(name: &'static str, alerting: Alerting) -> Self {
-        Self { name, alerting, log_delay: Some(Duration::ZERO) }
+        Self { name, alerting, log_delay: Some(Duration::ZERO), show_delay: Duration::ZERO }
     }
 
     /// Logs only problems that last for `delay`. The status shows them at once.
     #[must_use]
     pub const fn logged_after(self, delay: Duration) -> Self {
         Self { log_delay: Some(delay), ..self }
+    }
+
+    /// Shows, counts and logs only problems that last for `delay`.
+    #[must_use]
+    pub const fn shown_after(self, delay: Duration) -> Self {
+        Self { show_delay: delay, ..self.logged_after(delay) }
     }
 
     /// Keeps the problems out of the log and the events. Use it if the log has the event that causes them.
@@ -316,11 +324,16 @@ impl Board {
     /// Returns the present problems.
     #[must_use]
     pub fn summary(&self) -> Summary {
+        self.summary_at(Instant::now())
+    }
+
+    fn summary_at(&self, now: Instant) -> Summary {
         let mut summary = Summary::default();
         for section in self.lock().iter() {
-            let count = section.entries.len() + section.left_out;
+            let is_shown = |entry: &&Entry| now.saturating_duration_since(entry.began) >= section.kind.show_delay;
+            let count = section.entries.iter().filter(is_shown).count() + section.left_out;
             summary.counts.insert(section.kind.name, count);
-            for Entry { problem, since, .. } in section.entries.iter().take(SHOWN_MAX) {
+            for Entry { problem, since, .. } in section.entries.iter().filter(is_shown).take(SHOWN_MAX) {
                 summary.sentences.push(problem.to_string());
                 summary.details.push(ProblemView {
                     kind: section.kind.name.to_owned(),
@@ -467,6 +480,19 @@ mod tests {
 
     fn full(percent: u8) -> Problem {
         Problem::new("/var", format!("/var is {percent} % full")).with_remedy("free some space")
+    }
+
+    #[test]
+    fn delayed_problem_is_shown_only_when_it_has_lasted() {
+        let (board, start) = (Board::default(), Instant::now());
+        for (percent, now) in [(98, start), (99, start + SECOND * 5)] {
+            board.set_at(DISK.shown_after(SECOND * 9), [full(percent)], |_| None, now);
+        }
+        let shown = |seconds: u32| {
+            let summary = board.summary_at(start + SECOND * seconds);
+            (summary.counts["disk"], summary.sentences.len())
+        };
+        assert_eq!([shown(8), shown(9)], [(0, 0), (1, 1)]);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The keys of an application that a real site needs: rules for paths, static files and sticky sessions.
 
 mod config;
+mod explain;
 mod files;
 mod sticky;
 mod table;

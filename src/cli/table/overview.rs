@@ -191,6 +191,7 @@ mod tests {
                 https: false,
                 domains: Vec::new(),
                 path: "/".into(),
+                more_paths: Vec::new(),
                 backends: vec![backend("web-1", 1), backend("web-2", 2)],
             }],
             members: Vec::new(),

@@ -7,6 +7,7 @@ mod outliers;
 mod paths;
 mod refusals;
 mod routes;
+mod rules;
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};

@@ -132,6 +132,7 @@ fn unknown_required_setting_refuses_only_its_application() {
     assert_eq!(http_get(listen, "required.example", "/").unwrap().0, 503);
     let why = ["required", "a setting that this balancer's version does not know (tag 900)", "upgrade scrimp"];
     lb.wait_problem(&why);
+    lb.wait_problem(&["application optional of newer is served without a setting", "(tag 900)"]);
     assert_eq!(lb.json("/v1/status")["refused"].as_array().unwrap().len(), 1);
     eventually("the backend is told why", || {
         let is_told = |text: String| why.iter().all(|part| text.contains(part));

@@ -159,15 +159,17 @@ impl RuleTable {
     }
 
     /// Whether a backend could read the path as one of another rule. Unlike with routes, it is the same backend behind
-    /// both, so the loosest reading counts too.
+    /// both, so the loose readings count too.
     pub(crate) fn is_unclear(&self, path: &RequestPath<'_>) -> bool {
         if self.below.is_empty() {
             return false;
         }
-        let loosest = path.loosest();
         let resolved = &self.first(|rule| rule.covers_any_case(path.resolved())).path;
         *resolved != self.first(|rule| path.rest(rule).is_some()).path
-            || *resolved != self.first(|rule| rule.covers_any_case(&loosest)).path
+            || path
+                .loose_readings()
+                .iter()
+                .any(|loose| *resolved != self.first(|rule| rule.covers_any_case(loose)).path)
     }
 
     fn first(&self, is_for: impl Fn(&PathPrefix) -> bool) -> &PathValues {

@@ -1,1 +1,232 @@
+//! Tests of the values, the checks, the merge and the encoding of rules.
 
+use std::sync::Arc;
+
+use super::*;
+use crate::app::App;
+use crate::name::Port;
+use crate::path::RequestPath;
+
+/// Returns a well-formed hash whose letters are all `letter`.
+fn hash(letter: &str) -> String {
+    format!("$2b$10${}", letter.repeat(53))
+}
+
+/// Reads an application of `example.com` from words like those of `--app`. `users=NAME` has a hash of the first letter.
+fn app(words: &str) -> App {
+    let port = Port::new(80).unwrap();
+    let mut app = App::new("shop".parse().unwrap(), Protocol::Http, port, port);
+    (app.domains, app.paths) = (vec!["example.com".parse().unwrap()], Vec::new());
+    let mut rules = vec![Rule::new(PathPrefix::root())];
+    for (key, value) in words.split_whitespace().map(|word| word.split_once('=').unwrap()) {
+        let rule = rules.last_mut().unwrap();
+        match key {
+            "path" => app.paths.push(value.parse().unwrap()),
+            "canonical" => app.settings_mut().canonical = value.parse().ok(),
+            "strip-path" => app.settings_mut().strip_path = true,
+            "max-body" => rule.max_body = value.parse().ok(),
+            "timeout" => rule.response_timeout_ms = value.parse().ok(),
+            "header" => {
+                rule.headers = [rule.headers.as_slice(), &[value.parse().unwrap()]].concat().try_into().unwrap()
+            }
+            "rate" => rule.rate = value.parse().ok(),
+            "burst" => rule.burst = value.parse().ok(),
+            "client" => rule.clients = Clients::try_from(vec![value.parse().unwrap()]).ok(),
+            "users" if value == "off" => rule.users = Some(Switch::Off),
+            "users" => rule.users = format!("{value}:{}", hash(&value[..1])).parse().ok(),
+            "redirect" => rule.redirect = Some(value.parse().unwrap()),
+            _ => rules.push(Rule::new(value.parse().unwrap())),
+        }
+    }
+    let Rule { max_body, response_timeout_ms, headers, rate, burst, clients, users, .. } = rules.remove(0);
+    let rest = AppSettings::clone(&app.settings);
+    *app.settings_mut() =
+        AppSettings { max_body, response_timeout_ms, headers, rate, burst, clients, users, rules, ..rest };
+    app.normalize();
+    app
+}
+
+/// Merges backends of which the first `ready` are ready, and checks that their order does not matter.
+fn merge(backends: &[&str], ready: usize) -> RuleTable {
+    let mut all: Vec<Arc<AppSettings>> = backends.iter().map(|words| app(words).settings).collect();
+    let mut ready = all[..ready].to_vec();
+    let table = RuleTable::merge(&PathPrefix::root(), &all, &ready).unwrap();
+    all.reverse();
+    ready.reverse();
+    assert_eq!(RuleTable::merge(&PathPrefix::root(), &all, &ready).as_ref(), Some(&table));
+    table
+}
+
+/// Returns the values for a target as words.
+fn values(table: &RuleTable, target: &str) -> String {
+    let values = table.find(target);
+    let response = values.response(None);
+    let words = [
+        values.clients.as_ref().map(ToString::to_string),
+        values.rate.as_ref().map(|limit| format!("{}+{}@{}", limit.rate, limit.burst, limit.rule)),
+        values.users.as_ref().map(ToString::to_string),
+        values.redirect(target),
+        values.max_body.map(|bytes| format!("{bytes}B")),
+        response.timeout.map(|timeout| format!("{timeout:?}")),
+    ];
+    let headers = response.headers.as_slice().iter().map(ToString::to_string);
+    words.into_iter().flatten().chain(headers).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn longest_rule_decides_each_key() {
+    let words = "max-body=9 rate=20/s burst=99 header=A:1 header=B:2 \
+                 rule=/admin/open/ users=off client=any rate=off max-body=off timeout=5 \
+                 rule=/Admin users=ann client=private header=a: rule=/login rate=5/m";
+    let table = merge(&[words], 1);
+    for (targets, expected) in [
+        ("/ * /admin.json /adminx /x/admin /x?/admin", "20/s+99@/ 9B A:1 B:2"),
+        ("/admin /ADMIN/ /admin?x /admin/opener /admin/a%20b", "private 20/s+99@/ ann 9B a: B:2"),
+        ("/admin/open /admin/OPEN/x", "5ms a: B:2"),
+        ("/login", "5/m+5@/login 9B A:1 B:2"),
+    ] {
+        targets.split(' ').for_each(|target| assert_eq!(values(&table, target), expected, "{target}"));
+    }
+    assert_eq!((table.depth, table.has_users, table.differences.len()), (2, true, 0));
+    let plain = [app("client=any").settings];
+    assert_eq!(RuleTable::merge(&PathPrefix::root(), &plain, &plain), None);
+}
+
+#[test]
+fn redirect_keeps_rest_query_and_escapes() {
+    let words = "rule=/ redirect=/home?a=1#top rule=/blog redirect=https://blog.example/* \
+                 rule=/blog/old redirect=/gone rule=/v1 redirect=/*";
+    let table = merge(&[words], 1);
+    for (target, expected) in [
+        ("/", "/home?a=1#top"),
+        ("/?b=2", "/home?a=1&b=2#top"),
+        ("/other", ""),
+        ("/blog", "https://blog.example/"),
+        ("/BLOG/A%2fb%20c?d=%2f", "https://blog.example/A%2fb%20c?d=%2f"),
+        ("/blog/old/?x", "/gone?x"),
+        ("/blog/old/1", "https://blog.example/old/1"),
+        ("/v1//evil.example/x", "/evil.example/x"),
+    ] {
+        assert_eq!(values(&table, target), expected, "{target}");
+    }
+}
+
+#[test]
+fn backends_that_disagree_open_nothing() {
+    let old = "max-body=5 rate=60/m rule=/admin users=ann rule=/lan client=private";
+    let new = "max-body=7 rate=2/s rule=/admin users=bob rule=/admin/up users=off rule=/lan client=any";
+    // Only the backend without any key is ready.
+    let table = merge(&["", old, new], 1);
+    assert_eq!(values(&table, "/admin"), "60/m+60@/ ann, bob 5B");
+    assert_eq!(values(&table, "/admin/up"), "60/m+60@/ ann 5B");
+    assert_eq!(values(&table, "/lan"), "private 60/m+60@/ 5B");
+    assert_eq!(table.differences, ["clients", "max-body", "rate", "users"]);
+    let many: Vec<String> = (0..=256).map(|number| format!("rule=/{number} users=ann")).collect();
+    assert_eq!(values(&merge(&many.iter().map(String::as_str).collect::<Vec<_>>(), 1), "/7"), "none");
+}
+
+#[test]
+fn redirects_need_all_ready_backends() {
+    let new = "canonical=example.com rule=/a redirect=/b";
+    let applied = |ready| {
+        let table = merge(&[new, new, ""], ready);
+        (table.canonical.is_some(), values(&table, "/a") == "/b")
+    };
+    assert_eq!([2, 3, 0].map(applied), [(true, true), (false, false), (false, false)]);
+}
+
+#[test]
+fn each_backend_keeps_its_own_response_values() {
+    let (most, other) = ("header=A:1", "strip-path=true rule=/x header=A:2 timeout=9");
+    let table = merge(&[most, most, other], 3);
+    let header = |backend: Option<&AppSettings>| table.find("/x").response(backend).headers.as_slice()[0].to_string();
+    assert_eq!(
+        [header(None), header(Some(&app(most).settings)), header(Some(&app(other).settings))],
+        ["A:1", "A:1", "A:2"]
+    );
+    assert!(!table.strip_path && merge(&[other, other, most], 3).strip_path);
+}
+
+#[test]
+fn path_that_a_backend_could_read_as_another_rule_is_unclear() {
+    let table = merge(&["rule=/admin users=ann rule=/a/b users=ann"], 1);
+    let unclear = "/%61dmin /admin;x /%61dmin;x /;x/admin /.;/admin /;%2fx/admin /%3b%252fx/admin /ADMIN%5cx /a%5cb \
+                   /%61;%2fx/b /x/../admin /admin/../x /./admin /a/./b /a%2fb /%2561dmin";
+    for target in unclear.split_whitespace() {
+        assert!(table.is_unclear(&RequestPath::read(target)), "{target}");
+    }
+    for target in ["/x%20y", "/ADMIN/x%2fy", "/admin//x;y", "/a//b", "/x;y/admin", "/x/../y", "/a/c%2fb"] {
+        assert!(!table.is_unclear(&RequestPath::read(target)), "{target}");
+    }
+}
+
+#[test]
+fn keys_that_do_not_fit_together_are_named() {
+    let many = |key: &str| (0..=32).map(|number| format!("{key}=/{number} ")).collect::<Vec<_>>().concat();
+    let large = format!("header=A:{0} rule=/x header=B:{0}", "x".repeat(3000));
+    for (words, expected) in [
+        ("path=/a path=/b strip-path=true canonical=example.com rule=/B/c rate=1/s burst=2", ""),
+        ("rule=/ redirect=/app rule=/a redirect=/a/b rule=/b redirect=https://other.example/b/*", ""),
+        ("burst=2", "burst:"),
+        ("rate=1/s rule=/a rate=off burst=2", "rule 1, burst:"),
+        ("canonical=www.example.com", "canonical:"),
+        ("path=/ path=/a strip-path=true", "strip-path:"),
+        ("path=/a rule=/ab", "rule 1, path:"),
+        ("rule=/a rule=/A/", "rule 2, path:"),
+        ("rule=/a redirect=/A/b/*", "rule 1, redirect:"),
+        ("rule=/a redirect=https://example.com/a/?x", "rule 1, redirect:"),
+        (many("path").as_str(), "path:"),
+        (many("rule").as_str(), "rule:"),
+        (large.as_str(), "rule 1, headers:"),
+    ] {
+        let found: Vec<String> = app(words).check().iter().map(ToString::to_string).collect();
+        assert_eq!(found.len(), usize::from(!expected.is_empty()), "{words}: {found:?}");
+        assert!(found.iter().all(|text| text.starts_with(expected)), "{words}: {found:?}");
+    }
+}
+
+#[test]
+fn malformed_values_are_refused() {
+    for text in ["20", "0/s", "+1/s", "1/d", "1000001/s", "1.5/s", "/s"] {
+        assert!(text.parse::<Rate>().is_err(), "{text}");
+    }
+    for text in ["A", ":1", "A B:1", "A:$host", "A:1\r\nB:2", "A:\0", "Content-LENGTH:1", "upgrade:", "-A:1"] {
+        assert!(text.parse::<ResponseHeader>().is_err(), "{text}");
+    }
+    for text in
+        ["", "a", "//a", "/a*", "/*/a", "/?a=/*", "/$a", "/a b", "/a\"", "/a;", "ftp://a/", "https://", "http://u@a"]
+    {
+        assert!(text.parse::<Redirect>().is_err(), "{text}");
+    }
+    let line = |name: &str| format!("{name}:{}\n", hash("x"));
+    let long: String = (0..65).map(|number| line(&number.to_string())).collect();
+    let (costly, twice) = (line("a").replace("$10$", "$15$"), line("a").repeat(2));
+    for text in ["", "# none\n", "a:secret", "secret", "a:$apr1$secret$x", &line("a b"), &costly, &twice, &long] {
+        let error = text.parse::<Users>().unwrap_err();
+        assert!(!error.contains("secret") && !error.contains("xxx"), "{error}");
+    }
+    assert_eq!(format!("# staff\r\n\n{}{}", line("b"), line("a")).parse::<Users>().unwrap().to_string(), "a, b");
+}
+
+#[test]
+fn gossip_carries_all_keys_and_debug_shows_no_hash() {
+    let all = "max-body=9 timeout=5 header=A:1 rate=1/s burst=2 client=private users=xavier";
+    let sent = app(&format!("path=/a path=/b canonical=example.com strip-path=true {all} rule=/a/x redirect=/y {all}"));
+    let received: App = postcard::from_bytes(&postcard::to_allocvec(&sent).unwrap()).unwrap();
+    assert_eq!(received, sent);
+    assert!(!format!("{received:?}").contains("xxx"));
+    // The number of fields; tag, mark and length; one rule with its path and one required field.
+    let bytes = postcard::to_allocvec(&app("rule=/a users=off")).unwrap();
+    assert!(bytes.ends_with(&[1, 23, 1, 10, 1, 2, b'/', b'a', 1, 18, 1, 2, 1, 0]), "{bytes:?}");
+}
+
+#[test]
+fn unknown_key_of_a_rule_is_reported() {
+    for is_required in [false, true] {
+        let mut sent = app("rule=/a users=ann");
+        sent.settings_mut().rules[0].unknown.push(RawField { tag: 900, is_required, value: vec![1] });
+        let received: App = postcard::from_bytes(&postcard::to_allocvec(&sent).unwrap()).unwrap();
+        assert_eq!(received.settings.unknown_tags(is_required).collect::<Vec<_>>(), [900]);
+        assert!(received.settings.unknown_tags(!is_required).next().is_none() && received.settings.has_users());
+    }
+}

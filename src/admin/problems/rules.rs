@@ -1,0 +1,76 @@
+//! The problems of the applications' keys: backends disagree, a key is unknown, or a protection can be forged. This module
+//! does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use scrimp_model::app::{PathValues, Transport};
+use scrimp_model::name::AppName;
+use scrimp_model::pool::{Endpoint, EndpointKey, Pools, Route};
+use scrimp_report::problem::{Alerting, Board, Kind, Problem};
+
+/// The backends of a route have other values for a key. That is normal during a deployment.
+const BACKENDS_DIFFER: Kind = Kind::new("backends-differ", Alerting::Never).shown_after(Duration::from_mins(10));
+/// A backend has an optional key that this version does not understand. With a required one, its offer is refused.
+const UNKNOWN_SETTING: Kind = Kind::new("unknown-setting", Alerting::Never);
+/// Each client can choose the address that `clients` and `rate` see.
+const FORGEABLE_CLIENT: Kind = Kind::new("forgeable-client", Alerting::Never);
+
+/// Sets the problems of the keys in `pools`.
+pub(super) fn set(board: &Board, pools: &Pools) {
+    board.set(BACKENDS_DIFFER, differences(pools));
+    board.set(UNKNOWN_SETTING, pools.endpoints.iter().filter_map(unknown).collect::<BTreeMap<_, _>>().into_values());
+    board.set(FORGEABLE_CLIENT, forgeable(pools));
+}
+
+/// Returns one problem for each application.
+pub(crate) fn differences(pools: &Pools) -> Vec<Problem> {
+    let mut keys: BTreeMap<&AppName, BTreeSet<&str>> = BTreeMap::new();
+    for Route { pool, transport, .. } in &pools.routes {
+        if let Some(rules) = pool.rules.as_ref().filter(|rules| !rules.differences.is_empty()) {
+            keys.entry(&pool.app).or_default().extend(rules.differences.iter().map(String::as_str));
+        } else if *transport != Transport::Http {
+            let mut lists = pool.all_backends().map(|backend| &backend.settings.clients);
+            if lists.next().is_some_and(|first| lists.any(|list| list != first)) {
+                keys.entry(&pool.app).or_default().insert("clients");
+            }
+        }
+    }
+    let problem = |(app, keys): (&AppName, BTreeSet<&str>)| {
+        Problem::new(app, format!("the backends of application {app} differ in {}", Vec::from_iter(keys).join(", ")))
+            .with_remedy("give all of them the same values; `scrimp explain URL` shows which hold now")
+    };
+    keys.into_iter().map(problem).collect()
+}
+
+/// Returns the subject and the problem of an endpoint whose settings are ignored in part.
+fn unknown(((app, _), endpoint): (&EndpointKey, &Endpoint)) -> Option<(String, Problem)> {
+    let tags: BTreeSet<u16> = endpoint.settings.unknown_tags(false).collect();
+    let tags: Vec<String> = tags.iter().map(ToString::to_string).collect();
+    (!tags.is_empty()).then(|| {
+        let subject = format!("{app} of {}", endpoint.node_name);
+        let text = format!(
+            "application {subject} is served without a setting that this balancer's version does not understand (tag {})",
+            tags.join(", ")
+        );
+        let problem = Problem::new(&subject, text).with_remedy("upgrade scrimp on the balancer");
+        (subject, problem)
+    })
+}
+
+/// Returns one problem for each application that relies on the client's address, if this balancer believes everybody.
+fn forgeable(pools: &Pools) -> Vec<Problem> {
+    let needs_address = |values: &PathValues| values.clients.is_some() || values.rate.is_some();
+    let is_affected = |route: &&Route| {
+        pools.trusts_any_proxy && route.pool.rules.as_ref().is_some_and(|rules| rules.entries().any(needs_address))
+    };
+    let apps: BTreeSet<&AppName> = pools.routes.iter().filter(is_affected).map(|route| &route.pool.app).collect();
+    let problem = |app: &AppName| {
+        let text = format!(
+            "application {app} has `clients` or `rate`, but lb.trusted-proxies has 0.0.0.0/0 or ::/0, so each client can \
+             name any address as its own"
+        );
+        Problem::new(app, text).with_remedy("list only the addresses of your proxies in lb.trusted-proxies")
+    };
+    apps.into_iter().map(problem).collect()
+}
