@@ -1,7 +1,7 @@
 //! gRPC through the proxy, with Google's client and server library (grpcio, installed by `tests/install`).
 
 use std::io::{BufRead, BufReader};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 
 use scrimp_generate::{BackendTls, Config, TemplateSource};
@@ -9,7 +9,7 @@ use scrimp_model::app::{App, Protocol};
 use support::haproxy::Haproxy;
 use support::nginx::{self, Nginx, Running};
 use support::tls::{self, Authority, TestCertificate};
-use support::{Node, Origin, TestProxy, Wire, app, free_port, repository, require, until_ok};
+use support::{Node, Origin, TestProxy, Wire, app, free_port, repository, require};
 
 /// A gRPC server process and its address. It is killed on drop.
 struct Server(Child, SocketAddr);
@@ -94,12 +94,10 @@ fn nginx_and_haproxy_reach_h2_backends() {
         });
         let backend_tls = BackendTls { ca: Some(authority.file()), ..BackendTls::default() };
         let pools = nginx::pools(vec![nginx::member(1, "127.0.0.1", apps.into())]);
-        let running = Running::start(Config { backend_tls, ..config }, pools);
+        let _running = Running::start(Config { backend_tls, ..config }, pools);
+        nginx::await_status(listen, "other.example", "/", 404);
         let call = |host: &str| {
-            let stream = until_ok("the port is open", || {
-                std::net::TcpStream::connect(("127.0.0.1", listen)).map_err(|_| running.report())
-            });
-            let mut client = Wire::new(stream);
+            let mut client = Wire::new(TcpStream::connect(("127.0.0.1", listen)).unwrap());
             client.send(CALL.replace("HOST", host));
             client.response()
         };
