@@ -67,7 +67,7 @@ pub async fn watch(
 fn report(file: &Path, loaded: &Chain, chain: Result<&Chain, &String>, now: SystemTime) -> CertificateReport {
     let validity = loaded.first().and_then(certificate::validity);
     let remedy = match chain {
-        Ok(chain) if chain != loaded => "its file has a newer one, which scrimp reload takes",
+        Ok(chain) if chain != loaded => "its file has another one, which is not in use yet",
         _ => certificate::RENEW,
     };
     let problem = validity.and_then(|validity| {
@@ -106,12 +106,12 @@ mod tests {
         };
         let (long, short) = (chain(60), chain(13));
         assert_eq!(problem(&long, Ok(&long), 0), None);
-        assert_eq!(problem(&long, Ok(&short), 0), None, "the hook that reloads may still come");
+        assert_eq!(problem(&long, Ok(&short), 0), None, "the new file may still be loaded");
         assert_eq!(problem(&long, Err(&error), 0), Some(error.clone()));
         let soon = "the certificate /shop.pem expires in 13 days: ".to_owned();
-        assert_eq!(problem(&short, Ok(&short), 0), Some(soon.clone() + "renew it, then scrimp reload"));
-        assert_eq!(problem(&short, Err(&error), 0), Some(soon.clone() + "renew it, then scrimp reload"));
-        assert_eq!(problem(&short, Ok(&long), 0), Some(soon + "its file has a newer one, which scrimp reload takes"));
+        assert_eq!(problem(&short, Ok(&short), 0), Some(soon.clone() + "renew it"));
+        assert_eq!(problem(&short, Err(&error), 0), Some(soon.clone() + "renew it"));
+        assert_eq!(problem(&short, Ok(&long), 0), Some(soon + "its file has another one, which is not in use yet"));
         assert!(problem(&short, Ok(&short), 14).is_some_and(|text| text.contains("/shop.pem expired on 20")));
         assert!(problem(&short, Ok(&short), 13).is_some_and(|text| text.contains("expires in 0 days")));
     }

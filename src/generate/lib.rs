@@ -146,7 +146,7 @@ const RETRY_NOT_RUNNING: Duration = Duration::from_secs(5);
 /// The template or a certificate cannot be used.
 pub fn preview(config: &Config, pools: &Pools, managed: &ManagedSummary) -> Result<String, Error> {
     let own = CertificateDirectory::beside(&config.target).describe(managed);
-    Renderer::load(config)?.render(pools, &own).map(|rendered| rendered.text)
+    Renderer::load(config, Template::load(&config.template)?)?.render(pools, &own).map(|rendered| rendered.text)
 }
 
 /// Checks whether nginx or HAProxy can serve more names on port 443 without harm to the user's own sites. Returns
@@ -183,8 +183,7 @@ struct Renderer {
 }
 
 impl Renderer {
-    fn load(config: &Config) -> Result<Self, Error> {
-        let template = Template::load(&config.template)?;
+    fn load(config: &Config, template: Template) -> Result<Self, Error> {
         let backend_tls = match config.template {
             TemplateSource::Nginx | TemplateSource::NginxStream | TemplateSource::Haproxy => {
                 certificate::for_openssl(&config.backend_tls)?
@@ -223,13 +222,14 @@ impl Renderer {
     }
 }
 
-/// Returns a hash of the contents of certificates, keys and CA bundles. A file that only nginx can read counts as
-/// empty.
+/// Returns a hash of the contents of certificates, keys and CA bundles. Of a file that only nginx can read, the time
+/// of its last change counts.
 fn hash_files(config: &Config) -> u64 {
     let mut hasher = DefaultHasher::new();
     let certificates = config.certificates.iter().flat_map(|one| [&one.chain, &one.key]);
     for file in certificates.chain(&config.backend_tls.ca) {
-        std::fs::read(file).unwrap_or_default().hash(&mut hasher);
+        let modified = |_| file.metadata().and_then(|found| found.modified()).ok();
+        std::fs::read(file).map_err(modified).hash(&mut hasher);
     }
     hasher.finish()
 }
@@ -249,8 +249,17 @@ impl Generator {
     /// # Errors
     /// The template, a certificate or the target's directory cannot be used.
     pub fn new(config: Config, counters: Arc<GenerateCounters>) -> Result<Self, Error> {
+        let template = Template::load(&config.template)?;
+        Self::with_template(config, template, counters)
+    }
+
+    /// Like [`Generator::new`], with a template that is loaded already.
+    ///
+    /// # Errors
+    /// A certificate or the target's directory cannot be used.
+    pub fn with_template(config: Config, template: Template, counters: Arc<GenerateCounters>) -> Result<Self, Error> {
         Ok(Self {
-            renderer: Arc::new(Renderer::load(&config)?),
+            renderer: Arc::new(Renderer::load(&config, template)?),
             apply: Apply::new(&config, Arc::clone(&counters))?,
             directory: CertificateDirectory::beside(&config.target),
             counters,
@@ -258,6 +267,12 @@ impl Generator {
             expects_members: true,
             target: config.target,
         })
+    }
+
+    /// Returns the template in use.
+    #[must_use]
+    pub fn template(&self) -> &Template {
+        &self.renderer.template
     }
 
     /// Returns a hash that changes with the files that nginx reads beside the generated one.

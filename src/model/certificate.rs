@@ -139,7 +139,7 @@ pub fn validity(certificate: &CertificateDer<'_>) -> Option<(SystemTime, SystemT
 }
 
 /// The remedy for a certificate that has expired or will soon.
-pub const RENEW: &str = "renew it, then scrimp reload";
+pub const RENEW: &str = "renew it";
 /// Number of days before its expiry from which a certificate is reported as a problem.
 const WARNING_DAYS: u64 = 14;
 

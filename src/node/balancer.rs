@@ -10,6 +10,7 @@ mod pools;
 mod probes;
 mod readiness;
 pub(crate) mod removals;
+mod renewals;
 
 use std::collections::HashMap;
 use std::io;
@@ -18,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use output::{FINISH_TIMEOUT, Output, Running};
 use pools::{InputChannels, Publisher, update_pools};
+use renewals::{Renewals, Stamps};
 use scrimp_acme::{Https, Inbox, certificate_files, secure_hosts};
 use scrimp_admin::ReloadAnswer;
 use scrimp_config::{AppConfig, Config, Mode};
@@ -61,7 +63,14 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
     let program = Executable::current();
     let mut balancer = Balancer::start(config).await?;
     loop {
-        match balancer.node.next_event().await {
+        let event = tokio::select! {
+            event = balancer.node.next_event() => event,
+            stamps = balancer.renewals.next_change() => {
+                balancer.reload_certificates(stamps).await;
+                continue;
+            }
+        };
+        match event {
             NodeEvent::Stop => break,
             // Do not drain: a quick restart serves the clients sooner.
             NodeEvent::PartFailed(error) => return Err(error),
@@ -123,6 +132,7 @@ struct Balancer {
     is_successor: bool,
     /// The certificates in use, for the reports about them.
     certificates: watch::Sender<Vec<Certificate>>,
+    renewals: Renewals,
     /// The settings of generate mode, for the ACME client.
     generate: watch::Sender<Option<scrimp_generate::Config>>,
     /// Passes new keys to the ACME client. `None` if automatic HTTPS is off.
@@ -135,6 +145,7 @@ struct Balancer {
 
 impl Balancer {
     async fn start(config: Config) -> anyhow::Result<Self> {
+        let renewals = Renewals::new(Stamps::of(&config).await);
         // Check templates and certificates before binding any socket.
         let output = Output::prepare(&config)?;
         let mut node = Node::start(config, Role::Balancer).await?;
@@ -243,6 +254,7 @@ impl Balancer {
             leave,
             is_successor,
             certificates,
+            renewals,
             generate,
             inbox,
             alerts,
@@ -253,7 +265,9 @@ impl Balancer {
     async fn reload(&mut self, read_config: &ReadConfig) -> Result<(String, ConfigReport), Refusal> {
         let (new, note, report) = read_again(&self.node.config, Role::Balancer, read_config)?;
         listed::check_input(&with_lists(&new), self.is_successor).map_err(|error| error.to_string())?;
+        let stamps = Stamps::of(&new).await;
         self.output.reload(&self.node.config, &new).await?;
+        self.renewals.record(stamps, None);
         let keys = self.node.apply_keys(&new).await?;
         self.pool_settings.send_replace(new.lb.pools.clone());
         self.node.config.apps = new.apps;
@@ -270,6 +284,16 @@ impl Balancer {
         self.inbox.iter().for_each(|inbox| inbox.rekey(&self.node.config.cluster.keys));
         share_settings(&self.node);
         Ok((format!("rules and limits are in use{keys}{note}"), report))
+    }
+
+    /// Loads the certificates again after their files have changed. The rest of the configuration is not read.
+    async fn reload_certificates(&mut self, stamps: Stamps) {
+        let error = self.output.reload_certificates(&self.node.config).await.err();
+        self.renewals.record(stamps, error.as_deref());
+        if error.is_none() {
+            info!("certificate files have changed, and were read again");
+            self.certificates.send_replace(self.node.config.lb.certificates.clone());
+        }
     }
 
     /// Upgrades the binary: replaces this process with a new one, started from the same path. Returns `None` if that

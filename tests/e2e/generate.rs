@@ -780,7 +780,7 @@ fn nginx_that_does_not_start_with_the_machine_is_reported() {
 
 #[test]
 #[ignore = "needs nginx"]
-fn reload_gives_nginx_a_renewed_certificate() {
+fn nginx_gets_a_renewed_certificate_without_a_reload() {
     let (place, authority) = (Place::new(), tls::Authority::new());
     let [old, new] = ["old", "new"].map(|file| authority.site(file, &["site.example"]).files);
     let certificate = format!("[[lb.certificate]]\nchain = {:?}\nkey = {:?}\n", old.chain, old.key);
@@ -790,8 +790,6 @@ fn reload_gives_nginx_a_renewed_certificate() {
     let leaf = || tls::connect(address, &tls::any_client(), Some("site.example")).map(|client| tls::leaf(&client)).ok();
     let first = poll_slowly(LIMIT, "nginx serves the certificate", || lb.log(), leaf);
     tls::replace(&old, &new);
-    let (outcome, said) = node::run(&["reload", "--admin", &format!("unix:{}", lb.socket.display())]);
-    assert!(outcome.success(), "{said}");
     let context = || format!("{}\n{}", lb.log(), place.nginx.error_log());
     poll_slowly(LIMIT, "nginx serves the new one", context, || leaf().filter(|now| *now != first));
 }

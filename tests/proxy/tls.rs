@@ -449,7 +449,7 @@ fn certificate_errors_name_file_and_remedy() {
     };
     assert_eq!(reload(&[&expired]), Ok(()));
     assert_eq!(reload(&[&site]), Ok(()));
-    assert!(reload(&[&expired]).unwrap_err().contains("renew it, then scrimp reload"));
+    assert!(reload(&[&expired]).unwrap_err().contains("renew it"));
     assert_eq!(leaf(&connect(proxy.address(port), &any_client(), None).unwrap()), site.leaf);
 }
 

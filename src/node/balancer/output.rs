@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_config::{Config, Mode};
-use scrimp_generate::Generator;
+use scrimp_generate::{Generator, Template};
 use scrimp_generate::ready_path::Responder;
 use scrimp_model::certificate::Managed;
 use scrimp_model::pool::Pools;
@@ -44,6 +44,8 @@ pub(super) struct Generating {
     counters: Arc<GenerateCounters>,
     /// See [`Generator::files_hash`].
     files_hash: u64,
+    /// The template in use. Only a reload reads its file again.
+    template: Template,
     stop: CancellationToken,
     /// Cancelled if the task ends although `stop` was not cancelled.
     failed: CancellationToken,
@@ -159,6 +161,20 @@ impl Running {
         Ok(())
     }
 
+    /// Reads the certificates of the running configuration again. On an error, the old ones stay in use.
+    pub(super) async fn reload_certificates(&mut self, config: &Config) -> Result<(), String> {
+        match (self, &config.lb.generate) {
+            (Self::Proxy(proxy), _) => proxy.reload_certificates(&config.lb.proxy).map_err(|error| error.to_string())?,
+            (Self::Generate(generating), Some(generate)) => {
+                let (template, counters) = (generating.template.clone(), Arc::clone(&generating.counters));
+                let generator = Generator::with_template(generate.clone(), template, counters);
+                generating.replace(generator.map_err(|error| error.to_string())?).await;
+            }
+            (Self::Generate(_), None) => {}
+        }
+        Ok(())
+    }
+
     /// Returns copies of the listening sockets, for the process that replaces this one.
     pub(super) fn sockets(&self) -> io::Result<Vec<PassedSocket>> {
         match self {
@@ -230,6 +246,7 @@ impl Generating {
             same.unwrap_or_else(|| Responder::start(address, pools.clone(), state.clone()))
         });
         let (stop, files_hash) = (CancellationToken::new(), generator.files_hash());
+        let template = generator.template().clone();
         let run = generator.run(pools.clone(), managed.clone(), report.clone(), stop.clone());
         let (guard, stopped) = (failed.clone().drop_guard(), stop.clone());
         let task = tokio::spawn(async move {
@@ -239,7 +256,7 @@ impl Generating {
                 guard.disarm();
             }
         });
-        Self { pools, managed, report, counters, files_hash, stop, failed, task, state, responder }
+        Self { pools, managed, report, counters, files_hash, template, stop, failed, task, state, responder }
     }
 
     async fn replace(&mut self, mut generator: Generator) {

@@ -106,8 +106,8 @@ fn invalid_certificate_fails_check_and_start() {
 }
 
 #[test]
-#[ignore = "slow: waits twice for a look at the certificate files, which comes every 5 s"]
-fn status_names_expired_certificate_and_uncovered_domain() {
+#[ignore = "slow: waits three times for a change of the certificate files to be noticed"]
+fn status_names_certificate_problems_until_the_files_are_renewed() {
     let authority = Authority::new();
     let expired = authority.site_with("expired", &["a.example"], |params| {
         valid(params, SystemTime::now() - 9 * DAY, SystemTime::now() - 2 * DAY);
@@ -115,17 +115,19 @@ fn status_names_expired_certificate_and_uncovered_domain() {
     let serving = serving(&expired, "");
     let spec = format!("shop:{},listen={},domain=b.example", serving.origin.port(), serving.listen.port());
     let _shop = serving.cluster.backend("two", &[&spec]);
-    serving.lb.wait_problem(&["expired.pem expired on", "renew it, then scrimp reload"]);
+    serving.lb.wait_problem(&["expired.pem expired on", "renew it"]);
     serving.lb.wait_problem(&["no certificate covers b.example", "add [[lb.certificate]]"]);
     assert!(serving.lb.log().contains("expired.pem expired on"), "{}", serving.lb.log());
     let (_, text) = run(&["status", "--admin", &format!("unix:{}", serving.lb.socket.display())]);
     assert!(text.contains("certificates a.example, expired on 20"), "{text}");
 
-    // The file has a new certificate, but the balancer was not reloaded.
+    // A renewal needs no reload. Half of it changes nothing.
     let renewed = authority.site("renewed", &["a.example", "b.example"]);
-    replace(&expired.files, &renewed.files);
-    serving.lb.wait_problem(&["its file has a newer one, which scrimp reload takes"]);
-    serving.lb.signal(Signal::HUP);
+    std::fs::copy(&renewed.files.chain, &expired.files.chain).unwrap();
+    serving.lb.wait_problem(&["the old ones stay in use", "expired.key is not the key of"]);
+    assert_eq!(served_certificate(serving.listen), expired.leaf);
+    std::fs::copy(&renewed.files.key, &expired.files.key).unwrap();
+    eventually("the new certificate is in use", || served_certificate(serving.listen) == renewed.leaf);
     serving.lb.wait_json("/v1/status", "no problems", |status| status["problems"] == serde_json::json!([]));
     let metric = format!("scrimp_certificate_expiry_timestamp_seconds{{file={:?}}}", expired.files.chain);
     assert!(serving.lb.metric(&metric).is_some_and(|end| end > 1e9), "{metric}");
