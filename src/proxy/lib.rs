@@ -63,7 +63,9 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 #[cfg(feature = "testing")]
 pub use crate::io::proxy_protocol::check as check_proxy_protocol;
 use crate::limit::admission::Admission;
+use crate::limit::logins::Logins;
 use crate::limit::memory::{self, Budget};
+use crate::limit::rates::Rates;
 use crate::listen::manager;
 pub use crate::listen::visited::Visited;
 use crate::log::failures::FailureLog;
@@ -117,6 +119,8 @@ impl Proxy {
             reconfigured: Notify::new(),
             admission: Arc::new(Admission::new(&config.limits, memory, worker_count)),
             memory: Budget::new(memory, &counters),
+            rates: Rates::new(Instant::now().into()),
+            logins: Logins::new()?,
             temporary_files: Arc::default(),
             held_requests: AtomicUsize::new(0),
             config: ArcSwap::from_pointee(config),

@@ -26,14 +26,16 @@ mod hsts;
 mod https_redirect;
 pub(crate) mod max_body;
 mod misdirected;
+mod rate;
 mod ready_path;
 mod redirect;
 pub(crate) mod strip_path;
+mod users;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use scrimp_model::app::{AppSettings, PathValues, ResponseValues, RuleTable};
+use scrimp_model::app::{AppSettings, PathValues, ResponseValues, RuleTable, User};
 use scrimp_model::backend::Backend;
 use scrimp_model::pool::Pool;
 
@@ -48,7 +50,7 @@ use crate::http::request::Request;
 /// The decision of a request rule: the request goes on, or the client gets this answer and no backend is asked.
 pub(crate) type Verdict = ControlFlow<Box<Answer>>;
 
-/// The values of an application's keys for one request. Cloning copies no value.
+/// The values of an application's keys for one request.
 #[derive(Clone)]
 pub(crate) struct AppRules {
     table: Arc<RuleTable>,
@@ -56,6 +58,8 @@ pub(crate) struct AppRules {
     entry: usize,
     /// The settings of the chosen backend. `None` until there is one, and for the proxy's own responses.
     backend: Option<Arc<AppSettings>>,
+    /// The user whose password the request has. A later route that has the same name and hash verifies nothing.
+    user: Option<User>,
 }
 
 impl AppRules {
@@ -64,7 +68,7 @@ impl AppRules {
         let table = pool.rules.as_ref()?;
         let values = table.find(&request.path()?);
         let entry = table.entries().position(|other| std::ptr::eq(other, values))?;
-        Some(Self { table: Arc::clone(table), entry, backend: None })
+        Some(Self { table: Arc::clone(table), entry, backend: None, user: None })
     }
 
     /// Returns the values that hold for all backends.
@@ -140,10 +144,12 @@ pub(crate) async fn on_route(client: &Client, request: &mut Request, pool: &Pool
             Verdict::Continue(())
         };
     };
-    request.rules = Some(Box::new(rules.clone()));
+    let earlier = request.rules.replace(Box::new(rules.clone()));
     let route = &RouteContext { client, pool, table: &rules.table, values: rules.values() };
     canonical::apply(route, request)?;
     clients::apply(route, request)?;
+    rate::apply(route, request)?;
+    users::apply(route, request, earlier.and_then(|earlier| earlier.user)).await?;
     redirect::apply(route, request)?;
     max_body::apply(route, request)
 }

@@ -13,7 +13,9 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::limit::admission::Admission;
+use crate::limit::logins::Logins;
 use crate::limit::memory::Budget;
+use crate::limit::rates::Rates;
 use crate::limit::temporary_file::Usage;
 use crate::listen::visited::Visited;
 use crate::log::failures::FailureLog;
@@ -35,6 +37,8 @@ pub(super) struct Shared {
     pub(super) reconfigured: Notify,
     pub(super) admission: Arc<Admission>,
     pub(super) memory: Arc<Budget>,
+    pub(super) rates: Rates,
+    pub(super) logins: Arc<Logins>,
     pub(super) temporary_files: Arc<Usage>,
     /// Number of queued requests that wait for a backend.
     pub(super) held_requests: AtomicUsize,

@@ -2,6 +2,7 @@
 
 mod explain;
 mod grpc;
+mod guards;
 mod http1;
 mod http2;
 mod https;

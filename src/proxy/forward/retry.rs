@@ -44,11 +44,16 @@ pub(super) async fn until_answered<F: Downstream>(
     let page = loop {
         let picked = if attempts.allows_another() {
             let route = first_route.take().map_or_else(|| route::find_again(client, request), Ok);
-            if let Ok(Route { pool, .. }) = &route
+            if let Ok(Route { pool, changes_seen }) = &route
                 && rules::are_needed(request, pool)
-                && let Verdict::Break(answer) = Box::pin(rules::on_route(client, request, pool)).await
             {
-                return Ok(Outcome::Answer(answer));
+                if let Verdict::Break(answer) = Box::pin(rules::on_route(client, request, pool)).await {
+                    return Ok(Outcome::Answer(answer));
+                }
+                // The pools may have changed while a password was verified.
+                if *changes_seen != client.worker.changes.notifications() {
+                    continue;
+                }
             }
             route.and_then(|route| pick(client, request, route, attempts.addresses()))
         } else {

@@ -47,6 +47,8 @@ pub(crate) struct Request {
     original: Option<Box<edit::Head>>,
     /// The values of its application's keys, if that has any. Each route replaces them.
     pub(crate) rules: Option<Box<AppRules>>,
+    /// Whether the request has counted against a `rate`.
+    pub(crate) has_paid_rate: bool,
     /// Whether the method is HEAD. The response has no body then, even if it declares one.
     pub(crate) is_head: bool,
     /// The length of the body that the client has declared.
@@ -101,6 +103,7 @@ impl Request {
             written,
             original: None,
             rules: None,
+            has_paid_rate: false,
             is_head: head.method == "HEAD",
             length: head.length,
             is_idempotent,

@@ -1,0 +1,74 @@
+//! A table of fixed size for the allowances of clients: how much of a rate, or of its wrong passwords, each has used.
+//!
+//! A keyed hash assigns each key to a set of [`WAYS`] entries, so clients cannot aim at each other's entries. A new key
+//! replaces the entry of its set whose allowance is fullest. That client begins anew: a flood of addresses refuses nobody,
+//! and the clients that are near their limit are forgotten last. This module does no I/O.
+
+use std::hash::{BuildHasher as _, Hash, RandomState};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+/// Number of entries in a set.
+const WAYS: usize = 8;
+
+/// The state of one client. The default is a full allowance.
+pub(crate) trait Allowance: Default {
+    /// Number of entries in the table.
+    const ENTRIES: usize;
+
+    /// Returns the part that is used at `now`, from 0 to 1. Times count from the creation of the table.
+    fn used(&self, now: Duration) -> f64;
+}
+
+/// Entries with the hashes of their keys.
+type Set<A> = [(u64, A); WAYS];
+
+/// The allowances of all clients, shared by all workers. Each set has its own lock.
+#[derive(Debug)]
+pub(crate) struct Allowances<A> {
+    hasher: RandomState,
+    began: Instant,
+    /// Allocated at the first use.
+    sets: OnceLock<Box<[Mutex<Set<A>>]>>,
+}
+
+impl<A: Allowance> Allowances<A> {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self { hasher: RandomState::new(), began: now, sets: OnceLock::new() }
+    }
+
+    /// Calls `change` with the allowance of `key`, which is added if it is missing, and with the table's time.
+    pub(crate) fn update<T>(&self, key: impl Hash, now: Instant, change: impl FnOnce(&mut A, Duration) -> T) -> T {
+        let (hash, now) = (self.hasher.hash_one(key), now.saturating_duration_since(self.began));
+        let mut set = self.lock(hash);
+        let at = set.iter().position(|(other, _)| *other == hash).unwrap_or_else(|| {
+            let fullest = (0..WAYS).min_by(|a, b| set[*a].1.used(now).total_cmp(&set[*b].1.used(now))).unwrap_or(0);
+            set[fullest] = (hash, A::default());
+            fullest
+        });
+        change(&mut set[at].1, now)
+    }
+
+    /// Like [`Self::update`], but adds nothing. Returns `None` if the table does not have `key`.
+    pub(crate) fn update_known<T>(
+        &self,
+        key: impl Hash,
+        now: Instant,
+        change: impl FnOnce(&mut A, Duration) -> T,
+    ) -> Option<T> {
+        let (hash, now) = (self.hasher.hash_one(key), now.saturating_duration_since(self.began));
+        self.lock(hash).iter_mut().find(|(other, _)| *other == hash).map(|(_, allowance)| change(allowance, now))
+    }
+
+    fn lock(&self, hash: u64) -> MutexGuard<'_, Set<A>> {
+        let sets = self.sets.get_or_init(|| (0..A::ENTRIES.div_ceil(WAYS)).map(|_| Mutex::default()).collect());
+        let at = usize::try_from(hash % sets.len() as u64).unwrap_or(0);
+        sets[at].lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the memory of the table in bytes.
+    #[cfg(test)]
+    pub(crate) fn memory(&self) -> usize {
+        self.sets.get().map_or(0, |sets| size_of_val(&**sets))
+    }
+}

@@ -1,0 +1,284 @@
+//! Verifies passwords so that neither guessing nor a flood pays.
+//!
+//! - One bcrypt hash is verified at a time, in a thread beside the workers. Each client has one place in that queue.
+//! - A right password is remembered as a keyed digest, so further requests need no verification.
+//! - The requests of one client are checked one after the other, and a password counts as wrong until it is verified.
+//!   Otherwise a client could try thousands against the remembered ones, and watch which is answered at once.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use aws_lc_rs::hmac;
+use aws_lc_rs::rand::SystemRandom;
+use scrimp_model::app::{User, Users};
+use scrimp_model::name::AppName;
+use tokio::sync::Mutex as Turns;
+use tokio::time::timeout_at;
+
+use crate::limit::allowances::{Allowance, Allowances};
+use crate::limit::hosts::network;
+
+/// A client that has sent this many wrong passwords to an application within [`WINDOW`] must wait.
+const WRONG_MAX: usize = 10;
+const WINDOW: Duration = Duration::from_secs(60);
+/// How long a right password is remembered after its last use. Active users thus never wait behind a flood.
+const REMEMBERED: Duration = Duration::from_secs(300);
+/// How long a request waits in the queue at most.
+const WAIT_MAX: Duration = Duration::from_secs(20);
+
+/// The name and password that a client has sent.
+pub(crate) struct Credentials {
+    pub(crate) name: String,
+    pub(crate) password: Vec<u8>,
+}
+
+/// Why a login was refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LoginError {
+    /// The request has no credentials.
+    Missing,
+    /// The name or the password is wrong.
+    Wrong,
+    /// The client has sent too many wrong passwords, and must wait this long.
+    Blocked(Duration),
+    /// The password could not be verified within [`WAIT_MAX`].
+    Busy,
+}
+
+/// The times at which the recent wrong passwords of a client stop to count.
+#[derive(Debug, Default)]
+struct WrongPasswords([Duration; WRONG_MAX]);
+
+impl Allowance for WrongPasswords {
+    /// The table takes 1.3 MiB. It holds more clients than can have a password verified in a minute.
+    const ENTRIES: usize = 8192;
+
+    fn used(&self, now: Duration) -> f64 {
+        self.0.iter().filter(|until| **until > now).count() as f64 / WRONG_MAX as f64
+    }
+}
+
+impl WrongPasswords {
+    /// Returns how long the client must wait. Zero if it may try a password.
+    fn wait(&mut self, now: Duration) -> Duration {
+        self.0.iter().min().map_or(Duration::ZERO, |until| until.saturating_sub(now))
+    }
+
+    fn add(&mut self, now: Duration) {
+        if let Some(oldest) = self.0.iter_mut().min() {
+            *oldest = now + WINDOW;
+        }
+    }
+
+    fn remove_last(&mut self, _now: Duration) {
+        if let Some(newest) = self.0.iter_mut().max() {
+            *newest = Duration::ZERO;
+        }
+    }
+}
+
+/// A keyed digest of a hash and a password. A new hash thus ends the old password at once.
+type Digest = [u8; 32];
+
+/// A password that was right.
+#[derive(Debug, Default)]
+struct RightPassword {
+    digest: Digest,
+    until: Duration,
+}
+
+impl Allowance for RightPassword {
+    /// The table takes 0.2 MiB. An application has at most 64 users.
+    const ENTRIES: usize = 4096;
+
+    fn used(&self, now: Duration) -> f64 {
+        self.until.saturating_sub(now).div_duration_f64(REMEMBERED)
+    }
+}
+
+/// The logins of all workers.
+#[derive(Debug)]
+pub(crate) struct Logins {
+    key: hmac::Key,
+    right: Allowances<RightPassword>,
+    wrong: Allowances<WrongPasswords>,
+    /// For each client with requests in [`Logins::check`]: their number, and the lock that they take in turn.
+    clients: Mutex<HashMap<IpAddr, (usize, Arc<Turns<()>>)>>,
+    /// Locked while hashes are verified.
+    verifier: Arc<Turns<()>>,
+}
+
+impl Logins {
+    /// # Errors
+    /// The system has no random numbers.
+    pub(crate) fn new() -> anyhow::Result<Arc<Self>> {
+        let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new()).ok();
+        Ok(Arc::new(Self {
+            key: key.context("the system gives no random numbers")?,
+            right: Allowances::new(Instant::now()),
+            wrong: Allowances::new(Instant::now()),
+            clients: Mutex::default(),
+            verifier: Arc::default(),
+        }))
+    }
+
+    /// Returns the entry of `users` that the credentials match.
+    ///
+    /// # Errors
+    /// Why there is none. A blocked client does not learn whether its password is right.
+    pub(crate) async fn check(
+        self: &Arc<Self>,
+        app: &AppName,
+        users: &Users,
+        client: IpAddr,
+        credentials: Option<Credentials>,
+    ) -> Result<User, LoginError> {
+        let (place, turns) = Place::take(self, network(client));
+        let deadline = tokio::time::Instant::now() + WAIT_MAX;
+        let turn = timeout_at(deadline, turns.lock_owned()).await;
+        // A late turn would only count as one more wrong password.
+        let turn = turn.ok().filter(|_| tokio::time::Instant::now() < deadline).ok_or(LoginError::Busy)?;
+
+        let (key, now) = ((app.clone(), place.client), Instant::now());
+        if let Some(wait) = self.wrong.update_known(&key, now, WrongPasswords::wait).filter(|wait| !wait.is_zero()) {
+            return Err(LoginError::Blocked(wait));
+        }
+        let Credentials { name, password } = credentials.ok_or(LoginError::Missing)?;
+        let named = || users.as_slice().iter().filter(|user| user.name.as_str() == name);
+        if let Some(user) = named().find(|user| self.is_remembered(&self.digest(user, &password), now)) {
+            return Ok(user.clone());
+        }
+        self.wrong.update(&key, now, WrongPasswords::add);
+
+        // An unknown name takes as long as a known one: its password is verified against another user's hash.
+        let is_known = named().next().is_some();
+        let dummy = users.as_slice().iter().max_by_key(|user| user.hash.cost()).filter(|_| !is_known);
+        let candidates: Vec<User> = named().chain(dummy).cloned().collect();
+        let verifier = timeout_at(deadline, Arc::clone(&self.verifier).lock_owned()).await;
+        let verifier = verifier.map_err(|_| LoginError::Busy)?;
+        // The thread holds the locks, since it runs to its end even if the request is dropped.
+        let verify = move || {
+            let (place, _locks) = (place, (turn, verifier));
+            let logins = &place.logins;
+            let is_right = |user: &User| bcrypt::verify(&password, user.hash.expose()).unwrap_or(false);
+            let user = candidates.into_iter().find(is_right).filter(|_| is_known).ok_or(LoginError::Wrong)?;
+            let (digest, now) = (logins.digest(&user, &password), Instant::now());
+            logins.right.update(digest, now, |right, now| *right = RightPassword { digest, until: now + REMEMBERED });
+            logins.wrong.update_known(&key, now, WrongPasswords::remove_last);
+            Ok(user)
+        };
+        tokio::task::spawn_blocking(verify).await.unwrap_or(Err(LoginError::Busy))
+    }
+
+    fn digest(&self, user: &User, password: &[u8]) -> Digest {
+        // All hashes have the same length, so the parts need no separator.
+        let mut context = hmac::Context::with_key(&self.key);
+        context.update(user.hash.expose().as_bytes());
+        context.update(password);
+        let mut digest = Digest::default();
+        digest.copy_from_slice(context.sign().as_ref());
+        digest
+    }
+
+    /// Whether a password was right recently. If so, it is remembered anew.
+    fn is_remembered(&self, digest: &Digest, now: Instant) -> bool {
+        let renew = |right: &mut RightPassword, now: Duration| {
+            let is_valid = right.digest == *digest && now < right.until;
+            if is_valid {
+                right.until = now + REMEMBERED;
+            }
+            is_valid
+        };
+        self.right.update_known(digest, now, renew).unwrap_or(false)
+    }
+
+    fn clients(&self) -> MutexGuard<'_, HashMap<IpAddr, (usize, Arc<Turns<()>>)>> {
+        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Counts a request in [`Logins::clients`].
+struct Place {
+    logins: Arc<Logins>,
+    client: IpAddr,
+}
+
+impl Place {
+    /// Also returns the lock of the client.
+    fn take(logins: &Arc<Logins>, client: IpAddr) -> (Self, Arc<Turns<()>>) {
+        let mut clients = logins.clients();
+        let (count, turns) = clients.entry(client).or_default();
+        *count += 1;
+        (Self { logins: Arc::clone(logins), client }, Arc::clone(turns))
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        if let Entry::Occupied(mut entry) = self.logins.clients().entry(self.client) {
+            entry.get_mut().0 -= 1;
+            if entry.get().0 == 0 {
+                entry.remove();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+
+    /// Checks a password of `ann`, whose right one is `right`.
+    async fn check(logins: &Arc<Logins>, client: u8, password: &str) -> Result<(), LoginError> {
+        let users = format!("ann:{}", bcrypt::hash_with_salt("right", 4, [7; 16]).unwrap()).parse().unwrap();
+        let credentials = Credentials { name: "ann".to_owned(), password: password.into() };
+        logins.check(&"web".parse().unwrap(), &users, [10, 0, 0, client].into(), Some(credentials)).await.map(drop)
+    }
+
+    #[test]
+    fn ten_wrong_passwords_within_any_minute_block() {
+        let (mut wrong, at) = (WrongPasswords::default(), Duration::from_secs);
+        for second in (0..10).map(|number| number * 6) {
+            assert_eq!(wrong.wait(at(second)), Duration::ZERO);
+            wrong.add(at(second));
+        }
+        assert_eq!((wrong.wait(at(55)), wrong.wait(at(60))), (at(5), at(0)));
+        wrong.add(at(60));
+        assert_eq!(wrong.wait(at(60)), at(6));
+        wrong.remove_last(at(60));
+        assert_eq!(wrong.wait(at(60)), at(0));
+    }
+
+    #[tokio::test]
+    async fn remembered_password_passes_a_busy_verifier_but_helps_no_guesser() {
+        let logins = Logins::new().unwrap();
+        assert_eq!(check(&logins, 1, "right").await, Ok(()));
+        let _flood = logins.verifier.lock().await;
+        let mut cx = Context::from_waker(Waker::noop());
+        assert_eq!(pin!(check(&logins, 1, "right")).poll(&mut cx), Poll::Ready(Ok(())));
+        {
+            let mut guess = pin!(check(&logins, 2, "guess"));
+            assert!(guess.as_mut().poll(&mut cx).is_pending());
+            assert!(pin!(check(&logins, 2, "right")).poll(&mut cx).is_pending(), "it waits behind the guess");
+        }
+        for _ in 1..WRONG_MAX {
+            assert!(pin!(check(&logins, 2, "abandoned")).poll(&mut cx).is_pending());
+        }
+        assert!(matches!(check(&logins, 2, "right").await, Err(LoginError::Blocked(_))));
+        assert!(logins.clients().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_for_the_verifier_has_a_limit() {
+        let logins = Logins::new().unwrap();
+        let _flood = logins.verifier.lock().await;
+        assert_eq!(check(&logins, 1, "right").await, Err(LoginError::Busy));
+    }
+}

@@ -1,0 +1,109 @@
+//! Rate limits for each client, by the generic cell rate algorithm (GCRA): one timestamp stands for a token bucket.
+//!
+//! This module does no I/O.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use scrimp_model::app::RateLimit;
+use scrimp_model::name::AppName;
+
+use crate::limit::allowances::{Allowance, Allowances};
+use crate::limit::hosts::network;
+
+/// The token buckets of all clients and rates.
+pub(crate) type Rates = Allowances<Bucket>;
+
+/// The token bucket of one client at one rate.
+#[derive(Debug, Default)]
+pub(crate) struct Bucket {
+    /// When it is full again.
+    full_at: Duration,
+    /// The time in which an empty bucket fills.
+    capacity: Duration,
+}
+
+impl Allowance for Bucket {
+    /// The table takes 2.6 MiB. A client needs its entry only until its bucket is full again.
+    const ENTRIES: usize = 65_536;
+
+    fn used(&self, now: Duration) -> f64 {
+        if self.full_at <= now { 0.0 } else { self.full_at.saturating_sub(now).div_duration_f64(self.capacity) }
+    }
+}
+
+impl Rates {
+    /// Counts a request. A refused one does not count.
+    ///
+    /// # Errors
+    /// The time until the client may send its next request.
+    pub(crate) fn take(&self, app: &AppName, limit: &RateLimit, client: IpAddr, now: Instant) -> Result<(), Duration> {
+        let interval = limit.rate.interval();
+        let capacity = interval.saturating_mul(limit.burst.get());
+        // A limit that changes gets new buckets: the debts of a slow rate would block clients for hours.
+        self.update((app, limit, network(client)), now, |bucket, now| {
+            let full_at = bucket.full_at.max(now) + interval;
+            let wait = full_at.saturating_sub(now + capacity);
+            if !wait.is_zero() {
+                return Err(wait);
+            }
+            *bucket = Bucket { full_at, capacity };
+            Ok(())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroU32;
+
+    use super::*;
+
+    fn limit(rate: &str, burst: u32, rule: &str) -> RateLimit {
+        RateLimit { rate: rate.parse().unwrap(), burst: NonZeroU32::new(burst).unwrap(), rule: rule.parse().unwrap() }
+    }
+
+    #[test]
+    fn client_gets_its_burst_and_then_its_rate() {
+        let (start, app, limit) = (Instant::now(), "web".parse().unwrap(), limit("100/s", 30, "/"));
+        let rates = Rates::new(start);
+        let take = |ms: u64| rates.take(&app, &limit, [10, 0, 0, 1].into(), start + Duration::from_millis(ms));
+        assert_eq!((0..100).filter(|_| take(0).is_ok()).count(), 30);
+        assert_eq!(take(3), Err(Duration::from_millis(7)));
+        assert_eq!((1..=10_000).filter(|ms| take(*ms).is_ok()).count(), 1000);
+        assert_eq!((0..100).filter(|_| take(3_600_000).is_ok()).count(), 30, "a pause saves one burst at most");
+    }
+
+    #[test]
+    fn each_network_application_and_rule_has_its_own_bucket() {
+        let now = Instant::now();
+        let rates = Rates::new(now);
+        for (app, rule, client, is_admitted) in [
+            ("a", "/", "10.0.0.1", true),
+            ("a", "/", "::ffff:10.0.0.1", false),
+            ("a", "/", "10.0.0.2", true),
+            ("b", "/", "10.0.0.1", true),
+            ("a", "/login", "10.0.0.1", true),
+            ("a", "/", "2001:db8:0:1::1", true),
+            ("a", "/", "2001:db8:0:1:ffff::2", false),
+            ("a", "/", "2001:db8:0:2::1", true),
+        ] {
+            let taken = rates.take(&app.parse().unwrap(), &limit("1/h", 1, rule), client.parse().unwrap(), now);
+            assert_eq!(taken.is_ok(), is_admitted, "{app} {rule} {client}");
+        }
+    }
+
+    #[test]
+    fn million_addresses_take_bounded_memory_and_free_no_limited_client() {
+        let (now, app) = (Instant::now(), "web".parse().unwrap());
+        let (rates, fast, slow) = (Rates::new(now), limit("100/s", 100, "/"), limit("5/h", 5, "/login"));
+        assert_eq!(rates.memory(), 0);
+        let heavy = || rates.take(&app, &fast, [1, 1, 1, 1].into(), now).is_ok();
+        assert_eq!((0..200).filter(|_| heavy()).count(), 100);
+        for number in 0..1_000_000_u32 {
+            assert_eq!(rates.take(&app, &slow, (10 << 24 | number).to_be_bytes().into(), now), Ok(()));
+        }
+        assert!(!heavy(), "the empty bucket was forgotten");
+        assert!(rates.memory() < 3 << 20, "{} bytes", rates.memory());
+    }
+}

@@ -1,0 +1,74 @@
+//! The key `users`: HTTP basic authentication (RFC 7617). `limit::logins` verifies the passwords.
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use scrimp_model::app::User;
+use scrimp_report::RuleStep;
+
+use crate::http::answer::Answer;
+use crate::http::request::{HeadEdit, Request};
+use crate::limit::logins::{Credentials, LoginError};
+use crate::rules::{RouteContext, Verdict, rate};
+
+/// The header that tells the backend who has logged in.
+const USER_HEADER: &str = "x-forwarded-user";
+const AUTHORIZATION: &str = "authorization";
+/// Maximum length of the encoded name and password. A name has at most 64 bytes, and bcrypt reads 72 of a password.
+const ENCODED_BYTES_MAX: usize = 1024;
+
+/// Answers with status 401, unless the request has the password of a user. The backend then gets the name in place of the
+/// password. `earlier` is the user that an earlier route of this request has verified.
+pub(super) async fn apply(route: &RouteContext<'_>, request: &mut Request, earlier: Option<User>) -> Verdict {
+    let Some(users) = &route.values.users else {
+        // A trusted proxy may pass on the header of its client, and the application believes it on all paths.
+        if route.table.has_users && request.header_values(USER_HEADER).next().is_some() {
+            request.edit_head(&HeadEdit { removed: &[USER_HEADER], ..HeadEdit::default() });
+        }
+        return Verdict::Continue(());
+    };
+    let user = match earlier.filter(|user| users.as_slice().contains(user)) {
+        Some(user) => user,
+        None => {
+            let logins = &route.client.worker.shared.logins;
+            let check = logins.check(&route.pool.app, users, request.client, credentials(request));
+            // In a box, so that paths without a password need no memory for it.
+            match Box::pin(check).await {
+                Ok(user) => user,
+                Err(error) => return Verdict::Break(refusal(route, error).by_step(RuleStep::Users)),
+            }
+        }
+    };
+    let added = [(USER_HEADER, user.name.as_str().as_bytes())];
+    request.edit_head(&HeadEdit { removed: &[AUTHORIZATION, USER_HEADER], added: &added, ..HeadEdit::default() });
+    if let Some(rules) = &mut request.rules {
+        rules.user = Some(user);
+    }
+    Verdict::Continue(())
+}
+
+/// Returns the name and password of a request. `None` unless it has exactly one valid `Authorization: Basic`.
+fn credentials(request: &Request) -> Option<Credentials> {
+    let mut values = request.header_values(AUTHORIZATION);
+    let (scheme, encoded) = values.next().filter(|_| values.next().is_none())?.split_at_checked("basic ".len())?;
+    if !scheme.eq_ignore_ascii_case(b"basic ") || encoded.len() > ENCODED_BYTES_MAX {
+        return None;
+    }
+    let decoded = BASE64_STANDARD.decode(encoded.trim_ascii()).ok()?;
+    let mut parts = decoded.splitn(2, |byte| *byte == b':');
+    Some(Credentials { name: String::from_utf8_lossy(parts.next()?).into_owned(), password: parts.next()?.to_vec() })
+}
+
+fn refusal(route: &RouteContext<'_>, error: LoginError) -> Box<Answer> {
+    match error {
+        LoginError::Missing | LoginError::Wrong => {
+            let mut answer = Answer::message(401, "this path needs a name and a password");
+            answer.headers.set("www-authenticate", format!("Basic realm=\"{}\", charset=\"UTF-8\"", route.pool.app));
+            answer
+        }
+        LoginError::Blocked(wait) => rate::too_many("too many wrong passwords from your address", wait),
+        LoginError::Busy => {
+            let mut answer = Answer::message(503, "too many passwords wait to be verified");
+            answer.headers.set("retry-after", "10");
+            answer
+        }
+    }
+}
