@@ -289,5 +289,9 @@ fn flood_of_wrong_passwords_leaves_visitors_their_response_time() {
     });
     times.sort();
     // One verification takes about 70 ms.
-    promise::time("the 90th percentile of a visitor's requests", times[times.len() * 9 / 10], Duration::from_millis(10));
+    promise::time(
+        "the 90th percentile of a visitor's requests",
+        times[times.len() * 9 / 10],
+        Duration::from_millis(10),
+    );
 }

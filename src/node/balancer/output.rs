@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_config::{Config, Mode};
-use scrimp_generate::{Generator, Template};
 use scrimp_generate::ready_path::Responder;
+use scrimp_generate::{Generator, Template};
 use scrimp_model::certificate::Managed;
 use scrimp_model::pool::Pools;
 use scrimp_offer::DRAIN_TIMEOUT;
@@ -164,7 +164,9 @@ impl Running {
     /// Reads the certificates of the running configuration again. On an error, the old ones stay in use.
     pub(super) async fn reload_certificates(&mut self, config: &Config) -> Result<(), String> {
         match (self, &config.lb.generate) {
-            (Self::Proxy(proxy), _) => proxy.reload_certificates(&config.lb.proxy).map_err(|error| error.to_string())?,
+            (Self::Proxy(proxy), _) => {
+                proxy.reload_certificates(&config.lb.proxy).map_err(|error| error.to_string())?
+            }
             (Self::Generate(generating), Some(generate)) => {
                 let (template, counters) = (generating.template.clone(), Arc::clone(&generating.counters));
                 let generator = Generator::with_template(generate.clone(), template, counters);

@@ -77,7 +77,8 @@ impl Renewals {
     pub(super) fn record(&mut self, stamps: Stamps, error: Option<&str>) {
         (self.tried, self.retry_at) = (stamps, error.map(|_| Instant::now() + RETRY));
         CERTIFICATE_CHANGE.set(error.map(|error| {
-            let text = format!("certificate files have changed, but the old ones stay in use: {}", error.replace('\n', "; "));
+            let text =
+                format!("certificate files have changed, but the old ones stay in use: {}", error.replace('\n', "; "));
             Problem::new("lb.certificate", text).logged_again_with_text()
         }));
     }
