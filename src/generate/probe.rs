@@ -55,6 +55,7 @@ fn given_keys(pool: &Pool, backend: &Backend) -> impl Iterator<Item = (&'static 
         // See `GUARDED`.
         users: _,
         strip_path: _,
+        // Without the retry of a 404, a template still serves the files.
         serves_files: _,
         is_local_only: _,
         unknown: _,

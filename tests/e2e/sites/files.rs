@@ -9,6 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use scrimp_generate::TemplateSource;
 use support::nginx::Nginx;
 use support::node::{self, Cluster, Node};
+use support::site::{Mode, Site};
 use support::{Message, PATIENCE, Wire, eventually, free_port, program, promise, require, short_or_full};
 
 /// Writes files below `root`. Each has its own name as its content.
@@ -21,8 +22,8 @@ fn write(root: &Path, names: &[&str]) {
 }
 
 /// Returns an `[[app]]` for the domain `NAME.example` that serves `directory`.
-fn app(cluster: &Cluster, name: &str, directory: &str, more: &str) -> String {
-    let (listen, directory) = (cluster.listen().port(), cluster.path(directory));
+fn app(cluster: &Cluster, at: SocketAddr, name: &str, directory: &str, more: &str) -> String {
+    let (listen, directory) = (at.port(), cluster.path(directory));
     let port = if more.contains("port =") { "" } else { "port = 'auto'\n" };
     format!(
         "[[app]]\nname = '{name}'\n{port}listen = {listen}\ndomains = ['{name}.example']\nfiles = {directory:?}\n{more}\n"
@@ -76,11 +77,12 @@ fn directory_is_served_and_nothing_else() {
     cluster.pipe("site/pipe");
     let closed = |path: &str| format!("[[app.rule]]\npath = '{path}'\nclients = 'none'\n");
     let config = [
-        app(&cluster, "site", "site", &format!("port = {port}")),
-        app(&cluster, "spa", "site", "fallback = '/index.html'"),
-        app(&cluster, "shop", "site", &(closed("/admin") + &closed("/pay.html"))),
+        app(&cluster, at, "site", "site", &format!("port = {port}")),
+        app(&cluster, at, "spa", "site", "fallback = '/index.html'"),
+        app(&cluster, at, "shop", "site", &(closed("/admin") + &closed("/pay.html"))),
         app(
             &cluster,
+            at,
             "cut",
             "site",
             &format!("path = ['/static', '/media']\nstrip-path = true\n{}", closed("/static/admin")),
@@ -166,7 +168,7 @@ fn missing_file_is_sought_at_two_other_backends_within_the_budget() {
     let (at, lb) = (cluster.listen(), cluster.balancer("lb", ""));
     let start = |name: &str| {
         write(&cluster.path(name), &[&format!("{name}.js")]);
-        cluster.start("backend", name, &app(&cluster, "site", name, ""), &[])
+        cluster.start("backend", name, &app(&cluster, at, "site", name, ""), &[])
     };
     let _backends = ["a", "b", "c"].map(start);
     lb.wait_ready_backends("site", 3);
@@ -194,13 +196,33 @@ fn missing_file_is_sought_at_two_other_backends_within_the_budget() {
 }
 
 #[test]
+#[ignore = "needs nginx and HAProxy"]
+fn nginx_and_haproxy_seek_a_missing_file_at_other_backends() {
+    let other = support::site::app("other", "http", free_port(), free_port(), "");
+    for mode in [Mode::Nginx, Mode::Haproxy] {
+        let (site, at) = (Site::start(mode, "", &other), SocketAddr::from(([127, 0, 0, 1], free_port())));
+        let start = |name: &str| {
+            write(&site.cluster.path(name), &[&format!("{name}.js")]);
+            site.cluster.start("backend", name, &app(&site.cluster, at, "site", name, ""), &[])
+        };
+        let _backends = ["a", "b"].map(start);
+        // The backends take turns, so without a retry one of two equal requests fails.
+        let is_served = |name: &&str| {
+            node::http_get(at, "site.example", &format!("/{name}")).is_ok_and(|(status, _)| status == 200)
+        };
+        eventually("each request gets its file", || ["a.js"; 10].iter().chain(&["b.js"; 10]).all(is_served));
+        assert_eq!(get(at, "site", "/none.js"), "404", "{mode:?}");
+    }
+}
+
+#[test]
 fn files_follow_the_directory_and_reloads_beside_a_program() {
     let cluster = Cluster::new();
     let (at, lb) = (cluster.listen(), cluster.balancer("lb", ""));
     write(&cluster.path("one"), &["one.txt"]);
     write(&cluster.path("two"), &["two.txt"]);
     let api = format!("[[app]]\nname = 'api'\nport = 'auto'\nlisten = {}\ndomains = ['api.example']\n", at.port());
-    let config = |directory: &str, more: &str| app(&cluster, "site", directory, more) + &api;
+    let config = |directory: &str, more: &str| app(&cluster, at, "site", directory, more) + &api;
     let script = format!("exec {} demo-app --listen 127.0.0.1:$PORT --name api", program());
     let web = cluster.start("backend", "web", &config("current", ""), &["--", "sh", "-c", &script]);
     lb.wait_ready_backends("api", 1);
@@ -257,9 +279,9 @@ fn cpu_time_of_workers(pid_file: &Path) -> Duration {
 #[ignore = "benchmark: compares the processor time with nginx"]
 fn files_cost_a_few_times_the_processor_time_of_nginx() {
     let cluster = Cluster::new();
-    let (root, ports) = (cluster.path("site"), [free_port(), free_port()]);
+    let (root, at, ports) = (cluster.path("site"), cluster.listen(), [free_port(), free_port()]);
     fs::create_dir(&root).unwrap();
-    let web = cluster.start("backend", "web", &app(&cluster, "site", "site", &format!("port = {}", ports[0])), &[]);
+    let web = cluster.start("backend", "web", &app(&cluster, at, "site", "site", &format!("port = {}", ports[0])), &[]);
     let mut nginx = Nginx::prepare();
     let target = nginx.config(TemplateSource::Nginx).target;
     // Debian's default configuration has both settings.
