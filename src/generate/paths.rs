@@ -82,15 +82,19 @@ pub(crate) fn rule(prefix: &str, path: &str, is_exact: bool) -> String {
 
 /// Returns patterns for the requests that are below an application's rule for some servers, but not for all. They follow
 /// `RuleTable::is_unclear`.
-fn evasions(path: &str) -> [String; 2] {
+fn evasions(path: &str) -> [String; 3] {
     let resolved = format!(r"{}(?:/|\z)", literal(path));
     let (slash, semicolon) = (r"[/\x5c]|%(?:25)*+(?:2f|5c)", "(?:;|%(?:25)*+3b)");
     // Group 1 is all that can stand between two names: slashes, single dots and parameters.
     let gap = format!(r"((?:(?:{slash})(?:\.(?={slash}|{semicolon}))?|{semicolon}(?:(?!{slash}).)*+)++)");
     let loosest = literal(path.trim_start_matches('/')).replace('/', "(?1)");
+    // A server that cuts off parameters before it decodes also drops the escaped slashes in them: `/;%2fx/admin`.
+    let hides_slash = format!(r"(?=(?>/[^/?\n]*)*?/(?>[^/?\n]*?{semicolon})[^/?\n]*?%(?:25)*+(?:2f|5c))");
+    let last = literal(path.rsplit('/').next().unwrap_or_default());
     [
         format!(r"(?i)^(?(?={})(?![^\n]*\n{resolved})|[^\n]*\n{resolved})", named(path)),
         format!(r"(?is)^[^\n]*\n(?!{resolved}){gap}{loosest}(?:{slash}|{semicolon}|\z)"),
+        format!(r"(?is)^{hides_slash}[^\n]*+\n(?!{resolved}).*?(?:{slash}){last}(?:{slash}|{semicolon}|\z)"),
     ]
 }
 
