@@ -37,7 +37,7 @@ async function relay(number, isRoaming) {
   let count = number;
   const server = net.createServer((near) => {
     const [host, port] = balancers[count++ % balancers.length].split(":");
-    const localAddress = isRoaming ? `127.0.9.${(turn++ % 250) + 1}` : `127.0.8.${number + 1}`;
+    const localAddress = isRoaming ? `127.0.9.${(turn++ % 250) + 1}` : `127.0.10.${number + 1}`;
     const far = net.connect({ host, port: Number(port), localAddress });
     for (const [from, to] of [[near, far], [far, near]]) {
       connections.add(from);
