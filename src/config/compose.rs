@@ -61,10 +61,13 @@ pub fn compose(
     config_errors.into_result(text)
 }
 
-/// Appends `[[name]]` with its keys, and then its rules, which are the last entry.
+/// Appends `[[name]]` with its keys, and then its rules.
 fn write_table(text: &mut String, name: &str, table: &Node) {
     let Value::Table(entries) = &table.value else { return };
     let _ = write!(text, "\n[[{name}]]\n");
+    // A key behind `[[app.rule]]` would belong to that rule.
+    let mut entries: Vec<&Entry> = entries.iter().collect();
+    entries.sort_by_key(|entry| entry.key == "rule");
     for Entry { key, node, .. } in entries {
         match &node.value {
             Value::List(rules) if key == "rule" => rules.iter().for_each(|rule| write_table(text, "app.rule", rule)),
