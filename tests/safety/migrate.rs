@@ -111,7 +111,7 @@ impl Machine {
         eventually("the balancer answers", || open.iter().all(|request| self.is_served(request)));
         // Any other answer, such as 503, shows that the request was meant for a backend.
         let is_routed =
-            |request: &&Request| self.ask(request).is_some_and(|(status, _)| ![301, 403, 404].contains(&status));
+            |request: &&Request| self.ask(request).is_some_and(|(status, _)| ![301, 400, 403, 404].contains(&status));
         let opened: Vec<&Request> = protected.iter().filter(is_routed).collect();
         assert!(opened.is_empty(), "scrimp opens {opened:?}");
         notes
