@@ -85,9 +85,9 @@ pub(crate) fn rule(prefix: &str, path: &str, is_exact: bool) -> String {
 fn evasions(path: &str) -> [String; 3] {
     let resolved = format!(r"{}(?:/|\z)", literal(path));
     let (slash, semicolon) = (r"[/\x5c]|%(?:25)*+(?:2f|5c)", "(?:;|%(?:25)*+3b)");
-    // Group 1 is all that can stand between two names: slashes, single dots and parameters.
-    let gap = format!(r"((?:(?:{slash})(?:\.(?={slash}|{semicolon}))?|{semicolon}(?:(?!{slash}).)*+)++)");
-    let loosest = literal(path.trim_start_matches('/')).replace('/', "(?1)");
+    // All that can stand between two names: slashes, single dots and parameters. HAProxy has no numbered groups here.
+    let gap = format!(r"(?<scrimp_gap>(?:(?:{slash})(?:\.(?={slash}|{semicolon}))?|{semicolon}(?:(?!{slash}).)*+)++)");
+    let loosest = literal(path.trim_start_matches('/')).replace('/', "(?&scrimp_gap)");
     // A server that cuts off parameters before it decodes also drops the escaped slashes in them: `/;%2fx/admin`.
     let hides_slash = format!(r"(?=(?>/[^/?\n]*)*?/(?>[^/?\n]*?{semicolon})[^/?\n]*?%(?:25)*+(?:2f|5c))");
     let last = literal(path.rsplit('/').next().unwrap_or_default());

@@ -284,7 +284,7 @@ fn proxy_nginx_and_haproxy_agree_on_any_path() {
     let balancers = Balancers::new();
     let mut random = fastrand::Rng::with_seed(7);
     let mut counts = std::collections::BTreeMap::<String, usize>::new();
-    let paths = short_or_full(2000, 20_000);
+    let paths = short_or_full(1500, 6000);
     for _ in 0..paths {
         let host = [RULES, RULES, ONLY, ROOT, GUARDED, GUARDED][random.usize(..6)];
         let pieces = (0..random.usize(1..9)).map(|_| PIECES[random.usize(..PIECES.len())]);

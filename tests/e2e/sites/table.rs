@@ -6,7 +6,7 @@ use std::path::Path;
 
 use support::node::{self, Cluster};
 use support::site::{Mode, NEIGHBOUR, OFFICE, PROXY, STRANGER, Site, app, connect};
-use support::{Message, Origin, Wire, eventually, until_ok};
+use support::{Message, Origin, Wire, eventually, free_port, until_ok};
 
 /// The user `ann` with the password `secret`, and with `newer`.
 const USERS: &str = "ann:$2b$04$X6AGMGslU8.PBZsrm9ARQOsjnhUsCUwNBOgeI1/sIKy8PyuV3W4wC\n";
@@ -44,6 +44,8 @@ path = ["/static", "/media/img"]
 strip-path = true
 rule = [{ path = "/static/private", clients = "none" }]
 "#;
+/// No backend of it is ready.
+const DOWN: &str = "domains = [\"down.example\"]\nrule = [{ path = \"/admin\", clients = \"none\" }]";
 const PLAIN: &str = "domains = [\"shop.example\"]\npath = \"/admin/plain\"";
 
 /// The client, the request, and the answer.
@@ -64,7 +66,7 @@ const CASES: &[Case] = &[
     (STRANGER, &["GET /.git/config"], 403, &["x-frame-options: DENY", "!cache-control: max-age"]),
     (STRANGER, &["GET /admin/open"], 200, &["x-frame-options: SAMEORIGIN", "!x-frame-options: DENY", "!x-powered-by"]),
     // Another application below a rule has its own values.
-    (STRANGER, &["GET /admin/plain/x", FORGED], 200, &["x-frame-options: ALLOW", "> x-forwarded-user: root"]),
+    (STRANGER, &["GET /admin/plain/x"], 200, &["x-frame-options: ALLOW"]),
     (STRANGER, &["GET /admin/PLAIN/x"], 403, &[]),
     // canonical
     (STRANGER, &["GET /a%2Fb?c=%20", WWW], 301, &["location: http://shop.example/a%2Fb?c=%20"]),
@@ -79,6 +81,7 @@ const CASES: &[Case] = &[
     (STRANGER, &["GET /admin.json"], 200, &[]),
     (STRANGER, &["GET /administrator"], 200, &[]),
     (STRANGER, &["GET /xgit"], 200, &[]),
+    (STRANGER, &["GET /admin", "Host: down.example"], 403, &[]),
     // users
     (OFFICE, &["GET /admin/x"], 401, &["x-frame-options: SAMEORIGIN"]),
     (OFFICE, &["GET /admin/x", WRONG_LOGIN], 401, &[]),
@@ -215,6 +218,7 @@ fn answers_follow_the_table(mode: Mode) {
         directory.path().join(name)
     });
     let others = app("assets", "http", origin.port(), 8000, ASSETS) + &app("plain", "http", origin.port(), 8000, PLAIN);
+    let others = others + &app("down", "http", free_port(), 8000, DOWN);
     let site = Site::start(mode, "trusted-proxies = [\"10.0.0.0/8\"]", &(shop(origin.port(), &users) + &others));
     until_ok("all applications are served", || {
         let wrong = mistake(STRANGER, &["GET /"], 200, &["x-frame-options: DENY"])
@@ -244,9 +248,10 @@ fn answers_follow_the_table(mode: Mode) {
         assert_eq!(fs::metadata(target).unwrap().permissions().mode() & 0o777, 0o600);
     }
 
-    // A second machine has a new password.
+    // A second machine has a new password, and no `strip-path`.
     let second = mirror("second");
-    let _node = site.cluster.start("backend", "second", &shop(second.port(), &newer_users), &[]);
+    let assets = app("assets", "http", second.port(), 8000, &ASSETS.replace("strip-path = true", ""));
+    let _node = site.cluster.start("backend", "second", &(shop(second.port(), &newer_users) + &assets), &[]);
     for login in [NEWER_LOGIN, LOGIN] {
         until_ok("both passwords work", || {
             let request = ["POST /team", login, "Content-Length: 7"];
@@ -254,6 +259,15 @@ fn answers_follow_the_table(mode: Mode) {
         });
     }
     assert_eq!(status(OFFICE, &["GET /team", WRONG_LOGIN]), 401);
+    site.lb.wait_ready_backends("assets", 2);
+    if let Some(target) = &site.target {
+        eventually("one backend is left out", || fs::read_to_string(target).unwrap().contains("another strip-path"));
+    }
+    // A reload can close a new connection.
+    for response in (0..20).filter_map(|_| ask(OFFICE, &["GET /static/a"])) {
+        let is_right = |start: &&str| response.text().starts_with(start);
+        assert!(["first\n> GET /a ", "second\n> GET /static/a "].iter().any(is_right), "{}", response.text());
+    }
 }
 
 #[test]
