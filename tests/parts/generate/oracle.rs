@@ -166,6 +166,13 @@ const LOCATION: &[&str] = &[
     "default_type",
     "add_header",
     "return",
+    "set",
+    "grpc_ssl_protocols",
+    "grpc_ssl_server_name",
+    "grpc_ssl_name",
+    "grpc_ssl_verify",
+    "grpc_ssl_verify_depth",
+    "grpc_ssl_trusted_certificate",
     "grpc_pass",
     "proxy_pass",
     "gzip",
@@ -223,7 +230,7 @@ pub(crate) fn check(directives: &[Directive], stream: bool) -> Result<(), String
     for directive in directives {
         let inside = directive.block.as_deref().unwrap_or_default();
         match directive.name() {
-            "map" if directive.words[2] == "$scrimp_certificate_name" => certificate_names(inside)?,
+            "map" if directive.words[2].ends_with("_certificate_name") => certificate_names(inside)?,
             "map" if directive.words[2].starts_with("$scrimp_path_") => paths(inside)?,
             "map" if stream => by_name(inside)?,
             "map" => only(inside, MAP, "map")?,
