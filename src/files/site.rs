@@ -3,12 +3,13 @@
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use cap_std::fs::{Dir, OpenOptions, OpenOptionsExt as _};
 use percent_encoding::percent_decode_str;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
-use scrimp_model::name::PathPrefix;
+use scrimp_model::app::{AppSettings, Rule};
 
 /// The only name with a leading dot that is served (RFC 8615).
 const WELL_KNOWN: &str = ".well-known";
@@ -22,8 +23,8 @@ pub struct Site {
     pub fallback: Option<String>,
     /// The prefixes that balancers remove from paths, such as `/static`. Empty without `strip-path`.
     pub stripped: Vec<String>,
-    /// The paths of the rules that admit only some clients or users, as clients write them.
-    pub protected: Vec<PathPrefix>,
+    /// The settings of the application. Its rules say which files only some clients or users may get.
+    pub settings: Arc<AppSettings>,
 }
 
 /// The parts of a request that choose a file.
@@ -94,9 +95,8 @@ impl Site {
                 Err(Miss::Absent) => continue,
                 other => other?,
             };
-            let is_bypass = !self.protected.is_empty()
-                && !self.is_protected(self.prefix(wanted), &path)
-                && self.has_protected_url(&directory, &found.name)?;
+            let is_bypass = self.settings.rules.iter().any(Rule::protects)
+                && self.bypasses_rule(&format!("{}{path}", self.prefix(wanted)), &directory, &found.name)?;
             return if is_bypass { Err(Miss::Refused) } else { Ok(found) };
         }
         Err(Miss::Absent)
@@ -110,21 +110,15 @@ impl Site {
         }
     }
 
-    /// Returns whether a rule protects `prefix` followed by `path`. Rules match whole segments in any case.
-    fn is_protected(&self, prefix: &str, path: &str) -> bool {
-        let url = format!("{prefix}{path}/");
-        self.protected.iter().any(|rule| rule.covers_any_case(&url))
-    }
-
-    /// Returns whether a rule protects one of the URLs of a file. Balancers see only the URL of the request, but a file
-    /// has several: with and without `.html`, behind each stripped prefix, and through links.
-    fn has_protected_url(&self, directory: &Dir, name: &str) -> io::Result<bool> {
+    /// Returns whether a rule gives one of the URLs of a file a protection that `url` lacks. Balancers see only the URL of
+    /// the request, but a file has several: with and without `.html`, behind each stripped prefix, and through links.
+    fn bypasses_rule(&self, url: &str, directory: &Dir, name: &str) -> io::Result<bool> {
         let real = directory.canonicalize(name)?;
         let paths = [format!("/{name}"), format!("/{}", real.display())];
         let mut paths = paths.iter().flat_map(|path| [path.as_str(), path.strip_suffix(".html").unwrap_or(path)]);
         Ok(paths.any(|path| match self.stripped.as_slice() {
-            [] => self.is_protected("", path),
-            prefixes => prefixes.iter().any(|prefix| self.is_protected(prefix, path)),
+            [] => self.settings.bypasses(url, path),
+            prefixes => prefixes.iter().any(|prefix| self.settings.bypasses(url, &format!("{prefix}{path}"))),
         }))
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use scrimp_config::{AppConfig, FilesConfig};
 use scrimp_files::{Server, Site};
-use scrimp_model::app::{App, Rule, Switch};
+use scrimp_model::app::App;
 use scrimp_model::name::PathPrefix;
 
 /// The file servers of one configuration. A server stops when no configuration has it any more.
@@ -53,14 +53,11 @@ pub(crate) fn address(config: &AppConfig) -> Option<SocketAddr> {
 }
 
 fn site(app: &App, files: &FilesConfig) -> Site {
-    let protects = |rule: &&Rule| {
-        rule.clients.as_ref().is_some_and(|clients| !clients.is_any()) || matches!(rule.users, Some(Switch::On(_)))
-    };
     let prefix = |path: &PathPrefix| path.as_str().trim_end_matches('/').to_owned();
     Site {
         directory: files.directory.clone(),
         fallback: files.fallback.clone(),
         stripped: app.paths.iter().filter(|_| app.settings.strip_path).map(prefix).collect(),
-        protected: app.settings.rules.iter().filter(protects).map(|rule| rule.path.clone()).collect(),
+        settings: Arc::clone(&app.settings),
     }
 }

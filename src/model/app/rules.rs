@@ -136,6 +136,12 @@ impl Rule {
         }
     }
 
+    /// Whether the rule itself admits only some clients or users.
+    #[must_use]
+    pub fn protects(&self) -> bool {
+        self.clients.as_ref().is_some_and(|clients| !clients.is_any()) || matches!(self.users, Some(Switch::On(_)))
+    }
+
     /// Lists each key with its tag in gossip, like `AppSettings::fields`. A key has the same tag in both.
     pub(super) fn fields(&mut self) -> Vec<Field<'_>> {
         const ALL: &[Protocol] = &Protocol::ALL;
@@ -187,12 +193,31 @@ impl AppSettings {
     /// Whether the application or one of its rules asks for a password.
     #[must_use]
     pub fn has_users(&self) -> bool {
-        let mut all = self.rules.iter().map(|rule| &rule.users).chain([&self.users]);
-        all.any(|users| matches!(users, Some(Switch::On(_))))
+        self.user_lists().next().is_some()
     }
 
-    /// Returns only `clients` and `users`, also of the rules.
+    fn user_lists(&self) -> impl Iterator<Item = &Users> {
+        self.rules.iter().map(|rule| &rule.users).chain([&self.users]).filter_map(|users| users.as_ref()?.on())
+    }
+
+    /// Whether a rule gives the decoded path `other` a list of `clients` or `users` that `path` does not have. A request for
+    /// `path` must then not get the content of `other`.
+    #[must_use]
+    pub fn bypasses(&self, path: &str, other: &str) -> bool {
+        let (own, others) = (self.rules_for(path), self.rules_for(other));
+        let own_clients = own.iter().find_map(|rule| rule.clients.as_ref()).or(self.clients.as_ref());
+        let own_users = own.iter().find_map(|rule| rule.users.as_ref()).or(self.users.as_ref());
+        let clients = others.iter().find_map(|rule| rule.clients.as_ref()).filter(|clients| !clients.is_any());
+        let users = others.iter().find_map(|rule| rule.users.as_ref()).filter(|users| users.on().is_some());
+        clients.is_some() && clients != own_clients || users.is_some() && users != own_users
+    }
+
+    /// Returns only `clients` and `users`, also of the rules. Settings with too many rules or users refuse all clients
+    /// instead: merging them could keep a balancer busy for seconds.
     pub(crate) fn protections(&self) -> Self {
+        if self.rules.len() > RULES_MAX || self.user_lists().any(|users| users.check().is_err()) {
+            return Self { clients: Some(Clients::none()), ..Self::default() };
+        }
         let protections = |rule: &Rule| Rule {
             clients: rule.clients.clone(),
             users: rule.users.clone(),
@@ -203,8 +228,8 @@ impl AppSettings {
     }
 
     /// Returns the rules that cover a path, the longest first.
-    fn rules_for(&self, path: &PathPrefix) -> Vec<&Rule> {
-        let mut rules: Vec<&Rule> = self.rules.iter().filter(|rule| rule.path.covers_any_case(path.as_str())).collect();
+    fn rules_for(&self, path: &str) -> Vec<&Rule> {
+        let mut rules: Vec<&Rule> = self.rules.iter().filter(|rule| rule.path.covers_any_case(path)).collect();
         rules.sort_by_key(|rule| std::cmp::Reverse(rule.path.segments().count()));
         rules
     }

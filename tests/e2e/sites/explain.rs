@@ -14,7 +14,8 @@ fn explain_names_the_values_and_no_answer_has_a_hash() {
     let lb = cluster.balancer("lb", "trusted-proxies = [\"0.0.0.0/0\"]");
     let spec = format!(
         "shop:{},listen={listen},domain=shop.example,path=/a,path=/b,strip-path=true,max-body=25MB,header=X-Powered-By:,\
-         rule=/a/admin,client=private,rate=5/m,users={},response-timeout=2m,rule=/b/old,redirect=/b/new/*",
+         rule=/a/admin,client=private,rate=5/m,users={},response-timeout=2m,rule=/b/admin,client=none,\
+         rule=/b/old,redirect=/b/new/*",
         origin.port(),
         users.display()
     );

@@ -80,6 +80,7 @@ fn directory_is_served_and_nothing_else() {
         app(&cluster, at, "site", "site", &format!("port = {port}")),
         app(&cluster, at, "spa", "site", "fallback = '/index.html'"),
         app(&cluster, at, "shop", "site", &(closed("/admin") + &closed("/pay.html"))),
+        app(&cluster, at, "lan", "site", &(closed("/pay.html") + "[[app.rule]]\npath = '/'\nclients = 'private'\n")),
         app(
             &cluster,
             at,
@@ -89,7 +90,7 @@ fn directory_is_served_and_nothing_else() {
         ),
     ];
     let (lb, _web) = (cluster.balancer("lb", ""), cluster.start("backend", "web", &config.concat(), &[]));
-    for app in ["site", "spa", "shop", "cut"] {
+    for app in ["site", "spa", "shop", "lan", "cut"] {
         lb.wait_ready_backends(app, 1);
     }
 
@@ -120,6 +121,8 @@ fn directory_is_served_and_nothing_else() {
         ("shop", "/back/index.html", "404"),
         ("shop", "/pay.html", "403"),
         ("shop", "/pay", "404"),
+        ("lan", "/about", "about.html"),
+        ("lan", "/pay", "404"),
         ("cut", "/static/a.css", "a.css"),
         ("cut", "/media/a.css", "a.css"),
         ("cut", "/static/admin/", "403"),

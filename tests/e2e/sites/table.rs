@@ -42,7 +42,7 @@ const ASSETS: &str = r#"
 domains = ["shop.example"]
 path = ["/static", "/media/img"]
 strip-path = true
-rule = [{ path = "/static/private", clients = "none" }]
+rule = [{ path = "/static/private", clients = "none" }, { path = "/media/img/private", clients = "none" }]
 "#;
 /// No backend of it is ready.
 const DOWN: &str = "domains = [\"down.example\"]\nrule = [{ path = \"/admin\", clients = \"none\" }]";

@@ -5,6 +5,7 @@ use std::io::Read as _;
 use std::os::unix::fs::symlink;
 
 use scrimp_files::{Miss, Site, Wanted};
+use scrimp_model::app::{AppSettings, Clients, Rule};
 use tempfile::TempDir;
 
 /// The pieces that the bytes from 128 on stand for, so that the fuzzer soon writes whole names.
@@ -66,11 +67,12 @@ pub(super) fn check(bytes: &[u8]) {
         _ => PIECES[usize::from(*byte) % PIECES.len()].to_owned(),
     };
     let path: String = bytes.iter().map(piece).collect();
+    let admin = Rule { clients: Some(Clients::none()), ..Rule::new("/admin".parse().unwrap()) };
     let site = Site {
         directory: ROOT.with(|root| root.path().join("site")),
         fallback: (kind % 2 == 1).then(|| "/index.html".to_owned()),
         stripped: Vec::new(),
-        protected: vec!["/admin".parse().unwrap()],
+        settings: AppSettings { rules: vec![admin], ..AppSettings::default() }.into(),
     };
     let mut text = String::new();
     match site.find(Wanted { path: &path, prefix: None, accepts_html: true }) {

@@ -72,12 +72,31 @@ impl App {
             if let Some(redirect) = rule.redirect.as_ref().filter(|redirect| self.loops(path, redirect)) {
                 note("redirect", format!("{redirect} leads into its own rule {path}, a loop: choose another address"));
             }
-            let lists = settings.rules_for(path).into_iter().map(|rule| &rule.headers).chain([&settings.headers]);
+            if let Some(twin) = self.twin_without_rule(rule) {
+                let remedy = "add a rule for it that sets clients or users";
+                note("path", format!("with strip-path, {twin} leads to the same pages as {path}: {remedy}"));
+            }
+            let lists =
+                settings.rules_for(path.as_str()).into_iter().map(|rule| &rule.headers).chain([&settings.headers]);
             if let (false, Err(message)) = (rule.headers.is_empty(), ResponseHeaders::merge(lists)) {
                 note("headers", format!("with the inherited ones, {message}"));
             }
         }
         mistakes
+    }
+
+    /// Returns a path that `strip-path` makes equal to that of a protecting rule, and for which no rule says who may pass.
+    /// The server of `files` refuses such requests itself.
+    fn twin_without_rule(&self, rule: &Rule) -> Option<String> {
+        if !self.settings.strip_path || self.settings.serves_files || !rule.protects() {
+            return None;
+        }
+        let (path, prefixes) = (rule.path.as_str(), || self.paths.iter().take(PATHS_MAX));
+        let own = prefixes().filter(|own| own.covers_any_case(path)).map(|own| own.as_str().trim_end_matches('/'));
+        let rest = path.get(own.map(str::len).max()?..)?;
+        let decides = |rule: &&Rule| rule.clients.is_some() || rule.users.is_some();
+        let has_rule = |twin: &str| self.settings.rules.iter().filter(decides).any(|rule| rule.path.is_any_case(twin));
+        prefixes().map(|prefix| [prefix.as_str().trim_end_matches('/'), rest].concat()).find(|twin| !has_rule(twin))
     }
 
     /// Whether the rule for `path` would redirect the client again at the address `redirect`.

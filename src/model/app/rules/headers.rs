@@ -9,6 +9,8 @@ use super::shorten;
 
 /// Maximum size of the names and values that hold for one path.
 const BYTES_MAX: usize = 4096;
+/// Maximum number of headers for one path. Each response compares each of them with the others.
+const HEADERS_MAX: usize = 64;
 
 /// The headers that frame a message or belong to one connection (RFC 9110, 7.6.1).
 const RESERVED: [&str; 8] =
@@ -105,7 +107,7 @@ impl From<ResponseHeader> for String {
     }
 }
 
-/// The value of `headers`: sorted by name, each name once, at most 4 KiB.
+/// The value of `headers`: sorted by name, each name once, at most 64 and 4 KiB.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "Vec<ResponseHeader>")]
 pub struct ResponseHeaders(Vec<ResponseHeader>);
@@ -114,6 +116,9 @@ impl TryFrom<Vec<ResponseHeader>> for ResponseHeaders {
     type Error = String;
 
     fn try_from(mut headers: Vec<ResponseHeader>) -> Result<Self, String> {
+        if headers.len() > HEADERS_MAX {
+            return Err(format!("{} headers are more than {HEADERS_MAX}: let the application set some", headers.len()));
+        }
         headers.sort();
         if let Some(pair) = headers.windows(2).find(|pair| pair[0].lower_name == pair[1].lower_name) {
             return Err(format!("header {} is given twice: join its values with a comma", pair[0].name));

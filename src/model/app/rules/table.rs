@@ -3,7 +3,7 @@
 //! | keys | while backends disagree |
 //! |---|---|
 //! | `clients`, `users` | one backend protects a path for all; passing one of several lists is enough |
-//! | `max-body`, `rate` | the smallest |
+//! | `max-body`, `rate`, `burst` | the smallest |
 //! | `canonical`, `redirect` | apply when all ready backends agree, because browsers remember a 301 |
 //! | `strip-path`, `headers`, `response-timeout` | those of the chosen backend |
 //!
@@ -18,7 +18,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{RULES_MAX, Rate, Redirect, ResponseHeaders, Rule, Switch, Users};
-use crate::app::{AppSettings, Clients};
+use crate::app::{AppSettings, Clients, shared};
 use crate::name::{Hostname, PathPrefix};
 use crate::path::RequestPath;
 
@@ -65,8 +65,17 @@ pub struct PathValues {
     pub max_body: Option<NonZeroU64>,
     /// The values of most ready backends.
     usual_response: ResponseValues,
-    /// The values of the other backends, with their settings.
-    other_responses: Vec<(AppSettings, ResponseValues)>,
+    /// The values of the other backends.
+    other_responses: Vec<OtherResponse>,
+}
+
+/// The values of the backends that have these settings.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+struct OtherResponse {
+    /// Shared, because they can take 64 KiB and each path of each route has them.
+    #[serde(with = "shared")]
+    settings: Arc<AppSettings>,
+    values: ResponseValues,
 }
 
 /// A rate limit for each client.
@@ -109,7 +118,7 @@ impl RuleTable {
         if !offered.iter().any(|settings| settings.needs_rule_table()) {
             return None;
         }
-        let mut votes: BTreeMap<&AppSettings, usize> = offered.iter().map(|settings| (&**settings, 0)).collect();
+        let mut votes: BTreeMap<&Arc<AppSettings>, usize> = offered.iter().map(|settings| (settings, 0)).collect();
         for settings in if ready.is_empty() { offered } else { ready } {
             *votes.entry(settings).or_default() += 1;
         }
@@ -193,14 +202,14 @@ impl PathValues {
     /// for the balancer's own pages, and for programs that cannot ask the chosen backend.
     #[must_use]
     pub fn response(&self, backend: Option<&AppSettings>) -> &ResponseValues {
-        let other = self.other_responses.iter().find(|(settings, _)| Some(settings) == backend);
-        other.map_or(&self.usual_response, |(_, values)| values)
+        let other = self.other_responses.iter().find(|other| Some(&*other.settings) == backend);
+        other.map_or(&self.usual_response, |other| &other.values)
     }
 }
 
 /// The settings that some backends of a route have.
 struct Variant<'a> {
-    settings: &'a AppSettings,
+    settings: &'a Arc<AppSettings>,
     own: Rule,
     /// How many of these backends are ready. If none of the route is, all count.
     votes: usize,
@@ -216,12 +225,17 @@ impl Merger<'_> {
     fn values(&mut self, path: PathPrefix) -> PathValues {
         let variants = self.variants;
         // For each variant, the rules that cover the path, the longest first.
-        let chains: Vec<Vec<&Rule>> =
-            variants.iter().map(|variant| [variant.settings.rules_for(&path), vec![&variant.own]].concat()).collect();
+        let chains: Vec<Vec<&Rule>> = variants
+            .iter()
+            .map(|variant| [variant.settings.rules_for(path.as_str()), vec![&variant.own]].concat())
+            .collect();
         let each = || chains.iter().map(Vec::as_slice);
         let clients = self.column("clients", each().map(clients));
         let users = self.column("users", each().map(users));
         let rates = self.column("rate", each().map(rate));
+        // A slower rate with a huge burst must not lift the limit of the others.
+        let burst = rates.iter().flatten().map(|limit| limit.burst).min();
+        let slowest = rates.into_iter().flatten().max_by_key(|limit| limit.rate.interval());
         let max_bodies = self.column("max-body", each().map(max_body));
         let here = self.column("redirect", each().map(|rules| redirect(rules, Some(&path))));
         let below = self.column("redirect", each().map(|rules| redirect(rules, None)));
@@ -233,11 +247,13 @@ impl Merger<'_> {
         PathValues {
             clients: Clients::merge(clients.into_iter().flatten()),
             users: Users::merge(users.into_iter().flatten()),
-            rate: rates.into_iter().flatten().min_by_key(|limit| (Reverse(limit.rate.interval()), limit.burst)),
+            rate: slowest.zip(burst).map(|(limit, burst)| RateLimit { burst, ..limit }),
             max_body: max_bodies.into_iter().flatten().min(),
             redirect_here: self.agreed(&here),
             redirect_below: self.agreed(&below),
-            other_responses: others.map(|(variant, response)| (variant.settings.clone(), response)).collect(),
+            other_responses: others
+                .map(|(variant, values)| OtherResponse { settings: Arc::clone(variant.settings), values })
+                .collect(),
             usual_response,
             path,
         }

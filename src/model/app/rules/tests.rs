@@ -117,12 +117,41 @@ fn backends_that_disagree_open_nothing() {
     let new = "max-body=7 rate=2/s rule=/admin users=bob rule=/admin/up users=off rule=/lan client=any";
     // Only the backend without any key is ready.
     let table = merge(&["", old, new], 1);
-    assert_eq!(values(&table, "/admin"), "60/m+60@/ ann, bob 5B");
-    assert_eq!(values(&table, "/admin/up"), "60/m+60@/ ann 5B");
-    assert_eq!(values(&table, "/lan"), "private 60/m+60@/ 5B");
+    assert_eq!(values(&table, "/admin"), "60/m+2@/ ann, bob 5B");
+    assert_eq!(values(&table, "/admin/up"), "60/m+2@/ ann 5B");
+    assert_eq!(values(&table, "/lan"), "private 60/m+2@/ 5B");
     assert_eq!(table.differences, ["clients", "max-body", "rate", "users"]);
     let many: Vec<String> = (0..=256).map(|number| format!("rule=/{number} users=ann")).collect();
     assert_eq!(values(&merge(&many.iter().map(String::as_str).collect::<Vec<_>>(), 1), "/7"), "none");
+}
+
+#[test]
+fn slower_rate_with_a_huge_burst_lifts_no_limit() {
+    assert_eq!(values(&merge(&["rate=5/m", "rate=4/m burst=1000000"], 2), "/"), "4/m+5@/");
+}
+
+#[test]
+fn oversized_settings_are_not_merged_but_closed() {
+    let words: Vec<String> = (0..=RULES_MAX).map(|number| format!("rule=/{number} users=ann")).collect();
+    assert_eq!(app(&words.join(" ")).settings.protections(), *app("client=none").settings);
+    assert_eq!(app(&words[1..].join(" ")).settings.protections().rules.len(), RULES_MAX);
+}
+
+#[test]
+fn one_protection_does_not_stand_for_another() {
+    let words =
+        "rule=/docs client=private rule=/docs/a.html users=ann rule=/docs/open client=any rule=/b client=private";
+    for (path, other, expected) in [
+        ("/docs/a", "/docs/a.html", true),
+        ("/docs/open/link", "/docs/c", true),
+        ("/c", "/DOCS/c", true),
+        ("/docs/c", "/docs/c.html", false),
+        ("/b/c", "/docs/c", false),
+        ("/docs/a.html", "/docs/a", false),
+        ("/c", "/docs/open/c", false),
+    ] {
+        assert_eq!(app(words).settings.bypasses(path, other), expected, "{path} {other}");
+    }
 }
 
 #[test]
@@ -168,6 +197,10 @@ fn keys_that_do_not_fit_together_are_named() {
         ("path=/a path=/b strip-path=true canonical=example.com rule=/B/c rate=1/s burst=2", ""),
         ("rule=/ redirect=/app rule=/a redirect=/a/b rule=/b redirect=https://other.example/b/*", ""),
         ("burst=2", "burst:"),
+        ("path=/a path=/b strip-path=true rule=/a/x users=ann", "rule 1, path: with strip-path, /b/x "),
+        ("path=/a path=/a/b strip-path=true rule=/a/b/x client=none", "rule 1, path: with strip-path, /a/x "),
+        ("path=/a/ path=/b strip-path=true rule=/a/x users=ann rule=/B/x/ client=any", ""),
+        ("path=/a path=/b rule=/a/x users=ann", ""),
         ("rate=1/s rule=/a rate=off burst=2", "rule 1, burst:"),
         ("canonical=www.example.com", "canonical:"),
         ("path=/ path=/a strip-path=true", "strip-path:"),
@@ -198,6 +231,8 @@ fn malformed_values_are_refused() {
     {
         assert!(text.parse::<Redirect>().is_err(), "{text}");
     }
+    let headers = |count: u8| (0..count).map(|name| ResponseHeader::new(&name.to_string(), "").unwrap());
+    assert_eq!([64, 65].map(|count| ResponseHeaders::try_from(Vec::from_iter(headers(count))).is_ok()), [true, false]);
     let line = |name: &str| format!("{name}:{}\n", hash("x"));
     let long: String = (0..65).map(|number| line(&number.to_string())).collect();
     let (costly, twice) = (line("a").replace("$10$", "$15$"), line("a").repeat(2));
