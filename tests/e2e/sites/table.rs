@@ -252,10 +252,13 @@ fn answers_follow_the_table(mode: Mode) {
     let second = mirror("second");
     let assets = app("assets", "http", second.port(), 8000, &ASSETS.replace("strip-path = true", ""));
     let _node = site.cluster.start("backend", "second", &(shop(second.port(), &newer_users) + &assets), &[]);
+    // Each attempt is from another client, because the new password counts as wrong until it arrives.
+    let mut clients = (1..=u16::MAX).map(|number| format!("X-Forwarded-For: 2001:db8:2:{number:x}::1"));
     for login in [NEWER_LOGIN, LOGIN] {
         until_ok("both passwords work", || {
-            let request = ["POST /team", login, "Content-Length: 7"];
-            mistake(OFFICE, &request, 200, &["> x-forwarded-user: ann", "> 7 bytes"]).map_or(Ok(()), Err)
+            let client = clients.next().unwrap();
+            let request = ["POST /team", login, "Content-Length: 7", client.as_str()];
+            mistake(PROXY, &request, 200, &["> x-forwarded-user: ann", "> 7 bytes"]).map_or(Ok(()), Err)
         });
     }
     assert_eq!(status(OFFICE, &["GET /team", WRONG_LOGIN]), 401);
