@@ -130,10 +130,11 @@ pub(super) fn explain(sources: &Sources, target: &Target) -> Option<ExplainView>
             view.app = Some(pool.app.to_string());
             view.answer = served(&pools, target, &pool);
             view.backends = backends(&show::apps(sources).apps, &pools, target, &pool);
-            view.notes.push(next_backend(&pool));
-            if let Some(table) = &pool.rules {
-                view.notes.extend(rules::notes(table, target, merge_first_slashes(&target.path)));
-            }
+            let next = next_backend(&pool);
+            view.notes.extend(match &pool.rules {
+                Some(table) => rules::notes(table, target, merge_first_slashes(&target.path), next),
+                None => vec![next],
+            });
         }
         Verdict::Redirect => {
             view.answer = format!("{target}: clients are sent to https://{}{}", target.host, target.path);

@@ -152,7 +152,8 @@ pub(super) fn arrange<'s>(
                     if draft.close(guard, &path) && !is_served {
                         let message = format!(
                             "scrimp cannot follow this line, or it refuses requests. The application {} would get them, so \
-                             it refuses all clients at {path} and below. If it may serve them, remove that rule",
+                             it refuses all clients at {path} and below. If it may serve them, remove `clients` from \
+                             that rule",
                             app_name(&site.name_of(draft.route))
                         );
                         notes.list(&guard.place, &guard.setting, message);

@@ -40,6 +40,15 @@ fn what_scrimp_cannot_do_is_left_out_and_listed() {
 }
 
 #[test]
+fn remedy_for_a_closed_path_keeps_its_redirect() {
+    let (config, notes) = translated(
+        "server { server_name a.b; location / { proxy_pass http://10.0.0.5; } location /old/ { return 301 /new/; } }",
+    );
+    assert!(config.contains("clients = \"none\"\nredirect = \"/new/\""), "{config}");
+    assert!(notes.contains("remove `clients` from that rule"), "{notes}");
+}
+
+#[test]
 fn redirect_to_https_keeps_port_80() {
     let secure = "server { listen 443 ssl; server_name a.b; location / { proxy_pass http://10.0.0.5; } }";
     for (redirect, leads_others) in [

@@ -39,6 +39,10 @@ fn explain_names_the_values_and_no_answer_has_a_hash() {
     }
     let old = notes("/b/old/1");
     assert!(old.contains("`redirect` sends clients to /b/new/1") && !old.contains("`users`"), "{old}");
+    let bare = notes("/a");
+    assert!(bare.contains("`strip-path` sends clients to /a/,"), "{bare}");
+    assert!(admin.contains("now goes to") && !old.contains("`strip-path`"), "{admin} {old}");
+    assert!(!old.contains("now goes to") && !bare.contains("now goes to"), "{old} {bare}");
     assert_eq!(lb.json("/v1/apps")["apps"][0]["more_paths"][0], "/b");
     lb.wait_problem(&["application shop has `clients` or `rate`", "0.0.0.0/0"]);
 

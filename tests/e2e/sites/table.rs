@@ -56,6 +56,7 @@ type Case = (&'static str, &'static [&'static str], u16, &'static [&'static str]
 
 const WWW: &str = "Host: www.shop.example";
 const FORGED: &str = "X-Forwarded-User: root";
+const PREFIX: &str = "X-Forwarded-Prefix: /x";
 
 #[rustfmt::skip]
 const CASES: &[Case] = &[
@@ -89,6 +90,13 @@ const CASES: &[Case] = &[
     (OFFICE, &["GET /admin/x", LOGIN], 200, &["> x-forwarded-user: ann"]),
     (OFFICE, &["GET /admin/x", NEWER_LOGIN], 401, &[]),
     (STRANGER, &["GET /", FORGED, "X_Forwarded_User: root", "Authorization: Bearer a"], 200, &["!> x-forwarded-user", "!> x_forwarded_user", "> authorization: Bearer a"]),
+    // Only a trusted proxy can send the headers of a proxy, and not those that the balancer sets for the application.
+    (STRANGER, &["GET /admin/plain", FORGED, PREFIX, "X-Forwarded-Ssl: on"], 200, &["!> x-forwarded-user", "!> x-forwarded-prefix", "!> x-forwarded-ssl"]),
+    (STRANGER, &["GET /", PREFIX], 200, &["!> x-forwarded-prefix"]),
+    (STRANGER, &["GET /static/a", FORGED], 200, &["!> x-forwarded-user"]),
+    (PROXY, &["GET /admin/plain", FORGED, PREFIX], 200, &["> x-forwarded-user: root", "> x-forwarded-prefix: /x"]),
+    (PROXY, &["GET /", FORGED, PREFIX], 200, &["!> x-forwarded-user", "> x-forwarded-prefix: /x"]),
+    (PROXY, &["GET /static/a", FORGED, PREFIX], 200, &["> x-forwarded-user: root", "> x-forwarded-prefix: /static", "!> x-forwarded-prefix: /x"]),
     // redirect
     (STRANGER, &["GET /blog"], 301, &["location: https://blog.example/a%20b/", "x-frame-options: DENY"]),
     (STRANGER, &["GET /Blog/x%2Fy/Z?q=%26"], 301, &["location: https://blog.example/a%20b/x%2Fy/Z?q=%26"]),
