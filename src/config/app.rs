@@ -170,14 +170,14 @@ fn note_unsupported_keys(section: &Section<'_>, protocol: Option<Protocol>) {
 
 /// An application, or a container engine whose containers declare their applications in labels.
 pub(super) enum Given {
-    App(Placed),
+    App(Box<Placed>),
     Engine(SourcePosition, Engine),
 }
 
 /// Reads one `[[app]]`. Returns `None` if it has errors, which are recorded.
 pub(super) fn read_given(mut section: Section<'_>) -> Option<Given> {
     if section.has("name") || !section.begins_with("backends", "docker:") {
-        return read(section).map(Given::App);
+        return read(section).map(|app| Given::App(Box::new(app)));
     }
     let engine = section.take("backends", value::word::<Engine>);
     let place = section.own_place().clone();

@@ -295,16 +295,15 @@ fn read_apps(
     if !specs.is_empty() {
         let read = |(place, spec): &(SourcePosition, String)| match spec.parse::<Engine>() {
             Ok(engine) => Some(Given::Engine(place.clone(), engine)),
-            Err(_) => {
-                app::read(Section::new(app::spec_table(place, spec, config_errors)?, config_errors)).map(Given::App)
-            }
+            Err(_) => app::read(Section::new(app::spec_table(place, spec, config_errors)?, config_errors))
+                .map(|app| Given::App(Box::new(app))),
         };
         written = specs.iter().filter_map(read).collect();
     }
     let (mut apps, mut engines) = (Vec::new(), Vec::new());
     for given in written {
         match given {
-            Given::App(app) => apps.push(app),
+            Given::App(app) => apps.push(*app),
             Given::Engine(place, engine) => engines.push((place, engine)),
         }
     }

@@ -82,7 +82,7 @@ pub(crate) fn rule(prefix: &str, path: &str, is_exact: bool) -> String {
 
 /// Returns patterns for the requests that are below an application's rule for some servers, but not for all. They follow
 /// `RuleTable::is_unclear`.
-fn evasions(path: &str) -> [String; 3] {
+fn evasions(path: &str) -> [String; 4] {
     let resolved = format!(r"{}(?:/|\z)", literal(path));
     let (slash, semicolon) = (r"[/\x5c]|%(?:25)*+(?:2f|5c)", "(?:;|%(?:25)*+3b)");
     // All that can stand between two names: slashes, single dots and parameters. HAProxy has no numbered groups here.
@@ -92,6 +92,7 @@ fn evasions(path: &str) -> [String; 3] {
     let hides_slash = format!(r"(?=(?>/[^/?\n]*)*?/(?>[^/?\n]*?{semicolon})[^/?\n]*?%(?:25)*+(?:2f|5c))");
     let last = literal(path.rsplit('/').next().unwrap_or_default());
     [
+        format!(r"(?i)^(?!/*{}[/?\n])[^\n]*\n{resolved}", literal(path)),
         format!(r"(?i)^(?(?={})(?![^\n]*\n{resolved})|[^\n]*\n{resolved})", named(path)),
         format!(r"(?is)^[^\n]*\n(?!{resolved}){gap}{loosest}(?:{slash}|{semicolon}|\z)"),
         format!(r"(?is)^{hides_slash}[^\n]*+\n(?!{resolved}).*?(?:{slash}){last}(?:{slash}|{semicolon}|\z)"),

@@ -101,7 +101,7 @@ fn given_keys(pool: &Pool, backend: &Backend) -> impl Iterator<Item = (&'static 
             app.settings_mut().headers = headers.try_into().unwrap_or_default();
         }),
         ("rate", any(|rule| matches!(rule.rate, Some(Switch::On(_)))), |app| {
-            app.settings_mut().rate = "7/s".parse().ok()
+            app.settings_mut().rate = "7/s".parse().ok();
         }),
         ("canonical", canonical.is_some(), |app| app.settings_mut().canonical = "sample.example".parse().ok()),
         ("redirect", any(|rule| rule.redirect.is_some()), |app| {

@@ -389,7 +389,7 @@ async fn find_and_check(
         check(&other, other_address.insert(address)).await
     };
     let result = timeout(limit, work).await.unwrap_or_else(|_| {
-        let address = other_address.as_ref().or(found.as_ref().map(|at| &at.address));
+        let address = other_address.as_ref().or_else(|| found.as_ref().map(|at| &at.address));
         let place = address.map_or_else(|| format!("port {}", target.app.port), ToString::to_string);
         let query = if target.check == Check::Dns { " to a DNS query" } else { "" };
         Err(ProbeError::TimedOut(format!("no answer{query} from {place} within {} ms", limit.as_millis())))

@@ -203,7 +203,7 @@ impl Site {
                     continue;
                 }
             }
-            let message = if route.is_exact && outer.map_or(!route.serves_files(), has_same_path) {
+            let message = if route.is_exact && outer.map_or_else(|| !route.serves_files(), has_same_path) {
                 "scrimp would pass on the paths below this one too, so this is left out. If the application may get \
                  them, make this a prefix and run this again"
             } else if kept.iter().any(|other| has_same_path(other) && !other.has_target_of(&route)) {

@@ -276,7 +276,7 @@ pub(crate) mod tests {
             match policy {
                 PolicyName::RoundRobin | PolicyName::LeastConnections => assert_eq!(counts, [2000, 6000], "{policy:?}"),
                 PolicyName::Random | PolicyName::Hash | PolicyName::Cookie => {
-                    assert!((0.70..0.80).contains(&share), "{policy:?} {share}")
+                    assert!((0.70..0.80).contains(&share), "{policy:?} {share}");
                 }
                 // Both backends are idle, so the one with the larger weight always wins.
                 PolicyName::TwoChoices => assert_eq!(counts, [0, 8000], "{policy:?}"),

@@ -66,6 +66,11 @@ impl<'t> RequestPath<'t> {
         &self.resolved
     }
 
+    /// Returns the path as the client wrote it, without the query.
+    pub(crate) fn written(&self) -> &str {
+        self.written
+    }
+
     /// Whether every server reads the path as it is written.
     #[must_use]
     pub fn is_plain(&self) -> bool {

@@ -196,7 +196,7 @@ fn health(checks: &Json, upstream: &mut Upstream, plan: &mut Plan) {
             "port" if upstream.health.as_ref().is_some_and(|health| health.port.is_some()) => {}
             "expect_status" if upstream.health.as_ref().is_some_and(|health| health.status.is_some()) => {}
             "timeout" => {
-                list(plan, value, "this is not copied: see `health` in settings.md for the timeout of a check")
+                list(plan, value, "this is not copied: see `health` in settings.md for the timeout of a check");
             }
             "passes" | "fails" | "follow_redirects" => plan.notes.skip(key, BY_ITSELF),
             _ => list(plan, value, "scrimp's health check is a GET request for a path, and looks only at the status"),

@@ -87,7 +87,7 @@ impl<'a> Scope<'a> {
             "proxy_set_header" | "grpc_set_header" => self.request_header(directive, plan),
             "root" => value.clone_into(&mut self.root),
             "autoindex" if value == "on" => {
-                plan.notes.list(place, &text, "scrimp lists no directories: add an index.html")
+                plan.notes.list(place, &text, "scrimp lists no directories: add an index.html");
             }
             "access_log" if value != "off" => {
                 let message = "scrimp logs requests only if you ask for it: add [lb.request-log], see operations.md";

@@ -67,7 +67,8 @@ fn plain_url(url: &str, all: &[Assignment], known: &[String]) -> Option<String> 
     let mut plain = pieces.next()?.to_owned();
     for piece in pieces {
         let end = piece.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(piece.len());
-        let (name, rest) = piece.strip_prefix('{').map_or(Some(piece.split_at(end)), |piece| piece.split_once('}'))?;
+        let (name, rest) =
+            piece.strip_prefix('{').map_or_else(|| Some(piece.split_at(end)), |piece| piece.split_once('}'))?;
         let name = format!("${name}");
         let values: Vec<&str> = all.iter().filter(|one| one.name == name).map(|one| one.value.as_str()).collect();
         let first = *values.first().filter(|_| known.contains(&name))?;

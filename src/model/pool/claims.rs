@@ -78,6 +78,8 @@ pub(super) struct ReadyBackend {
 
 /// The arguments of [`RuleTable::merge`].
 type RuleSources = (PathPrefix, Vec<Arc<AppSettings>>, Vec<Arc<AppSettings>>);
+/// A table with its sources. `None` if they have no rules.
+type MergedRules = (RuleSources, Option<Arc<RuleTable>>);
 
 /// Turns claims into routes.
 pub(super) struct Assignment<'a> {
@@ -92,7 +94,7 @@ pub(super) struct Assignment<'a> {
     /// The pools of `routes`, each once, by application.
     pools: HashMap<AppName, Vec<Arc<Pool>>>,
     /// The tables that were merged, by application. The domains of an application mostly share one.
-    tables: HashMap<AppName, Vec<(RuleSources, Option<Arc<RuleTable>>)>>,
+    tables: HashMap<AppName, Vec<MergedRules>>,
     /// The nodes that claim a route for an application, also if that is not ready.
     claimants: HashSet<(AppName, NodeName)>,
     pub(super) routes: Vec<Route>,

@@ -34,7 +34,7 @@ pub(super) enum Output {
 /// The running proxy or generator.
 pub(super) enum Running {
     Proxy(Proxy),
-    Generate(Generating),
+    Generate(Box<Generating>),
 }
 
 pub(super) struct Generating {
@@ -104,9 +104,9 @@ impl Output {
                 sources.generate = Some(report_rx);
                 sources.generate_counters = Some(Arc::clone(&counters));
                 let failed = CancellationToken::new();
-                Ok(Running::Generate(Generating::start(
+                Ok(Running::Generate(Box::new(Generating::start(
                     *generator, pools, managed, report, counters, failed, state, None,
-                )))
+                ))))
             }
         }
     }
@@ -165,7 +165,7 @@ impl Running {
     pub(super) async fn reload_certificates(&mut self, config: &Config) -> Result<(), String> {
         match (self, &config.lb.generate) {
             (Self::Proxy(proxy), _) => {
-                proxy.reload_certificates(&config.lb.proxy).map_err(|error| error.to_string())?
+                proxy.reload_certificates(&config.lb.proxy).map_err(|error| error.to_string())?;
             }
             (Self::Generate(generating), Some(generate)) => {
                 let (template, counters) = (generating.template.clone(), Arc::clone(&generating.counters));

@@ -100,14 +100,16 @@ impl Allowance for RightPassword {
     }
 }
 
+/// For each client with requests in [`Logins::check`]: their number, and the lock that they take in turn.
+type WaitingClients = HashMap<IpAddr, (usize, Arc<Turns<()>>)>;
+
 /// The logins of all workers.
 #[derive(Debug)]
 pub(crate) struct Logins {
     key: hmac::Key,
     right: Allowances<RightPassword>,
     wrong: Allowances<WrongPasswords>,
-    /// For each client with requests in [`Logins::check`]: their number, and the lock that they take in turn.
-    clients: Mutex<HashMap<IpAddr, (usize, Arc<Turns<()>>)>>,
+    clients: Mutex<WaitingClients>,
     /// Locked while hashes are verified.
     verifier: Arc<Turns<()>>,
 }
@@ -196,7 +198,7 @@ impl Logins {
         self.right.update_known(digest, now, renew).unwrap_or(false)
     }
 
-    fn clients(&self) -> MutexGuard<'_, HashMap<IpAddr, (usize, Arc<Turns<()>>)>> {
+    fn clients(&self) -> MutexGuard<'_, WaitingClients> {
         self.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -143,17 +143,14 @@ const CASES: &[Case] = &[
 
 /// Paths that some server reads as a protected one, with the status that a stranger gets.
 const EVASIONS: [(u16, &str); 2] = [
-    (
-        403,
-        "/ADMIN /Admin/ //admin /admin//x /admin/./x /admin%2fx /admin?/open /admin/openx /admin/x%0a /api//V1///keys",
-    ),
+    (403, "/ADMIN /Admin/ //admin /admin//x /admin/./x /admin?/open /admin/openx /admin/x%0a /api/V1/keys//"),
     (
         400,
         "/%61dmin /%41DMIN /%2561dmin /./admin /x/../admin /x/%2e%2e/ADMIN /x/..%2fadmin /x/..;/admin /admin/.. /admin;x \
          /ADMIN%3bx /admin\\x /admin%5cx /admin%252fx /;x/admin /;/;/;/%2561dmin /%5cadmin /%252fadmin /.;/admin /%2fadmin \
          /admin/open/../x /admin/%6fpen /%2egit /api;x/v1/keys /api%2fv1/keys /api/./v1/keys /api/;/v1/keys /api/v1%5ckeys \
          /admin%00 /static/x/../private /static/%70rivate /static/;/private /;%2fx/admin /%3b%252fx/%61dmin \
-         /api/;%5cx/v1/keys",
+         /api/;%5cx/v1/keys /admin%2fx /api//V1///keys /admin//open /admin/open%2fx",
     ),
 ];
 

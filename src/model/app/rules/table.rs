@@ -168,13 +168,14 @@ impl RuleTable {
     }
 
     /// Whether a backend could read the path as one of another rule. Unlike with routes, it is the same backend behind
-    /// both, so the loose readings count too.
+    /// both, so the loose readings count too. So does the literal one, as of Express: a rule may lift a protection.
     pub(crate) fn is_unclear(&self, path: &RequestPath<'_>) -> bool {
         if self.below.is_empty() {
             return false;
         }
         let resolved = &self.first(|rule| rule.covers_any_case(path.resolved())).path;
-        *resolved != self.first(|rule| path.rest(rule).is_some()).path
+        *resolved != self.first(|rule| rule.covers_any_case(path.written())).path
+            || *resolved != self.first(|rule| path.rest(rule).is_some()).path
             || path
                 .loose_readings()
                 .iter()
@@ -300,7 +301,7 @@ fn max_body(rules: &[&Rule]) -> Option<NonZeroU64> {
 fn rate(rules: &[&Rule]) -> Option<RateLimit> {
     let rule = rules.iter().find(|rule| rule.rate.is_some())?;
     let rate = *rule.rate?.on()?;
-    Some(RateLimit { rate, burst: rule.burst.unwrap_or(rate.count()), rule: rule.path.folded() })
+    Some(RateLimit { rate, burst: rule.burst.unwrap_or_else(|| rate.count()), rule: rule.path.folded() })
 }
 
 /// Returns the redirect for the path `here`, or with `None` for the paths below it.

@@ -27,7 +27,7 @@ fn app(words: &str) -> App {
             "max-body" => rule.max_body = value.parse().ok(),
             "timeout" => rule.response_timeout_ms = value.parse().ok(),
             "header" => {
-                rule.headers = [rule.headers.as_slice(), &[value.parse().unwrap()]].concat().try_into().unwrap()
+                rule.headers = [rule.headers.as_slice(), &[value.parse().unwrap()]].concat().try_into().unwrap();
             }
             "rate" => rule.rate = value.parse().ok(),
             "burst" => rule.burst = value.parse().ok(),
@@ -180,11 +180,11 @@ fn each_backend_keeps_its_own_response_values() {
 fn path_that_a_backend_could_read_as_another_rule_is_unclear() {
     let table = merge(&["rule=/admin users=ann rule=/a/b users=ann"], 1);
     let unclear = "/%61dmin /admin;x /%61dmin;x /;x/admin /.;/admin /;%2fx/admin /%3b%252fx/admin /ADMIN%5cx /a%5cb \
-                   /%61;%2fx/b /x/../admin /admin/../x /./admin /a/./b /a%2fb /%2561dmin";
+                   /%61;%2fx/b /x/../admin /admin/../x /./admin /a/./b /a%2fb /%2561dmin /a//b /admin%2fx";
     for target in unclear.split_whitespace() {
         assert!(table.is_unclear(&RequestPath::read(target)), "{target}");
     }
-    for target in ["/x%20y", "/ADMIN/x%2fy", "/admin//x;y", "/a//b", "/x;y/admin", "/x/../y", "/a/c%2fb"] {
+    for target in ["/x%20y", "/ADMIN/x%2fy", "/admin//x;y", "/a/b//", "/x;y/admin", "/x/../y", "/a/c%2fb"] {
         assert!(!table.is_unclear(&RequestPath::read(target)), "{target}");
     }
 }
