@@ -102,7 +102,8 @@ fn summary(config: &Config, roles: &[Role], generator: Option<&Generator>) -> St
             let directory = files.directory.display();
             text += &format!("files of {}: {directory}\n", app.name);
             if !files.directory.is_dir() {
-                text += &format!("note: {}: {directory} is no directory here, so it gets no requests yet\n", app.name);
+                text +=
+                    &format!("note: {}: {directory} is not a directory here, so it gets no requests yet\n", app.name);
             }
         }
         if !app.settings.rules.is_empty() {

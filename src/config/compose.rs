@@ -122,7 +122,8 @@ mod tests {
             "db:5432/tcp,listen=5433,proxy-protocol=v2,address=10.0.0.7",
             "api:8081,domain=a.example,domain=b.example,canonical=a.example,path=/a,path=/b,strip-path=true,max-body=1MB,\
              header=X-A:\"1\",header=port:80,health=/up,health-port=9000,health-status=401,health-status=200-204,\
-             rule=/a/login,rate=5/m,burst=2,users=off,client=private,header=X-B:,rule=/b/old,redirect=/b/new",
+             rule=/a/login,rate=5/m,burst=2,users=off,client=private,header=X-B:,rule=/b/old,redirect=/b/new,\
+             rule=/b/login,client=private",
             "site:auto,files=/srv/site,fallback=/index.html",
             "docker:",
         ]

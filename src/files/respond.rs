@@ -124,7 +124,7 @@ impl Metadata for OpenFile {
     }
 
     fn modified(&self) -> io::Result<SystemTime> {
-        // The library panics at a time that is no HTTP date.
+        // The library panics at a time that is not an HTTP date.
         let is_date = |time: &SystemTime| time.duration_since(UNIX_EPOCH).is_ok_and(|since| since < DATES_END);
         self.found.metadata.modified().ok().filter(is_date).ok_or_else(|| io::ErrorKind::InvalidData.into())
     }

@@ -17,7 +17,7 @@ const WELL_KNOWN: &str = ".well-known";
 /// A directory, and how it is served.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Site {
-    /// It is resolved for each request, so a link that has moved counts at once.
+    /// The path of the directory. Each request resolves it again, so a link that has moved counts at once.
     pub directory: PathBuf,
     /// The file for paths that match no file, such as `/index.html`.
     pub fallback: Option<String>,
@@ -54,7 +54,7 @@ pub struct Found {
 pub enum Miss {
     /// No file has this name. The fallback may answer.
     Absent,
-    /// The name is hidden or malformed, leaves the directory, or is no readable regular file.
+    /// The name is hidden or malformed, leaves the directory, or is not a readable regular file.
     Refused,
     /// The machine has failed, for example because no file descriptor is free.
     Failed(io::Error),

@@ -161,7 +161,7 @@ fn as_v6(ip: IpAddr) -> Ipv6Addr {
 }
 
 /// For the fuzzer: checks that a complete header parses in the same way without the bytes behind it, and that each part
-/// of it is [`Parsed::Partial`].
+/// of it is `Parsed::Partial`.
 #[cfg(feature = "testing")]
 pub fn check(bytes: &[u8]) {
     if let whole @ Parsed::Whole { length, .. } = parse(bytes) {

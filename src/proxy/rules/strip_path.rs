@@ -42,6 +42,7 @@ pub(super) fn apply(request: &mut Request) -> Verdict {
 ///
 /// # Errors
 /// The rest climbs out of the prefix. For `/app/../app/x`, the backend would serve what clients know as `/app/app/x`.
+#[allow(unreachable_pub, reason = "the feature `testing` exports it for the fuzzer")]
 pub fn strip(target: &str, prefix: &PathPrefix) -> Result<String, UnclearPath> {
     let rest = RequestPath::read(target).rest(prefix).ok_or(UnclearPath)?;
     let path = format!("/{}", rest.trim_start_matches('/'));

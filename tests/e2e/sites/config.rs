@@ -93,7 +93,7 @@ fn check_names_key_place_and_remedy_of_bad_input() {
         assert!(text.contains("1 error in") && !text.contains("hunter2"), "{keys}\n{text}");
     }
     let (status, text) = check(&cluster, "files = '/no/such'\n[[app.rule]]\npath = '/a'\nmax-body = 'off'");
-    assert!(status == 0 && text.contains("rules of web: /a") && text.contains("/no/such is no directory"), "{text}");
+    assert!(status == 0 && text.contains("rules of web: /a") && text.contains("/no/such is not a directory"), "{text}");
 }
 
 #[test]

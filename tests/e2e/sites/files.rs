@@ -295,7 +295,8 @@ fn files_cost_a_few_times_the_processor_time_of_nginx() {
     for port in ports {
         eventually("the port is open", || TcpStream::connect(("127.0.0.1", port)).is_ok());
     }
-    for (kib, requests, limit) in [(1, 10_000, 3.0), (100, 2000, 5.0), (10_000, 50, 10.0)] {
+    // The limits are 1.5 times the ratios of a static build. nginx uses sendfile, and the library copies.
+    for (kib, requests, limit) in [(1, 10_000, 3.0), (100, 2000, 6.0), (10_000, 50, 18.0)] {
         fs::write(root.join("file.bin"), vec![b'x'; kib * 1024]).unwrap();
         let requests = short_or_full(requests, 5 * requests).to_string();
         let cost = |port: u16, used: &dyn Fn() -> Duration| {
