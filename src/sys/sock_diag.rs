@@ -1,4 +1,4 @@
-//! Asks the kernel which TCP connections of this machine wait for an answer.
+//! Asks the kernel about the TCP connections of this machine: their clients, send queues and unanswered requests.
 //!
 //! nginx does not tell scrimp about its requests, and the proxy does not understand the protocols of TCP applications.
 //! But for each connection, the kernel knows when data was last sent and received. The program `ss` asks in the same way:
@@ -9,7 +9,7 @@ use std::io::{self, Read as _};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use netlink_packet_sock_diag::SockDiagMessage;
 use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6, AF_NETLINK, IPPROTO_TCP};
 use netlink_packet_sock_diag::inet::nlas::Nla;
@@ -90,6 +90,8 @@ fn canonical(address: SocketAddr) -> SocketAddr {
 
 /// The netlink protocol of sock_diag(7), from `linux/netlink.h`.
 const NETLINK_SOCK_DIAG: i32 = 4;
+/// `INET_DIAG_NOCOOKIE` of `linux/inet_diag.h`: addresses and ports alone select the socket.
+const NO_COOKIE: [u8; 8] = [0xff; 8];
 /// The kernel sends at most this much at once.
 const ANSWER_BYTES_MAX: usize = 32 * 1024;
 
@@ -128,6 +130,28 @@ pub fn clients(port: u16, mut found: impl FnMut(SocketAddr, SocketAddr)) -> io::
     Ok(())
 }
 
+/// Returns how many bytes were written to a TCP connection that its peer has not acknowledged yet. `ss` calls this `Send-Q`.
+///
+/// # Errors
+/// If the connection has ended, or the kernel refuses the request.
+pub fn send_queue(own: SocketAddr, peer: SocketAddr) -> io::Result<usize> {
+    let (own, peer) = (canonical(own), canonical(peer));
+    let socket_id = SocketId {
+        source_address: own.ip(),
+        source_port: own.port(),
+        destination_address: peer.ip(),
+        destination_port: peer.port(),
+        interface_id: 0,
+        cookie: NO_COOKIE,
+    };
+    let family = if own.is_ipv4() { AF_INET } else { AF_INET6 };
+    let (extensions, states) = (ExtensionFlags::empty(), StateFlags::all());
+    let request = InetRequest { family, protocol: IPPROTO_TCP, extensions, states, socket_id };
+    let mut bytes = 0;
+    list(&encode(request, NLM_F_ACK), |socket| bytes = socket.header.send_queue as usize)?;
+    Ok(bytes)
+}
+
 /// Sends a request, and calls `found` for each socket in the answer.
 fn list(request: &[u8], mut found: impl FnMut(&InetResponse)) -> io::Result<()> {
     let socket =
@@ -143,6 +167,8 @@ fn list(request: &[u8], mut found: impl FnMut(&InetResponse)) -> io::Result<()> 
             let (payload, next) = split_message(rest)?;
             match payload {
                 NetlinkPayload::Done(_) => return Ok(()),
+                // An error without a code acknowledges the request for a single socket.
+                NetlinkPayload::Error(error) if error.code.is_none() => return Ok(()),
                 NetlinkPayload::Error(error) => return Err(error.to_io()),
                 NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(response)) => found(&response),
                 _ => {}
@@ -174,9 +200,12 @@ fn request(family: u8, side: Side, port: u16) -> Vec<u8> {
         Side::Own => (ExtensionFlags::empty(), StateFlags::ESTABLISHED | ended, SocketId { source_port: port, ..any }),
         Side::Remote => (ExtensionFlags::INFO, StateFlags::ESTABLISHED, SocketId { destination_port: port, ..any }),
     };
-    let request = InetRequest { family, protocol: IPPROTO_TCP, extensions, states, socket_id };
+    encode(InetRequest { family, protocol: IPPROTO_TCP, extensions, states, socket_id }, NLM_F_DUMP)
+}
+
+fn encode(request: InetRequest, flags: u16) -> Vec<u8> {
     let mut message = NetlinkMessage::from(SockDiagMessage::InetRequest(request));
-    message.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
+    message.header.flags = NLM_F_REQUEST | flags;
     message.finalize();
     let mut bytes = vec![0; message.buffer_len()];
     message.serialize(&mut bytes);
@@ -304,6 +333,30 @@ mod tests {
         assert_eq!(client.read(&mut [0]).unwrap(), 0);
         drop(client);
         assert_eq!(seen(), expected);
+    }
+
+    #[test]
+    fn kernel_tells_how_much_is_unacknowledged() {
+        check_send_queue("127.0.0.1", "127.0.0.1");
+    }
+
+    #[test]
+    #[ignore = "needs IPv6"]
+    fn kernel_tells_how_much_is_unacknowledged_on_ipv6_sockets() {
+        check_send_queue("::1", "::1");
+        check_send_queue("::ffff:127.0.0.1", "127.0.0.1");
+    }
+
+    fn check_send_queue(listen: &str, connect: &str) {
+        let listener = TcpListener::bind((listen, 0)).unwrap();
+        let _client = TcpStream::connect((connect, listener.local_addr().unwrap().port())).unwrap();
+        let (mut server, peer) = listener.accept().unwrap();
+        let own = server.local_addr().unwrap();
+        assert_eq!(send_queue(own, peer).unwrap(), 0, "{listen}");
+        server.set_nonblocking(true).unwrap();
+        let written: usize = std::iter::from_fn(|| server.write(&vec![0; 64 << 10]).ok()).sum();
+        let queued = send_queue(own, peer).unwrap();
+        assert!((1..written).contains(&queued), "{listen}: {queued} of {written} bytes");
     }
 
     #[test]

@@ -12,5 +12,6 @@ mod sites;
 mod sticky;
 mod tcp;
 mod tls;
+mod tls_writes;
 mod tools;
 mod udp;

@@ -128,7 +128,7 @@ fn steps_answer_in_their_order_and_are_named() {
 fn max_body_is_exact_for_buffered_and_streamed_bodies() {
     const LIMIT: usize = 70_000;
     for buffer_requests in [None, Some(false)] {
-        // It reads the whole body and tolerates one that is cut off.
+        // The application reads the whole body, and tolerates a truncated body.
         let origin = Origin::start(|stream| {
             let mut wire = Wire::new(stream);
             let Some(head) = wire.head() else { return };

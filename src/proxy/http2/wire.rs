@@ -30,6 +30,7 @@ pub(crate) struct Wire(Rc<State>);
 
 struct State {
     stream: RefCell<Stream>,
+    is_client: bool,
     /// Declared after the stream, so that the slot is released after the stream was closed. `None` for clients.
     _slot: Option<BackendSlot>,
     /// Bytes that were read before `h2` got the connection.
@@ -50,8 +51,10 @@ struct State {
     frames: Cell<usize>,
     /// Number of header blocks since the last call of [`Wire::take_header_blocks`].
     header_blocks: Cell<usize>,
-    /// Whether the last write or flush had to wait.
-    is_blocked: Cell<bool>,
+    /// When a write or flush first had to wait, since the last complete flush.
+    blocked_since: Cell<Option<Instant>>,
+    /// Whether `h2` runs inside [`Wire::poll_batch`].
+    is_batching: Cell<bool>,
 }
 
 impl Wire {
@@ -68,6 +71,7 @@ impl Wire {
     fn new(stream: Stream, slot: Option<BackendSlot>, ahead: Bytes, is_client: bool) -> Self {
         Self(Rc::new(State {
             stream: RefCell::new(stream),
+            is_client,
             _slot: slot,
             ahead: RefCell::new(ahead),
             reader: RefCell::new(FrameReader::new(is_client)),
@@ -79,7 +83,8 @@ impl Wire {
             is_paused: Cell::new(false),
             frames: Cell::new(0),
             header_blocks: Cell::new(0),
-            is_blocked: Cell::new(false),
+            blocked_since: Cell::new(None),
+            is_batching: Cell::new(false),
         }))
     }
 
@@ -104,9 +109,29 @@ impl Wire {
         self.0.reader.borrow().pinned_bytes()
     }
 
-    /// Whether the peer accepts no bytes at the moment, so that frames wait in `h2`.
-    pub(crate) fn is_blocked(&self) -> bool {
-        self.0.is_blocked.get()
+    /// Returns since when the peer accepts no bytes, so that frames wait in `h2` or in the TLS layer.
+    pub(crate) fn blocked_since(&self) -> Option<Instant> {
+        self.0.blocked_since.get()
+    }
+
+    /// Calls `poll`, which runs `h2`, and sends the frames of that call together. `h2` flushes after each DATA frame,
+    /// which would cost a system call and a packet for each.
+    ///
+    /// # Errors
+    /// The frames cannot be sent.
+    pub(crate) fn poll_batch<T>(
+        &self,
+        cx: &mut Context<'_>,
+        poll: impl FnOnce(&mut Context<'_>) -> Poll<T>,
+    ) -> Poll<io::Result<T>> {
+        let is_tls = self.0.stream.borrow().is_tls();
+        self.0.is_batching.set(is_tls && self.blocked_since().is_none());
+        let polled = poll(cx);
+        self.0.is_batching.set(false);
+        if is_tls && polled.is_pending() {
+            let _ = self.0.poll_flush(cx)?;
+        }
+        polled.map(Ok)
     }
 
     /// Stops or resumes reading. After resuming, `h2` must be polled.
@@ -171,8 +196,18 @@ impl State {
     /// Calls `write` with the stream, and records whether it has to wait.
     fn poll_write<T>(&self, write: impl FnOnce(Pin<&mut Stream>) -> Poll<T>) -> Poll<T> {
         let written = write(Pin::new(&mut *self.stream.borrow_mut()));
-        self.is_blocked.set(written.is_pending());
+        if written.is_pending() && self.blocked_since.get().is_none() {
+            self.blocked_since.set(Some(Instant::now()));
+        }
         written
+    }
+
+    /// Only a flush shows that the peer accepts bytes again. The TLS layer takes a write even if it does not, such as
+    /// the answer to a PING.
+    fn poll_flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = ready!(self.poll_write(|stream| stream.poll_flush(cx)));
+        self.blocked_since.set(None);
+        Poll::Ready(flushed)
     }
 
     fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
@@ -225,7 +260,7 @@ impl AsyncRead for Wire {
 
 impl AsyncWrite for Wire {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.0.poll_write(|stream| stream.poll_write(cx, bytes))
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -233,6 +268,9 @@ impl AsyncWrite for Wire {
         cx: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if self.0.is_batching.get() {
+            return self.0.poll_write(|stream| stream.get_mut().poll_write_batched(cx, pieces));
+        }
         self.0.poll_write(|stream| stream.poll_write_vectored(cx, pieces))
     }
 
@@ -241,10 +279,17 @@ impl AsyncWrite for Wire {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.0.poll_write(|stream| stream.poll_flush(cx))
+        if self.0.is_batching.get() {
+            return Poll::Ready(Ok(()));
+        }
+        self.0.poll_flush(cx)
     }
 
+    /// Only flushes the connection to a client. `server::http2::linger` shuts it down.
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.0.is_client {
+            return self.0.poll_flush(cx);
+        }
         Pin::new(&mut *self.0.stream.borrow_mut()).poll_shutdown(cx)
     }
 }

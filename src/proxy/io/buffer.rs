@@ -2,7 +2,7 @@
 //! that idle connections hold none.
 
 use std::cell::RefCell;
-use std::io;
+use std::io::{self, IoSlice};
 use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -14,7 +14,7 @@ use crate::io::stream::Stream;
 
 /// Size of a read buffer.
 pub(crate) const BUFFER_BYTES: usize = 16 * 1024;
-/// Size of a read buffer while reads fill the normal one, as in long bodies.
+/// Size of a read buffer for responses, and while reads fill the normal one, as in long uploads.
 const BULK_BYTES: usize = 64 * 1024;
 /// Sizes of read buffers for smaller limits, see [`Input::poll_fill_some`].
 const SMALL_BYTES: [usize; 2] = [4 * 1024, 1024];
@@ -163,9 +163,16 @@ pub(crate) struct Input {
     buffer: Option<Buffer>,
     /// The last read brought more than a normal buffer holds.
     is_bulk: bool,
+    /// Whether to begin with a large buffer.
+    expects_bulk: bool,
 }
 
 impl Input {
+    /// Creates the input from a backend. One read takes a page with its head, so that one write can forward both.
+    pub(crate) fn of_backend() -> Self {
+        Self { expects_bulk: true, ..Self::default() }
+    }
+
     pub(crate) fn filled(&self) -> &[u8] {
         self.buffer.as_ref().map_or(&[], Buffer::filled)
     }
@@ -225,9 +232,10 @@ impl Input {
                 return Poll::Pending;
             };
             readable?;
-            let size = match if self.is_bulk { BULK_BYTES } else { BUFFER_BYTES } {
-                size if size <= limit => size,
-                _ if BUFFER_BYTES <= limit => BUFFER_BYTES,
+            let size = match limit {
+                // A half-used large buffer still saves system calls.
+                _ if (self.is_bulk || self.expects_bulk) && limit >= BULK_BYTES / 2 => BULK_BYTES,
+                BUFFER_BYTES.. => BUFFER_BYTES,
                 _ => SMALL_BYTES[usize::from(limit < SMALL_BYTES[0])],
             };
             self.buffer.take_if(|buffer| buffer.filled().is_empty() && buffer.bytes.len() != size);
@@ -329,6 +337,30 @@ impl WriteQueue {
     /// Whether something was written since the last call.
     pub(crate) fn has_written(&mut self) -> bool {
         std::mem::take(&mut self.has_written)
+    }
+
+    /// Writes the waiting bytes and then `bytes`, with one system call if the connection has room. Ready when it has
+    /// accepted a part of `bytes`; returns how many.
+    pub(crate) fn poll_write_with(
+        &mut self,
+        cx: &mut Context<'_>,
+        stream: &mut Stream,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        loop {
+            let waiting = self.bytes.as_deref().and_then(|bytes| bytes.get(self.written..)).unwrap_or_default();
+            let pieces = [IoSlice::new(waiting), IoSlice::new(bytes)];
+            let count = ready!(Pin::new(&mut *stream).poll_write_vectored(cx, &pieces))?;
+            if count == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+            self.has_written = true;
+            if let Some(count @ 1..) = count.checked_sub(waiting.len()) {
+                (self.bytes, self.written) = (None, 0);
+                return Poll::Ready(Ok(count));
+            }
+            self.written += count;
+        }
     }
 
     /// Writes all waiting bytes. Ready when the connection has accepted them.

@@ -1,6 +1,6 @@
 //! A connection to a client or a backend, with or without TLS.
 
-use std::io::{self, IoSlice};
+use std::io::{self, IoSlice, Write as _};
 use std::net::Shutdown;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -69,6 +69,25 @@ impl Stream {
     /// again.
     pub(crate) fn poll_receive(&mut self, cx: &mut Context<'_>, room: &mut [u8]) -> Poll<io::Result<Option<usize>>> {
         StreamRef::of(self).poll_receive(cx, room)
+    }
+
+    /// Like `poll_write_vectored`, but a TLS client's records wait for `poll_flush`, or until there are 64 KiB of them.
+    /// One system call then sends them all.
+    pub(crate) fn poll_write_batched(
+        &mut self,
+        cx: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if let Self::Tls(tls) = self
+            && let TlsStream::Server(tls) = &mut **tls
+        {
+            if let count @ 1.. = tls.get_mut().1.writer().write_vectored(pieces)? {
+                return Poll::Ready(Ok(count));
+            }
+            ready!(Pin::new(&mut *tls).poll_flush(cx))?;
+            return Poll::Ready(tls.get_mut().1.writer().write_vectored(pieces));
+        }
+        Pin::new(self).poll_write_vectored(cx, pieces)
     }
 
     /// Whether the client or the application speaks TLS.

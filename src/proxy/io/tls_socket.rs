@@ -13,8 +13,11 @@ use crate::limit::memory::Charge;
 
 /// Memory of an idle TLS connection: its state, its keys and a read buffer of 4 KiB.
 const IDLE_BYTES: usize = 14 * 1024;
-/// Memory of a full buffer of rustls: 64 KiB of records to send, or of one incomplete handshake message.
+/// Memory of a full read buffer of rustls: 64 KiB of one incomplete handshake message.
 const FULL_BYTES: usize = 72 * 1024;
+/// Memory of 64 KiB of records to send. They take up to five blocks if the first one is partly sent, and the allocator
+/// rounds a full record up to 20 KiB.
+const UNSENT_BYTES: usize = 5 * 20 * 1024;
 /// Memory that is counted for a TLS connection to a backend while a client uses it: the state, and one record each way.
 pub(super) const BACKEND_BYTES: usize = IDLE_BYTES + 2 * 18 * 1024;
 
@@ -81,7 +84,7 @@ impl TlsSocket {
         if let Some(charge) = &self.charge {
             // A record is in memory twice: encrypted and decrypted.
             let received = (2 * self.undelivered_max).min(FULL_BYTES);
-            charge.set(IDLE_BYTES + received + if self.is_blocked { FULL_BYTES } else { 0 });
+            charge.set(IDLE_BYTES + received + if self.is_blocked { UNSENT_BYTES } else { 0 });
         }
     }
 

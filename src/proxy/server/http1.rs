@@ -549,15 +549,15 @@ impl Downstream for Connection {
         if self.output.len() == 0 {
             return Pin::new(&mut self.stream).poll_write(cx, bytes);
         }
-        // Append to the head, so that both are written at once.
-        let count = bytes.len().min(room);
-        if count == 0 {
-            ready!(self.poll_flush(cx))?;
-            return Pin::new(&mut self.stream).poll_write(cx, bytes);
+        // The head and the first part of the body are written at once. For a short part, a copy is cheaper.
+        if bytes.len() > room {
+            let written = self.output.poll_write_with(cx, &mut self.stream, bytes);
+            self.count_buffers();
+            return written;
         }
-        self.output.bytes().extend_from_slice(&bytes[..count]);
+        self.output.bytes().extend_from_slice(bytes);
         let _ = self.poll_flush(cx)?;
-        Poll::Ready(Ok(count))
+        Poll::Ready(Ok(bytes.len()))
     }
 
     fn poll_socket(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<&TcpStream>>> {

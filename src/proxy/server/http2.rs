@@ -1,16 +1,16 @@
 //! Serves a client's HTTP/2 connection. Each request is a task of its own (`stream`).
 //!
 //! `validate` checks requests. `session` and `send_budget` hold the state that all streams of the connection share.
-//! `footprint` counts the memory of `h2`.
+//! `footprint` counts the memory of `h2`. `linger` closes the connection.
 
 pub(crate) mod footprint;
+mod linger;
 pub(crate) mod send_budget;
 pub(crate) mod session;
 pub(crate) mod stream;
 pub(crate) mod validate;
 
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -19,7 +19,6 @@ use bytes::Bytes;
 use h2::server::{Builder, Connection, SendResponse};
 use h2::{Reason, RecvStream};
 use http::Request;
-use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
 use crate::forward::client::Client;
@@ -40,8 +39,9 @@ use crate::settings::Config;
 
 /// Maximum number of requests in progress.
 const STREAMS_MAX: u32 = 100;
-/// Maximum number of bytes that wait to be sent on one stream.
-const SEND_BUFFER_BYTES: usize = 64 * 1024;
+/// Maximum number of bytes that wait to be sent on one stream. A limit of 64 KiB made large bodies slower.
+/// `send_budget` has a higher limit for all streams together, so one download leaves room for other responses.
+const SEND_BUFFER_BYTES: usize = 128 * 1024;
 /// Maximum number of streams that the client has reset before the proxy has accepted them. A browser cancels all requests
 /// of a page at once when its user moves on. `FloodMeter` counts them too.
 const EARLY_RESETS_MAX: usize = 200;
@@ -49,23 +49,27 @@ const EARLY_RESETS_MAX: usize = 200;
 const WINDOW_CHECK: Duration = Duration::from_secs(1);
 /// Maximum number of streams that `h2` has reset because the client broke the protocol on them.
 const LOCAL_RESETS_MAX: usize = 200;
-/// How long, and how many bytes, the proxy reads from a client that still sends when its connection is to be closed.
-const LINGER: (Duration, usize) = (Duration::from_secs(1), 64 * 1024);
+/// How long the proxy tries to send `GOAWAY` when it aborts a connection.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves a client's connection until it ends. `ahead` contains the bytes that were already read, beginning with the
 /// preface.
 pub(crate) async fn serve(client: Rc<Client>, stream: Stream, ahead: Bytes) {
     let wire = Wire::to_client(stream, ahead);
     let session = Rc::new(Session::new(client, wire.clone()));
-    let limit = session.client.config.timeouts.header;
+    let timeouts = &session.client.config.timeouts;
+    let (limit, progress_timeout) = (timeouts.header, timeouts.body_progress);
     let handshake = builder(&session.client.config).handshake::<_, Piece>(wire.clone());
     let end = match tokio::time::timeout(limit, handshake).await {
         Ok(Ok(connection)) => Box::pin(drive(connection, &session)).await,
-        Ok(Err(_)) => ConnectionEnd::Finished,
+        Ok(Err(_)) => ConnectionEnd::Aborted,
         Err(_) => return,
     };
+    // Frees the memory of the receive window.
+    drop(session);
     match end {
-        ConnectionEnd::Finished => linger(&wire).await,
+        ConnectionEnd::Finished => Box::pin(linger::until_delivered(&wire, progress_timeout)).await,
+        ConnectionEnd::Aborted => linger::briefly(&wire).await,
         ConnectionEnd::ClientGone => {}
         ConnectionEnd::TimedOut => wire.with_stream(|stream| reset_on_close(stream.tcp())),
     }
@@ -89,8 +93,10 @@ fn builder(config: &Config) -> Builder {
 /// How a connection ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ConnectionEnd {
-    /// The protocol was ended in order.
+    /// The protocol was ended in order. The client may still be reading responses.
     Finished,
+    /// The protocol was ended because of an error, or because another client needs the slot.
+    Aborted,
     /// The client has closed or reset the connection.
     ClientGone,
     /// The client did not react to the end of the protocol in time.
@@ -108,6 +114,7 @@ async fn drive(connection: Connection<Wire, Piece>, session: &Rc<Session>) -> Co
         has_accepted: false,
         since: Instant::now(),
         shut_down_at: None,
+        is_aborted: false,
         alarm: Alarm::boxed(Instant::now() + session.client.config.timeouts.header),
     };
     poll_fn(|cx| {
@@ -130,6 +137,8 @@ struct Driver {
     since: Instant,
     /// When the proxy has sent `GOAWAY` because it ends the connection.
     shut_down_at: Option<Instant>,
+    /// Whether the proxy ends the connection without waiting for a slow client.
+    is_aborted: bool,
     alarm: Alarm<Box<Sleep>>,
 }
 
@@ -142,8 +151,8 @@ impl Driver {
             self.connection.set_target_window_size(size);
         }
         loop {
-            if let Poll::Ready(end) = self.poll_connection(cx) {
-                return Poll::Ready(end);
+            if let Poll::Ready(end) = self.session.wire.clone().poll_batch(cx, |cx| self.poll_connection(cx)) {
+                return Poll::Ready(end.unwrap_or(ConnectionEnd::ClientGone));
             }
             if self.must_announce_drain() {
                 self.draining_since = Some(Instant::now());
@@ -151,10 +160,14 @@ impl Driver {
                 continue;
             }
             if let (Some(reason), None) = (self.session.wire.violation(), self.shut_down_at) {
-                self.shut_down(reason);
+                self.abort(reason);
                 continue;
             }
-            if self.is_evicted(cx) || self.must_free_memory() {
+            if self.is_evicted(cx) {
+                self.abort(Reason::NO_ERROR);
+                continue;
+            }
+            if self.must_free_memory() {
                 self.shut_down(Reason::NO_ERROR);
                 continue;
             }
@@ -167,8 +180,11 @@ impl Driver {
             if self.shut_down_at.is_some() {
                 return Poll::Ready(ConnectionEnd::TimedOut);
             }
-            let is_idle = self.session.open.get() == 0;
-            self.shut_down(if is_idle { Reason::NO_ERROR } else { Reason::ENHANCE_YOUR_CALM });
+            match self.session.open.get() {
+                0 if self.session.is_idle() && self.has_accepted => self.shut_down(Reason::NO_ERROR),
+                0 => self.abort(Reason::NO_ERROR),
+                _ => self.abort(Reason::ENHANCE_YOUR_CALM),
+            }
         }
     }
 
@@ -181,14 +197,14 @@ impl Driver {
             pinned_bytes: wire.pinned_bytes(),
             is_paused: wire.is_paused(),
             is_in_block: wire.header_block_since().is_some(),
-            is_blocked: wire.is_blocked(),
+            is_blocked: wire.blocked_since().is_some(),
         });
     }
 
     /// Whether memory is reserved for uploads although the client has no request in progress.
     fn holds_idle_memory(&self) -> bool {
         let session = &self.session;
-        self.shut_down_at.is_none() && session.window.is_large() && session.open.get() == 0 && session.budget.is_empty()
+        self.shut_down_at.is_none() && session.window.is_large() && session.is_idle()
     }
 
     /// Whether to close the connection because the memory for its large window is short. The window of a connection cannot be
@@ -208,7 +224,7 @@ impl Driver {
 
     /// Whether to close the connection to make room for another client. It must have no request in progress.
     fn is_evicted(&mut self, cx: &Context<'_>) -> bool {
-        if self.shut_down_at.is_some() || self.session.open.get() > 0 || !self.session.budget.is_empty() {
+        if self.shut_down_at.is_some() || !self.session.is_idle() {
             self.idle_client.set_busy();
             return false;
         }
@@ -224,11 +240,18 @@ impl Driver {
         self.connection.abrupt_shutdown(reason);
     }
 
+    fn abort(&mut self, reason: Reason) {
+        self.is_aborted = true;
+        self.shut_down(reason);
+    }
+
     /// Lets `h2` read and write, and accepts requests. Ready when the connection has ended.
     fn poll_connection(&mut self, cx: &mut Context<'_>) -> Poll<ConnectionEnd> {
+        let is_aborted = self.is_aborted;
         let end = |result: Result<(), h2::Error>| match result {
             Err(error) if error.is_io() => ConnectionEnd::ClientGone,
-            Ok(()) | Err(_) => ConnectionEnd::Finished,
+            Ok(()) if !is_aborted => ConnectionEnd::Finished,
+            Ok(()) | Err(_) => ConnectionEnd::Aborted,
         };
         if self.shut_down_at.is_some() {
             return self.connection.poll_closed(cx).map(end);
@@ -255,20 +278,20 @@ impl Driver {
     fn deadline(&self) -> Instant {
         let timeouts = &self.session.client.config.timeouts;
         if let Some(shut_down_at) = self.shut_down_at {
-            return shut_down_at + LINGER.0;
+            return shut_down_at + if self.is_aborted { ABORT_TIMEOUT } else { timeouts.body_progress };
         }
-        let budget = &self.session.budget;
-        let written = budget.last_progress().unwrap_or(self.since);
+        let written = self.session.budget.last_progress().max(self.session.wire.blocked_since()).unwrap_or(self.since);
         let idle_since = self.session.idle_since.get().max(written);
         let mut deadline = match self.session.open.get() {
             // Parts of responses still wait to be written.
-            _ if !budget.is_empty() => written + timeouts.body_progress,
+            _ if self.session.is_sending() => written + timeouts.body_progress,
             0 => idle_since + timeouts.idle,
             // Requests have their own timeouts. Look again later.
             _ => Instant::now() + timeouts.idle,
         };
         let worker = &self.session.client.worker;
-        if let (Some(end), 0, true) = (worker.drain_deadline(idle_since), self.session.open.get(), budget.is_empty())
+        if let Some(end) = worker.drain_deadline(idle_since)
+            && self.session.is_idle()
             && (self.has_accepted || !worker.is_late_client(self.since))
         {
             deadline = deadline.min(end);
@@ -299,24 +322,4 @@ fn accept(session: &Rc<Session>, request: Request<RecvStream>, respond: SendResp
         // Answered, like a request that a backend refuses.
         Err(Refusal::Page(_)) => session.wire.with_meter(|meter| meter.count_answered(bytes)),
     }
-}
-
-/// Reads a little more from the client before the connection is closed. If the client is still sending, an immediate
-/// close causes a reset, and the client could lose the last responses.
-async fn linger(wire: &Wire) {
-    let (time, bytes_max) = LINGER;
-    let mut left = bytes_max;
-    let reading = pin!(poll_fn(|cx| {
-        let mut room = [0; 4096];
-        loop {
-            let mut room = ReadBuf::new(&mut room);
-            let read = wire.with_stream(|stream| Pin::new(stream).poll_read(cx, &mut room));
-            let count = room.filled().len();
-            match ready!(read) {
-                Ok(()) if count > 0 && count < left => left -= count,
-                _ => return Poll::Ready(()),
-            }
-        }
-    }));
-    let _ = tokio::time::timeout(time, reading).await;
 }

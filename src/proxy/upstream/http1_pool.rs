@@ -41,7 +41,7 @@ pub(crate) struct Upstream {
 
 impl Upstream {
     pub(crate) fn new(stream: Stream, slot: Option<BackendSlot>, server_name: Option<Box<str>>) -> Self {
-        Self { stream, input: Input::default(), slot, server_name, is_private: false }
+        Self { stream, input: Input::of_backend(), slot, server_name, is_private: false }
     }
 
     /// Whether the backend has neither closed the idle connection nor sent unexpected bytes. The runtime learns of that a

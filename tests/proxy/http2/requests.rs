@@ -542,6 +542,64 @@ fn read_slowly(has_drain: bool) {
     }
 }
 
+/// A frame that arrives after the close would make the kernel drop the rest of the response.
+#[test]
+fn response_in_the_kernel_reaches_a_slow_client_after_a_drain() {
+    let (mut proxy, mut client, _origin) = proxy_with_undelivered_response(3 * PATIENCE);
+    let cut = proxy.drain(3 * PATIENCE);
+    // Longer than the proxy waits for a client that has received everything.
+    thread::sleep(Duration::from_secs(4));
+    client.window(0, 1);
+    assert_eq!(client.answer(1).body.len(), UNDELIVERED_BYTES);
+    assert_eq!(cut.recv_timeout(PATIENCE).unwrap(), 0);
+}
+
+/// Node.js drops the unread part of a response when the connection ends.
+#[test]
+fn client_has_a_second_to_use_its_last_response() {
+    let (mut proxy, mut client, _origin) = proxy_with_undelivered_response(3 * PATIENCE);
+    let (began, cut) = (Instant::now(), proxy.drain(3 * PATIENCE));
+    client.until("the end of the connection", |client| client.is_closed);
+    assert!(began.elapsed() >= Duration::from_secs(1), "the connection has ended after {:?}", began.elapsed());
+    assert_eq!(cut.recv_timeout(PATIENCE).unwrap(), 0);
+}
+
+#[test]
+fn client_that_never_reads_its_response_does_not_hold_up_a_drain() {
+    let (mut proxy, mut client, _origin) = proxy_with_undelivered_response(SAFE_TIMEOUT);
+    let cut = proxy.drain(3 * PATIENCE);
+    let mut cut_count = None;
+    until("the drain has ended", || {
+        thread::sleep(Duration::from_millis(200));
+        client.window(0, 1);
+        cut_count = cut.try_recv().ok();
+        cut_count.is_some()
+    });
+    assert_eq!(cut_count, Some(0));
+}
+
+/// More than the client's receive buffer takes, and less than the proxy's send buffer.
+const UNDELIVERED_BYTES: usize = 24 << 10;
+
+/// Returns a proxy that has got a whole response for stream 1 of the client, which has read nothing of it.
+fn proxy_with_undelivered_response(body_progress: Duration) -> (HttpProxy, Client, Origin) {
+    let (tell_taken, taken) = mpsc::channel();
+    let origin = once(move |mut wire, _| {
+        let body = "x".repeat(UNDELIVERED_BYTES);
+        wire.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {UNDELIVERED_BYTES}\r\nConnection: close\r\n\r\n{body}"));
+        let _ = wire.rest();
+        let _ = tell_taken.send(());
+    });
+    let proxy = HttpProxy::with(&[origin.address], |config| config.timeouts.body_progress = body_progress);
+    let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+    socket.set_recv_buffer_size(4 << 10).unwrap();
+    socket.connect(&proxy.address(proxy.port).into()).unwrap();
+    let mut client = Client::new(socket.into());
+    client.get(1, "/");
+    taken.recv_timeout(SOON).expect("the proxy does not take the response");
+    (proxy, client, origin)
+}
+
 #[test]
 #[ignore = "slow: waits 11 s for timeouts"]
 fn stalled_clients_time_out() {

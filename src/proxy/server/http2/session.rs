@@ -60,6 +60,16 @@ impl Session {
         }
     }
 
+    /// Whether frames wait to be written.
+    pub(crate) fn is_sending(&self) -> bool {
+        !self.budget.is_empty() || self.wire.blocked_since().is_some()
+    }
+
+    /// Whether no request is in progress and all responses were written.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.open.get() == 0 && !self.is_sending()
+    }
+
     /// Ready when another request may be accepted.
     pub(crate) fn poll_room(&self, cx: &Context<'_>) -> Poll<()> {
         if self.waiting_bytes.get() < WAITING_BYTES_MAX {

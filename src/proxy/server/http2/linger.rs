@@ -1,0 +1,81 @@
+//! Lingering close of an HTTP/2 connection.
+//!
+//! An HTTP/2 client sends frames while it reads a response, such as WINDOW_UPDATE. If the socket is closed by then, the kernel
+//! answers with a reset, and drops all that it has not delivered. So the proxy keeps reading after its last write.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Poll, ready};
+use std::time::Duration;
+
+use scrimp_sys::sock_diag;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, timeout};
+
+use crate::http2::wire::Wire;
+use crate::server::http2::session::WINDOW_BYTES;
+
+/// How long the proxy reads before it closes the connection, or checks the client's progress.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// How many bytes the proxy reads from a connection that it has aborted.
+const ABORTED_BYTES_MAX: usize = 64 * 1024;
+/// How many bytes it reads otherwise. A client may begin an upload before it gets to the `GOAWAY`.
+const FINISHED_BYTES_MAX: usize = 2 * WINDOW_BYTES as usize;
+/// Upper bound for the bytes that end a connection: two `GOAWAY` frames and a `PING`, each in a TLS record.
+/// A client that has vanished never acknowledges them, and must not delay a drain.
+const CLOSING_BYTES_MAX: usize = 256;
+
+/// Shuts down the write side, and reads for a moment, so that the client can get the `GOAWAY`.
+pub(super) async fn briefly(wire: &Wire) {
+    shut_down(wire).await;
+    let mut left = ABORTED_BYTES_MAX;
+    read_for_interval(wire, &mut left).await;
+}
+
+/// Reads until the client has all responses: it closes the connection, or has acknowledged them and is silent. Gives up when
+/// the client acknowledges nothing for `progress_timeout`.
+///
+/// The write side stays open until then. Node.js drops the part of a response that its program has not read when TLS ends.
+pub(super) async fn until_delivered(wire: &Wire, progress_timeout: Duration) {
+    let mut left = FINISHED_BYTES_MAX;
+    let (mut unacknowledged, mut last_progress) = (usize::MAX, Instant::now());
+    while let Some(has_sent) = read_for_interval(wire, &mut left).await {
+        let queued =
+            wire.with_stream(|stream| sock_diag::send_queue(stream.tcp().local_addr()?, stream.tcp().peer_addr()?));
+        // If the kernel does not tell, only the client's frames show that it still reads.
+        let queued = queued.unwrap_or(0);
+        if queued < unacknowledged {
+            (unacknowledged, last_progress) = (queued, Instant::now());
+        }
+        let is_reading = has_sent || queued > CLOSING_BYTES_MAX;
+        if !is_reading || last_progress.elapsed() >= progress_timeout {
+            break;
+        }
+    }
+    shut_down(wire).await;
+}
+
+/// Sends `close_notify` and the end of the TCP stream, unless the socket stays full.
+async fn shut_down(wire: &Wire) {
+    let _ = timeout(INTERVAL, poll_fn(|cx| wire.with_stream(|stream| Pin::new(stream).poll_shutdown(cx)))).await;
+}
+
+/// Discards input for [`INTERVAL`], and returns whether there was any. Returns `None` as soon as the connection ends, or the
+/// client has sent all bytes that are `left`.
+async fn read_for_interval(wire: &Wire, left: &mut usize) -> Option<bool> {
+    let before = *left;
+    let reading = poll_fn(|cx| {
+        let mut room = [0; 4096];
+        loop {
+            let mut room = ReadBuf::new(&mut room);
+            let read = wire.with_stream(|stream| Pin::new(stream).poll_read(cx, &mut room));
+            let count = room.filled().len();
+            match ready!(read) {
+                Ok(()) if count > 0 && count < *left => *left -= count,
+                _ => return Poll::Ready(()),
+            }
+        }
+    });
+    let is_open = timeout(INTERVAL, reading).await.is_err();
+    is_open.then_some(*left < before)
+}
